@@ -150,7 +150,7 @@ def _dot(
             sum_ += np.float64(data[at]) * theta[k, indices[at]]
         return sum_
     # A dense row is read one SIMD vector at a time, and its remainder value by value.
-    offset = k * theta.shape[1] - first
+    offset = k * theta.shape[1] - first  # from an index of `data` to a flat index of `theta`
     partial_sums = splat(0.0)
     while at + LANES <= last:
         partial_sums += load(data, at) * load(theta, offset + at)
@@ -181,7 +181,7 @@ def _add(
             theta[k, indices[at]] += factor * np.float64(data[at])
         return
     # A dense row is added one SIMD vector at a time, and its remainder value by value.
-    offset = k * theta.shape[1] - first
+    offset = k * theta.shape[1] - first  # from an index of `data` to a flat index of `theta`
     factor_vector = splat(factor)
     while at + LANES <= last:
         store(theta, offset + at, load(theta, offset + at) + factor_vector * load(data, at))
@@ -233,6 +233,8 @@ def _flush_lazy_updates(
             _penalize(theta, l1_applied, missed, j, scale, scale_sum)
         for k in range(len(theta)):
             if len(missed):
+                # The product counts each change to `theta` as if it dated from the last flush.
+                # `missed` is the excess.
                 theta_sum[k, j] += scale_sum * theta[k, j] - missed[k, j]
                 missed[k, j] = 0.0
             theta[k, j] *= scale
@@ -275,13 +277,13 @@ def _run_steps(
     # Averaged SGD needs the sum of the coefficients over all steps. For the steps since the last
     # `_flush_lazy_updates`, that sum is ``scale_sum * theta - missed``. The product alone would
     # count each change to `theta` as if it had been there from the start; `missed` is the excess.
-    scale = 1.0
+    scale = 1.0  # The coefficients are ``scale * theta``, so L2 shrinkage changes just one number.
     scale_sum = 0.0
     eta = rule.eta_factor * rule.eta
     missed = np.zeros((n_outputs * n_averages, n_columns))
     moves = np.empty((rule.batch_size, n_outputs))
     is_dense = len(indptr) == 0
-    line_values = LINE_BYTES // data.itemsize
+    line_values = LINE_BYTES // data.itemsize  # values per cache line
     for start in range(0, len(order), rule.batch_size):
         stop = min(start + rule.batch_size, len(order))
         if rule.schedule == OPTIMAL:
@@ -301,6 +303,7 @@ def _run_steps(
             last = first + n_columns if is_dense else np.int64(indptr[i + 1])
             if is_dense and at + _ROWS_AHEAD < len(order):
                 ahead = order[at + _ROWS_AHEAD] * n_columns
+                # The CPU cannot predict shuffled rows, so load a later one into its cache.
                 for entry in range(ahead, ahead + n_columns + line_values - 1, line_values):
                     prefetch(data, entry)
             if len(l1_applied):

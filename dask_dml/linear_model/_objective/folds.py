@@ -79,6 +79,7 @@ class RunningFolds(NamedTuple):
         """Return the fold number of each row, given the encoded targets of shape (n,)."""
         is_stratified = len(self.edges) > 1
         folds = np.empty(len(target), dtype=np.intp)
+        # Each class's rows are numbered across all blocks, and cut into folds at its edges.
         for label, (class_edges, n_before) in enumerate(zip(self.edges, self.before, strict=True)):
             rows = np.flatnonzero(target == label) if is_stratified else np.arange(len(target))
             positions = n_before + np.arange(len(rows))
@@ -184,13 +185,13 @@ def stratified_folds(summary: DataSummary, n_blocks: int, n_folds: int) -> list[
     """
     classes = summary.classes
     block_counts = np.zeros((n_blocks, len(classes)), dtype=np.intp)
-    first_row = np.full(len(classes), np.iinfo(np.intp).max)
+    first_row_of_class = np.full(len(classes), np.iinfo(np.intp).max)
     block_start = 0
     for in_block in summary.class_runs:
         class_indices = np.searchsorted(classes, in_block.classes)
         block_counts[in_block.block, class_indices] = in_block.rows
-        first_row[class_indices] = np.minimum(
-            first_row[class_indices], block_start + in_block.first
+        first_row_of_class[class_indices] = np.minimum(
+            first_row_of_class[class_indices], block_start + in_block.first
         )
         block_start += int(in_block.rows.sum())
     class_sizes = block_counts.sum(axis=0)
@@ -202,7 +203,7 @@ def stratified_folds(summary: DataSummary, n_blocks: int, n_folds: int) -> list[
 
     # Compute the fold sizes as scikit-learn does. It sorts the rows by class, with the classes in
     # order of first appearance, and then assigns them to the folds round-robin.
-    class_order = np.argsort(first_row, kind="stable")
+    class_order = np.argsort(first_row_of_class, kind="stable")
     class_edges = np.append(0, np.cumsum(class_sizes[class_order]))
     # Of the first e sorted rows, fold k gets ceil((e - k) / n_folds).
     n_dealt = (class_edges[:, None] - np.arange(n_folds) + n_folds - 1) // n_folds
@@ -228,6 +229,10 @@ class FoldEncoder(Step):
     reads = frozenset({"y", "sample_weight"})
 
     def __call__(self, block: Block) -> EncodedTarget:
+        """Encode a block's target, and attach each row's fold and weight for scoring.
+
+        Unlike the weights for training, those for scoring do not include the class weights.
+        """
         target, training_weight, _ = self.target.encode(block.y, block.sample_weight)
         # After `for_block`, only this block's entry is left.
         block_folds = self.folds[0 if len(self.folds) == 1 else block.number]
@@ -242,6 +247,7 @@ class FoldEncoder(Step):
 
     def for_block(self, number: int) -> FoldEncoder:
         """Return an encoder with only this block's folds, or `self` if it is already cut down."""
+        # A cut-down encoder has a single entry, whatever the number of its block.
         if number >= len(self.folds):
             return self
         return replace(self, folds=self.folds[number : number + 1])
@@ -366,6 +372,7 @@ class FoldMetric:
         weight = np.require(weight, np.float64, ["C"])
         # The column of ones gives the total weight.
         summands = (*self.values(raw_prediction, target), np.ones((len(weight), 1)))
+        # The first row of the moments holds the weighted sum of each column.
         sums = [column_moments(columns, weight)[0] for columns in summands]
         return np.stack(np.broadcast_arrays(*sums), axis=-1)
 
@@ -427,6 +434,7 @@ class F1(FoldMetric):
     n_sums = 4
 
     def values(self, raw_prediction: Array, target: NDArray[np.generic]) -> tuple[Array, ...]:
+        """Return indicators of the true positives, predicted positives and actual positives."""
         predicted = raw_prediction[..., 0] > 0.0
         positive = target[:, None] == 1
         masks = predicted & positive, predicted, positive
@@ -468,17 +476,19 @@ class R2Score(FoldMetric):
     n_sums = 4
 
     def values(self, raw_prediction: Array, target: NDArray[np.generic]) -> tuple[Array, ...]:
+        """Return the squared errors, and the target's deviations and squared deviations."""
         y = target.astype(np.float64)[:, None]
         centered = y - self.center
         return (raw_prediction[..., 0] - y) ** 2, centered, centered * centered
 
     def value(self, sums: Array) -> Array:
-        # For a constant target, scikit-learn returns 1 if all errors are 0, and otherwise 0.
         squared_error, target_sum, target_squares, weight = np.moveaxis(sums, -1, 0)
         scatter = target_squares - target_sum**2 / weight
+        # A tiny scatter is only the rounding error of a constant target.
         scatter = np.where(scatter > _CONSTANT_TOL * target_squares, scatter, 0.0)
         with np.errstate(divide="ignore", invalid="ignore"):
             r2 = 1.0 - squared_error / scatter
+        # For a constant target, scikit-learn returns 1 if all errors are 0, and otherwise 0.
         if_constant = np.where(squared_error > 0.0, 0.0, 1.0)
         return np.where(scatter > 0.0, r2, if_constant)
 
@@ -566,6 +576,7 @@ class ValidationRequest(EncodedQuery[Any]):
             return sums
 
     def _collect_predictions(self, block: EncodedBlock) -> ScoredRows:
+        """Return a table of each row's fold, target and weight, and all its raw predictions."""
         _, n_models, n_outputs, _ = self.theta.shape
         # The empty table gives the result its width even if no row is scored.
         tables = [np.empty((0, 3 + n_models * n_outputs))]
@@ -585,14 +596,14 @@ class ValidationRequest(EncodedQuery[Any]):
         for fold, rows in fold_rows(fold_of_row):
             if fold >= n_folds:  # No models are scored on this fold.
                 continue
-            indices = np.arange(len(fold_of_row))[rows]
+            rows_in_block = np.arange(len(fold_of_row))[rows]  # `rows` may be a slice.
             stacked_theta = self.theta[fold].reshape(-1, n_terms)
-            for span, scores in score_blocks(block.X[rows], stacked_theta, self.center):
+            for batch, scores in score_blocks(block.X[rows], stacked_theta, self.center):
                 yield _ValidationBatch(
                     fold=fold,
                     raw_prediction=scores.reshape(-1, n_models, n_outputs),
-                    target=block.target[indices[span]],
-                    weight=weight[indices[span]],
+                    target=block.target[rows_in_block[batch]],
+                    weight=weight[rows_in_block[batch]],
                 )
 
 
@@ -622,7 +633,7 @@ class LeaveOneOutRequest(EncodedQuery[Array]):
     def evaluate(self, block: EncodedBlock) -> Array:
         y = block.target.astype(np.float64, copy=False)
         weight = np.ones(len(y)) if block.weight is None else block.weight
-        sums = np.zeros((1, len(self.intercepts), self.metric.n_sums))
+        sums = np.zeros((1, len(self.intercepts), self.metric.n_sums))  # as if for one fold
         for rows, predicted in self.predict_left_out(block.X, y, weight):
             sums[0] += self.metric.sums(predicted[..., None], y[rows], weight[rows])
         return sums
@@ -642,6 +653,8 @@ class LeaveOneOutRequest(EncodedQuery[Array]):
                 predicted = multiply_rows(rotated, self.coefficients.T) + self.intercepts
                 residual = target[rows, None] - predicted
                 rotated *= rotated  # The leverage needs the squares, and this saves a copy.
+                # This is the leverage of a row of weight 1. `least_leverage` is the intercept's
+                # part.
                 unit_leverage = multiply_rows(rotated, self.inverse.T) + self.least_leverage
                 leverage = weight[rows, None] * unit_leverage
                 yield rows, target[rows, None] - residual / (1.0 - leverage)

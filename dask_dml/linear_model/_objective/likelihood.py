@@ -52,7 +52,11 @@ class ExpectedHessian(Loss):
     loss: Loss
 
     def evaluate(self, raw_prediction: Array, target: NDArray[np.generic], order: int) -> LossTerms:
-        """Evaluate the loss. If it has a dispersion, `gradient` holds squared Pearson residuals."""
+        """Evaluate the loss, with the expected Hessian in place of the observed one.
+
+        For a loss with a dispersion, each row's gradient is replaced by its squared Pearson
+        residual, so that the intercept's gradient gives their sum.
+        """
         terms = _evaluate_compiled(self.loss, raw_prediction, target, order)
         if not self.loss.has_dispersion:
             return terms
@@ -76,7 +80,10 @@ class LikelihoodConstant(Loss):
     loss: Loss
 
     def evaluate(self, raw_prediction: Array, target: NDArray[np.generic], order: int) -> LossTerms:
-        """Evaluate the loss, with each row's constant in place of its gradient."""
+        """Evaluate the loss, but replace each row's gradient by its log-likelihood constant.
+
+        That is the term that depends only on y. The intercept's gradient then gives its sum.
+        """
         terms = _evaluate_compiled(self.loss, raw_prediction, target, order)
         y = target.astype(np.float64, copy=False)[:, None]
         if self.loss.family == "poisson":

@@ -77,6 +77,7 @@ class LinearSteps(LocalSteps):
             order=order,
             state=state,
             clock=self.start,
+            # Every block advances the global step count from `start` to `stop`.
             pace=(self.stop - self.start) / n_batches,
         )
         if self.has_validation:
@@ -101,6 +102,8 @@ class SumLosses(EncodedQuery[Array]):
     is_aggregate = True
 
     def evaluate(self, block: EncodedBlock) -> Array:
+        """Return the block's total weighted loss at each of `points`."""
+        # The SGD kernel computes the losses, with a rule that takes no steps.
         rule = self.rule.for_loss_only()
         order = np.arange(len(block.target))
         totals = []
@@ -124,7 +127,8 @@ class SumGradients(EncodedQuery[Any]):
 
     def evaluate(self, block: EncodedBlock) -> tuple[float, Array]:
         n_rows = max(len(block.target), 1)
-        # One step on all rows, of this length, subtracts the sum of their gradients.
+        # The SGD kernel subtracts `eta` times a batch's mean gradient. With one batch of all rows
+        # and ``eta = n_rows``, that is the sum of their gradients.
         rule = self.rule.for_loss_only()._replace(eta=float(n_rows), batch_size=n_rows)
         state = self.point[None].copy()
         losses = _run_kernel(
@@ -149,6 +153,7 @@ class SampleGram(Query[Array]):
         return [self.block]
 
     def __call__(self, block: Block) -> Array:
+        """Return the Gram matrix of evenly spaced rows of the block, with the intercept last."""
         n_rows = block.X.shape[0]
         rows = np.arange(0, n_rows, math.ceil(n_rows / _SAMPLED_ROWS))
         X = as_csr(block.X) if issparse(block.X) else block.X
@@ -169,6 +174,7 @@ class LinearObjective:
     class_weight: Array
 
     def differentiate(self, point: Array) -> tuple[float, Array]:
+        """Return the objective, which is a mean over the outputs, and its gradient."""
         n_outputs = len(point)
         loss_sum, gradient = self.run_query(SumGradients(self.rule, self.class_weight, point))
         gradient = gradient / self.summary.n_rows + self.rule.differentiate_penalty(point)

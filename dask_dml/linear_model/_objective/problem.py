@@ -95,7 +95,8 @@ class Problem:
     def _compute_scale(self) -> Array:
         """Return the square root of a typical Hessian's diagonal, shape (q,).
 
-        Entries that would be zero are 1. See `isotropic` for when all features get the same scale.
+        Entries that would be zero are 1. All features share one scale if the problem is
+        `isotropic`, or if it has a smooth penalty and fewer rows than features.
         """
         summary = self.summary
         if self.fit_intercept:
@@ -292,8 +293,8 @@ class Problem:
         indices = np.arange(n_terms)
         for output in range(n_outputs):
             hessian[output, indices, output, indices] += l2_strengths
-        hessian /= scale[:, None, None]
-        hessian /= scale
+        hessian /= scale[:, None, None]  # the rows
+        hessian /= scale  # the columns
         if self.loss.shift_invariant:
             # Adding the same amount to all outputs does not change the loss, so the Hessian can be
             # singular in that direction. Adding a curvature of 1 there is harmless: gradients have
@@ -331,9 +332,10 @@ class Problem:
 
         The weight is inf for coefficients that are constrained to be non-negative.
         """
-        weights = self.absolute_weights
+        weights = self.absolute_weights  # a new array
         if self.penalty.is_positive:
-            weights.reshape(-1, self.n_terms)[:, : len(self.center)] = np.inf
+            n_features = len(self.center)
+            weights.reshape(-1, self.n_terms)[:, :n_features] = np.inf
         return weights
 
     @property
@@ -455,6 +457,7 @@ class WidthProblem(Problem):
         return super().coefficients(point[:-1])
 
     def request(self, spec: EvaluationSpec) -> Request:
+        """Build the query for a point whose last coordinate is the width of the loss."""
         request = super().request(spec._replace(point=spec.point[:-1]))
         # The width travels in the loss. Its column of `theta` is only a placeholder.
         theta = np.column_stack([request.theta, np.zeros(1)])
@@ -473,7 +476,8 @@ class WidthProblem(Problem):
             gram=None if gram is None else gram[:-1, :-1],
         )
         at_fixed_width = super().evaluation(point[:-1], without_width, terms)
-        # The derivative of width * h(u) with respect to the width is h(u) - u h'(u).
+        # A row's loss is width * h(u), for u = residual / width. Its derivative with respect to the
+        # width is h(u) - u h'(u), and the gradient's last entry sums the second term.
         width_slope = (
             multiplier * (statistics.loss / width + statistics.gradient[0, -1]) + self.width_penalty
         )

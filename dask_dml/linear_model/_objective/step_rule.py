@@ -97,7 +97,7 @@ class StepRule(NamedTuple):
     def differentiate_penalty(self, theta: Array) -> Array:
         """Compute a subgradient of each output's penalty, with the shape of `theta`."""
         gradient = self.strength * theta + self.absolute * np.sign(theta)
-        gradient[:, -1] = 0.0
+        gradient[:, -1] = 0.0  # The intercepts are not penalized.
         return np.asarray(gradient)
 
     def for_loss_only(self) -> StepRule:
