@@ -161,6 +161,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         self._check_arguments()
         is_auto = self._method == "auto"
         rows = open_rows(X, y, sample_weight)
+        # Only an automatic solver may copy a small dataset to this process to fit it faster.
         with self._open_run(rows, self._request_columns(), may_fetch=lambda _: is_auto) as run:
             solutions = self._minimize(run)
 
@@ -187,7 +188,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
     def _set_ownership(self, X: object, run_id: str) -> None:
         """Record which party holds which columns, if X is split between parties."""
         self._ownership = None
-        self._slice_owner = None
+        self._slice_owner = None  # A fit yields the coefficients of all parties.
         if isinstance(X, OwnedDataset):
             columns = {owner.name: owner.columns for owner in X.owners}
             self._ownership = Ownership(run_id, columns, X.target_party.name)
@@ -282,6 +283,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         for target_summary in summary_round.total.split_targets():
             weighted_summary, encoder = self._encode_target(target_summary)
             problem = self._formulate(weighted_summary)
+            # Ask the cluster for its memory limits only if the Hessian might exceed them.
             if problem.n_coordinates > SMALL_HESSIAN_COORDINATES:
                 problem = replace(problem, memory_bytes=self._runtime()._fetch_memory_bytes())
             solution = solve(
@@ -305,7 +307,11 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         with_moments: bool = False,
         with_predecessors: bool = False,
     ) -> RoundResult[LinearDataSummary]:
-        """Make the first pass, drawing a subsample of `fraction` of the rows."""
+        """Make the first pass, drawing a subsample of `fraction` of the rows.
+
+        `with_moments` adds the second moments of X and y, for least squares. `with_predecessors`
+        adds what the preconditioner needs to recognize groups of one-hot columns.
+        """
         query = LinearDataSummaryQuery(
             self._target_kind,
             run.source.feature_names,
@@ -511,6 +517,7 @@ class LinearClassifier(ClassifierMixin, WeightedClasses, LinearEstimator):
 
     def _set_solutions(self, solutions: Sequence[Solution]) -> None:
         super()._set_solutions(solutions)
+        # The base class keeps only the first output, but a classifier needs a row for each.
         (solution,) = solutions
         self.coef_, self.intercept_ = solution.problem.coefficients(solution.state.point)
         self.classes_ = np.asarray(solution.problem.summary.classes)

@@ -168,6 +168,7 @@ class JointlySolved(CrossValidated):
             solution = refit.build_solution(problem, refit_state, passes)
             is_certified = refit_state.gap <= self.tol  # False for NaN
             if not is_certified:
+                # The blocks may have been encoded for another target since.
                 run.executor.derive(solver.encoder)
                 solution = recheck_certificate(run.executor, solution, self.tol)
         else:  # The result was known without another pass.

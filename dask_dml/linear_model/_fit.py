@@ -92,7 +92,7 @@ def is_worth_solving(problem: Problem, fraction: float) -> bool:
 
     This is always False for the squared loss, whose optimum is known after a single round.
     """
-    if problem.loss.self_concordance == 0.0 or not problem.penalty.is_smooth:
+    if problem.loss.is_quadratic or not problem.penalty.is_smooth:
         return False
     n_rows = fraction * problem.summary.n_rows
     if round(n_rows) < _MIN_ROWS_PER_TERM * problem.n_terms:
@@ -152,6 +152,7 @@ def solve_sample(
         n_rows = summary.total.n_rows
         tol = subsample_tolerance(problem.n_coordinates, sample.fraction * n_rows)
         newton = Newton(build_goal(problem, tol, _MAX_ITER))
+        # No callback follows this run, so the loss's name and `n_columns` are placeholders.
         spec = RunSpec(
             run_id="sample",
             solver=newton.name,
@@ -255,7 +256,12 @@ def _wrap_executor(
     summary: RoundResult[LinearDataSummary],
     sample: LocalSample | None,
 ) -> Executor:
-    """Let the executor answer from moments or a local subsample, and precondition split columns."""
+    """Wrap the run's executor in up to three layers, as the fit requires.
+
+    The first saves a pass by deriving the sums at `start` from the data summary. The second runs
+    queries for the subsample in this process. The third preconditions the gradients if the columns
+    are split across workers.
+    """
     executor = run.executor
     moments = summary.total.moments
     if moments is not None:
@@ -284,7 +290,8 @@ def _choose(
         return choose_for_grid(method, problem, run.tol, run.max_iter, part_terms=widths), 0.0
 
     choice = choose_optimizer(method, problem, run.tol, run.max_iter, local_fraction=local_fraction)
-    # The preconditioner needs `predecessors`, which only wide sparse or categorical data has.
+    # The preconditioner finds one-hot groups from `predecessors`, which is collected only for wide
+    # data that is sparse or categorical.
     if summary.predecessors is None or not needs_preconditioner(method, problem):
         return choice, 0.0
     preconditioner = build_preconditioner(run.executor, problem, summary.predecessors)

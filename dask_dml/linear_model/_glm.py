@@ -129,8 +129,9 @@ class _GeneralizedLinear(SolverParameters, LinearRegressor):
     def _required_solver(self, problem: Problem) -> Optimizer[Any] | None:
         if self._has_gap_bound():
             return None
+        # The gap can only be estimated, so tighten the tolerance for safety.
         goal = build_goal(problem, _UNBOUNDED_FACTOR * self.tol, self._max_iter)
-        # The objective may be non-convex, so its optimality gap cannot be bounded.
+        # The loss may be non-convex, so the penalty's convexity must not be used to bound the gap.
         return LBFGS(replace(goal, convexity=np.zeros_like(goal.convexity)))
 
     def __sklearn_tags__(self) -> Tags:
@@ -466,6 +467,8 @@ class _SupportVectors(SolverParameters, LinearEstimator):
     verbose: Any = no_effect(0)
 
     def _problem(self, loss: losses.Loss, summary: DataSummary) -> Problem:
+        # As in liblinear, the intercept is penalized like the coefficient of a constant feature
+        # whose value is `intercept_scaling`.
         intercept_strength = max(float(self.intercept_scaling), _MIN_INTERCEPT_SCALING) ** -2.0
         return Problem(
             loss,

@@ -196,7 +196,9 @@ def compute_inference_summary(
     tests = _compute_wald_tests(estimate, covariance, level, df=df_residual if uses_t else None)
 
     has_intercept = likelihood.theta.shape[1] > len(likelihood.center)
-    n_intercepts = max(loss.n_outputs - 1, 1) if has_intercept else 0
+    # A multiclass model has no coefficients for its first class, which is the reference.
+    n_equations = max(loss.n_outputs - 1, 1)
+    n_intercepts = n_equations if has_intercept else 0
     names = [INTERCEPT, *columns] if has_intercept else list(columns)
     if loss.n_outputs > 1:
         names = [f"{label}: {name}" for label in classes[1:] for name in names]
@@ -305,7 +307,7 @@ def _compute_estimates(likelihood: Likelihood) -> tuple[Array, Array]:
     information = likelihood.information
     n_terms = theta.shape[1]
     n_columns = len(likelihood.center)
-    if len(theta) > 1:
+    if len(theta) > 1:  # The first class becomes the reference, and drops out.
         theta = theta[1:] - theta[0]
         information = information[n_terms:, n_terms:]
     has_intercept = n_terms > n_columns
@@ -385,7 +387,9 @@ def _check_precision(likelihood: Likelihood, estimate: Array, columns: Sequence[
     slopes = np.nan_to_num(estimate.reshape(-1, n_terms)[:, n_intercepts:])
     shifts = np.abs(slopes * center).max(axis=0, initial=0.0)  # of the intercept, by each feature
     rounding_error = np.spacing(shifts.sum())
-    added_deviance = likelihood.information[n_terms - 1, n_terms - 1] * rounding_error**2
+    # The intercept comes last in `information`, but first in `estimate`.
+    intercept_curvature = likelihood.information[n_terms - 1, n_terms - 1]
+    added_deviance = intercept_curvature * rounding_error**2
     limit = _MAX_DEVIANCE_ERROR * likelihood.loss_sum
     if limit > 0.0 and added_deviance > limit:
         column = columns[int(shifts.argmax())]
@@ -409,12 +413,13 @@ def _select_independent(matrix: Array, squared_norms: Array, explained: Array) -
     """
     diagonal = np.diagonal(matrix)
     varies = (diagonal > _CONSTANT * squared_norms) & (diagonal > 0.0)
-    scale = np.sqrt(np.where(varies, diagonal, np.inf))
+    scale = np.sqrt(np.where(varies, diagonal, np.inf))  # inf turns a constant column into zeros.
     # These are the correlations, from which each kept column is eliminated in turn.
     residual = matrix / scale[:, None] / scale
     kept = []
     for j in range(len(residual)):
         pivot = residual[j, j]  # the fraction of this column that earlier ones do not explain
+        # Dropping the column loses only its independent part, so scale its effect by `pivot`.
         is_needed = explained[j] * max(pivot, _ROUNDING) > _SUM_RTOL
         if is_needed and varies[j] and pivot <= _ROUNDING:
             raise IncompatibleError(

@@ -80,7 +80,7 @@ class _LeastSquares(SolverParameters, LinearRegressor):
             # Do not solve from precomputed second moments: their rounding errors would exceed the
             # remaining improvement, because a warm start is already close to the optimum.
             return 0
-        if self._newton_requirement:
+        if self._newton_requirement:  # an L1 penalty, or positive coefficients
             # Beyond this, the proximal Newton method uses the Hessian of only some features.
             return NARROW_TERMS - 1 if self.fit_intercept else NARROW_TERMS
         return _MAX_MOMENT_FEATURES if self._method in ("auto", "newton") else 0
@@ -318,7 +318,7 @@ class RidgeCV(JointlySolved, LinearRegressor):
 
     def _check_arguments(self) -> None:
         super()._check_arguments()
-        self._read_alphas()
+        self._read_alphas()  # This and the look-up below only validate the arguments.
         if self.scoring is not None:
             look_up_scoring(
                 "RidgeCV", self.scoring, dict.fromkeys(("r2", "neg_mean_squared_error"))
@@ -340,6 +340,7 @@ class RidgeCV(JointlySolved, LinearRegressor):
         # by the same factor (`Problem.isotropic`). All alphas must share one scaling, so this is
         # switched on for all of them if any alpha is 0.
         is_isotropic = bool(np.any(alphas == 0.0))
+        # The loss and the penalty are both half squares, hence the factors of 2.
         problems = [
             Problem(
                 SquaredLoss(),
@@ -401,7 +402,7 @@ class RidgeCV(JointlySolved, LinearRegressor):
         has_one_alpha = len(states) == 1 or not self.alpha_per_target
         self.alpha_ = float(alphas[0]) if has_one_alpha else alphas
         self.best_score_ = float(scores[0]) if has_one_alpha else scores
-        self.__dict__.pop("cv_results_", None)
+        self.__dict__.pop("cv_results_", None)  # from an earlier fit
         if self.store_cv_results:
             results = self._compute_cv_results(source, solvers, states)
             is_y_2d = bool(solvers[0].problems[0].summary.targets)
@@ -495,6 +496,7 @@ class LassoCV(CrossValidated, LinearRegressor):
         summary = self._summarize_data(run)
         n_folds, block_folds = self._make_folds(run.source, summary.total)
         self._check_gram_size(len(run.source.feature_names), n_folds)
+        # `PathSolver` applies each penalty in turn to the sums of this unpenalized problem.
         no_penalty = ElasticNetPenalty(strength=0.0, absolute=0.0, is_positive=self.positive)
         problem = Problem(
             SquaredLoss(),
@@ -536,6 +538,7 @@ class LassoCV(CrossValidated, LinearRegressor):
 
     def _set_path(self, path: PathState) -> None:
         has_one_ratio = len(path.alphas) == 1
+        # If `alphas` is a count, each l1_ratio gets its own grid. Given values are shared.
         has_one_grid = has_one_ratio or not isinstance(self.alphas, Integral)
         self.alphas_: Any = path.alphas[0] if has_one_grid else path.alphas
         self.mse_path_: Any = path.errors[0] if has_one_ratio else path.errors
@@ -727,7 +730,7 @@ class PathSolver(Solver[PathState]):
 
         If that model has already converged, the returned solver makes no further passes.
         """
-        refit_state = state.told
+        refit_state = state.told  # It has already received the derivatives on all rows.
         if refit_state.reason:
             return KnownMinimum(refit_state)
         problem, optimizer = self.make_best_problem(state)

@@ -306,6 +306,7 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
                 f"LogisticRegressionCV(Cs={self.Cs!r}, alphas={self.alphas!r}): both list the "
                 "penalties to try, as alpha = 1 / C; give only one of them"
             )
+        # These raise an error for invalid values.
         self._read_strengths()
         self._read_ratios()
         self._read_metric()
@@ -339,6 +340,7 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
         return ratios
 
     def _read_metric(self) -> folds.FoldMetric:
+        # None and scikit-learn's placeholder "warn" also mean accuracy.
         is_accuracy = isinstance(self.scoring, str | None) and self.scoring in _ACCURACY
         scoring = "accuracy" if is_accuracy else self.scoring
         return look_up_scoring("LogisticRegressionCV", scoring, _METRICS)
@@ -352,6 +354,7 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
         _, Cs = self._read_strengths()
         ratios = self._read_ratios().tolist()
         problems = [self._problem(C, ratio, summary) for C in Cs for ratio in ratios]
+        # To compare penalties, the models need not be much more accurate than the data allows.
         sampling_error = problems[0].n_coordinates / summary.n_rows
         tol = self.path_tol or max(self.tol, _PATH_TOL_FACTOR * sampling_error)
         return PenaltyGrid(problems, self._read_metric(), tol)

@@ -99,7 +99,11 @@ class _FoldLayout(NamedTuple):
 
 
 def _make_folds(splits: Sequence[Split], n_rows: int) -> _FoldLayout:
-    """Divide the rows into folds, or raise IncompatibleError if the splits do not allow it."""
+    """Divide the rows into folds, or raise IncompatibleError if the splits do not allow it.
+
+    Fold k is the test set of split k. Two more folds hold the rows that are never tested. The last
+    of the returned training sets is the union of the others.
+    """
     training_only_fold = len(splits)
     unused_fold = training_only_fold + 1
     n_folds = unused_fold + 1
@@ -135,7 +139,10 @@ class _FoldMoments(EncodedQuery[folds.FoldStatistics]):
     is_aggregate = True
 
     def evaluate(self, block: EncodedBlock) -> folds.FoldStatistics:
-        """Return `Moments` in place of `Statistics`, since `FoldStatistics` can add up either."""
+        """Compute the unweighted moments of the features in each fold of a block.
+
+        `FoldStatistics` normally holds `Statistics`, but it adds up `Moments` just as well.
+        """
         moments: list[Any] = [None] * self.n_folds
         n_rows = np.zeros(self.n_folds)
         for fold, rows in folds.fold_rows(block.get_held_out().fold):
@@ -287,7 +294,10 @@ class _JointSearch:
     def _measure_scales(
         self, fold_encoder: folds.FoldEncoder, problem: Problem
     ) -> Sequence[Array | None]:
-        """Return the `TrainingSet.scale` of each set. If X was scaled, this takes a pass."""
+        """Return each training set's feature standard deviations, relative to those of all rows.
+
+        This takes a pass. If X was not standardized, there is no pass and each entry is None.
+        """
         training_folds = self._layout.training_folds
         if self._scale is None:
             return [None] * len(training_folds)
@@ -324,7 +334,8 @@ def _is_summable(metric: str | None, summary: DataSummary, y: NDArray[Any]) -> b
     """
     if metric == "neg_log_loss":  # scikit-learn raises an error if a class is missing
         return len(np.unique(y)) == len(summary.classes)
-    if metric in ("r2", "score") and not len(summary.classes):
+    is_regression = not len(summary.classes)
+    if metric in ("r2", "score") and is_regression:
         # R2 sums squares around the mean of all rows, which loses precision if the test set lies
         # far from that mean.
         y = y.astype(np.float64)
@@ -375,6 +386,7 @@ def _compute_scales(
         moments: Any = fold_moments.add_folds(set_folds)
         varies = moments.maximum > moments.minimum
         varies_enough = moments.scatter > _MIN_VARIATION**2 * moments.sum_of_squares()
+        # A column may only seem constant, if dividing by a large scale has merged its values.
         is_accurate = np.where(varies, varies_enough, overall_std < _MAX_SCALE)
         if not is_accurate.all():
             raise IncompatibleError("outliers among the test rows dominate the scale of a column")

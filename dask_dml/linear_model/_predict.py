@@ -158,6 +158,7 @@ class FittedLinearModel(Estimator):
         return self._score(X, y, weight)
 
     def _score(self, X: Any, y: Any, weight: Any) -> float:
+        """Return R2, which is the explained deviance of the squared error."""
         if is_dask_collection(y):
             return self._explained_deviance(X, y, weight, lambda y, mean: (y - mean) ** 2)
         return float(RegressorMixin.score(self, X, y, weight))

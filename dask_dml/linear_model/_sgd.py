@@ -219,7 +219,8 @@ class _StochasticDescent(LinearEstimator):
         For `partial_fit`, it runs one epoch, and continues from the last call's step and state.
         """
         class_weight, encoder = self._encode(summary, is_partial)
-        coef_shape = len(class_weight), len(run.source.feature_names)
+        n_outputs = len(class_weight)
+        coef_shape = n_outputs, len(run.source.feature_names)
         theta = self._initial_parameters(coef_shape, coef, intercept)
         schedule = self._make_schedule(run, summary, seed)
         rule = self._step_rule(summary, schedule)
@@ -517,7 +518,7 @@ class SGDClassifier(_StochasticDescent, LinearClassifier):
         class_counts = summary.class_rows
         if is_partial:
             classes = self.classes_
-            class_counts = np.ones(len(self.classes_))
+            class_counts = np.ones(len(self.classes_))  # placeholders, as "balanced" is refused
             unknown = [label for label in summary.classes.tolist() if label not in classes]
             if unknown:
                 raise DataError(
