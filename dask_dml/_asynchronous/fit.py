@@ -58,8 +58,9 @@ def fit_asynchronously(
         try:
             reporter.fetch()  # The first request starts the clock of the rendezvous.
             training_round = executor.follow(TrainingQuery(trainer, handle.network), reporter.poll)
-            reporter.fetch()
+            reporter.fetch()  # collects the sweeps since the last poll
         except _CallbackError as wrapper:
+            # Raise the callback's error with its own cause, and without the wrapper as context.
             raise wrapper.error from wrapper.error.__cause__
         finally:
             # Neither Dask nor a thread pool can cancel a running task, so the peers must be told.
@@ -122,10 +123,12 @@ class _SweepReporter:
 
     def poll(self) -> None:
         """Report the sweeps that have ended since the last call."""
-        self._watchdog.check(self.fetch(), time.monotonic())
+        status = self.fetch()  # also adds the new sweeps to `_pending`
+        self._watchdog.check(status, time.monotonic())
         if not self._busy_fractions:  # All workers are gone, and a round needs at least one.
             return
         watch = Stopwatch()
+        # Slow callbacks must not keep the executor from handling faults, so the time is limited.
         while self._pending and watch.seconds < _CALLBACKS_S:
             sweep = self._pending.popleft()
             try:
@@ -153,12 +156,14 @@ class _SweepReporter:
             )
             self._rounds.add_sweep(self._what, sweep, cost)
 
+        # The last sweep is always taken from `result`, even if a lost peer had got further.
         for sweep in self._pending:
             if sweep.number < last_number:
                 report(sweep)
-        # The history ends with the result, even if a lost peer had got further. Sweeps that no
-        # heartbeat has told of share the remaining time and passes equally.
-        for number in range(min(self._next_number, last_number), n_sweeps):
+        # The last sweep, and any that no heartbeat has brought, share the remaining time and passes
+        # equally.
+        first_remaining = min(self._next_number, last_number)
+        for number in range(first_remaining, n_sweeps):
             n_left = n_sweeps - number
             sweep = Sweep(
                 number=number,
@@ -169,7 +174,11 @@ class _SweepReporter:
             report(sweep)
 
     def _take_cost(self, sweep: Sweep) -> RoundResult[None]:
-        """Return what was spent since the previous sweep, and add it to the totals."""
+        """Return the time, passes and traffic of a sweep, and mark them as reported.
+
+        Each is the total at the end of the sweep, minus what has been reported. Traffic and busy
+        time are estimated from average rates, which change, so the differences are clipped.
+        """
         seconds = max(sweep.ended_s - self._reported_s, 0.0)
         passes = max(sweep.passes - self._reported_passes, 0.0)
         nbytes = max(round(self._bytes_per_s * sweep.ended_s) - self._reported_bytes, 0)
@@ -204,14 +213,14 @@ def _list_step_faults(result: TrainingResult, total_s: float, run_id: str) -> li
         )
         events.append(overshoot)
     for worker, n_late in result.n_late.items():
-        n_changes = result.n_changes[worker]
+        n_updates = result.n_changes[worker]
         stale_updates = FaultEvent(
             time_s=time.time(),
             kind=TOO_LATE,
             worker=worker,
-            evidence=f"{n_late} of its {n_changes} updates were too stale to be applied",
+            evidence=f"{n_late} of its {n_updates} updates were too stale to be applied",
             action="discarded",
-            cost_s=total_s * n_late / n_changes,
+            cost_s=total_s * n_late / n_updates,
             run=run_id,
         )
         events.append(stale_updates)

@@ -191,6 +191,8 @@ class Rendezvous:
         else:
             # A key range gets its hosts when a peer first asks for it.
             self._hosts.setdefault(values.get("key_range", 0), [])
+        # A peer that was reported for a timeout has turned out to be alive, so replies get more
+        # time from now on.
         was_merely_slow = sender in self._silent and sender not in self._unreachable
         if was_merely_slow:
             self._reply_s = min(2.0 * self._reply_s, _MAX_REPLY_S)
@@ -238,8 +240,9 @@ class Rendezvous:
         """
         if accused not in self._peers:
             return
-        # A peer that has contacted us since it was last unreachable is alive, but cut off.
-        is_blocked = accused in self._unreachable and accused not in self._silent
+        # Contacting us takes a peer off `_silent`, but not off `_unreachable`. So a peer that is
+        # only in the latter is alive, but cut off from other peers.
+        is_alive_but_cut_off = accused in self._unreachable and accused not in self._silent
         self._silent.add(accused)
         # Replace the peer as a parameter-server host now, since its state will be out of date.
         self._choose_hosts()
@@ -253,7 +256,7 @@ class Rendezvous:
         self._last_error_s = now_s
         if since_last_error_s > _BLOCKED_RESET_S:
             self._blocked_s = 0.0
-        elif is_blocked:
+        elif is_alive_but_cut_off:
             self._blocked_s += since_last_error_s
         self._unreachable.add(accused)
         if self._blocked_s > _BLOCKED_S and accuser in self._peers:
@@ -271,7 +274,7 @@ class Rendezvous:
         If a primary is lost, its replica becomes the primary and another peer becomes the replica.
         """
         active = [number for number in self._peers if number not in self._silent]
-        for hosts in self._hosts.values():
+        for hosts in self._hosts.values():  # Each list is updated in place; its primary is first.
             hosts[:] = [number for number in hosts if number in active]
             # Vacancies go to the peers that host the fewest shards.
             n_as_primary = Counter(
@@ -292,7 +295,7 @@ class Registration:
     """
 
     def __init__(self, worker: str, address: str, blocks: tuple[int, ...]) -> None:
-        self.number = -1
+        self.number = -1  # until the rendezvous assigns one in `join`
         self.view = View()
         self.sweep_log = SweepLog()
         self.result: Message | None = None
@@ -318,7 +321,8 @@ class Registration:
             peers = self.view.peers
             held_blocks = {block for peer in peers for block in peer.blocks}
             is_active = any(peer.number == self.number for peer in peers)
-            if held_blocks.isdisjoint(self.blocks):
+            are_own_blocks_orphaned = held_blocks.isdisjoint(self.blocks)
+            if are_own_blocks_orphaned:
                 yield from self.join()
             elif len(held_blocks) >= n_blocks and is_active:
                 return

@@ -60,7 +60,8 @@ class ServerState(ABC):
         values = message.values
         peer = values["member"]
         if "blocks" in values:
-            # A peer announces its blocks, and takes them over from those that joined before it.
+            # A peer announces its blocks, and takes them over from those that joined before it,
+            # which have lower numbers.
             blocks = [block for block in values["blocks"] if self._holders[block] < peer]
             self._holders[blocks] = peer
             return bool(blocks)
@@ -73,6 +74,7 @@ class ServerState(ABC):
         """Whether a peer can proceed without waiting for slower peers."""
         if self.result is not None or peer not in self._holders or self._staleness is None:
             return True
+        # How many reports the peer's next block is ahead of the slowest block.
         lead = self._n_reports[self._choose_block(peer)] - self._n_reports.min()
         return bool(lead < self._staleness)
 
@@ -156,8 +158,10 @@ class ServerHost:
             return self._receive_copy(message)
         if not self._is_primary:
             return _MOVED
-        if message.kind == "update" and self.state.update(message):
-            yield from self._record_update(message)
+        if message.kind == "update":
+            was_applied = self.state.update(message)
+            if was_applied:
+                yield from self._record_update(message)
         is_still_primary = yield from self._replicate()
         if not is_still_primary:
             return _MOVED
@@ -181,10 +185,10 @@ class ServerHost:
         registration = self._registration
         peer = message.values["member"]
         is_ready = yield Until(lambda: self.state.is_ready(peer), HOLD_S)
-        if not is_ready or self.state.result is not None:
-            # If the fit finished during the wait, the replica does not have the result yet. We tell
-            # the requesting peer to retry instead of sending it the result: that peer may be this
-            # very process, which would then exit before replicating.
+        # If the fit finished during the wait, the replica does not have the result yet. The sender
+        # may be this very process, which would exit on getting it. So it has to ask again too.
+        has_just_finished = self.state.result is not None
+        if not is_ready or has_just_finished:
             if peer == registration.number:
                 # This process may have been marked as inactive, and can only find out by asking.
                 yield from registration.renew()
@@ -218,7 +222,8 @@ class ServerHost:
                 self._needs_snapshot = True
                 self._unconfirmed = []
             if replica is None:
-                # Another process may have become the primary while this one was stalled.
+                # Another process may have become the primary while this one was stalled. With no
+                # replica to tell us, we ask the rendezvous.
                 generation_before = registration.view.generation
                 yield from registration.renew()
                 if generation_before == registration.view.generation:
@@ -239,11 +244,13 @@ class ServerHost:
 
     def _send_copy(self, replica: Peer) -> Program[None]:
         """Send the replica its missing updates, or a snapshot of the whole state."""
+        # More updates may be appended to this list while we wait for the reply.
         unconfirmed = self._unconfirmed
         n_sent = len(self._unconfirmed)
         values = {
             "key_range": self._key_range,
             "generation": self._registration.view.generation,
+            # How many updates the replica must already have for these to follow on.
             "after": _SNAPSHOT if self._needs_snapshot else self._n_updates - n_sent,
             "n_updates": self._n_updates,
         }
@@ -275,7 +282,7 @@ class ServerHost:
         received = [decode_message(array.tobytes()) for array in message.arrays.values()]
         if values["after"] == _SNAPSHOT:
             self.state.load(received[0])
-        elif values["after"] == self._n_updates:
+        elif values["after"] == self._n_updates:  # They begin where our updates end.
             for update in received:
                 self.state.update(update)
         else:

@@ -82,6 +82,8 @@ class _DescendingPeer:
             gossip.log_sweeps(self._state.progress.objectives)
             query = self._descent.ask(self._state)
             sums = yield from self._sum_blocks(query, gossip.this_peer)
+            # Each group's leader adds up its members' sums, averages them with the other leaders,
+            # and hands the mean back to its members.
             if gossip.is_leader:
                 sums = yield from gossip.sum_group(sums)
                 mean = yield from gossip.mix(sums, n_mixings)
@@ -105,7 +107,8 @@ class _DescendingPeer:
 
     def _advance(self, query: LocalSteps, peer_mean: Array) -> None:
         """Update the state, given the mean over all peers of the vectors from `_sum_blocks`."""
-        # The numbers of rows were averaged too, so the ratios are means over the rows.
+        # The vector is [n_rows, *losses, *parameters], with the last two weighted by `n_rows`. All
+        # were averaged alike, so dividing by `n_rows` gives means over all rows.
         n_rows = peer_mean[0]
         losses, parameters = np.split(peer_mean[1:] / n_rows, [len(self._state.losses)])
         parameters = parameters.reshape(self._state.parameters.shape)

@@ -44,6 +44,7 @@ class SweepLog:
         Call this only if training continues. The last sweep reaches the driver with the result.
         """
         for number in range(len(self.sweeps), len(objectives)):
+            # `passes` is the total so far, to which all sweeps are taken to contribute equally.
             passes_then = passes * (number + 1) / len(objectives)
             sweep = Sweep(number, float(objectives[number]), passes_then, time.perf_counter())
             self.sweeps.append(sweep)
@@ -99,10 +100,11 @@ class ProgressBoard:
         to the time since training began.
         """
         elapsed_s = self._now() - self._started_s
+        # A peer's first heartbeat fixes the offset between its clock and ours.
         offset_s = self._offsets_s.setdefault(heartbeat.address, elapsed_s - heartbeat.sent_s)
         self._latest[heartbeat.address] = heartbeat
         sweeps = [Sweep._make(fields) for fields in heartbeat.sweeps]
-        has_reporter = self._reporter in self._latest
+        has_reporter = self._reporter in self._latest  # Lost peers are removed from `_latest`.
         if sweeps and not has_reporter:
             # If the previous reporter was lost, training may have resumed from an earlier sweep.
             self._next_number = min(self._next_number, sweeps[-1].number + 1)

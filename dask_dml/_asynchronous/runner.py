@@ -275,7 +275,8 @@ class PeerRunner:
     def _run(self, program: Program[T]) -> T:
         """Carry out a program's instructions until it returns, and return its result.
 
-        The lock is held while the program's own code runs, and released during each instruction.
+        The programs of a peer take turns: the lock `_turn` is held while a program's own code runs,
+        and released during each instruction.
         """
         instruction_result: object = None
         with self._turn:
@@ -288,7 +289,7 @@ class PeerRunner:
                     return returned
                 finally:
                     self.busy_s += watch.seconds  # includes the parameter server's computation
-                    self._turn.notify_all()
+                    self._turn.notify_all()  # Another program's `Until` may now be fulfilled.
                 if self._has_ended.is_set():
                     raise self._error or StaleRunError("the fit of this task was interrupted")
                 if isinstance(instruction, Until):
@@ -373,7 +374,8 @@ class TrainingQuery(Query[PeerResult]):
         # A step that is too large may overflow before it is rolled back, which is harmless.
         with single_threaded_blas(), np.errstate(over="ignore", invalid="ignore"):
             result = runner.train(self.trainer)
-        # `TreeSum` needs a leaf, at level 0, for each block. Only the first counts the traffic.
+        # The executor expects an answer for each block, keyed by (level 0, block number), and adds
+        # them up. So only the first carries this peer's traffic.
         first, *others = blocks_by_number
         nodes = [((0, first), PeerResult(result, runner.nbytes))]
         nodes += [((0, number), PeerResult(result)) for number in others]

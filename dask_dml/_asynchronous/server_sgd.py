@@ -80,17 +80,20 @@ class AsynchronousDescent:
         """How the first epoch is divided, and how later ones are. Each part gives one update."""
         schedule = self.descent.schedule
         steps_so_far = self.descent.query.stop
-        return schedule.divide_epoch(0, steps_so_far), schedule.divide_epoch(
-            1, steps_so_far + schedule.n_steps
-        )
+        first_epoch_parts = schedule.divide_epoch(0, steps_so_far)
+        later_epoch_parts = schedule.divide_epoch(1, steps_so_far + schedule.n_steps)
+        return first_epoch_parts, later_epoch_parts
 
     def get_part(self, number: int) -> Part:
-        """Return the rows of a block's n-th update."""
-        first_epoch, later_epoch = self._parts
-        if number < len(first_epoch):
-            return first_epoch[number]
-        n_later_epochs, index = divmod(number - len(first_epoch), len(later_epoch))
-        return later_epoch[index]._replace(epoch=1 + n_later_epochs)
+        """Return the part of an epoch that a block trains on for its update ``number``.
+
+        Updates are numbered from 0 across all epochs. The epochs after the first are divided alike.
+        """
+        first_epoch_parts, later_epoch_parts = self._parts
+        if number < len(first_epoch_parts):
+            return first_epoch_parts[number]
+        n_later_epochs, index = divmod(number - len(first_epoch_parts), len(later_epoch_parts))
+        return later_epoch_parts[index]._replace(epoch=1 + n_later_epochs)
 
     def count_steps(self, number: int) -> float:
         """Return the SGD steps that go into a block's n-th update, summed over all blocks."""
@@ -117,7 +120,11 @@ class _RangeHosts:
         self._datagrams: dict[int, Message] = {}  # the latest one from each block
 
     def handle(self, message: Message) -> Program[Message]:
-        """Reply to a message. An update in a datagram is kept until its report arrives."""
+        """Pass a message to the host of its key range, and return the reply.
+
+        With UDP, an update comes in two parts: the change in a datagram, and then a report by TCP.
+        The datagram is kept here, and merged into the report that has the same number.
+        """
         values = message.values
         is_datagram = message.kind == "change"
         if is_datagram:
@@ -172,7 +179,8 @@ class _DescendingWorker:
     def _perform(self, task: Message) -> Program[Message]:
         """Gather the parameters and do a task. Return the next task, or the result of the fit."""
         slices = [task.arrays["state"]]
-        # The other servers apply the previous update only if the leading server has accepted it.
+        # The request for the other slices also delivers our previous update. Their servers apply it
+        # ("update") only if the leading server has, and otherwise ignore it ("next").
         kind = "update" if self._is_update_accepted else "next"
         for server, columns in zip(self._other_servers, self._fit.key_ranges[1:], strict=True):
             reply = yield from server.call(kind, self._report, self._slice_update(columns))
@@ -192,7 +200,7 @@ class _DescendingWorker:
         part = self._fit.get_part(task["number"])
         query = self._fit.descent.make_query(parameters, task["clock"], task["eta"], part)
         sums = yield from take_steps(query, task["block"], worker)
-        n_rows = max(sums.n_rows, 1)
+        n_rows = max(sums.n_rows, 1)  # The fields of `sums` are multiplied by the number of rows.
 
         self._prepare_update(task, change=sums.state / n_rows - parameters)
         arrays = {
@@ -225,7 +233,7 @@ class _DescendingWorker:
         if self._fit.is_quantized:
             self._payload, self._scales = _quantize(exact)
         else:
-            self._payload = exact
+            self._payload = exact  # `_scales` stays 1.
         sent = self._payload * self._scales[:, None, None]
         self._last_changes[block] = _BlockChange(exact, sent)
         self._report = {name: task[name] for name in ("block", "number", "clock", "weight")}
@@ -255,6 +263,7 @@ class KeyRangeState(ServerState):
         """Do nothing, since only the first server knows the objective."""
 
     def _take_report(self, message: Message) -> bool:
+        """Apply a block's update. Return False if it, or a later one, was already applied."""
         block = message.values["block"]
         number = message.values["number"]
         if number < self._n_reports[block]:
@@ -294,6 +303,7 @@ class LeadingRangeState(KeyRangeState):
         self._n_late: dict[str, int] = {}
 
     def log_sweeps(self, log: SweepLog) -> None:
+        """Log the completed epochs, unless training is over: the result then carries them."""
         if not self._progress.reason:
             objectives = self._progress.objectives
             log.update(objectives, passes=len(objectives))
@@ -302,9 +312,9 @@ class LeadingRangeState(KeyRangeState):
         return self, self._progress
 
     def _take_report(self, message: Message) -> bool:
-        """Take a block's next report, and return False for any other.
+        """Process a worker's report on a block. Return False if it is out of sequence.
 
-        A stale report is counted and gives True, but its update is discarded.
+        A report whose parameters were too old is counted and gives True, but is not applied.
         """
         if self._progress.reason:
             # Training is over. Only the assembled parameters are missing; see `_next_task`.
@@ -325,7 +335,8 @@ class LeadingRangeState(KeyRangeState):
             return True
 
         self._apply_report(block, message)
-        if self._clock >= self._epoch_end and self._n_reports.all():
+        has_every_block_reported = self._n_reports.all()
+        if self._clock >= self._epoch_end and has_every_block_reported:
             self._end_epoch()
         return True
 
@@ -334,6 +345,7 @@ class LeadingRangeState(KeyRangeState):
         values = message.values
         arrays = message.arrays
         self._n_reports[block] += 1
+        # `_rates` counts each block's recent reports, by letting older ones fade.
         decay = 1.0 - 1.0 / (_RATE_WINDOW * len(self._rates))
         self._rates *= decay
         self._rates[block] += 1.0
@@ -345,6 +357,10 @@ class LeadingRangeState(KeyRangeState):
         self._clock += values["weight"] * self._fit.count_steps(values["number"])
 
     def _end_epoch(self) -> None:
+        """Record the epoch's loss, and finish the fit if there is a reason to stop.
+
+        With several servers, a worker must first assemble the parameters; `_next_task` asks it to.
+        """
         descent = self._fit.descent
         self._epoch_end = self._clock + descent.schedule.n_steps
         mean_losses = self._fit.fractions @ self._losses

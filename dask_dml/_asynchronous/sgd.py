@@ -51,7 +51,8 @@ def run_sgd_on_workers(
         )
     else:
         trainer = PeerDescent(descent, plan.mixing, plan.grouping)
-    result = fit_asynchronously(trainer, executor, plan.transport, Rounds(run, emit, passes=1.0))
+    rounds = Rounds(run, emit, passes=1.0)  # The data summary took one pass.
+    result = fit_asynchronously(trainer, executor, plan.transport, rounds)
 
     progress = replace(initial_state.progress, objectives=result.objectives, reason=result.reason)
     progress.check_finite()

@@ -53,6 +53,7 @@ class TrainingPlan:
 
     def __post_init__(self) -> None:
         _check_option("topology", self.topology, _ALLOWED)
+        # The topology limits the consistencies, and each of those limits the transports.
         consistencies = _ALLOWED[self.topology]
         context = f"topology={self.topology!r}"
         _check_option("consistency", self.consistency, consistencies, context)
@@ -67,7 +68,8 @@ class TrainingPlan:
     def _check_staleness(self) -> None:
         staleness = self.staleness
         is_bounded = self.consistency == "bounded"
-        if is_bounded != (staleness is not None):
+        has_staleness = staleness is not None
+        if is_bounded != has_staleness:
             raise IncompatibleError(
                 f"Runtime(consistency={self.consistency!r}, staleness={staleness!r}): staleness is "
                 "a number of steps for consistency='bounded', and None for others"
@@ -166,7 +168,7 @@ def check_mixing(mixing: object, rule: str) -> Mixing:
         weights /= weights.sum(axis=1, keepdims=True)
         if rule != "plain":
             weights /= weights.sum(axis=0)
-    remaining = contraction(weights)
+    remaining = contraction(weights)  # the fraction of the peers' disagreement left after a round
     if remaining > 1.0 - _TOLERANCE:
         raise ValueError(
             f"{name} never lets all peers agree: connect each peer with every other, directly or "
@@ -193,8 +195,9 @@ def _as_weight_matrix(mixing: object, name: str) -> Array:
         ) from None
     if weights.ndim != 2 or len(weights) != weights.shape[1] or not len(weights):
         raise ValueError(f"{name} must have shape (N, N) for N peers, got {weights.shape}")
-    if not np.all(weights >= 0.0):
-        i, j = np.argwhere(~(weights >= 0.0))[0]
+    is_valid = weights >= 0.0  # False for NaN too
+    if not np.all(is_valid):
+        i, j = np.argwhere(~is_valid)[0]
         raise ValueError(f"{name} must have no weight below 0, got w[{i}, {j}] = {weights[i, j]}")
     return weights
 
@@ -208,7 +211,8 @@ def _check_sums(weights: Array, rule: str, name: str) -> None:
         sums_by_axis["column"] = weights.sum(axis=0)
     for axis_name, sums in sums_by_axis.items():
         worst = int(abs(sums - 1.0).argmax())
-        if not abs(sums[worst] - 1.0) <= _TOLERANCE:
+        is_close_to_one = abs(sums[worst] - 1.0) <= _TOLERANCE
+        if not is_close_to_one:
             raise ValueError(
                 f"{name} must have {axis_name}s that sum to 1 for rule={rule!r}, but {axis_name} "
                 f"{worst} sums to {sums[worst]:.6g}"

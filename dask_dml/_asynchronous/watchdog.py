@@ -38,17 +38,17 @@ class Watchdog:
 
     def check(self, status: TrainingStatus | None, now_s: float) -> None:
         """Examine the latest status, which is None if the rendezvous did not reply."""
-        cause = self._explain_stall(status)
+        stall_cause = self._explain_stall(status)  # "" if the fit is making progress
         if status is not None:
             self._steps = status.steps
-        if not cause or self._is_peer_on_its_way(status, now_s):
+        if not stall_cause or self._is_peer_on_its_way(status, now_s):
             self._stalled_since_s = None
             self._has_warned = False
             return
         if self._stalled_since_s is None:
             self._stalled_since_s = now_s
         stalled_s = now_s - self._stalled_since_s
-        message = f"run {self._run_id} has made no progress for {stalled_s:.0f} s: {cause}"
+        message = f"run {self._run_id} has made no progress for {stalled_s:.0f} s: {stall_cause}"
         if stalled_s > self._limit_s:
             advice = (
                 f"To wait longer, set FaultPolicy(wait_for_workers_s=...) above {stalled_s:.0f}"
@@ -74,8 +74,10 @@ class Watchdog:
         if status is None:
             return "the scheduler does not reply. Check its load and its logs"
         n_joined_blocks = status.n_blocks
+        if status.sweeps:  # Some have ended since the last check.
+            return ""
         # Until a peer has joined, there are only ordinary tasks, which the executor supervises.
-        if status.sweeps or n_joined_blocks == 0:
+        if n_joined_blocks == 0:
             return ""
         if n_joined_blocks < self._n_blocks:
             return (
@@ -83,7 +85,8 @@ class Watchdog:
                 "not started to train, and all must run at the same time. Free the workers' "
                 "threads and resources, or train synchronously"
             )
-        if status.is_computing or status.steps != self._steps:
+        has_stepped_since_last_check = status.steps != self._steps
+        if status.is_computing or has_stepped_since_last_check:
             return ""
         return (
             "all workers are waiting for each other's messages. Check the network between them, or "

@@ -120,7 +120,7 @@ class MQTransport(Transport):
                 ping_interval=_PING_S,
                 error_cb=self._note_error,
             )
-            for subject in (self.address, f"{self.address}.*"):
+            for subject in (self.address, f"{self.address}.*"):  # for requests, and for replies
                 await self._client.subscribe(subject, cb=self._receive)
             # `flush` pings the server and waits for its reply. The first ping may be sent before
             # the subscriptions, so only a second one guarantees that they are active.
@@ -163,6 +163,7 @@ class MQTransport(Transport):
                 return
         else:
             message = None  # This is the broker's notice that the request has no subscriber.
+        # A reply arrives on the subject of its call, and a request on this transport's address.
         future = self._pending_replies.get(fragment.subject)
         if future is not None and not future.done():
             future.set_result(message)
@@ -174,10 +175,12 @@ class MQTransport(Transport):
 
         Until then the result is None, as it is for a fragment that fails authentication.
         """
+        # Together, the two subjects identify the message that the fragment belongs to.
         subjects = fragment.subject + fragment.reply
         if rejection := self._authenticator.verify(subjects, fragment.data):
             self.dropped[rejection] += 1
             return None
+        # A fragment holds a signature, the length of the whole message, and a piece of it.
         frame = self._incomplete.pop(subjects, bytearray())
         frame += fragment.data[MAC_HEADER_BYTES + LENGTH.size :]
         (message_bytes,) = LENGTH.unpack_from(fragment.data, MAC_HEADER_BYTES)

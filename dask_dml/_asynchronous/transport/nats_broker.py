@@ -112,7 +112,8 @@ class LocalBroker:
         if supervisor is None:
             return
         try:
-            # Closing the pipe is not enough, since a forked child of this process keeps it open.
+            # Any input tells the supervisor to kill the server and exit. Closing the pipe is not
+            # enough, since a forked child of this process keeps it open.
             supervisor.communicate(b"\n", _STOP_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             with suppress(psutil.NoSuchProcess):

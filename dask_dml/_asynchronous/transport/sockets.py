@@ -137,7 +137,7 @@ class TCPClient:
         connection.settimeout(None)
         with self._lock:
             self._open.add(connection)
-        if self._is_closed:
+        if self._is_closed:  # `close` ran in the meantime, and may have missed this connection.
             self._close_connection(connection)
 
     def _close_connection(self, connection: socket.socket) -> None:
@@ -213,6 +213,7 @@ class TCPTransport(TCPClient, Transport):
         rejection = self._authenticator.verify(self.address, hello) if hello else ""
         if rejection:
             raise MessageError(f"it begins with {hello[:MAC_HEADER_BYTES]!r}, which is {rejection}")
+        # Signing this very greeting makes the answer useless for any other connection.
         accepted.sendall(self._authenticator.sign(hello.hex(), b""))
 
 
@@ -258,6 +259,7 @@ class UDPTransport(TCPTransport):
     """
 
     def __init__(self, host: str, handler: Handler, key: bytes) -> None:
+        # No thread listens for datagrams. They wait in the socket until a TCP request arrives.
         super().__init__(host, self._handle_after_datagrams, key)
         self._own_handler = handler
         self._datagram_lock = threading.Lock()
@@ -273,10 +275,10 @@ class UDPTransport(TCPTransport):
         """Send a request over TCP or, if the timeout is 0, a datagram that gets no reply."""
         if timeout_s > 0.0:
             return super().call(to, message, timeout_s)
-        host, _, port = to.split("|")
+        host, _tcp_port, udp_port = to.split("|")
         try:
             datagram = self._authenticator.sign(to, encode_message(message))
-            self._socket.sendto(datagram, (host, int(port)))
+            self._socket.sendto(datagram, (host, int(udp_port)))
         except OSError as error:
             self.dropped["not sent"] += 1
             logger.info("a datagram to %s was not sent: %s", to, error)
