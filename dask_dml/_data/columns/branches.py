@@ -82,6 +82,7 @@ class BranchOutput:
         if isinstance(surrogate, SurrogateSample):
             values = surrogate.to_numpy() * weight
             all_columns = list(range(surrogate.shape[1]))
+            # `rounded` changes no values. It marks them as inexact, which products may be.
             surrogate = surrogate.derive(values, all_columns, surrogate.columns).rounded()
         converter = compose_converters(self.converter, weigh)
         return BranchOutput(self.frame, converter, weigh(self.meta), surrogate)
@@ -160,7 +161,8 @@ def join_features(
     if any(isinstance(converter, Delayed) for converter in converters):
         converters = delayed(converters, pure=True)
 
-    # An array would lose the dtypes of text and integers, so these also get a DataFrame.
+    # An array would lose the dtypes of text and integers. With text, the result is a DataFrame.
+    # With integers, it is an array that carries that DataFrame as `typed_frame`.
     typed_frame = None
     is_numeric = not any(map(has_non_numeric_values, metas))
     if layout == "dense" and (not is_numeric or any(map(has_integers, metas))):
@@ -240,6 +242,7 @@ def _join_inputs(frames: Sequence[dd.DataFrame]) -> dd.DataFrame:
 
 def _join_partitions(*parts: pd.DataFrame) -> pd.DataFrame:
     """Put the input partitions of all transformers side by side; `_apply_branches` undoes this."""
+    # The columns are numbered, since several transformers may take the same one.
     names = map(str, range(sum(part.shape[1] for part in parts)))
     joined = stack_frames(parts, parts[0].index, names)
     joined.attrs = {"branches": [part.attrs for part in parts]}

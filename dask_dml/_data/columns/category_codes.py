@@ -49,6 +49,7 @@ def detect_categorical_features(
     """
     if _get_categories(X):
         table = get_table_meta(X)
+        # Combine the chosen columns with those that the dataset stores as codes.
         masks = [
             detect_categorical_features(table, names=None, chosen=chosen),
             detect_categorical_features(table, names=None, chosen="from_dtype"),
@@ -99,7 +100,8 @@ def get_table_meta(X: Any) -> Any:
     if not categories:
         return X
     sizes = tuple(map(len, categories.values()))
-    numbers = np.empty((0, X.n_columns - sum(sizes)))
+    n_numeric = X.n_columns - sum(sizes)  # `n_columns` counts each category as a column.
+    numbers = np.empty((0, n_numeric))
     codes = np.empty((0, len(sizes)), np.int32)
     return as_table(CategoricalBlock(numbers, codes, sizes), X.feature_names, list(categories))
 
@@ -154,15 +156,17 @@ class FrameCategories:
             if is_category is None or getattr(X, "dtype", None) != np.dtype(object):
                 return cls({})
             X = pd.DataFrame(X)
-        meta = X._meta if is_dask_frame(X) else X
-        columns = _list_columns_to_encode(meta, is_category)
+        # The categories come from the values of a pandas frame. For a Dask frame, `categorize` puts
+        # them into the dtypes of its empty `_meta`.
+        local_frame = X._meta if is_dask_frame(X) else X
+        columns = _list_columns_to_encode(local_frame, is_category)
         if is_dask_frame(X):
-            labels = [meta.columns[column] for column in columns]
+            labels = [local_frame.columns[column] for column in columns]
             with using_cluster():
-                meta = X.categorize(labels, index=False)._meta
+                local_frame = X.categorize(labels, index=False)._meta
         category_names = {}
         for column in columns:
-            _, categories = factorize(meta.iloc[:, column])
+            _, categories = factorize(local_frame.iloc[:, column])
             category_names[column] = as_text(categories).to_pylist()
         return cls(category_names)
 
@@ -217,6 +221,7 @@ class FrameCategories:
             if column >= frame.shape[1]:
                 break  # the number of columns is checked later
             encoded = self._read_codes(column, frame.iloc[:, column]).astype(np.float32)
+            # If nothing matches, the caller may have passed codes in place of categories.
             if np.isnan(encoded).all():
                 self._refuse_codes(frame.iloc[:, column], column)
             frame.isetitem(column, encoded)
@@ -233,9 +238,10 @@ class FrameCategories:
         arrays = column_arrays(X)
         encoded = np.empty((len(X), len(arrays)))
         for j, array in enumerate(arrays):
-            if j in self.names and isinstance(array, pd.Categorical):
+            was_categorical = j in self.names
+            if was_categorical and isinstance(array, pd.Categorical):
                 encoded[:, j] = self._get_recoding(j, array.dtype)[array.codes]
-            elif j not in self.names and type(array) is np.ndarray and array.dtype.kind == "f":
+            elif not was_categorical and type(array) is np.ndarray and array.dtype.kind == "f":
                 encoded[:, j] = array
             else:
                 return None
@@ -283,6 +289,7 @@ class FrameCategories:
         chunks = (X.chunks[0], (len(names),))
         meta = np.empty((0, 0))
         vars(encoded).update(
+            # `encode` may be a Delayed, which Dask resolves only if it is an argument.
             X=da.map_blocks(call, encode, X, chunks=chunks, meta=meta),
             feature_names=names,
             grid=BlockGrid(dataset.grid.row_chunks, (len(names),)),

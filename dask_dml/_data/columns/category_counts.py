@@ -47,10 +47,11 @@ class CategoryCounts:
 
     @classmethod
     def of_rows(cls, categories: FactorizedColumn, target: TargetSums | None) -> CategoryCounts:
-        """Collect the categories of some rows. ``target`` has one set of sums for each row."""
+        """Count a column's categories, and add up ``target``, given row by row, for each."""
         codes, names, keys, counts = categories
         order = np.argsort(keys)
         if target is not None:
+            # The sets of rows are the categories by key, then uncounted rows, then missing values.
             n_sets = len(keys) + N_EXTRA_SETS
             set_of_code = np.empty(len(keys) + 1, np.int32)
             set_of_code[order] = np.arange(len(keys))
@@ -73,6 +74,7 @@ class CategoryCounts:
         keys = np.concatenate([self.keys, other.keys])
         order = np.argsort(keys, kind="stable")  # This merges two sorted runs in linear time.
         keys = keys[order]
+        # A category that both sides have is now a run of two equal keys.
         starts_run = np.ones(len(keys), bool)
         starts_run[1:] = keys[1:] != keys[:-1]
         run_starts = np.flatnonzero(starts_run)
@@ -95,12 +97,12 @@ class CategoryCounts:
     def _add_targets(
         self, other: CategoryCounts, positions: NDArray[np.intp], n_categories: int
     ) -> TargetSums | None:
-        """Add the target sums of those of the two that have any.
+        """Add up the target sums of ``self`` and ``other``; return None if neither has any.
 
         ``positions`` says where each category of ``self``, and then of ``other``, is in the result.
         """
         n_sets = n_categories + N_EXTRA_SETS
-        extra_sets = np.arange(n_categories, n_sets)
+        extra_sets = np.arange(n_categories, n_sets)  # for uncounted rows and missing values
         terms = []
         if self.target is not None:
             terms.append(self.target.spread(np.append(positions[: len(self)], extra_sets), n_sets))
@@ -119,11 +121,13 @@ class CategoryCounts:
         if not self.n_uncounted:
             return len(self)
         smallest = _merge_smallest(self.keys, self.evicted_keys)
-        if len(smallest) < _SKETCH_KEYS:
+        if len(smallest) < _SKETCH_KEYS:  # No key was cut off, so the count is exact.
             return len(smallest)
         # Keys are uniform below 2**64, so the k-th smallest of n is near k / n of that range.
         estimate = round((_SKETCH_KEYS - 1) * 2.0**64 / float(smallest[-1]))
-        return min(max(estimate, len(self)), len(self) + self.n_uncounted)
+        at_least = len(self)
+        at_most = len(self) + self.n_uncounted  # if each uncounted row has a value of its own
+        return min(max(estimate, at_least), at_most)
 
     @property
     def nbytes(self) -> int:
@@ -172,6 +176,7 @@ class CategoryCounts:
         evicted = np.flatnonzero(~is_kept)
         target = self.target
         if target is not None:
+            # The target sums of evicted categories are added to those of the uncounted rows.
             uncounted_set = n_categories
             missing_set = n_categories + 1
             destinations = np.full(len(self) + N_EXTRA_SETS, uncounted_set)
@@ -193,14 +198,15 @@ class CategoryCounts:
         category_nbytes = _CATEGORY_BYTES + np.diff(get_buffers(self.names).offsets)
         if self.target is not None:
             category_nbytes += self.target.set_nbytes[: len(self)]
-        # NumPy sorts 16-bit integers in linear time, and larger counts are too few to matter.
+        # Sort by descending count. Counts are capped at 16 bits, which NumPy sorts in linear time;
+        # few categories have more rows, so their order does not matter.
         rarity = -np.minimum(self.counts, np.iinfo(np.int16).max).astype(np.int16)
         cumulative_nbytes = np.cumsum(category_nbytes[np.argsort(rarity, kind="stable")])
         return int(np.searchsorted(cumulative_nbytes, limit_bytes, side="right"))
 
 
 def _merge_smallest(first: Keys, second: Keys) -> Keys:
-    """Return the smallest distinct keys of two sorted arrays."""
+    """Return the `_SKETCH_KEYS` smallest distinct keys of two sorted arrays, or all if fewer."""
     keys = np.sort(np.concatenate([first[:_SKETCH_KEYS], second[:_SKETCH_KEYS]]))
     is_first = np.ones(len(keys), bool)
     is_first[1:] = keys[1:] != keys[:-1]

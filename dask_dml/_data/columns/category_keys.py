@@ -51,6 +51,7 @@ def hash_names(names: pa.LargeStringArray) -> Keys:
     """Return the `hash_name` of each name."""
     data, offsets = get_buffers(names)
     keys = np.empty(len(names), np.uint64)
+    # Hash about `_PIECE_BYTES` of text at a time, so that temporary arrays stay in the CPU cache.
     cuts = np.searchsorted(offsets, np.arange(_PIECE_BYTES, len(data), _PIECE_BYTES))
     for start, stop in pairwise(sorted({0, *cuts.tolist(), len(names)})):
         piece = data[offsets[start] : offsets[stop]]
@@ -59,10 +60,14 @@ def hash_names(names: pa.LargeStringArray) -> Keys:
 
 
 def _hash_piece(data: NDArray[np.uint8], offsets: NDArray[np.int64]) -> Keys:
-    """Compute `hash_name` for all words of all names at once; see `StringBuffers`."""
+    """Return the `hash_name` of several names, by hashing all their 8-byte words at once.
+
+    Name i has the bytes ``data[offsets[i]:offsets[i + 1]]``.
+    """
     padded = np.concatenate([data, np.zeros(_WORD_BYTES, np.uint8)])
     # An overlapping view, whose entry i is the word that starts at byte i.
     word_at_byte: Keys = np.ndarray(len(data) + 1, "<u8", padded, strides=(1,))
+    # Each name's length in words is rounded up. Even an empty name has one word.
     n_words = np.maximum((np.diff(offsets) + _WORD_BYTES - 1) // _WORD_BYTES, 1)
     first_words = np.cumsum(n_words) - n_words
 
@@ -71,6 +76,7 @@ def _hash_piece(data: NDArray[np.uint8], offsets: NDArray[np.int64]) -> Keys:
     index_in_name = np.arange(len(name_of_word)) - first_words[name_of_word]
     starts = offsets[name_of_word] + _WORD_BYTES * index_in_name
     n_bytes_left = offsets[1:][name_of_word] - starts
+    # A name's last word may reach into the next name. The mask clears those bytes.
     words = word_at_byte[starts] & _BYTE_MASKS.take(n_bytes_left, mode="clip")
     salts = (n_bytes_left + 1).view(np.uint64) * GOLDEN_RATIO
     return np.add.reduceat(scramble(words ^ salts), first_words)

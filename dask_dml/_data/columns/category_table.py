@@ -35,14 +35,18 @@ class CategoryTable:
     values: NDArray[np.float32]
 
     def __post_init__(self) -> None:
-        shape = len(self.values), len(self.keys) + 2, len(self.features)
+        n_folds = len(self.values)
+        n_positions = len(self.keys) + 2  # The extra two are for missing and unseen values.
+        shape = n_folds, n_positions, len(self.features)
         check_arrays(np.uint64, (len(self.keys),), keys=self.keys)
         check_arrays(np.float32, shape, values=self.values)
-        require(len(self.values) and np.all(self.keys[:-1] <= self.keys[1:]), "keys")
+        are_keys_sorted = np.all(self.keys[:-1] <= self.keys[1:])
+        require(n_folds > 0 and are_keys_sorted, "keys")
 
     def locate_names(self, names: pa.LargeStringArray) -> NDArray[np.intp]:
         """Return the position of each name, or else that of its `plain_name`, or else `ABSENT`."""
         positions = self._locate_keys(hash_names(names))
+        # Unknown names get a second try in their plain spelling, such as "1067" for "01067".
         unknown = np.flatnonzero(positions == ABSENT)
         respelled, keys = hash_respelled(names.take(unknown))
         positions[unknown[respelled]] = self._locate_keys(keys)
@@ -62,6 +66,8 @@ class CategoryTable:
         if not isinstance(value, str) and is_missing_value(value):
             return MISSING_POSITION
         name = category_name(value)
+        # Try the name as it is, such as "01067", and then its plain spelling "1067" if that
+        # differs.
         for spelling in dict.fromkeys([name, plain_name(name)]):
             key = np.uint64(hash_name(spelling))
             position = int(self.keys.searchsorted(key))

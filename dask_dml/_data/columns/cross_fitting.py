@@ -38,7 +38,11 @@ def with_value_groups(frame: Any, summary: TableSummary) -> Any:
 def _add_value_groups(
     columns: pd.Index[Any], checksums: Sequence[tuple[int, int]], part: pd.DataFrame
 ) -> pd.DataFrame:
-    """Append the groups to a partition. Raise if its values have changed since the summary."""
+    """Append a column with each row's cross-fitting group, which is a hash of its values.
+
+    ``checksums`` has a pair for each partition as it was first read: of its categories, and of all
+    its values. Raises DataError if only the first of a pair still matches.
+    """
     frame = part[columns]  # The summary has not seen any further columns that a partition may have.
     hashes = FrameReader(frame).hash_rows()
     # The partition may hold other rows than it did, as after random sampling, which does no harm.
@@ -73,9 +77,12 @@ def _summarize_partition(
 
 
 def with_random_groups(frame: Any, y: Any, lengths: tuple[int, ...]) -> Any:
-    """Add the groups of `group_rows` to a DataFrame whose partitions have these ``lengths``."""
+    """Append a column with each row's random group for cross fitting, stratified by y.
+
+    ``lengths`` has the number of rows in each partition of a Dask DataFrame.
+    """
     if not is_dask_frame(frame):
-        return _add_random_groups(frame, y, 0)
+        return _add_random_groups(frame, y, 0)  # It counts as partition 0.
     import dask.dataframe as dd
 
     from dask_dml._compat.dask import per_partition, share_source
@@ -87,7 +94,7 @@ def with_random_groups(frame: Any, y: Any, lengths: tuple[int, ...]) -> Any:
         (frame,) = freeze_frames(frame)
         chunk_template = da.empty(sum(lengths), chunks=(lengths,))
         y = dd.from_dask_array(align_row_chunks(chunk_template, **lazy_arrays(y=y))["y"])
-    partition_numbers = per_partition(range(len(lengths)))
+    partition_numbers = per_partition(range(len(lengths)))  # They seed the random choice.
     meta = _append_groups(frame._meta, 0)
     return frame.map_partitions(
         _add_random_groups, y, partition_numbers, meta=meta, enforce_metadata=False

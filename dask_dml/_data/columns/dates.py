@@ -129,8 +129,10 @@ class TrainingPeriod:
             return nearest
         days_beyond = days - nearest
         is_outside = np.abs(days_beyond) > self.margin
-        if not self.repeats("month"):
+        spans_a_year = self.repeats("month")
+        if not spans_a_year:
             return np.where(is_outside, np.nan, nearest)
+        # The fewest whole years that lead back into the span, with some slack for leap years.
         n_years = np.ceil((np.abs(days_beyond) - LEAP_SHIFT_DAYS) / YEAR_DAYS).clip(min=1.0)
         shift_years = -np.sign(days_beyond) * n_years
         moved = np.clip(_move_by_years(days, shift_years), self.first, self.last)
@@ -142,6 +144,7 @@ class TrainingPeriod:
         ``varying`` names the date parts that vary in the training data. ``has_periods`` is set if
         the column is also split into time bins.
         """
+        # The day count is used unless the data spans a year (with time bins) or two months.
         needed_cycle = "month" if has_periods else DAY_OF_MONTH
         if not self.repeats(needed_cycle):
             return [DAYS]
@@ -164,6 +167,7 @@ def _move_by_years(days: Days, years: Days) -> Days:
     dates = np.floor(np.nan_to_num(days)).astype("M8[D]")
     months = dates.astype("M8[M]")
     moved_months = months + (12 * np.nan_to_num(years)).astype("m8[M]")
-    moved_dates = moved_months + (dates - months)
-    time_of_day = days % 1.0
+    days_into_month = dates - months
+    moved_dates = moved_months + days_into_month
+    time_of_day = days % 1.0  # NaN for a missing time, which makes the result NaN again
     return np.asarray(moved_dates.astype(np.int64) + time_of_day)

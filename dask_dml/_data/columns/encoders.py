@@ -141,6 +141,7 @@ class NumberEncoder:
 
     @cached_property
     def groups(self) -> Sequence[Sequence[str]]:
+        """The one-hot feature names, in at most one group: bins or categories, then "missing"."""
         names = [f"{self.column}={category_name(category)}" for category in self.categories]
         if self.edges:
             names = name_bins(self.column, list(map(category_name, self.edges)))
@@ -186,7 +187,11 @@ class NumberEncoder:
         return np.isnan(parsed)
 
     def _write_codes(self, values: NDArray[np.float64], is_missing: RowMask, codes: Codes) -> None:
-        """Write the code of each value's bin or category, or that of "missing", if there is one."""
+        """Write the code of each value's bin or category into ``codes``.
+
+        Missing values get the last code, if ``has_missing``. Values that match nothing keep
+        `NO_CATEGORY`, with which ``codes`` is filled beforehand.
+        """
         if self.edges:  # compare in float32, since the input to transform may be float32
             edges = np.array(self.edges, np.float32)
             bins = np.searchsorted(edges, values.astype(np.float32), side="right")
@@ -197,13 +202,16 @@ class NumberEncoder:
         if self.categories:
             sorted_values, category_codes = self._codes
             positions = _lookup_sorted(sorted_values, values)
-            codes[:, 0] = np.where(positions >= 0, category_codes[positions], codes[:, 0])
+            is_known = positions >= 0
+            codes[:, 0] = np.where(is_known, category_codes[positions], codes[:, 0])
 
     def _write_numbers(
         self, values: NDArray[np.float64], is_missing: RowMask, numbers: Numbers
     ) -> None:
+        """Write the standardized values, and their logarithms if wanted, into ``numbers``."""
         standardized = (values - self.center) / self.scale
         if self.logarithm is not None or self.categories:
+            # Outliers slow down the solver, and here other features can tell them apart.
             np.clip(standardized, -CLIP_STDS, CLIP_STDS, out=standardized)
         features = [standardized]
         if self.logarithm is not None:
@@ -329,20 +337,23 @@ class HighCardinalityEncoder:
         codes: Codes,
         row_groups: NDArray[np.int64] | None = None,
     ) -> RowMask:
-        """Encode a column; a table with several folds needs each row's group for cross fitting."""
+        """Write the features, and return which rows are missing or have an unknown category.
+
+        ``numbers`` gets the values from the table, and ``codes`` those of the frequent categories.
+        A table with several folds needs ``row_groups``, each row's group for cross fitting.
+        """
         if isinstance(values, list):  # A few rows are looked up one by one.
             positions = np.array(list(map(self.table.locate_value, values)), np.intp)
             if self.frequent is not None:
                 self.frequent.encode(values, numbers, codes)
         else:  # Each distinct name is looked up once. A missing value has the index -1.
             name_of_row, names = read_categories(values)
-            positions = np.append(self.table.locate_names(names), MISSING_POSITION).take(
-                name_of_row
-            )
+            position_of_name = np.append(self.table.locate_names(names), MISSING_POSITION)
+            positions = position_of_name.take(name_of_row)
             if self.frequent is not None:
                 codes[:, 0] = self.frequent.encode_names(names).take(name_of_row)
         numbers[:] = self.table.get_values(positions, row_groups)
-        is_absent = positions < 0
+        is_absent = positions < 0  # `ABSENT` or `MISSING_POSITION`
         if self.frequent is None:
             return is_absent
         return is_absent & self.frequent.is_unnamed(codes[:, 0])
@@ -404,6 +415,7 @@ class TimeEncoder:
 
     @cached_property
     def numbers(self) -> Sequence[str]:
+        """The names of the numeric features."""
         if self.is_plain:  # LightGBM rejects feature names that contain a colon, and alters spaces
             return [f"{self.column}.{part.replace(' ', '_')}" for part in (*self.parts, "days")]
         names = [f"days since {self.first}" if slope == DAYS else slope for slope in self.slopes]
@@ -413,6 +425,7 @@ class TimeEncoder:
 
     @cached_property
     def groups(self) -> Sequence[Sequence[str]]:
+        """The one-hot feature names: a group per date part, then time bins, then "missing"."""
         if self.is_plain:
             return ()
         ordered = self.ordered_groups
@@ -443,6 +456,7 @@ class TimeEncoder:
 
     @property
     def expected(self) -> str:
+        """A description of valid values, for messages about invalid ones."""
         first = np.datetime64(self.first, "D").item()
         form = "%Y-%m-%d" if self.form == ISO else self.form
         return f"times like {first.strftime(form)}"
@@ -452,6 +466,7 @@ class TimeEncoder:
         return read_times(values, self.zone, self.form)
 
     def encode(self, values: Column, numbers: Numbers, codes: Codes) -> RowMask:
+        """Write the features into ``numbers`` and ``codes``, and return which times are missing."""
         times = self.read(values)
         is_missing = np.isnat(times)
         days = dates.as_days(times)
@@ -466,6 +481,7 @@ class TimeEncoder:
         # A time outside the training period takes some features from a comparable time within it.
         counterparts = days if self.training is None else self.training.counterparts(days)
         for j, slope in enumerate(self.slopes):
+            # The day count stays within the training period, whereas trends go on beyond it.
             slope_days = counterparts if slope == DAYS else days
             feature = self._compute_slope(slope, slope_days, part_values)
             numbers[:, j] = np.where(np.isnan(slope_days), 0.0, feature)
@@ -473,22 +489,28 @@ class TimeEncoder:
         if self.periods:
             codes[:, len(self.parts)] = self._locate_periods(counterparts)
         if self.has_missing:
-            codes[is_missing, -1] = 0
+            codes[is_missing, -1] = 0  # "missing" is the only category of the last group.
         return is_missing
 
     def _compute_slope(
         self, slope: str, days: dates.Days, parts: Mapping[str, NDArray[np.int64]]
     ) -> Numbers:
-        """Compute one of the numeric features. A month or a year stands for its middle."""
+        """Compute the centered and scaled numeric feature that ``slope`` names.
+
+        Trends advance in steps: adding 0.5 puts every time in the middle of its month or year.
+        """
         if slope == DAYS:
             return (days - self.center) / self.scale
         if slope == STEADY_TREND:
             assert self.training is not None
             trend_days: Numbers = np.clip(np.nan_to_num(days), *self.training.horizon)
+            # The trend is monthly if training was long enough for the day of the month to be a
+            # feature, and otherwise daily.
             if self.training.repeats(DAY_OF_MONTH):
                 trend_days = (dates.count_months(trend_days) + 0.5) * dates.MONTH_DAYS
             return (trend_days - self.center) * (TREND_DEVIATION / self.scale)
         if slope == TREND:
+            # `center` is in days since 1970.
             centered_years = parts["year"] + 0.5 - 1970 - self.center / dates.YEAR_DAYS
             return centered_years * (TREND_DEVIATION * dates.YEAR_DAYS / self.scale)
         return (parts[DAY_OF_MONTH] - MEAN_DAY) / DAY_DEVIATION
@@ -500,10 +522,10 @@ class TimeEncoder:
         is_missing: RowMask,
         codes: Codes,
     ) -> None:
-        """Write a column of codes for each date part.
+        """Write a column of ``codes`` for each date part, such as the month or the weekday.
 
-        A time that has no counterpart in the training period gets only the parts that can be
-        extrapolated.
+        ``counterparts`` has a comparable day within the training period for each time, or NaN. A
+        time without one gets only the parts that can be extrapolated.
         """
         extrapolated_parts = (
             self.parts if self.training is None else self.training.choose_cycles(self.parts)
@@ -511,6 +533,8 @@ class TimeEncoder:
         has_short_trend = self.training is not None and self.training.has_short_trend
         lacks_counterpart = np.isnan(counterparts)
         for group, (part, training_values) in enumerate(self.parts.items()):
+            # A new year has no feature, so the counterpart's is used. The same goes for the month
+            # after less than a year of training with a steady trend.
             if part == "year":
                 values = dates.years_of(np.nan_to_num(counterparts))
             elif part == "month" and has_short_trend:
@@ -524,7 +548,7 @@ class TimeEncoder:
     def _locate_periods(self, days: dates.Days) -> NDArray[np.float64]:
         """Return the index of each time's bin, or `NO_CATEGORY`."""
         first_day = np.datetime64(self.first, "D").astype(int)
-        period_days = self.periods[1]  # The first period starts at 0.
+        period_days = self.periods[1]  # All are equally long, and the first starts at 0.
         indices = (days - first_day) // period_days
         is_inside = (indices >= 0) & (indices < len(self.periods))
         return np.where(is_inside, indices, NO_CATEGORY)
@@ -546,6 +570,7 @@ class WordEncoder:
         return [f"{self.column}: words {j}" for j in range(self.width)]
 
     def encode(self, values: Column, numbers: Numbers, codes: Codes) -> RowMask:
+        """Write hashed word frequencies into ``numbers``, and return which rows have no text."""
         from sklearn.feature_extraction.text import HashingVectorizer
 
         hashing = HashingVectorizer(n_features=self.width, dtype=np.float32)
@@ -631,9 +656,11 @@ class Pair:
     @cached_property
     def _codes(self) -> Codes:
         """Lookup table from the codes of the two columns to the code of their combination."""
+        # A cell is a pair of merged categories. The extra row and column are for dropped ones.
         shape = len(self.first.names) + 1, len(self.second.names) + 1
         code_of_cell = np.full(shape, NO_CATEGORY, np.int32)
         code_of_cell.flat[self.cells] = np.arange(len(self.cells))
+        # Expand the table so that it is indexed by the original codes, before merging.
         return code_of_cell[np.ix_(self.first.coarse_codes, self.second.coarse_codes)]
 
     def encode(self, codes: Codes) -> Codes:
@@ -716,33 +743,34 @@ class TableEncoder:
         else:
             columns = self._read_columns(table)
             n_rows = len(table)
-        row_groups = np.asarray(table[GROUP_COLUMN]) if GROUP_COLUMN in columns else None
+        cross_fitting_groups = np.asarray(table[GROUP_COLUMN]) if GROUP_COLUMN in columns else None
 
         # The encoders write column by column, which is several times faster in Fortran order.
         numbers = np.zeros((n_rows, self.n_numbers), self.dtype, order="F")
         codes = np.full((n_rows, len(self.sizes)), NO_CATEGORY, np.int32, order="F")
-        next_number = 0
-        next_group = 0
+        next_number_column = 0
+        next_code_column = 0
         for encoder in self.encoders:
-            numbers_out = numbers[:, next_number : next_number + len(encoder.numbers)]
-            codes_out = codes[:, next_group : next_group + len(encoder.groups)]
-            next_number += numbers_out.shape[1]
-            next_group += codes_out.shape[1]
+            numbers_out = numbers[:, next_number_column : next_number_column + len(encoder.numbers)]
+            codes_out = codes[:, next_code_column : next_code_column + len(encoder.groups)]
+            next_number_column += numbers_out.shape[1]
+            next_code_column += codes_out.shape[1]
 
             values = columns[encoder.column]
             if isinstance(encoder, HighCardinalityEncoder):
-                unusable = encoder.encode(values, numbers_out, codes_out, row_groups)
+                unusable = encoder.encode(values, numbers_out, codes_out, cross_fitting_groups)
             else:
                 unusable = encoder.encode(values, numbers_out, codes_out)
             if inspect is not None:
                 inspect(encoder, values, unusable)
             if isinstance(encoder, TimeEncoder) and encoder.interval:
+                # Its last feature, the days since another column's time, needs both columns.
                 start_column = encoder.interval.start
                 start_times = self.times[start_column].read(columns[start_column])
                 numbers_out[:, -1] = encoder.interval(start_times, encoder.read(values))
 
-        for group, pair in enumerate(self.pairs, start=next_group):
-            codes[:, group] = pair.encode(codes)
+        for code_column, pair in enumerate(self.pairs, start=next_code_column):
+            codes[:, code_column] = pair.encode(codes)
         return NamedBlock(
             np.ascontiguousarray(numbers), np.ascontiguousarray(codes), self.sizes, self.names
         )

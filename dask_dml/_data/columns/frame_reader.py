@@ -109,8 +109,9 @@ class FrameReader:
         A tile is the positions of p columns, and their values in the shape (p, n_rows).
         """
         columns = np.flatnonzero(self.kinds == NUMBER)
-        width = max(_TILE_VALUES // max(len(self._frame), 1), 1)
-        for tile in np.split(columns, range(width, len(columns), width)):
+        values_per_column = max(len(self._frame), 1)
+        columns_per_tile = max(_TILE_VALUES // values_per_column, 1)
+        for tile in np.split(columns, range(columns_per_tile, len(columns), columns_per_tile)):
             values = self._read_tile(tile)
             # R writes a missing integer as this value. Whether it counts as missing depends on the
             # dtype, so such columns are read again, one by one.
@@ -127,10 +128,11 @@ class FrameReader:
             return np.array(tile.to_numpy().T, np.float64, order="C")
         values = np.empty((len(columns), len(self._frame)))
         for column_values, j in zip(values, columns.tolist(), strict=True):
-            # Every column that is not of NumPy numbers is in `_series`, and needs converting.
-            column_values[:] = (
-                read_floats(self._series[j]) if j in self._series else self._arrays[j]
-            )
+            # `__init__` has put all columns without a numeric NumPy dtype into `_series`.
+            if j in self._series:
+                column_values[:] = read_floats(self._series[j])
+            else:
+                column_values[:] = self._arrays[j]
         return values
 
     @cached_property
@@ -147,12 +149,16 @@ class FrameReader:
         hashes = np.zeros(len(self._frame), np.uint64)
         for j in self.list_columns(CATEGORY):
             categories = self.read_categories(j)
-            hashes += np.append(categories.keys * factors[j], np.uint64(0)).take(categories.codes)
+            # A missing value has the code -1, which selects the appended 0.
+            term_of_code = np.append(categories.keys * factors[j], np.uint64(0))
+            hashes += term_of_code.take(categories.codes)
+        # The first hash covers only the categories. The second adds the numbers and times.
         of_categories = scramble(~hashes)
-        for tile, values in self.read_numbers():
-            with np.errstate(over="ignore"):  # Rounding hides last bits that a source may change.
+        for columns, values in self.read_numbers():
+            # Rounding to float32 hides the last bits, which may differ from one read to the next.
+            with np.errstate(over="ignore"):
                 bits = values.astype(np.float32).view(np.uint32) * ~np.isnan(values)
-            hashes += (bits * factors[tile, None]).sum(axis=0)
+            hashes += (bits * factors[columns, None]).sum(axis=0)
         for j in self.list_columns(TIME):
             times = read_times(self.read_series(j), None)
             hashes += times.view(np.uint64) * ~np.isnat(times) * factors[j]

@@ -88,17 +88,23 @@ class TargetMeans:
         return min(self.smoothing) < _DETERMINING_SMOOTHING
 
     def tabulate(self, folds: Sequence[int | None]) -> CategoryTable:
-        """Compute the means from the rows outside each fold; for None, from all rows."""
-        n_positions = len(self.keys) + 2  # see `CategoryTable.values`
+        """Return each category's target means, in one version for each of ``folds``.
+
+        The version for a fold is computed from the rows outside it, and that for None from all
+        rows.
+        """
+        n_positions = len(self.keys) + 2  # The extra two are for missing and unseen values.
         values = np.zeros((len(folds), n_positions, len(self.labels)), np.float32)
         for j, (label, smooth) in enumerate(zip(self.labels, self.smoothing, strict=True)):
             moments = self.sums.compute_moments(label)
             means, prior = shrink_means(moments, smooth)
+            # The last entry is no category: it has the rows that only count towards the prior.
             spread = _compute_scale(means[:-1] - prior, moments.weight[:-1])
             scale = 1.0 if self.for_trees else spread
             for i, fold in enumerate(folds):
                 values[i, : len(self.keys), j] = self._compute_effects(label, smooth, fold) / scale
-            # Trees get the means themselves, unless float32 would round their differences away.
+            # So far the values are differences from the prior. For trees it is added back, unless
+            # it is so large that float32 would round the differences away.
             if self.for_trees:
                 fits_float32 = abs(prior) < _MAX_OFFSET_RATIO * spread
                 values[:, :, j] += prior if fits_float32 else 0.0
@@ -109,11 +115,12 @@ class TargetMeans:
         """Return each category's mean minus the prior, from the rows outside a fold."""
         moments = self.sums.compute_moments(label, select_training_groups(fold, N_FOLDS))
         means, prior = shrink_means(moments, smooth)
-        # This prior is low if the fold's own targets are high, so leaving it in would leak them.
+        # The prior is the mean outside the fold, so it is low if the fold's own targets are high.
+        # Subtracting it avoids that leak. The last mean belongs to no category.
         effects = means[:-1] - prior
         if fold is not None and self.determines_target:
-            # The model would learn nothing else, and fail on new categories. So each category
-            # counts as unseen in one of the folds.
+            # The model would rely on this feature alone, and fail on new categories. So each
+            # category is treated as unseen in one fold, which its hash selects.
             effects[self.keys % N_FOLDS == fold] = 0.0
         return effects
 
@@ -146,6 +153,7 @@ def fit_target_means(
     assert counts.target is not None
     included = np.delete(np.arange(len(counts)), counts.locate(excluded))
     labels = _choose_labels(counts.target)
+    # The smoothing is estimated from the categories that have more than one row.
     repeated_sums = counts.target.take(_select_repeated(counts, included))
     moments = [repeated_sums.compute_moments(label) for label in labels]
     smoothing = list(map(estimate_smoothing, moments))
@@ -153,7 +161,8 @@ def fit_target_means(
     # Categories so rare that their mean would hardly differ from the prior may be left out.
     has_enough_rows = counts.counts >= _MIN_WEIGHT * min(smoothing)
     n_kept = np.clip(np.count_nonzero(has_enough_rows), _ALWAYS_KEPT, _MAX_VALUES // len(labels))
-    kept = included[counts.select_frequent(int(n_kept))[included]]
+    is_frequent = counts.select_frequent(int(n_kept))
+    kept = included[is_frequent[included]]
     if for_trees and not any(map(differ_significantly, moments)):
         kept = kept[:0]  # Trees would split on noise, however far it is shrunk.
     kept, keys = _sort_by_key(counts, kept)
@@ -176,18 +185,20 @@ def fit_target_means(
 def _pool_sums(
     counts: CategoryCounts, included: NDArray[np.intp], kept: NDArray[np.intp]
 ) -> TargetSums:
-    """Return the sums for each ``kept`` category, and for the rows that only affect the prior.
+    """Return the target sums of each ``kept`` category, and a last set that only feeds the prior.
 
-    Those are the rows of the other ``included`` categories, and the uncounted rows.
+    That set pools the other ``included`` categories and the uncounted rows. All remaining rows are
+    discarded. ``kept`` and ``included`` are positions in ``counts``.
     """
     assert counts.target is not None
     prior_set = len(kept)
     discarded_set = prior_set + 1
-    uncounted_source = len(counts)  # see `CategoryCounts.target`
+    uncounted_position = len(counts)  # In `counts.target`, these rows follow the categories.
     destinations = np.full(counts.target.matrix.shape[0], discarded_set)
-    destinations[np.append(included, uncounted_source)] = prior_set
+    destinations[np.append(included, uncounted_position)] = prior_set
     destinations[kept] = np.arange(len(kept))
-    return counts.target.pool(destinations, discarded_set + 1).take(np.arange(discarded_set))
+    pooled = counts.target.pool(destinations, n_sets=discarded_set + 1)
+    return pooled.take(np.arange(prior_set + 1))
 
 
 def fit_frequencies(
@@ -195,7 +206,7 @@ def fit_frequencies(
 ) -> tuple[CategoryTable, PackedNames | None]:
     """Tabulate the number of rows per category; unless ``for_trees``, as a scaled logarithm.
 
-    An unseen category counts as one row, like a training row whose category is its own.
+    An unseen category counts as having one row, so categories with one row need no entry.
 
     Also returns the names of the table's categories, or None if they are too many to export.
     """
@@ -237,14 +248,16 @@ def _compute_scale(values: Array, n_rows: NDArray[np.number]) -> float:
 
 
 def _sort_by_key(counts: CategoryCounts, kept: NDArray[np.intp]) -> tuple[NDArray[np.intp], Keys]:
-    """Return some categories in the order of their keys in a `CategoryTable`, and these keys.
+    """Sort the category positions ``kept`` by their lookup keys, and return both.
 
-    A name such as "01067" is filed as "1067" unless that is taken, so that both spellings match.
+    A key is the hash of a name. A name such as "01067" gets the key of its plain spelling "1067",
+    so that both spellings match, unless another category has the same plain spelling.
     """
     keys = counts.keys[kept]
     respelled, plain_keys = hash_respelled(counts.names.take(kept))
     _, inverse, n_spellings = np.unique(plain_keys, return_inverse=True, return_counts=True)
-    is_free = (n_spellings[inverse] == 1) & (locate_keys(counts.keys, plain_keys) == ABSENT)
+    is_only_claimant = n_spellings[inverse] == 1
+    is_free = is_only_claimant & (locate_keys(counts.keys, plain_keys) == ABSENT)
     keys[respelled[is_free]] = plain_keys[is_free]
     order = np.argsort(keys, kind="stable")
     return kept[order], keys[order]

@@ -121,6 +121,7 @@ def _select_candidates(candidates: Sequence[_Candidate]) -> list[_Candidate]:
     # which is about log(n_candidates).
     min_gain = math.log(max(len(candidates), 1))
     selected: dict[tuple[int, int], _Candidate] = {}
+    # The largest gains come first, so the first variant of a pair is its best.
     for candidate in sorted(candidates, reverse=True):
         if candidate.gain <= min_gain or len(selected) == _MAX_PAIRS:
             break
@@ -132,7 +133,7 @@ def _make_pair(first: _CoarseSample, second: _CoarseSample, min_frequency: int) 
     """Cross two columns, keeping the combinations that have at least ``min_frequency`` rows."""
     counts = np.zeros((first.n_codes, second.n_codes), int)
     np.add.at(counts, (first.codes, second.codes), 1)
-    # Dropped categories get no features.
+    # The last code of each column stands for its dropped categories, which get no features.
     counts[-1, :] = 0
     counts[:, -1] = 0
     cells = np.flatnonzero(counts >= min_frequency)
@@ -160,7 +161,11 @@ def _split_rows(encoder: TableEncoder, rows: pd.DataFrame) -> NDArray[np.int_]:
 def _coarsen_columns(
     encoder: TableEncoder, codes: Sequence[NDArray[np.int_]]
 ) -> list[list[CoarseColumn]]:
-    """Merge each column's categories into fewer, once for each number of bins in `_BIN_COUNTS`."""
+    """Merge each column's categories into fewer, once for each number of bins in `_BIN_COUNTS`.
+
+    ``codes`` has one array for each group of one-hot features. An encoder may make several groups,
+    such as the month and the weekday of a time, and each counts as a column here.
+    """
     variants_by_column: list[list[CoarseColumn]] = []
     for column_encoder in encoder.encoders:
         ordered_groups = getattr(column_encoder, "ordered_groups", ())
@@ -170,6 +175,7 @@ def _coarsen_columns(
                 ordered_groups[k] if k < len(ordered_groups) else (column_encoder.column, ())
             )
             position = len(variants_by_column)
+            # The last code, for rows without a category, is not counted.
             counts = np.bincount(codes[position], minlength=len(names) + 1)[:-1]
             group = _Group(position, label, names, lower_edges=lower_edges, counts=counts)
             variants_by_column.append([_coarsen(group, n_bins) for n_bins in _BIN_COUNTS])
@@ -191,7 +197,8 @@ def _coarsen(group: _Group, n_bins: int) -> CoarseColumn:
     n_ordered = len(group.lower_edges)
     if n_ordered > n_bins:
         bins = assign_to_bins(group.counts[:n_ordered], n_bins)
-        if bins.max() > 0:
+        has_several_bins = bins.max() > 0
+        if has_several_bins:
             return _merge_into_bins(group, bins)
     frequent = _select_largest(group.counts, _MAX_CATEGORIES)
     # The other categories share one last code with the rows that have no category.
@@ -202,7 +209,10 @@ def _coarsen(group: _Group, n_bins: int) -> CoarseColumn:
 
 
 def _merge_into_bins(group: _Group, bins: NDArray[np.intp]) -> CoarseColumn:
-    """Put the ordered categories into ``bins``, and keep the others, such as "missing"."""
+    """Put the ordered categories into ``bins``, and keep the others, such as "missing".
+
+    The ordered categories come first in the group, and ``bins`` has the bin number of each.
+    """
     bin_starts = np.flatnonzero(np.diff(bins)) + 1
     bin_names = name_bins(group.label, [group.lower_edges[code] for code in bin_starts.tolist()])
     names = [*bin_names, *group.names[len(bins) :]]
@@ -212,7 +222,7 @@ def _merge_into_bins(group: _Group, bins: NDArray[np.intp]) -> CoarseColumn:
 
 
 def split_target(target: pd.Index) -> list[NumericTarget]:
-    """Return the targets to fit.
+    """Convert a target to the numeric targets on which interactions are scored.
 
     A continuous target is standardized. A class target gives an indicator for each of the most
     frequent classes, or only for the rarer one if it is binary.
@@ -230,6 +240,7 @@ def split_target(target: pd.Index) -> list[NumericTarget]:
 def _fit_main_effects(codes: Sequence[NDArray[np.int_]], target: NumericTarget) -> _AdditiveFit:
     """Fit an additive model with one effect per category, by Newton steps column by column."""
     y = target.y
+    # A class starts from its smoothed log-odds. A continuous target is already centered.
     baseline = logit((y.sum() + 1.0) / (len(y) + 2.0)) if target.is_class else 0.0
     scores = np.full(len(y), baseline)
     importances = np.zeros(len(codes))
@@ -240,7 +251,7 @@ def _fit_main_effects(codes: Sequence[NDArray[np.int_]], target: NumericTarget) 
             steps = residual_sums / (np.bincount(column_codes, hessians) + _PENALTY)
             scores += steps[column_codes]
             if iteration == 0:
-                importances[j] = residual_sums @ steps
+                importances[j] = residual_sums @ steps  # about twice the decrease of the loss
     residuals, hessians = _differentiate(target, scores)
     return _AdditiveFit(residuals, hessians, importances)
 

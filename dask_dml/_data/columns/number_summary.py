@@ -41,11 +41,11 @@ class NumberCounts(NamedTuple):
 
     def keep_frequent(self, n_values: int) -> NumberCounts:
         """Keep the most frequent values of each column. Ties go to the smaller value."""
+        # The entries are grouped by column. This marks the first `n_values` slots of each group.
         is_leading = self.ranks < n_values
         if is_leading.all():
             return self
-        # This order leaves each column's entries in the same range, but with the most frequent
-        # first. So `is_leading` marks the ones to keep in it.
+        # Sort each group by descending count, and keep the entries that land in a marked slot.
         by_column_and_frequency = np.lexsort((-self.counts, self.columns))
         is_kept = np.empty_like(is_leading)
         is_kept[by_column_and_frequency] = is_leading
@@ -87,7 +87,8 @@ class NumberSummary:
         """Summarize values of shape (p, n_rows); ``sampled`` lists the rows of the sample."""
         statistics = value_statistics(values)
 
-        # A subsample rules out most columns. Only the remaining ones are sorted in full.
+        # Both properties, few distinct values and only distinct integers, can be disproved on a
+        # subsample. Only the columns that pass, or need counts anyway, are sorted in full.
         stride = max(values.shape[1] // _PROBE_ROWS, 1)
         is_counted, is_id_like = _classify(np.sort(values[:, ::stride]), limit)
         candidates = np.flatnonzero(is_counted | is_id_like | limit.keeps_frequent)
@@ -96,6 +97,7 @@ class NumberSummary:
 
         # With `keeps_frequent`, even a column that has too many values gets some counts.
         is_listed = is_counted | limit.keeps_frequent
+        # Every listed column is a candidate, and so has a row in `ordered`.
         counts = _count_runs(np.flatnonzero(is_listed), ordered[is_listed[candidates]])
         return cls(
             columns=columns,
@@ -131,13 +133,19 @@ class NumberSummary:
     def merge(
         self, other: NumberSummary, kept_rows: NDArray[np.intp], limit: CountLimit
     ) -> NumberSummary:
-        """Summarize the rows of both. ``kept_rows`` are sorted indices into the joined samples."""
+        """Combine the summaries of two sets of rows.
+
+        ``kept_rows`` chooses the new sample: sorted indices into the sampled rows of ``self``,
+        followed by those of ``other``.
+        """
         columns = np.union1d(self.columns, other.columns)
         first = self._widen(columns)
         second = other._widen(columns)
         counts = add_counts(_concatenate([first.counts, second.counts]))
         has_few = np.bincount(counts.columns, minlength=len(columns)) <= limit.n_values
         is_counted = first.is_counted & second.is_counted & has_few
+        # Columns with too many values lose their counts, unless the most frequent are wanted.
+        keeps_counts = is_counted | limit.keeps_frequent
 
         n_first = first.sample.shape[1]
         n_kept_first = np.searchsorted(kept_rows, n_first)
@@ -149,12 +157,15 @@ class NumberSummary:
             statistics=first.statistics + second.statistics,
             is_id_like=first.is_id_like & second.is_id_like,
             is_counted=is_counted,
-            counts=counts.select(is_counted | limit.keeps_frequent).keep_frequent(limit.n_values),
+            counts=counts.select(keeps_counts).keep_frequent(limit.n_values),
             sample=sample,
         )
 
     def _widen(self, all_columns: NDArray[np.intp]) -> NumberSummary:
-        """Add empty entries for the columns that are numeric only in other partitions."""
+        """Extend the summary to ``all_columns``, with empty entries for those that it lacks.
+
+        Such columns are numeric only in other partitions.
+        """
         if len(all_columns) == len(self.columns):
             return self
         new_indices = np.searchsorted(all_columns, self.columns)
@@ -196,16 +207,18 @@ def _classify(ordered: Array, limit: CountLimit) -> tuple[NDArray[np.bool_], NDA
 
 
 def _count_runs(columns: NDArray[np.intp], ordered: Array) -> NumberCounts:
-    """Count the runs of equal values in ``ordered``, which has a sorted row for each column.
+    """Count how often each finite value occurs in each column.
 
-    NaN and infinity are left out.
+    Row i of ``ordered`` has the sorted values of column ``columns[i]``, so equal values form runs.
     """
     is_start = np.ones(ordered.shape, bool)
+    # NaNs are sorted last, and form a single run although they compare as unequal.
     is_start[:, 1:] = (ordered[:, 1:] != ordered[:, :-1]) & ~np.isnan(ordered[:, :-1])
     starts = np.flatnonzero(is_start)
     values = ordered.ravel()[starts] + 0.0  # Adding zero turns -0.0 into 0.0.
     counts = np.diff(starts, append=ordered.size)
-    run_columns = columns[starts // max(ordered.shape[1], 1)]
+    values_per_column = max(ordered.shape[1], 1)
+    run_columns = columns[starts // values_per_column]
     is_finite = np.isfinite(values)
     return NumberCounts(run_columns[is_finite], values[is_finite], counts[is_finite])
 
