@@ -307,7 +307,7 @@ def load_column_blocks(loaders: Sequence[BlockLoader], target_part: int) -> RawB
 
 def make_raw_block(values: Sequence[Any]) -> RawBlock:
     """Build a block from (X,), (X, y) or (X, y, sample_weight), with NaN for masked values."""
-    fields = dict.fromkeys(RawBlock._fields)
+    fields = dict.fromkeys(RawBlock._fields)  # Those without a value stay None.
     for name, value in zip(RawBlock._fields, values, strict=False):
         fields[name] = fill_masked(value, name)
     return RawBlock(**fields)
@@ -353,6 +353,7 @@ class DaskSource:
         column_parties = self.parties or ("",) * len(widths)
         block_parties = []
         if self.chunk_parties:
+            # A large chunk is split into several blocks, which all belong to the chunk's party.
             for party, lengths in zip(self.chunk_parties, self._block_lengths, strict=True):
                 block_parties += [party] * len(lengths)
         return ColumnLayout(
@@ -365,9 +366,12 @@ class DaskSource:
 
     @property
     def column_block_nbytes(self) -> tuple[float, ...]:
-        """The size of each column block. The blocks of a chunk share its size by their rows."""
+        """The bytes of each column block, or of each block if the columns are not split.
+
+        If a chunk is split into several blocks, each gets a share in proportion to its rows.
+        """
         if self.columns.n_parts > 1:
-            return self._chunk_nbytes  # Such chunks are never split.
+            return self._chunk_nbytes  # Column chunks are never split by rows.
         block_nbytes = []
         for chunk_nbytes, block_lengths in zip(
             self._chunk_nbytes, self._block_lengths, strict=True
@@ -405,7 +409,8 @@ class DaskSource:
     def _block_lengths(self) -> list[tuple[int, ...]]:
         """For each row chunk, the number of rows in each of the blocks that it is split into."""
         has_column_chunks = sum(part.numblocks[1] for part in self.parts) > 1
-        if has_column_chunks or not self.min_parts:
+        is_splitting_disabled = not self.min_parts
+        if has_column_chunks or is_splitting_disabled:
             return [(n,) for n in self._chunk_lengths]
         return split_rows(self._chunk_lengths, self._chunk_nbytes, self.min_parts)
 
@@ -492,12 +497,14 @@ def needs_scheduler(task: object) -> bool:
 
 def needs_cluster(graph: Mapping[Key, Any]) -> bool:
     """Whether a task graph uses data that a cluster has computed."""
-    return any(
-        needs_scheduler(task)
+    for task in graph.values():
+        if needs_scheduler(task):
+            return True
         # A frame built on persisted data depends on keys whose tasks are not in its graph.
-        or not graph.keys() >= getattr(task, "dependencies", frozenset())
-        for task in graph.values()
-    )
+        has_all_dependencies = graph.keys() >= getattr(task, "dependencies", frozenset())
+        if not has_all_dependencies:
+            return True
+    return False
 
 
 def make_graph_loaders(chunks: Sequence[tuple[Delayed, ...]]) -> list[GraphLoader]:
@@ -549,10 +556,10 @@ def _estimate_value_nbytes(part: da.Array) -> float:
     # The number of stored values is unknown until a chunk is computed, so we extrapolate from the
     # first non-empty chunk.
     heights, widths = part.chunks
-    index = int(np.argmax(np.array(heights) > 0))
-    first_chunk = part.to_delayed(optimize_graph=True)[index][0]
+    first_non_empty = int(np.argmax(np.array(heights) > 0))
+    first_chunk = part.to_delayed(optimize_graph=True)[first_non_empty][0]
     (nbytes,) = compute(delayed(matrix_nbytes)(first_chunk))
-    return float(nbytes / (heights[index] * widths[0]))
+    return float(nbytes / (heights[first_non_empty] * widths[0]))
 
 
 def dask_source(
@@ -619,13 +626,14 @@ def read_ahead(
         same_chunk: list[T | BlockLoader] = []  # the blocks of the latest entry
         for block in blocks:
             if same_chunk and shares_chunk(block, same_chunk[-1]):
-                same_chunk.append(block)
+                same_chunk.append(block)  # This list is already in `pending`.
                 continue
             same_chunk = [block]
             reading = None
             if not isinstance(block, tuple):
-                while pending and n_ahead == 0:
-                    yield from _iter_loaded(*pending.popleft())
+                if n_ahead == 0:  # Hand out all earlier blocks before this read starts.
+                    while pending:
+                        yield from _iter_loaded(*pending.popleft())
                 loader = block.whole if isinstance(block, SliceLoader) else block
                 # The loader runs in this task's context because user code may call `get_worker`.
                 reading = readers.submit(copy_context().run, loader)
@@ -639,9 +647,10 @@ def read_ahead(
 def _iter_loaded(
     blocks: Iterable[T | BlockLoader], reading: Future[RawBlock] | None
 ) -> Iterator[T | RawBlock]:
-    """Yield the blocks of one chunk, waiting for ``reading`` and slicing its result if need be.
+    """Yield the data of the blocks that make up one chunk.
 
-    A tuple is a block that is already loaded. Only then is ``reading`` None.
+    Either the blocks are tuples, which already hold their data, and ``reading`` is None. Or they
+    are loaders, and each gets its rows from ``reading``, the pending read of the whole chunk.
     """
     for block in blocks:
         if isinstance(block, tuple):

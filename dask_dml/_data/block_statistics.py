@@ -93,7 +93,10 @@ class Columns:
 def summarize(values: da.Array, names: Sequence[str], is_local: bool = False) -> Columns:
     """Compute the statistics and quantiles of each column of a 2-D dask array, in one pass."""
     row_chunks, column_chunks = values.chunks
-    n_sampled = min(max(_SAMPLE_VALUES // max(column_chunks), _BLOCK_SAMPLE_ROWS), _SAMPLE_ROWS)
+    # The quantiles come from a sample, which has fewer rows if the blocks are wide.
+    n_affordable = _SAMPLE_VALUES // max(column_chunks)
+    n_sampled = min(max(n_affordable, _BLOCK_SAMPLE_ROWS), _SAMPLE_ROWS)
+    # Only the number per chunk is used: from it, each task draws the same rows again.
     drawn_positions = draw_sample(row_chunks, n_sampled)
     starts = np.cumsum((0, *row_chunks)).tolist()
     summarize_later = delayed(summarize_block, nout=2, pure=False)

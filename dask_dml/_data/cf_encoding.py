@@ -46,6 +46,7 @@ def _read_attributes(array: Any) -> Mapping[str, object]:
     attributes = {name: stored[name] for name in _NEUTRAL if name in stored}
     if _get_library(array) != "zarr":
         return attributes
+    # In format 2, xarray keeps `_FillValue` as Zarr's own fill value, and not as an attribute.
     if array.metadata.zarr_format == 2 and "_ARRAY_DIMENSIONS" in stored:
         attributes.setdefault("_FillValue", array.metadata.fill_value)
     fill = attributes.get("_FillValue")
@@ -66,7 +67,10 @@ def _equals(value: object, number: float) -> bool:
 
 
 def _advise(array: Any, argument: str) -> str:
-    """Return advice that ends in the line of xarray that gives the decoded array."""
+    """Return the remedy for an error message: xarray code that decodes this kind of array.
+
+    ``argument`` is what the code calls the array, such as "X".
+    """
     library = _get_library(array)
     if library == "xarray":
         return (

@@ -130,7 +130,7 @@ def make_grid(
     """
     is_auto = isinstance(chunks, str) and chunks == "auto"
     if n_columns == 0:
-        # The ids and the target are chunked like a single column of numbers.
+        # Such a dataset has only ids or a target, which are chunked like one column of numbers.
         if not is_auto:
             height, _ = _chunk_sizes(chunks)
             chunks = (height, None)
@@ -214,6 +214,7 @@ def choose_grid(
     if layout == "hybrid":
         n_row_chunks = max(n_row_chunks, 2)
     if layout != "vertical":
+        # Prefer a count that workers can share evenly, unless the blocks would get too small.
         n_rounded_up = ceil_divide(n_row_chunks, _FAIR_MULTIPLE) * _FAIR_MULTIPLE
         if n_rows * row_bytes >= n_rounded_up * SMALL_BLOCK_BYTES:
             n_row_chunks = n_rounded_up

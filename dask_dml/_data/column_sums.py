@@ -75,7 +75,8 @@ class ColumnSum:
         """
         lengths = known_lengths(X)
         if lengths is not None:
-            # The contribution of a long and narrow chunk can be far larger than the chunk.
+            # The contribution of a long and narrow chunk can be far larger than the chunk. So the
+            # rows are split further here, and get their original chunks back at the end.
             nbytes = [n_rows * self.n_sums * _FLOAT_BYTES for n_rows in lengths]
             heights_by_chunk = split_rows(lengths, nbytes, min_parts=1)
             shorter_chunks = tuple(n_rows for heights in heights_by_chunk for n_rows in heights)
@@ -117,6 +118,7 @@ class ColumnSum:
             # Replace groups of terms with their subtotals, until one task can add up the rest.
             while len(keys) > fan_in:
                 groups = [keys[start : start + fan_in] for start in range(0, len(keys), fan_in)]
+                # Counting from `len(tasks)` keeps the keys of different levels distinct.
                 keys = [(f"subtotal-{token}", i, len(tasks) + j) for j in range(len(groups))]
                 tasks |= {key: (_add, group) for key, group in zip(keys, groups, strict=True)}
             tasks[name, i, *column_index] = (partial(_add_and_finish, self.finish), keys)
@@ -127,8 +129,9 @@ class ColumnSum:
         """Return how many contributions one task adds up. ``n_rows`` is NaN if it is unknown."""
         if math.isnan(n_rows):
             return REDUCTION_FAN_IN
-        nbytes = int(n_rows) * self.n_sums * _FLOAT_BYTES
-        return max(_TASK_BYTES // max(nbytes, 1), 2)
+        contribution_nbytes = int(n_rows) * self.n_sums * _FLOAT_BYTES
+        n_fitting = _TASK_BYTES // max(contribution_nbytes, 1)
+        return max(n_fitting, 2)
 
 
 def _compute_contribution(

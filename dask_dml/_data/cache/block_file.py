@@ -66,7 +66,7 @@ def pack_chunk(values: Sequence[object]) -> PackedChunk:
 
     Raises TypeError if a value could only be stored with pickle.
     """
-    arrays: list[NDArray[Any]] = []
+    arrays: list[NDArray[Any]] = []  # `_describe` appends the arrays that it finds.
     header = json.dumps([_describe(value, arrays) for value in values])
     return PackedChunk(header.encode(), arrays)
 
@@ -84,6 +84,7 @@ def _describe(value: Any, arrays: list[NDArray[Any]]) -> list[object]:
     if isinstance(value, CategoricalBlock):
         sizes = [int(size) for size in value.sizes]
         return ["categorical", *describe_all(value.numbers, value.codes), sizes]
+    # A `CodedMatrix` that SciPy has built has no `block`, and is stored as plain CSR.
     if isinstance(value, CodedMatrix) and "block" in vars(value):
         return ["coded", _describe(value.block, arrays)]
     if is_csr(value):
@@ -94,7 +95,8 @@ def _describe(value: Any, arrays: list[NDArray[Any]]) -> list[object]:
         raise TypeError(f"a block of type {type(value).__name__} cannot be stored without pickle")
     if value.dtype.kind not in _PLAIN_KINDS:
         labels, codes = _factorize(value)
-        return ["labels", encode(labels, lambda _: None).data, _describe(codes, arrays)]
+        labels_json = encode(labels, get_state=lambda _: None).data  # refuses custom objects
+        return ["labels", labels_json, _describe(codes, arrays)]
     is_column_major = value.ndim > 1 and abs(value.strides[0]) < abs(value.strides[-1])
     if is_column_major:
         return ["transposed", _describe(value.T, arrays)]
@@ -120,11 +122,10 @@ def read_block_file(path: Path, pool: BufferPool) -> list[Any]:
         if header_bytes > path.stat().st_size:
             raise DamagedFileError(f"{path} is shorter than its header")
         reader = _BlockFileReader(file, path)
-        first_description, *other_descriptions = json.loads(
-            reader.read_array((header_bytes,), "u1").tobytes()
-        )
+        header = reader.read_array((header_bytes,), "u1").tobytes()
+        X_description, *other_descriptions = json.loads(header)
         reader.allocate = pool.empty
-        X = reader.rebuild(first_description)
+        X = reader.rebuild(X_description)
         # A target may be kept for the whole fit, and must not hold on to one of the large buffers.
         reader.allocate = np.empty
         return [X, *map(reader.rebuild, other_descriptions)]

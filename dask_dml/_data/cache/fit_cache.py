@@ -139,6 +139,7 @@ class _WorkerStore:
     # A task keeps the store that it got first, so one that outlives its fit opens no new one.
     @cached_property
     def _store(self) -> BlockStore:
+        """The worker's store. Creating it starts a task that closes it when the lease ends."""
         worker = get_worker()
         key = self.settings.token, worker.address
         with _opening:
@@ -154,7 +155,8 @@ class _WorkerStore:
             # A worker that has lost its scheduler for good closes itself.
             with suppress(OSError, RuntimeError):
                 states = await call_scheduler(worker, "get_task_status", keys=[self.lease])
-                if not any(states.values()):
+                is_lease_known = any(states.values())
+                if not is_lease_known:
                     break
         await close_store(self.settings.token, worker.address)
 
@@ -165,6 +167,7 @@ async def close_store(token: str, address: str) -> None:
         leased = _leased_stores.pop((token, address), None)
     if leased is not None:
         await asyncio.to_thread(leased.store.close)
+        # This comes last, because the task that watches the lease may be our caller.
         leased.watching.cancel()
 
 

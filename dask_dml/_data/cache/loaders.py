@@ -84,8 +84,10 @@ def tee_source(source: Source, cache: FitCache) -> tuple[Source, Source]:
     arrays = list(source.arrays)
     if source.offset is not None:
         arrays.append(source.offset)
+    # For each chunk of rows, its delayed piece of each array.
     chunks = list(zip(*(grid.ravel() for grid in delayed_chunks(*arrays)), strict=True))
     loaders = make_graph_loaders(chunks)
+    # Tasks that every chunk needs run only once, and each loader gets their results as inputs.
     shared = select_shared_tasks(loaders)
     loaders = [loader.without(shared) for loader in loaders]
     task_keys = [key for loader in loaders for key in loader.graph]
@@ -104,6 +106,7 @@ def tee_source(source: Source, cache: FitCache) -> tuple[Source, Source]:
             tasks[name, number] = Task((name, number), read, teed_chunk, *map(TaskRef, shared.keys))
         chunk_keys = [(name, number) for number in range(len(loaders))]
         with dask.annotate(**annotations):
+            # Each task returns (X, y, ...) for one chunk, from which each array picks its item.
             new_arrays = [
                 select_item(tasks, name, chunk_keys, index, array.chunks, array._meta)
                 for index, array in enumerate(arrays)

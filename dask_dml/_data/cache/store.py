@@ -93,8 +93,10 @@ class BlockStore:
         self.n_refused_states = 0
         self._settings = settings
         self._parent = parent
+        # A folder's name has the host and the process ID, so that other stores on this machine can
+        # tell when it is abandoned.
         prefix = f"dml-blocks-{zlib.crc32(socket.gethostname().encode()):x}"
-        self._pattern = f"{neighbors}/{prefix}"
+        self._glob_prefix = f"{neighbors}/{prefix}"
         self._folder = parent / f"{prefix}-{settings.token}-{uuid4().hex[:8]}-{os.getpid()}"
         self._remove_folder = weakref.finalize(
             self, shutil.rmtree, self._folder, ignore_errors=True
@@ -124,7 +126,11 @@ class BlockStore:
         return None
 
     def write(self, name: str, values: Sequence[object]) -> None:
-        """Store a chunk on disk if possible. A lasting failure sets ``problem`` and is no error."""
+        """Store a chunk on disk if possible.
+
+        A failure raises nothing, since the chunk can be read from its source again. If the failure
+        is going to last, ``problem`` is set to a warning for the user.
+        """
         if self._is_disk_failing or self._settings.limit_bytes == 0:
             return
         try:
@@ -176,7 +182,7 @@ class BlockStore:
             self._is_closed = True
         self.states.clear()
         self._held.clear()
-        self._pool = BufferPool()
+        self._pool = BufferPool()  # frees the buffers of the old pool
         self._remove_folder()
         self._remove_abandoned()
 
@@ -239,7 +245,8 @@ class BlockStore:
             with self._lock:
                 if not self._is_closed:
                     Path(unfinished).replace(self._folder / name)
-                    self._file_bytes[name] = chunk.nbytes  # A reader may have discarded it.
+                    # `_reserve` made this entry, but a `read` that found no file yet removes it.
+                    self._file_bytes[name] = chunk.nbytes
         finally:
             Path(unfinished).unlink(missing_ok=True)
 
@@ -252,7 +259,7 @@ class BlockStore:
     def _list_folders(self, token: str) -> list[Path]:
         """Return this user's cache folders on this machine for a fit, or with "*" for all fits."""
         with suppress(OSError):
-            folders = self._parent.glob(f"{self._pattern}-{token}-*")
+            folders = self._parent.glob(f"{self._glob_prefix}-{token}-*")
             return [folder for folder in folders if _is_of_this_user(folder)]
         return []
 
@@ -265,6 +272,7 @@ class BlockStore:
 
 
 def _is_of_this_user(folder: Path) -> bool:
+    """Whether this user owns a folder. Always true on Windows, which has no `geteuid`."""
     with suppress(OSError):
         return not hasattr(os, "geteuid") or folder.lstat().st_uid == os.geteuid()
     return False
