@@ -38,6 +38,7 @@ def check_coordinates(model: object, X: object, argument: str = "X") -> None:
     """
     coordinates = read_coordinates(X, argument)
     for receiver in _iter_receivers(model):
+        # Only our own classes remember coordinates. Asking the class bypasses any `__getattr__`.
         fitted_coordinates = (
             receiver._coordinates if hasattr(type(receiver), "_coordinates") else None
         )

@@ -48,8 +48,10 @@ def takes_lazy_data(value: Any) -> bool:
     if module_name_parts.isdisjoint({"dask", "dask_dml", "dask_ml"}):
         return False
     # Wrappers and searches convert the data for their inner estimators themselves.
-    converts = isinstance(value, MetaEstimatorMixin) and not isinstance(value, ColumnTransformer)
-    return converts or takes_lazy_data(value.get_params(deep=False))
+    converts_data = isinstance(value, MetaEstimatorMixin) and not isinstance(
+        value, ColumnTransformer
+    )
+    return converts_data or takes_lazy_data(value.get_params(deep=False))
 
 
 def to_memory(*given: Any) -> list[Any]:
@@ -60,7 +62,7 @@ def to_memory(*given: Any) -> list[Any]:
     opened = [_open(values) for values in given]
     lazy_indices = [index for index, values in enumerate(opened) if is_dask_collection(values)]
     task_lists = [_list_tasks(opened[index]) for index in lazy_indices]
-    # Masked arrays are filled here. The lazy values are replaced below.
+    # Values in memory only need their masks filled. The lazy ones are replaced in the loop below.
     results = [widen_and_fill(values) for values in given]
     if not task_lists:
         return results

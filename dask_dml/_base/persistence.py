@@ -176,7 +176,8 @@ def _is_model(value: object) -> bool:
 def _check_wrapper(wrapper: BaseEstimator) -> None:
     """Raise IncompatibleError if an argument of a wrapper cannot be saved."""
     name = type(wrapper).__name__
-    if get_wrapped(wrapper)[0] is None:
+    inner_model = get_wrapped(wrapper)[0]
+    if inner_model is None:  # This stands for a default model of scikit-learn.
         raise IncompatibleError(
             f"{name}({WRAPPERS[name].parameter}=None) cannot be saved without pickle: pass a "
             "model of dask_dml"
@@ -185,7 +186,7 @@ def _check_wrapper(wrapper: BaseEstimator) -> None:
     for argument in ("func", "inverse_func", "transformer"):
         value = vars(wrapper).get(argument)
         try:
-            encode(value, get_object_state)
+            encode(value, get_object_state)  # a dry run
         except (TypeError, IncompatibleError):
             raise IncompatibleError(
                 f"{name}({argument}={value!r}) cannot be saved without pickle: use np.log and "
@@ -252,7 +253,10 @@ def get_object_state(value: object) -> dict[str, Any] | None:
 
 
 def _identify_class(estimator: BaseEstimator) -> dict[str, Any]:
-    """Return what `_build_nested` needs to know besides the name of an estimator's class."""
+    """Return the fields that tell an estimator's class from others of the same name on loading.
+
+    They mark a class that a user has defined, or give a prefix such as "privacy.".
+    """
     if _is_custom(type(estimator)):
         return {"is_custom": True}
     prefix = getattr(type(estimator), "_saved_prefix", "")
@@ -425,6 +429,7 @@ def _from_description(description: dict[str, Any]) -> BaseEstimator:
     if name in WRAPPERS and not description.get("is_custom"):
         return saved_wrappers.build_wrapper(name, **description["state"])
     cls = _get_custom_class(name) if description.get("is_custom") else _get_estimator_class(name)
+    # The state of a `Storable` is at the top level of its description. Any other is nested.
     state = description if issubclass(cls, Storable) else description["state"]
     return _build_estimator(cls, **state)
 
@@ -467,7 +472,7 @@ def _get_constructor(name: str) -> Callable[..., Any]:
 
     An unknown name is taken for an estimator. If there is none, the returned function raises.
     """
-    if name == "ufunc":
+    if name == "ufunc":  # a function that transforms the target, such as np.log
         return saved_wrappers.get_logarithm
     if name == "Index":
         return _build_index
@@ -483,6 +488,7 @@ def _build_index(data: list[object], dtype: str) -> object:
 
     parsed = pd.api.types.pandas_dtype(dtype)
     # No real index has a fixed-width dtype, with which a forged file could exhaust the memory.
+    # The exception is "str", pandas' own name for text of any length.
     is_fixed_width = dtype != "str" and isinstance(parsed, np.dtype) and parsed.kind in "SUV"
     require(not is_fixed_width, "dtype")
     return pd.Index(data, dtype=dtype)
@@ -519,6 +525,7 @@ def _is_built_in(cls: type) -> bool:
 
 def _get_custom_class(name: str) -> type[BaseEstimator]:
     """Find a custom estimator by name among the classes that this process has already defined."""
+    # Collect the direct and indirect subclasses of `Storable`.
     classes: list[type] = [Storable]
     for cls in classes:  # The list grows as we iterate.
         classes += cls.__subclasses__()
@@ -639,6 +646,8 @@ class Storable(BaseEstimator):
             state["coordinates"] = self._coordinates
         state["classes"] = _describe_classes(getattr(self, "classes_", None))
         state["ownership"] = self._ownership
+        # Built-in models list their fitted arrays and numbers. Custom models list neither, and get
+        # all their fitted attributes saved.
         for name in self._fitted:
             state[name] = np.asarray(getattr(self, f"{name}_"))
         for name in self._fitted_numbers:
@@ -667,7 +676,7 @@ class Storable(BaseEstimator):
             if _is_fitted_name(name) and name not in _COMMON
         }
         try:
-            encode(attributes, get_object_state)
+            encode(attributes, get_object_state)  # a dry run, whose error names the attribute
         except TypeError as error:
             raise IncompatibleError(f"{type(self).__name__}.{error}") from None
         return attributes
@@ -677,6 +686,7 @@ class Storable(BaseEstimator):
         for name in (*self._fitted, *self._fitted_numbers):
             if state[name] is not None:
                 setattr(self, f"{name}_", _restore_numbers(name, state[name]))
+        # A custom model's attributes. A forged file must not be able to set any other names.
         for name, value in dict(state.get("fitted") or {}).items():
             require(_is_fitted_name(name), name)
             setattr(self, name, value)
@@ -692,6 +702,7 @@ class Storable(BaseEstimator):
         self.n_features_in_ = int(state["n_features"])
         self._slice_owner = state.get("owner")
         if self._slice_owner is not None:
+            # Only one party's share of the model was loaded, with that party's features.
             start, stop = state["ownership"].columns[self._slice_owner]
             self.n_features_in_ = stop - start
         self._check_shapes()
@@ -752,7 +763,9 @@ def _restore_numbers(name: str, value: object) -> object:
     if isinstance(value, list):  # Text is refused, since NumPy would pad it all to the longest.
         items = np.asarray(value, dtype=object).flat
         require(all(isinstance(item, int | float) for item in items), name)
-    return np.asarray(value)[()] if isinstance(value, np.ndarray | list) else value
+    if not isinstance(value, np.ndarray | list):
+        return value
+    return np.asarray(value)[()]  # `[()]` unwraps a 0-d array, and leaves any other as it is.
 
 
 def _check_shape(
@@ -760,7 +773,8 @@ def _check_shape(
 ) -> None:
     """Raise ValueError unless an array holds floats and matches one of ``patterns``, such as "kp".
 
-    Each letter is an axis. If ``axis_lengths`` lacks a letter, its length in this array is added.
+    Each letter stands for the length of an axis, as given in ``axis_lengths``. A new letter matches
+    any length, which is recorded there so that later arrays must agree with it.
     """
     letters = next((pattern for pattern in patterns if len(pattern) == array.ndim), "")
     for letter, length in zip(letters, array.shape, strict=False):

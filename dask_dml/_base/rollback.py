@@ -76,7 +76,11 @@ class Rollback:
 
     @contextmanager
     def open_attempt(self) -> Iterator[None]:
-        """Reset the estimator if an audit fails, and swallow its error unless that is fatal."""
+        """Enclose one attempt at a fit, and undo it if an audit finds a wrong answer.
+
+        The estimator's attributes are then restored. Unless the `AuditError` is fatal, it is
+        swallowed and the random generators are rewound, so that the caller can repeat the fit.
+        """
         attributes = vars(self.estimator)
         attributes_before = dict(attributes)
         rewinds = [
@@ -126,6 +130,8 @@ class Rollback:
 
         ``get_obstacle`` returns the reason why there can be no next attempt, or "".
         """
+        # A fit may consist of several runs. The one that failed in the previous attempt resumes
+        # from its last verified state.
         run_number = self._n_runs
         self._n_runs += 1
         if keeper is not None:
@@ -177,10 +183,11 @@ def _audit_at_exit(executor: Executor, history: History) -> Iterator[None]:
             raise  # It already names the worker that has failed.
         # The error may blame the data or the settings for what a faulty worker has done.
         with suppress(ClusterError, OSError):
-            executor.finish_audits()
+            executor.finish_audits()  # In that case, this raises AuditError instead.
         raise
     history.audits, faults = executor.finish_audits()
-    history.add_faults(faults, len(history.rows) - 1)
+    last_round = len(history.rows) - 1
+    history.add_faults(faults, last_round)
 
 
 def _describe_faults(error: AuditError, record: Record | None) -> tuple[FaultEvent, ...]:

@@ -194,7 +194,8 @@ class Runtime:
         """Create the executor that runs a fit on ``source``, in this process or on the cluster.
 
         ``expected_rounds`` is an estimate of how many rounds the fit will take. Blocks that do not
-        fit in memory go to ``cache``, if there is one. See `ClusterExecutor` for ``faulty``.
+        fit in memory go to ``cache``, if there is one. ``faulty`` lists the workers that have
+        failed an audit in this fit; None turns audits off.
         """
         client = self._client()
         is_data_on_cluster = isinstance(source, DaskSource) and source.is_on_cluster
@@ -227,7 +228,7 @@ class Runtime:
     def _shuffle(
         self, source: Source, plan: ShufflePlan, cache: FitCache, faulty: Collection[str]
     ) -> AbstractContextManager[Source]:
-        """Return a context manager that yields the shuffled rows; see `open_shuffled`."""
+        """Return a context manager for the shuffled rows. ``faulty`` workers take no part."""
         from dask_dml._distributed.shuffling import open_shuffled
 
         self._secede_if_waiting(source)
@@ -283,7 +284,8 @@ class Runtime:
             why = f"{describe_grid(source)} stays as it is, which {request.requester} supports"
             return source, why
         fleet = describe_fleet(_unless_local(self._client()), self.faults.wait_for_workers_s)
-        arrangement = arrange(source, fleet, request.requester if needs_whole_rows else "")
+        who_needs_rows = request.requester if needs_whole_rows else ""
+        arrangement = arrange(source, fleet, who_needs_rows)
         if not arrangement.is_together:
             return source, arrangement.why
         return merge_column_blocks(source, arrangement.is_recut), arrangement.why

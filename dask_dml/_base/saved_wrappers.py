@@ -63,6 +63,7 @@ def get_wrapper_state(wrapper: BaseEstimator) -> dict[str, Any]:
     """Return the attributes to save of a wrapper or of one of its parts, fitted or not."""
     cls = type(wrapper)
     state = {name: value for name, value in vars(wrapper).items() if _is_saved(cls, name)}
+    # Prediction does not need objects such as a splitter or a scorer, so a placeholder is saved.
     for name in _TRAINING_PARAMETERS:
         if not isinstance(state.get(name), str | int | float | np.number | None):
             state[name] = SavedFunction.of(name, state[name])

@@ -44,6 +44,7 @@ class RowTransformer(TransformerMixin, auto_wrap_output_keys=None):  # type: ign
         return names_out(self)
 
     def __init_subclass__(cls, **options: Any) -> None:
+        """Support `set_output` with our own wrapper, as scikit-learn's would compute lazy data."""
         super().__init_subclass__(auto_wrap_output_keys=None, **options)
         enable_set_output(cls)
         for name in {"transform", "fit_transform"} & vars(cls).keys():
@@ -80,6 +81,7 @@ def in_container(output: Any, X: Any, transformer: TransformerMixin) -> Any:
     if is_frame(output) and is_frame(X) and not is_frame_requested:
         return output
     if isinstance(output, EncodedRows) and X is not None:
+        # Record whether later steps should treat these lazy rows as a Dask DataFrame.
         output.encoding = replace(output.encoding, is_of_frame=is_of_frame(X) or is_frame_requested)
     if is_frame_requested:
         return _to_frame(output, X, library, transformer.get_feature_names_out())
@@ -134,5 +136,6 @@ def _to_frame(output: Any, X: Any, library: str, names: Any) -> Any:
     rows: Any = output
     if not is_frame(output):
         rows = np.asarray(as_dense(output))
-        rows = pd.DataFrame(rows).infer_objects() if rows.dtype == object else rows
+        if rows.dtype == object:  # Give each column of a mixed array a dtype of its own.
+            rows = pd.DataFrame(rows).infer_objects()
     return adapter.create_container(rows, X, names)

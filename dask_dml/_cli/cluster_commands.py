@@ -145,9 +145,8 @@ def _fit(path: str, policy: FaultPolicy, client: Client) -> tuple[Any, ...]:
     """Fit a linear model on a dataset, and return its coefficients and objective history."""
     dataset = open_single_dataset(path)
     estimator_class = LogisticRegression if dataset.classes is not None else LinearRegression
-    model = estimator_class(solver="lbfgs", tol=1e-10, runtime=Runtime(client, faults=policy)).fit(
-        dataset
-    )
+    model = estimator_class(solver="lbfgs", tol=1e-10, runtime=Runtime(client, faults=policy))
+    model.fit(dataset)
     return model.coef_, model.intercept_, model.history_["objective"].to_numpy()
 
 

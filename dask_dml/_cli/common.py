@@ -110,7 +110,7 @@ def open_cluster(scheduler: str | None, n_workers: int | None, **options: Any) -
             if scheduler.startswith("gateway://"):
                 cluster = opened.enter_context(connect_to_gateway(scheduler))
         client = opened.enter_context(Client(cluster))
-        opened.enter_context(Scope())
+        opened.enter_context(Scope())  # supervises the computations of the command
         if find_spec("bokeh") is not None:
             print_status(f"dashboard: {client.dashboard_link}")
         yield client

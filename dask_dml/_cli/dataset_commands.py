@@ -218,9 +218,10 @@ drop_option = columns_option("--drop", "Column of the input files to exclude.")
 
 
 def _drop_columns(sources: list[str], drop: tuple[str, ...]) -> list[Any]:
-    """Read the files as frames without some columns, each of which at least one must have.
+    """Read each source as a frame without the columns in ``drop``.
 
-    If there is nothing to drop, the paths are returned as they are.
+    Each of these columns must occur in at least one source. If there is nothing to drop, the paths
+    are returned as they are.
     """
     if not drop:
         return sources

@@ -47,7 +47,8 @@ def export_command(model: str, out: str, overwrite: bool, **options: Any) -> Non
     if out.lower().endswith(".sql") and None in (options["dialect"], options["table"]):
         raise click.UsageError("SQL needs --dialect and --table")
     needs_server = options["dialect"] == "postgresql" and options["check"] is not None
-    if needs_server != (options["connection"] is not None):
+    has_connection = options["connection"] is not None
+    if needs_server != has_connection:
         raise click.UsageError("--connection goes together with --check and --dialect postgresql")
     check_output_free(out, overwrite)
     export(load_model(model), out, **options)

@@ -95,6 +95,7 @@ _MAX_CLASSES = 100
 
 def parameter_options(command: Command) -> Command:
     """Add a command-line option for each entry of `PARAMETERS` and `VECTORIZER_OPTIONS`."""
+    # Like decorators, the options are applied in the reverse of their order in the help.
     for name, settings in reversed(VECTORIZER_OPTIONS.items()):
         command = click.option(f"--{name.replace('_', '-')}", **settings)(command)
     for name, (kind, meaning) in reversed(PARAMETERS.items()):

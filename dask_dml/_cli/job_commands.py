@@ -96,7 +96,8 @@ def attach_command(name: str, model: str | None, scheduler: str, overwrite: bool
     destination = model or job.output
     if destination is None:
         raise click.UsageError(f"job {name!r} does not write its model: give a path with --model")
-    if _is_output(destination, job):
+    is_saved_by_job = _is_output(destination, job)
+    if is_saved_by_job:
         fitted = _wait_for_model(job)
         _check_written(job, client)
     else:

@@ -151,6 +151,7 @@ def parse_pos_label(text: str | None, model: BaseEstimator) -> Label | None:
         with suppress(ValueError, SyntaxError):
             label = ast.literal_eval(text.capitalize())  # "true" becomes True.
     try:
+        # This second call checks the label against the classes.
         return describe_outputs(model, label).pos_label
     except ValueError as error:
         raise click.UsageError(str(error).replace("pos_label=", "--pos-label ", 1)) from error

@@ -92,6 +92,7 @@ def predict_command(
     use_cluster()
 
     if are_table_files(stores):
+        # `outputs` starts with the columns that are copied from the input.
         rows, outputs = _open_files(stores, fitted, keep)
     elif keep:
         raise click.UsageError(
@@ -143,6 +144,7 @@ def _open_files(
     if not keep:
         return frame, {}
     distinct_names = list(dict.fromkeys(keep))
+    # These columns are read separately, so that they are copied as they stand in the files.
     read = dask.delayed(partial(read_verbatim, columns=distinct_names))
     return frame, {"kept": [read(dask.delayed(part, traverse=False)) for part in parts]}
 
@@ -165,6 +167,7 @@ def _read_once(rows: Any) -> Any:
         return rows
     import dask.dataframe as dd
 
+    # `to_delayed` optimizes the graph, and Dask cannot rewrite what is behind a Delayed.
     return dd.from_delayed(rows.to_delayed(), rows._meta, verify_meta=False)
 
 

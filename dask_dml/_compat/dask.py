@@ -81,8 +81,10 @@ def freeze_partitions(*frames: Any) -> list[Any]:
     Frames that derive from the same source keep sharing it, and get the same partitions. No data is
     read, and Dask's configuration is left untouched.
     """
+    # A shortcut for the same check below: `map_partitions` is slow on wide frames, since it builds
+    # a Series for each column.
     if len(frames) == 1 and not any(map(_needs_freezing, frames[0].expr.walk())):
-        return list(frames)  # `map_partitions` would build a Series for each column.
+        return list(frames)
     # One expression over all frames, which is never computed, lets them be rewritten together.
     together: Any = dd.map_partitions(_first, *frames, meta=UNUSED_META).expr
     nodes = list(together.walk())
@@ -105,7 +107,10 @@ def _needs_freezing(node: Expr) -> bool:
 
 
 def _freeze_expression(node: Expr, cache: dict[str, Expr]) -> Any:
-    """Return the frozen version of an expression. ``cache`` has earlier results, by name."""
+    """Rewrite an expression so that Dask's optimizer can no longer change its partitions.
+
+    ``cache`` has the expressions that were already rewritten, by their original names.
+    """
     if _repartitions_by_size(node):
         # Drop `repartition(partition_size=...)`. Its result depends on which columns are selected,
         # and measuring the size with all columns would mean reading the whole frame.
@@ -132,6 +137,7 @@ def _rebuild_frozen(node: Expr, cache: dict[str, Expr]) -> Expr:
         if method == "disk":
             # Unlike "disk", the "tasks" and "p2p" shuffles give a deterministic row order.
             operands[slot] = "tasks"
+    # Readers and sorts are replaced by our own versions, whose partitions stay fixed.
     cls: type[Expr] = (_READERS | _SORTS).get(type(node), type(node))
     has_same_operands = all(new is old for new, old in zip(operands, node.operands, strict=True))
     if has_same_operands and cls is type(node):
@@ -183,8 +189,8 @@ def map_to_delayed(
     mapped = dd.map_partitions(
         call, *frames, meta=UNUSED_META, enforce_metadata=False, token=name, **options
     ).optimize()
-    # Fusing keeps a frame that is made from an array from being a task's result. Dask would measure
-    # its size column by column, which blocks the worker for seconds if the frame is wide.
+    # Dask measures each task's result, which for a wide frame blocks the worker for seconds. After
+    # fusing, a frame that is made from an array exists only within a task, and is not measured.
     unfused = convert_legacy_graph(extract_tasks(mapped))
     tasks = fuse_linear_task_spec(unfused, mapped.__dask_keys__())
     graph = HighLevelGraph({name: tasks}, {name: set()})

@@ -256,13 +256,18 @@ def _sync(
     callback_timeout: float | str | None = None,
     **kwargs: object,
 ) -> Any:
-    """Stand in for `Client.sync`; see `intercept_waits`."""
+    """Run ``func`` like `Client.sync`, but wait for it with the function from ``choose_wait``.
+
+    That function can give up on a call that would block forever. Dask's own method handles all
+    other calls. `intercept_waits` installs this on a client.
+    """
     wait = choose_wait()
     is_blocking = not (asynchronous or client.asynchronous)
     may_block_forever = is_blocking and callback_timeout is None
     if wait is None or not may_block_forever or not is_connected(client):
         options = {"asynchronous": asynchronous, "callback_timeout": callback_timeout}
         return type(client).sync(client, func, *args, **options, **kwargs)
+    # Carries the error of `func`, if any, from the event loop to this thread.
     errors: list[Exception] = []
 
     async def call() -> Any:
@@ -275,7 +280,8 @@ def _sync(
     try:
         wait(client, reply)
     except KeyboardInterrupt:
-        # After other errors the request is abandoned, since a cancelled gather logs tracebacks.
+        # Only Ctrl-C cancels the request. If `wait` raises anything else, the request is left
+        # running, since a cancelled gather logs tracebacks.
         reply.cancel()
         raise
     if errors:
@@ -520,6 +526,7 @@ class _ScaleLimit:
         self._undo = ExitStack()
 
     def __enter__(self) -> None:
+        """Count a job. The first one starts to intercept calls of the cluster's `scale`."""
         with self._lock:
             self._n_jobs += 1
             if self._n_jobs == 1:
@@ -527,6 +534,7 @@ class _ScaleLimit:
                 self._replace(self._cluster, "scale", partial(self._scale, original_scale))
 
     def __exit__(self, *exc: object) -> None:
+        """Once the last job has left, restore the attributes that `_replace` has changed."""
         with self._lock:
             self._n_jobs -= 1
             if not self._n_jobs:
