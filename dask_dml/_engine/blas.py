@@ -38,6 +38,8 @@ class BlasThreads:
     @contextmanager
     def single(self) -> Iterator[None]:
         """Run BLAS on one thread inside a ``with`` statement."""
+        # Some libraries have a setting for each thread. The others have one for the process, which
+        # the first thread to enter changes and the last to leave restores.
         per_thread_before = _set_threads(self._per_thread, repeat(1))
         with self._lock:
             if self._n_inside == 0:

@@ -46,7 +46,7 @@ class BlockStream:
         return source if isinstance(source, Block) else self._open(number, source())
 
     def _open(self, number: int, loaded: Block | RawBlock) -> Block:
-        """Run the steps on a block that was just read. One that was in memory has had them."""
+        """Run the steps on a block that was just read. A resident block has their results."""
         if isinstance(loaded, Block):
             return loaded
         block = StreamedBlock(number, *loaded)

@@ -220,7 +220,7 @@ class StateKeeper:
             self._owns_saved_states = True
 
     def mark_verified(self) -> None:
-        """Keep the state after the last completed round, since an audit has found no fault."""
+        """Keep a copy of the last round's state to roll back to, since it has passed an audit."""
         if self.progress is None:
             return
         # If the state is not plain data, a rollback goes back to the start.
@@ -244,8 +244,8 @@ class StateKeeper:
     def _choose_record(self) -> Record | None:
         """Return the state to resume from, unless a faulty worker may have spoiled it.
 
-        A spoiled state is deleted, with all other saved ones. The result becomes the verified
-        state.
+        That is the last verified state after a rollback, and otherwise the one that was loaded. If
+        it is spoiled, all saved states are deleted. Later rollbacks return to the result.
         """
         self._owns_saved_states = True
         record = self._verified if self._is_rollback else self._loaded
@@ -455,6 +455,7 @@ class Replicator(StateKeeper):
             logger.warning("if its driver is lost, this fit will start afresh: %s", error)
             self._due_s = math.inf
             return
+        # Wait long enough for copying to take only a small fraction of the time.
         cost_s = self._clock() - begun_s
         self._due_s = self._clock() + max(_REPLICA_S, cost_s / _MAX_COST_FRACTION)
 
@@ -610,7 +611,8 @@ class CheckpointManager(StateKeeper):
             f"{name} is {saved_identity.get(name)!r} there and {identity[name]!r} here"
             for name in differing_names[:_MAX_LISTED_DIFFERENCES]
         )
-        if all(name.startswith("sum") for name in differing_names):
+        only_data_sums_differ = all(name.startswith("sum") for name in differing_names)
+        if only_data_sums_differ:
             difference += (
                 " (the last bits of a sum also change if the rows are in another order, or on "
                 "another type of CPU)"
@@ -635,7 +637,10 @@ class CheckpointManager(StateKeeper):
             self._write()
 
     def _is_due(self, n_rounds: int) -> bool:
-        """Whether an interval has passed. Without any, writing gets a fraction of the time."""
+        """Whether `every_rounds` or `every_s` has passed since the last attempt to write.
+
+        If neither is set, checkpoints are spaced so as to take `_MAX_COST_FRACTION` of the time.
+        """
         since_s = self._clock() - self._last_try_s
         if self._every_rounds is None and self._every_s is None:
             return self._cost_s <= _MAX_COST_FRACTION * since_s
@@ -719,15 +724,17 @@ class CheckpointManager(StateKeeper):
         # In object storage, every array costs a request, so we pack everything into a single one.
         content = {"record": np.frombuffer(to_bytes(record), np.uint8)}
         attributes = {"kind": "checkpoint", "version": __version__}
-        earlier = self._list_checkpoints()
-        if name in earlier:  # left by an earlier run, and skipped on resume because it is corrupt
+        existing_names = self._list_checkpoints()
+        if (
+            name in existing_names
+        ):  # left by an earlier run, and skipped on resume because it is corrupt
             self._remove(name)
         save_arrays(self._folder.at(name), content, attributes, overwrite=True)
         self._written_names = [*self._written_names, name][-_N_KEPT:]
         self._n_rounds_written = record["n_rounds"]
         if self._on_write is not None:
             self._on_write()
-        for old in set(earlier).difference(self._written_names):
+        for old in set(existing_names).difference(self._written_names):
             self._remove(old)
         remove_abandoned(self._folder)
 

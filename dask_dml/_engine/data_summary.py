@@ -337,6 +337,7 @@ def compute_block_summary(
             f"X has {n_columns} columns in block {block}, expected {len(feature_names)} as in "
             "the other blocks: give all blocks the same columns"
         )
+    # Data that is split by columns runs these two phases apart. Here, both get the whole block.
     summarize_target = TargetSummaryPhase(kind)
     summarize_features = FeatureSummaryPhase(feature_names, first=0)
     target_summary, weight = summarize_target(Block(block, X, y, sample_weight), None)

@@ -194,6 +194,7 @@ class LocalExecutor(Executor):
         calls: list[Callable[[], R]] = [
             partial(copy_context().run, partial(function, item)) for item in items
         ]
+        # `operator.call` calls each function without arguments.
         if not calls or len(calls) > self._n_threads:
             return self._pool.map(call, calls)
         # This thread takes one of the calls, since waking another can take as long as a short call.

@@ -211,9 +211,8 @@ def run_solver(
         # 3. Tell the solver the total. It may need more queries to complete the round.
         state = driven.tell(state, query, query_results[-1].total, n_rounds)
         if state.is_between:
-            query_results[-1] = replace(
-                query_results[-1], total=None
-            )  # free memory for the next result
+            # Free the total's memory before the next one arrives.
+            query_results[-1] = replace(query_results[-1], total=None)
             continue
 
         # 4. Report the round, and save its state.

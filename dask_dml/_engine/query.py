@@ -193,6 +193,7 @@ class Query(Payload, Generic[A]):
 
     def __init_subclass__(cls, **options: object) -> None:
         super().__init_subclass__(**options)
+        # The promise is not inherited, since a subclass may put rows into its answer.
         if "is_aggregate" not in vars(cls):
             cls.is_aggregate = False
 
@@ -271,12 +272,14 @@ class Query(Payload, Generic[A]):
         blas_uses_before = blas_uses()
         total: TreeSum[Any] = TreeSum(n_blocks)
         skipped = _assign_skipped(list_needed_blocks(self, n_blocks), n_blocks)
+        # A block's leaf in the tree is the node (level 0, block number).
         for block in blocks:
             for number in skipped.get(block.number, ()):
                 total.add((0, number), None)  # The tree needs a leaf for every block.
             has_split_columns = isinstance(block.X, ColumnBlocks)
             result = evaluate_in_phases(self, block) if has_split_columns else self(block)
             total.add((0, block.number), result)
+        # The BLAS library is reported only if it was used, and so may have affected the rounding.
         blas = blas_name() if blas_uses() > blas_uses_before else ""
         return ShardResult(total.nodes, watch.seconds, worker, blas)
 
@@ -295,9 +298,11 @@ def list_needed_blocks(query: Query[A], n_blocks: int) -> list[int] | None:
 
 
 def _assign_skipped(needed: Sequence[int] | None, n_blocks: int) -> dict[int, list[int]]:
-    """Map each needed block to the skipped ones for which it adds empty leaves to a `TreeSum`.
+    """Assign each block that a query skips to a neighbor among the ``needed`` blocks.
 
-    If blocks 1 and 3 of five are needed, the result is ``{1: [0, 2], 3: [4]}``.
+    A `TreeSum` needs a leaf for every block, so whoever evaluates a block adds empty leaves for
+    those assigned to it. If blocks 1 and 3 of five are needed, the result is ``{1: [0, 2], 3:
+    [4]}``.
     """
     if needed is None:
         return {}
@@ -327,6 +332,7 @@ def evaluate_in_phases(query: Query[A], block: Block) -> A:
     parts = block.X.blocks
     phases = query.phases(column_edges([columns.shape[1] for columns in parts]))
 
+    # 1. Add up the column blocks' shares of the raw predictions.
     scores = None
     if phases.has_scores:
         total: TreeSum[Array] = TreeSum(len(parts))
@@ -335,9 +341,11 @@ def evaluate_in_phases(query: Query[A], block: Block) -> A:
             total.add((0, index), compute_scores(columns))
         scores = total.value
 
+    # 2. Evaluate the target, which gives a value for each row, such as its residual.
     evaluate_target = phases.target_phase()
     target_sums, row_values = evaluate_target(block._replace(X=None), scores)
 
+    # 3. Combine those values with each block's columns, for example into its gradient.
     column_sums = []
     for index, columns in enumerate(parts):
         compute_sums = phases.sums_phase(index)

@@ -38,6 +38,7 @@ class ZarrRecords:
             arrays, attributes = load_arrays(self._location.at(key))
         except (StoreFormatError, CorruptChunkError):
             return None
+        # Other attributes mean that it is not a record, or is from another version.
         return arrays["record"].tobytes() if attributes == _ATTRIBUTES else None
 
     def put(self, key: str, record: bytes) -> None:

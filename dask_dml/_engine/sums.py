@@ -140,7 +140,7 @@ class TreeSum(Generic[T]):
         if n_blocks < 1:
             raise ValueError(f"TreeSum(n_blocks=...) must be at least 1, got {n_blocks}")
         self.n_blocks = n_blocks
-        self._root_level = (n_blocks - 1).bit_length()
+        self._root_level = (n_blocks - 1).bit_length()  # ceil(log2(n_blocks))
         self._nodes: dict[Node, T] = {}
         # Every node that was added, and all nodes above it. This set detects overlapping nodes.
         self._touched: set[Node] = set()
@@ -169,7 +169,8 @@ class TreeSum(Generic[T]):
         is_in_tree = 0 <= level <= self._root_level and 0 <= _first_block(node) < self.n_blocks
         if not is_in_tree:
             raise ValueError(f"node {node} is not in a tree of {self.n_blocks} blocks")
-        path_to_root = [(up, index >> (up - level)) for up in range(level, self._root_level + 1)]
+        n_levels_above = self._root_level - level
+        path_to_root = [(level + n_up, index // 2**n_up) for n_up in range(n_levels_above + 1)]
         is_within_a_sum = not self._nodes.keys().isdisjoint(path_to_root)
         contains_a_sum = node in self._touched
         if contains_a_sum or is_within_a_sum:

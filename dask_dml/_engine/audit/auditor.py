@@ -115,9 +115,10 @@ class Auditor:
         self._workers = workers
         self._block_nbytes = block_nbytes
         self._sees_every_answer = sees_every_answer
+        # The driver audits a worker that is alone because the others have been excluded.
         self._last_resort = [DRIVER] if has_excluded_workers else []
         self._n_audits = 0
-        self._kernels: set[int] = set()
+        self._kernels: set[int] = set()  # the `identify_kernels` of all audited workers
         self._passed_block: dict[str, int] = {}  # of each worker, in the latest audit
 
     def audit(self, entries: Sequence[Entry]) -> None:
@@ -161,7 +162,11 @@ class Auditor:
         return sum(self._block_nbytes[block] for block in blocks) > _BATCH_BYTES
 
     def _list_auditors(self, receipt: Receipt) -> list[str]:
-        """Return the other workers, in an order that evens out the load and varies the pairs."""
+        """Return the workers that could audit a receipt, in order of preference.
+
+        Each worker's list starts with its successor in a ring, which evens out the load. The start
+        moves on with every audit, so that the pairs vary.
+        """
         ring = sorted({receipt.worker, *self._workers.list_workers(receipt.block)})
         position = ring.index(receipt.worker)
         others = ring[position + 1 :] + ring[:position]
@@ -175,9 +180,9 @@ class Auditor:
                 self.unaudited.add(batch[0].receipt.worker)
                 continue
             self.n_audited += len(batch)
-            for entry, second in zip(batch, reruns, strict=True):
-                if second.receipt.checksum != entry.receipt.checksum:
-                    yield _Mismatch(entry, second.receipt)
+            for entry, auditor_rerun in zip(batch, reruns, strict=True):
+                if auditor_rerun.receipt.checksum != entry.receipt.checksum:
+                    yield _Mismatch(entry, auditor_rerun.receipt)
 
     def _rerun_elsewhere(self, wave: Sequence[Sequence[Entry]]) -> list[Sequence[Rerun]]:
         """Have another worker rerun each batch, and return the reruns by batch.
@@ -189,23 +194,23 @@ class Auditor:
         last_auditors: list[Sequence[str]] = [[] for _ in wave]
         for _ in range(_MAX_TRIES):
             requests = {}
-            for number, batch in enumerate(wave):
-                if reruns_by_batch[number]:
+            for batch_index, batch in enumerate(wave):
+                if reruns_by_batch[batch_index]:
                     continue
                 if self._sees_every_answer:
                     self._workers.await_workers(batch[0].receipt.block, _WORKER_AND_AUDITOR)
                 auditors = self._list_auditors(batch[0].receipt) or self._last_resort
-                if auditors != last_auditors[number]:
-                    last_auditors[number] = auditors
+                if auditors != last_auditors[batch_index]:
+                    last_auditors[batch_index] = auditors
                     computations = [entry.computation for entry in batch]
-                    requests[number] = RerunRequest(
+                    requests[batch_index] = RerunRequest(
                         computations, auditors, may_fall_back_to_copies=True
                     )
             if not requests:
                 break
             results = self._workers.run(rerun, list(requests.values()))
-            for number, result in zip(requests, results, strict=True):
-                reruns_by_batch[number] = result
+            for batch_index, result in zip(requests, results, strict=True):
+                reruns_by_batch[batch_index] = result
         return reruns_by_batch
 
     def _drop_rounding_errors(self, mismatches: Sequence[_Mismatch]) -> Iterator[_Mismatch]:
@@ -231,6 +236,7 @@ class Auditor:
             for worker in mismatch.workers
         ]
         reruns = self._workers.run(partial(rerun_in_detail, max_repeats=1), requests)
+        # Each mismatch has two requests in a row: for its worker, and for the auditor.
         pairs = zip(reruns[::2], reruns[1::2], strict=True)
         for mismatch, (by_worker, by_auditor) in zip(mismatches, pairs, strict=True):
             verdict = reach_verdict(mismatch.receipts, [*by_worker, *by_auditor], kernels=set())
@@ -244,9 +250,10 @@ class Auditor:
         return receipt.worker in self._workers.list_workers(receipt.block)
 
     def _collect_votes(self, computation: Computation, suspects: Sequence[str]) -> list[Rerun]:
-        """Have the suspects and some others rerun a computation, and the driver if they are few.
+        """Have the suspects and some other workers rerun a computation.
 
-        Each rerun is a vote. There may be fewer than `QUORUM` if too few workers respond.
+        Each rerun is a vote. If there are fewer than `QUORUM`, the driver votes too, and we wait
+        for more workers. The result may still fall short.
         """
         rerun_repeatedly = partial(rerun_in_detail, max_repeats=_MAX_REPEATS)
         reruns_by_voter: dict[str, Sequence[Rerun]] = {}
@@ -261,9 +268,8 @@ class Auditor:
             )
 
         for _ in range(_MAX_TRIES):
-            not_yet_asked = set(self._workers.list_workers(computation.block)).difference(
-                reruns_by_voter
-            )
+            eligible = set(self._workers.list_workers(computation.block))
+            not_yet_asked = eligible.difference(reruns_by_voter)
             suspects_first = sorted(
                 not_yet_asked, key=lambda worker: (worker not in suspects, worker)
             )
@@ -302,7 +308,8 @@ class Auditor:
                 raise accusation
             unproven |= dict.fromkeys(faulty, _Case(entry, verdict))
             n_voters = min(len(self._workers.list_workers(entry.receipt.block)), _MAX_VOTERS)
-            if len(unproven) > max(n_voters // 2, 1):
+            are_most_suspected = len(unproven) > 1 and len(unproven) > n_voters // 2
+            if are_most_suspected:
                 raise NotDeterministicError(
                     f"most workers now give other answers than they did, as on {_describe(entry)}"
                 )
@@ -326,13 +333,15 @@ class Auditor:
     ) -> frozenset[str]:
         """Return the suspects that may have passed their earlier audits by luck.
 
-        An audited worker is exempt if all answers are audited, or if its vote was the same each
-        time.
+        Luck is ruled out for an audited worker if all answers are audited, or if its reruns in
+        ``votes`` always gave the same answer, which shows that it does not err at random.
         """
-        steady = {vote.receipt.worker for vote in votes if vote.is_repeatable}
+        repeatable_workers = {vote.receipt.worker for vote in votes if vote.is_repeatable}
 
         def is_vouched_for(worker: str) -> bool:
-            return worker not in self.unaudited and (self._sees_every_answer or worker in steady)
+            return worker not in self.unaudited and (
+                self._sees_every_answer or worker in repeatable_workers
+            )
 
         return frozenset(worker for worker in suspects if not is_vouched_for(worker))
 

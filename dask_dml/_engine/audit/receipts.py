@@ -137,6 +137,7 @@ def evaluate_with_receipts(
 def _write_receipt_for_sum(result: ShardResult[A], blocks: Iterable[Block], worker: str) -> Receipt:
     """Return a receipt for the first sum that is not finite, in the name of its first block."""
     node, value = next((node, value) for node, value in result.nodes if not is_finite(value))
+    # A node of the `TreeSum` covers the index-th run of 2**level consecutive blocks.
     level, index = node
     blocks_of_node = (block for block in blocks if block.number // 2**level == index)
     return write_receipt(value, next(blocks_of_node), worker)

@@ -73,7 +73,8 @@ class AuditSchedule:
 
         ``blocks_of`` maps each worker to the blocks that it is about to evaluate.
         """
-        starts_round = round != self._round or round < 0
+        is_outside_training_loop = round < 0
+        starts_round = round != self._round or is_outside_training_loop
         if starts_round:
             self._round = round
             self._kinds_in_round.clear()
@@ -114,7 +115,7 @@ class AuditSchedule:
         return self._credit_s >= needed_s or is_overdue
 
     def _reserve_traffic(self, blocks_of: Mapping[str, Sequence[int]]) -> bool:
-        """Charge the copies for an audit of each worker, or return False if they cost too much."""
+        """Spend the credit for copying one block of each worker; return False if it is too low."""
         needed_bytes = sum(self._count_copied_bytes(blocks[0]) for blocks in blocks_of.values())
         if needed_bytes > self._credit_bytes:
             return False
@@ -162,7 +163,7 @@ class AuditSchedule:
         self._earn_credit(query_s, query_bytes)
 
     def _note_not_finite(self, kind: str, workers: set[str]) -> None:
-        """Record the workers whose answers are not finite. In training, a new one is audited."""
+        """Record whose answers are not finite. In training, any new case triggers an audit."""
         # The passes before training often return NaN or inf on purpose, as for missing values.
         is_training = self._round >= 0
         newly_not_finite = workers - self._not_finite_workers.get(kind, set())
@@ -212,9 +213,10 @@ class AuditSchedule:
 
 
 def _select_entries(entries: Sequence[Entry], requested: set[int]) -> list[Entry]:
-    """Choose which of a worker's entries to keep: the requested ones, and at least one.
+    """Choose which of a worker's answers to keep for an audit: the requested ones, if any.
 
-    If possible, they include an answer that has weight, and an answer that is not finite.
+    If those lack an answer for a block with nonzero weights, or one that is not finite, the first
+    such answer is added. At least one is always kept.
     """
     kept = [entry for entry in entries if entry.receipt.block in requested]
     if all(entry.receipt.is_weightless for entry in kept):

@@ -70,7 +70,7 @@ def reach_verdict(
     for receipt in disputed:
         if _is_refuted(receipt, majority, kernels):
             faulty[receipt.worker] = Errors(
-                n_wrong=0,
+                n_wrong=0,  # This counts only reruns. A dissenter's entry is replaced below.
                 n_reruns=n_reruns.get(receipt.worker, 0),
                 is_not_finite=_is_wrongly_not_finite(receipt, majority),
             )
@@ -134,7 +134,8 @@ def _is_refuted(receipt: Receipt, right: Sequence[Rerun], kernels: Set[int]) -> 
     """Whether the ``right`` reruns show that the answer behind a receipt was wrong.
 
     A different checksum is proof if rounding cannot explain it. Otherwise, only the magnitudes can
-    be compared. See `reach_verdict` for ``kernels``.
+    be compared. ``kernels`` identifies the ways of rounding of all workers that may have read or
+    prepared the block.
     """
     if any(receipt.checksum == vote.receipt.checksum for vote in right):
         return False
@@ -146,12 +147,14 @@ def _is_refuted(receipt: Receipt, right: Sequence[Rerun], kernels: Set[int]) -> 
     agreeing_kernels = {
         vote.receipt.kernels for vote in right if vote.receipt.checksum in expected_checksums
     }
-    if expected_checksums and kernels <= agreeing_kernels:
+    do_all_kernels_agree = kernels <= agreeing_kernels
+    if expected_checksums and do_all_kernels_agree:
         return True
     return not any(_has_similar_magnitude(receipt, vote) for vote in right)
 
 
 def _has_similar_magnitude(receipt: Receipt, rerun: Rerun) -> bool:
+    """Whether the two answers' sums of absolute values agree up to rounding."""
     _, tolerances = reduce_to_totals(rerun.arrays, rerun.tolerances)
     is_near = abs(receipt.magnitude - rerun.receipt.magnitude) <= sum(tolerances)
     return is_near and receipt.is_finite == rerun.receipt.is_finite
@@ -161,9 +164,11 @@ def _count_errors(rerun: Rerun, right: Sequence[Rerun]) -> Errors:
     """Count the wrong answers of a worker that is known to disagree with the ``right`` ones."""
     n_reruns = len(rerun.receipts)
     is_not_finite = _is_wrongly_not_finite(rerun.receipt, right)
+    # A worker that always gave the same answer was wrong every time.
     if rerun.is_repeatable:
         return Errors(n_wrong=n_reruns, n_reruns=n_reruns, is_not_finite=is_not_finite)
     n_wrong = sum(_is_refuted(receipt, right, kernels=set()) for receipt in rerun.receipts)
+    # The worker disagrees, so one answer is wrong even if no receipt alone proves it.
     return Errors(max(n_wrong, 1), n_reruns, is_not_finite)
 
 

@@ -62,6 +62,7 @@ class CompareBlocks(Query[BlockScatter]):
         )
 
     def __call__(self, block: Block) -> BlockScatter:
+        """Return the weighted squared deviations of this block's means from the overall means."""
         n_rows = len(block.y)
         if not n_rows:
             return BlockScatter(
@@ -75,6 +76,7 @@ class CompareBlocks(Query[BlockScatter]):
         block_target_means = self.target_means  # empty for classification
         if len(block_target_means):
             block_target_means = compute_moments(block.y.reshape(n_rows, -1), sample_weight).mean
+        # A short block counts less, since one rare value would make it look different.
         discount = _compute_discount(n_rows, self.mean_block_rows)
         return BlockScatter(
             features=discount * moments.weight * (moments.mean - self.feature_means) ** 2,
@@ -89,7 +91,11 @@ class CompareBlocks(Query[BlockScatter]):
 def list_differences(
     summary: DataSummary, scatter: BlockScatter, feature_names: Sequence[str]
 ) -> list[str]:
-    """Name what the blocks differ in: y, sample_weight and the feature that differs most."""
+    """Name what the blocks differ in: y, sample_weight and the feature that differs most.
+
+    They differ if the scatter between blocks is a larger fraction of the total scatter than
+    `_MAX_FRACTION` plus what chance could explain.
+    """
     n_blocks = int(np.count_nonzero(summary.row_chunks))
     degrees_of_freedom = n_blocks - 1
     n_effective = summary.weight**2 / scatter.weight_squares  # the effective sample size
@@ -97,13 +103,15 @@ def list_differences(
     def select_most_different(between: Array, total: Array) -> int | None:
         """Return the column with the most scatter between blocks, if that is over the limit."""
         fractions = between / np.where(total > 0.0, total, np.inf)
-        chance = _bound_chance(degrees_of_freedom, len(fractions)) + _RARE_ROWS * n_blocks
-        limit = _MAX_FRACTION + chance / n_effective
+        chance_bound = _bound_chance(degrees_of_freedom, len(fractions)) + _RARE_ROWS * n_blocks
+        limit = _MAX_FRACTION + chance_bound / n_effective
         return int(fractions.argmax()) if fractions.max() > limit else None
 
     if len(summary.classes):
-        chance = _bound_chance(degrees_of_freedom * (len(summary.classes) - 1))
-        does_target_differ = _compute_chi_squared(summary) > _MAX_FRACTION * summary.n_rows + chance
+        chance_bound = _bound_chance(degrees_of_freedom * (len(summary.classes) - 1))
+        does_target_differ = (
+            _compute_chi_squared(summary) > _MAX_FRACTION * summary.n_rows + chance_bound
+        )
     else:
         total_scatter = np.array(
             [target.target_moments.scatter for target in summary.split_targets()]
@@ -131,11 +139,11 @@ def _compute_chi_squared(summary: DataSummary) -> float:
     mean_block_rows = summary.n_rows / len(summary.class_runs)
     total = 0.0
     for block in summary.class_runs:
-        n_rows = block.rows.sum()
+        observed = block.rows  # the number of rows of each of the block's classes
+        n_rows = observed.sum()
         expected = n_rows * frequencies[np.searchsorted(summary.classes, block.classes)]
-        total += _compute_discount(n_rows, mean_block_rows) * (
-            np.sum(block.rows**2 / expected) - n_rows
-        )
+        block_statistic = np.sum(observed**2 / expected) - n_rows
+        total += _compute_discount(n_rows, mean_block_rows) * block_statistic
     return total
 
 

@@ -116,6 +116,7 @@ class DescentProgress:
         self._count_stalled_epochs(losses if has_validation else objective)
         is_finite = bool(np.all(np.isfinite(objective)))
         has_converged = is_finite and bool(np.min(self.n_stalled) >= self.n_iter_no_change)
+        # An adaptive schedule goes on with a lower learning rate instead of stopping.
         if has_converged and self.is_adaptive and self.eta > self.min_eta:
             self.eta /= _ADAPTIVE_FACTOR
             self.n_stalled = 0
@@ -128,9 +129,11 @@ class DescentProgress:
 
     def _count_stalled_epochs(self, monitored: Array) -> None:
         """Update `n_stalled` and `best` with each output's latest loss or objective."""
-        tol = self.tol + (self.relative_tol * np.abs(monitored) if self.relative_tol else 0.0)
+        relative_part = self.relative_tol * np.abs(monitored) if self.relative_tol else 0.0
+        tol = self.tol + relative_part
         with np.errstate(invalid="ignore"):  # an infinite objective is reported by `end_epoch`
-            self.n_stalled = np.where(monitored > self.best - tol, self.n_stalled + 1, 0)
+            has_stalled = monitored > self.best - tol
+            self.n_stalled = np.where(has_stalled, self.n_stalled + 1, 0)
         self.best = np.minimum(self.best, monitored)
 
     def check_finite(self) -> None:
@@ -243,6 +246,8 @@ class LocalSGD(Solver[DescentState], Generic[Q]):
         """Move the parameters to the blocks' average, and further by the outer momentum."""
         if not np.any(self.outer_momentum):
             return replace(state, parameters=average)
+        # The momentum fades to 0 over the last `_FADING_ROUNDS` rounds. `self.query` is the query
+        # from which this fit started, and `query` that of the current round.
         first_step_of_fit = self.query.stop
         last_step_of_fit = first_step_of_fit + self.progress.max_iter * self.schedule.n_steps
         steps_per_round = query.stop - query.start

@@ -60,6 +60,8 @@ class BlockSchedule:
         Early steps are large, so the blocks' parameters drift apart quickly. The first parts are
         therefore short. Each has about as many steps as all earlier ones together, up to
         `max_local_steps` for each block.
+
+        A part with ``first`` and ``stride`` visits the rows ``first::stride`` of a group's blocks.
         """
         n_blocks = sum(map(len, self.groups))
         if n_blocks == 1:
@@ -119,9 +121,9 @@ class BlockSchedule:
     def max_full_rows(self) -> float:
         """The length of the largest block that takes steps at the full learning rate.
 
-        A shorter block moves less, and so loses some of its weight in the average. This is the
-        largest limit at which these losses total `_MAX_LOST_WEIGHT`, so that a few tiny blocks do
-        not slow down the rest.
+        Longer blocks are slowed down to move as far as one of this length. Shorter ones move less,
+        and so lose some of their weight in the average. We accept a total loss of
+        `_MAX_LOST_WEIGHT`, so that a few tiny blocks do not slow down the rest.
         """
         sizes = np.sort(self.row_chunks)
         fractions = sizes / sizes.sum()

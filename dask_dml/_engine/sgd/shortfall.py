@@ -81,6 +81,7 @@ def measure_outcome(
     ``tol`` do not count. This takes two passes.
     """
     value, gradient = objective.differentiate(end)
+    # Fitting d parameters to the noise in n rows gains about d / n, which is not worth having.
     noise_fraction = min(_NOISE_FACTOR * end.shape[-1] / n_rows, _MAX_NOISE)
     required_fall = max(_compute_tolerance(value, tol), noise_fraction * abs(value))
     with np.errstate(all="ignore"):  # The fit may have diverged.
@@ -118,6 +119,8 @@ def whiten(gradient: Array, moments: Array) -> Array:
 
     If the matrix is not finite, the gradient is returned as it is.
     """
+    # The system is scaled to a unit diagonal. A zero on the diagonal gets an infinite scale, so
+    # that the direction is 0 there.
     scales = np.sqrt(np.diag(moments))
     scales = np.where(scales > 0.0, scales, np.inf)
     correlations = moments / np.outer(scales, scales) + _DAMPING * np.eye(len(scales))
@@ -132,9 +135,11 @@ def extrapolate(start: Array, end: Array) -> Array:
 
 
 def has_barely_begun(start_value: float, value: float, further_value: float, tol: float) -> bool:
-    """Whether going on to `extrapolate`'s point would gain more than the whole fit has.
+    """Whether going on in the same direction would gain more than the whole fit has.
 
-    This compares differences, so a constant term in the loss cannot hide them.
+    The values are the objective at the start of the fit, at its end, and three times as far from
+    the start (`extrapolate`). Only differences are compared, so a constant term in the loss cannot
+    hide the gain.
     """
     gain = start_value - value
     further_gain = value - further_value
@@ -144,7 +149,10 @@ def has_barely_begun(start_value: float, value: float, further_value: float, tol
 def falls_without_end(
     evaluate: Callable[[Sequence[Array]], Array], start: Array, direction: Array
 ) -> bool:
-    """Whether an objective has no lower bound in a direction; see `TrueObjective.evaluate`."""
+    """Whether an objective seems to have no lower bound along ``direction`` from ``start``.
+
+    ``evaluate`` returns the objective at each of several points, which lie ever further out.
+    """
     with np.errstate(all="ignore"):
         values = evaluate([start + multiple * direction for multiple in _FAR_MULTIPLES])
     decreases = -np.diff(values[np.isfinite(values)])
