@@ -56,6 +56,7 @@ def _load_rows(pipeline: BaseEstimator, graph: Graph, X: object) -> pd.DataFrame
     rows = _load_table(pipeline, X)
     fitted_names = list_columns(pipeline)
     has_names = any(isinstance(label, str) or str(label) in fitted_names for label in rows.columns)
+    # The columns of an array are matched by position.
     if not has_names and rows.shape[1] == len(fitted_names):
         rows = rows.set_axis(fitted_names, axis=1)
     label_by_name = {str(label): label for label in rows.columns}

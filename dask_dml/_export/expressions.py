@@ -129,13 +129,13 @@ class Graph:
 
     def topological_order(self) -> list[Expression]:
         """List all expressions, each after its operands."""
-        done: dict[Expression, None] = {}
+        done: dict[Expression, None] = {}  # an ordered set
         # Recursion would be too deep for a sum of a thousand trees.
         stack = [*self.inputs, *self.outputs.predictions, *self.outputs.probabilities][::-1]
         while stack:
-            waiting = [operand for operand in stack[-1].operands if operand not in done]
-            if waiting:
-                stack.extend(reversed(waiting))
+            pending_operands = [operand for operand in stack[-1].operands if operand not in done]
+            if pending_operands:
+                stack.extend(reversed(pending_operands))
             else:
                 done[stack.pop()] = None
         return list(done)
@@ -202,7 +202,7 @@ def equals(x: Expression, value: float) -> Expression:
 
 
 def lookup(x: Expression, known: Mapping[Any, float], other: float, missing: float) -> Expression:
-    """Map numbers or text to numbers; see `LookupTable`."""
+    """Return ``known.get(x, other)`` for a number or text x, or ``missing`` if x is missing."""
     outer = LookupTable(known, other, missing)
     if x.operation == "lookup":  # Two lookups in a row become one.
         inner: LookupTable = x.parameter
@@ -303,8 +303,8 @@ def sigmoid(x: Expression) -> Expression:
 def step_function(x: Expression, edges: Sequence[float], values: Sequence[float]) -> Expression:
     """Return ``values[k]`` if k of the sorted edges are at most x; missing values stay missing."""
     nodes: list[SplitNode | float] = []
-    # A tree for binary search. Node i covers the values in `ranges[i]`, and the loop goes on to the
-    # children that it appends.
+    # Build a binary search tree. `ranges[i]` has the lowest and highest k below node i. The list
+    # doubles as a queue: the loop appends each node's children, and reaches them later.
     ranges = [(0, len(edges))]
     for low, high in ranges:
         if low == high:

@@ -141,7 +141,10 @@ def _modified_huber_probability(score: Expression) -> Expression:
 
 
 def one_versus_rest(probabilities: Sequence[Expression]) -> list[Expression]:
-    """Turn each class's own probability, or that of the second of two, into a distribution."""
+    """Normalize the "this class or another" probabilities of the classes, so that they sum to 1.
+
+    A binary model has only one probability, that of the second class.
+    """
     if len(probabilities) == 1:
         return [constant(1.0) - probabilities[0], probabilities[0]]
     total = reduce(add, probabilities)
@@ -161,13 +164,13 @@ def _translate_private(model: PrivateModel, features: StepFeatures) -> GraphOutp
             inputs.append(map_categories(raw, spellings, partial(map, domain.get_code)))
 
     terms = []
-    for j, low, high, mean, _ in model._features:
-        x = inputs[j]
+    for input_index, low, high, mean, _ in model._features:
+        x = inputs[input_index]
         if low < high:  # a number
             terms.append(fill(clip(x, low, high), mean))
-        elif low == high:  # the indicator of a category
+        elif low == high:  # the indicator of the category with this code
             terms.append(equals(x, low))
-        else:  # the indicator of a missing value
+        else:  # NaN bounds: the indicator of a missing value
             terms.append(if_missing(x, then=1.0, otherwise=0.0))
     coef = np.ravel(model.coef_).tolist()
     if not terms:  # The noise has hidden all columns. A term with no effect keeps the sum valid.
@@ -195,7 +198,7 @@ def _finish_trees(model: BaseEstimator, scores: Sequence[Expression]) -> GraphOu
         probabilities = [scores[0] * 0.0 + 1.0]  # Unlike a constant, this can be missing.
     elif model._link == "logit":
         probabilities = softmax(_for_each_class(scores))
-    else:
+    else:  # A forest's scores are probabilities already.
         votes = [clip(score, 0.0, 1.0) for score in scores]
         is_binary = len(votes) == 1
         probabilities = [constant(1.0) - votes[0], *votes] if is_binary else normalize(votes)
@@ -218,24 +221,24 @@ def _score_trees(model: TreeEstimator, features: StepFeatures) -> list[Expressio
     columns = _read_tree_features(model, features)
     trees = ensemble.trees
     # The first node's column makes sure that there is an operand, even if no tree has a split.
-    used = np.union1d(trees.columns[trees.is_split], trees.columns[:1]).tolist()
-    operands = tuple(columns[c] for c in used)
-    splits = _list_splits(ensemble, used)
+    used_columns = np.union1d(trees.columns[trees.is_split], trees.columns[:1]).tolist()
+    operands = tuple(columns[c] for c in used_columns)
+    splits = _list_splits(ensemble, used_columns)
 
     # A tree's nodes are consecutive, and each has a value for every output that the tree adds to.
     scores = [constant(value) for value in ensemble.baseline]
     values = trees.values.reshape(len(splits), -1)
-    ends = [*trees.roots[1:, 0], len(splits)]
+    ends = [*trees.roots[1:, 0], len(splits)]  # A tree ends at the root of the next one.
     for (root, first_output), end in zip(trees.roots.tolist(), ends, strict=True):
-        for output, leaves in enumerate(values[root:end].T.tolist(), start=first_output):
-            pairs = zip(splits[root:end], leaves, strict=True)
+        for output, node_values in enumerate(values[root:end].T.tolist(), start=first_output):
+            pairs = zip(splits[root:end], node_values, strict=True)
             nodes: Nodes = [leaf if split is None else split for split, leaf in pairs]
             scores[output] += tree(operands, nodes)
     return scores
 
 
 def _read_tree_features(model: TreeEstimator, features: StepFeatures) -> list[Expression]:
-    """Return the binner's features: numbers as they are, and the bins of categorical ones."""
+    """Return the features that the trees test: numbers as they are, and categories as bins."""
     numbers = []
     for input_index, feature in enumerate(features.columns):
         codes = model._categories._codes.get(input_index)
@@ -244,11 +247,14 @@ def _read_tree_features(model: TreeEstimator, features: StepFeatures) -> list[Ex
         else:
             numbers.append(map_categories(feature, list_spellings(codes), partial(_encode, codes)))
 
+    # The binner reorders the features, and leaves out those that cannot be split.
     binner = model._ensemble.binner
     tree_features = []
-    for binned, input_index in enumerate(binner.columns.tolist()):
-        edges = binner.edges[binner.starts[binned] :][: binner.sizes[binned] - 1]
-        if binner.is_category[binned]:
+    for position, input_index in enumerate(binner.columns.tolist()):
+        n_edges = binner.sizes[position] - 1  # Bin 0, for missing values, has no edge.
+        start = binner.starts[position]
+        edges = binner.edges[start : start + n_edges]
+        if binner.is_category[position]:
             # The edges of such a feature are its categories. Bin 0 is for all other values.
             bins = {category: index for index, category in enumerate(edges.tolist(), start=1)}
             tree_features.append(lookup(numbers[input_index], bins, other=0, missing=0))
@@ -271,17 +277,19 @@ def _list_splits(ensemble: Ensemble, used: Sequence[int]) -> list[SplitNode | No
     binner = ensemble.binner
     trees = ensemble.trees
     bits = np.unpackbits(trees.words.astype("<u8").view(np.uint8), bitorder="little").view(np.bool_)
-    left_children = (trees.children - trees.roots[trees.tree_of_node, 0]).tolist()
+    root_of_node = trees.roots[trees.tree_of_node, 0]
+    left_children = (trees.children - root_of_node).tolist()
     operand_of_column = {column: position for position, column in enumerate(used)}
     splits: list[SplitNode | None] = [None] * len(left_children)
     for node in np.flatnonzero(trees.is_split).tolist():
         column = int(trees.columns[node])
-        first_bit = _WORD_BITS * trees.rules[node]
+        first_bit = _WORD_BITS * trees.rules[node]  # `rules` has offsets into `words`.
         goes_left = bits[first_bit : first_bit + binner.sizes[column]]
         left = left_children[node]
         right = left + 1
 
-        # We list the smaller set of categories, and put the lowest numbers on the left.
+        # The test lists the categories that go left, so those should be the minority. For numbers
+        # it is `x <= threshold`, so the lowest ones, in bin 1, must go left.
         swaps_sides = goes_left.mean() > 0.5 if binner.is_category[column] else not goes_left[1]
         if swaps_sides:
             goes_left = ~goes_left

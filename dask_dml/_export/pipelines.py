@@ -61,6 +61,7 @@ def translate_pipeline(pipeline: BaseEstimator) -> Graph:
     outputs = _translate(
         pipeline, StepFeatures(table, [InputColumn(table, name) for name in names])
     )
+    # The translation has added to `table.inputs` only the columns that it reads.
     return Graph([table.inputs[name] for name in names if name in table.inputs], outputs)
 
 
@@ -131,7 +132,8 @@ def _translate_calibrated(model: CalibratedClassifierCV, features: StepFeatures)
 
 def _compute_responses(outputs: GraphOutputs, method: str) -> Sequence[Expression]:
     """Return what the installed scikit-learn gives to the calibrators of a classifier."""
-    prefers_probabilities = calibrates_probabilities() and outputs.probabilities
+    is_new_sklearn = calibrates_probabilities()  # 1.10 or later
+    prefers_probabilities = is_new_sklearn and outputs.probabilities
     if outputs.scores and not prefers_probabilities:
         return outputs.scores
     is_binary = len(outputs.probabilities) == 2
@@ -139,7 +141,7 @@ def _compute_responses(outputs: GraphOutputs, method: str) -> Sequence[Expressio
     if method == "isotonic":
         return probabilities
     # Older versions take logarithms only for temperature scaling.
-    if not calibrates_probabilities():
+    if not is_new_sklearn:
         if method == "sigmoid":
             return probabilities
         return [log(p + _TEMPERATURE_EPSILON) for p in outputs.probabilities]
@@ -160,6 +162,7 @@ def _calibrate(calibrator: BaseEstimator, response: Expression) -> Expression:
     heights = calibrator.y_thresholds_
     slopes = [*(np.diff(heights) / np.diff(knots)), 0.0]
     x = clip(response, knots[0], knots[-1])
+    # Each step function looks up a value of the segment that x lies in.
     segment_slope = step_function(x, knots[1:], slopes)
     left_knot = step_function(x, knots[1:], knots)
     left_height = step_function(x, knots[1:], heights)

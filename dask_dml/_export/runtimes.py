@@ -148,6 +148,7 @@ def _run_sqlite(query: str, table: pa.Table) -> Sequence[Any]:
 def _to_sqlite(value: object) -> float | str | None:
     if isinstance(value, timedelta):
         return value.total_seconds()
+    # SQLite's integers have 64 bits, including the sign.
     if isinstance(value, int) and value.bit_length() >= 64:
         return str(value)
     return value if isinstance(value, int | float | None) else str(value)
@@ -164,6 +165,7 @@ def _run_postgresql(
         f"(cells ->> {j})::{_name_sql_type(field.type)} AS {quote_name(field.name)}"
         for j, field in enumerate(table.schema)
     )
+    # OFFSET 0 keeps PostgreSQL from inlining the casts into the query.
     source = f"SELECT {columns} FROM JSONB_ARRAY_ELEMENTS({document}) AS cells OFFSET 0"
     with _open_cursor(connection) as cursor:
         cursor.execute(f"WITH {_TABLE} AS ({source}) {query}")

@@ -37,9 +37,10 @@ _WRITTEN_NUMBER = re.compile(r"[+.]|-?0[0-9]")
 
 
 def list_spellings(categories: Collection[str]) -> dict[Spelling, str]:
-    """Map the categories to themselves, and their values and other spellings to their category.
+    """Map each form in which a category may reach an exported model to the category's name.
 
-    Each text is also listed with a space before or after it.
+    For example, the category "1" may arrive as that text, as a number, or with a space before or
+    after it.
     """
     spellings = _list_with_leading_zeros(categories) | _list_unpadded(categories)
     padded: dict[Spelling, str] = {
@@ -49,10 +50,10 @@ def list_spellings(categories: Collection[str]) -> dict[Spelling, str]:
 
 
 def list_strict_spellings(categories: Collection[str]) -> dict[Spelling, str]:
-    """Like `list_spellings`, for an encoder that compares text exactly.
+    """Map the forms in which categories may arrive to their names, if text must match exactly.
 
-    Values and other spellings are added only if every category has some, since only then may the
-    column be of another type than text.
+    If all categories look like numbers, times or booleans, the column may have had such a type, so
+    their values and other spellings are listed too. Otherwise, only the names match.
     """
     if not all(_read_values(name) or _respell(name) for name in categories):
         return {name: name for name in categories}
@@ -81,9 +82,10 @@ def _list_with_leading_zeros(categories: Collection[str]) -> dict[Spelling, str]
     For example, "007" and "12" give "007" and "012". Each of these maps to itself.
     """
     integers = [name for name in categories if name.isascii() and name.isdecimal()]
+    # `plain_name` strips leading zeros.
     widths = sorted({len(name) for name in integers if name != plain_name(name)})
-    filled = (plain_name(name).zfill(width) for name in integers for width in widths)
-    return {text: text for text in filled}
+    zero_padded = (plain_name(name).zfill(width) for name in integers for width in widths)
+    return {text: text for text in zero_padded}
 
 
 def _respell(name: str) -> list[str]:
@@ -97,6 +99,7 @@ def _respell(name: str) -> list[str]:
         return [repr(float(name)), np.format_float_scientific(float(name), trim="0")]
     if clock := _CLOCK.fullmatch(name):
         seconds, fraction, offset = clock.groups("")
+        # "12:30:00.500000+01:00" becomes "12:30:00.5+01".
         return [seconds + fraction.rstrip("0") + offset.removesuffix(":00")]
     return _BOOLEANS.get(name, [])
 
@@ -109,7 +112,7 @@ def _pad(spellings: Collection[Spelling]) -> Iterator[str]:
 
 
 def read_number_value(text: str) -> CategoryValue | None:
-    """Return the number in a text, unless there is none or a float cannot tell it from others."""
+    """Parse a text as a number; None if it is none, or is too large to be exact as a float."""
     if PLAIN_NUMBER.fullmatch(text) and abs(float(text)) < EXACT_INTEGER_LIMIT:
         return CategoryValue("number", float(text))
     return None
@@ -135,9 +138,13 @@ def _list_values(categories: Collection[str]) -> dict[CategoryValue, str]:
 
 
 def _read_values(name: str) -> list[CategoryValue]:
-    """Return the values that have this category name: a number may also arrive as a float32."""
+    """Return the numbers, times or durations that belong to the category called ``name``.
+
+    A number can have two: the category "0.1" has both 0.1 and ``float(np.float32(0.1))``.
+    """
     number = read_number_value(name)
-    if number is not None and not _WRITTEN_NUMBER.match(name):
+    was_text_in_training = _WRITTEN_NUMBER.match(name)  # such as "007" or "+1"
+    if number is not None and not was_text_in_training:
         widened = float(np.float32(number.value))
         if widened != number.value and category_name(widened) == name:
             return [number, CategoryValue("number", widened)]

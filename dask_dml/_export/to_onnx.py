@@ -94,7 +94,7 @@ def _declare_outputs(writer: _OnnxWriter, outputs: GraphOutputs) -> list[ValueIn
         if labels.dtype == object:
             labels = np.array(labels.tolist())  # NumPy infers the type of the objects.
         classes = writer.constant(labels, object if labels.dtype.kind in "UT" else labels.dtype)
-        dtype = writer.constants[-1].data_type
+        dtype = writer.constants[-1].data_type  # that of `classes`, which was just added
         # A label cannot be missing in ONNX, so that case gives the first one.
         is_missing = writer.add("IsNaN", prediction)
         index = writer.add("Where", is_missing, writer.constant(0.0), prediction)
@@ -188,7 +188,8 @@ class _OnnxWriter:
             case "dot":
                 weights = self.constant(np.reshape(parameter, (-1, 1)))
                 return self.flatten(self.add("MatMul", self.stack(operands), weights))
-            case "index_of":  # A missing index is 0, as in `_declare_outputs`.
+            case "index_of":
+                # Find the first operand among the others. Without a match, ArgMax gives 0.
                 is_equal = self.add("Equal", self.stack(operands[1:]), self.stack(operands[:1]))
                 matches = self.cast(is_equal, np.int32)
                 return self.cast(self.add("ArgMax", matches, axis=1, keepdims=0))
@@ -197,11 +198,11 @@ class _OnnxWriter:
 
     def _asinh(self, x: str) -> str:
         """Compute sign(x) * log(|x| + sqrt(x**2 + 1)); ONNX Runtime has asinh only for float32."""
-        size = self.add("Abs", x)
+        abs_x = self.add("Abs", x)
         root = self.add("Sqrt", self.add("Add", self.add("Mul", x, x), self.constant(1.0)))
-        # The square overflows for huge values, which then equal the root anyway.
-        root = self.add("Where", self.add("Less", size, self.constant(1e100)), root, size)
-        return self.add("Mul", self.add("Sign", x), self.add("Log", self.add("Add", size, root)))
+        # For huge values, the square overflows. But there, the root rounds to |x| anyway.
+        root = self.add("Where", self.add("Less", abs_x, self.constant(1e100)), root, abs_x)
+        return self.add("Mul", self.add("Sign", x), self.add("Log", self.add("Add", abs_x, root)))
 
     def _lookup(self, x: Expression, table: LookupTable) -> str:
         """Find each value's position among the table's keys, and take the result there."""
@@ -209,8 +210,8 @@ class _OnnxWriter:
         tensor = self.tensors[x]
         if x.is_text:
             results = {key: value for key, value in results.items() if isinstance(key, str)}
-            of_empty_string = results.setdefault("", table.missing)
-            if not np.array_equal(of_empty_string, table.missing, equal_nan=True):
+            empty_string_result = results.setdefault("", table.missing)
+            if not np.array_equal(empty_string_result, table.missing, equal_nan=True):
                 raise IncompatibleError(
                     f"column {x.parameter.name!r} has the empty string as a category, but in ONNX "
                     "it stands for a missing value: replace it with None, and fit again"
@@ -227,6 +228,7 @@ class _OnnxWriter:
             values_tensor=np.arange(len(results), dtype=np.int64),
             default_tensor=np.array([len(results)], np.int64),
         )
+        # An unknown value gets the position after the last key, which holds `table.other`.
         return self.add("Gather", self.constant([*results.values(), table.other]), positions)
 
     def _tree(self, matrix: str, nodes: Nodes) -> str:

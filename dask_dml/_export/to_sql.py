@@ -71,7 +71,11 @@ def to_sql(graph: Graph, dialect: Dialect, table: Sequence[str], keep: Sequence[
 def _count_uses(
     expressions: Sequence[Expression], roots: Sequence[Expression]
 ) -> Counter[Expression]:
-    """Count how often each expression would be written. Roots count twice, to become columns."""
+    """Count the uses of each expression in the SQL. One with several uses gets its own column.
+
+    The ``roots`` always need a column, so they count twice. So do the operands of an operation
+    whose SQL repeats them.
+    """
     n_uses = Counter([*roots, *roots])
     for expression in expressions:
         n_repeats = 2 if expression.operation in _REPEATING else 1
@@ -81,7 +85,7 @@ def _count_uses(
 
 def _check_size(expressions: Sequence[Expression]) -> None:
     trees = [expression.parameter for expression in expressions if expression.operation == "tree"]
-    n_branches = sum(len(nodes) // 2 for nodes in trees)
+    n_branches = sum(len(nodes) // 2 for nodes in trees)  # n splits make 2 * n + 1 nodes
     if n_branches > _MAX_BRANCHES:
         raise IncompatibleError(
             f"its trees need {n_branches:,} branches in SQL, and a database can plan about "
@@ -139,7 +143,11 @@ class _Sql(NamedTuple):
 
 
 def _combine(text: str, parts: Collection[_Sql], cost: int = 0) -> _Sql:
-    """Return the SQL for a text that contains those of ``parts``."""
+    """Wrap the SQL ``text`` of an expression that is built from the subexpressions ``parts``.
+
+    For example, "(v1 + v2)" has the parts "v1" and "v2". It reads all the columns that they read,
+    and can be evaluated only from the stage of the query in which all of them are available.
+    """
     stage = max((part.stage for part in parts), default=0)
     columns = frozenset[str]().union(*(part.columns for part in parts))
     return _Sql(text, stage, columns, cost)
@@ -151,8 +159,8 @@ class _SqlWriter:
     def __init__(self, dialect: Dialect) -> None:
         self._translated: dict[Expression, _Sql] = {}
         self._dialect = dialect
-        self._columns: dict[str, _Sql] = {}
-        self._derived: dict[_Sql, _Sql] = {}
+        self._columns: dict[str, _Sql] = {}  # the definitions of intermediate columns, by name
+        self._derived: dict[_Sql, _Sql] = {}  # the results of `_derive` so far
 
     def define(self, sql: _Sql) -> _Sql:
         """Make an expression a column, and return a reference to that."""
@@ -184,6 +192,10 @@ class _SqlWriter:
     def _write_stage(
         self, stage: int, table: str, passed_on: Sequence[str], computed: Mapping[str, _Sql]
     ) -> str:
+        """Write one query of the WITH clause, which reads the previous stage or else ``table``.
+
+        It copies the columns ``passed_on``, and adds the ``computed`` ones.
+        """
         lines = [", ".join(passed_on)] if passed_on else []
         lines += [f"{sql.text} AS {name}" for name, sql in computed.items()]
         selected = ",\n  ".join(lines)
@@ -202,6 +214,7 @@ class _SqlWriter:
             if not n_uses[expression]:
                 continue
             sql = self._translate(expression)
+            # What is used repeatedly or nested too deeply becomes a column. The rest is inlined.
             is_trivial = expression.operation in ("constant", "input")
             if not is_trivial and (n_uses[expression] > 1 or sql.cost >= _MAX_COST):
                 sql = self.define(sql)
@@ -209,7 +222,10 @@ class _SqlWriter:
         return [self._translated[root] for root in roots]
 
     def _translate(self, expression: Expression) -> _Sql:
-        """Return the SQL for an expression whose operands are done."""
+        """Return the SQL for an expression whose operands are done.
+
+        Its cost measures how deeply it is nested, and is 0 for a reference to a column.
+        """
         operation = expression.operation
         parameter = expression.parameter
         if operation == "input":
@@ -247,7 +263,11 @@ class _SqlWriter:
         return self._derived[sql]
 
     def _read(self, column: str, reading: str) -> _Sql:
-        """Return a *reading* of a raw column, such as "number" or "trimmed"; see `dialects`."""
+        """Return the SQL that reads a raw column in some way, such as "number" or "trimmed".
+
+        The dialect has a template for each such *reading*. Its placeholders are ``{raw}`` or other
+        readings of the same column, which are written recursively.
+        """
         if reading == "raw":
             return _Sql(_read_column(column))
         template = self._dialect.readings[reading]
@@ -279,6 +299,7 @@ class _SqlWriter:
             by_text = {key: by_text[key] for key in by_text if key == key.strip(WHITESPACE)}
         else:
             reading = self._read(column, "text")
+        # A text such as "1.5" is left out if the lookup by value gives the same result.
         needed = {key: by_text[key] for key in by_text if not _follows_from_value(key, table)}
         sql = self._switch(self._dialect.bytewise.format(reading.text), needed, otherwise)
         used_readings.append(reading)
@@ -363,22 +384,27 @@ class _SqlWriter:
     def _tree(
         self, operands: Sequence[str], nodes: Nodes, nesting: Sequence[int], root: int
     ) -> str:
-        """Write a subtree. The deeper child continues the same CASE, which limits the nesting."""
+        """Write the subtree at node ``root`` as a CASE.
+
+        ``nesting`` says how deeply the CASEs of each subtree nest. At each split, the shallower
+        child is nested in a THEN. The deeper one continues the same CASE with further WHENs, which
+        keeps the nesting low.
+        """
         cases = []
         node = nodes[root]
         while isinstance(node, SplitNode):
             nests_left = nesting[node.left] <= nesting[node.right]
-            nested = node.left if nests_left else node.right
-            child = nodes[nested]
+            nested_index = node.left if nests_left else node.right
+            child = nodes[nested_index]
             if isinstance(child, SplitNode):
-                result = self._tree(operands, nodes, nesting, root=nested)
+                result = self._tree(operands, nodes, nesting, root=nested_index)
             else:
                 result = self._literal(child)
             condition = self._test(operands[node.operand], node, is_left=nests_left)
             cases.append(f"WHEN {condition} THEN {result}")
             node = nodes[node.right if nests_left else node.left]
-        last = self._double(node)
-        return f"CASE {' '.join(cases)} ELSE {last} END" if cases else last
+        last_leaf = self._double(node)
+        return f"CASE {' '.join(cases)} ELSE {last_leaf} END" if cases else last_leaf
 
     def _test(self, x: str, split: SplitNode, is_left: bool) -> str:
         """Return the condition under which a row goes to the left child, or to the right one."""
@@ -387,7 +413,8 @@ class _SqlWriter:
             is_member = self._dialect.is_member.format(x, members)
             return is_member if is_left else f"NOT {is_member}"
         comparison = f"{x} {'<=' if is_left else '>'} {self._literal(split.test)}"
-        return f"{comparison} OR {x} IS NULL" if split.is_missing_left == is_left else comparison
+        includes_missing = split.is_missing_left == is_left
+        return f"{comparison} OR {x} IS NULL" if includes_missing else comparison
 
 
 def _list_categorical_operands(nodes: Nodes) -> set[int]:
@@ -400,10 +427,13 @@ def _is_same(first: float, second: float) -> bool:
 
 
 def _ignores_padding(results: Mapping[str, float], other: float) -> bool:
-    """Whether a table of text gives the same results with and without whitespace around a key."""
+    """Whether a lookup gives the same result for each key with and without whitespace around it.
+
+    ``other`` is the result for any text that is not in ``results``.
+    """
     for key, result in results.items():
-        plain = key.strip(WHITESPACE)
-        counterpart = f"{key} " if key == plain else plain
+        trimmed = key.strip(WHITESPACE)
+        counterpart = f"{key} " if key == trimmed else trimmed
         if not _is_same(result, results.get(counterpart, other)):
             return False
     return True
@@ -416,17 +446,26 @@ def _follows_from_value(text: str, table: LookupTable) -> bool:
 
 
 def _count_nesting(nodes: Nodes) -> list[int]:
-    """For each node, count how deeply its CASEs nest; at most log2 of its number of leaves."""
+    """Count how deeply the SQL CASEs nest in the subtree of each node.
+
+    Only the shallower child gets a nested CASE, and the deeper one continues its parent's. So the
+    depth is at most log2 of the number of leaves.
+    """
     nesting = [0] * len(nodes)
+    # Children come after their parent, so they are counted first.
     for index, node in reversed(list(enumerate(nodes))):
         if isinstance(node, SplitNode):
-            low, high = sorted((nesting[node.left], nesting[node.right]))
-            nesting[index] = max(low + 1, high)
+            shallower, deeper = sorted((nesting[node.left], nesting[node.right]))
+            nesting[index] = max(shallower + 1, deeper)
     return nesting
 
 
 def _group(items: Sequence[str], template: str, separator: str) -> str:
-    """Join items with an associative operation, at most `_GROUP` at a time."""
+    """Join SQL terms with an associative operation, in nested groups of at most `_GROUP`.
+
+    In groups of two, the template "MAX({})" and the separator ", " would give ``MAX(MAX(a, b),
+    MAX(c, d))``.
+    """
     joined = []
     for start in range(0, len(items), _GROUP):
         group = items[start : start + _GROUP]

@@ -146,7 +146,7 @@ def _as_in_training(
     """Convert features to the dtype that a scaler was fitted on.
 
     scikit-learn's own scalers do not record it, but may have a ``statistic`` of that dtype. Failing
-    that, raw columns count as float64, and `check_precision` tells if that matters and is wrong.
+    that, raw columns count as float64, and `check_precision` catches a wrong guess for trees.
     """
     if scaler._training_dtype is not None:
         return features.as_dtype(scaler._training_dtype)
@@ -156,10 +156,11 @@ def _as_in_training(
 
 
 def check_precision(x: Expression, thresholds: NDArray[np.float64]) -> None:
-    """Refuse a feature that we scale in float64, if its bin thresholds show that it was float32.
+    """Refuse a feature that the export would scale in float64, but the fit scaled in float32.
 
-    A threshold between two float32 values has few significant bits. That proves nothing if it is a
-    round number, or if the scaler's constant has few bits too.
+    The trees' bin ``thresholds`` give that away, because a midpoint of two float32 values has few
+    significant bits. That proves nothing if it is a round number, or if the scaler's constant has
+    few bits too.
     """
     is_scaled = x.operation in ("add", "subtract", "multiply", "divide")
     if not (is_scaled and x.operands[1].operation == "constant" and len(thresholds)):
@@ -196,6 +197,7 @@ def _translate_robust_scaler(
     step: preprocessing.RobustScaler, features: StepFeatures
 ) -> StepFeatures:
     features = _as_in_training(step, features, statistic=step.center_)
+    # `center_` and `scale_` are None if they are turned off, and `_map_numbers` then does nothing.
     centered = _map_numbers(features, sub, step.center_)
     return _map_numbers(centered, truediv, step.scale_)
 
@@ -229,7 +231,8 @@ def _translate_imputer(step: SimpleImputer, features: StepFeatures) -> StepFeatu
             outputs.append(_impute_text(feature, marker, statistic))
             continue
         x = as_number(feature)
-        if step.keep_empty_features or not pd.isna(statistic):
+        was_empty_in_fit = pd.isna(statistic)
+        if step.keep_empty_features or not was_empty_in_fit:
             filler = float(np.array(statistic).astype(step._fill_dtype))
             if features.is_float32:
                 filler = float(np.float32(filler))
@@ -246,13 +249,17 @@ def _translate_imputer(step: SimpleImputer, features: StepFeatures) -> StepFeatu
 
 
 def _impute_text(feature: Feature, marker: str | None, replacement: str | None) -> InputColumn:
+    """Note on a text column that the value ``marker`` is to be read as ``replacement``."""
     if not isinstance(feature, InputColumn):
         raise CannotExportError("it imputes text that is not a raw column: put it first")
     return feature._replace(imputed=(*feature.imputed, Imputation(marker, replacement)))
 
 
 def _if_marked(x: Expression, marker: object, then: float, otherwise: Operand) -> Expression:
-    """Choose ``then`` where x equals an imputer's ``marker``, or is missing if that is None."""
+    """Choose ``then`` where an imputer regards x as missing.
+
+    ``marker`` is the value that stands for missing ones, such as -1, or None if there is none.
+    """
     if marker is None:
         return if_missing(x, then, otherwise)
     value = float(marker) if isinstance(marker, Real) else math.nan  # No number equals a text.
@@ -279,12 +286,13 @@ def _translate_encoder(step: BaseEstimator, features: StepFeatures) -> StepFeatu
     step.categories_ = list(map(_name_times, step.categories_))
     accepts_unseen = getattr(step, "handle_unknown", "") != "error"
     encoded = _encode_all_categories(step, accepts_unseen)
-    sources = np.array(step._sources)
+    sources = np.array(step._sources)  # the input column of each output column
     outputs: list[Feature] = []
     for j, (feature, categories) in enumerate(zip(features.columns, step.categories_, strict=True)):
         index = _index_categories(feature, categories)
         unseen_index = len(categories)
         if not accepts_unseen:
+            # Python raises an error for an unseen category. The export gives a missing result.
             check = lookup(index, {unseen_index: math.nan}, other=0.0, missing=0.0)
             features.table.checks.append(check)
         n_rows = len(categories) + 1 if accepts_unseen else len(categories)
@@ -335,11 +343,16 @@ def _invent_unseen(categories: NDArray[Any]) -> str | float:
         raise CannotExportError(
             "it has integer categories that are too large for float64: convert them to text"
         )
-    return 2.0 * abs(float(max(present, default=0))) + 2.0
+    largest = float(max(present, default=0))
+    return 2.0 * abs(largest) + 2.0  # Merely adding 1 to a huge float would not change it.
 
 
 def _encode_all_categories(step: BaseEstimator, accepts_unseen: bool) -> NDArray[Any] | Csr:
-    """Encode a table whose row i has the i-th category of each column, followed by unseen ones."""
+    """Run a fitted encoder on all its categories, to learn what it outputs for each.
+
+    Row i of the input has the i-th category of each column. After its last category, a column has
+    an unseen one, or its first one again if the encoder does not accept those.
+    """
     n_rows = max(map(len, step.categories_)) + 1
     columns = []
     for categories in step.categories_:
@@ -399,14 +412,16 @@ def multiply_centered(
     is_one_hot = np.array([x.operation == "equals" for x in numbers])
     shifts = np.where(is_one_hot, 0.0, center)
     centered = [x - shift if shift else x for x, shift in zip(numbers, shifts, strict=True)]
-    return [finite(dot(centered, vector) - (center - shifts) @ vector) for vector in vectors]
+    one_hot_center = center - shifts  # This part is subtracted after the product.
+    return [finite(dot(centered, vector) - one_hot_center @ vector) for vector in vectors]
 
 
 def _translate_projection(step: BaseEstimator, features: StepFeatures) -> StepFeatures:
+    """Translate a projection onto `components_`, such as PCA."""
     vectors = step.components_ / step._whitening_scales[:, None]
     scores = multiply_centered(features, step._center, vectors)
     is_float32 = step.components_.dtype == np.float32
-    # This is missing for rows with a missing or infinite feature, which Python would reject.
+    # Python rejects rows with a missing or infinite feature. For those, a score times 0 is NaN.
     features.table.checks.append(scores[0] * 0.0)
     return StepFeatures(
         features.table, list(map(float32, scores)) if is_float32 else scores, is_float32

@@ -158,6 +158,10 @@ def _encode_high_cardinality(
     feature: Feature,
     schema: ColumnSchema,
 ) -> _EncodedColumn:
+    """Look up a column's categories in the encoder's table of numeric features.
+
+    ``packed`` has the categories' names, or is None if there were too many to keep.
+    """
     table = encoder.table
     if packed is None:
         raise CannotExportError(
@@ -183,18 +187,22 @@ def _get_values(table: CategoryTable, feature_index: int, categories: list[Any])
 
 def _get_codes(encoder: CategoryEncoder, values: list[Any]) -> list[float]:
     codes = np.empty((len(values), 1), np.int32)
-    encoder.encode(values, np.empty(0), codes)
+    no_numbers = np.empty(0)
+    encoder.encode(values, no_numbers, codes)  # This fills in `codes`.
     return list(map(float, codes[:, 0]))
 
 
 def _encode_pair(pair: Pair, codes: Sequence[Expression]) -> Expression:
+    """Return the code of two columns' combined categories, given the ``codes`` of all columns."""
     first = _coarsen(pair.first, codes)
     second = _coarsen(pair.second, codes)
-    cell = first * (len(pair.second.names) + 1) + second
+    n_second_codes = len(pair.second.names) + 1  # One code is for all other values.
+    cell = first * n_second_codes + second
     return _locate(cell, pair.cells)
 
 
 def _coarsen(side: CoarseColumn, codes: Sequence[Expression]) -> Expression:
+    """Map the codes of one column of a pair to the coarser codes that the pair uses."""
     coarse_codes = dict(enumerate(side.coarse_codes))
     no_category = side.coarse_codes[-1]
     return lookup(codes[side.column], coarse_codes, other=no_category, missing=no_category)
@@ -218,7 +226,9 @@ def _read_number(encoder: NumberEncoder, feature: Feature, schema: ColumnSchema)
             f"{'timedelta' if is_duration else 'numeric'} and fit again"
         )
     x = as_number(feature, "duration" if is_duration else "number")
-    if schema.type in ("integer", "float"):  # Integers became floats if any was missing.
+    # R marks a missing integer with a special value. Float columns may have it too, since integers
+    # become floats if any is missing.
+    if schema.type in ("integer", "float"):
         return if_equal(x, R_MISSING_INTEGER, then=math.nan, otherwise=x)
     return x
 
@@ -238,6 +248,7 @@ def _encode_number(encoder: NumberEncoder, x: Expression) -> _EncodedColumn:
 
 def _compute_number_code(encoder: NumberEncoder, x: Expression) -> Expression:
     """Return the code of a number's bin or category, as `NumberEncoder._write_codes` does."""
+    # If the fit saw missing values, they have the last code.
     missing_code = len(encoder.groups[0]) - 1 if encoder.has_missing else NO_CATEGORY
     if encoder.edges:
         edges = np.array(encoder.edges, np.float32).tolist()
@@ -271,6 +282,7 @@ def _read_time(encoder: TimeEncoder, feature: Feature, schema: ColumnSchema) -> 
     microseconds = _round_to_microseconds(seconds)
     if encoder.zone is None:
         return microseconds
+    # Add the UTC offset at that time. `has_zone` is 0 for times that are local already, else 1.
     changes_s, offsets_s = _list_offsets(encoder.zone)
     offset_s = step_function(seconds, changes_s, offsets_s)
     return microseconds + offset_s * has_zone(seconds) * 1e6
@@ -284,17 +296,19 @@ def _list_offsets(zone: str) -> tuple[list[float], list[float]]:
         local_times = instants.tz_convert(zone).tz_localize(None).to_numpy()
         return np.asarray(local_times, np.int64) - seconds
 
+    # Find the days on which the offset changes, and then bisect each down to the second.
     midnights = np.arange(*_ZONE_RANGE, dtype="M8[D]").astype(np.int64) * _DAY_S
     offsets = get_offsets(midnights)
     changes = np.flatnonzero(np.diff(offsets))
     before = midnights[changes]
     after = midnights[changes + 1]
-    while (after - before > 1).any():  # a bisection to the second
+    while (after - before > 1).any():
         middle = (before + after) // 2
         is_before = get_offsets(middle) == offsets[changes]
         before = np.where(is_before, middle, before)
         after = np.where(is_before, after, middle)
-    return after.tolist(), offsets[[0, *(changes + 1)]].tolist()
+    first_days = [0, *(changes + 1)]  # of each stretch with a constant offset
+    return after.tolist(), offsets[first_days].tolist()
 
 
 def _split_date(days: Expression) -> _Date:
@@ -323,31 +337,38 @@ def _split_date(days: Expression) -> _Date:
 
 
 def _join_date(year: Expression, month: Expression, day: Expression) -> Expression:
-    """Invert `_split_date`. 29 February of an ordinary year is 1 March."""
+    """Return a date as days since 1970. 29 February of an ordinary year counts as 1 March."""
     months_after_march = (month + 9) % 12
-    year = year - months_after_march // 10
-    leap_days = year // 4 - year // 100 + year // 400
+    # In years that start in March, January and February belong to the previous one.
+    march_year = year - months_after_march // 10
+    leap_days = march_year // 4 - march_year // 100 + march_year // 400
     days_before_month = (months_after_march * _5_MONTHS_DAYS + 2) // 5
-    return year * 365 + leap_days + days_before_month + day - (_EPOCH_DAYS + 1)
+    return march_year * 365 + leap_days + days_before_month + day - (_EPOCH_DAYS + 1)
 
 
 def _map_into_period(period: dates.TrainingPeriod, days: Expression, date: _Date) -> Expression:
-    """Map each time to a comparable one in the period, as `TrainingPeriod.counterparts` does."""
+    """Map each time to a comparable one in the training period; see `period.counterparts`.
+
+    Times up to `period.margin` days outside are clipped. Those further out move by whole years, or
+    become missing if the period is shorter than a year. With a short trend, all are clipped.
+    """
     nearest = clip(days, period.first, period.last)
     if period.has_short_trend:
         return nearest
     distance = absolute(days - nearest)
     if not period.repeats("month"):
         return if_less(period.margin, distance, then=math.nan, otherwise=nearest)
-    # This is the negated number of years to move by, since -ceil(x) is floor(-x).
+    # Move by ceil(distance in years), and at least 1. Expressions have no ceil, so we compute the
+    # negated number: -ceil(x) is floor(-x).
     minus_n_years = clip(
         floor((distance - dates.LEAP_SHIFT_DAYS) / -dates.YEAR_DAYS), -math.inf, -1.0
     )
     moved_year = if_less(
         days, nearest, then=date.year - minus_n_years, otherwise=date.year + minus_n_years
     )
+    time_of_day = days % 1.0
     moved = clip(
-        _join_date(moved_year, date.month, date.day) + days % 1.0, period.first, period.last
+        _join_date(moved_year, date.month, date.day) + time_of_day, period.first, period.last
     )
     return if_less(period.margin, distance, then=moved, otherwise=nearest)
 
@@ -366,24 +387,31 @@ def _encode_time(encoder: TimeEncoder, microseconds: Expression) -> _EncodedColu
         numbers = [part_values[part] for part in encoder.parts]
         return _EncodedColumn(numbers=[*numbers, days - encoder.center], codes=[])
 
+    # A time outside the training period is replaced by a comparable one inside it.
     training = encoder.training
-    counterpart = days if training is None else _map_into_period(training, days, date)
+    days_in_period = days if training is None else _map_into_period(training, days, date)
     numbers = []
     for slope in encoder.slopes:
-        slope_days = counterpart if slope == dates.DAYS else days
+        slope_days = days_in_period if slope == dates.DAYS else days
         numbers.append(fill(_compute_slope(encoder, slope, slope_days, date), 0.0))
-    codes = _encode_parts(encoder, part_values, counterpart)
+    codes = _encode_parts(encoder, part_values, days_in_period)
     if encoder.periods:
         first_day = int(np.datetime64(encoder.first, "D").astype(int))
         period_days = encoder.periods[1]  # The first period starts at 0.
-        codes.append(_locate((counterpart - first_day) // period_days, range(len(encoder.periods))))
+        codes.append(
+            _locate((days_in_period - first_day) // period_days, range(len(encoder.periods)))
+        )
     if encoder.has_missing:
         codes.append(if_missing(days, then=0.0, otherwise=NO_CATEGORY))
     return _EncodedColumn(numbers, codes)
 
 
 def _compute_slope(encoder: TimeEncoder, slope: str, days: Expression, date: _Date) -> Expression:
-    """Return one numeric calendar feature, as `TimeEncoder._compute_slope` does."""
+    """Return one numeric calendar feature, as `TimeEncoder._compute_slope` does.
+
+    ``slope`` names the feature, and ``days`` counts from 1970. The trends replace a time by the
+    middle of its month or year, hence the 0.5.
+    """
     if slope == dates.DAYS:
         return (days - encoder.center) / encoder.scale
     if slope == dates.STEADY_TREND:
@@ -396,13 +424,18 @@ def _compute_slope(encoder: TimeEncoder, slope: str, days: Expression, date: _Da
     if slope == dates.TREND:
         centered_years = date.year + 0.5 - 1970 - encoder.center / dates.YEAR_DAYS
         return centered_years * (encoders.TREND_DEVIATION * dates.YEAR_DAYS / encoder.scale)
+    # The remaining feature is the day of the month.
     return (date.day - encoders.MEAN_DAY) / encoders.DAY_DEVIATION
 
 
 def _encode_parts(
-    encoder: TimeEncoder, part_values: dict[str, Expression], counterpart: Expression
+    encoder: TimeEncoder, part_values: dict[str, Expression], days_in_period: Expression
 ) -> list[Expression]:
-    """Return the code of each date part, such as the month, as `TimeEncoder._write_parts` does."""
+    """Return the code of each date part, such as the month, as `TimeEncoder._write_parts` does.
+
+    ``days_in_period`` has each time mapped into the training period. Where that is missing, only
+    the parts that can be extrapolated get a code.
+    """
     training = encoder.training
     extrapolated_parts = (
         encoder.parts if training is None else training.choose_cycles(encoder.parts)
@@ -411,12 +444,12 @@ def _encode_parts(
     codes = []
     for part, training_values in encoder.parts.items():
         if part == "year":
-            value = _split_date(counterpart).year
+            value = _split_date(days_in_period).year
         elif part == "month" and has_short_trend:
-            value = _split_date(counterpart).month
+            value = _split_date(days_in_period).month
         else:
             value = part_values[part]
         if part not in extrapolated_parts:
-            value = if_missing(counterpart, then=math.nan, otherwise=value)
+            value = if_missing(days_in_period, then=math.nan, otherwise=value)
         codes.append(_locate(value, training_values))
     return codes
