@@ -265,7 +265,11 @@ class JobBoard(SchedulerPlugin):
     def transition(
         self, key: Key, start: str, finish: str, *args: object, **kwargs: object
     ) -> None:
-        """Collect the tasks that cancelled jobs leave running."""
+        """Collect the tasks that cancelled jobs leave running.
+
+        Dask calls this when a task changes state. A task that is released while "processing" may
+        still be running on its worker.
+        """
         if start != "processing" or finish != "released":
             return
         is_part_of_round = is_dml_key(key)  # Such a task ends soon anyway.
@@ -353,7 +357,10 @@ class JobBoard(SchedulerPlugin):
             return None
 
         def count_new() -> int:
-            return 0 if first is None else min(job.n_batches - first, len(job.batches))
+            if first is None:
+                return 0
+            # `n_batches` counts all batches so far, but `batches` keeps only the latest.
+            return min(job.n_batches - first, len(job.batches))
 
         await job.wait_until(lambda: job.has_ended or count_new(), wait_s)
         newest_first = list(islice(reversed(job.batches), count_new()))
@@ -397,6 +404,7 @@ class JobBoard(SchedulerPlugin):
         An earlier job stays if it is still listed because its model is unsaved.
         """
         forgotten_tokens = {token}
+        # Going from the newest to the oldest follows a whole chain of jobs with the same name.
         for job in reversed(self._jobs.values()):
             is_hidden = job.superseded_by in forgotten_tokens and not job.listed_name
             if job.settings.token == token or is_hidden:
@@ -415,6 +423,7 @@ class JobBoard(SchedulerPlugin):
         is_replaced = job.attempt != report.attempt or not job.worker
         if is_replaced:
             return None
+        # A driver sends a report again if the reply was lost.
         if report.number > job.n_reports:
             self._accept_report(job, report)
         self._choose_standby(job)
@@ -469,7 +478,7 @@ class JobBoard(SchedulerPlugin):
         on_other_machines = [ws for ws in others if ws.host != driver_worker.host]
         candidates = on_other_machines or others
         job.standby = candidates[0].address if candidates else ""
-        job.standbys.add(job.standby)
+        job.standbys.add(job.standby)  # all so far, whose copies are dropped when the job ends
 
     def _choose_host(self, job: _JobState) -> str | None:
         """Return the best worker whose process drives no other job, if there is one.
@@ -535,7 +544,8 @@ class JobBoard(SchedulerPlugin):
     def _check_shortage(self, job: _JobState, waited_s: float) -> None:
         """Raise an error if no worker can start a driver, or the wait for one has been too long."""
         workers = self._scheduler.workers
-        if workers and workers.keys() <= job.unfit.keys():
+        are_all_unfit = workers.keys() <= job.unfit.keys()
+        if workers and are_all_unfit:
             worker = next(iter(workers))
             raise WorkerPackageError(
                 f"no worker could start the driver of job {job.name!r}; {worker} failed with "
@@ -574,6 +584,7 @@ class JobBoard(SchedulerPlugin):
         job.notify()
         await job.wait_until(lambda: job.is_forgotten, job.settings.expiry_s)
         del self._jobs[job.settings.token]
+        # After its last job, the board removes itself from the scheduler.
         if not self._jobs and self._scheduler.plugins.get(self.name) is self:
             self._scheduler.remove_plugin(self.name)
             self._abandoned.clear()
@@ -589,7 +600,8 @@ class JobBoard(SchedulerPlugin):
         except (ClusterError, FitError) as error:
             self._end(job, JobOutcome.of_error(error))
         client_id = await self._stop_driver(job) if job.is_cancelled else ""
-        # This comes before the remaining steps, which take minutes if a machine is frozen.
+        # If no driver has recorded the end in the output, do so now: stopping the computations
+        # takes minutes if a machine is frozen.
         may_have_written_output = job.attempt > 0 and bool(job.settings.pickled_output)
         if may_have_written_output and not job.has_reported_end:
             await asyncio.to_thread(_record_end, job.settings, job.outcome)
@@ -607,6 +619,8 @@ class JobBoard(SchedulerPlugin):
             if job.is_cancelled:
                 return
             await asyncio.sleep(_POLL_S)
+
+        # With the upload over, the keys of the input get only a short time to appear.
         deadline_s = time.monotonic() + _INPUT_S
         keys = [settings.claim, *settings.keys]
         while unknown := [key for key in keys if key not in scheduler.tasks]:
@@ -638,7 +652,7 @@ class JobBoard(SchedulerPlugin):
         """Start a driver, and another if its worker leaves, until the job ends or is cancelled."""
         lost_worker = ""
         n_failures = 0
-        # These are the times at which workers have left as planned since the last new state.
+        # When a driver's worker left as planned, for each time since the job last saved a state.
         fruitless_departures_s: list[float] = []
         while (worker := await self._wait_for_host(job)) is not None:
             assignment = self._assign(job, worker, lost_worker)
@@ -718,6 +732,7 @@ class JobBoard(SchedulerPlugin):
             self._abandoned[job.client] = client.wants_what
         stream = self._scheduler.client_comms.get(job.client)
         if stream is not None:
+            # Dask releases a client's tasks when its connection closes.
             stream.abort()
         job.client = ""
 
@@ -800,6 +815,7 @@ class JobBoard(SchedulerPlugin):
         # This moves its data to the other workers, if there are any.
         retiring = scheduler.retire_workers([worker], close_workers=False, remove=False)
         await asyncio.wait([self._spawn(retiring, job)], timeout=_STOP_S)
+        # A task without a `run_spec` cannot be computed again.
         if any(task.run_spec is None and task.who_has == {ws} for task in ws.has_what):
             return "it has the only copy of scattered data"
         logger.warning("Restarting %s, on which cancelled job %r does not stop", worker, job.name)

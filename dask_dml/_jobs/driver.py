@@ -175,8 +175,8 @@ class Driver:
     def _make_call(self, received: ReceivedCall, client: Client) -> ReceivedCall:
         """Run a call, and return the `ReceivedCall` that holds its result.
 
-        That is ``received``, unless a saved state proves stale. The states are then dropped, and a
-        freshly unpickled copy runs instead.
+        Normally that is ``received``. If a saved state proves stale, all states are dropped, and
+        the call is unpickled and run again, since the first try may have changed its estimator.
         """
         if self._writer is not None:
             received.keep_random_state(self.replicas)
@@ -234,6 +234,7 @@ class Driver:
             is_leaving = self._is_dismissed or self._is_worker_closing
             has_successor = is_leaving and not self._is_cancelled
             writer.close(None if has_successor else outcome)
+        # A driver also stops if it loses the lease on its output. That is a failure.
         if outcome.status == CANCELLED and writer.lost_lease is not None:
             return JobOutcome.of_error(writer.lost_lease)
         return outcome._replace(error=output.redact(outcome.error))
@@ -289,9 +290,11 @@ class Driver:
                 return
 
     def _make_report(self, number: int) -> DriverReport:
-        outcome = self._outcome  # This is read first, so that no message can follow it.
+        # The outcome is read before the outbox, so that the final report misses no message.
+        outcome = self._outcome
         if outcome is not None:
-            self._standby_copy.wait()  # The board then removes that copy.
+            # The board removes that copy after this report, so no update may arrive later.
+            self._standby_copy.wait()
         has_progressed = self._has_progressed
         self._has_progressed = False
         # A job that has ended needs no state to resume from.

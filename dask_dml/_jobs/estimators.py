@@ -96,6 +96,7 @@ def collect_functions(estimator: BaseEstimator) -> dict[str, Any]:
         if not isinstance(step, Storable):
             continue
         for name, value in step._plain_params().items():
+            # A search may vary the parameter itself, or a step that contains it.
             is_varied = f"{prefix}{name}__".startswith(varied_paths)
             if isinstance(value, SavedFunction) and not is_varied:
                 functions[name] = getattr(step, name)
@@ -179,7 +180,7 @@ def _get_estimator_identity(estimator: BaseEstimator) -> Mapping[str, object]:
             for name, value in vars(estimator).items()
             if name.endswith("_") and isinstance(value, np.ndarray | int)
         }
-    is_prefit = is_wrapper(estimator) and isinstance(identity.get("cv"), str)
+    is_prefit = is_wrapper(estimator) and isinstance(identity.get("cv"), str)  # cv="prefit"
     if is_prefit or isinstance(estimator, FrozenEstimator):
         identity["estimator"] = _hash_fitted(estimator.estimator)
     return identity

@@ -236,7 +236,7 @@ class Job:
                 self._collect(timeout_s=0.0)  # raises the job's error
 
     def _read_stored_status(self) -> str | None:
-        """Return the status in the output, or None if it is unknown or may be another job's."""
+        """Read the job's status from its output; None if it is unknown or may be another job's."""
         if self._store is None:
             return None
         try:
@@ -250,7 +250,7 @@ class Job:
         return None
 
     def _adopt_stored_end(self, error: Exception) -> None:
-        """Take the status from the output if the job has ended there, or else raise ``error``."""
+        """Take the status from the job's output if that shows an end, or else raise ``error``."""
         status = self._read_stored_status()
         if status not in ENDED:
             raise error
@@ -310,6 +310,7 @@ class Job:
             raise CancelledError(f"job {self.name!r} was cancelled")
         if self._outcome.status == FAILED:
             raise self._outcome.rebuild_error()
+        # A job can finish with an error, for example if its model could not be saved.
         if self._outcome.error:
             warn_at_call_site(f"job {self.name!r}: {self._outcome.error}", RuntimeWarning)
         return self._result
@@ -326,7 +327,8 @@ class Job:
         """Handle the driver's messages until the job has ended."""
         try:
             while True:
-                wait_s = min(max(deadline_s - time.monotonic(), 0.0), _POLL_S)
+                remaining_s = max(deadline_s - time.monotonic(), 0.0)
+                wait_s = min(remaining_s, _POLL_S)
                 batches, self._n_batches = self._poll(self._n_batches, wait_s, deadline_s)
                 for batch in batches:
                     for message in pickle.loads(batch):  # noqa: S301 - from our driver
@@ -346,6 +348,7 @@ class Job:
 
     def _handle(self, message: ClientMessage) -> None:
         """Replay in this process what the driver has reported, warned of, logged or printed."""
+        # An event goes to a progress bar by its name, or to a callback by its index.
         match message:
             case EventMessage(str(name), event):
                 bar = self._bars.setdefault(name, ProgressBar())
@@ -438,7 +441,10 @@ class _Terminated(KeyboardInterrupt):
 
 @contextmanager
 def _deferring_termination() -> Iterator[None]:
-    """Let the context clean up before SIGTERM ends the process, unless the program handles it."""
+    """Turn SIGTERM into an exception so that the body can clean up, and then end the process.
+
+    Nothing changes if the program has its own handler, or outside the main thread.
+    """
     is_main_thread = threading.current_thread() is threading.main_thread()
     if not is_main_thread or signal.getsignal(signal.SIGTERM) != signal.SIG_DFL:
         yield
@@ -455,4 +461,4 @@ def _deferring_termination() -> Iterator[None]:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
     except _Terminated:
         signal.raise_signal(signal.SIGTERM)
-        raise  # The first process of a container ignores the signal.
+        raise  # We get here only as process 1 of a container, which ignores the signal.

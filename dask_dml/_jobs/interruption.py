@@ -83,7 +83,11 @@ def _stop(list_threads: Callable[[], AbstractContextManager[list[int]]]) -> bool
 
 
 def _interrupt(thread_id: int) -> bool:
-    """Raise `Interrupted` in a thread, unless it is protected. Returns whether this was done."""
+    """Raise `Interrupted` in a thread, unless it is protected. Returns whether this was done.
+
+    A thread is protected while an exception would do lasting harm, as during an import or in Dask's
+    own code around a task.
+    """
     innermost = sys._current_frames().get(thread_id)
     if innermost is None:
         return False

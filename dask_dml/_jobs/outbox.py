@@ -141,15 +141,17 @@ class _JobStdout:
         self._receive = receive
 
     def write(self, text: str) -> int:
+        """Divert what the job's own threads print, and pass on everything else."""
         if self._driver is None or current_driver() is not self._driver:
             return self._stream.write(text)
         self._receive(text)
         return len(text)
 
     def uninstall(self) -> None:
-        """Stop diverting, and take all stand-ins of ended jobs off the top of `sys.stdout`.
+        """Stop diverting the job's output, and restore `sys.stdout` as far as possible.
 
-        Stand-ins are nested if a job has submitted another, and either job may end first.
+        If a job has submitted another, one `_JobStdout` wraps the other, and either job may end
+        first. So the wrappers are removed from the outside in, up to the first that is in use.
         """
         self._driver = None
         while isinstance(sys.stdout, _JobStdout) and sys.stdout._driver is None:

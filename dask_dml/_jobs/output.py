@@ -148,7 +148,7 @@ class Output:
         return stored
 
     def _check_unused(self, names: Iterable[str]) -> None:
-        """Refuse a location that lies inside a store, or has others' files among its ``names``."""
+        """Refuse a location inside a store, or one whose entries (``names``) include other data."""
         check_outside_stores(self.location)
         for name in names:
             if not (_LEFTOVER.fullmatch(name) or SYSTEM_FILE.fullmatch(name)):
@@ -313,10 +313,10 @@ class OutputWriter:
             self._send_heartbeat()
 
     def _check_succession(self, stored: StoredJob, hash_data: Callable[[], str]) -> None:
-        """Raise an error unless an earlier submission has stopped, and had the same data.
+        """Raise an error unless the earlier submission ``stored`` has stopped, on the same data.
 
-        A driver that may be alive is watched for one lease period, in which it would rewrite the
-        status file.
+        If its driver may still be alive, we watch the status file for one lease period. A live
+        driver would rewrite the file within that time.
         """
         is_recent = time.time() - stored.updated_s < _CLOCK_SKEW_S
         may_be_alive = stored.status == RUNNING and is_recent
@@ -415,6 +415,7 @@ class OutputWriter:
         self.output.write_status(self._job)
 
     def _write_log(self) -> None:
+        # The deque is copied at once, since other threads append to it.
         lines = [*self._earlier_log, *self._outbox.lines.copy()]
         text = "".join(f"{line}\n" for line in lines[-MAX_LOG_LINES:])
         if text != self._written_log:
@@ -463,6 +464,7 @@ class OutputWriter:
         self._threads.close()
         if not self._has_lease:
             return
+        # Unless the model is saved, a later driver may resume from the state.
         if outcome is None or not outcome.is_success:
             self._attempt("state", self._write_state)
         if outcome is not None:
@@ -475,5 +477,5 @@ class OutputWriter:
             leftovers = filter(_LEFTOVER.fullmatch, list_names(self._location))
             for name in (STATE_FOLDER, *leftovers):
                 remove(self._location.at(name))
-        self._attempt("status", self._send_heartbeat)
+        self._attempt("status", self._send_heartbeat)  # This also writes the log.
         self.output.record_end(self._job.token, outcome)

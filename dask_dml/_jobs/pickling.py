@@ -69,8 +69,9 @@ class _Pickler(cloudpickle.Pickler):
         self.estimators: list[object] = []
 
     def persistent_id(self, value: object) -> tuple[str, object] | None:
+        """Return the reference to pickle in place of ``value``, or None to pickle it as usual."""
         if isinstance(value, Future):
-            self.keys[value.key] = None
+            self.keys[value.key] = None  # The dict serves as an ordered set.
             return "future", value.key
         return self.references.get(id(value))
 
@@ -125,6 +126,7 @@ class _CallPickler(_Pickler):
         self.generators: list[np.random.RandomState] = []
 
     def reducer_override(self, value: Any) -> Any:
+        """Pickle as usual, but note generators and estimators, and refuse a party's data."""
         if isinstance(value, Locked):  # The driver's worker may belong to any party.
             raise access_error(value.party)
         if isinstance(value, np.random.RandomState):
@@ -175,7 +177,8 @@ def pickle_call(call: Callable[[], object], arguments: Sequence[object]) -> Pick
     pickler = _CallPickler()
     inputs = [part for argument in arguments for part in _list_parts(argument)]
     pickler.dump((call, inputs))
-    # These are known only after the first dump. Pickle's memo preserves their identity.
+    # The first dump has collected the call's runtimes and generators. The same pickler dumps them
+    # again, so the driver gets the very objects that are inside its copy of the call.
     pickler.dump((pickler.runtimes, pickler.generators, _global_generator().get_state()))
     return PickledCall(
         content=pickler.file.getvalue(),
@@ -194,7 +197,11 @@ def _global_generator() -> np.random.RandomState:
 
 
 def _list_parts(argument: Any) -> list[object]:
-    """Return the objects through which a lazy result could refer to an argument's data."""
+    """Return the expressions or graph layers of a Dask collection, and [] for anything else.
+
+    A lazy result, such as `labels_`, is built on these objects. It is sent back with references to
+    them, so that the input's data does not travel again.
+    """
     if isinstance(argument, EncodedRows) and argument.is_rebuildable:
         return _list_parts(argument.encoding.frame)
     if is_dask_frame(argument):
@@ -219,13 +226,17 @@ class ReceivedCall:
             client,
             callback=lambda index: self._callbacks.setdefault(index, make_callback(index)),
         )
+        # `pickle_call` has written two pickles in a row.
         self.call, self._inputs = unpickler.load()
         self._runtimes, self._generators, self._client_random_state = unpickler.load()
         self.keys = unpickler.keys
         self.result = CallResult()
 
     def keep_random_state(self, records: RecordStore) -> None:
-        """Use the global random state of the job's first submission, so as to continue its fit."""
+        """Record the client's global random state, or adopt that of an earlier submission.
+
+        A job that is submitted again must draw the same numbers in order to resume its fit.
+        """
         if (record := records.get(RANDOM_STATE_KEY)) is None:
             records.put(RANDOM_STATE_KEY, to_bytes(self._client_random_state))
         else:
@@ -287,7 +298,11 @@ class CallResult(NamedTuple):
 
 
 def unpickle_result(content: bytes, client: Client, call: PickledCall | None) -> CallResult:
-    """Return the result of a job. A client without the ``call`` gets only the shared part."""
+    """Return the result of a job. A client without the ``call`` gets only the shared part.
+
+    The pickle has references in place of callbacks, runtimes and inputs. The keyword arguments of
+    `_Unpickler` say how to resolve each kind.
+    """
     if call is None:
         unpickler = _Unpickler(
             content,
@@ -303,6 +318,7 @@ def unpickle_result(content: bytes, client: Client, call: PickledCall | None) ->
         runtime=lambda reference: call.runtimes[reference.position],
         input=call.inputs.__getitem__,
     )
+    # `pickle_result` has written two pickles in a row.
     shared = unpickler.load()
     private, random_states, lazy_attributes = unpickler.load()
     for estimator, name, value in lazy_attributes:

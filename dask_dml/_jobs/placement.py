@@ -64,7 +64,8 @@ def near_workers(function: Callable[P, T]) -> Callable[P, T]:
 
     @wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
-        # The worker gets this wrapper, which can be pickled by name and does not move again.
+        # We send this wrapper, since pickle finds it under the function's name. Inside a job, it
+        # just calls `function`.
         with _run_remotely_or_stay(partial(_call_function, call), args, kwargs) as remote_result:
             if remote_result is None:
                 return function(*args, **kwargs)
@@ -93,9 +94,10 @@ def _wrap_method(cls: type, name: str, method: Callable[..., object]) -> Callabl
         on_worker = partial(_call_method, cls, name)
         with _run_remotely_or_stay(on_worker, (self, *args), kwargs) as remote_result:
             if remote_result is None:
-                # This is `call_with_rollback`, without a frame that would misdirect warnings.
+                # Run here. This inlines `call_with_rollback`, whose stack frame would make warnings
+                # point at the wrong line.
                 open_attempt = make_attempt_opener(self)
-                while True:  # until an attempt passes its audits
+                while True:  # After a failed audit, the context swallows the error to try again.
                     with open_attempt():
                         return method(self, *args, **kwargs)
         fitted, returned = remote_result
@@ -138,6 +140,7 @@ def _run_remotely_or_stay(
     with open_scope(args[0] if args else None):
         may_move = bool(args) and not _is_placed.get() and current_driver() is None
         result = _try_as_job(function, args, kwargs) if may_move else None
+        # Tell the calls nested in this one that the place is decided, so that they stay here.
         token = _is_placed.set(may_move or _is_placed.get())
         try:
             yield result

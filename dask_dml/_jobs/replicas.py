@@ -46,8 +46,8 @@ class Replicas:
         self.has_new_state = False
         self._lock = threading.Lock()
         self._records: dict[str, bytes] = {}  # oldest first
-        self._inherited: set[str] = set()
-        self._n_uses: Counter[str] = Counter()
+        self._inherited: set[str] = set()  # the keys of the records from an earlier driver
+        self._n_uses: Counter[str] = Counter()  # how many fits have had each token
 
     def start_from(self, records: Mapping[str, bytes]) -> None:
         """Forget everything but the records of an earlier driver."""
@@ -64,13 +64,17 @@ class Replicas:
         self.start_from(records)
 
     def make_state_key(self, token: str) -> str:
-        """Return a key for the next fit with this ``token``, which is the same in every attempt."""
+        """Return the key under which a fit saves its state. ``token`` is a hash of the fit.
+
+        Fits with the same token are numbered in order, so a restarted job gets the same keys again.
+        """
         with self._lock:
             self._n_uses[token] += 1
             return f"{_STATE_PREFIX}{token}-{self._n_uses[token]}"
 
     def release_state_key(self, key: str) -> None:
         """Undo `make_state_key`, so that a fit that is about to be repeated gets the same key."""
+        # A key is "<prefix><token>-<number of uses>".
         token, _, _ = key.removeprefix(_STATE_PREFIX).rpartition("-")
         with self._lock:
             self._n_uses[token] -= 1
@@ -95,7 +99,7 @@ class Replicas:
     def put(self, key: str, record: bytes) -> None:
         """Add or replace a record, and drop the oldest state if there are too many."""
         with self._lock:
-            self._records.pop(key, None)
+            self._records.pop(key, None)  # so that the record moves to the end, as the newest
             self._records[key] = record
             self.has_new_state = True
             for old in _list_state_keys(self._records)[:-_MAX_STATES]:
@@ -112,7 +116,8 @@ def _list_state_keys(records: Mapping[str, bytes]) -> list[str]:
 
 
 def compute_changes(old: Mapping[str, bytes], new: Mapping[str, bytes]) -> Changes:
-    """Return the new and replaced records, followed by None for each key that was removed."""
+    """Map each new or replaced key to its record, and then each removed key to None."""
+    # An unchanged record is still the same object, so its bytes need not be compared.
     changed = {key: record for key, record in new.items() if old.get(key) is not record}
     removed = dict.fromkeys(old.keys() - new.keys())
     return changed | removed
@@ -205,9 +210,10 @@ class StandbyCopy:
             wait([self._sending], _LAST_UPDATE_S)
 
     async def _send(self, standby: str, changes: Changes, records: Mapping[str, bytes]) -> None:
-        """Send the changes that lead to ``records``. After a failure, all are sent next time."""
+        """Send the ``changes`` that make the standby's copy equal to ``records``."""
         pool = self._worker.rpc
         reply = await run_on_worker(pool, standby, _SEND_S, _update_copy, self._token, changes)
+        # Without a holder, the next update ignores `_sent` and sends all records.
         self.holder = "" if isinstance(reply, Exception) else standby
         self._sent = records
 

@@ -79,7 +79,7 @@ def start_job(
         settings.name,
         token,
         output=None if output is None else output.location,
-        call=pickled._replace(content=b""),
+        call=pickled._replace(content=b""),  # The handle need not keep the large pickle.
         patience_s=call.policy.wait_for_workers_s,
     )
     _submit_to_board(client, job, pickled.content, settings)
@@ -143,7 +143,11 @@ def _pickle(call: Call) -> PickledCall:
 def _check_shared_folders(
     client: Client, restriction: Restriction, checkpoints: Sequence[object], output: Output | None
 ) -> list[str]:
-    """Check that the workers see a job's folders. Return those that the driver has to check."""
+    """Check that the workers see the local folders of a job's checkpoints and output.
+
+    Returns the folders that could not be checked because no worker has started yet. The driver
+    checks those later.
+    """
     folders = []
     for checkpoint in checkpoints:
         store = getattr(checkpoint, "store", checkpoint)  # It is a `Checkpoint` or a path.
@@ -208,7 +212,8 @@ def refuse_parties(data: Sequence[object], what: str) -> None:
 def _name_unpicklable_parameter(estimator: object) -> str:
     """Name the innermost parameter that cannot be pickled, or return "" if there is none."""
     parameters = estimator.get_params(deep=True) if hasattr(estimator, "get_params") else {}
-    for name in sorted(parameters, key=lambda name: -name.count("__")):
+    innermost_first = sorted(parameters, key=lambda name: -name.count("__"))
+    for name in innermost_first:
         try:
             cloudpickle.dumps(parameters[name])
         except Exception:  # noqa: BLE001 - objects that cannot be pickled raise all kinds of errors
