@@ -185,8 +185,8 @@ def _sum_gram_of_columns(
     request: SumSpec, columns: NDArray[np.intp], block: EncodedBlock
 ) -> Array | None:
     """Compute the Gram matrix for the given columns only, plus the intercept if there is one."""
-    after_features = np.arange(len(request.center), request.theta.shape[1])
-    terms = np.append(columns, after_features)
+    non_feature_terms = np.arange(len(request.center), request.theta.shape[1])
+    terms = np.append(columns, non_feature_terms)
     if not len(terms):
         return np.zeros((0, 0))
     theta = np.ascontiguousarray(request.theta[:, terms])
@@ -210,6 +210,7 @@ def _sum_implicit(request: SumSpec, block: EncodedBlock) -> Statistics:
     has_width = request.loss.has_width
     theta = request.theta[:, :-1] if has_width else request.theta
     n_outputs, n_terms = theta.shape
+    # One part of the center, `shift`, is subtracted from the rows, and the rest from the sums.
     shift, implicit_center = split_center(rows, request.center)
     evaluate = make_loss_evaluator(request.loss)
     loss_sum = 0.0
@@ -217,8 +218,8 @@ def _sum_implicit(request: SumSpec, block: EncodedBlock) -> Statistics:
     # per-sample loss derivatives.
     gradient = np.zeros((n_columns + 1, n_outputs))
     # Evaluate the loss on an empty array, only to learn which pairs of outputs need a Gram matrix.
-    of_no_rows = evaluate(np.empty((0, n_outputs)), target[:0], request.order)
-    grams = {(k, j): rows.start_gram() for k, j, _ in iterate_pairs(of_no_rows)}
+    empty_terms = evaluate(np.empty((0, n_outputs)), target[:0], request.order)
+    grams = {(k, j): rows.start_gram() for k, j, _ in iterate_pairs(empty_terms)}
     width_sums = _WidthSums(cross_terms=np.zeros((n_columns + 1, 1)))
 
     for span, part, raw_prediction in score_parts(rows, theta, shift, implicit_center):
@@ -264,14 +265,17 @@ class _WidthSums:
     gradient: float = 0.0
 
     def add(self, rows: ImplicitRows, shift: Array, terms: LossTerms) -> None:
-        """Add some rows; see `split_center` for `shift`."""
-        column = terms.width_column
-        if column is None:
+        """Add the rows' derivatives with respect to the loss's scale parameter (its width).
+
+        `shift` is the part of the center that is subtracted from the rows' stored values.
+        """
+        width_column = terms.width_column
+        if width_column is None:
             return
-        self.gradient += _sum_in_order(terms.gradient[:, 0] * column)
+        self.gradient += _sum_in_order(terms.gradient[:, 0] * width_column)
         if terms.hessian is not None:
-            weighted = terms.hessian[:, 0] * column
-            self.diagonal += _sum_in_order(weighted * column)
+            weighted = terms.hessian[:, 0] * width_column
+            self.diagonal += _sum_in_order(weighted * width_column)
             rows.add_gradient(shift, weighted[:, None], self.cross_terms)
 
     def append_to(self, sums: Statistics, center: Array) -> Statistics:
@@ -280,6 +284,7 @@ class _WidthSums:
         if sums.gram is None:
             return replace(sums, gradient=gradient)
         centered = self.cross_terms.copy()
+        # The last row is the intercept's, and holds the plain sum that centers the others.
         centered[:-1] -= center[:, None] * centered[-1]
         border = centered[: len(sums.gram)]  # drops the intercept's row if the model has none
         gram = np.block([[sums.gram, border], [border.T, np.array([[self.diagonal]])]])
@@ -314,6 +319,7 @@ def sum_by_blas(
             span = slice(n_done, n_done + len(design))
             n_done = span.stop
             loss_terms = evaluate(design @ request.theta.T, target[span], request.order)
+            # A loss that fits its scale has it as the last term, and supplies that column.
             if loss_terms.width_column is not None:
                 design[:, -1] = loss_terms.width_column
             if weight is None:
@@ -322,6 +328,7 @@ def sum_by_blas(
                 loss_sum += float(weight[span] @ loss_terms.loss)
                 loss_terms = loss_terms.apply_weight(weight[span])
             gradient += loss_terms.gradient.T @ design
+            # The gradient has used all rows, but a weighted subsample may do for the Gram matrix.
             if loss_terms.hessian is not None and request.gram_fraction < 1.0:
                 drawn, importance_weights = draw_by_hessian(
                     generator, request.gram_fraction, loss_terms.hessian, loss_terms.coupling
@@ -341,14 +348,16 @@ def sum_by_blas(
 def _add_gram_by_blas(
     gram: NDArray[np.floating], design: Array, loss_terms: LossTerms, scaled: NDArray[np.floating]
 ) -> None:
-    """Add the Gram matrix of the rows `design`, overwriting the buffer `scaled` of their shape.
+    """Add the weighted Gram matrix of the rows `design` to `gram`.
 
-    With one output, only the lower triangle is updated, which saves memory traffic.
+    `scaled` is a scratch buffer of the same shape as `design`. With one output, only the lower
+    triangle of `gram` is updated, which saves memory traffic.
     """
     from dask_dml._matrix.kernels.products import add_outer_products
 
     n_outputs = loss_terms.gradient.shape[1]
     n_terms = design.shape[1]
+    # Each pair of outputs (k, j) has its own row weights, from the second derivatives.
     for k, j, pair_weight in iterate_pairs(loss_terms):
         np.multiply(design, np.sqrt(pair_weight)[:, None], out=scaled, casting="same_kind")
         if n_outputs == 1:
@@ -359,7 +368,7 @@ def _add_gram_by_blas(
 
 
 def _mirror(gram: NDArray[np.floating[Any]]) -> None:
-    """Copy the lower triangle to the upper one."""
+    """Copy the lower triangle to the upper one, in bands of rows that fit in the CPU cache."""
     for start in range(0, len(gram), _BAND):
         stop = start + _BAND
         diagonal_tile = gram[start:stop, start:stop]

@@ -186,6 +186,7 @@ class LossPhase(Phase):
             residual *= upscaling
         preconditioned = None
         if self.slope is not None and self.hessian is not None:
+            # `slope` is per row, so that the blocks' sums add up to the penalty's gradient.
             preconditioned = (self.multiplier * gradient + n_rows * self.slope) / self.hessian
         sums = Statistics(
             n_rows, upscaling * loss_sum, gradient, gram=None, preconditioned=preconditioned
@@ -236,7 +237,7 @@ def _iterate_terms(
     evaluate = make_loss_evaluator(loss)
     batch_rows = subblock_rows(raw_prediction.shape[1])
     scratch = np.empty((min(batch_rows, len(raw_prediction)), raw_prediction.shape[1]))
-    constant = intercepts.sum(axis=1)  # zeros if there are no intercepts
+    constant = intercepts.sum(axis=1)  # The shape is (K, 1), or (K, 0), which gives zeros.
     for start in range(0, len(raw_prediction), batch_rows):
         rows = slice(start, min(start + batch_rows, len(raw_prediction)))
         with_intercept = np.add(raw_prediction[rows], constant, out=scratch[: rows.stop - start])
@@ -244,10 +245,13 @@ def _iterate_terms(
 
 
 def _sum_rows(values: Array) -> Array:
-    """Sum an array of shape (n, K) over its rows, using eight interleaved partial sums."""
-    n_whole = len(values) // 8 * 8
-    partial_sums = values[:n_whole].reshape(-1, 8, values.shape[1]).sum(axis=0)
-    partial_sums[: len(values) - n_whole] += values[n_whole:]
+    """Sum an array of shape (n, K) over its rows, using eight interleaved partial sums.
+
+    Partial sum i has the rows ``i::8``. The eight are then added in pairs, in a fixed order.
+    """
+    n_in_full_groups = len(values) // 8 * 8
+    partial_sums = values[:n_in_full_groups].reshape(-1, 8, values.shape[1]).sum(axis=0)
+    partial_sums[: len(values) - n_in_full_groups] += values[n_in_full_groups:]
     while len(partial_sums) > 1:
         partial_sums = partial_sums[::2] + partial_sums[1::2]
     return np.asarray(partial_sums[0])
@@ -305,6 +309,7 @@ class PointwiseHessianPhase(Phase):
     intercepts: Array
 
     def __call__(self, rows: Block, raw_prediction: Array, /) -> TargetResult:
+        """Return the sum of the rows' weighted Hessian diagonals, and the diagonals themselves."""
         target, weight, _ = rows.kept[TARGET]
         hessian = np.empty((len(target), len(self.intercepts)))
         batches = _iterate_terms(self.loss, raw_prediction, self.intercepts, target, order=2)
@@ -337,14 +342,15 @@ class GramPhase(Phase):
         return self._sum_implicit(X, hessian)
 
     def _sum_dense(self, X: BlockMatrix, hessian: Array) -> Array:
+        """Return ``X.T @ diag(hessian[:, k]) @ X`` for each output k, with X centered."""
         n_columns = X.shape[1]
         grams = np.zeros((hessian.shape[1], n_columns, n_columns))
-        root = np.sqrt(hessian)
+        sqrt_hessian = np.sqrt(hessian)
         start = 0
         with single_threaded_blas():
             for design in design_blocks(X, n_columns, self.center):
                 for k in range(len(grams)):
-                    scaled = design * root[start : start + len(design), k, None]
+                    scaled = design * sqrt_hessian[start : start + len(design), k, None]
                     grams[k] += scaled.T @ scaled
                 start += len(design)
         return grams
@@ -408,6 +414,7 @@ class PreconditionedPhases(StatisticsPhases):
         intercepts = self._intercepts(self.request.theta)
         intercept_strength = preconditioner.strength[-1]
         hessian = preconditioner.multiplier * self.intercept_hessian + intercept_strength
+        # `LossPhase` multiplies `slope` by its own number of rows, and divides by `hessian`.
         return LossPhase(
             loss=self.request.loss,
             intercepts=intercepts,
@@ -420,13 +427,17 @@ class PreconditionedPhases(StatisticsPhases):
     def sums_phase(self, column_block: int) -> Phase:
         preconditioner = _get_preconditioner(self.request)
         columns = self._columns(column_block)
+        # This is the penalty's gradient per row, so that each block can add its share.
         slope = self.request.theta[:, columns] * preconditioner.strength[columns] / self.n_rows
         factor = self.factors[column_block] if self.factors else None
         center = self._center(column_block)
         return PreconditionedGradientPhase(center, slope, preconditioner.multiplier, factor)
 
     def merge(self, target_sums: Statistics, column_sums: Sequence[Array]) -> Statistics:
-        """Join the slices, each of which stacks a plain and a preconditioned gradient."""
+        """Concatenate the gradients of the column blocks and of the intercepts.
+
+        Each of `column_sums` has shape (2, K, columns): the plain and the preconditioned gradient.
+        """
         assert target_sums.preconditioned is not None
         intercept_sums = np.stack([target_sums.gradient, target_sums.preconditioned])
         gradient, preconditioned = np.concatenate([*column_sums, intercept_sums], axis=2)
@@ -450,8 +461,10 @@ class PreconditionedGradientPhase(Phase):
     own_field = "factor"
 
     def __call__(self, number: int, X: BlockMatrix, residual: Array, /) -> Array:
+        """Return the loss's gradient, stacked on the objective's preconditioned gradient."""
         assert self.factor is not None
         gradient = GradientPhase(self.center)(number, X, residual)
+        # `slope` is the penalty's gradient per row.
         objective_gradient = self.multiplier * gradient + X.shape[0] * self.slope
         with single_threaded_blas():
             preconditioned = [

@@ -116,7 +116,7 @@ def sum_dense_rows(
     target: NDArray[np.generic],
     weight: Array | None,
 ) -> tuple[float, Array, Array | None]:
-    """Compute the loss, gradient and Gram matrix of dense rows; see `Request`.
+    """Compute the loss, gradient and Gram matrix of dense rows, centered at `center`.
 
     The Gram matrix is computed on about `gram_fraction` of the rows and scaled up to all rows. It
     is None if that fraction is 0.
@@ -138,7 +138,8 @@ def sum_dense_rows(
     for span, piece in dense_pieces(X, plan.max_rows):
         # To the kernel, an empty array of weights means that all are 1.
         piece_weight = np.empty(0) if weight is None else weight[span]
-        rows = _DenseRows(piece, target[span], piece_weight, span.start // plan.max_rows)
+        first_subblock = span.start // plan.max_rows
+        rows = _DenseRows(piece, target[span], piece_weight, first_subblock)
         kernel = _summing_kernel(piece.dtype, target.dtype)
         kernel(loss.evaluate, loss.parameters, rows, theta, center, plan, sums)
 
@@ -158,7 +159,8 @@ def _plan_batches(
     # Besides its values, a row has a score, a residual and a curvature for each output.
     row_bytes = 8 * (n_padded_terms + 3 * n_outputs)
     n_fitting = (_WIDE_BYTES if is_wide else _SCRATCH_BYTES) // row_bytes
-    max_rows = min(max(n_fitting // LANES * LANES, _MIN_ROWS), _MAX_ROWS)
+    rounded_down = n_fitting // LANES * LANES
+    max_rows = min(max(rounded_down, _MIN_ROWS), _MAX_ROWS)
     return _Batching(
         n_terms=n_terms,
         has_width=loss.has_width,
@@ -175,6 +177,7 @@ def _assemble_gram(sums: _Sums, plan: _Batching, n_rows: int) -> Array:
         (k, j): np.triu(upper) + np.triu(upper, 1).T
         for (k, j), upper in zip(plan.pairs, sums.grams, strict=True)
     }
+    # Only `gram_rows` rows of each subblock have contributed.
     n_full_subblocks, n_last_rows = divmod(n_rows, plan.max_rows)
     n_used = n_full_subblocks * plan.gram_rows + min(n_last_rows, plan.gram_rows)
     return join_outputs(pair_grams, len(sums.gradient), plan.n_terms) * (n_rows / max(n_used, 1))
@@ -254,6 +257,8 @@ def _add_sums(
 
     An empty `rows.weight` means that all weights are 1, and an empty `sums.grams` that no Gram
     matrix is wanted.
+
+    If `plan.is_wide`, the rows are read in place, and `panels` holds only their last columns.
     """
     X = rows.X
     target = rows.target
@@ -274,6 +279,8 @@ def _add_sums(
     # residuals, so neither adds to the sums.
     panels = _panels(1 if is_wide else n_panels, max_rows)
     scaled = _panels(n_panels if len(grams) else 0, max_rows)
+    # The intercept's column of ones follows the features. If the loss fits its scale (width), that
+    # term's column comes last.
     tail_padding = np.zeros(LANES)
     width_panel, width_lane = divmod(n_terms - 1, LANES)
     n_without_width = n_terms - 1 if has_width else n_terms
@@ -337,6 +344,7 @@ def _add_sums(
         # chosen pseudo-randomly, by a multiplicative hash of the sub-block's index.
         draw = (rows.first_subblock + start // max_rows) * _KNUTH_MULTIPLIER % 2**32 // 2**16
         first = draw % (m - n_in_gram + 1)
+        # Each pair of outputs (k, j) has its own Gram matrix.
         for pair in range(len(grams)):
             k, j = pairs[pair]
             for i in range(m):
@@ -364,11 +372,12 @@ def _panels(n_panels: int, n_rows: int) -> Array:
     # Allocate eight spare rows, so that the column groups do not lie a multiple of 4096 bytes
     # apart. At that distance, the CPU mistakes a load for a read of data that it has just stored,
     # and stalls (4K aliasing).
-    capacity = n_rows + LANES
-    size = n_panels * capacity * LANES
+    rows_per_panel = n_rows + LANES
+    size = n_panels * rows_per_panel * LANES
     buffer = np.zeros(size + LANES)
-    skipped = -buffer.ctypes.data % LINE_BYTES // buffer.itemsize
-    return buffer[skipped : skipped + size].reshape(n_panels, capacity, LANES)
+    bytes_to_next_line = -buffer.ctypes.data % LINE_BYTES
+    skipped = bytes_to_next_line // buffer.itemsize
+    return buffer[skipped : skipped + size].reshape(n_panels, rows_per_panel, LANES)
 
 
 @inlined
@@ -391,14 +400,14 @@ def _fill_and_score(
     This is one long function because Numba updates array reference counts on every nested call.
     """
     n_columns = X.shape[1]
-    capacity = panels.shape[1]
+    rows_per_panel = panels.shape[1]
     n_panels = len(panels)
     n_outputs = len(theta)
     n_feature_panels = (n_columns + LANES - 1) // LANES
-    n_fast = _n_fast(X, start, m)
+    n_simd_rows = _n_fast(X, start, m)
     n_ahead = _ROWS_AHEAD * n_columns
-    line_values = LINE_BYTES // X.itemsize
-    n_lines = LANES * n_columns // line_values + 1
+    values_per_line = LINE_BYTES // X.itemsize
+    n_lines = LANES * n_columns // values_per_line + 1
     padding = load(tail_padding, 0)
     for i in range(0, m, LANES):
         row_offset = (start + i) * n_columns
@@ -411,17 +420,18 @@ def _fill_and_score(
         s6 = splat(0.0)
         s7 = splat(0.0)
         n_scored_panels = 0
-        if i < n_fast:
+        if i < n_simd_rows:
             n_scored_panels = n_feature_panels
+            # Prefetch the cache lines of eight later rows.
             offset = row_offset + n_ahead
             for _ in range(n_lines):
                 prefetch(X, offset)
-                offset += line_values
+                offset += values_per_line
             for panel in range(n_feature_panels):
                 coef = load(theta, panel * LANES)
                 shift = load(center, panel * LANES)
                 at = row_offset + panel * LANES
-                to = (panel * capacity + i) * LANES
+                to = (panel * rows_per_panel + i) * LANES
                 # A SIMD load that passes the last column reads into the next row. Keep this row's
                 # `n_valid` values, and replace the rest with padding.
                 n_valid = n_columns - panel * LANES
@@ -454,10 +464,11 @@ def _fill_and_score(
             for k in range(i, min(i + LANES, m)):
                 for j in range(n_columns):
                     panels[j // LANES, k, j % LANES] = X[start + k, j] - center[j]
+        # Score from the copy. The first output skips the panels that were scored above.
         for k in range(n_outputs):
             for panel in range(n_scored_panels, n_panels):
                 coef = load(theta, (k * n_panels + panel) * LANES)
-                at = (panel * capacity + i) * LANES
+                at = (panel * rows_per_panel + i) * LANES
                 s0 += load(panels, at) * coef
                 s1 += load(panels, at + 8) * coef
                 s2 += load(panels, at + 16) * coef
@@ -500,17 +511,18 @@ def _fill_tails(
     """
     n_columns = X.shape[1]
     first_column = n_columns // LANES * LANES
-    n_left = n_columns - first_column
-    n_fast = _n_fast(X, start, m) if n_left else 0
-    if n_fast > 0:
+    n_in_tail = n_columns - first_column
+    n_simd_rows = _n_fast(X, start, m) if n_in_tail else 0
+    if n_simd_rows > 0:
         shift = load(center, first_column)
         padding = load(tail_padding, 0)
-        for i in range(n_fast):
+        for i in range(n_simd_rows):
             # The SIMD load passes the last column and reads into the next row. Keep this row's
-            # `n_left` values, and replace the rest with padding.
+            # `n_in_tail` values, and replace the rest with padding.
             values = load(X, (start + i) * n_columns + first_column) - shift
-            store(tails, i * LANES, blend(values, padding, n_left))
-    for i in range(max(n_fast, 0), m):
+            store(tails, i * LANES, blend(values, padding, n_in_tail))
+    # The remaining rows are copied value by value. `n_simd_rows` can be negative at the end of X.
+    for i in range(max(n_simd_rows, 0), m):
         for j in range(first_column, n_columns):
             tails[0, i, j - first_column] = X[start + i, j] - center[j]
 
@@ -630,15 +642,16 @@ def _add_gradient(panels: Array, residuals: Array, m_padded: int, gradient: Arra
     are flat offsets into `panels` and `gradient`.
     """
     n_panels = panels.shape[0]
-    capacity = panels.shape[1]
+    rows_per_panel = panels.shape[1]
     n_outputs, stride = residuals.shape
     n_tiled = n_outputs // LANES * LANES
     for panel in range(n_panels):
-        at = panel * capacity * LANES
+        at = panel * rows_per_panel * LANES
         for k in range(0, n_tiled, LANES):
             to = (k * n_panels + panel) * LANES
             add_tile(residuals, k * stride, stride, 1, panels, at, m_padded, gradient, to, n_panels)
         for k in range(n_tiled, n_outputs):
+            # There are four partial sums, each over every fourth row.
             s0 = splat(0.0)
             s1 = splat(0.0)
             s2 = splat(0.0)
@@ -663,16 +676,16 @@ def _add_gram(
     `scaled` is a buffer for the weighted rows, with the shape of `panels`.
     """
     n_panels = panels.shape[0]
-    capacity = panels.shape[1]
+    rows_per_panel = panels.shape[1]
     for panel in range(n_panels):
         for i in range(first, first + m):
-            at = (panel * capacity + i) * LANES
+            at = (panel * rows_per_panel + i) * LANES
             store(scaled, at, splat(factors[i]) * load(panels, at))
     for right_panel in range(n_panels):
         for left_panel in range(right_panel + 1):
             # Each 8 x 8 tile is the product of two panels. Offsets are flat.
-            left = (left_panel * capacity + first) * LANES
-            right = (right_panel * capacity + first) * LANES
+            left = (left_panel * rows_per_panel + first) * LANES
+            right = (right_panel * rows_per_panel + first) * LANES
             to = (left_panel * LANES * n_panels + right_panel) * LANES
             add_tile(scaled, left, 1, LANES, panels, right, m, gram, to, n_panels)
 
@@ -680,13 +693,13 @@ def _add_gram(
 def _write_scores(X: NDArray[np.floating], center: Array, theta: Array, scores: Array) -> None:
     """Write ``(X - center) @ theta.T`` to `scores`."""
     no_intercept = np.zeros(LANES)
-    tails = _panels(1, _MAX_ROWS)
+    tails = _panels(1, _MAX_ROWS)  # for the last columns, which do not fill a SIMD vector
     subblock_scores = np.zeros((len(theta), _MAX_ROWS))
     for start in range(0, len(X), _MAX_ROWS):
-        m = min(_MAX_ROWS, len(X) - start)
-        _fill_tails(X, start, m, center, no_intercept, tails)
-        _score_rows(X, start, m, theta, center, tails, subblock_scores)
-        scores[start : start + m] = subblock_scores[:, :m].T
+        n_rows = min(_MAX_ROWS, len(X) - start)
+        _fill_tails(X, start, n_rows, center, no_intercept, tails)
+        _score_rows(X, start, n_rows, theta, center, tails, subblock_scores)
+        scores[start : start + n_rows] = subblock_scores[:, :n_rows].T
 
 
 def _sum_columns(X: NDArray[np.floating], center: Array, residual: Array, gradient: Array) -> None:
