@@ -31,6 +31,7 @@ def _descend(thresholds: Array, bits: np.uint64, step: np.uint64, value: float) 
     """
     one = np.uint64(1)
     shifted = bits << one
+    # The next bit is 1 if at least `(2 * bits + 1) * step` thresholds are below the value.
     pivot = thresholds[(shifted + one) * step - one]
     return shifted + np.uint64(pivot < value)
 
@@ -95,6 +96,7 @@ def map_to_bins(
             if is_category[c]:
                 is_known = n_below[i] < len(thresholds) and thresholds[n_below[i]] == column[i]
             bin_index = np.int64(n_below[i]) + 1 if is_known else 0
+            # The first `n_narrow` features take one byte each, and the others two.
             if c < n_narrow:
                 bins[i, c] = bin_index
             else:

@@ -106,7 +106,10 @@ class GradientScale(NamedTuple):
 
     @classmethod
     def unpacked(cls, stats: GradientStats) -> Self:
-        """Return the finest scale at which the sums over all samples fit in 64 bits."""
+        """Return the finest scale at which the sums over all samples fit in 64 bits.
+
+        ``hessian_bits=0`` tells the kernels that gradient and hessian do not share an integer.
+        """
         gradient_scale = _compute_power_of_two(stats.total_gradient / 2.0**61)
         hessian_scale = _compute_power_of_two(stats.total_hessian / 2.0**61)
         return cls(
@@ -124,6 +127,7 @@ class GradientScale(NamedTuple):
         """
         if 0.0 < typical_gradient * self.gradient < _MIN_TYPICAL_STEPS:
             return False
+        # `choose` gives so few bits only to integer hessians.
         has_exact_hessians = self.hessian_bits < _HESSIAN_BITS
         is_hessian_coarse = 0.0 < typical_hessian * self.hessian < _MIN_TYPICAL_STEPS
         return has_exact_hessians or not is_hessian_coarse
@@ -142,19 +146,26 @@ class GradientScale(NamedTuple):
         )
         if are_hessians_small_integers:
             n_bits = max(int(stats.max_hessian).bit_length(), 1)
-            gradient = _scale_gradients(n_bits, sum_bits, stats.max_gradient, stats.total_gradient)
+            gradient_scale = _scale_gradients(
+                n_bits, sum_bits, stats.max_gradient, stats.total_gradient
+            )
             # Integer hessians are represented exactly, so any positive sum of them is meaningful.
-            return cls(gradient, hessian=1.0, hessian_bits=n_bits, min_hessian=0.5)
+            return cls(gradient_scale, hessian=1.0, hessian_bits=n_bits, min_hessian=0.5)
 
-        # Gradients and hessians compete for bits. We take the allocation that is best for the
-        # coarser of the two.
+        # A sample's gradient and hessian share one int32. Try each way of dividing its bits, and
+        # take the one that is best for the coarser of the two.
         choices = []
         for n_bits in range(_HESSIAN_BITS, _MAX_HESSIAN_BITS + 1):
+            # The largest hessian must fit into `n_bits`, and the total into a histogram's bin.
             unit_for_sample = stats.max_hessian / (2.0**n_bits - 1.0)
             unit_for_histogram = stats.total_hessian / 2.0 ** (sum_bits - 1)
-            hessian = _compute_power_of_two(unit_for_sample, unit_for_histogram)
-            gradient = _scale_gradients(n_bits, sum_bits, stats.max_gradient, stats.total_gradient)
-            choices.append(cls(gradient, hessian, n_bits, _MIN_QUANTIZATION_STEPS / hessian))
+            hessian_scale = _compute_power_of_two(unit_for_sample, unit_for_histogram)
+            gradient_scale = _scale_gradients(
+                n_bits, sum_bits, stats.max_gradient, stats.total_gradient
+            )
+            choices.append(
+                cls(gradient_scale, hessian_scale, n_bits, _MIN_QUANTIZATION_STEPS / hessian_scale)
+            )
 
         def count_steps(scale: GradientScale) -> float:
             gradient_steps = scale.gradient * stats.total_gradient
@@ -247,7 +258,7 @@ def build_packed_histograms(
     - ``histograms``: the output, shape (m, 3, bins), which is overwritten.
     """
     n_columns = len(offsets) - 1
-    width = 2 * n_columns - n_narrow
+    width = 2 * n_columns - n_narrow  # bytes per sample
     # `scratch` accumulates the packed sums, with one entry per bin. Every one-byte feature gets 256
     # entries, so that its offset is a compile-time constant. The unrolled loop reads a sample four
     # bytes at a time, so it may also read bytes that belong to the two-byte features. It adds those
@@ -273,6 +284,7 @@ def build_packed_histograms(
             first = spans[node, IN_BAG, 0]
             stop = spans[node, IN_BAG, 1]
             while first < stop:
+                # Empty `scratch` into the histogram before its packed fields can overflow.
                 if n_unflushed == _FLUSH_SAMPLES:
                     _unpack(scratch, starts, offsets, hessian_bits, histogram=histograms[s])
                     n_unflushed = 0
@@ -377,6 +389,7 @@ def _unpack(
 
     Feature c begins at ``starts[c]`` in ``scratch``, and at ``offsets[c]`` in the histogram.
     """
+    # From its high to its low bits, a packed sum has the gradients, the hessians and the count.
     gradient_shift = hessian_bits + 1 + 2 * _COUNT_BITS
     hessian_mask = (1 << (hessian_bits + 1 + _COUNT_BITS)) - 1
     sum_gradients = histogram[GRADIENTS]

@@ -174,10 +174,11 @@ def find_purest_splits(
             for variant in range(_count_orders(n_groups, is_category, has_missing, settings)):
                 # In a numeric feature's first order, missing values come last and so go right.
                 is_missing_last = has_missing and variant == 0 and not is_category
-                rotation = 1 if is_missing_last else 0
+                rotation = 1 if is_missing_last else 0  # 1 gives the order 1, 2, ..., 0.
                 for i in range(n_groups):
                     order[i] = i + rotation if i + rotation < n_groups else 0
                 if is_category and n_groups > 2:
+                    # Sort the categories by their mean target, or by the frequency of one class.
                     label = _rank_class(class_totals, variant) if settings.n_classes > 2 else 1
                     _score_categories(
                         cells,
@@ -203,8 +204,10 @@ def find_purest_splits(
                     settings=settings,
                 )
                 if is_category:
+                    # Among many categories, some subset has a high gain by chance.
                     gain /= 1.0 + _CATEGORY_DISCOUNT * (n_groups - 2) / np.sqrt(totals.n_samples)
                 # Ties are frequent in small nodes. Breaking them at random decorrelates the trees.
+                # The offsets 1 and 2 are taken by the hashes of the node's children.
                 tiebreak = mix_bits(node.path + np.uint64(3 + 2 * column + variant))
                 wins_tie = gain == best_gain and gain > 0.0 and tiebreak > best_tiebreak
                 if gain > best_gain or wins_tie:
@@ -216,13 +219,14 @@ def find_purest_splits(
                     for i in range(n_groups):
                         best_cells[i, 0] = groups[order[i]]
                         best_cells[i, 1] = groups[order[i] + 1]
+        # If all drawn features are constant in this node, try again with more of them.
         if not has_varied and node.n_features < n_features:
             node.can_split = True
             node.n_features = min(_REDRAW_FACTOR * node.n_features, n_features)
         if best_gain == 0.0 or best_gain < settings.min_gain:
             continue
 
-        # 3. Add the children. The right one gets what the left one leaves of the totals.
+        # 3. Add the children.
         node.gain = best_gain
         node.children = first_child + 2 * s
         sums = _sum_bins(
@@ -233,6 +237,7 @@ def find_purest_splits(
             nodes[child].can_split = _set_value(
                 nodes, values, child, sums=sums, class_weights=class_left, settings=settings
             )
+            # Turn `sums` and `class_left` into those of the right child, for the second iteration.
             sums = _Totals(
                 n_samples=totals.n_samples - sums.n_samples,
                 weight=totals.weight - sums.weight,
@@ -267,9 +272,10 @@ def _sum_node(
     cell_format: CellFormat,
     settings: ImpuritySettings,
 ) -> _Totals:
-    """Sum those of ``cells[start:stop]`` that precede ``end_bin``, and fill ``class_totals``.
+    """Return a node's totals, by summing the cells of its first feature.
 
-    ``class_totals`` receives the weight of each class. For regression, ``class_bits`` is 0.
+    The node has ``cells[start:stop]``, and that feature's bins end at ``end_bin``. ``class_totals``
+    receives the weight of each class. For regression, ``class_bits`` is 0.
     """
     class_bits, count_bits = cell_format
     class_mask = (1 << class_bits) - 1
@@ -280,7 +286,8 @@ def _sum_node(
     class_totals[:] = 0
     for k in range(start, stop):
         key = cells[k, KEY_AND_COUNT] >> count_bits
-        if key >> class_bits >= end_bin:
+        bin_index = key >> class_bits
+        if bin_index >= end_bin:
             break
         n_samples += cells[k, KEY_AND_COUNT] & count_mask
         weight += cells[k, WEIGHT]
@@ -332,9 +339,10 @@ def _group_by_bin(
     bin_shift: int,
     groups: NDArray[np.int64],
 ) -> int:
-    """Return the number of occupied bins in ``cells[start:stop]`` that precede ``end_bin``.
+    """Group one feature's cells by their bin, and return the number of occupied bins.
 
-    ``groups`` receives the index of each one's first cell, and then the end of the last one.
+    The feature's cells begin at ``start``, and end at ``stop`` or at the bin ``end_bin``.
+    Afterwards, the i-th occupied bin has ``cells[groups[i] : groups[i + 1]]``.
     """
     n_groups = 0
     previous_bin = -1
@@ -360,6 +368,7 @@ def _count_orders(
     if n_bins <= 2:
         return 1
     if is_category:
+        # With more than two classes, each order sorts by the frequency of a different class.
         return min(_MAX_CLASS_ORDERS, settings.n_classes) if settings.n_classes > 2 else 1
     return 2 if has_missing else 1  # Missing values may go right or left.
 
@@ -473,8 +482,9 @@ def _scan(
     for label in range(settings.n_classes):
         class_left[label] = 0
     n_left = 0
-    weight = 0
-    target = 0
+    left_weight = 0
+    left_target = 0
+    # Each child's sum over its class weights w: of w log(w) for entropy, or of w^2 for Gini.
     left_terms = 0.0
     right_terms = totals.impurity
     best_gain = -1.0
@@ -485,9 +495,9 @@ def _scan(
         group = np.uint64(order[i])
         for k in range(np.uint64(groups[group]), np.uint64(groups[group + np.uint64(1)])):
             n_left += cells[k, KEY_AND_COUNT] & count_mask
-            weight += cells[k, WEIGHT]
-            if not class_bits:
-                target += cells[k, TARGET]
+            left_weight += cells[k, WEIGHT]
+            if not class_bits:  # regression
+                left_target += cells[k, TARGET]
                 continue
             moved_class = np.uint64((cells[k, KEY_AND_COUNT] >> count_bits) & class_mask)
             old_left = class_left[moved_class]
@@ -501,14 +511,15 @@ def _scan(
         # Skip a split that is not allowed.
         if min(n_left, totals.n_samples - n_left) < settings.min_samples_leaf:
             continue
-        w_left = np.float64(weight)
-        w_right = np.float64(totals.weight - weight)
+        w_left = np.float64(left_weight)
+        w_right = np.float64(totals.weight - left_weight)
         if min(w_left, w_right) * settings.weight_unit < settings.min_weight_leaf:
             continue
         if class_bits:
-            target = class_left[1]
-        t_left = np.float64(target)
-        t_right = np.float64(totals.target - target)
+            # A monotonic constraint applies to the frequency of the second class.
+            left_target = class_left[1]
+        t_left = np.float64(left_target)
+        t_right = np.float64(totals.target - left_target)
         # This is the difference of the children's means, times both of their weights.
         difference = t_right * w_left - t_left * w_right
         if monotonic_cst * difference < 0.0:
@@ -521,6 +532,7 @@ def _scan(
             gain = (left_terms * w_right + right_terms * w_left) / (w_left * w_right)
             gain = max(gain - totals.impurity / w_total, 0.0)
         else:  # squared error or Poisson deviance
+            # Skip the split if rounding errors could explain the difference of the means.
             noise = _ROUNDING * t_left * w_right
             if settings.has_rounded_weights:
                 noise += totals.n_samples * (w_total + totals.target)
@@ -581,7 +593,8 @@ def _set_value(
     is_mixed = True
     if settings.n_classes == 0:
         values[node_id, 0] = _compute_mean(float(sums.target), float(sums.weight), settings)
-    # Two classes share a single column, in which the second overwrites the first.
+    # With two classes, `values` has one column, for the second class. Both are written to it, and
+    # the second one stays.
     n_omitted = settings.n_classes - values.shape[1]
     for label in range(settings.n_classes):
         values[node_id, max(label - n_omitted, 0)] = class_weights[label] / sums.weight
@@ -593,17 +606,19 @@ def _set_value(
 def _rank_class(class_weights: NDArray[np.int64], rank: int) -> int:
     """Return the class that has the largest weight for ``rank=0``, the second for 1, and so on."""
     chosen = -1
-    limit = np.iinfo(np.int64).max
+    previous_weight = np.iinfo(np.int64).max
     # Each pass picks the heaviest class that is not yet picked. Ties go to the lower label.
     for _ in range(rank + 1):
         previous = chosen
         largest = -1
         for label, weight in enumerate(class_weights):
-            ranks_after_previous = weight < limit or (weight == limit and label > previous)
+            ranks_after_previous = weight < previous_weight or (
+                weight == previous_weight and label > previous
+            )
             if ranks_after_previous and weight > largest:
                 chosen = label
                 largest = weight
-        limit = largest
+        previous_weight = largest
     return chosen
 
 

@@ -142,17 +142,22 @@ def bound_children(nodes: NDArray[Any], values: Array, parent: int, monotonic_cs
 def _select_splits(
     nodes: NDArray[Any], root: int, max_splits: float, selected: NDArray[np.int64]
 ) -> int:
-    """List the nodes that best-first growth splits, as far as their gains are known.
+    """Choose up to ``max_splits`` nodes of one tree to split, and return their number.
 
-    They are written to the start of ``selected``, and their number is returned.
+    Starting at ``root``, we repeatedly take the node with the highest gain among those whose parent
+    has been taken. A gain of 0 means that no split is known. The indices of the chosen nodes are
+    written to the start of ``selected``.
     """
-    # As long as the limit is not exceeded, all candidates are selected, in whichever order.
+    # First try to take every node that has a gain, which needs no heap. `selected` doubles as the
+    # queue of nodes whose children are still to be visited.
     selected[0] = root
     n_selected = 1 if nodes[root].gain > 0.0 else 0
-    at = 0
-    while at < n_selected <= max_splits:
-        node = nodes[selected[at]]
-        at += 1
+    n_visited = 0
+    while n_visited < n_selected:
+        if n_selected > max_splits:
+            break
+        node = nodes[selected[n_visited]]
+        n_visited += 1
         if not node.is_split:
             continue
         for child in range(node.children, node.children + 2):
@@ -161,7 +166,7 @@ def _select_splits(
     if n_selected <= max_splits:
         return n_selected
 
-    # There are too many, so take them by their gains. The hash `path` breaks ties.
+    # There are too many, so start again, best gain first. The hash `path` breaks ties.
     heap = [(-nodes[root].gain, nodes[root].path, root)]
     n_selected = 0
     while n_selected < max_splits:
@@ -205,7 +210,8 @@ def split_best_nodes(
     is examined, so a split may later be displaced by a better one. We therefore postpone splits
     whose gain is low, as long as there are enough others.
 
-    - ``selections``: the number of each tree's latest selection; see `Node`.
+    - ``selections``: counts how often each tree's best splits have been selected. Selected nodes
+      are stamped with the count, so an older stamp marks a displaced split.
     - ``splits``, ``split_bitsets``: the new splits are appended to these.
     - ``pending``: receives the smaller child of each new split whose children should be examined.
     - ``counts``: the lengths of ``splits`` and ``pending``, which are updated.
@@ -235,6 +241,7 @@ def split_best_nodes(
                     n_unsplit += 1
                     if node.gain >= limits.typical_gain:
                         n_high_gain += 1
+            # A full tree with only a few splits left makes them without examining their children.
             is_full = n_selected >= limits.max_splits
             max_final_splits = limits.final_fraction * n_selected if is_full else 0.0
             is_finished = n_unsplit <= max_final_splits
@@ -291,7 +298,8 @@ def flatten_trees(
 
     ``n_words`` is the length of each feature's bitsets. The four rows of ``flat`` receive each
     node's index in the table, and its entries in ``columns``, ``children`` and ``rules``.
-    ``counts`` receives the numbers of nodes and of words.
+    ``counts`` receives the numbers of nodes and of words. ``selections`` has the number of each
+    tree's latest choice of best splits; the splits that were not part of it are pruned.
     """
     nodes = table.nodes
     bitsets = table.bitsets

@@ -67,7 +67,7 @@ def init_sample_indices(
     """
     n_trees, n_rows = sample_indices.shape
     for t in range(n_trees):
-        drawn = is_drawn[t % len(is_drawn)]
+        drawn = is_drawn[t if len(is_drawn) > 1 else 0]
         rows = sample_indices[t]
         left = 0
         right = n_rows - 1
@@ -111,6 +111,7 @@ def partition_samples(
     - ``n_done``: for each block, how many of these splits it has already applied and will skip.
     - ``scratch``: room for two entries per sample of the largest block.
     """
+    # `_partition` uses the first half of `scratch`, and the second holds an expanded sparse column.
     dense_column = scratch[len(scratch) // 2 :].view(np.uint8)
     for number, block in enumerate(blocks):
         sample_indices = carray(as_pointer(block.sample_indices), UNBOUNDED, np.int32)

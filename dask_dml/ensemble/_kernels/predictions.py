@@ -89,6 +89,9 @@ class MoveTable(NamedTuple):
 def build_moves(trees: TreeArrays, bitset_ends: NDArray[np.int64], out: MoveTable) -> None:
     """Translate each tree's splits into `MOVE` rules, which send samples to the left child.
 
+    A *slot* is a byte that stands for a sample's current node. A move gives a new slot to the
+    samples of one slot whose bin lies between ``low`` and ``low + extent``.
+
     Splits are translated in node order, up to ``MAX_SLOTS - 1`` of them per tree. The bins that go
     left at a node are given by ``bitsets[bitset_starts[node] : bitset_ends[node]]``.
     """
@@ -116,7 +119,8 @@ def build_moves(trees: TreeArrays, bitset_ends: NDArray[np.int64], out: MoveTabl
                 slots[left_child + 1] = slot
                 nodes[t, n_slots] = left_child
                 nodes[t, slot] = left_child + 1
-                # Each run of adjacent bins that go left becomes one move.
+                # Each run of adjacent bins that go left becomes one move. Ranges cover only
+                # the low byte of a bin, so a run also ends at each multiple of 256.
                 previous_goes_left = False
                 for b in range(64 * (bitset_ends[node] - bitset_starts[node])):
                     word = bitsets[bitset_starts[node] + (b >> 6)]
@@ -155,7 +159,9 @@ def add_predictions(
 ) -> None:
     """Add each sample's leaf value in every tree to ``raw_predictions``, shape (K, n).
 
-    ``translated`` has the same trees as moves between slots, which the module's docstring explains.
+    A sample's *slot* is a byte that stands for its current node. ``translated`` has the first
+    splits of each tree as *moves*: "samples in slot a whose bin is in this range go to slot b".
+    A move is applied to many samples at once with SIMD instructions.
     """
     columns = trees.columns
     children = trees.children
@@ -176,7 +182,7 @@ def add_predictions(
             for k in range(width):
                 batch[k, i] = bins[first + i, k]
         for t in range(len(trees.roots)):
-            # 1. Apply the tree's moves to the whole batch.
+            # 1. Apply the tree's moves to the whole batch, unless the batch is small.
             slots[:] = 0
             stop = starts[t + 1] if uses_moves else starts[t]
             for m in range(starts[t], stop):
@@ -194,7 +200,7 @@ def add_predictions(
                     for i in range(_BATCH_SIZE):
                         is_moved = (slots[i] == old) & (np.uint8(batch[column, i] - low) <= extent)
                         slots[i] = new if is_moved else slots[i]
-                else:
+                else:  # The bin has two bytes, and the high one must match exactly.
                     byte = np.uint64(2) * column - np.uint64(n_narrow)
                     for i in range(_BATCH_SIZE):
                         is_moved = (slots[i] == old) & (np.uint8(batch[byte, i] - low) <= extent)

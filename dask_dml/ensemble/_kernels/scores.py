@@ -70,23 +70,24 @@ def store_gradients(
             out[2 * i + 1] = w * h
         max_g = 0.0
         max_h = 0.0
-        total_g = 0.0
+        total_abs_g = 0.0
         total_h = 0.0
         max_fraction = 0.0
         signed_g = 0.0
         for i in range(n_samples):
-            size_g = np.float64(abs(out[2 * i]))
+            abs_g = np.float64(abs(out[2 * i]))
             size_h = np.float64(out[2 * i + 1])
+            # If no hessian has a fractional part, they may need no rounding later.
             fraction = size_h - np.floor(size_h)
-            max_g = size_g if size_g > max_g else max_g
+            max_g = abs_g if abs_g > max_g else max_g
             max_h = size_h if size_h > max_h else max_h
             max_fraction = fraction if fraction > max_fraction else max_fraction
-            total_g += size_g
+            total_abs_g += abs_g
             total_h += size_h
             signed_g += np.float64(out[2 * i])
         stats.max_gradient[t] = max(stats.max_gradient[t], max_g)
         stats.max_hessian[t] = max(stats.max_hessian[t], max_h)
-        stats.total_gradient[t] += total_g
+        stats.total_gradient[t] += total_abs_g
         stats.total_hessian[t] += total_h
         stats.signed_gradient[t] += signed_g
         stats.max_hessian_fraction[t] = max(stats.max_hessian_fraction[t], max_fraction)

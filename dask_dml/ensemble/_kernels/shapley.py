@@ -46,7 +46,12 @@ _FEATURE_PATHS = record(
 
 @lazy_jit(TREE_ARRAYS, read_only(1), _FEATURE_PATHS)
 def trace_feature_paths(trees: TreeArrays, weights: Array, paths: FeaturePaths) -> None:
-    """Fill ``paths`` for all nodes. ``weights`` is the number of training samples per node."""
+    """Fill ``paths`` for all nodes. ``weights`` is the number of training samples per node.
+
+    For the feature that a node's parent splits on, ``above`` is the previous node on the path that
+    a split on it created, or the root. ``fractions`` is the share of samples that all those splits
+    let through. ``counts`` is the number of distinct features on the path.
+    """
     columns = trees.columns
     children = trees.children
     above = paths.above

@@ -86,7 +86,8 @@ def draw_bootstrap(rates: Array, first: int, seed: int, draws: NDArray[np.int32]
         for t in range(len(draws)):
             bits = mix_bits(row_hash + seed + np.uint64(t))
             if rate > _MAX_EXACT_RATE:
-                # A sum of four uniform numbers is nearly normal, with mean 2 and variance 1/3.
+                # For a large rate, use the normal approximation. The hash gives four uniform
+                # numbers, whose sum is nearly normal, with mean 2 and variance 1/3.
                 total = 0.0
                 for shift in range(0, 64, 16):
                     total += np.int64((bits >> np.uint64(shift)) & np.uint64(0xFFFF)) / 65535.0
@@ -97,6 +98,7 @@ def draw_bootstrap(rates: Array, first: int, seed: int, draws: NDArray[np.int32]
             remainder = np.int64(bits >> np.uint64(24)) * 2.0**-40
             probability = probability_of_zero
             n = 0
+            # The test for 0 ends the loop if the probabilities underflow.
             while remainder >= probability > 0.0 and rate > 0.0:
                 remainder -= probability
                 n += 1
@@ -130,10 +132,13 @@ def build_sparse_histograms(
 ) -> None:
     """Build the sparse histograms of some nodes from their in-bag samples.
 
+    A *cell* has the sums of one bin, or for a classifier, of one bin and class. Only the occupied
+    cells are written.
+
     - ``blocks``: the `BlockAddresses` of each block, whose contributions are numbers of draws.
     - ``samples``: for each block, the address of an int64 array of shape (n, 2). It has the weight
       of one draw of each sample, and its class or its weighted target.
-    - ``nodes``: one row per node; see `NODE_INDEX`.
+    - ``nodes``: each node's index, tree, hash, and number of features to draw.
     - ``cells``, ``starts``: the output. Node i gets ``cells[starts[i] : starts[i + 1]]``.
     - ``scratch``: room for four integers for each sample of all blocks, shape (4, n).
     """
@@ -142,12 +147,15 @@ def build_sparse_histograms(
     max_bins = 0
     for column in range(n_columns):
         max_bins = max(max_bins, offsets[column + 1] - offsets[column])
+    # All cells of the current feature, padded to fill the 64-bit words of `is_occupied`.
     sums = np.zeros(((max_bins << class_bits) + 64, 3), np.int64)
     is_occupied = np.zeros(len(sums) >> 6, np.uint64)
     feature_cells = _FeatureCells(sums, is_occupied, class_bits)
     feature_bitset = np.zeros((n_columns >> 6) + 1, np.uint64)
     features = np.empty(n_columns, np.int64)
     node_samples = _NodeSamples(scratch[0], scratch[1], scratch[2], scratch[3])
+    # `rows` has the index in its block of each of the node's samples. For sparse blocks,
+    # `positions` is the inverse: where each sample of a block is in `rows`.
     rows, weights, targets, positions = node_samples
     bounds = np.zeros(len(blocks) + 1, np.int64)  # where each block starts in `rows`
     block_starts = np.zeros(len(blocks) + 1, np.int64)  # and in `positions`
@@ -275,6 +283,7 @@ def _move_stored_values(
         return
     for k in range(len(column_rows)):
         j = positions[block_start + column_rows[k]]
+        # `positions` is never cleared, so it holds garbage for samples outside this node.
         is_in_node = first <= j < stop and rows[j] == column_rows[k]
         if is_in_node:
             label = targets[j] if class_bits else 0
@@ -283,7 +292,7 @@ def _move_stored_values(
             _add(
                 sums, np.uint64(zero_cell + label), count=-1, weight=-weights[j], target=-targets[j]
             )
-            is_occupied[cell >> _SIX] |= _ONE << (cell & _LOW_BITS)
+            is_occupied[cell >> _SIX] |= _ONE << (cell & _LOW_BITS)  # Set bit number `cell`.
 
 
 @borrowing
@@ -304,7 +313,7 @@ def _add_dense_column(
     sums, is_occupied, class_bits = feature_cells
     rows, weights, targets, _ = node_samples
     first, stop = span
-    is_wide = column >= n_narrow
+    is_wide = column >= n_narrow  # The bins of a wide feature take two bytes.
     byte_index = 2 * column - n_narrow if is_wide else column
     column_start = np.uint64(byte_index * block.column_stride)
     row_bytes = np.uint64(block.row_stride)
@@ -314,11 +323,11 @@ def _add_dense_column(
         cell = np.uint64(bins[at])
         if is_wide:
             cell += np.uint64(bins[at + high_offset]) << np.uint64(8)
-        if class_bits:
+        if class_bits:  # A classifier has a cell for each bin and class.
             cell = (cell << np.uint64(class_bits)) + np.uint64(targets[position])
         _add(sums, cell, count=1, weight=weights[position], target=targets[position])
         if is_marking:
-            is_occupied[cell >> _SIX] |= _ONE << (cell & _LOW_BITS)
+            is_occupied[cell >> _SIX] |= _ONE << (cell & _LOW_BITS)  # Set bit number `cell`.
 
 
 @borrowing

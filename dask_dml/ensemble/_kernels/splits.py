@@ -184,6 +184,7 @@ def find_best_splits(
     for s in range(2 * len(built)):
         pair = s // 2
         is_sibling = s % 2 == 1
+        # Siblings are adjacent, and their indices differ only in the lowest bit.
         node_id = built[pair] ^ 1 if is_sibling else built[pair]
         node = nodes[node_id]
         is_root = built[pair] < n_trees
@@ -234,7 +235,8 @@ def find_best_splits(
         if not H > 0.0:
             continue
 
-        # 3. Try each feature. Until a split beats the noise, `left` holds the whole node.
+        # 3. Try each feature. A split must gain more than rounding errors could (`loss` is normally
+        # negative). Until one does, `left` holds the whole node.
         noise = _MIN_GAIN_TO_NOISE * g_unit * g_unit * N / H - _ROUNDING * loss
         best_gain = max(noise, settings.min_gain)
         left = search.sums
@@ -354,7 +356,8 @@ def _split_numbers(
         last_empty = best_bin
         while last_empty + 1 < size and n_below[last_empty + 1] == n_below[best_bin]:
             last_empty += 1
-        threshold = (best_bin + last_empty) // 2 if last_empty + 1 < size else last_empty
+        has_numbers_on_right = last_empty + 1 < size  # If not, only missing values go right.
+        threshold = (best_bin + last_empty) // 2 if has_numbers_on_right else last_empty
         if not has_missing:  # Missing values at prediction time go to the larger child.
             is_missing_left = 2.0 * left.n_samples > search.sums.n_samples
         send_left_up_to(bitset, threshold, is_missing_left)
@@ -433,9 +436,11 @@ def _split_categories(
     scores = np.empty((2, _MAX_LEFT_CATEGORIES))
     n_eligible = 0
     left = search.sums
-    min_category, min_step = _limit_categories(N, min_samples)
+    # Against overfitting, rare categories always go right, and each candidate subset must have a
+    # minimum number of samples more than the previous one.
+    min_category_samples, min_added_samples = _limit_categories(N, min_samples)
     for b in range(len(counts)):
-        if counts[b] >= min_category:
+        if counts[b] >= min_category_samples:
             score = (
                 gradients[b]
                 * search.gradient_unit
@@ -449,7 +454,7 @@ def _split_categories(
     if len(counts) > _FEW_BINS:
         l2 += _CATEGORY_L2 * H / N
     else:
-        min_step = 0.0
+        min_added_samples = 0.0
     # From either end of the order, send one more category to the left at a time.
     for end in range(2):
         g = 0.0
@@ -462,10 +467,10 @@ def _split_categories(
             h += hessians[b] * search.hessian_unit
             n += counts[b]
             is_left_too_small = n < min_samples or h < search.min_hessian_leaf
-            if is_left_too_small or n - n_last_tried < min_step:
+            if is_left_too_small or n - n_last_tried < min_added_samples:
                 continue
             is_right_too_small = (
-                N - n < max(min_samples, min_step) or H - h < search.min_hessian_leaf
+                N - n < max(min_samples, min_added_samples) or H - h < search.min_hessian_leaf
             )
             if is_right_too_small:
                 break
@@ -488,15 +493,17 @@ def _split_categories(
 def _limit_categories(n_samples: float, min_samples_leaf: float) -> tuple[float, float]:
     """Return two minimum numbers of samples for the categorical splits of a node.
 
-    A category needs ``min_category`` samples to go left, and each candidate subset needs
-    ``min_step`` samples more than the previous one.
+    A category needs ``min_category_samples`` to go left, and each candidate subset needs
+    ``min_added_samples`` more than the previous one.
 
     In a large node and by default, these are about LightGBM's 10 and 100. They shrink with
     ``min_samples_leaf`` and with the node, since a small node could otherwise never be split.
     """
-    min_category = min(max(n_samples / 400, min_samples_leaf / 4), min_samples_leaf / 2, 10.0)
-    min_step = min(5 * (min_samples_leaf - 1), n_samples / 20, 100.0)
-    return min_category, min_step
+    lowest = min_samples_leaf / 4
+    highest = min(min_samples_leaf / 2, 10.0)
+    min_category_samples = min(max(n_samples / 400, lowest), highest)
+    min_added_samples = min(5 * (min_samples_leaf - 1), n_samples / 20, 100.0)
+    return min_category_samples, min_added_samples
 
 
 @borrowing
@@ -507,7 +514,8 @@ def _insert(score: float, b: int, n: int, scores: Array, chosen: NDArray[np.int6
     with the highest key is dropped.
     """
     last = len(scores) - 1
-    if n > last and score >= scores[last]:
+    is_full = n > last
+    if is_full and score >= scores[last]:
         return
     k = min(n, last)
     while k > 0 and scores[k - 1] > score:
