@@ -152,6 +152,7 @@ class ForestBlockState(TreeBlockState):
             draws[:] = samples.is_training
         else:
             weight = np.ones(len(samples.target)) if samples.weight is None else samples.weight
+            # The kernel adds each tree's index in the batch, so every tree has its own seed.
             seed = (objective.seed << 32) + n_finished
             draw_bootstrap(objective.rate * weight, samples.first, seed, draws)
         return draws
@@ -159,6 +160,7 @@ class ForestBlockState(TreeBlockState):
     def _begin_trees(
         self, objective: ForestObjective, n_finished: int
     ) -> tuple[OutOfBagSums, NDArray[np.bool_]]:
+        """Draw the next bootstrap samples; return the out-of-bag sums, and which rows are drawn."""
         settings = objective.settings
         self._contributions = self._draw(objective, n_finished)
         if self.weights_and_targets is None:
@@ -177,6 +179,7 @@ class ForestBlockState(TreeBlockState):
             n_wrong = np.count_nonzero(labels != target)
             return OutOfBagSums(len(target), loss=float(n_wrong), targets=0.0, squares=0.0)
         errors = predictions[:, 0] - target
+        # R^2 needs the variance of the targets. Shifting them reduces cancellation in it.
         shifted = target - settings.origin
         return OutOfBagSums(
             len(target),
@@ -193,7 +196,8 @@ class ForestBlockState(TreeBlockState):
         """
         samples = self.samples
         weight = samples.is_training.astype(np.float64)
-        if settings.has_rounded_weights and samples.weight is not None:
+        is_bootstrapped = not settings.has_rounded_weights
+        if not is_bootstrapped and samples.weight is not None:
             weight = samples.weight
         target = samples.target
         if not settings.n_classes:
@@ -234,10 +238,12 @@ class SparseHistograms:
     count_bits: int
 
     def __add__(self, other: Self) -> Self:
+        # Empty `starts` stand for zero.
         if not len(self.starts):
             return other
         if not len(other.starts):
             return self
+        # The kernel must not read corrupt histograms. Like NaN, they spread to the sum.
         if self.is_malformed or other.is_malformed:
             return self if self.is_malformed else other
         cells = np.empty((len(self.cells) + len(other.cells), self.cells.shape[1]), np.int64)
@@ -255,7 +261,7 @@ class SparseHistograms:
 
     @property
     def is_malformed(self) -> bool:
-        """Whether ``starts`` does not divide up the cells. Like NaN, this spreads to any sum."""
+        """Whether ``starts`` is corrupt: it must run from 0 to ``len(cells)`` and never fall."""
         starts = self.starts
         spans_cells = starts[0] == 0 and starts[-1] == len(self.cells)
         return not spans_cells or bool(np.count_nonzero(starts[1:] < starts[:-1]))
@@ -280,15 +286,18 @@ class BuildSparseHistograms(HistogramQuery[SparseHistograms]):
         pool = states[0].buffer_pool
         assert isinstance(objective, ForestObjective)
 
-        # Summing the (start, stop) pairs over the blocks also sums their lengths.
+        # Count each node's samples in these blocks: the sum of the stops of its spans, minus the
+        # sum of their starts.
         spans = sum(state.spans[self.nodes[:, NODE_INDEX], IN_BAG] for state in states)
-        n_samples = np.diff(spans)[:, 0]  # of each node, in these blocks
-        max_cells = layout.max_bins << objective.cell_format.class_bits
-        n_cells = _bound_cells(n_samples, self.nodes[:, NODE_FEATURES], max_cells).sum()
+        n_samples = np.diff(spans)[:, 0]
+        cells_per_feature = layout.max_bins << objective.cell_format.class_bits
+        cell_capacity = _bound_cells(
+            n_samples, self.nodes[:, NODE_FEATURES], cells_per_feature
+        ).sum()
         cell_width = 2 if objective.settings.n_classes else 3  # Only regression sums the targets.
         scratch = pool.empty((4, int(addresses["n_samples"].sum())), np.int64)
         # The kernel may write one empty cell past the last occupied one.
-        cells = pool.empty((int(n_cells) + 1, cell_width), np.int64)
+        cells = pool.empty((int(cell_capacity) + 1, cell_width), np.int64)
         starts = np.empty(len(self.nodes) + 1, np.int64)
         build_sparse_histograms(
             addresses,
@@ -343,7 +352,8 @@ class ForestSolver(EnsembleSolver):
         """Return how many trees can grow at once within `_GROWING_BYTES` and `_BATCH_CELLS`."""
         parameters = self._parameters
         n_leaves = min(parameters.max_leaf_nodes, n_rows / parameters.min_samples_leaf)
-        # A tree has up to twice as many nodes as leaves, and examined leaves have unused children.
+        # Each leaf takes about four rows of the node table: itself, one inner node, and the two
+        # children of its best split, which is not made.
         n_nodes = min(4 * n_leaves, n_rows)
         node_bytes = _NODE_BYTES + 8 * (len(self._prior) + parameters.layout.max_words)
         tree_bytes = max(_TREE_ROW_BYTES * n_rows, n_nodes * node_bytes)
@@ -375,10 +385,8 @@ class ForestSolver(EnsembleSolver):
         )
         n_requested = max(int(n_within_limit), 1)
         paths = nodes["path"][pending].view(np.int64)
-        request = np.column_stack([pending, nodes["tree"][pending], paths, n_features])[
-            :n_requested
-        ]
-        return BuildSparseHistograms(start, grower.splits, grower.n_known, request)
+        request = np.column_stack([pending, nodes["tree"][pending], paths, n_features])
+        return BuildSparseHistograms(start, grower.splits, grower.n_known, request[:n_requested])
 
     def tell(self, state: EnsembleState, query: Query[Any], result: Any) -> EnsembleState:
         """Start a batch given `OutOfBagSums`, or split its nodes given `SparseHistograms`."""
@@ -391,7 +399,8 @@ class ForestSolver(EnsembleSolver):
         examined = grower.pending[: len(result.starts) - 1]
         self._find_best_splits(grower, examined, result)
         children = with_siblings(grower.split(len(examined)))
-        # An examined node can still be split only if it has to draw more features.
+        # Examine the new children next. An examined node keeps `can_split`, and is examined again,
+        # only if its drawn features were all constant.
         candidates = np.concatenate([examined, children])
         to_examine = candidates[grower.table.nodes["can_split"][candidates]]
         grower.pending = np.concatenate([grower.pending, to_examine])
@@ -421,7 +430,7 @@ class ForestSolver(EnsembleSolver):
             value=sums.mean_loss,
             n_iter=n_iter,
             reason=check_convergence(n_iter=n_iter, max_iter=self._max_iter),
-            is_between=n_iter == state.n_iter,
+            is_between=n_iter == state.n_iter,  # Without new trees, there is no round to report.
         )
 
     def _find_best_splits(
@@ -453,6 +462,7 @@ class ForestSolver(EnsembleSolver):
         self._helpers.run(search, range(len(task_bounds) - 1))
 
     def describe_difference(self, state: EnsembleState, result: OutOfBagSums) -> str:
+        """Say how the checkpoint ("there") differs from the current data ("here"), or return ""."""
         if np.array_equal(result.mean_loss, state.value, equal_nan=True):
             return ""
         return f"the loss of its trees is {state.value!r} there and {result.mean_loss!r} here"

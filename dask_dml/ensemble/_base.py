@@ -242,13 +242,16 @@ class TreeEstimator(RunParameters, Estimator):
             seed = int(random_state.randint(np.iinfo(np.int32).max // 2))
             table_meta = get_table_meta(rows.X)
             previous = self._get_warm_start_ensemble()
-            raw = self._encode_categories(rows, table_meta, previous)
+            encoded = self._encode_categories(rows, table_meta, previous)
 
-            # The data is read twice: to learn the bins, and then to apply them.
-            cache = resources.enter_context(closing(self._runtime()._create_cache(raw)))
-            to_sample, to_bin = tee_source(raw, cache)
-            binner = self._learn_bins(to_sample, seed)
-            initial = self._get_initial_ensemble(rows, table_meta, previous, binner)
+            # We need two passes: to learn the bins, and to apply them. Where it helps, the first
+            # leaves its chunks in a cache for the second. Otherwise, both sources are `encoded`.
+            cache = resources.enter_context(closing(self._runtime()._create_cache(encoded)))
+            to_sample, to_bin = tee_source(encoded, cache)
+            reads_cache = to_bin is not encoded
+            new_binner = self._learn_bins(to_sample, seed)
+            # In a warm start, `initial` keeps its old binner in place of the new one.
+            initial = self._get_initial_ensemble(rows, table_meta, previous, new_binner)
             self._has_offset = rows.offset is not None
             binned = bin_source(to_bin, initial.binner)
 
@@ -277,9 +280,9 @@ class TreeEstimator(RunParameters, Estimator):
         self.n_iter_ = state.n_iter
         self._ensemble = replace(initial, trees=state.trees, baseline=state.baseline)
         self._fitted_link = self._link
-        if to_bin is not raw:
-            # `to_bin` reads from the cache, which is closed now, but lazy attributes need the data.
-            binned = bin_source(raw, initial.binner)
+        if reads_cache:
+            # The cache is closed now, so lazy out-of-bag predictions must read the input again.
+            binned = bin_source(encoded, initial.binner)
         return TrainedEnsemble(solver, state, binned)
 
     def _encode_categories(self, rows: Rows, table: Any, previous: Ensemble | None) -> Source:
@@ -488,6 +491,7 @@ class TreeEstimator(RunParameters, Estimator):
     def _score(self, X: Any, y: Any, sample_weight: Any, predict: Callable[[Any], Any]) -> float:
         X, y, weight = self._open_rows(X, y, sample_weight).to_score(self)
         open_rows(X).require_poolable(f"{type(self).__name__}.score")
+        # Wrapping X in `Rows` keeps `predict` from encoding its categories a second time.
         return score_predictions(self, y, predict(Rows(X)), weight)
 
     def _check_offset(self, offset: object, action: str) -> None:

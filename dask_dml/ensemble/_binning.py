@@ -116,8 +116,9 @@ class SampleRows(Query[BinningSample]):
         first_row = sum(self.row_chunks[: block.number])
         n_total_rows = sum(self.row_chunks)
         is_drawn = is_sampled(first_row, n_rows, max_rows / n_total_rows, self.seed)
-        # Invalid weights are reported later, by the data summary.
+        # Weights of the wrong shape are ignored here; the data summary reports them later.
         has_weight = weight > 0 if np.shape(weight) == (n_rows,) else np.ones(n_rows, np.bool_)
+        # Categories are collected from all rows, since the subsample may miss rare ones.
         seen_values = tuple(np.unique(as_floats(X[:, [c]])[has_weight]) for c in self.categories)
         drawn_rows = _as_sample(take_rows(X, np.flatnonzero(is_drawn & has_weight)))
         return BinningSample(drawn_rows, seen_values, int(np.count_nonzero(has_weight)))
@@ -282,7 +283,7 @@ class Binner:
         are_wide_features_last = (is_wide[1:] >= is_wide[:-1]).all()
         require(are_wide_features_last, "sizes")
 
-        # The thresholds must be padded as by `_pad_thresholds`.
+        # Each feature's thresholds must be padded with NaN to a length of the form 2^k - 1.
         _, bit_lengths = np.frexp(n_thresholds)
         n_padded = (1 << bit_lengths.astype(np.int64)) - 1
         require(np.array_equal(starts, np.append(0, n_padded.cumsum())), "starts")
@@ -315,7 +316,7 @@ class Binner:
         return is_csr(X) and self.width == len(self.columns)
 
     def __call__(self, X: BlockMatrix, n_threads: int = 1) -> Any:
-        """Bin the samples of X, in one of the two formats that are described in `_kernels`."""
+        """Return the bin of each value of X, as a matrix of bytes, which may be sparse if X is."""
         if X.shape[1] != self.n_features:  # The kernel would read out of bounds.
             raise DataError(f"a block of X has {X.shape[1]} columns, not {self.n_features}")
         X = _check_sparse(X)
@@ -414,7 +415,11 @@ def _bin_in_memory(source: ArraySource, binner: Binner, names: tuple[str, ...]) 
 
 
 def _choose_row_chunks(n_rows: int, n_values: int) -> tuple[int, ...]:
-    """Divide in-memory data into blocks of about equal length; see `_BLOCK_ROWS`."""
+    """Divide in-memory data into blocks of about equal length, and return their lengths.
+
+    No block has more than `_BLOCK_ROWS` rows. For parallelism, short data is still divided into up
+    to `_MIN_BLOCKS` blocks, as long as each gets enough values to be worth a task.
+    """
     n_needed = math.ceil(n_rows / _BLOCK_ROWS)
     n_worthwhile = max(n_values // _MIN_BLOCK_VALUES, 1)
     n_worthwhile = 2 ** (n_worthwhile.bit_length() - 1)  # rounded down to a power of two
@@ -542,21 +547,25 @@ def _compute_bin_thresholds(
     if n_rows - n_most_frequent < min_samples:
         return None
     if n_zeros >= _SPARSE_FRACTION * n_rows:
+        # A mostly zero feature gets fewer bins, in line with its number of other values.
         max_bins = min(max_bins, 3 + (n_rows - n_zeros) // _SPARSE_BIN_SAMPLES)
 
-    # A threshold follows each of the values `distinct[last]`.
-    last = np.arange(len(distinct) - 1)
+    # Find the index in `distinct` of the value before each threshold. If there are enough bins,
+    # each value gets its own.
+    last_of_bin = np.arange(len(distinct) - 1)
     if len(distinct) > max_bins:
-        n_even = int(equal_width_fraction * max_bins)
-        last = _divide_by_frequency(counts, max_bins - n_even)
-        if n_even:
-            last = np.union1d(last, _divide_by_width(distinct, n_even))
+        n_equal_width = int(equal_width_fraction * max_bins)
+        last_of_bin = _divide_by_frequency(counts, max_bins - n_equal_width)
+        if n_equal_width:
+            last_of_bin = np.union1d(last_of_bin, _divide_by_width(distinct, n_equal_width))
     # Each threshold is the midpoint of two adjacent values. If one of them is infinite, so is the
     # midpoint, and `nan_to_num` replaces it with a finite number.
     if len(distinct) and np.isinf(distinct[[0, -1]]).any():
         with np.errstate(invalid="ignore"):
-            return np.unique(np.nan_to_num(0.5 * distinct[last] + 0.5 * distinct[last + 1]))
-    return np.asarray(0.5 * distinct[last] + 0.5 * distinct[last + 1])
+            return np.unique(
+                np.nan_to_num(0.5 * distinct[last_of_bin] + 0.5 * distinct[last_of_bin + 1])
+            )
+    return np.asarray(0.5 * distinct[last_of_bin] + 0.5 * distinct[last_of_bin + 1])
 
 
 def _count_distinct(
@@ -586,7 +595,9 @@ def _divide_by_width(distinct: Array, n_thresholds: int) -> NDArray[np.intp]:
     finite = distinct[np.isfinite(distinct)]
     steps = np.arange(1, n_thresholds + 1) / (n_thresholds + 1)
     grid = (1.0 - steps) * finite[0] + steps * finite[-1]
-    return np.asarray(np.clip(np.searchsorted(distinct, grid) - 1, 0, len(distinct) - 2))
+    last_below = np.searchsorted(distinct, grid) - 1
+    # Each threshold needs a value on either side.
+    return np.asarray(np.clip(last_below, 0, len(distinct) - 2))
 
 
 def _divide_by_frequency(counts: NDArray[np.intp], n_bins: int) -> NDArray[np.intp]:
@@ -595,10 +606,12 @@ def _divide_by_frequency(counts: NDArray[np.intp], n_bins: int) -> NDArray[np.in
     Returns the indices of the values after which a new bin begins.
     """
     top_counts = np.sort(counts)[::-1][:n_bins]
+    n_samples_left = counts.sum() - np.cumsum(top_counts) + top_counts
+    n_bins_left = np.arange(n_bins, 0, -1)
     # `sizes[k]` is the mean number of samples in the remaining bins, if each of the k most frequent
     # values gets a bin to itself.
-    sizes = (counts.sum() - np.cumsum(top_counts) + top_counts) / np.arange(n_bins, 0, -1)
-    n_frequent = np.argmax(top_counts <= sizes)
+    sizes = n_samples_left / n_bins_left
+    n_frequent = np.argmax(top_counts <= sizes)  # how many values would overfill a bin
     # Each value takes up a fraction of a bin, and belongs to the bin that its middle falls into.
     fractions = np.minimum(counts / sizes[n_frequent], 1.0)
     bin_of_value = np.floor(np.cumsum(fractions) - 0.5 * fractions)

@@ -151,7 +151,11 @@ class StartTrees(Query[Any]):
 
 @contextmanager
 def _open_state(block: Block) -> Iterator[TreeBlockState]:
-    """Lock a block's state. A streamed block lends it the binned features for that time."""
+    """Lock and yield a block's state.
+
+    The state of a streamed block must not keep the binned features in memory, so they are attached
+    only while the lock is held.
+    """
     state: TreeBlockState = block.kept[BLOCK_STATE]
     with state.lock:
         if not isinstance(block, StreamedBlock):
@@ -273,7 +277,8 @@ class _BinnedData:
             }
             return
 
-        # Sparse data stores each bin XOR its feature's zero bin, which is undone here.
+        # The kernels read sparse data by rows (CSR, with bins numbered across all features) and by
+        # columns (CSC). Each stored value is the bin XOR its feature's zero bin, which we undo.
         csc = bins.tocsc()
         zero_bins = layout.zero_bins
         row_bins = layout.offsets[bins.indices] + (bins.data ^ zero_bins[bins.indices])
@@ -360,6 +365,7 @@ class TreeBlockState:
         with self._predictions_lock:
             self._update_raw_predictions(bins, query)
         if self._data is None or self._data.bins is not bins:
+            # A column-major copy speeds up splitting, but doubles the memory of the bins.
             is_small = self.samples.n_total * bins.shape[1] <= _MAX_COPY_BYTES
             self.attach(_BinnedData(bins, self.layout, has_column_copy=is_small))
         loss_sums, is_drawn = self._begin_trees(query.objective, query.n_finished)
@@ -370,7 +376,7 @@ class TreeBlockState:
         self._reserve_nodes(n_trees)
         init_sample_indices(is_drawn, self.sample_indices, self.spans)
         self.n_splits = 0
-        self._addresses = None
+        self._addresses = None  # The arrays may have been replaced.
         return loss_sums
 
     def _begin_trees(self, objective: Any, n_finished: int) -> tuple[Any, NDArray[np.bool_]]:
@@ -402,7 +408,7 @@ class TreeBlockState:
             partition_blocks([self], last.splits)
             self._add_leaves(last)
         elif n_applied != query.n_finished:
-            if query.trees is None:
+            if query.trees is None:  # The query was shortened for blocks that are up to date.
                 raise StaleBlockError
             self._n_finished = _INVALID
             is_ahead = n_applied > query.n_finished  # An old query has come late.
@@ -416,7 +422,11 @@ class TreeBlockState:
         self.n_splits = _NOT_GROWING
 
     def _knows_leaves(self, last: GrownTrees, n_applied: int, n_finished: int) -> bool:
-        """Whether the block was growing the ``last`` trees, and needs only the splits sent now."""
+        """Whether the block can tell the leaves of its samples without walking the ``last`` trees.
+
+        Its predictions include ``n_applied`` of the ``n_finished`` trees. They must lack only the
+        ``last`` ones, and the block must have applied all splits that precede ``last.splits``.
+        """
         lacks_only_last_trees = n_applied != _INVALID and n_applied + last.n_trees == n_finished
         has_earlier_splits = self.n_splits >= last.splits.first
         return lacks_only_last_trees and has_earlier_splits

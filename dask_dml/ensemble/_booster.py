@@ -80,7 +80,11 @@ class _BaselineSearch:
         self._n_steps = 0
 
     def improve(self, baseline: float, stats: GradientStats) -> float:
-        """Return a better baseline, or the same one if the search has ended."""
+        """Return a better baseline, or the same one if the search has ended.
+
+        This takes a Newton step of limited length. If that leaves the interval known to contain the
+        optimum, it bisects the interval instead.
+        """
         slope = stats.signed_gradient
         self._n_steps += 1
         has_converged = abs(slope) <= _BASELINE_TOL * stats.total_gradient
@@ -165,6 +169,7 @@ class BoostingSolver(EnsembleSolver):
         """Ask for the gradients of pending nodes or, in a quantile search, for leaf residuals."""
         make_query: Callable[..., BuildHistograms]
         if self._quantile_search is None:
+            # Each bin has three sums: gradient, hessian and count.
             node_bytes = 3 * self._n_bins * self._dtype.itemsize
             max_nodes = max(_solver.MAX_HISTOGRAM_BYTES // node_bytes, 1)
             node_ids = grower.pending[:max_nodes]
@@ -172,14 +177,14 @@ class BoostingSolver(EnsembleSolver):
         else:
             node_ids = self._quantile_search.leaves
             make_query = partial(BuildResidualHistograms, upper=self._quantile_search.upper)
-        request = np.empty((len(node_ids), 2), np.int64)
-        request[:, 0] = node_ids
-        request[:, 1] = grower.table.nodes["tree"][node_ids]
+        nodes_and_trees = np.empty((len(node_ids), 2), np.int64)
+        nodes_and_trees[:, 0] = node_ids
+        nodes_and_trees[:, 1] = grower.table.nodes["tree"][node_ids]
         return make_query(
             start=start,
             splits=grower.splits,
             n_known=grower.n_known,
-            nodes=request,
+            nodes=nodes_and_trees,
             scales=self._scales,
             dtype=self._dtype,
         )
@@ -201,11 +206,13 @@ class BoostingSolver(EnsembleSolver):
             return state if quantiles is None else self._use_quantiles(state, grower, quantiles)
         self._find_best_splits(grower, result.sums)
         smaller_children = grower.split(len(result.sums))
+        # Only the smaller child needs a histogram; its sibling's follows by subtraction.
         grower.pending = np.concatenate([grower.pending, smaller_children])
         if not len(grower.pending):
             if self._quantile is None:
                 return self._finish_trees(state, grower)
             self._quantile_search = QuantileSearch(self._quantile, grower.leaves)
+        # `is_between` asks for another query within the same round.
         return state if state.is_between else replace(state, is_between=True)
 
     def _add_validation_set(self, query: Query[BoostingSums], sums: BoostingSums) -> BoostingSums:
@@ -237,8 +244,8 @@ class BoostingSolver(EnsembleSolver):
             self._has_baseline = True
 
         self._grower = self._prepare_growth(state, sums)
-        # A quantile loss finds it from the residuals in the root, the only pending node so far.
         if not self._has_baseline and self._quantile is not None:
+            # The baseline needs the quantile of all residuals. `pending` holds just the root.
             self._quantile_search = QuantileSearch(self._quantile, self._grower.pending)
             return replace(state, is_between=True)
         return self._record_iteration(state, sums)
@@ -246,9 +253,11 @@ class BoostingSolver(EnsembleSolver):
     def _prepare_growth(self, state: EnsembleState, sums: BoostingSums) -> TreeGrower:
         """Reset the split settings and the stored histograms, and return the next grower."""
         if self._objective.loss.has_relative_hessian:
+            # These hessians depend on the unit of the target, so scale the limit by their mean.
             mean_hessian = sums.stats[0].total_hessian / max(sums.weight[TRAINING], _TINY)
             min_hessian = self._settings.splits.min_hessian_leaf * float(mean_hessian)
             self._split_settings = self._settings.splits._replace(min_hessian_leaf=min_hessian)
+        # Leaf values are later multiplied by the learning rate.
         max_value = self._max_step / self._settings.learning_rate
         self._n_pooled = 0
         return self._make_grower(
@@ -276,7 +285,7 @@ class BoostingSolver(EnsembleSolver):
             validation_loss=float(row[VALIDATION]),
             n_iter=n_iter,
             reason=check_convergence(progress, self.stopping.tol, n_iter, self._max_iter),
-            is_between=n_iter == state.n_iter,
+            is_between=n_iter == state.n_iter,  # Without new trees, there is no round to report.
         )
 
     def _use_quantiles(
@@ -287,8 +296,8 @@ class BoostingSolver(EnsembleSolver):
         if self._has_baseline:
             grower.set_leaf_values(quantiles)
             return self._finish_trees(state, grower)
-        # The search has limited precision, so we keep correcting the baseline until the quantile of
-        # the residuals is zero.
+        # The search was for the baseline, so no tree is grown yet. It has limited precision, so we
+        # keep correcting the baseline until the residuals' quantile is zero, or overflows.
         self._grower = None
         self._has_baseline = quantiles[0] == 0.0 or math.isinf(quantiles[0])
         correction = 0.0 if self._has_baseline else quantiles
@@ -358,8 +367,8 @@ class BoostingSolver(EnsembleSolver):
             return np.empty((0, n_columns), np.bool_)
         node_ids = with_siblings(built)
         is_allowed = np.ones((len(node_ids), n_columns), np.bool_)
-        # A tree's seed is its root's path, inverted so that it differs from the root's own seed.
-        # The root of tree t is node t, and a node's path is a hash; see `Node`.
+        # Each node's "path" is a hash, which seeds its draw of features. The draw for a whole tree
+        # uses the hash of its root (node t for tree t), inverted to get a different seed.
         tree_seeds = ~nodes["path"][nodes["tree"][node_ids]]
         is_allowed = _sample_features(is_allowed, tree_seeds, settings.tree_feature_fraction)
         if groups:
@@ -369,6 +378,7 @@ class BoostingSolver(EnsembleSolver):
         return _sample_features(is_allowed, nodes["path"][node_ids], settings.node_feature_fraction)
 
     def describe_difference(self, state: EnsembleState, result: BoostingSums) -> str:
+        """Say how the checkpoint ("there") differs from the current data ("here"), or return ""."""
         sums = self._add_validation_set(self.recall(state), result)
         if not np.array_equal(sums.means, state.curve[-1, LOSSES], equal_nan=True):
             loss = float(sums.means[TRAINING])

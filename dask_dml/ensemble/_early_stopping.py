@@ -115,6 +115,8 @@ class BlockScorer:
         else:
             model = _RawClassifier(loss, classes)
             y = classes
+            # One sample per class, predicted correctly. Two classes have a single output, which is
+            # that of the second class.
             raw_predictions = np.eye(len(classes))[:, -loss.n_outputs :] - 0.5
         examples, options, sign = _capture_arguments(scorer, model, raw_predictions, y)
         function: Any = get_metric(scorer)
@@ -144,8 +146,11 @@ class BlockScorer:
             if self.reduction is None:
                 summaries[part] = [ScoredSamples(y, raw, weight)]
             else:
-                rows, _, _ = _capture_arguments(self.scorer, self.model, raw, y)
-                summaries[part] = self.reduction.summarize(rows._replace(sample_weight=weight))
+                # Let the scorer turn raw predictions into its metric's input, such as labels.
+                metric_input, _, _ = _capture_arguments(self.scorer, self.model, raw, y)
+                summaries[part] = self.reduction.summarize(
+                    metric_input._replace(sample_weight=weight)
+                )
         return summaries
 
     def finish(self, summary: Any) -> float:

@@ -174,7 +174,7 @@ class BaseForest(TreeEstimator):
         sums = OutOfBagSums(*training.state.sums.tolist())
         self.oob_score_ = 1.0 - sums.mean_loss if is_classifier(self) else sums.r2
         self._oob_loss = sums.mean_loss
-        if self._oob_name in vars(self):
+        if self._oob_name in vars(self):  # out-of-bag predictions of an earlier fit
             delattr(self, self._oob_name)
         if self.oob_score:
             self._keep_out_of_bag_predictions(training)
@@ -221,6 +221,7 @@ class BaseForest(TreeEstimator):
             return TargetRange(lowest=0.0, highest=0.0)
         target_range = setup.executor.run_round(FindTargetRange()).total
         is_warm_start = len(setup.initial.trees) > 0
+        # `+` gives the range that covers both.
         self._target_range = self._target_range + target_range if is_warm_start else target_range
         if not target_range.highest - target_range.lowest < _MAX_SPREAD:
             raise DataError(
@@ -244,7 +245,7 @@ class BaseForest(TreeEstimator):
         if self.bootstrap:  # Each draw has a weight of 1.
             tree_weight = float(self._count_bootstrap_samples(summary.n_rows, data_weight))
             weight_unit = 1.0
-            rate = tree_weight / data_weight
+            rate = tree_weight / data_weight  # expected draws per unit of sample weight
         else:
             tree_weight = data_weight
             weight_unit = _choose_unit(data_weight)
@@ -323,6 +324,7 @@ class BaseForest(TreeEstimator):
         if not (self.bootstrap and has_weights) or isinstance(self.max_samples, Integral):
             return
         n_expected = n_rows * min(self.max_samples or 1.0, 1.0)
+        # The square root is a lenient limit: with equal weights, most draws would be distinct.
         if n_distinct < math.sqrt(n_expected) - _FEW_SAMPLES:
             warn_at_call_site(
                 f"a bootstrap sample has only {n_distinct:.0f} distinct samples out of {n_rows:,}, "

@@ -96,7 +96,8 @@ class BoostingSums:
     def choose_scales(self, dtype: np.dtype[Any]) -> tuple[NDArray[Any], np.dtype[Any]]:
         """Return each tree's `GradientScale`, and the integer type of the histograms.
 
-        That type is ``dtype``, unless packing the gradients would lose those of typical samples.
+        Normally, a sample's gradient and hessian are packed into one int32, and the type is
+        ``dtype``. If that rounds typical samples too coarsely, they stay apart, and it is int64.
         """
         stats = self.stats
         typical_gradient = _get_typical(self.magnitudes[:, 0])
@@ -145,17 +146,19 @@ class BoostingBlockState(TreeBlockState):
     def _begin_trees(
         self, objective: BoostingObjective, n_finished: int
     ) -> tuple[BoostingSums, NDArray[np.bool_]]:
+        """Compute the gradients for the next trees; return their sums, and which rows are drawn."""
         samples = self.samples
         n_trees = len(objective.baseline)
         n_rows = len(samples.target)
         iteration = n_finished // n_trees
+        # `objective.seed` itself selects the validation set.
         subsample_seed = objective.seed + 1 + iteration
         is_in_subsample = is_sampled(samples.first, n_rows, objective.subsample, subsample_seed)
         is_drawn = samples.is_training & is_in_subsample
         if self._contributions.shape != (n_trees, 2 * n_rows):
             self._contributions = np.empty((n_trees, 2 * n_rows), np.int32)
         self._is_quantized = False
-        self._seed = objective.seed + n_finished
+        self._seed = objective.seed + n_finished  # for the random rounding of the gradients
         # The mask has a single row, because all trees of an iteration share the subsample.
         return self._compute_gradients(objective, is_drawn), is_drawn[None]
 
@@ -167,7 +170,7 @@ class BoostingBlockState(TreeBlockState):
 
         samples = self.samples
         n_trees, n_rows = self.raw_predictions.shape
-        loss_sums = np.zeros(2)
+        loss_sums = np.zeros(2)  # of the training set and the validation set
         weight_sums = np.zeros(2)
         stats = np.zeros((len(GradientStats._fields), n_trees))
         evaluate = make_loss_evaluator(objective.loss, self.buffer_pool.empty)
@@ -187,6 +190,7 @@ class BoostingBlockState(TreeBlockState):
                 is_drawn=is_drawn,
                 start=start,
                 memory=self._contributions,
+                # The fields are views, so the kernel updates `stats`.
                 stats=GradientStats(*stats),
             )
             add_losses(
@@ -212,7 +216,8 @@ class BoostingBlockState(TreeBlockState):
     def _sample_magnitudes(self, loss: Loss) -> NDArray[np.float32]:
         """Return the absolute gradients and hessians of evenly spaced samples, shape (m, 2).
 
-        For a classifier, these are upper bounds given the weights, and m is 0 without weights.
+        They tell the solver how finely it must quantize. A classifier returns the largest values
+        that the sample weights allow instead, or no rows if there are no weights.
         """
         samples: BlockSamples = self.samples
         # We take the samples whose index in the whole dataset is a multiple of an odd step.
@@ -239,18 +244,20 @@ class BoostingBlockState(TreeBlockState):
     def bin_residuals(
         self, leaves: NDArray[np.int64], upper: NDArray[np.int64]
     ) -> NDArray[np.uint8]:
-        """Return a histogram bin for each sample's residual; see `BuildResidualHistograms`.
+        """Return a histogram bin for each sample's residual, in the search for leaf quantiles.
 
-        A residual is encoded as two digits. If ``upper`` is empty, the upper digit is binned.
-        Otherwise, ``upper`` has that digit for each of the ``leaves``, and the lower one is binned.
+        Residuals are rounded to 20-bit integers, and a quantile is found 10 bits at a time. In the
+        first pass, ``upper`` is empty, and samples are binned by their upper 10 bits. In the
+        second, ``upper`` has those bits of the quantile of each of the ``leaves``. Samples that
+        share them are binned by their lower 10 bits, and the rest go to bin 0, which is ignored.
         """
         ranks = rank_residuals(self.samples.target - self.raw_predictions[0])
         if not len(upper):
             return bin_digits(ranks)
-        # Each in-bag sample is compared with the upper digit of its leaf. The others match none.
+        # Out-of-bag samples keep the -1, which matches no residual.
         upper_of_sample = np.full(len(ranks), -1)
-        for (start, stop), digit in zip(self.spans[leaves, IN_BAG], upper, strict=True):
-            upper_of_sample[self.sample_indices[0, start:stop]] = digit
+        for (start, stop), upper_bits in zip(self.spans[leaves, IN_BAG], upper, strict=True):
+            upper_of_sample[self.sample_indices[0, start:stop]] = upper_bits
         return bin_digits(ranks, upper_of_sample)
 
 
@@ -295,7 +302,11 @@ class BuildHistograms(HistogramQuery[Histograms]):
         n_narrow: int,
         offsets: NDArray[np.int64],
     ) -> Histograms:
-        """Build the histograms. ``n_narrow`` and ``offsets`` are as in `BinLayout`."""
+        """Build the histograms of the requested nodes over all blocks.
+
+        The first ``n_narrow`` features have one-byte bins. ``offsets`` has the index of each
+        feature's first bin, followed by the total number of bins.
+        """
         for state in states:
             state.quantize(self.scales)
         sums = states[0].buffer_pool.empty((len(self.nodes), 3, int(offsets[-1])), self.dtype)

@@ -48,7 +48,11 @@ class TreeParameters:
         return FeatureInfo(layout.offsets, layout.zero_bins, layout.is_category, self.monotonic_cst)
 
     def get_limits(self, typical_gain: float, final_fraction: float = 0.0) -> GrowthLimits:
-        """Return the limits for one batch of trees; see `GrowthLimits` for the arguments."""
+        """Return the limits for one batch of trees.
+
+        Splits that gain less than ``typical_gain`` may be postponed. A full tree is finished in one
+        go once at most ``final_fraction`` of its splits remain to be made.
+        """
         min_samples = max(self.min_samples_split, 2 * self.min_samples_leaf)
         return GrowthLimits(
             max_splits=self.max_leaf_nodes - 1.0,
@@ -69,9 +73,10 @@ class Splits(NamedTuple):
 
     def after(self, n: int) -> Splits:
         """Return the splits from number ``n`` onwards, counted from the start of the batch."""
-        kept = slice(max(n - self.first, 0), None)
+        first = max(n, self.first)
+        kept = slice(first - self.first, None)
         return Splits(
-            first=max(n, self.first),
+            first=first,
             n_nodes=self.n_nodes,
             table=self.table[kept],
             bitsets=self.bitsets[kept],
@@ -125,6 +130,10 @@ class TreeGrower:
         n_values: int = 1,
         max_value: float = np.inf,
     ) -> None:
+        """Start one tree for each of ``paths``, the hashes that seed the trees' random choices.
+
+        Each node has ``n_values`` values. ``max_value`` limits the magnitude of the first.
+        """
         self._parameters = parameters
         self._limits = limits
         self.n_trees = len(paths)
@@ -133,14 +142,14 @@ class TreeGrower:
         n_per_tree = int(
             min(8 * parameters.max_leaf_nodes, _MAX_INITIAL_NODES_PER_TREE, 2 * n_rows)
         )
-        n_nodes = 2 + n_per_tree * self.n_trees
+        capacity = 2 + n_per_tree * self.n_trees
         n_words = parameters.layout.max_words
-        bitsets = np.zeros((n_nodes, n_words), np.uint64)
+        bitsets = np.zeros((capacity, n_words), np.uint64)
         self.table = NodeTable(
-            nodes=np.zeros(n_nodes, NODE), values=np.zeros((n_nodes, n_values)), bitsets=bitsets
+            nodes=np.zeros(capacity, NODE), values=np.zeros((capacity, n_values)), bitsets=bitsets
         )
-        self._splits = np.empty((n_nodes // 2, 3), np.int32)
-        self._bitsets = np.empty((n_nodes // 2, n_words), np.uint64)
+        self._splits = np.empty((capacity // 2, 3), np.int32)
+        self._bitsets = np.empty((capacity // 2, n_words), np.uint64)
         self._n_nodes = self.n_trees + self.n_trees % 2  # Left children get even indices.
         self._n_splits = 0
         self._selections = np.zeros(self.n_trees, np.int64)
@@ -168,8 +177,9 @@ class TreeGrower:
         if self._n_nodes > len(self.table.nodes):
             n_rows = 2 * self._n_nodes
             self.table = NodeTable._make(_enlarge(part, n_rows) for part in self.table)
-            self._splits = _enlarge(self._splits, n_rows // 2)
-            self._bitsets = _enlarge(self._bitsets, n_rows // 2)
+            n_splits = n_rows // 2  # Each split adds two nodes.
+            self._splits = _enlarge(self._splits, n_splits)
+            self._bitsets = _enlarge(self._bitsets, n_splits)
         return first
 
     def split(self, n_examined: int) -> NDArray[np.int64]:
@@ -199,7 +209,7 @@ class TreeGrower:
         return smaller[:n_smaller]
 
     def _flatten(self) -> _FlatTrees:
-        """Lay out the selected splits of the trees; see `flatten_trees`."""
+        """Return the trees as flat arrays in breadth-first order, without the displaced splits."""
         layout = self._parameters.layout
         n_splits = self._n_splits
         # The kernel fills these arrays, and reports in `counts` how much of them it has used.
@@ -257,9 +267,9 @@ class TreeGrower:
     def finish(
         self, outputs: NDArray[np.int64], shrinkage: float = 1.0
     ) -> tuple[Trees, GrownTrees]:
-        """Return the finished trees in two forms. Tree t adds to output ``outputs[t]`` onwards.
+        """Return the finished trees as `Trees` for prediction, and `GrownTrees` for the blocks.
 
-        `Trees` is used for prediction, and `GrownTrees` is sent to the blocks. Splits that were
+        ``outputs[t]`` is the first of the model's outputs that tree t predicts. Splits that were
         made early but later displaced by better ones are pruned.
         """
         flat = self._flatten()

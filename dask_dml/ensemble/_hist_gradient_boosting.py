@@ -389,7 +389,8 @@ class BaseHistGradientBoosting(TreeEstimator):
         One is needed even if early stopping is off, because it also records and logs the losses.
         """
         # A model that was loaded from disk has no curve.
-        curve = getattr(self, "_curve", np.full((n_initial, SCORES.stop), np.nan))[:n_initial]
+        unknown_curve = np.full((n_initial, SCORES.stop), np.nan)
+        curve = getattr(self, "_curve", unknown_curve)[:n_initial]
         patience = self.n_iter_no_change if self.do_early_stopping_ else 0
         scorer = self._get_scorer()
         stopping = EarlyStopping(
@@ -484,19 +485,20 @@ class BaseHistGradientBoosting(TreeEstimator):
         rows.require_poolable("X_val")
         try:
             opened = self._open_rows(rows.X, rows.y, rows.sample_weight)
-            raw = replace(opened, offset=rows.offset).source(self)
-            self._feature_schema.check_width(len(raw.feature_names))
+            unbinned = replace(opened, offset=rows.offset).source(self)
+            self._feature_schema.check_width(len(unbinned.feature_names))
         except DataError as error:
             # Make the error name the argument that the user passed, such as y_val and not y.
             message, n_renamed = re.subn(
                 r"\b(y|sample_weight|offset)\b", r"\1_val", str(error), count=1
             )
-            if n_renamed and "feature" not in message:
+            is_about_features = not n_renamed or "feature" in message
+            if not is_about_features:
                 raise DataError(message) from None
             remedy = "Pipeline(transform_input=['X_val']) does this for X_val"
             raise DataError(f"X_val does not match X: {error}. {remedy}") from error
 
-        source = bin_source(raw, binner)
+        source = bin_source(unbinned, binner)
         blocks = [Block(number, *load()) for number, load in enumerate(source.loaders())]
         summarize = BinnedSummaryQuery(self._target_kind, source.feature_names)
         val_summary = reduce(add, map(summarize, blocks))
@@ -542,6 +544,7 @@ class BaseHistGradientBoosting(TreeEstimator):
                 f"[0, {n_columns - 1}], specifying the position of features, got "
                 f"interaction_cst={given!r}: use feature indices from 0 to {n_columns - 1}"
             )
+        # The features that are not listed form one more group.
         groups.append(frozenset(range(n_columns)) - listed)
 
         # The binner reorders the features, and drops those that cannot be split.
@@ -644,16 +647,17 @@ def _compute_exact_fraction(n_rows: int, wanted: float, seed: int) -> float:
     is_count = wanted >= 1.0
     fraction = wanted / n_rows if is_count else wanted
     n_hashed = min(n_rows, _MAX_EXACT_SPLIT_ROWS)
-    n_drawn = math.ceil(round(fraction * n_hashed, 6))
-    if n_drawn >= n_hashed:
+    # Round first, so that a product such as 7.000000000000001 does not become 8.
+    n_validation = math.ceil(round(fraction * n_hashed, 6))
+    if n_validation >= n_hashed:
         raise DataError(
             f"validation_fraction={wanted:g} leaves no rows for training, as there are only "
             f"{n_rows}: use more rows or a smaller fraction, or set early_stopping=False"
         )
-    if n_hashed < n_rows and is_count:
+    if n_hashed < n_rows and is_count:  # A small count cannot be scaled down to the hashed rows.
         return fraction
     hashes = np.sort(rank_rows(np.arange(n_hashed), seed)).astype(np.float64)
-    return float(hashes[n_drawn - 1 : n_drawn + 1].mean() / 2.0**64)
+    return float(hashes[n_validation - 1 : n_validation + 1].mean() / 2.0**64)
 
 
 @constructor_explains_foreign_names

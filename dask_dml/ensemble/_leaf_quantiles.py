@@ -44,8 +44,8 @@ def bin_digits(
     """
     bins = 1 + (ranks >> _DIGIT_BITS)
     if upper is not None:
-        lower = 1 + (ranks & ((1 << _DIGIT_BITS) - 1))
-        bins = np.where(bins == 1 + upper, lower, 0)
+        lower_bins = 1 + (ranks & ((1 << _DIGIT_BITS) - 1))
+        bins = np.where(bins == 1 + upper, lower_bins, 0)
     return bins.astype("<u2").view(np.uint8).reshape(-1, 2)
 
 
@@ -73,14 +73,16 @@ class QuantileSearch:
         cumulative = weight.cumsum(axis=1)
         if is_first_pass:
             self._remaining_weight = np.maximum(self._level * cumulative[:, -1], 1.0)
+        # The quantile is in the first bin at which the cumulative weight reaches its target.
         digits = (cumulative >= self._remaining_weight[:, None]).argmax(axis=1)
         if is_first_pass:
             self.upper = digits
             weight_below = cumulative - weight
+            # The second pass sees only the chosen bin, so discount the weight in the bins below.
             self._remaining_weight -= weight_below[np.arange(len(digits)), digits]
             return
 
-        # Both digits are known, so invert `rank_residuals`.
+        # All 20 bits are known. Convert them back to a float, by inverting `rank_residuals`.
         signed_ranks = (self.upper << _DIGIT_BITS) + digits - _ZERO
         magnitudes = (np.abs(signed_ranks) << _DROPPED_BITS).astype(np.int32).view(np.float32)
         # A leaf with zero weight, which can only be the root, gets the value 0.

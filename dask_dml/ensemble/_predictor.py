@@ -128,21 +128,23 @@ class Trees:
 
     def check(self, layout: BinLayout, n_outputs: int) -> None:
         """Raise ValueError unless the kernels can use these arrays without going out of bounds."""
-        m = len(self.columns)
+        n_nodes = len(self.columns)
         columns = self.columns
         children = self.children
         check_arrays(np.int64, (len(self), 2), roots=self.roots)
-        check_arrays(np.int64, (m,), columns=columns, children=children, rules=self.rules)
-        check_arrays(np.float64, (m,), gains=self.gains, weights=self.weights)
+        check_arrays(np.int64, (n_nodes,), columns=columns, children=children, rules=self.rules)
+        check_arrays(np.float64, (n_nodes,), gains=self.gains, weights=self.weights)
         is_multi_output = self.values.ndim > 1
-        check_arrays(np.float64, (m, n_outputs) if is_multi_output else (m,), values=self.values)
+        check_arrays(
+            np.float64, (n_nodes, n_outputs) if is_multi_output else (n_nodes,), values=self.values
+        )
 
         root_nodes, outputs = self.roots.T
-        require(
-            len(root_nodes) and root_nodes[0] == 0 and (np.diff(root_nodes, append=m) > 0).all(),
-            "roots",
-        )
+        require(len(root_nodes) and root_nodes[0] == 0, "roots")
+        tree_sizes = np.diff(root_nodes, append=n_nodes)
+        require((tree_sizes > 0).all(), "roots")
         require(root_nodes.min() >= 0 and outputs.min() >= 0, "roots")
+        # A tree that predicts all outputs at once must start at output 0.
         require(outputs.max() < (1 if is_multi_output else n_outputs), "roots")
         require(columns.min() >= 0 and columns.max() < len(layout.n_words), "columns")
         self._check_children()
@@ -169,9 +171,12 @@ class Trees:
         tree_of_node = self.tree_of_node
         dummy_length = layout.n_words[0]
         lengths = np.where(is_split, layout.n_words[self.columns], 0)
-        starts = lengths.cumsum() - lengths + (tree_of_node + 1) * dummy_length
+        split_words_before = lengths.cumsum() - lengths
+        dummy_words_before = (tree_of_node + 1) * dummy_length
+        starts = split_words_before + dummy_words_before
         dummy_starts = starts[self.roots[:, 0]] - dummy_length
         expected = np.where(is_split, starts, dummy_starts[tree_of_node])
+        # `rules` has the index in `words` at which each node's bitset starts.
         require(np.array_equal(self.rules, expected), "rules")
         check_arrays(np.uint64, (starts[-1] + lengths[-1],), words=self.words)
 
@@ -228,7 +233,7 @@ class Trees:
         roots, outputs = self.roots.T.copy()
         return TreeArrays(
             roots=roots,
-            ends=np.append(roots, len(self.columns))[1:],
+            ends=np.append(roots, len(self.columns))[1:],  # Each tree ends where the next starts.
             outputs=outputs,
             columns=self.columns,
             children=self.children,
@@ -282,7 +287,8 @@ class Ensemble:
         trees = self.trees
         first_nodes = self.trees.roots[:, 0]
         indices = np.arange(len(trees.columns)) - first_nodes[trees.tree_of_node]
-        # Each tree predicts an output of its own, and the value of a node is its index.
+        # Reuse the prediction kernel: give each tree an output of its own, and replace each node's
+        # value with its index.
         roots = np.column_stack([first_nodes, np.arange(len(trees))])
         numbered = replace(trees, roots=roots, values=indices.astype(np.float64))
         return Ensemble(self.binner, numbered, np.zeros(len(trees))).raw_predict(X).astype(np.int64)

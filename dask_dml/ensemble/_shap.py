@@ -15,7 +15,8 @@ def compute_feature_importances(ensemble: Ensemble) -> Array:
     """Return each feature's fraction of the total gain of all splits, shape (p,)."""
     trees = ensemble.trees
     binner = ensemble.binner
-    gains = np.bincount(binner.columns[trees.columns], trees.gains, binner.n_features)
+    feature_of_node = binner.columns[trees.columns]
+    gains = np.bincount(feature_of_node, weights=trees.gains, minlength=binner.n_features)
     total = gains.sum()
     return gains / (total if total > 0.0 else 1.0)
 
@@ -27,7 +28,8 @@ def compute_expected_value(ensemble: Ensemble) -> Array:
     values = trees.kernel_arrays.values
     # On a very small dataset, a tree's bootstrap sample may be empty.
     n_samples = np.maximum(trees.weights, 1.0)
-    leaf_fractions = np.where(trees.is_split, 0.0, n_samples / n_samples[roots][trees.tree_of_node])
+    n_in_tree = n_samples[roots][trees.tree_of_node]
+    leaf_fractions = np.where(trees.is_split, 0.0, n_samples / n_in_tree)
     tree_means = np.add.reduceat(leaf_fractions[:, None] * values, roots)
     expected = ensemble.baseline.copy()
     # Tree t adds to consecutive outputs, starting at `outputs[t]`.
@@ -64,7 +66,8 @@ def compute_shap_values(ensemble: Ensemble, X: BlockMatrix) -> Array:
     # Quadrature with n points is exact for polynomials up to degree 2 n - 1. Our integrand's degree
     # is less than the number of distinct features on a path from the root to a leaf.
     max_features = int(paths.counts.max(initial=0))
-    n_points = max(math.ceil(max_features / (2 * LANES)), 1) * LANES
+    n_needed = max(max_features / 2, 1)
+    n_points = math.ceil(n_needed / LANES) * LANES  # rounded up to whole SIMD vectors
     abscissas, point_weights = np.polynomial.legendre.leggauss(n_points)
     points = np.stack([0.5 + 0.5 * abscissas, 0.5 * point_weights])  # moved from [-1, 1] to [0, 1]
 

@@ -97,7 +97,7 @@ class EnsembleSolver(Solver[EnsembleState]):
     def ask(self, state: EnsembleState) -> Query[Any]:
         """Ask to start a batch of trees or, while one is growing, for its next histograms."""
         if self._grower is None or self._start is None:
-            self._start = self.recall(state)
+            self._start = self.recall(state)  # the `StartTrees` query for this state
             return self._start
         return self._ask_for_histograms(self._start, self._grower)
 
@@ -112,8 +112,10 @@ class EnsembleSolver(Solver[EnsembleState]):
         self, trees: Trees, n_trees: int, final_fraction: float, n_values: int, max_value: float
     ) -> TreeGrower:
         """Create the grower of the ``n_trees`` trees that follow ``trees``; see `TreeGrower`."""
-        limits = self._parameters.get_limits(_GAIN_DECAY * trees.last_min_gain, final_fraction)
-        seeds = rank_rows(np.arange(len(trees), len(trees) + n_trees), self._seed)
+        expected_min_gain = _GAIN_DECAY * trees.last_min_gain
+        limits = self._parameters.get_limits(expected_min_gain, final_fraction)
+        tree_numbers = np.arange(len(trees), len(trees) + n_trees)
+        seeds = rank_rows(tree_numbers, self._seed)  # a hash of each number
         return TreeGrower(self._parameters, limits, seeds, n_values=n_values, max_value=max_value)
 
     def _add_batch(self, state: EnsembleState, trees: Trees, grown: GrownTrees) -> EnsembleState:
