@@ -99,7 +99,8 @@ def _draw_categories(ax: Axes, columns: Mapping[str, RawColumn]) -> None:
     fractions = pd.DataFrame(by_color).fillna(0.0)
     largest = fractions.max(axis=1).nlargest(_N_CATEGORIES).index
     rest = fractions.drop(largest).sum().to_frame("(others)").T
-    _draw_bars(ax, pd.concat([fractions.loc[largest], rest[rest.any(axis=1)]]))
+    rest_unless_zero = rest[rest.any(axis=1)]
+    _draw_bars(ax, pd.concat([fractions.loc[largest], rest_unless_zero]))
 
 
 def _draw_times(ax: Axes, columns: Mapping[str, RawColumn]) -> None:

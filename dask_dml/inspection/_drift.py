@@ -126,8 +126,8 @@ class Drift(Printed):
         severity = SEVERITIES.tolist().index(at_least)
         harmless = [*SEVERITIES[:severity], "only in new"]
         names: list[str] = self.columns.index[~self.columns["verdict"].isin(harmless)].tolist()
-        is_stable = self.target is None or self.target["verdict"].isin(harmless).all()
-        return names if is_stable else [*names, "target"]
+        is_target_stable = self.target is None or self.target["verdict"].isin(harmless).all()
+        return names if is_target_stable else [*names, "target"]
 
     def plot(self, columns: Sequence[str] | None = None) -> Figure:
         """Draw the old and the new distribution of some columns.
@@ -238,6 +238,7 @@ def _target_drift(old: Profile, new: Profile) -> pd.DataFrame | None:
         return None
     totals_by_class = [old.class_counts.sum(), new.class_counts.sum()]
     counts = pd.concat(totals_by_class, axis=1, keys=["old", "new"]).fillna(0).astype(np.int64)
+    # Treat each class as a 0/1 column, whose mean is the frequency of the class.
     before, after = (
         indicator_statistics(by_class.to_numpy(), np.full(len(by_class), by_class.sum()))
         for by_class in (counts["old"], counts["new"])
@@ -261,7 +262,7 @@ def _drift(
     """Return the `Drift.columns` table for two datasets that have the same columns.
 
     ``raw`` pairs the old and the new description of each column. Without it, all are taken as
-    measurements.
+    measurements: plain numbers, as opposed to times, ids or categories.
     """
     before = old.statistics
     after = new.statistics
@@ -276,6 +277,7 @@ def _drift(
     for j, (old_column, new_column) in enumerate(raw):
         if _are_measurements(old_column, new_column):
             continue
+        # The next two calls give `NOT_COMPARED` unless both columns hold times.
         mean.size[j], mean.p_value[j] = _compare_times(old_column, new_column)
         stability.size[j], stability.p_value[j] = _compare_cycles(old_column, new_column)
         rare.size[j], rare.p_value[j] = NOT_COMPARED
@@ -289,6 +291,7 @@ def _drift(
     # Each column has three effects, and some have a fourth for their rare values.
     n_comparisons = 3 * len(old.names) + int(np.isfinite(rare.size).sum())
     stability_severity = stability.severities(STABILITY, n_comparisons)
+    # The effect of rare values is reported as the stability index if it is the more severe.
     is_rare_worse = rare.severities(STABILITY, n_comparisons) > stability_severity
     stability = Effect(
         size=np.where(is_rare_worse, rare.size, stability.size),
@@ -316,6 +319,7 @@ def _drift(
     )
     sizes = np.nan_to_num([mean.size, missing.size, stability.size], nan=0.0)
     largest_size = np.abs(sizes).max(axis=0)
+    # Sort by severity, and then by size.
     return table.iloc[np.lexsort((-largest_size, -worst_severity))]
 
 
@@ -327,7 +331,10 @@ def _are_measurements(old: RawColumn, new: RawColumn) -> bool:
 
 
 def _compare_times(old: RawColumn, new: RawColumn) -> tuple[float, float]:
-    """Return the mean difference and its p-value, if these are times that have moved back."""
+    """Return the standardized mean difference of two datetime columns, and its p-value.
+
+    New data is expected to be later, so only a shift into the past counts as drift.
+    """
     are_times = old.kind == new.kind == "time"
     if not are_times or new.days.mean >= old.days.mean:
         return NOT_COMPARED
@@ -336,9 +343,13 @@ def _compare_times(old: RawColumn, new: RawColumn) -> tuple[float, float]:
 
 
 def _compare_cycles(old: RawColumn, new: RawColumn) -> tuple[float, float]:
-    """Return the larger stability index of weekdays and hours, and its p-value, for times."""
+    """Compare how two datetime columns are distributed over the weekdays, and over the hours.
+
+    Returns the larger of the two stability indices, with its p-value.
+    """
     if old.kind != "time" or new.kind != "time":
         return NOT_COMPARED
+    # Each needs the other column, because times are counted in UTC if the zones differ.
     before = old.count_cycles([new])
     after = new.count_cycles([old])
     results = [
@@ -360,7 +371,8 @@ def _compare_categories(counts: pd.DataFrame, n_values: Counts) -> tuple[float, 
     seen_in_smaller = counts.iloc[:, int(np.argmin(n_values))]
     is_frequent = (expected_in_smaller >= _MIN_BIN_ROWS) | (seen_in_smaller >= 2 * _MIN_BIN_ROWS)
 
-    # Ranking by `peak_fractions` alone would pick the categories that differ most by chance.
+    # Give bins to the categories that are most frequent overall. A category's frequency in a single
+    # table counts only at a discount, or we would pick those that differ most by chance.
     peak_fractions = (counts / n_values).max(axis=1)
     priorities = pooled_fractions.clip(lower=peak_fractions / _MIN_CONCENTRATION)
     largest = priorities[is_frequent].nlargest(_MAX_BINS).index
@@ -384,7 +396,8 @@ def _measure_stability(old: Quantiles, new: Quantiles) -> Effect:
         edges = np.append(np.unique(deciles), np.inf)
         # If the deciles up to the median are all equal, smaller values get a bin of their own.
         has_tied_lower_half = deciles[0] == old.values[MEDIAN_RANK, j]
-        if has_tied_lower_half and min(old.values[1, j], new.values[1, j]) < deciles[0]:
+        lowest_quantile = min(old.values[1, j], new.values[1, j])  # Row 0 is the minimum.
+        if has_tied_lower_half and lowest_quantile < deciles[0]:
             edges = np.insert(edges, 0, np.nextafter(edges[0], -np.inf))
         results.append(
             stability_index(_estimate_histogram(old, j, edges), _estimate_histogram(new, j, edges))
@@ -394,7 +407,10 @@ def _measure_stability(old: Quantiles, new: Quantiles) -> Effect:
 
 
 def _estimate_histogram(quantiles: Quantiles, column: int, upper_edges: Array) -> Array:
-    """Count the rows in each bin. All quantiles above the minimum stand for equally many rows."""
+    """Estimate how many of a column's values lie in each bin, from its quantiles.
+
+    The quantiles are evenly spaced, so each one after the minimum stands for equally many rows.
+    """
     points = quantiles.values[1:, column]
     rows_per_point = quantiles.n_values[column] / len(points)
     n_points = np.diff(np.searchsorted(points, upper_edges, side="right"), prepend=0)

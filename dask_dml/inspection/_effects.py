@@ -53,9 +53,8 @@ def mean_difference(one: ColumnStatistics, other: ColumnStatistics) -> Effect:
     variances = np.array([one.sample_variance, other.sample_variance])
     has_variance = ~np.isnan(variances)
     with np.errstate(divide="ignore", invalid="ignore"):
-        spread = np.sqrt(
-            np.where(has_variance, variances, 0.0).sum(axis=0) / has_variance.sum(axis=0)
-        )
+        total_variance = np.where(has_variance, variances, 0.0).sum(axis=0)
+        spread = np.sqrt(total_variance / has_variance.sum(axis=0))
         return Effect(np.where(difference == 0.0, 0.0, difference / spread), p_value)
 
 

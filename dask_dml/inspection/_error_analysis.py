@@ -75,6 +75,7 @@ def analyze_predictions(
     the counts of excluded rows ("missing", "unknown", "uncompared") and the tables of sums by
     "groups" and "times". The result is None if no rows are left. All metrics and counts are exact.
     """
+    # `plan.apply(f, x, ...)` calls f now or in a Dask task, but gives None if x is None.
     totals = plan.apply(_check, sum_metrics(plan, blocks, outputs), outputs)
     samples = [
         plan.apply(partial(_sample, number=number), block, totals, outputs)
@@ -252,7 +253,8 @@ def _compare_losses(metrics: list[_MetricRow], outputs: Outputs) -> tuple[str, b
             model=1.0 - accuracy.model,
             baseline=1.0 - accuracy.baseline,
         )
-    is_worse = loss.model > loss.baseline > 1e-12
+    has_varying_target = loss.baseline > 1e-12
+    is_worse = loss.model > loss.baseline and has_varying_target
     if is_worse and outputs.target_transformers:
         # A model of logarithms does not aim at the mean, so squared errors alone would be unfair.
         is_worse = by_key["mae"].model > by_key["mae"].baseline
@@ -286,6 +288,7 @@ def _summarize(metrics: list[_MetricRow], baseline: str, n_rows: int, outputs: O
             f" Its coverage is {_format(100 * coverage)} %, where {100 * outputs.quantile:g} % is "
             "expected."
         )
+        # A constant quantile covers clearly more than its level if many targets are equal to it.
         has_many_ties = baseline_coverage > outputs.quantile + 0.01 + 1.0 / n_rows
         if has_many_ties and coverage > outputs.quantile:
             summary += " Many targets are equal, so a correct model can cover more."
@@ -343,10 +346,11 @@ def _compare_for_plots(scored: ScoredSamples, outputs: Outputs) -> tuple[Array, 
 def _sample(
     scored: ScoredSamples, totals: dict[Any, Any], outputs: Outputs, *, number: int
 ) -> list[Array] | None:
-    """Return predicted and actual values of random rows, in a list that `Plan.sum` concatenates.
+    """Draw a block's share of about `_SAMPLE_ROWS` rows, from which the plots' bins are chosen.
 
-    ``number`` is the block's, and seeds the draw. Returns None if no row is drawn, or if there are
-    several targets.
+    Returns their predicted and actual values, shape (2, m), wrapped in a list so that adding the
+    blocks' results collects them. Returns None if no row is drawn, or if there are several targets.
+    The block's ``number`` seeds the draw.
     """
     if not has_one_target(scored, outputs):
         return None
@@ -356,7 +360,7 @@ def _sample(
 
 
 def _choose_bins(samples: list[Array], totals: dict[Any, Any], outputs: Outputs) -> dict[str, Any]:
-    """Choose what the plots count, from the results of `_sample`.
+    """Choose the bins of the report's plots, from samples of predicted and actual values.
 
     For a regressor, these are the "edges" of a histogram of residuals; it also gets its "curve" of
     actual against predicted values. For many classes, the most frequent ones are "kept". For two,
@@ -387,7 +391,11 @@ def _choose_bins(samples: list[Array], totals: dict[Any, Any], outputs: Outputs)
 
 
 def _describe_bin(predicted: Array, actual: Array, outputs: Outputs) -> list[float]:
-    """Return a bin's mean prediction, the observed value, and its targets' 1st and 9th decile."""
+    """Summarize a group of rows with similar predictions, as a point of the calibration curve.
+
+    Returns the mean prediction, what it should have been (the targets' mean or quantile), and the
+    10th and 90th percentile of the targets.
+    """
     observed = actual.mean()
     if outputs.quantile is not None:
         # The quantile of the targets themselves would also reflect the width of the bin.
@@ -396,7 +404,10 @@ def _describe_bin(predicted: Array, actual: Array, outputs: Outputs) -> list[flo
 
 
 def _convert_threshold(outputs: Outputs) -> float | None:
-    """Return the model's threshold on the scale of the plots, or None if it has another scale."""
+    """Return the model's decision threshold as a probability or score of the positive class.
+
+    Returns None if the plots show probabilities and the threshold is for scores, or vice versa.
+    """
     threshold = outputs.threshold
     if threshold is None:
         return 0.5 if outputs.has_probabilities else 0.0
@@ -404,6 +415,7 @@ def _convert_threshold(outputs: Outputs) -> float | None:
         return None
     if threshold.index == outputs.positive_index:
         return threshold.value
+    # The threshold was set for the other class.
     return 1.0 - threshold.value if threshold.is_probability else -threshold.value
 
 

@@ -167,6 +167,7 @@ class _GroupSums(SizedByAttributes):
     max_rows: float = np.inf
 
     def __add__(self, other: _GroupSums) -> _GroupSums:
+        """Add the sums of matching groups. A table of None means that there are too many groups."""
         if self.table is None or other.table is None:
             return _GroupSums(None)
         table = pd.concat([self.table, other.table]).groupby(level=0).sum()
@@ -286,7 +287,7 @@ def _test_local(
     y = plain_values(y, "y")
     weight = None if weight is None else plain_values(weight, "sample_weight")
     check_consistent_length(X, y, weight)
-    starts = range(0, max(len(y), 1), _PART_ROWS)
+    starts = range(0, max(len(y), 1), _PART_ROWS)  # Empty data still has one part.
 
     def test_from(start: int) -> _Outcome:
         part = slice(start, start + _PART_ROWS)
@@ -407,6 +408,7 @@ def _sum_by_category(column: pd.Series[Any], terms: dict[str, Array]) -> pd.Data
     The result has one row per category of ``column``, and a column for each term.
     """
     is_number = kind_of(column) == NUMBER
+    # The first rows are enough to rule out most numeric columns cheaply.
     if is_number and column.iloc[:_MAX_CATEGORIES].nunique() > _MAX_NUMERIC_VALUES:
         return None
     codes, categories = factorize(column)

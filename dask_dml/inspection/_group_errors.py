@@ -108,7 +108,7 @@ def _predicts_rates(outputs: Outputs) -> bool:
 
 
 def _is_tied(predicted: Array, actual: Array) -> NDArray[np.bool_]:
-    """Whether a target equals the predicted quantile, as far as a fit can be expected to hit it.
+    """Whether each predicted quantile is so close to its target that they count as equal.
 
     A fit may give 1.99 for a count of 2, or 0.01 for claims that are mostly 0. The tolerances come
     from the targets, so that they do not depend on the unit.
@@ -118,7 +118,7 @@ def _is_tied(predicted: Array, actual: Array) -> NDArray[np.bool_]:
     gaps = gaps[gaps > _ROUNDING_ERROR * np.abs(values[1:])]
     errors = np.abs(predicted - actual)
     is_equal = errors <= _ROUNDING_ERROR * np.abs(actual)
-    if not len(gaps):  # Constant targets reveal no unit, but whole ones may be counts.
+    if not len(gaps):  # All targets are equal, so assume that they are counts.
         return np.asarray(is_equal | (np.round(predicted) == actual))
     rounds_to_target = errors < 0.5 * gaps.min()
     mode = values[counts.argmax()]
@@ -197,19 +197,24 @@ def detect_biased_groups(groups: dict[str, pd.DataFrame], outputs: Outputs) -> d
 
 
 def _compute_p_values(table: pd.DataFrame, outputs: Outputs) -> Array:
-    """Return a one-sided p-value for each category, which may be NaN if all residuals are 0."""
+    """Test for each category whether the model is biased on it, and return one-sided p-values.
+
+    ``table`` has each category's sums of `compute_terms`. If all residuals are 0, p may be NaN.
+    """
     sums = {name: table[name].to_numpy() for name in table.columns}
     with np.errstate(divide="ignore", invalid="ignore"):
         if _predicts_rates(outputs):
             return _test_rates(sums)
-        if outputs.variance_power != 1.0 and not sums["actual"].any():
+        predicts_counts = outputs.variance_power == 1.0  # a Poisson model
+        if not predicts_counts and not sums["actual"].any():
             # All targets are 0. Unless they are counts, we cannot tell how large an event would be.
             return np.ones(len(table))
         poisson_p = _test_amounts(sums)
         normal_p = ndtr(-np.abs(sums["actual"] - sums["predicted"]) / np.sqrt(sums["squares_w2"]))
     if outputs.variance_power > 0.0:
         return np.where(np.isnan(poisson_p), normal_p, poisson_p)
-    # This model says nothing about the variance, but a target that is mostly 0 has rare events.
+    # The model assumes no relation between mean and variance, so we use the normal test. That is
+    # unreliable for a target that is mostly 0, where we take the more cautious of the two.
     is_mostly_zero = sums["zeros"] > 0.5 * sums["weight"]
     return np.asarray(np.where(is_mostly_zero, np.fmax(poisson_p, normal_p), normal_p))
 
@@ -220,10 +225,12 @@ def _test_rates(sums: _Sums) -> Array:
     actual = sums["actual"]
     if "least_actual" in sums:  # A target that equals its quantile may count on either side.
         actual = np.clip(expected, sums["least_actual"], sums["most_actual"])
+    # Convert the weighted sums to effective counts of ones (events) and zeros.
     event_weight = _estimate_event_weight(sums)
     n_events = actual / event_weight
     n_others = np.maximum(sums["weight"] - actual, 0.0) / event_weight
     rate = np.clip(expected / sums["weight"], 0.0, 1.0)
+    # `betainc` gives the binomial probability of at least this many ones, or this many zeros.
     binomial_p = np.where(
         actual > expected,
         betainc(n_events, n_others + 1.0, rate),
@@ -260,7 +267,8 @@ def _test_amounts(sums: _Sums) -> Array:
     expected = np.where(actual == 0.0, np.abs(sums["predicted"]), sums["predicted"])
     ratio = actual / expected
     has_events = (actual > 0.0) & (expected > 0.0)
-    # Residuals are measured from rescaled predictions, so that a bias does not pass for noise.
+    # `scatter` is the sum of (weight * (actual - ratio * predicted))^2, expanded into the sums that
+    # we have. Rescaling the predictions keeps a bias from passing for noise.
     excess = ratio - 1.0
     correction = excess**2 * sums["predicted_squares_w2"] - 2.0 * excess * sums["products_w2"]
     scatter = np.maximum(sums["squares_w2"] + correction, 0.0)

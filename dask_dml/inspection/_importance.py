@@ -161,9 +161,9 @@ def _measure_association(column: pd.Series[Any], predicted: Array) -> float:
     if len(categories) > _MAX_CATEGORIES:
         if column.dtype.kind in "iuf":
             ranks = np.argsort(np.argsort(column.to_numpy(np.float64, na_value=np.nan)))
-            codes = ranks * _MAX_CATEGORIES // len(ranks)
+            codes = ranks * _MAX_CATEGORIES // len(ranks)  # bins of equal size
         else:
-            codes %= _MAX_CATEGORIES
+            codes %= _MAX_CATEGORIES  # Categories have no order, so merge them arbitrarily.
     counts = np.bincount(codes + 1)  # The code of a missing value is -1.
     means = np.bincount(codes + 1, predicted) / np.maximum(counts, 1)
     return float(counts @ (means - predicted.mean()) ** 2)
@@ -178,9 +178,10 @@ def _compute_loss(steps: FittedSteps, y: NDArray[Any], scores: Array) -> float:
     if not hasattr(steps.last, "predict_proba"):
         classes = steps.last.classes_
         return float(np.mean(classes[steps.outputs.classify(scores)] != y))
-    by_class = np.column_stack([np.zeros(len(y)), scores]) if scores.ndim == 1 else scores
+    # The scores are logits. With two classes, that of the first is 0.
+    logits = np.column_stack([np.zeros(len(y)), scores]) if scores.ndim == 1 else scores
     codes = np.searchsorted(steps.last.classes_, y)
-    return float(np.mean(logsumexp(by_class, axis=1) - by_class[np.arange(len(y)), codes]))
+    return float(np.mean(logsumexp(logits, axis=1) - logits[np.arange(len(y)), codes]))
 
 
 # -- partial dependence -------------------------------------------------------------------------
@@ -251,9 +252,10 @@ def _build_grids(steps: FittedSteps, sample: EvaluationSample, name: Any) -> Ite
 
 
 def _select_grid_rows(numbers: Array) -> NDArray[np.intp]:
-    """Return the indices of distinct, ascending numbers from the 2nd to the 98th percentile.
+    """Choose the points of a partial dependence plot, and return their indices in ``numbers``.
 
-    Half of them are quantiles, to cover the dense regions, and the others are evenly spaced.
+    The points are distinct, and ascend from the 2nd to the 98th percentile. Half of them are
+    quantiles, to cover the dense regions, and the others are about evenly spaced.
     """
     n_finite = int(np.isfinite(numbers).sum())
     order = np.argsort(numbers)[:n_finite]
@@ -292,7 +294,11 @@ def _select_strongest(
 
 
 def _build_time_grids(column: pd.Series[Any], times: NDArray[Any]) -> Iterator[_Grid]:
-    """Yield a grid for each of the hour, the weekday and the date, if it varies."""
+    """Yield a partial dependence grid for each of hour, weekday and date, if it varies.
+
+    For each of its points, a grid has a copy of ``column`` in which all times are moved to that
+    point. ``times`` has the column's values without a time zone.
+    """
     is_present = ~np.isnat(times)
     if not is_present.any():
         return
@@ -325,8 +331,9 @@ def _build_time_grids(column: pd.Series[Any], times: NDArray[Any]) -> Iterator[_
     last_day = ascending[int(0.98 * (len(ascending) - 1))]
     if last_day - first_day > 14:
         points = np.linspace(first_day, last_day, _MAX_POINTS).astype(int).tolist()
-        # Dates are shifted by whole weeks, so that each row keeps its weekday.
-        columns = [shift_by((day + (days - day) % 7 - days) * _DAY) for day in points]
+        # Each row moves to the first date from `day` onwards that has its own weekday.
+        new_days = [day + (days - day) % 7 for day in points]
+        columns = [shift_by((new - days) * _DAY) for new in new_days]
         yield _Grid("date", "date", points, columns)
 
 
@@ -389,12 +396,13 @@ def _bootstrap(steps: FittedSteps, sample: EvaluationSample, n_fitted: int | Non
     encoded = steps.encode(sample.rebuild(sample.table))
     y = sample.y
     n_rows = len(sample.y)
-    weights = {}
+    weight_argument = {}
     error_factor = 1.0
     if n_fitted is not None and has_fit_parameter(last, "sample_weight"):
         # Scale the sample weights so that they sum to the size of the training set. The penalty is
         # then as strong, relative to the loss, as in the original fit.
-        weights = {"sample_weight": np.full(n_rows, n_fitted / n_rows)}
+        weight_argument = {"sample_weight": np.full(n_rows, n_fitted / n_rows)}
+        # Standard errors shrink with the square root of the number of rows.
         error_factor = min(n_rows / n_fitted, 1.0) ** 0.5
 
     replicates = []
@@ -405,13 +413,16 @@ def _bootstrap(steps: FittedSteps, sample: EvaluationSample, n_fitted: int | Non
             break
         rows = np.random.default_rng(seed).integers(0, n_rows, n_rows)
         try:
-            replicate = deepcopy(template).fit(safe_indexing(encoded, rows), y[rows], **weights)
+            replicate = deepcopy(template).fit(
+                safe_indexing(encoded, rows), y[rows], **weight_argument
+            )
         except (ValueError, ArithmeticError):  # the resample may have only one class
             continue
         # Once a fit has shown that the solver is Newton's, the later ones need only a few steps.
         if _is_warm_newton(replicate):
             template.set_params(max_iter=_NEWTON_STEPS)
-        if not steps.is_classifier or len(replicate.classes_) == len(last.classes_):
+        lacks_class = steps.is_classifier and len(replicate.classes_) != len(last.classes_)
+        if not lacks_class:
             replicates.append(replicate)
     if len(replicates) < _MIN_FITS:
         return _Replicates()
@@ -419,7 +430,7 @@ def _bootstrap(steps: FittedSteps, sample: EvaluationSample, n_fitted: int | Non
         f"twice the standard deviation of {len(replicates)} bootstrap fits on a sample of "
         f"{n_rows:,} rows"
     )
-    if weights:
+    if weight_argument:
         caption += f", scaled to the {n_fitted:,} training rows"
     return _Replicates(replicates, error_factor, caption)
 
@@ -496,6 +507,7 @@ def _explain_trees(
         shap_values = steps.outputs.orient(shap_values)
     features = getattr(last, "feature_names_in_", default_names(shap_values.shape[1]))
     column_names = [str(name) for name in table.columns]
+    # A column may be encoded as several features, whose SHAP values are added up.
     sources = np.array([_infer_source_column(str(feature), column_names) for feature in features])
     explanations = [
         {
