@@ -65,7 +65,8 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
         if self.strategy == "most_frequent":
             self._fit_modes(X, non_empty)
             return
-        # scikit-learn ignores how often each value occurs, so its statistics are then corrected.
+        # `X.counted` lists representative values without their frequencies. Fitting on it sets all
+        # attributes, but the mean or median must then be corrected.
         self._fit_matrix(X.counted)
         if self.strategy == "mean":
             self.statistics_[non_empty] = X.moments().mean[non_empty]
@@ -81,11 +82,12 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
             for j in non_empty.tolist():
                 self.statistics_[j] = X.totals(j).drop(np.nan, errors="ignore").idxmax()
             return
-        # For floats, "mean" sets the same attributes, without a loop over the columns in Python.
+        # scikit-learn finds modes with a slow loop over the columns. So fit a copy with "mean",
+        # adopt its fitted attributes, and then replace the means with the modes.
         fitted = copy(self).set_params(strategy="mean")
         fitted._fit_matrix(X.counted)
         self.__dict__.update(vars(fitted), strategy=self.strategy)
-        validate_data(self, X, skip_check_array=True)
+        validate_data(self, X, skip_check_array=True)  # records the feature names
         self.statistics_: NDArray[Any] = fitted.statistics_.astype(np.float64)
         self.statistics_[non_empty] = X.compute_modes(non_empty)
 
@@ -103,6 +105,7 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
         # A partition without NaN may have an integer dtype.
         matrix = as_matrix(X) if expects_floats else None
         if matrix is not None:
+            # A shortcut: check the column names here, and validate the values as a plain array.
             floats = matrix.astype(float_type(set(X.dtypes.tolist())), copy=False)
             return self._without_names(X)._validate_input(floats, in_fit)
         X = plain_text(X)
@@ -116,6 +119,7 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
 
     @property
     def _sources(self) -> list[int]:
+        """For each output column, the index of the input column that it is computed from."""
         # A column that was empty in `fit` has no statistic, and is dropped.
         sources: list[int] = np.flatnonzero(~pd.isna(self.statistics_)).tolist()
         if self.add_indicator:

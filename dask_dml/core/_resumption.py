@@ -71,7 +71,8 @@ class Resumption:
         if (driver := current_driver()) is None:
             return None
         if (restart := driver.replicas.restart) is not None:
-            # If the fit resumes from a replica, its history and this event are replaced.
+            # An earlier driver was lost. Record a fresh start for now: if a replica of the state is
+            # found, its history replaces this one.
             history.add_faults((describe_restart(restart, "started afresh"),), -1)
         if not self.is_possible(source):
             return None

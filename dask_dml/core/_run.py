@@ -118,7 +118,10 @@ class Run:
         summary: RoundResult[DataSummary],
         passes: float = 1.0,
     ) -> tuple[S, float]:
-        """Run the solver until it stops; see `run_solver`."""
+        """Run the solver until it stops, and return its final state and the number of passes.
+
+        ``passes`` counts those over the data before this call, including the one for ``summary``.
+        """
         return run_solver(
             solver,
             self.executor,
@@ -231,7 +234,10 @@ class _RunBuilder:
             self._local_copy = load_into_this_process(self.source)
 
     def shuffle(self, plan: ShufflePlan, cache: FitCache) -> None:
-        """Replace the source by its shuffled rows, but keep a way to open the stored order."""
+        """Replace the source by its shuffled rows.
+
+        ``_open_stored`` can still read the original order, so that an error can name the right row.
+        """
         self._settings.call.begin("shuffling the rows")
         if self._local_copy is not None:
             self._open_stored = partial(LocalExecutor, self._local_copy)
@@ -247,7 +253,10 @@ class _RunBuilder:
         self.source = self._resources.enter_context(shuffled)
 
     def _audit_reading(self, rollback: Rollback) -> None:
-        """Audit how the workers read a few chunks, which no audit can tell after a shuffle."""
+        """Check on a few chunks that the workers read the data correctly.
+
+        This must precede the shuffle: later audits see only the shuffled copy, errors included.
+        """
         sample = self._runtime._sample_chunks(self.source)
         if sample is None:
             return
@@ -293,6 +302,7 @@ class _RunBuilder:
         """Begin to audit the executor, and return the run."""
         settings = self._settings
         if settings.rollback is not None:
+            # The reason, if any, why the fit cannot go back to an earlier state if an audit fails.
             obstacle = "" if self._runtime.plan.is_synchronous else _NO_ROLLBACK
             auditing = settings.rollback.auditing(
                 executor, keeper, self._history, settings.scope, get_obstacle=lambda _: obstacle

@@ -76,6 +76,7 @@ class Projection(Query[ProjectedSums]):
             rows = RowRange(start, min(start + batch_rows, n_rows))
             X, _, weight = slice_block(RawBlock(block.X, None, block.sample_weight), rows)
             X = X if self.columns is None else take_columns(X, self.columns)
+            # Reuse the code for data that is split by columns, with all columns in one part.
             batch = Block(block.number, ColumnBlocks((X,)), sample_weight=weight)
             total += evaluate_in_phases(self, batch)
         return total
@@ -169,10 +170,12 @@ class Eigensolver(Solver[EigensolverState]):
     ) -> EigensolverState:
         """Take a Krylov step or, once those have ended, refine the small eigenvalues.
 
-        ``ending`` says why the Krylov steps have ended. The fit stops when it is copied to
-        ``reason``.
+        Setting ``state.ending`` ends only the Krylov steps, so that one refinement pass can follow.
+        Setting ``state.reason`` stops the fit.
         """
         state = replace(state, n_iter=state.n_iter + 1)
+        # The workers' sums are of centered data. `offset` acts as one more row, which undoes the
+        # centering for TruncatedSVD, and is zero for PCA.
         projected_offset = state.asked @ self.offset
         is_refinement_pass = bool(state.ending)
         if is_refinement_pass:

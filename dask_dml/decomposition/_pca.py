@@ -169,6 +169,8 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
         vectors = self.components_ / self._whitening_scales[:, None]
         parameters = {"vectors": vectors, "mean": self._center}
         names = self._feature_schema.display_names
+        # If X is split by columns, the projections of its parts are added up and then cast. Whole
+        # rows take the shortcut.
         project = ColumnSum(
             contribution=_project,
             parameters=parameters,
@@ -242,7 +244,7 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
         estimator_name = type(self).__name__
         is_federated = isinstance(rows.dataset, OwnedDataset)
         shape = getattr(rows.X, "shape", ())
-        width = sum(shape[1:])  # the number of features, or 0 if X has no shape
+        width = shape[1] if len(shape) > 1 else 0  # 0 if it is not known yet
         # Computing the full scatter matrix needs all features of a sample on one worker. The
         # iterative solver, used for wide data, also works on data that is partitioned by columns.
         may_stay_split = width > MAX_GRAM_FEATURES and not is_federated
@@ -260,11 +262,11 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
                 )
             )
             summary = first_pass.total
-            moments = _compute_feature_moments(summary)
-            solver = self._build_solver(summary, moments, n_known)
+            feature_moments = _compute_feature_moments(summary)
+            solver = self._build_solver(summary, feature_moments, n_known)
             if summary.moments is not None:
-                # The solver first projects onto the identity, which gives the scatter matrix.
-                # The summary already has that, with an extra row and column for a target.
+                # Save a pass: the solver's first query asks for the scatter matrix, which the
+                # summary already has. Its last row and column are for a target, so drop them.
                 scatter = np.ascontiguousarray(summary.moments.scatter[:-1, :-1])
                 first_sums = ProjectedSums(products=scatter, gram=scatter)
                 executor = PrecomputedSums(run.executor, Projection, first_sums, first_pass)
@@ -272,21 +274,25 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
             state, self.n_passes_ = run.train(solver, run.describe(estimator_name), first_pass)
 
         self.n_iter_ = state.n_iter
+        # Features that the solver left out get zeros in all directions.
         vectors = np.zeros((len(state.vectors), len(feature_names)))
         used = slice(None) if solver.columns is None else solver.columns
         vectors[:, used] = state.vectors
-        return Decomposed(moments, vectors, state.squares)
+        return Decomposed(feature_moments, vectors, state.squares)
 
     def _build_solver(
         self, summary: LinearDataSummary, moments: Moments, n_known: int
     ) -> Eigensolver:
-        """Decide how many eigenvectors to compute, and on which features; see `_decompose`."""
+        """Decide how many eigenvectors to compute, and on which features.
+
+        ``n_known`` is the number of components from earlier calls of `partial_fit`, or 0.
+        """
         n_rows = summary.n_rows
         n_columns = len(moments.mean)
         n_wanted = (
             min(n_known, n_rows) if n_known else self._resolve_n_components(n_rows, n_columns)
         )
-        has_scatter_matrix = summary.moments is not None
+        has_scatter_matrix = summary.moments is not None  # `moments` has only its diagonal.
         if has_scatter_matrix:
             n_vectors = n_columns
             columns = None
@@ -304,6 +310,7 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
                 )
             columns = _select_used_columns(summary, n_vectors)
 
+        # The solver centers the data. Appending `offset` as an extra row undoes that.
         offset = np.zeros(n_columns) if self._is_centered else np.sqrt(n_rows) * moments.mean
         used = slice(None) if columns is None else columns
         return Eigensolver(
@@ -465,6 +472,7 @@ class PCA(_Decomposition):
         self.n_components_ = n_components
         self.n_samples_ = n_rows
 
+        # The noise variance is the mean variance of the discarded components.
         n_discarded = min(n_rows, len(self.mean_)) - n_components
         if n_discarded <= 0:
             self.noise_variance_ = 0.0
@@ -486,6 +494,7 @@ class PCA(_Decomposition):
             return int(infer_dimension(squares / (n_rows - 1), n_rows))
         if wanted is None:
             n_available = min(n_rows, len(squares))
+            # As in scikit-learn, where ARPACK cannot compute all components.
             return n_available - 1 if self.svd_solver == "arpack" else n_available
         # What remains is a fraction of the variance to explain.
         explained = np.cumsum(squares) / (squares.sum() or 1.0)
@@ -578,12 +587,12 @@ def _score_rows(precisions: Array, log_normalizer: float, dtype: DTypeLike, sums
     """Compute the log-likelihood of each sample under probabilistic PCA.
 
     ``precisions`` holds the inverse variance of each component, followed by that of the noise.
-    ``sums`` is the result of `_project_with_distances`.
+    Each row of ``sums`` has a sample's projections, followed by its squared distance to the mean.
     """
     squared_projections = sums[:, :-1] ** 2
     unexplained = np.maximum(sums[:, -1] - squared_projections.sum(axis=1), 0.0)
-    mahalanobis2 = squared_projections @ precisions[:-1] + precisions[-1] * unexplained
-    return np.asarray(-0.5 * (mahalanobis2 + log_normalizer), dtype)
+    squared_mahalanobis = squared_projections @ precisions[:-1] + precisions[-1] * unexplained
+    return np.asarray(-0.5 * (squared_mahalanobis + log_normalizer), dtype)
 
 
 def _squared_distances(X: BlockMatrix, mean: Array) -> Array:

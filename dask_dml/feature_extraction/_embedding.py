@@ -188,6 +188,7 @@ class EmbeddingModel:
         self._tokenizer = Tokenizer.from_file(str(folder / _TOKENIZER))
         self._tokenizer.no_padding()
         self._tokenizer.enable_truncation(int(min(limit for limit in limits if limit)))
+        # Embed any text to learn the length of the vectors.
         self.width = self._run([self._tokenizer.encode("a").ids]).shape[1]
 
     def embed(self, texts: Sequence[str | bytes], n_threads: int = 1) -> Vectors:
@@ -201,7 +202,8 @@ class EmbeddingModel:
         ]
         lengths = np.array(list(map(len, tokens)), np.intp)
         # Sorting by length minimizes the padding within each batch. Empty texts are skipped.
-        order = np.argsort(lengths, kind="stable")[np.count_nonzero(lengths == 0) :]
+        n_empty = np.count_nonzero(lengths == 0)
+        order = np.argsort(lengths, kind="stable")[n_empty:]
         batches = [
             order[start : start + _BATCH_SIZE] for start in range(0, len(order), _BATCH_SIZE)
         ]

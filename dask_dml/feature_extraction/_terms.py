@@ -42,6 +42,7 @@ class TermCounts(SizedByAttributes):
     def get_documents_by_column(self, n_columns: int) -> NDArray[np.int64]:
         """Return the document frequency of each column of a fixed vocabulary."""
         frequencies = np.zeros(n_columns, np.int64)
+        # With a fixed vocabulary, `terms` holds column indices in place of words.
         frequencies[self.terms] = self.documents
         return frequencies
 
@@ -70,6 +71,7 @@ def count_terms(documents: TokenizedDocuments) -> PartialTermCounts:
     for tokens, offsets in _read_batches(documents):
         columns, terms = factorize_values(tokens)
         matrix = _to_matrix(columns, offsets, len(terms))
+        # The matrix stores each term at most once per document.
         document_counts = np.bincount(matrix.indices)
         occurrences = np.bincount(columns)
         total += PartialCounts.of(terms, document_counts, occurrences)
@@ -93,6 +95,7 @@ def encode_terms(documents: TokenizedDocuments, vocabulary: CodeLookup) -> csr_m
         term_of_token, terms = factorize_values(tokens)
         columns = vocabulary.get_codes(terms)[term_of_token]
         kept_tokens = np.flatnonzero(columns != ABSENT)
+        # Find where each document starts once the unknown tokens are dropped.
         kept_offsets = kept_tokens.searchsorted(offsets)
         blocks.append(_to_matrix(columns[kept_tokens], kept_offsets, len(vocabulary.codes)))
     counts: csr_matrix = vstack(blocks, format="csr")
@@ -100,7 +103,10 @@ def encode_terms(documents: TokenizedDocuments, vocabulary: CodeLookup) -> csr_m
 
 
 def _read_batches(documents: TokenizedDocuments) -> Iterator[tuple[Values, list[int]]]:
-    """Yield the tokens of n documents and their n + 1 offsets. There is at least one batch."""
+    """Yield batches of documents as (tokens, offsets); at least one, even if it is empty.
+
+    Document i of a batch has the tokens ``tokens[offsets[i] : offsets[i + 1]]``.
+    """
     tokens: list[Hashable] = []
     offsets = [0]
     for document in documents:

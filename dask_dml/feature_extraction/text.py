@@ -164,7 +164,7 @@ class _WordCounter(_Vectorizer):
 
     def _learn(self, documents: FrameEncoding) -> FrameEncoding:
         summarize = self._summarizer(documents)
-        if summarize is None:
+        if summarize is None:  # The vocabulary is fixed, and there are no IDF weights to learn.
             return documents
         counts = documents.surrogate  # A ColumnTransformer may have made the pass already.
         if not isinstance(counts, TermCounts):
@@ -202,7 +202,9 @@ class _WordCounter(_Vectorizer):
     def _copy_for_workers(self) -> Self:
         """Return a copy without the vocabulary, which workers receive as arrays."""
         stripped = copy(self)
-        if type(self).__module__ == __name__:  # The analyzer of a user's subclass may read it.
+        # A user's subclass keeps the vocabulary, because its analyzer may read it.
+        is_user_subclass = type(self).__module__ != __name__
+        if not is_user_subclass:
             stripped.vocabulary = None
             stripped.__dict__.pop("vocabulary_", None)
         return stripped
@@ -213,6 +215,7 @@ class _WordCounter(_Vectorizer):
     def _count_partition(
         self, vocabulary: CodeLookup | None, part: pd.DataFrame, number: int, y: object
     ) -> PartialTermCounts:
+        """Count a partition's terms; only those of ``vocabulary``, if there is one."""
         if vocabulary is None:
             return count_terms(self._tokenize(part))
         return count_columns(encode_terms(self._tokenize(part), vocabulary))
