@@ -62,6 +62,7 @@ class OptimizerChain(Generic[A, B]):
 
     def start(self, point: Array) -> OptimizerChainState[A, B]:
         first = self.first.start(point)
+        # This is a placeholder. At the switch, the second starts from the result of the first.
         second = self.second.start(point)
         return OptimizerChainState(point, first=first, second=second)
 
@@ -78,7 +79,8 @@ class OptimizerChain(Generic[A, B]):
             return self._tell_second(state, evaluation)
         first_state = self.first.tell(state.first, evaluation)
         # The reason is empty while the first optimizer is still running.
-        if first_state.reason not in self.after or first_state.gap <= self.tol:
+        is_reason_to_switch = first_state.reason in self.after
+        if not is_reason_to_switch or first_state.gap <= self.tol:
             updated = replace(state, first=first_state)
             return updated.with_progress_of(first_state, reason=first_state.reason)
 

@@ -56,9 +56,10 @@ class NewtonStep(NamedTuple):
 
 
 def newton_step(evaluation: Evaluation, goal: Goal, point: Array | None = None) -> NewtonStep:
-    """Compute the Newton step, and bound the optimality gap before and after it.
+    """Compute the Newton step, and bound the absolute optimality gap before and after it.
 
-    `evaluation` must include the Hessian. See `newton_direction` for `point`.
+    `evaluation` must include the Hessian. If there are several minimizers, the step from `point`
+    (zero by default) leads to the one with the smallest weighted norm.
     """
     assert evaluation.hessian is not None
     direction, rounding_gap = newton_direction(
@@ -93,16 +94,18 @@ def _bound_by_concordance(
     extent = goal.tile_extent(len(hessian))
     extent = np.maximum(extent, 1e-4 * (extent.max() or 1.0))
     row_square = bound_row_square(goal)
-    change = concordance * bound_score_change(
+    # Along the step, the Hessian changes by a factor of at most exp(hessian_change).
+    hessian_change = concordance * bound_score_change(
         direction, goal.row_extent, goal.n_stored, goal.implied_extent
     )
 
+    # This is `M * decrement < 1`, solved for the smallest eigenvalue.
     needed_eigenvalue = concordance**2 * row_square * decrement2
     has_sparse_rows = row_square < len(goal.row_extent)
     if has_sparse_rows:
         # After a short step, `contracted_gap` can work with a smaller eigenvalue. Steps on dense
         # rows are rarely short enough.
-        needed_eigenvalue *= min(change, 1.0) ** 2
+        needed_eigenvalue *= min(hessian_change, 1.0) ** 2
     # The smallest eigenvalue is costly to compute, and is at most the smallest diagonal entry.
     may_suffice = (np.diagonal(hessian) / extent**2).min() > needed_eigenvalue
     if not may_suffice and goal.null is None:
@@ -114,19 +117,21 @@ def _bound_by_concordance(
     M = concordance * np.sqrt(row_square / least_eigenvalue)
     decrement = np.sqrt(decrement2)
     scaled_gap, scaled_gap_after = self_concordant_gaps(M * decrement)
-    return scaled_gap / M**2, min(scaled_gap_after / M**2, contracted_gap(M, decrement, change))
+    gap = scaled_gap / M**2
+    gap_after = min(scaled_gap_after / M**2, contracted_gap(M, decrement, hessian_change))
+    return gap, gap_after
 
 
 def certify_newton_step(point: Array, evaluation: Evaluation, goal: Goal) -> NewtonStep:
-    """Compute the Newton step, and bound the relative optimality gap before and after it.
+    """Return the result of `newton_step`, with its absolute gaps converted to relative ones.
 
     Either gap is nan if it cannot be bounded.
     """
     if goal.is_quadratic:
         step = newton_step(evaluation, goal, point)
         predicted = evaluation.value - step.decrease
-        gap = quadratic_gap(point, evaluation, value=predicted, gap=step.gap, goal=goal)
-        gap_after = quadratic_gap(point, evaluation, value=predicted, gap=step.gap_after, goal=goal)
+        gap = quadratic_gap(point, evaluation, predicted, step.gap, goal)
+        gap_after = quadratic_gap(point, evaluation, predicted, step.gap_after, goal)
     else:
         step = newton_step(evaluation, goal)
         gap = relative_gap(evaluation.value, step.gap, step.gap)
@@ -167,6 +172,7 @@ def newton_direction(
     solution = curved_basis @ ((curved_basis.T @ gradient) / eigenvalues[is_curved])
 
     flat_slope = flat_basis.T @ gradient
+    # Rounding errors alone can give the flat directions a slope of up to `noise`.
     noise = 4.0 * _NOISE * hessian_norm
     noise *= np.linalg.norm(solution) + np.sqrt(2.0 * abs(evaluation.value))
     if np.linalg.norm(flat_slope) > noise:
@@ -235,15 +241,15 @@ def _solve_by_cholesky(matrix: Array, norm: float, vector: Array) -> tuple[Array
 
 
 def quadratic_gap(
-    point: Array, evaluation: Evaluation, value: float, gap: float, goal: Goal
+    point: Array, evaluation: Evaluation, value_after: float, gap: float, goal: Goal
 ) -> float:
     """Bound the relative gap of a least-squares problem after a step.
 
     - ``evaluation``: taken at `point`, before the step; must include the Hessian.
-    - ``value``: the predicted objective after the step.
+    - ``value_after``: the predicted objective after the step.
     - ``gap``: the absolute bound on the gap after the step.
 
-    Returns nan if `gap` is not finite, or if `value` is below the rounding error of
+    Returns nan if `gap` is not finite, or if `value_after` is below the rounding error of
     `evaluation.value`. In the latter case, another evaluation after the step provides the bound.
     """
     prediction_square = 0.5 * float(np.diagonal(cast("Array", evaluation.hessian)) @ point**2)
@@ -251,9 +257,10 @@ def quadratic_gap(
     if evaluation.value <= rounding_loss:
         # In a perfect fit all residuals are rounding errors.
         return 2.0 * ROUNDING
-    if not np.isfinite(gap) or is_unresolved(value, evaluation.value):
+    if not np.isfinite(gap) or is_unresolved(value_after, evaluation.value):
         return np.nan
-    return min(gap / (value - ROUNDING * evaluation.value), 1.0) + 2.0 * ROUNDING
+    least_value_after = value_after - ROUNDING * evaluation.value
+    return min(gap / least_value_after, 1.0) + 2.0 * ROUNDING
 
 
 def is_unresolved(value: float, before: float) -> bool:
@@ -347,15 +354,17 @@ def penalized_gap(evaluation: Evaluation, goal: Goal) -> float:
     is_flat = eigenvalues <= 1e-11 * eigenvalues[-1]
     if is_flat.all():
         return np.inf
-    extent = float(goal.row_extent[-1])
+    intercept_extent = float(goal.row_extent[-1])
     flat_slopes = np.abs(eigenvectors[:, is_flat].T @ gradient[is_free])
-    flat_gap = float(np.sum(flat_slopes / extent + 2.0 * eigenvalues[is_flat] / extent**2))
+    flat_gap = float(
+        np.sum(flat_slopes / intercept_extent + 2.0 * eigenvalues[is_flat] / intercept_extent**2)
+    )
 
     # 2. In the other directions of the intercepts, the Newton decrement bounds the gain.
     curvatures = eigenvalues[~is_flat]
     whitening = eigenvectors[:, ~is_flat] / np.sqrt(curvatures)
     intercept_slope = whitening.T @ gradient[is_free]
-    M = goal.self_concordance * extent / float(np.sqrt(curvatures[0]))
+    M = goal.self_concordance * intercept_extent / float(np.sqrt(curvatures[0]))
     scaled_decrement = M * float(np.linalg.norm(intercept_slope))
     if not scaled_decrement < 1.0:
         return np.inf
@@ -368,8 +377,8 @@ def penalized_gap(evaluation: Evaluation, goal: Goal) -> float:
     row_norm = float(np.linalg.norm(goal.row_extent[:-1] / penalty_root[: n_terms - 1]))
     sensitivity = float(np.linalg.norm(coupling)) / M + goal.self_concordance * row_norm / M**2
     distance = -float(np.log1p(-scaled_decrement))
-    error = sensitivity * _bound_exp_remainder(distance)
-    gradient_norm = float(np.linalg.norm(predicted_gradient)) + error
+    prediction_error = sensitivity * _bound_exp_remainder(distance)
+    gradient_norm = float(np.linalg.norm(predicted_gradient)) + prediction_error
     return intercept_gap + 0.5 * gradient_norm**2 + flat_gap
 
 
@@ -400,7 +409,8 @@ def self_concordant_gaps(a: float) -> tuple[float, float]:
 def bound_row_square(goal: Goal) -> float:
     """Bound the squared norm of any row, after scaling each feature to the range [-1, 1].
 
-    Each stored value adds at most 1. The zeros of a sparse row add what centering turns them into.
+    Each stored value adds at most 1. The zeros of a sparse row count too, because centering gives
+    them the magnitude `goal.implied_extent`.
     """
     n_terms = len(goal.row_extent)
     extent = np.where(goal.row_extent > 0.0, goal.row_extent, np.inf)
@@ -416,8 +426,9 @@ def bound_score_change(
 ) -> float:
     """Bound how much the step `direction`, shape (K * q,), can change a row's raw predictions.
 
-    The change is measured by the Euclidean norm over the K outputs. See `Goal` for the other
-    arguments.
+    The change is measured by the Euclidean norm over the K outputs. `row_extent` bounds the
+    absolute values in each column. A sparse row stores at most `n_stored` values, and centering
+    gives its zeros the magnitudes `implied_extent`.
     """
     moves = np.abs(direction).reshape(-1, len(row_extent))
     if n_stored is None or n_stored >= len(row_extent):
@@ -563,6 +574,7 @@ def bound_least_eigenvalue(hessian: Array, extent: Array, null: Array | None = N
     try:
         factor = scipy.linalg.cholesky(scaled, lower=True)
         least = 0.9 * estimate_least_eigenvalue(factor, np.ones(len(scaled)))
+        # This raises unless `least` is below all eigenvalues.
         scipy.linalg.cholesky(scaled - least * np.eye(len(scaled)), lower=True)
     except scipy.linalg.LinAlgError:
         least = float(scipy.linalg.eigvalsh(scaled, subset_by_index=[0, 0])[0])

@@ -71,7 +71,7 @@ class GapCertificate(Optimizer[GapCertificateState]):
             # The objective has overflowed, so go most of the way back to the last point.
             nearer = state.offset - 0.7 * (state.offset - state.offsets[-1])
             return replace(state, offset=nearer, radius=0.3 * state.radius)
-        new_slopes = self.free @ evaluation.gradient
+        new_slopes = self.free @ evaluation.gradient  # along each unpenalized direction
         if not state.is_evaluated:
             # In solver coordinates the curvature is at most about 1, so the minimum along the free
             # directions is at least about ``norm(new_slopes)`` away. Start at twice that distance.
@@ -97,6 +97,7 @@ class GapCertificate(Optimizer[GapCertificateState]):
 
         If that takes too many points, the optimizer reports convergence without a bound.
         """
+        # The rows of `free` are the unpenalized directions.
         slopes_by_point = state.gradients @ self.free.T
         weights = _minimize_mean(slopes_by_point)
         mean_slope = weights @ slopes_by_point
@@ -107,6 +108,7 @@ class GapCertificate(Optimizer[GapCertificateState]):
         max_points = 20 + 10 * len(self.free)
         if is_flat or len(slopes_by_point) >= max_points:
             return self.goal.check(state, is_exact=True)
+        # Look downhill of the weighted mean point for a gradient that cancels the mean slope.
         mean_offset = weights @ state.offsets
         next_offset = mean_offset - state.radius * mean_slope / norm
         return replace(state, slopes=mean_slope, offset=next_offset)
@@ -119,10 +121,10 @@ class GapCertificate(Optimizer[GapCertificateState]):
         """
         tangents_at_point = state.values - np.einsum("ij,ij->i", slopes, state.offsets)
         gap = max(state.value - float(weights @ tangents_at_point), 0.0)
-        is_free = self.free.any(axis=0)
+        is_unpenalized = self.free.any(axis=0)
         gap += bound_decrease(
             state.point,
-            gradient=np.where(is_free, 0.0, weights @ state.gradients),
+            gradient=np.where(is_unpenalized, 0.0, weights @ state.gradients),
             l1_weights=self.l1_weights,
             convexity=self.goal.convexity,
             ceiling=state.value,

@@ -58,6 +58,7 @@ class GradientDescent(Optimizer[GradientDescentState]):
 
     def tell(self, state: GradientDescentState, evaluation: Evaluation) -> GradientDescentState:
         """Accept the trial point and choose the next step size, or backtrack."""
+        # The search is non-monotone: a step need only improve on the worst recent objective.
         ceiling = float(state.recent.max(initial=-np.inf))
         if (shorter := backtrack(state, evaluation.value, ceiling)) is not None:
             return shorter

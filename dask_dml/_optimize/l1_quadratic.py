@@ -82,6 +82,7 @@ def least_subgradient(
     """
     if negative_weights is None:
         negative_weights = l1_weights
+    # At zero, the penalty cancels as much of the gradient as its weights allow.
     at_zero = gradient - np.clip(gradient, -l1_weights, negative_weights)
     return np.where(point != 0.0, gradient + l1_weights * np.sign(point), at_zero)
 
@@ -113,6 +114,7 @@ def minimize_model(
         working = np.flatnonzero(is_working)
         if len(working):
             point[working] = _minimize_working_set(model.restrict(working), point[working])
+            # This is the full gradient, since `point` is zero outside the working set.
             gradient = point[working] @ hessian[working] + linear
 
         excess = excess_over_weights(gradient, l1_weights, negative_weights)
@@ -135,7 +137,7 @@ def _minimize_working_set(model: _L1Quadratic, start: Array) -> Array:
     for _ in range(_MAX_SOLVES):
         gradient = model.gradient(point)
         for _ in range(_MAX_SWEEPS):
-            largest_change = _sweep(model, point, gradient)
+            largest_change = _sweep(model, point, gradient)  # updates both arrays in place
             if largest_change <= _SWEEP_RTOL * float(np.max(diagonal_root * np.abs(point))):
                 break
         if last_solution is not None and np.array_equal(np.sign(last_solution), np.sign(point)):

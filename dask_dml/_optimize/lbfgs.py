@@ -50,7 +50,8 @@ def _check_stopping(goal: Goal, state: W, obstacle: str = "") -> W:
     value = state.value
     gradient = state.gradient
     expected_decrease = state.predicted_decrease
-    is_exact = state.n_idle > PATIENCE or is_gap_certified(value, gradient, expected_decrease, goal)
+    has_stopped_improving = state.n_idle > PATIENCE
+    is_exact = has_stopped_improving or is_gap_certified(value, gradient, expected_decrease, goal)
     state = replace(state, gap=gradient_gap(value, gradient, goal))
     return goal.check(state, expected_decrease, state.size, is_exact=is_exact, obstacle=obstacle)
 
@@ -88,7 +89,8 @@ class LBFGS(Optimizer[WolfeState]):
             state, evaluation = minimize_quadratic_on_line(state, evaluation)
         if (retry := continue_line_search(state, evaluation)) is not None:
             has_given_up = bool(retry.reason)
-            if has_given_up and state.fraction < 1.0:
+            is_on_subsample = state.fraction < 1.0
+            if has_given_up and is_on_subsample:
                 return self._start_next_stage(state)
             return retry
         return self._choose_direction(state.accept_pair(evaluation, state.step * state.direction))
@@ -108,13 +110,15 @@ class LBFGS(Optimizer[WolfeState]):
 
         state = state.start_line(state.compute_direction(apply_initial))
         obstacle = ILL_CONDITIONED if self._is_ill_conditioned(state) else ""
-        if state.fraction == 1.0:
+        has_all_rows = state.fraction == 1.0
+        if has_all_rows:
             return _check_stopping(self.goal, state, obstacle)
         if not obstacle and self._is_subsample_solved(state):
             return self._start_next_stage(state)
         return self.goal.check(state, obstacle=obstacle)
 
     def _is_subsample_solved(self, state: WolfeState) -> bool:
+        """Whether further steps on this subsample would gain less than its sampling noise."""
         if is_negligible(state.size, state.predicted_decrease):
             return True
         needs_condition_number = np.isfinite(self.max_condition)
@@ -137,14 +141,17 @@ class LBFGS(Optimizer[WolfeState]):
             return gradient
         # Each output gets a row, with its intercept last. `offsets` are the scaled feature means.
         step = gradient.reshape(-1, len(offsets) + 1).copy()
+        # Convert the gradient to that of centered features, and then the step's intercept back.
         step[:, :-1] -= step[:, -1:] * offsets
         step[:, -1] -= step[:, :-1] @ offsets
         return step.ravel()
 
     def _start_next_stage(self, state: WolfeState) -> WolfeState:
+        """Continue from the same point with a larger fraction of the rows."""
         # Keep the L-BFGS history, because a larger sample has about the same Hessian.
         fraction = state.next_fraction(self.fractions)
         zero = np.zeros_like(state.point)
+        # An infinite value and a zero direction make the next round evaluate this point again.
         return replace(state, fraction=fraction, value=np.inf, direction=zero, n_trials=0)
 
     def _is_ill_conditioned(self, state: WolfeState) -> bool:
@@ -160,6 +167,7 @@ class LBFGS(Optimizer[WolfeState]):
         products = np.einsum("ij,ij->i", steps, changes)
         least = products / np.einsum("ij,ij->i", steps, steps)
         largest = np.einsum("ij,ij->i", changes, changes) / products
+        # The estimate grows with more steps, so the last stage, on all rows, gets some slack.
         allowance = _CONDITION_SLACK if state.fraction == 1.0 else 1.0
         return bool(largest.max() / least.min() > allowance * self.max_condition)
 
@@ -268,12 +276,14 @@ class BlockNewton(Optimizer[BlockNewtonState]):
         """
 
         def precondition(alpha: Array, vector: Array) -> Array:
-            # Only the workers can apply the preconditioner. It is linear, so combine their results.
+            # Only the workers can apply the preconditioner. But it is linear, and `vector` is
+            # `gradient - alpha @ changes`, so combine their results for those in the same way.
             vector = cast("Array", state.preconditioned) - alpha @ state.preconditioned_changes
             if not len(alpha):  # The history has no step yet.
                 return vector
             gradient_change = state.changes[-1]
             squared_norm = float(gradient_change @ state.preconditioned_changes[-1])
+            # Scale the result to match the curvature along the last step.
             return vector * (float(state.steps[-1] @ gradient_change) / squared_norm)
 
         state = state.start_line(state.compute_direction(precondition))
@@ -295,6 +305,8 @@ class BlockNewton(Optimizer[BlockNewtonState]):
         if self.goal.is_quadratic:
             return False
         expected_decrease = state.predicted_decrease
+        # Lengths are in the Hessian norm, so their squares are comparable with the objective.
+        # `traveled` and `quality` describe the steps since the preconditioner was computed.
         next_step_length = float(np.sqrt(max(2.0 * expected_decrease, 0.0)))
         is_outdated = (state.traveled + next_step_length) ** 2 > 0.1 * abs(state.value)
         has_predicted_well = state.quality >= 0.5

@@ -48,6 +48,7 @@ class Newton(Optimizer[LineState]):
         accepted = state.accept(point, value, gap=newton.gap)
         accepted = accepted.with_direction(newton.direction, slope, full_step(value, slope))
         if self._is_last_step(newton, value):
+            # Take the step now and predict its objective, which saves a pass over the data.
             accepted = replace(
                 accepted,
                 point=point + newton.direction,
@@ -142,8 +143,10 @@ class SampleNewton(Newton):
         sampled = self._to_subsample_objective(state.trial, evaluation)
         # A gap on the subsample says nothing about all rows, so it is discarded.
         updated = replace(super().tell(state, sampled), gap=np.nan)
-        if not updated.reason:
-            updated = self.goal.check(updated, updated.predicted_decrease, updated.value)
+        if not updated.reason:  # `Newton` would go on, but the next step may gain too little.
+            updated = self.goal.check(
+                updated, remaining=updated.predicted_decrease, size=updated.value
+            )
             if not updated.reason:
                 return updated
             # Take the last step without evaluating it.
@@ -152,7 +155,11 @@ class SampleNewton(Newton):
         return replace(updated, value=evaluation.value, reason=check_convergence(is_exact=True))
 
     def _to_subsample_objective(self, point: Array, evaluation: Evaluation) -> Evaluation:
-        """Undo the scaling to all rows, and raise the L2 penalty to `goal.convexity`."""
+        """Convert an estimate of the objective on all rows to the subsample's own objective.
+
+        Multiplying by `fraction` gives the subsample's loss, but also shrinks the L2 penalty. An
+        extra ridge then raises the penalty to `goal.convexity`.
+        """
         assert evaluation.hessian is not None
         extra_ridge = self.goal.convexity - self.fraction * self.penalty
         return Evaluation(

@@ -75,8 +75,8 @@ class ProximalLBFGS(Optimizer[QuasiNewtonState]):
         # `bound` ignores the unpenalized coordinates. If there are any, `GapCertificate` later adds
         # their contribution to the bound, so aim for only half of the tolerance here.
         tol_factor = 0.5 if has_unpenalized else 1.0
-        is_exact = state.n_idle > PATIENCE or slope >= 0.0
-        return self.goal.check(state, bound, tol_factor, is_exact=is_exact)
+        cannot_improve = state.n_idle > PATIENCE or slope >= 0.0
+        return self.goal.check(state, remaining=bound, size=tol_factor, is_exact=cannot_improve)
 
     @property
     def _is_unpenalized(self) -> NDArray[np.bool_]:
@@ -103,20 +103,20 @@ class ProximalLBFGS(Optimizer[QuasiNewtonState]):
         steps = state.steps
         changes = state.changes
         diagonal = np.ones_like(point)
-        products = np.einsum("ij,ij->i", steps, changes)
+        curvatures = np.einsum("ij,ij->i", steps, changes)
         if len(steps):
             # The usual scaling y^T y / s^T y, with a separate y^T y for the active coordinates.
             is_active = (point != 0.0) | (self.l1_weights == 0.0)
             last_change = changes[-1]
-            last_product = float(steps[-1] @ changes[-1])
-            diagonal[:] = float(last_change @ last_change) / last_product
+            last_curvature = float(steps[-1] @ changes[-1])
+            diagonal[:] = float(last_change @ last_change) / last_curvature
             active_change = last_change[is_active]
             if np.any(active_change != 0.0):
-                diagonal[is_active] = float(active_change @ active_change) / last_product
+                diagonal[is_active] = float(active_change @ active_change) / last_curvature
         # Normalize each L-BFGS pair (step s, gradient change y) to s^T y = 1. Otherwise, pairs of
         # very different lengths would make the matrix `middle` ill-conditioned.
-        S = steps / np.sqrt(products)[:, None]
-        Y = changes / np.sqrt(products)[:, None]
+        S = steps / np.sqrt(curvatures)[:, None]
+        Y = changes / np.sqrt(curvatures)[:, None]
         lower = np.tril(S @ Y.T, -1)
         scaled_steps = S * diagonal
         middle = np.block([[scaled_steps @ S.T, lower], [lower.T, -np.eye(len(S))]])
@@ -172,6 +172,7 @@ def minimize_compact_model(
     tol = _INNER_RTOL * float(np.linalg.norm(subgradient))
 
     def propose_points() -> Iterator[Array]:
+        """Yield candidates for the next point, from the loop's current `point` and gradients."""
         yield from _propose_newton_points(hessian, point, subgradient, l1_weights)
         # The last resort is a proximal gradient step, which always gives a decrease up to rounding.
         yield soft_threshold(point - gradient / lipschitz, l1_weights / lipschitz)
@@ -200,7 +201,11 @@ def minimize_compact_model(
 def _propose_newton_points(
     hessian: CompactHessian, point: Array, subgradient: Array, l1_weights: Array
 ) -> Iterator[Array]:
-    """Yield the ends of ever shorter Newton steps, with zeros where the sign would be wrong."""
+    """Yield the trial points of a backtracking search along the Newton direction.
+
+    A penalized coordinate may not cross zero, and may leave zero only downhill. If it would do
+    otherwise, it is set to zero.
+    """
     active = np.flatnonzero((point != 0.0) | (subgradient != 0.0) | (l1_weights == 0.0))
     current = point[active]
     allowed_signs = np.where(current != 0.0, np.sign(current), -np.sign(subgradient[active]))

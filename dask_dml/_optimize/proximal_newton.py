@@ -109,6 +109,7 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
             # to the L1 weights keeps most of these features out of the active set.
             margin = float(np.sqrt(2.0 * abs(evaluation.value) / self._n_sampled(state)))
             state = replace(state, margin=margin)
+        # `evaluation.value` includes the L1 penalty, but not the part that the margin adds.
         extra_weights = self._l1_with_margin(state) - self.l1_weights
         value = evaluation.value + float(extra_weights @ np.abs(point))
         if (shorter := backtrack(state, value)) is not None:
@@ -132,6 +133,7 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
         """
         has_all_rows = state.fraction == 1.0
         active = self._coordinates(state.terms)
+        # `state.slope` is still that of the previous step.
         was_stationary = is_negligible(state.value, -state.slope)
 
         minimum = self._minimize_on_active_set(state, evaluation)
@@ -139,12 +141,14 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
         slope = float(evaluation.gradient @ direction)
         slope += l1_change(self._l1_with_margin(state), state.point, minimum)
         state = state.with_direction(direction, slope)
-        if self.goal.is_quadratic and has_all_rows and len(active) == len(minimum):
+        are_all_active = len(active) == len(minimum)
+        if self.goal.is_quadratic and has_all_rows and are_all_active:
+            # The quadratic model is then the objective itself, so `minimum` is the solution.
             return self._finish(state, evaluation, minimum)
 
         state, is_growing = self._update_active_set(state, evaluation, minimum, uncertified)
         if is_growing:
-            return self.goal.check(state)
+            return self.goal.check(state)  # Only `max_iter` can stop the fit here.
         if not has_all_rows:
             return self._end_stage_if_solved(state, minimum)
         # If a coordinate's gradient equals its L1 weight, its optimality can only be proven very
@@ -177,7 +181,8 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
         """Return the state with its next active set, and whether the last one was too small.
 
         `minimum` is where the next step ends. A quadratic objective keeps an active set that is
-        large enough, so that its Hessian can be cached.
+        large enough, so that its Hessian can be cached. Unless `is_screened` is set, all
+        coordinates are always active.
         """
         l1_weights = self._l1_with_margin(state)
         excess = excess_over_weights(
@@ -204,11 +209,14 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
     def _end_stage_if_solved(
         self, state: ProximalNewtonState, minimum: Array
     ) -> ProximalNewtonState:
-        """Start the next stage at `minimum` if the subsample is solved accurately enough."""
+        """Restart from the point `minimum` with more rows, once this subsample is solved."""
         state = self.goal.check(state)
         n_nonzero = max(int(np.count_nonzero(minimum)), 1)
         tol = subsample_tolerance(n_nonzero, self._n_sampled(state))
-        if state.reason or -state.slope > tol * abs(state.value):
+        if state.reason:
+            return state
+        can_still_improve = -state.slope > tol * abs(state.value)
+        if can_still_improve:
             return state
         fraction = state.next_fraction(self.fractions)
         return replace(self.start(minimum), n_iter=state.n_iter + 1, fraction=fraction)
@@ -274,7 +282,8 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
         subgradient = least_subgradient(
             point, evaluation.gradient, self.l1_weights, negative_weights
         )
-        is_moving = (point != 0.0) | (subgradient != 0.0) | (negative_weights == 0.0)
+        is_unpenalized = negative_weights == 0.0
+        is_moving = (point != 0.0) | (subgradient != 0.0) | is_unpenalized
         moving = np.flatnonzero(is_moving[active])  # positions within `active`
         gap = 0.0
         decrement2 = 0.0
@@ -307,6 +316,7 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
         if is_tight[active].any():
             uncertified[active] &= ~is_tight[active]
             gap += _TIGHT * abs(evaluation.value)
+        # The Newton step brings the gradients of the moving coordinates to their L1 weights.
         uncertified[active[moving]] = False
         return gap, uncertified
 
@@ -317,8 +327,10 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
 
         `is_candidate` marks the candidates for the set. `excess` is the amount by which each
         gradient entry exceeds its L1 weight. Candidates with the largest excess are added first.
+        `minimum` holds the coefficients at the end of the next step.
         """
-        is_active = (minimum != 0.0) | (self._negative_weights == 0.0)
+        is_unpenalized = self._negative_weights == 0.0
+        is_active = (minimum != 0.0) | is_unpenalized
         candidates = np.flatnonzero(is_candidate & ~is_active)
         max_joining = max(_MIN_JOINING, 2 * int(np.count_nonzero(is_active)))
         is_active[select_worst(candidates, excess, max_joining)] = True
@@ -326,7 +338,12 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
 
 
 def _gap_per_decrement2(change: float) -> float:
-    """Bound the gap in units of the squared Newton decrement; see `contracted_gap` for `change`."""
+    """Return a factor that turns the squared Newton decrement into a bound on the gap.
+
+    `change` measures how far the objective is from a quadratic: along the Newton step, its Hessian
+    changes by a factor of at most ``exp(change)``. The result is 1/2 for a quadratic, and inf if
+    `change` is 1 or more.
+    """
     if change < 1e-6:  # The closed form suffers from cancellation here.
         return 0.5 * (1.0 + change)
     gap, _ = self_concordant_gaps(change)

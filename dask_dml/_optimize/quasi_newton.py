@@ -90,7 +90,8 @@ class QuasiNewtonState(LineState):
         step's decrease is below the objective's rounding error, as happens near the optimum. Even
         then, `remaining` can show progress, because it is computed from the gradient.
         """
-        has_halved = remaining < 0.5 * self.remaining
+        remaining_at_last_progress = self.remaining
+        has_halved = remaining < 0.5 * remaining_at_last_progress
         if is_noise and not has_halved:
             return replace(self, n_idle=self.n_idle + 1)
         return replace(self, n_idle=0, remaining=remaining)
