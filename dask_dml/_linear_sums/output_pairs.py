@@ -15,7 +15,8 @@ def output_pairs(n_outputs: int, is_coupled: bool) -> list[tuple[int, int]]:
     """List the pairs of outputs that each need their own Gram matrix.
 
     If the loss treats its outputs independently, these are the pairs (k, k). If it couples them, as
-    the multinomial loss does, they are the pairs (k, j) with j < k; `add_pair` explains why.
+    the multinomial loss does, they are the pairs (k, j) with j < k. The diagonal blocks are then
+    sums of those; see `add_pair`.
     """
     if not is_coupled:
         return [(k, k) for k in range(n_outputs)]
@@ -25,7 +26,8 @@ def output_pairs(n_outputs: int, is_coupled: bool) -> list[tuple[int, int]]:
 def iterate_pairs(terms: LossTerms) -> Iterator[tuple[int, int, Array]]:
     """Yield ``(k, j, weights)`` for each pair of outputs that needs a Gram matrix.
 
-    `weights` holds each sample's weight in that Gram matrix; see `add_pair`.
+    `weights` holds each sample's weight in that Gram matrix. For independent outputs it is the
+    second derivative. For a coupled Hessian ``diag(d) - u u^T`` it is ``u_k u_j``; see `add_pair`.
 
     Nothing is yielded if `terms` has no second derivatives.
     """

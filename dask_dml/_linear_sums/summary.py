@@ -75,6 +75,7 @@ class JointMoments(Moments):
         n_terms = request.theta.shape[1]
         coef = request.theta[0, :n_columns]
         intercept = request.theta[0, n_columns:].sum()  # 0 if there is none
+        # In `mean` and `scatter`, the last index is the target.
         feature_means = self.mean[:-1] - request.center
         mean_residual = float(coef @ feature_means + intercept - self.mean[-1])
         # The centered residuals times each centered feature and, last, times the centered target.
@@ -130,6 +131,7 @@ def block_moments(
         is_first_target = column == n_columns  # All targets have the same Gram matrix.
         request = Request(SquaredLoss(), theta, feature_center, order=2 if is_first_target else 1)
         sums = block_statistics(request, X, y, weight)
+        # The last index of `gram` and `gradient` is the column of ones, which gives plain sums.
         if sums.gram is not None:
             total_weight = float(sums.gram[-1, -1])
             products[:n_columns, :n_columns] = sums.gram[:-1, :-1]
@@ -213,6 +215,7 @@ class LinearDataSummaryQuery(DataSummaryQuery):
         return self.sample_fraction == 0.0
 
     def __call__(self, block: Block) -> LinearDataSummary:
+        """Summarize a block, adding a subsample, moments or column predecessors if asked to."""
         summary = self.finish(super().__call__(block))
         weight = aligned_weight(block.sample_weight)
         if self.sample_fraction > 0.0:

@@ -130,6 +130,7 @@ class _LossEvaluator:
             return LossTerms(
                 losses, gradients.T, hessian=None, coupling=None, width_column=width_column
             )
+        # A coupled kernel stores the probabilities p, and its Hessian is diag(p) - outer(p, p).
         coupling = hessians.T if loss.is_coupled else None
         return LossTerms(
             losses, gradients.T, hessian=hessians.T, coupling=coupling, width_column=width_column
@@ -158,13 +159,14 @@ def _squared(raw_prediction: Array, target: Array, parameters: Array, terms: Ter
 
 
 def _logistic(raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays) -> None:
+    """Evaluate the loss ``log(1 + tail) + max(-margin, 0)``, with tail = exp(-|margin|)."""
     losses, gradients, hessians = terms
     # Writing the loss in terms of the margin avoids cancellation for samples that are classified
     # correctly with high confidence.
     for i in range(len(target)):
         losses[i] = exp(-abs(raw_prediction[0, i]))  # Kept here until the next loop.
     for i in range(len(target)):
-        sign = 1.0 - 2.0 * target[i]
+        sign = 1.0 - 2.0 * target[i]  # +1 for class 0, and -1 for class 1
         neg_margin = sign * raw_prediction[0, i]
         tail = losses[i]
         # Division is slow, so one reciprocal provides both 1 / (1 + tail) and 1 / (2 + tail). The
@@ -185,13 +187,15 @@ def _multinomial(
     """Evaluate the softmax loss, relative to the highest raw prediction of each sample.
 
     The inner loops run over the samples and have no branches, so that they are vectorized.
+
+    ``hessians`` first holds the exponentials, and ends up with the class probabilities.
     """
     losses, gradients, hessians = terms
     n_outputs = len(raw_prediction)
     n_rows = len(target)
     top = raw_prediction[0, :n_rows].copy()
     top_class = np.zeros(n_rows)
-    at_target = np.zeros(n_rows)
+    shifted_at_target = np.zeros(n_rows)
     for k in range(1, n_outputs):
         for i in range(n_rows):
             value = raw_prediction[k, i]
@@ -210,13 +214,13 @@ def _multinomial(
             exponential = exp(shifted)
             hessians[k, i] = exponential
             rest[i] += 0.0 if top_class[i] == float(k) else exponential
-            at_target[i] = shifted if target[i] == float(k) else at_target[i]
+            shifted_at_target[i] = shifted if target[i] == float(k) else shifted_at_target[i]
 
     # Both arrays are reused, to save two allocations.
     inverse_sum = rest
-    p_other_classes = at_target
+    p_other_classes = shifted_at_target
     for i in range(n_rows):
-        losses[i] = log1p(rest[i]) - at_target[i]
+        losses[i] = log1p(rest[i]) - shifted_at_target[i]
         inverse_sum[i] = 1.0 / (1.0 + rest[i])
         p_other_classes[i] = 0.0
     for k in range(n_outputs):
@@ -253,7 +257,11 @@ def _gamma(raw_prediction: Array, target: Array, parameters: Array, terms: TermA
 
 
 def _tweedie(raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays) -> None:
-    """Evaluate half the Tweedie deviance: a term that rises with z, and one that falls."""
+    """Evaluate half the Tweedie deviance, for the log of the predicted mean, z.
+
+    One term rises with z and one falls. Subtracting their minimum gives an exact prediction the
+    loss 0.
+    """
     losses, gradients, hessians = terms
     (power,) = parameters
     two_minus_p = 2.0 - power

@@ -40,5 +40,6 @@ class BufferPool:
             memory = np.empty(max(n_bytes, _MIN_BUFFER_BYTES), np.uint8).data
         array = np.frombuffer(memory, dtype, n_items)
         if len(memory) <= _MAX_POOLED_BYTES:
+            # The memory returns to the pool once the array and all its views are gone.
             weakref.finalize(array, self._free.append, memory)
         return array.reshape(shape)

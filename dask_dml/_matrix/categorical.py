@@ -139,8 +139,9 @@ class CategoricalBlock:
         return ""
 
     def _reduce_codes(self, extreme: np.ufunc) -> NDArray[np.int32]:
-        """Reduce each feature's codes with ``extreme``, `np.minimum` or `np.maximum`, to (c,)."""
-        # NumPy reduces a few long rows much faster than many short ones, so we reshape first.
+        """Return each feature's lowest or highest code, for `np.minimum` or `np.maximum`."""
+        # NumPy reduces a few long rows much faster than many short ones. So join every `_BUNDLE`
+        # rows into one, reduce those, and then reduce the result along with the leftover rows.
         n_bundled = len(self) - len(self) % _BUNDLE
         candidates = self.codes[n_bundled:]
         if n_bundled:
@@ -162,7 +163,7 @@ class CodedMatrix(scipy.sparse.csr_matrix):  # XGBoost and LightGBM do not accep
             super().__init__(values, *args, **options)
             return
         super().__init__(values.shape)
-        del self.data, self.indices, self.indptr
+        del self.data, self.indices, self.indptr  # `__getattr__` builds them on first use.
         self.block = values
 
     def __getattr__(self, name: str) -> Any:
@@ -180,7 +181,8 @@ class CodedMatrix(scipy.sparse.csr_matrix):  # XGBoost and LightGBM do not accep
         rows, *columns = key if isinstance(key, tuple) else (key,)
         takes_all_columns = columns in ([], [slice(None)])
         is_single_row = isinstance(rows, int | np.integer)
-        if "block" in vars(self) and takes_all_columns and not is_single_row:
+        has_codes = "block" in vars(self)  # not if SciPy built this matrix from CSR arrays
+        if has_codes and takes_all_columns and not is_single_row:
             return CodedMatrix(self.block[rows])
         return super().__getitem__(key)
 

@@ -22,6 +22,7 @@ def compute_predecessors(X: BlockMatrix) -> NDArray[np.intp]:
     to share a row.
     """
     if isinstance(X, CategoricalBlock):
+        # The predecessor is the column just before the first column of the same feature.
         group_starts = np.append(np.arange(X.numbers.shape[1]), np.repeat(X.offsets, X.sizes))
         return group_starts.astype(np.intp) - 1
     rows = as_csr(X)
@@ -58,15 +59,19 @@ def merge_columns(X: BlockMatrix, destinations: NDArray[np.intp]) -> Csr | Categ
     if isinstance(X, CategoricalBlock):
         return _merge_categories(X, destinations)
     rows = as_csr(X)
-    indices = destinations.astype(rows.indices.dtype)[rows.indices]
-    kept = np.flatnonzero(indices != NO_COLUMN)
-    indptr = np.searchsorted(kept, rows.indptr).astype(indices.dtype)
+    new_columns = destinations.astype(rows.indices.dtype)[rows.indices]
+    kept = np.flatnonzero(new_columns != NO_COLUMN)
+    # A row's new start is the number of kept values before its old start.
+    indptr = np.searchsorted(kept, rows.indptr).astype(new_columns.dtype)
     shape = X.shape[0], int(destinations.max()) + 1
-    return scipy.sparse.csr_array((rows.data[kept], indices[kept], indptr), shape)
+    return scipy.sparse.csr_array((rows.data[kept], new_columns[kept], indptr), shape)
 
 
 def _merge_categories(X: CategoricalBlock, destinations: NDArray[np.intp]) -> CategoricalBlock:
-    """Do `merge_columns` by renumbering the codes. Numeric columns are only kept or dropped."""
+    """Move each one-hot column j to ``destinations[j]``, by renumbering the category codes.
+
+    A column whose destination is `NO_COLUMN` is dropped. Numeric columns are never merged.
+    """
     kept_numeric = np.flatnonzero(destinations[: X.numbers.shape[1]] != NO_COLUMN)
     codes = np.empty(X.codes.shape, np.int32)
     sizes: list[int] = []

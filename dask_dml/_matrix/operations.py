@@ -78,7 +78,7 @@ def take_rows(X: BlockMatrix, indices: NDArray[np.intp]) -> BlockMatrix:
     """Select rows by index."""
     if not isinstance(X, np.ndarray):
         return X[indices]
-    # numpy.take is faster than indexing, except that it first copies any other kind of array.
+    # numpy.take is faster than indexing, but would copy all of an unaligned or strided X first.
     if X.flags.aligned and X.flags.c_contiguous:
         return np.take(X, indices, axis=0)
     return np.ascontiguousarray(X[indices])
@@ -343,10 +343,12 @@ def split_center(rows: ImplicitRows, center: Array) -> tuple[Array, Array]:
 def score_parts(
     rows: RowsT, theta: Array, shift: Array, center: Array
 ) -> Iterator[tuple[slice, RowsT, Array]]:
-    """Yield (row slice, rows, raw predictions) for each batch of rows; see `score_blocks`.
+    """Yield (row slice, rows, raw predictions) for each batch of sparse or categorical rows.
 
-    ``shift`` and ``center`` are the two results of `split_center`. Each batch overwrites the
-    predictions of the one before.
+    Each row of ``theta`` is a linear model of the centered columns, with an optional intercept
+    last. The centering has two parts: ``shift`` is subtracted from the stored values, and
+    ``center`` is folded into the intercept. Each batch overwrites the predictions of the one
+    before.
     """
     n_columns = rows.shape[1]
     coef = np.ascontiguousarray(theta[:, :n_columns].T)
@@ -365,8 +367,8 @@ def scratch_rows(n_terms: int) -> int:
     The result is a power of two.
     """
     rows = _SCRATCH_BYTES // (8 * max(n_terms, 1))
-    exponent = max(rows.bit_length() - 1, 0)
-    return max(_MIN_SCRATCH_ROWS, 1 << exponent)
+    floor_log2 = max(rows.bit_length() - 1, 0)
+    return max(_MIN_SCRATCH_ROWS, 1 << floor_log2)
 
 
 def design_blocks(X: BlockMatrix, n_terms: int, center: Array | None) -> Iterator[Array]:

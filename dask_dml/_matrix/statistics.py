@@ -323,6 +323,7 @@ def value_statistics(values: Array) -> ColumnStatistics:
         nan_filled = _fill(values.copy(), non_finite, np.nan)
     minimum = np.fmin.reduce(nan_filled, axis=-1, initial=np.inf)
     maximum = np.fmax.reduce(nan_filled, axis=-1, initial=-np.inf)
+    # `_fill` works in place. If there is anything to fill, `nan_filled` is our own copy.
     zero_filled = _fill(nan_filled, non_finite, 0.0)
     divisor = np.maximum(n_finite, 1)
     # The squares may overflow or underflow. `ColumnStatistics.deviation` handles both cases.
@@ -368,8 +369,8 @@ def _sparse_statistics(X: Csr) -> ColumnStatistics:
     divisor = np.maximum(n_finite, 1)
     with np.errstate(over="ignore", invalid="ignore"):
         mean = np.bincount(columns, values, n_columns) / divisor
-        mean = np.where(minimum == maximum, minimum, mean)
-        values -= mean[columns]
+        mean = np.where(minimum == maximum, minimum, mean)  # exact for constant columns
+        values -= mean[columns]  # From here on, these are the deviations.
         # `bincount` sums sequentially and is less accurate than `sum`, so we correct the mean.
         correction = np.bincount(columns, values, n_columns) / divisor
         squares = np.bincount(columns, values**2, n_columns)
@@ -419,19 +420,21 @@ def compute_quantiles(X: Any, probabilities: Array) -> Quantiles:
     n_counted_rows = np.full(n_columns, n_rows)
     if isinstance(X, CategoricalBlock):
         n_missing = (X.codes == NO_CATEGORY).sum(axis=0)
-        n_counted_rows[X.numbers.shape[1] :] -= np.repeat(n_missing, X.sizes)
+        first_one_hot = X.numbers.shape[1]
+        n_counted_rows[first_one_hot:] -= np.repeat(n_missing, X.sizes)
         X = X.to_csr()
     rows = scipy.sparse.csr_array(X)
     is_number = ~np.isnan(rows.data)
     values = rows.data[is_number]
     columns = rows.indices[is_number]
     order = np.lexsort((values, columns))
-    n_stored = np.bincount(columns, minlength=n_columns)
-    column_starts = np.cumsum(n_stored) - n_stored
+    n_stored_numbers = np.bincount(columns, minlength=n_columns)
+    column_starts = np.cumsum(n_stored_numbers) - n_stored_numbers
     # In sorted order, the implicit zeros lie between the negative and the positive values.
-    n_zeros = n_counted_rows - np.bincount(rows.indices, minlength=n_columns)
+    n_stored_with_nan = np.bincount(rows.indices, minlength=n_columns)
+    n_zeros = n_counted_rows - n_stored_with_nan
     n_negative = np.bincount(columns[values < 0.0], minlength=n_columns)
-    n_values = n_stored + n_zeros
+    n_values = n_stored_numbers + n_zeros
     # We round before taking the ceiling, so that 0.07 * 100 = 7.000000000000001 gives 7, not 8.
     rank = np.ceil(np.round(probabilities[:, None] * n_values, 6)).astype(np.int64) - 1
     rank = np.maximum(rank, 0)
@@ -440,6 +443,7 @@ def compute_quantiles(X: Any, probabilities: Array) -> Quantiles:
     # One appended zero stands for all implicit zeros.
     sorted_values = np.append(values[order], 0.0)
     zero_position = len(values)
+    # A column without values may point past the end. Its quantiles become NaN below.
     position = np.where(is_zero, zero_position, np.minimum(position, zero_position))
     quantiles = sorted_values[position]
     return Quantiles(n_values, np.where(n_values > 0, quantiles, np.nan))

@@ -65,10 +65,11 @@ class _Layout(NamedTuple):
 
 @functools.cache
 def _lay_out(n_numbers: int, sizes: tuple[int, ...]) -> _Layout:
-    """Lay out the Gram sums of ``n_numbers`` numeric features and groups of these sizes.
+    """Decide where each entry of a categorical block's Gram matrix lies in a flat array.
 
-    The products among the numeric columns come first. Each category then has a strip, with its
-    products with the numeric columns and with the categories of all smaller groups.
+    ``sizes`` has the number of categories of each group, that is, categorical feature. The products
+    among the numeric columns come first. Each category then has a strip, with its products with the
+    numeric columns and with the categories of all smaller groups.
     """
     n_padded = math.ceil((n_numbers + 1) / LANES) * LANES
     n_categories = np.array(sizes, dtype=np.int64)
@@ -103,15 +104,21 @@ class CodedRows:
         return type(self)(self.numbers[rows], self.codes[rows], self.sizes)
 
     def detect_full_columns(self) -> NDArray[np.bool_]:
+        """Mark the columns that store a value in every row, as all numeric columns do."""
         is_full: NDArray[np.bool_] = np.arange(self.shape[1]) < self.numbers.shape[1]
         for offset, codes in zip(self._layout.offsets, self.codes.T, strict=True):
-            # Only the category of the first row can be in every row.
+            # Only the category of the first row can be in every row. Probing a few rows usually
+            # rules it out without a full scan.
             starts_with_category = len(codes) > 0 and codes[0] >= 0
             if starts_with_category and np.all(codes[:_PROBE_ROWS] == codes[0]):
                 is_full[offset + codes[0]] = np.all(codes == codes[0])
         return is_full
 
     def put_scores(self, shift: Array, coef: Array, constant: Array, scores: Array) -> None:
+        """Write ``X @ coef + constant`` into ``scores``.
+
+        ``shift`` is first subtracted from the stored values, unless it is empty.
+        """
         n_numbers = self.numbers.shape[1]
         if len(shift):
             # The stored value of a one-hot column is 1, so shifting it scales its coefficient.
@@ -137,19 +144,25 @@ class CodedRows:
 
     def add_moments(self, weight: Array, moments: Array, count: NDArray[np.int64]) -> None:
         """Update each column's ``moments`` and ``count``. An empty ``weight`` means all ones."""
-        n_rows, m = self.numbers.shape
-        if m:
+        n_rows, n_numbers = self.numbers.shape
+        if n_numbers:
             numeric = column_moments(self.numbers, weight if len(weight) else None)
-            moments[SUM, :m] += numeric[SUM]
-            moments[SUM_SQUARES, :m] += numeric[SUM_SQUARES]
-            np.minimum(moments[MINIMUM, :m], numeric[MINIMUM], out=moments[MINIMUM, :m])
-            np.maximum(moments[MAXIMUM, :m], numeric[MAXIMUM], out=moments[MAXIMUM, :m])
-            count[:m] += n_rows
+            moments[SUM, :n_numbers] += numeric[SUM]
+            moments[SUM_SQUARES, :n_numbers] += numeric[SUM_SQUARES]
+            np.minimum(
+                moments[MINIMUM, :n_numbers], numeric[MINIMUM], out=moments[MINIMUM, :n_numbers]
+            )
+            np.maximum(
+                moments[MAXIMUM, :n_numbers], numeric[MAXIMUM], out=moments[MAXIMUM, :n_numbers]
+            )
+            count[:n_numbers] += n_rows
         self._run(_count_codes, weight, moments[SUM], count)
         # All stored values of the one-hot columns are 1.
-        moments[SUM_SQUARES, m:] = moments[SUM, m:]
+        moments[SUM_SQUARES, n_numbers:] = moments[SUM, n_numbers:]
         for extreme in (MINIMUM, MAXIMUM):
-            moments[extreme, m:] = np.where(count[m:] > 0, 1.0, moments[extreme, m:])
+            moments[extreme, n_numbers:] = np.where(
+                count[n_numbers:] > 0, 1.0, moments[extreme, n_numbers:]
+            )
 
     @property
     def _layout(self) -> _Layout:
@@ -180,6 +193,7 @@ def build_gram(table: Array, n_numbers: int, sizes: tuple[int, ...], center: Arr
     """
     upper = _expand_gram(table, n_numbers, sizes)
     one_hot_center = np.where(np.arange(len(center)) < n_numbers, 0.0, center)
+    # A one-hot column is constant if its mean is 1, and its category has all the weight.
     column_weights = upper[:-1, -1]
     total_weight = upper[-1, -1]
     has_all_weight = column_weights >= _CONSTANT_FRACTION * total_weight
@@ -193,7 +207,11 @@ def build_gram(table: Array, n_numbers: int, sizes: tuple[int, ...], center: Arr
 
 
 def _expand_gram(table: Array, n_numbers: int, sizes: tuple[int, ...]) -> Array:
-    """Unpack the flat array of sums into the upper triangle of a (p + 1, p + 1) Gram matrix."""
+    """Unpack the flat array of sums into the upper triangle of a (p + 1, p + 1) Gram matrix.
+
+    A group is the one-hot columns of one feature. Each category has a strip in ``table``: its
+    products with the numeric columns, the intercept and the categories of the smaller groups.
+    """
     layout = _lay_out(n_numbers, sizes)
     intercept = n_numbers + sum(sizes)
     upper = np.zeros((intercept + 1, intercept + 1))
@@ -211,9 +229,11 @@ def _expand_gram(table: Array, n_numbers: int, sizes: tuple[int, ...]) -> Array:
         strips = table[start : start + n_categories * width].reshape(n_categories, width)
         upper[:n_numbers, span] = strips[:, :n_numbers].T
         upper[span, intercept] = strips[:, n_numbers]
+        # A one-hot column equals its square, so its product with itself is that with the ones.
         diagonal = np.arange(span.start, span.stop)
         upper[diagonal, diagonal] = strips[:, n_numbers]
-        # The rest of each strip holds the products with the smaller groups.
+        # The rest of each strip holds the products with the smaller groups, smallest first. A
+        # group's offset in the strip therefore equals the width of its own strips.
         for other, offset in zip(spans[rank + 1 :], layout.width[rank + 1 :], strict=True):
             products = strips[:, offset : offset + other.stop - other.start]
             if span.start < other.start:
@@ -345,14 +365,19 @@ def _add_gram(
     hessians: Array,
     table: Array,
 ) -> None:
-    """Add the rows' weighted outer products to ``table``; the module's docstring has its layout."""
+    """Add the rows' outer products, weighted by ``hessians``, to the flat array ``table``.
+
+    The products among the numeric columns come first. Each category then has a strip, with its
+    products with the numeric columns and a slot for each category of the smaller features.
+    ``shift`` is subtracted from the numeric columns, and is padded to whole SIMD vectors.
+    """
     order = layout.order
     start = layout.start
     width = layout.width
     n_rows, n_numbers = numbers.shape
     n_panels = len(shift) // LANES
     panels = _make_panels(len(shift), n_numbers)
-    scaled = _make_panels(len(shift), n_numbers)
+    weighted_panels = _make_panels(len(shift), n_numbers)
     # Unsigned indices avoid numba's check for negative indices, which would be slow in this loop.
     zero = np.uint64(0)
     one = np.uint64(1)
@@ -362,25 +387,25 @@ def _add_gram(
     for first in range(0, n_rows, _PANEL_ROWS):
         n_batch = min(_PANEL_ROWS, n_rows - first)
         _fill_panels(numbers, first, n_batch, shift=shift, panels=panels)
-        for panel in range(0, n_panels * panel_size, panel_size):
+        for panel_start in range(0, n_panels * panel_size, panel_size):
             for i in range(n_batch):
-                at = panel + i * LANES
-                store(scaled, at, splat(hessians[first + i]) * load(panels, at))
+                at = panel_start + i * LANES
+                store(weighted_panels, at, splat(hessians[first + i]) * load(panels, at))
 
         # Numeric columns times numeric columns, for the tiles of the upper triangle.
-        for g in range(n_panels):
-            for a in range(g + 1):
-                to = (a * LANES * n_panels + g) * LANES
+        for panel in range(n_panels):
+            for left_panel in range(panel + 1):
+                tile_start = (left_panel * LANES * n_panels + panel) * LANES
                 add_tile(
-                    left=scaled,
-                    left_start=a * panel_size,
+                    left=weighted_panels,
+                    left_start=left_panel * panel_size,
                     row_stride=1,
                     column_stride=LANES,
                     right=panels,
-                    right_start=g * panel_size,
+                    right_start=panel * panel_size,
                     m=n_batch,
                     out=table,
-                    out_start=to,
+                    out_start=tile_start,
                     n_panels=n_panels,
                 )
         for i in range(n_batch):
@@ -393,10 +418,10 @@ def _add_gram(
                     slots[n_present] = np.uint64(width[rank] + code)
                     n_present += one
             # Categories times numeric columns.
-            for g in range(n_panels):
-                part = load(scaled, g * panel_size + i * LANES)
+            for panel in range(n_panels):
+                part = load(weighted_panels, panel * panel_size + i * LANES)
                 for k in range(n_present):
-                    index = np.int64(strips[k]) + g * LANES
+                    index = np.int64(strips[k]) + panel * LANES
                     store(table, index, load(table, index) + part)
             # Categories times categories.
             hessian = hessians[first + i]
@@ -424,13 +449,13 @@ def _fill_panels(
     n_numbers = numbers.shape[1]
     for j in range(0, n_numbers, LANES):
         panel_shift = load(shift, j)
-        start = j * _PANEL_ROWS
+        panel_start = j * _PANEL_ROWS
         # A SIMD load reads eight values, so it may run past the end of a row. `n_safe` counts the
         # rows for which it stays inside the array. The other rows are copied value by value.
         n_safe = min(n_batch, (numbers.size - LANES - j) // n_numbers + 1 - first)
         for i in range(n_safe):
             row = load(numbers, (first + i) * n_numbers + j) - panel_shift
-            at = start + i * LANES
+            at = panel_start + i * LANES
             # Lanes past the end of the row keep their contents: the column of ones, and zeros.
             store(panels, at, blend(row, load(panels, at), n_numbers - j))
         for i in range(max(n_safe, 0), n_batch):

@@ -61,6 +61,7 @@ def exp(x: float) -> Any:
     shifted = x * _LOG2_E + _ROUNDER
     two_to_the_k = _from_bits((_to_bits(shifted) << _MANTISSA_BITS) + _BITS_OF_ONE)
     k = shifted - _ROUNDER
+    # log(2) is split into a high and a low part, for extra precision.
     r = (x - k * _LN2_HIGH) - k * _LN2_LOW
     # The Taylor series is split into independent parts that the CPU can evaluate in parallel.
     r2 = r * r
@@ -98,6 +99,7 @@ def log(x: float) -> Any:
     """
     is_subnormal = x < _MIN_NORMAL
     bits = _to_bits(x * _SUBNORMAL_SCALE if is_subnormal else x)
+    # Subtracting the bits of sqrt(1/2) leaves k in the exponent field. Removing k from x gives m.
     exponent = (bits - _BITS_OF_SQRT_HALF) >> _MANTISSA_BITS
     m = _from_bits(bits - (exponent << _MANTISSA_BITS))
     # This is ``float(exponent)``, for which most CPUs have no SIMD instruction.

@@ -167,10 +167,12 @@ def callback(function: Callable[..., Any], signature: Any) -> Any:
 
 def _compile(function: Callable[..., Any], compiler: Any, signature: Any, **options: Any) -> Any:
     """Compile a function, or load it from numba's disk cache if it was compiled before."""
+    # If this takes long, tell the user why.
     timer = threading.Timer(_QUIET_S, _announce)
     timer.daemon = True
     timer.start()
     try:
+        # The new name has a hash of the sources, so that no stale cache entry is loaded.
         return compiler(signature, cache=True, **options)(_rename(function, signature))
     except (RuntimeError, OSError) as error:
         # Compile without a cache if no cache directory is writable or the disk is full.
@@ -183,7 +185,10 @@ def _compile(function: Callable[..., Any], compiler: Any, signature: Any, **opti
 
 
 def _rename(function: Any, signature: Any) -> FunctionType:
-    """Copy a function under a name that is unique to its source code and signature."""
+    """Copy a function under a name that is unique to its source code and signature.
+
+    numba names its cache files after the function, so changed code gets new files.
+    """
     digest = _digest_sources(function.__module__).copy()
     digest.update(repr(signature).encode())
     copied = FunctionType(function.__code__, function.__globals__, closure=function.__closure__)

@@ -51,8 +51,9 @@ def dense_pieces(
         yield slice(0, n_rows), X
         return
     dtype = np.float32 if X.dtype.kind == "f" and X.dtype.itemsize == 4 else np.float64
-    piece_rows: int = _PIECE_BYTES // (8 * max(X.shape[1], 1))
-    piece_rows = max(piece_rows // multiple * multiple, multiple)
+    n_rows_that_fit: int = _PIECE_BYTES // (8 * max(X.shape[1], 1))
+    n_multiples = max(n_rows_that_fit // multiple, 1)
+    piece_rows = n_multiples * multiple
     for start in range(0, n_rows, piece_rows):
         rows = slice(start, start + piece_rows)
         yield rows, np.ascontiguousarray(X[rows], dtype=dtype)
@@ -85,7 +86,8 @@ def _kernel(dtype: Any) -> Any:
 def _add_columns(X: NDArray[np.floating], weight: Array, batch_rows: int, sums: Array) -> None:
     """Update the column statistics in ``sums`` with the rows of X, eight columns at a time.
 
-    ``sums`` also holds the minima and maxima; see `SUM`. An empty ``weight`` means all ones.
+    ``sums`` has the rows `SUM`, `SUM_SQUARES`, `MINIMUM` and `MAXIMUM`, each padded to whole SIMD
+    vectors. An empty ``weight`` means all ones.
     """
     n_rows, n_columns = X.shape
     n_padded = sums.shape[1]

@@ -111,7 +111,10 @@ def _completing_kernel() -> Any:
 
 
 def _complete(upper: Array, half: Array, center: Array) -> None:
-    """Center the upper triangle as `complete_gram` describes, and mirror it, tile by tile."""
+    """Center the upper triangle, and copy it to the lower one, in tiles that fit in the cache.
+
+    Centering subtracts ``outer(half, center) + outer(center, half)``; `complete_gram` derives this.
+    """
     n_terms = len(upper)
     n_columns = len(center)
     for first_row in range(0, n_terms, _MIRROR_TILE):

@@ -187,7 +187,7 @@ def _count_rows(
     indptr: NDArray[np.integer],
     count: NDArray[np.int64],
 ) -> None:
-    """For each column, count the rows that come before the first row with no stored value in it.
+    """For each column, count how many leading rows all store a value in it.
 
     The count equals the number of rows only if the column has a value in every row. The loop stops
     early once every column has been missing from some row.
