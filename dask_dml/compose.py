@@ -118,6 +118,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         return any(_uses_target(branch, source) for _, branch in self._named_branches())
 
     def _get_target(self, table: FrameEncoding, y: Any) -> Any:
+        """Return the target for the pass that summarizes the columns, or None if it needs none."""
         if self._needs_target:
             return super()._get_target(table, y)
         return open_single_target(y) if self._uses_target(table.source) else None
@@ -180,16 +181,22 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         return branches
 
     def _branches(self, table: FrameEncoding, fitted: bool) -> list[_Branch]:
-        """Pair each transformer that is used with its input columns of ``table``."""
+        """Pair each transformer that is used with its input columns of ``table``.
+
+        With ``fitted``, these are the fitted transformers, and ``table`` may have its columns in
+        another order than during the fit.
+        """
         frame = table.frame
         column_names = table.columns
         if not table.is_raw:
+            # An earlier step's conversion is still pending. Apply it to get its output columns.
             converter = as_partition_argument(table.converter)
             frame = frame.map_partitions(
                 as_frame, converter, column_names, meta=table.source, enforce_metadata=False
             )
         if fitted:
             frame = self._select(frame)
+            # The positions below refer to the columns as they were during the fit.
             column_names = pd.Index(getattr(self, "feature_names_in_", column_names))
 
         entries = self._list_used(fitted)
@@ -200,6 +207,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
             )
         positions_by_branch = self._transformer_to_input_indices
         used_positions = sorted({j for entry in entries for j in positions_by_branch[entry.name]})
+        # All branches select from this frame, so that one read of a partition serves them all.
         shared = frame[list(column_names[used_positions])]
 
         branches = []
@@ -234,10 +242,12 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
     def _fit_transform_table(self, table: FrameEncoding, y: Any) -> Any:
         branches = self._open_branches(table)
         target = self._get_target(table, y)
-        if target is not None:  # Otherwise y stays, since later steps may use it.
+        # `target` is None unless the pass below reads it. Later steps may still use y.
+        if target is not None:
             y = target
 
-        # One pass serves all branches, unless an enclosing ColumnTransformer has made it already.
+        # One pass serves all branches. If an enclosing ColumnTransformer has made it already, its
+        # summary arrives in place of the surrogate sample.
         summary = table.surrogate if isinstance(table.surrogate, _SharedSummary) else None
         summarize = _shared_summarizer(branches) if summary is None else None
         if summarize is not None:
@@ -273,14 +283,15 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         positions = np.arange(len(self._names_out))
         outputs = []
         for branch in branches:
-            # The indices are a slice or an array, and indexing measures either.
+            # Count the branch's output columns, whether their indices are a slice or an array.
             n_features = len(positions[self.output_indices_[branch.name]])
             outputs.append(branch.transform(n_features))
         return self._join(outputs, before)
 
     def _join(self, outputs: Sequence[BranchOutput], table: FrameEncoding) -> Any:
         layout: BlockFormat = "sparse" if self.sparse_output_ else "dense"
-        if self._order is not None and _have_codes([output.meta for output in outputs]):
+        had_codes_in_fit = self._order is not None
+        if had_codes_in_fit and _have_codes([output.meta for output in outputs]):
             layout = "codes"
         return join_features(outputs, table, self._names_out, layout)
 
@@ -316,7 +327,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
             return
         is_one_hot = np.concatenate([_mark_one_hot(X) for X in Xs])
         self._order = np.argsort(is_one_hot, kind="stable")
-        new_positions = np.argsort(self._order)
+        new_positions = np.argsort(self._order)  # the inverse permutation
         for name, columns in self.output_indices_.items():
             self.output_indices_[name] = _as_slice_if_contiguous(new_positions[columns])
 
@@ -444,7 +455,11 @@ class _Branch(NamedTuple):
         return frame[frame.columns[0]] if self.is_scalar else frame
 
     def _wrap_result(self, result: object, n_features: int) -> BranchOutput:
-        """Wrap a lazy result. One without partitions is discarded, and redone per partition."""
+        """Convert the transformer's lazy result to this branch's output.
+
+        If the result is not made of a DataFrame's partitions, it is discarded, and the transformer
+        is applied to each partition instead.
+        """
         if not has_partitions(result):
             return self._transform_by_partition(n_features)
         last_step = flatten_pipeline(self.transformer)[-1]
@@ -459,6 +474,7 @@ class _Branch(NamedTuple):
 
 
 def _select_surrogate(table: FrameEncoding, positions: list[int]) -> SurrogateSample | None:
+    """Return the columns at ``positions`` of the table's surrogate sample, if it has one."""
     if not isinstance(table.surrogate, SurrogateSample):
         return None
     surrogate: SurrogateSample = table.surrogate.iloc[:, positions]
@@ -515,11 +531,13 @@ class _SharedSummary:
         return sum(map(sizeof, (self.ranks, self.sample, *self.branches.values())))
 
     def finish(self) -> _SharedSummary:
+        """Do any work that the branches' summaries put off while they were being added up."""
         return replace(
             self, branches={name: finish(total) for name, total in self.branches.items()}
         )
 
     def __add__(self, other: _SharedSummary) -> _SharedSummary:
+        """Merge two summaries. The sample keeps the rows with the smallest random ranks."""
         ranks = np.concatenate([self.ranks, other.ranks])
         rows = _draw_rows(ranks, self.sample.shape[1])
         return _SharedSummary(
@@ -554,6 +572,7 @@ def _shared_summarizer(branches: Sequence[_Branch]) -> Summarizer | None:
             uses_target = _uses_target(branch.transformer, branch.table.source)
             tasks[branch.name] = _BranchTask(summarize, branch.table.columns, uses_target)
         elif branch.keeps_surrogate:
+            # The pass is made anyway, and these statistics may spare later steps their own.
             for_surrogate = make_summarizer(branch.table, counts=False)
             tasks[branch.name] = _BranchTask(for_surrogate, branch.table.columns, uses_target=False)
     return partial(_summarize, tasks)
@@ -576,6 +595,7 @@ def _summarize(
 
 
 def _passes_through(transformer: BaseEstimator) -> bool:
+    """Whether every step is a `FunctionTransformer` without a function, and so does nothing."""
     return all(
         type(step) is FunctionTransformer and not step.func
         for step in flatten_pipeline(transformer)
@@ -583,6 +603,7 @@ def _passes_through(transformer: BaseEstimator) -> bool:
 
 
 def _is_nested(transformer: BaseEstimator) -> bool:
+    """Whether a branch's transformer is, or has as a step, another `ColumnTransformer`."""
     return any(
         isinstance(step, sklearn.compose.ColumnTransformer)
         for step in flatten_pipeline(transformer)

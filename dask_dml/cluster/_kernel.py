@@ -101,6 +101,7 @@ def _prepare_centers(centers: Array, n_padded: int) -> _Centers:
     is_padding = np.arange(len(exact)) >= k
     with np.errstate(over="ignore"):
         squares = (exact * exact).sum(axis=1)
+        # The score is |c|**2 / 2 - x @ c. With negated centers, the kernel only has to add.
         panels = -exact[:, :p].reshape(n_panels, PANEL_CENTERS, p).transpose(0, 2, 1)
         half_squares = np.where(is_padding, np.inf, 0.5 * squares)
         return _Centers(
@@ -167,6 +168,7 @@ def _assign(
                 continue
             for j in range(0, p, LANES):
                 shifted = load(X, at + j) - load(origin, j)
+                # Lanes past the last column were read from the next row, so zero them.
                 store(rows, r * n_padded + j, blend(shifted, splat(0.0), p - j))
         if k > 1:
             find_two_lowest_scores(rows, tile, prepared.panels, prepared.half_squares, scores, best)
@@ -176,13 +178,16 @@ def _assign(
             nearest = np.int64(best[r])
             i = start + r
             row_square = np.float64(scores[_ROW_SQUARE, r])
-            # A center that is nearer than the best one cannot have a larger squared norm than this.
-            bound = row_square + min(
+            # The rounding error of a score grows with |x|**2 + |c|**2. The `min` bounds |c|**2 for
+            # any center c that could be nearer than the best one.
+            error_scale = row_square + min(
                 largest_square, 8.0 * row_square + 2.0 * center_squares[nearest]
             )
-            has_clear_lead = scores[_SECOND_LOWEST, r] - scores[_LOWEST, r] > tolerance * bound
+            has_clear_lead = (
+                scores[_SECOND_LOWEST, r] - scores[_LOWEST, r] > tolerance * error_scale
+            )
             least_distance2 = _compute_distance2(rows, r, centers, nearest)
-            fits_float32 = _MIN_SQUARE < bound < _MAX_SQUARE
+            fits_float32 = _MIN_SQUARE < error_scale < _MAX_SQUARE
             if k > 1 and not (has_clear_lead and fits_float32):
                 nearest = np.int64(0)
                 least_distance2 = _compute_distance2(rows, r, centers, 0)

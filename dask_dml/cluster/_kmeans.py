@@ -206,6 +206,7 @@ class KMeans(
         inertias = self._map_rows(self._sum_distances(partial(np.min, axis=1)), X, np.float64)
         _, weight = rows.without_target().target_and_weight(self)
         if weight is not None:
+            # Turn the weights into a validated dask vector with the same chunks as the distances.
             weight = lazy_arrays(y=inertias, sample_weight=weight)["sample_weight"]
             weight = refuse_missing(ravel_column(weight, "sample_weight"), "sample_weight")
             inertias, weight = align_row_chunks(inertias, sample_weight=weight).values()
@@ -214,7 +215,10 @@ class KMeans(
         return -float(inertia)
 
     def _sum_distances(self, finish: Callable[[Array], NDArray[Any]]) -> ColumnSum:
-        """Return a function that applies ``finish`` to the squared distances to all centers."""
+        """Return a function of rows that applies ``finish`` to their squared center distances.
+
+        A squared distance is a sum over the columns, so it can be added up from blocks of columns.
+        """
         return ColumnSum(
             contribution=compute_squared_distances,
             parameters={"centers": self.cluster_centers_},
@@ -233,12 +237,15 @@ class KMeans(
         return not (isinstance(self.init, str) or callable(self.init))
 
     def _count_inits(self, n_rows: int, n_features: int) -> int:
-        """Return `n_init` as a number; see the class's docstring for the meaning of "auto"."""
+        """Return how many initializations to try, resolving ``n_init="auto"``."""
         if self.n_init != "auto":
             return int(self.n_init)
         if self.init == "k-means||":
-            n_cheap = _CHEAP_INITS // (self.n_clusters * (n_features + _FIXED_FEATURES))
-            return min(max(n_rows // _ROWS_PER_INIT, n_cheap, 1), _MAX_AUTO_INITS)
+            cost_per_init = self.n_clusters * (n_features + _FIXED_FEATURES)
+            n_always_cheap = _CHEAP_INITS // cost_per_init
+            n_cheap_beside_fit = n_rows // _ROWS_PER_INIT
+            n_affordable = max(n_cheap_beside_fit, n_always_cheap, 1)
+            return min(n_affordable, _MAX_AUTO_INITS)
         return 1 if self.init == "k-means++" else _MAX_AUTO_INITS
 
     @property
@@ -286,6 +293,7 @@ class KMeans(
                 "parties (owners=): leave init out, or give the initial centers as an array"
             )
         random_state = check_random_state(self.random_state or 0)
+        # Half the range leaves room for the counters that the seeding adds to the seed.
         seed = int(random_state.randint(np.iinfo(np.int32).max // 2))
         n_init = self._count_inits(summary.n_rows, len(summary.mean))
         starts = Starts(

@@ -162,6 +162,7 @@ class PartyAssignment(Query[PartySums]):
         clusters = nearest.sums
         weight = np.ones(len(labels)) if weight is None else weight
         inertias = np.bincount(labels, weight * nearest.distance2, k).astype(np.float64)
+        # Sums over very few rows would reveal those rows, so they must not leave the party.
         is_small = np.bincount(labels[weight > 0.0], minlength=k) < MIN_GROUP_ROWS
         clusters.weight[is_small] = 0
         clusters.sums[is_small] = 0
@@ -197,6 +198,7 @@ class SelectedRows:
     total: float
 
     def __add__(self, other: Self) -> Self:
+        """Merge two selections, keeping the ``n_rows`` rows with the largest keys."""
         # Like NaN, malformed rows spread to the total, where the query's `finish` reports them.
         if is_malformed(self.rows) or is_malformed(other.rows):
             return self if is_malformed(self.rows) else other
@@ -250,7 +252,7 @@ class SelectDistantRows(Query[SelectedRows]):
         sampling_weight = weight * distance2
         # The rows with the largest keys are selected, and those that keep -inf never are.
         keys = np.full(len(weight), -np.inf)
-        if self.seed is None:
+        if self.seed is None:  # Without a seed, simply take the farthest rows.
             np.copyto(keys, distance2, where=sampling_weight > 0.0)
         else:
             # Ranking by log(uniform) / weight is the same as weighted sampling without replacement.

@@ -258,7 +258,7 @@ class Seeding(Solver[SeedingState]):
         self._row_chunks = summary.row_chunks
         self._n_features = len(summary.mean)
         n_row_values = self._n_features
-        if summary.longest_row:
+        if summary.longest_row:  # It is 0 for dense data.
             # Each stored value of a sparse row counts twice, because it also needs a column index.
             n_row_values = min(2 * summary.longest_row, n_row_values)
         max_rows = min(_SAMPLE_ROWS, _SAMPLE_BYTES // (8 * n_row_values))
@@ -274,6 +274,7 @@ class Seeding(Solver[SeedingState]):
         )
 
     def ask(self, state: SeedingState) -> Query[SelectedRows]:
+        """Ask for a large random subsample first, and for a few distant rows in later passes."""
         n_passes = len(state.n_drawn)
         n_rows = 2 * self._starts.n_clusters if n_passes else self._n_sample
         seed = self._starts.seed + n_passes
@@ -295,7 +296,8 @@ class Seeding(Solver[SeedingState]):
             totals=np.append(state.totals, result.total),
         )
         n_passes = len(state.n_drawn)
-        has_all_rows = n_new < result.n_rows  # Fewer rows were eligible than we asked for.
+        n_requested = result.n_rows
+        has_all_rows = n_new < n_requested  # Every eligible row was drawn.
         if n_passes == 1:
             # A true subsample was drawn by weight, so its rows must not be weighted again.
             weight = result.weight if has_all_rows else np.ones(n_new)
@@ -315,7 +317,7 @@ class Seeding(Solver[SeedingState]):
         That pass favors samples that are far from these points. They are the centers fitted after
         pass 0, followed by the samples drawn in passes 1 to ``number - 1``. Pass 0 has none.
         """
-        start = state.n_drawn[:1].sum()
+        start = state.n_drawn[:1].sum()  # skips the rows of pass 0, if it has been made
         stop = state.n_drawn[:number].sum()
         rows = state.sample.rows(self._n_features)
         return np.concatenate([state.centers, dense(rows[start:stop])])
@@ -359,12 +361,14 @@ class Splitting(Solver[SplittingState]):
     def __init__(self, starts: Starts, summary: DataSummary) -> None:
         self._starts = starts
         self._spread = np.sqrt(summary.variance)
+        # Rounding may put a mean outside its feature's range.
         self._origin = np.clip(summary.mean, summary.lower, summary.upper)
         # For privacy, a block does not report a cluster that has very few of its samples. We limit
         # the number of clusters so that the average cluster stays well above that size.
-        n_visible = summary.n_rows // (4 * MIN_GROUP_ROWS * len(summary.row_chunks))
+        max_reportable = summary.n_rows // (4 * MIN_GROUP_ROWS * len(summary.row_chunks))
         k = starts.n_clusters
-        self._n_points = max(min(_POINTS_PER_CENTER * k, n_visible), k)
+        n_wanted = min(_POINTS_PER_CENTER * k, max_reportable)
+        self._n_points = max(n_wanted, k)  # how many small clusters to make, and later merge into k
         # Each doubling takes two rounds. We allow for a spare one, and add a final round.
         n_doublings = math.ceil(math.log2(self._n_points))
         self._n_rounds = 2 * (n_doublings + 1) + 1
@@ -397,15 +401,20 @@ class Splitting(Solver[SplittingState]):
         weight = weight[is_filled]
         scatter = scatter[is_filled]
         state = replace(state, centers=means, value=result.inertia, n_rounds=state.n_rounds + 1)
-        if state.n_rounds == self._n_rounds:
+        is_last_round = state.n_rounds == self._n_rounds
+        if is_last_round:
             return replace(state, centers=self._starts.best(means, weight), reason=CONVERGED)
         if state.n_rounds % 2 == 0:
             return state
         return replace(state, centers=self._split_clusters(means, weight, scatter, state.n_rounds))
 
     def _split_clusters(self, means: Array, weight: Array, scatter: Array, n_rounds: int) -> Array:
-        """Return the means, with two nearby centers in place of each of the most scattered."""
-        chosen = np.argsort(-scatter, kind="stable")[: self._n_points - len(means)]
+        """Return new centers, in which the clusters with the most scatter are split in two.
+
+        Such a cluster's mean is replaced by ``mean - offset`` and ``mean + offset``.
+        """
+        max_splits = self._n_points - len(means)
+        chosen = np.argsort(-scatter, kind="stable")[:max_splits]
         chosen = chosen[scatter[chosen] > 0.0]
         random = np.random.default_rng([self._starts.seed, n_rounds])
         offset = self._spread * random.normal(size=(len(chosen), len(self._spread)))

@@ -231,6 +231,7 @@ class BlockFormat:
     def __call__(self, block: Block) -> Block:
         """Return the block with read-only arrays, and with y as None unless there is a target."""
         y = block.y if self.has_target else None
+        # X is left out here, because `features` converts it and makes it read-only itself.
         without_features = make_read_only(block._replace(X=None, y=y))
         return without_features._replace(X=self.features(block.X))
 
@@ -292,6 +293,7 @@ def make_read_only(value: T) -> T:
 
 
 def _make_read_only(value: object) -> object:
+    """Rebuild a nested value with read-only arrays. The original stays writable."""
     if isinstance(value, np.ndarray):
         view = _normalize_memory(value).view()
         view.flags.writeable = False

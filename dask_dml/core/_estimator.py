@@ -292,7 +292,8 @@ class Estimator(FitsNearWorkers, Storable):
         """Open the run of a fit. If the fit succeeds, set the attributes that all models share.
 
         The blocks come from ``rows``, unless the model has prepared a ``source`` of its own. By
-        default, ``columns`` asks for whole rows. See `FitSettings` for the other arguments.
+        default, ``columns`` asks for whole rows. ``may_fetch`` can forbid copying a small dataset
+        to this process. See `FitSettings` for ``plan_shuffle`` and ``cache``.
         """
         with self._open_call(self.callbacks) as defaults:
             settings = replace(
@@ -424,8 +425,9 @@ class Estimator(FitsNearWorkers, Storable):
     ) -> Any:
         """Check that X has the features seen during `fit`, and apply ``function`` to each block.
 
-        See `map_row_blocks` for ``dtype`` and ``width``. If X is chunked by columns, the chunks
-        are joined into whole rows first, unless the function is a `ColumnSum`.
+        The result has the given ``dtype``. ``width`` is the length or the shape of one row's
+        result, or 0 for a scalar. If X is chunked by columns, the chunks are joined into whole rows
+        first, unless the function is a `ColumnSum`.
         """
         rows = self._open_rows(X)
         if isinstance(rows.dataset, OwnedDataset):
@@ -475,6 +477,7 @@ class Estimator(FitsNearWorkers, Storable):
     def _apply_to_features(self, function: Callable[[Any], Any], rows: Rows) -> Any:
         """Apply a function to the feature matrix. Federated data stays on its parties' workers."""
         if rows.dataset is not None and rows.is_pinned:
+            # `rows.features` refuses such data. Here it is safe, since the result is pinned below.
             features = widen_integers(rows.dataset.X)
         else:
             features = rows.features(self)
