@@ -182,6 +182,7 @@ class Chaos:
     def __enter__(self) -> Self:
         self._start_s = time.monotonic()
         self._thread.start()
+        # A corrupt worker recovers when its lease expires, so keep renewing the lease.
         self._renewal = ExitStack()
         self._renewal.enter_context(
             repeating(self._renew_corruption, _RENEWAL_S, "dml-chaos-lease")
@@ -223,6 +224,7 @@ class Chaos:
     def _inject(self, planned: _PlannedFault) -> None:
         """Inject and record a fault, or set ``_problem`` if that is impossible."""
         workers = sorted(fetch_workers(self._client))
+        # `position` is a random number in [0, 1), drawn before the workers were known.
         worker = workers[int(planned.position * len(workers))] if workers else ""
         if planned.kind == "corrupt":
             if self._corrupt_worker in workers:
@@ -238,6 +240,7 @@ class Chaos:
         self.faults.append(Fault(planned.at_s, planned.kind, duration_s, worker))
 
     def _corrupt(self, worker: str) -> None:
+        """Make ``worker`` miscalculate. The address is empty if the cluster has no workers."""
         self._corrupt_worker = worker
         if worker:
             self._call_on(worker, start_corruption, self._corruption, _LEASE_S)
@@ -248,6 +251,7 @@ class Chaos:
 
     def _call_on(self, worker: str, function: Callable[..., object], *arguments: object) -> object:
         """Return the result of a call on a worker, or None if it is gone or frozen."""
+        # Going through `sync` gives `Client.run` a timeout.
         run = partial(self._client.run, workers=[worker], on_error="ignore")
         try:
             replies: dict[str, object] = self._client.sync(

@@ -62,7 +62,7 @@ class Board:
 
     def record(self, client: str, fit: dict[str, Any]) -> None:
         """Store a client's update of a fit. Rounds are appended, and other fields are replaced."""
-        self.n_rounds.update(fit["rounds"]["kind"])
+        self.n_rounds.update(fit["rounds"]["kind"])  # counts the new rounds of each kind
         if (stored := self._fits.get(fit["id"])) is not None:
             for name, new_values in fit["rounds"].items():
                 stored["rounds"][name] += new_values
@@ -203,6 +203,7 @@ def fill_page(
     page = _embed_json(page, "pages", list(pages), placeholder="[]")
     page = _embed_json(page, "data", data, placeholder="null")
     if title:
+        # With a function as the replacement, backslashes in the title stay literal.
         page = re.sub("<title>.*?</title>", lambda _: f"<title>{escape(title)}</title>", page)
     before, closing_tag, after = page.rpartition("</body>")
     return before + more + closing_tag + after

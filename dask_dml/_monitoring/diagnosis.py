@@ -110,7 +110,10 @@ def diagnose(
 
 
 def _advise(cause: str, has_plan: Callable[[TrainingPlan], bool]) -> str:
-    """Return the advice for a cause, plus other `Runtime` settings if the estimator has them."""
+    """Return the advice for a cause, and suggest `Runtime` settings that would also help.
+
+    Settings are suggested only if ``has_plan`` says that the estimator supports them.
+    """
     advice = _ADVICE[cause]
     if cause in _OTHER_PLANS:
         remedy, settings = _OTHER_PLANS[cause]
@@ -162,9 +165,10 @@ def _detect_repeated_work(faults: pd.DataFrame) -> Iterator[_Symptom]:
     of_late_workers = costly[~is_of_lost_worker & costly["kind"].isin(_LATE)]
     if not of_late_workers.empty:
         late_s = of_late_workers["cost_s"].sum()
+        costliest_evidence = of_late_workers["evidence"].iloc[-1]
         evidence = (
             f"workers were late with their tasks, which took {late_s:.1f} s: "
-            f"{of_late_workers['evidence'].iloc[-1]}; see faults_"
+            f"{costliest_evidence}; see faults_"
         )
         yield _Symptom("busy workers", evidence, late_s)
 

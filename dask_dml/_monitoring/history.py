@@ -97,6 +97,7 @@ class WorkerTimes:
         busiest_s = busy_s.max(initial=0.0)
         wall_s = max(result.seconds, busiest_s)
         self._round_totals_s += (busiest_s, wall_s)
+        # Reformat the workers' block ranges only if the round has a new map of blocks to workers.
         if result.placement and result.placement is not self._placement:
             self._block_ranges = _name_blocks(result.placement)
             self._placement = result.placement
@@ -119,6 +120,7 @@ class WorkerTimes:
         computing_s = times_s[:, _COMPUTING]
         # For each worker, only the rounds since it joined count.
         busiest_s, wall_s = (self._round_totals_s - times_s[:, _TOTALS_AT_JOIN]).T
+        # A worker waits until the busiest one is done. The rest of a round counts as sending.
         waiting_s = np.maximum(busiest_s - computing_s, 0.0)
         sending_s = np.maximum(wall_s - busiest_s, 0.0)
         worker_rows = np.stack([computing_s, waiting_s, sending_s], axis=1).tolist()
@@ -189,6 +191,7 @@ class History:
             self.solver = event.run.solver
             self.why = event.run.why
             self._begin(_ROUNDS)
+            # The pass that summarized the data counts as the round before the first.
             self.workers.add(event.summary)
             self.add_faults(event.summary.faults, event.first_round - 1)
         elif isinstance(event, FitEnded):
@@ -277,7 +280,7 @@ class History:
         self.faults.extend(describe_fault(fault, number) for fault in faults)
 
     def add_fault_if_new(self, fault: FaultEvent, number: int) -> None:
-        """Record a fault event, unless an earlier run of the same call has done so."""
+        """Record a fault of round ``number``, unless an earlier run of this call has done so."""
         identities = [(row["time_s"], row["kind"], row["worker"]) for row in self.faults]
         if fault.identity not in identities:
             self.add_faults((fault,), number)

@@ -161,17 +161,18 @@ class _ProgressEstimator:
     def update(self, event: RoundEnded) -> float:
         """Update the estimate after a round, and return the fraction that is done."""
         tol = self._run.tol
-        if tol <= 0.0:
+        if tol <= 0.0:  # There is no tolerance to approach, so count the iterations.
             n_done = max(event.round + 1, event.n_iter)
             return min(n_done / self._run.max_iter, 1.0)
 
         distance = self._measure_distance(event)
-        if self._initial_distance == 0.0:
+        if self._initial_distance == 0.0:  # not measured yet
             self._initial_distance = distance
         initial = self._initial_distance
         # The objective of a round on a subsample is not comparable with the full one.
         is_on_all_rows = event.share == 1.0
         if is_on_all_rows and 0.0 < distance < initial and tol < initial:
+            # Progress from `initial` down to `tol` is measured on a logarithmic scale.
             fraction = math.log(initial / distance) / math.log(initial / tol)
             self._fraction = max(self._fraction, min(fraction, 0.99))
         return self._fraction
@@ -217,6 +218,7 @@ class _BarHandler(logging.Handler):
         self._bar.write(record.getMessage(), file=_stream())
 
     def _tick(self) -> None:
+        """Redraw the bar regularly, so that its clock keeps running during long rounds."""
         pause_s = DELAY_S
         while not self._is_over.wait(pause_s):
             pause_s = _TICK_S

@@ -174,6 +174,7 @@ def _report_compilation(client: Client | None, call: TrackedCall) -> Iterator[No
     is_reported = any(map(_is_bar, call.callbacks))
 
     def log_filter(record: logging.LogRecord) -> bool:
+        """Turn a message about compilation into a stage, and say whether to log it too."""
         nonlocal is_reported
         stage = StageStarted(call.history.estimator, "compiling, once for this kind of fit")
         call.emit(stage, internal_only=True)
@@ -181,6 +182,7 @@ def _report_compilation(client: Client | None, call: TrackedCall) -> Iterator[No
         is_reported = True
         return should_log
 
+    # Repeat the workers' messages on this logger, so that they pass through the filter too.
     if client is not None and client not in _subscribed:
         _subscribed.add(client)
         warn_once = functools.cache(logger.warning)  # all workers compile at the same time

@@ -146,6 +146,7 @@ def _claim_class() -> Callable[[tuple[str, int], int, float], SchedulerPlugin]:
             n_workers = len(self.scheduler.workers)
             if not (n_workers and self.n_threads):
                 return 0.0  # The keepalive task brings the first worker, which shows their size.
+            # Divide the threads that the job can use by the mean number of threads per worker.
             n_usable_workers = self.n_threads * n_workers / self.scheduler.total_nthreads
             n_doublings = (time.monotonic() - self.started_s) // _DOUBLING_S
             # This is min(n_usable_workers, 2**n_doublings), without an overflow.

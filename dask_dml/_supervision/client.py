@@ -152,7 +152,7 @@ def wait_for_reply(
             require_connection(client)  # raises ConnectionError
         ping = in_loop(client, _ping(client))
         wait_for_threads([reply, ping], min(_SILENT_S, max_silence_s), "FIRST_COMPLETED")
-        was_pending = ping.cancel()
+        was_pending = ping.cancel()  # Only an unfinished ping can be canceled.
         is_answered = not was_pending and ping.result()
         if reply.done():
             return

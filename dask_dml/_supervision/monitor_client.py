@@ -343,6 +343,7 @@ def _monitors_of(client: Client) -> set[MonitorClient]:
 
         def receive(event: tuple[float, Any]) -> None:
             _, message = event
+            # A scheduler in this process has already logged the fault.
             if monitors and not does_scheduler_log_here:
                 log_fault(FaultEvent.from_message(message))
             for monitor in tuple(monitors):

@@ -90,6 +90,7 @@ class Scope:
 
     def __enter__(self) -> Self:
         if self._outer is not None and self._outer._no_workers_message:
+            # An earlier nested call has already waited for workers in vain, so do not wait again.
             raise NoWorkersError(self._outer._no_workers_message)
         if (client := current_client()) is not None:
             intercept_waits(client, _choose_wait)
@@ -103,6 +104,7 @@ class Scope:
         finally:
             self._is_closed = True
             self._monitors = []
+            # Nested scopes share one log. Later entries no longer belong to this one.
             self._own_log_slice = slice(self._own_log_slice.start, len(self._log))
             _scope.set(_current_scope())  # That is now the nearest scope that is still open.
         if isinstance(error, ClusterError):
@@ -184,6 +186,7 @@ class Scope:
                 for monitor in scope._monitors:
                     if monitor.client is client and monitor.restriction in sufficient_restrictions:
                         return monitor
+            # Keep the cluster from going idle, restart closed workers, and shield them from Ctrl-C.
             outermost._resources.callback(submit_keepalive(client).release)
             outermost._resources.enter_context(keep_planned_workers(client))
             run_without_waiting(client, make_interrupt_guard())
@@ -191,10 +194,11 @@ class Scope:
 
     def open_monitor(self, client: Client, run_id: str, restriction: Restriction) -> MonitorClient:
         """Register a run with the fault monitor, until this scope ends."""
+        # Route the client's blocking calls through the `wait` of whichever scope is current.
         intercept_waits(client, _choose_wait)
         monitors = (monitor for scope in self._outwards() for monitor in scope._monitors)
         enclosing_runs = [monitor.run_id for monitor in monitors if monitor.client is client]
-        with _checking():
+        with _checking():  # Waiting for the registration must not start a check of the workers.
             monitor = MonitorClient(
                 client,
                 self.policy,
@@ -216,6 +220,7 @@ class Scope:
         )
 
         def check_workers() -> None:
+            # A check makes blocking calls itself, and those must not start another check.
             if _is_checking.get() or not is_connected(client):
                 return
             # If the connection breaks just now, the call that is waiting will report it.
@@ -262,7 +267,10 @@ def _choose_wait() -> Wait | None:
 
 @contextmanager
 def _checking() -> Iterator[None]:
-    """Mark the calls inside as the scope's own, so that waiting for them checks no workers."""
+    """Turn off the checks of the workers that normally run while a client's call blocks.
+
+    The scope uses this for its own calls, so that one check cannot start another.
+    """
     token = _is_checking.set(True)
     try:
         yield

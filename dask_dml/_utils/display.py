@@ -30,8 +30,8 @@ class Printed:
 
     def _as_text(self, table: pd.DataFrame) -> str:
         text = table[: self._max_rows].to_string(float_format=_format_number)
-        n_left = len(table[self._max_rows :]) if self._max_rows else 0
-        return f"{text}\n... and {n_left:,} more rows" if n_left else text
+        n_hidden = len(table[self._max_rows :]) if self._max_rows else 0
+        return f"{text}\n... and {n_hidden:,} more rows" if n_hidden else text
 
     def _repr_html_(self) -> str:
         return "".join(self._as_html(part) for part in self._parts())

@@ -44,9 +44,10 @@ class SavedFunction:
 
 
 def _list_parts(value: object, depth: int = 4) -> Iterator[bytes]:
-    """Yield a callable's bytecode, and the constants, arrays and functions that are bound to it.
+    """Yield the bytes that identify a callable: its bytecode, and the values bound to it.
 
-    Global variables and mutable containers are left out, since they may hold caches or logs.
+    Bound values are followed for ``depth`` levels. Global variables and mutable containers are left
+    out, since they may hold caches or logs.
     """
     if isinstance(value, int | float | str | bytes | np.generic):
         yield repr(value).encode()

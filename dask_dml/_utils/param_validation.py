@@ -175,6 +175,7 @@ def check_parameters(estimator: Any) -> None:
 def _check_parameter(estimator: object, name: str, annotation: str) -> None:
     """Validate one parameter against the text of its annotation, such as "Positive | None"."""
     value = getattr(estimator, name)
+    # Strip the optional suffixes. The middle result of `partition` is empty if one is absent.
     annotation, allows_sentinel, _ = annotation.partition(" | Literal['deprecated']")
     if allows_sentinel and is_unset(value):
         return

@@ -89,6 +89,7 @@ def atomic_path(
 
 @contextmanager
 def _upload_at_exit(url: str, storage_options: Mapping[str, object]) -> Iterator[Path]:
+    """Yield a temporary path, which is uploaded to ``url`` if the context ends without an error."""
     filesystem, remote = fsspec.core.url_to_fs(url, **storage_options)
     with TemporaryDirectory() as folder:
         temporary = Path(folder, f"upload{PurePosixPath(remote).suffix}")
@@ -105,6 +106,7 @@ def _upload_at_exit(url: str, storage_options: Mapping[str, object]) -> Iterator
 
 @contextmanager
 def _rename_at_exit(target: Path) -> Iterator[Path]:
+    """Yield a temporary path, which replaces ``target`` if the context ends without an error."""
     check_folder(target)
     temporary = target.with_name(f".{uuid.uuid4().hex[:8]}.{target.name}")
     try:

@@ -122,7 +122,10 @@ class _ValueEncoder:
         )
 
     def _write_array(self, array: NDArray[np.generic], path: _KeyPath) -> object:
-        """Write a small or non-numeric array inline. Put any other in `arrays`, by name."""
+        """Write a small or non-numeric array into the JSON. Put any other in `arrays`, by name.
+
+        A numeric array that is the encoded value itself, or a direct item of it, is never inlined.
+        """
         is_small_and_nested = array.size < self._inline_below and len(path) > 1
         if is_small_and_nested or array.dtype.kind not in _NUMERIC_KINDS:
             return {"inline": self.write(_flatten(array), path)}
@@ -167,7 +170,10 @@ def decode(encoded: Encoded, get_class: Callable[[str], Any] = _allow_nothing) -
 
 
 def _read(data: Any, arrays: dict[str, NDArray[Any]], get_class: Callable[[str], Any]) -> Any:
-    """Decode JSON data, and remove the arrays that it refers to from ``arrays``."""
+    """Decode JSON data, and remove the arrays that it refers to from ``arrays``.
+
+    A value that JSON lacks is stored as ``{tag: content}``, such as ``{"tuple": [1, 2]}``.
+    """
     if isinstance(data, list | tuple):  # Lists sent over the network arrive as tuples.
         return [_read(item, arrays, get_class) for item in data]
     if not isinstance(data, dict):
@@ -266,13 +272,15 @@ def build_array(dtype: DTypeLike, shape: Sequence[int], values: list[Any]) -> ND
 
 
 def _is_mostly_padding(dtype: np.dtype[np.generic], texts: Sequence[str | bytes]) -> bool:
-    """Whether the dtype is far wider than the texts are on average; see `_MAX_TEXT_PADDING`."""
+    """Whether a fixed-width dtype is far wider than the texts are on average."""
     lengths = [len(text) for text in texts]
     character_bytes = 4 if dtype.kind == "U" else 1
     width = dtype.itemsize // character_bytes
     if width == 0:  # NumPy then takes the width of the longest text.
         width = max(lengths, default=0)
-    return width * len(texts) > _MAX_TEXT_PADDING * (len(texts) + sum(lengths))
+    padded_size = width * len(texts)
+    unpadded_size = len(texts) + sum(lengths)  # Even an empty text counts as one character.
+    return padded_size > _MAX_TEXT_PADDING * unpadded_size
 
 
 _READERS: dict[str, Callable[[Any], Any]] = {

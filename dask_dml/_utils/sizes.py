@@ -19,7 +19,9 @@ def _measure_bytes(value: object) -> int:
     if isinstance(value, tuple | list):  # Dask would sample ten items, and miss a single large one.
         return sum(map(_measure_bytes, value))
     if isinstance(value, np.ndarray) and value.dtype == object and value.size:
-        sample = value.flat[:: value.size // _SAMPLED_OBJECTS + 1]
+        # `nbytes` counts only the pointers. The objects' size is estimated from a sample.
+        stride = value.size // _SAMPLED_OBJECTS + 1
+        sample = value.flat[::stride]
         return value.nbytes + value.size * sum(map(sizeof, sample)) // len(sample)
     # Dask does not know the arrays of Arrow and pandas, which have `nbytes`.
     return int(max(sizeof(value), getattr(value, "nbytes", 0)))
