@@ -121,6 +121,7 @@ def _time_patterns() -> dict[str, re.Pattern[str]]:
     """Return a regular expression for each datetime format, such as "%d.%m.%Y"."""
 
     def translate(directive: re.Match[str]) -> str:
+        # A directive such as %d or %m matches one or two digits, unless it is listed.
         return _DIGITS.get(directive[0], r"\d{1,2}")
 
     patterns = {ISO: _ISO_TIME}
@@ -193,9 +194,8 @@ class TextSummary:
     def __add__(self, other: TextSummary) -> TextSummary:
         all_counts = self.patterns + other.patterns
         # Only the most frequent patterns are kept, which bounds the size of the summary.
-        kept = sorted(all_counts, key=lambda pattern: (-all_counts[pattern], pattern))[
-            :_MAX_PATTERNS
-        ]
+        by_frequency = sorted(all_counts, key=lambda pattern: (-all_counts[pattern], pattern))
+        kept = by_frequency[:_MAX_PATTERNS]
         kept_counts = Counter({pattern: all_counts[pattern] for pattern in kept})
         examples = other.examples | self.examples
         n_dropped = all_counts.total() - kept_counts.total()
@@ -222,7 +222,7 @@ def may_parse(text: pa.Array) -> NDArray[np.bool_]:
 
     is_candidate: NDArray[np.bool_] = compute.binary_length(text).to_numpy() <= MAX_TEXT_BYTES
     short = text if is_candidate.all() else text.filter(is_candidate)
-    if len(short) <= _FEW_STRINGS:
+    if len(short) <= _FEW_STRINGS:  # For so few, Python is faster than Arrow.
         matches = [bool(_PARSABLE_BY_PYTHON.match(value)) for value in short.to_pylist()]
     else:
         matches = compute.match_substring_regex(short, _PARSABLE).to_numpy(zero_copy_only=False)
@@ -266,10 +266,13 @@ def _count_patterns(
     patterns: pa.Array,
     rows_per_value: NDArray[np.int64] | None,
 ) -> TextSummary:
-    """Summarize text without its times. ``codes`` index ``patterns``, and are -1 for nulls."""
-    counts = np.bincount(codes + 1, weights=rows_per_value, minlength=len(patterns) + 1)[1:].astype(
-        np.int64
-    )
+    """Count the rows of each digit pattern, and pick an example of it from ``text``.
+
+    ``codes`` has the index in ``patterns`` of each string, or -1 for a null.
+    """
+    # The shift by 1 counts the nulls in a first entry, which we drop.
+    counts = np.bincount(codes + 1, weights=rows_per_value, minlength=len(patterns) + 1)
+    counts = counts[1:].astype(np.int64)
     # Writing backwards leaves the first value of each pattern. Nulls go to an unused last entry.
     first_indices = np.zeros(len(patterns) + 1, np.intp)
     first_indices[codes[::-1]] = np.arange(len(codes))[::-1]
@@ -288,7 +291,7 @@ def _count_patterns(
 
 
 def _infer_unit(patterns: Counter[str]) -> str:
-    """Return the text that is most often left once the number is removed."""
+    """Return the most common text beside the numbers, such as "€" for "9.99 €", or ""."""
     units: Counter[str] = Counter()
     for pattern, n_rows in patterns.items():
         unit = "" if _PLAIN_NUMBER.fullmatch(pattern) else _BESIDE_UNITS.sub("", pattern)
@@ -350,11 +353,13 @@ def guess_number_format(summary: TextSummary) -> NumberFormat | None:
     form = infer_number_format(summary, min_fraction=0.5)
     if form is None:
         return None
+    # In a pattern, a leading zero stays 0 and other digits become 9, so [09] is any digit.
     number_patterns = [pattern for pattern in summary.patterns if _decimals_of(pattern, form.unit)]
     marked = [pattern for pattern in number_patterns if "." in pattern or "," in pattern]
     is_identifier = not marked and any(
         re.match("0[09]{2}", pattern) for pattern in summary.patterns
     )
+    # Single digits around a comma, as in "1,2".
     is_list = form == NumberFormat(",") and not re.search("[09]{2}", " ".join(number_patterns))
     if is_identifier or is_list:
         return None
@@ -365,18 +370,21 @@ def guess_number_format(summary: TextSummary) -> NumberFormat | None:
 
 
 def _guess_decimal(marked: list[str], unmarked: list[str], unit: str) -> NumberFormat | None:
-    """Choose a separator that the counts left open. ``marked`` patterns have a point or comma.
+    """Guess the decimal separator of a column that a point and a comma fit equally well.
 
-    Returns None if the column remains ambiguous. `guess_number_format` lists the rules.
+    ``marked`` are its digit patterns with a point or comma, and ``unmarked`` the others. Returns
+    None if the column remains ambiguous.
     """
     if all(len(_decimals_of(pattern, unit)) == 1 for pattern in marked):
         return NumberFormat(".", unit)  # values like "1.5" and "2,5" are unambiguous
     n_with_point = sum("." in pattern for pattern in marked)
     if not n_with_point:
-        return NumberFormat(".", unit)
+        return NumberFormat(".", unit)  # The comma in "1,234" is taken to group thousands.
     mixes_marks = n_with_point < len(marked)
+    # Nothing decides between "1.234" and "1,234", or among prices that are all like "$1.234".
     if mixes_marks or (unit and not unmarked):
         return None
+    # "1.234" is a whole number next to "567", but a fraction next to "5678" or on its own.
     has_ungrouped_thousands = re.search("[09]{4}", " ".join(unmarked))
     points_group_thousands = unmarked and not has_ungrouped_thousands
     return NumberFormat("," if points_group_thousands else ".", unit)
@@ -389,6 +397,7 @@ def count_numeric_rows(summary: TextSummary, form: NumberFormat) -> int:
     return sum(
         n
         for pattern, n in summary.patterns.items()
+        # A pattern shows its digits as 0 or 9. Requiring one rules out "inf".
         if re.search("[09]", pattern) and _decimal_of(pattern, form)
     )
 
@@ -469,6 +478,7 @@ def parse_number(text: str, form: NumberFormat) -> float:
         import pandas as pd
 
         with suppress(ValueError, OverflowError):
+            # pandas has deprecated the unit "d", as in "3d", in favor of "D".
             return pd.Timedelta(re.sub("d(?![a-z])", "D", text)).total_seconds()
     if len(text.encode()) > MAX_TEXT_BYTES:
         return math.nan
@@ -476,7 +486,8 @@ def parse_number(text: str, form: NumberFormat) -> float:
     if not decimal:
         return math.nan
     plain = text.replace(form.unit, "").replace(_MINUS, "-")
-    return float(re.sub(rf"[^{_KEPT}{decimal}]", "", plain).replace(decimal, "."))
+    without_grouping = re.sub(rf"[^{_KEPT}{decimal}]", "", plain)
+    return float(without_grouping.replace(decimal, "."))
 
 
 def has_offset(text: str) -> bool:
@@ -521,10 +532,11 @@ def _parse_times_with_pandas(text: pa.Array, form: str, zone: str | None) -> Tim
     utc_times = pd.to_datetime(stripped, format=form, errors="coerce", utc=True)
     local = utc_times.dt.tz_localize(None)
     if zone is not None:
+        # Only times with a UTC offset are converted. The others are local already.
         is_absolute = np.array(list(map(has_offset, distinct)), bool)
         local = local.mask(is_absolute, utc_times.dt.tz_convert(zone).dt.tz_localize(None))
     parsed: Times = np.append(local.to_numpy("M8[us]"), np.datetime64("NaT", "us"))
-    return parsed[codes]
+    return parsed[codes]  # Nulls have the code -1, which selects the NaT.
 
 
 def parse_time(text: str, form: str) -> datetime | None:
@@ -566,6 +578,7 @@ def _factorize(text: pa.Array) -> tuple[NDArray[np.intp], list[str]]:
 
 
 def _dictionary_encode(text: pa.Array) -> tuple[NDArray[np.intp], pa.Array]:
+    """Return each string's index among the distinct strings (-1 if null), and those strings."""
     encoded = text.dictionary_encode()
     if hasattr(encoded, "combine_chunks"):
         encoded = encoded.combine_chunks()
@@ -582,7 +595,10 @@ def _encode_patterns(text: pa.Array) -> tuple[NDArray[np.intp], list[str]]:
 
 
 def _replace_digits(text: pa.Array) -> pa.Array:
-    """Return the pattern of each string, by translating the bytes in Arrow's buffer."""
+    """Return the digit pattern of each string, such as "9,999.99" for "1,234.50".
+
+    A pattern is as long as its string, so we translate the bytes and reuse Arrow's other buffers.
+    """
     import pyarrow as pa
     from pyarrow import compute
 
@@ -625,6 +641,7 @@ def _keep_leading_zeros(
 
         current = characters[cursors]
         zeros = cursors[current == ord("0")]
+        # The zero is kept before a digit, point or comma, as in "01" and "0.5".
         is_leading = _AFTER_ZERO[patterns[zeros + 1]]
         patterns[zeros[is_leading]] = ord("0")
 
@@ -644,6 +661,7 @@ def _decimal_of(pattern: str, form: NumberFormat, is_strict: bool = False) -> st
         return form.decimal
     if is_strict and form.decimal:
         return ""
+    # If both separators are possible, "1.234" gets the first, the point. "1,234" stays unparsed.
     is_certain = len(possible) == 1 or "," not in pattern
     return possible[0] if possible and is_certain else ""
 
@@ -656,5 +674,6 @@ def _decimals_of(pattern: str, unit: str) -> list[str]:
         if is_unit_inside_number:
             return []
         pattern = before + after
+    # Normalize the minus sign, and close a gap between the sign and the digits.
     pattern = _AFTER_SIGN.sub(r"\1", pattern.replace(_MINUS, "-").strip())
     return [mark for mark, regex in _NUMBERS.items() if regex.fullmatch(pattern)]

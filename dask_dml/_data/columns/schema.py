@@ -129,6 +129,7 @@ def _learn_column(
     """Return the schema of one training column, apart from its ``has_unread``."""
     one_hot = encoder.frequent if isinstance(encoder, HighCardinalityEncoder) else encoder
     categories = one_hot.categories if isinstance(one_hot, CategoryEncoder) else ()
+    # Text such as "NA" counts as missing, unless it has become a category.
     n_marked_missing = column.name_counts.count_rows(MISSING_MARKS.difference(categories))
     n_missing = column.n_missing + n_marked_missing
     n_frequent = column.categories.count_rows(categories) if categories else 0
@@ -143,6 +144,7 @@ def _learn_column(
         is_duration = encoder.form == DURATION
         has_unitless_text = is_duration and _has_bare_numbers(list(column.text.known))
         mixes_units = column.type == "mixed" or has_unitless_text
+        # With None, new data may hold either durations or numbers.
         return replace(schema, is_duration=None if mixes_units else is_duration)
     if isinstance(encoder, TimeEncoder) and encoder.zone is None:
         return replace(schema, has_offset=_learn_offset(column, notation))
@@ -152,7 +154,7 @@ def _learn_column(
 def _learn_offset(column: ColumnSummary, notation: Notation) -> bool | None:
     """Return whether the times had a UTC offset, or None if only some of them had."""
     patterns = [pattern for pattern in column.text.known if _is_time(pattern)]
-    if not patterns:
+    if not patterns:  # The times were parsed already, and only the reader saw their text.
         return notation.has_offset
     answers = {parse_text.has_offset(pattern) for pattern in patterns}
     return answers.pop() if len(answers) == 1 else None
@@ -198,7 +200,11 @@ class BatchCheck:
     def inspect(
         self, findings: dict[str, Any], encoder: Encoder, values: Column, unusable: RowMask
     ) -> None:
-        """Record the anomalies of one column of a partition in ``findings``."""
+        """Record the anomalies of one column of a partition in ``findings``.
+
+        ``unusable`` marks the rows that the encoder could not use, such as unparsable numbers or
+        unseen categories.
+        """
         n_unusable = int(np.count_nonzero(unusable))
         is_all_unusable = n_unusable > 0 and n_unusable == len(unusable)
         # A few unseen categories are normal, but unparsable numbers or times are not. Only the
@@ -292,12 +298,12 @@ def _most_frequent(findings: Sequence[_ColumnFinding]) -> tuple[str, int]:
 
 def _describe_unread(findings: Sequence[_ColumnFinding], n_rows: int) -> str:
     """Return a message about a column's unparsable numbers or times, or "" if it has none."""
-    n_odd = sum(finding.n_odd for finding in findings)
-    expected = findings[0].expected
-    if not (n_odd and expected):
+    n_unparsed = sum(finding.n_odd for finding in findings)
+    expected = findings[0].expected  # such as "numbers like 4.50"; empty for categories
+    if not (n_unparsed and expected):
         return ""
     example, n_values = _most_frequent(findings)
-    return f"{describe_unparsed(n_odd, n_rows, n_values, example)}; give {expected}"
+    return f"{describe_unparsed(n_unparsed, n_rows, n_values, example)}; give {expected}"
 
 
 def _describe_unusable(
@@ -310,11 +316,13 @@ def _describe_unusable(
     """
     if sum(finding.n_unusable for finding in findings) < n_rows:
         return ""
-    is_categorical = not findings[0].expected
+    is_categorical = not findings[0].expected  # Only numbers and times have an expected format.
     n_unseen = sum(finding.n_odd for finding in findings) if is_categorical else 0
+    # If nearly all training rows were rare or missing, any mix of the two is plausible.
     is_as_in_training = min(schema.missing + schema.rare, 1.0) ** n_rows > _UNLIKELY
     if n_unseen and is_as_in_training:
         return ""
+    # The floor on the frequencies keeps a batch of very few rows from being reported.
     chance_of_missing = max(schema.missing, _RAREST) ** (n_rows - n_unseen)
     chance_of_unseen = max(schema.rare, _RAREST) ** n_unseen
     if chance_of_missing * chance_of_unseen > _UNLIKELY:
@@ -330,13 +338,14 @@ def _describe_unusable(
 
 
 def _describe_far_times(encoder: Encoder, values: Column) -> str:
-    """Return a warning message if times lie beyond the end of a steady trend, and otherwise ""."""
+    """Return a warning about times too far out to extrapolate the trend to, and otherwise ""."""
     if not (isinstance(encoder, TimeEncoder) and dates.STEADY_TREND in encoder.slopes):
         return ""
     assert encoder.training is not None
     horizon = np.floor(encoder.training.horizon)
+    first_day, last_day = horizon
     days = np.floor(dates.as_days(encoder.read(values)))
-    if not np.any((days < horizon[0]) | (days > horizon[1])):
+    if not np.any((days < first_day) | (days > last_day)):
         return ""
     start, end = horizon.astype("M8[D]")
     return (
@@ -406,7 +415,10 @@ def _representatives(values: Column, include_patterns: bool = False) -> list[Any
         column = plain_column(values)
         if column.dtype.kind in "biufmM":
             is_known = column.notna().to_numpy()
-            return column.iloc[[is_known.argmax()]].tolist() if is_known.any() else []
+            if not is_known.any():
+                return []
+            first_known = is_known.argmax()  # All values have the same type, so one is enough.
+            return column.iloc[[first_known]].tolist()
         if isinstance(column.dtype, pd.CategoricalDtype):
             return _representatives(column.cat.categories.to_series(), include_patterns)
         if pd.api.types.infer_dtype(column, skipna=True) == "string":
@@ -440,6 +452,7 @@ def reconcile(
         dtype = table[name].dtype
         if isinstance(column_encoder, TimeEncoder) and notation.has_offset:
             if isinstance(dtype, np.dtype) and dtype.kind == "M":
+                # The reader converted these times to UTC, and then dropped the zone.
                 corrected[name] = table[name].dt.tz_localize("UTC")
         elif isinstance(column_encoder, NumberEncoder) and dtype.kind in "iuf":
             training_mark = column_encoder.form.decimal
@@ -452,6 +465,7 @@ def reconcile(
             # Different separators are suspect only if one was guessed, now or in training.
             if notation.is_guess:
                 if notation.factor is not None:
+                    # The factor is 1000 or 0.001, so further decimals are rounding errors.
                     corrected[name] = (table[name] * notation.factor).round(3)
                     message += f", so the model multiplies the values by {notation.factor:g}"
                 remedy = (
@@ -481,6 +495,7 @@ def encode_table(
         return _encode_lazily(encoder, table, check, lengths)
     if check is None:
         return encoder.encode(table, inspect=None)
+    # `check.inspect` fills this while the columns are encoded.
     findings: dict[str, Any] = {}
     rows = encoder.encode(table, partial(check.inspect, findings))
     if findings or check.misread:
@@ -502,6 +517,7 @@ def _encode_lazily(
     from dask_dml._compat.dask import map_with_position
 
     encoder.check_columns(table.columns)
+    # Only these columns need to be read. `GROUP_COLUMN` exists only during cross fitting.
     used = {*encoder.columns, GROUP_COLUMN}
     table = table[[name for name in table.columns if str(name) in used]]
     encode = partial(_encode_partition, encoder)
@@ -513,7 +529,7 @@ def _encode_lazily(
         collected = PartitionFindings(check.judge)
         encode = partial(_encode_partition, encoder, check=check, collected=collected)
         table = map_with_position(_tag_with_position, table)
-    if isinstance(encoder, FrameEncoder):
+    if isinstance(encoder, FrameEncoder):  # Its output is a DataFrame rather than an array.
         return map_partitions(encode, table, lengths)
     encoding = FrameEncoding(
         frame=table,
@@ -530,9 +546,10 @@ def _encode_lazily(
 def watch_unusable_columns(
     encoder: TableEncoder, check: BatchCheck, frame: dd.DataFrame, names: list[str]
 ) -> dd.DataFrame:
-    """Return the same rows, which warn when computed if a column is unusable in all partitions.
+    """Return the frame with a lazy check for columns that are unusable in all partitions.
 
-    ``names`` are the labels by which the encoder knows the columns of the frame.
+    The rows are unchanged, and the warning comes when they are computed. ``names`` are the labels
+    by which the encoder knows the columns.
     """
     from dask_dml._compat.dask import map_with_position
 
@@ -582,6 +599,7 @@ def _describe_unusable_columns(
 
 
 def _tag_with_position(part: pd.DataFrame, number: int, n_partitions: int) -> pd.DataFrame:
+    """Record in ``attrs`` which partition this is, for the later task that reports its problems."""
     part = part.copy(deep=False)
     part.attrs[_POSITION_KEY] = number, n_partitions
     return part
@@ -590,6 +608,7 @@ def _tag_with_position(part: pd.DataFrame, number: int, n_partitions: int) -> pd
 def _inspect_partition(
     encoder: TableEncoder, check: BatchCheck, part: pd.DataFrame
 ) -> tuple[int, dict[str, Any]]:
+    """Encode a partition only to check it; return its length and its problems by column."""
     findings: dict[str, Any] = {}
     encoder.encode_block(part, partial(check.inspect, findings))
     return len(part), findings

@@ -146,6 +146,7 @@ def _limit_missing_indicators(
     by_column = {choice.column: choice for choice in choices}
     for encoder in candidates[_MAX_MISSING_INDICATORS:]:
         name = encoder.column
+        # This continues a reason such as "numbers from 0 to 9; 12 missing".
         reason = f"{by_column[name].reason}, which have no feature"
         by_column[name] = EncoderChoice(name, replace(encoder, has_missing=False), reason)
     return list(by_column.values())
@@ -161,6 +162,7 @@ def _choose(name: str, table: TableSummary, options: EncoderOptions) -> EncoderC
     n_not_null = table.n_rows - column.n_missing
     if n_not_null == column.n_infinite:
         return _leave_out(name, "no row has a finite value" if n_not_null else "no row has a value")
+    # These rows hold text such as "NA".
     n_marked_missing = column.text.patterns.total() - column.text.known.total()
     n_given = n_not_null - n_marked_missing - column.n_infinite
 
@@ -172,6 +174,7 @@ def _choose(name: str, table: TableSummary, options: EncoderOptions) -> EncoderC
     )
     if unread is not None:
         return _choose_time(name, table, options, times=times, form=time_form, unread=unread)
+    # No single format fits. Dates are then usable only as categories, if there are few.
     is_mostly_dates = 2 * column.text.times.total() > n_given
     if is_mostly_dates and len(column.categories) > _FEW_NUMBERS:
         return _leave_out(name, _describe_ambiguous_dates(column))
@@ -193,6 +196,7 @@ def _choose(name: str, table: TableSummary, options: EncoderOptions) -> EncoderC
 
 
 def _describe_ambiguous_dates(column: ColumnSummary) -> str:
+    """Explain why a column of dates is left out, with an ambiguous example if there is one."""
     (most_common,) = column.categories.most_common(1)
     examples = column.text.examples.values()
     ambiguous = (text for text in examples if parse_text.parse_time(text, ISO) is None)
@@ -204,11 +208,14 @@ def _describe_ambiguous_dates(column: ColumnSummary) -> str:
 
 
 def _drop_row_numbers(choices: list[EncoderChoice], table: TableSummary) -> list[EncoderChoice]:
-    times = [choice.encoder for choice in choices if isinstance(choice.encoder, TimeEncoder)]
+    """Leave out the numeric columns that merely number the rows."""
+    time_encoders = [
+        choice.encoder for choice in choices if isinstance(choice.encoder, TimeEncoder)
+    ]
     adapted = []
     for choice in choices:
         encoder = choice.encoder
-        if isinstance(encoder, NumberEncoder) and _is_row_number(encoder, table, times):
+        if isinstance(encoder, NumberEncoder) and _is_row_number(encoder, table, time_encoders):
             first = table.numbers(choice.column, encoder.form).minimum
             reason = f"an id: every row has its own integer, such as {first:.0f}"
             choice = _leave_out(choice.column, reason)
@@ -219,7 +226,11 @@ def _drop_row_numbers(choices: list[EncoderChoice], table: TableSummary) -> list
 def _is_row_number(
     encoder: NumberEncoder, table: TableSummary, time_encoders: Sequence[TimeEncoder]
 ) -> bool:
-    """Whether a column numbers the rows. Floats and counters of time are taken to be features."""
+    """Whether a column merely numbers the rows.
+
+    A column of floats without missing values is kept as a feature. So is one that counts time along
+    a datetime column, unless its name suggests an id.
+    """
     if not resembles_row_numbers(encoder, table):
         return False
     column = table.columns[encoder.column]
@@ -259,6 +270,7 @@ def counts_time(numbers: NDArray[np.float64], days: Days) -> bool:
     differs_at_equal_times = len(np.unique(days)) < _NEARLY_UNIQUE * len(distinct)
     if len(distinct) < _MIN_COUNTER_VALUES or differs_at_equal_times:
         return False
+    # A counter is a linear function of time, up to a tolerance relative to its smallest step.
     line = np.polynomial.Polynomial.fit(days, numbers, deg=1)
     step = np.diff(distinct).min()
     return bool(np.abs(numbers - line(days)).max() <= _COUNTER_TOLERANCE * step)
@@ -325,7 +337,7 @@ def _describe_unparsed(
     counts = categories.counts[is_given][is_unread]
     most_frequent = unread_values.filter(counts == counts.max(initial=0))
     example = compute.min(most_frequent).as_py() or ""
-    n_values = 0 if categories.n_uncounted else len(unread_values)
+    n_values = 0 if categories.n_uncounted else len(unread_values)  # 0 means unknown.
     return describe_unparsed(n_given - n_read, n_rows, n_values, repr(example))
 
 
@@ -346,7 +358,7 @@ def _choose_time(
 ) -> EncoderChoice:
     """Choose the features of a datetime column, or drop it if it is constant."""
     days = times.days
-    is_plain = options.for_trees
+    for_trees = options.for_trees
     n_missing = table.n_rows - days.n_finite
     first_date = str(np.datetime64(int(np.floor(days.minimum)), "D"))
     if days.minimum == days.maximum:
@@ -354,31 +366,32 @@ def _choose_time(
 
     periods = _split_into_periods(days, options) if options.splines else []
     training = TrainingPeriod.of_rows(days.minimum, days.maximum, days.n_finite)
-    parts = times.varying_parts
-    slopes = training.choose_slopes(parts, has_periods=bool(periods))
+    date_parts = times.varying_parts
+    slopes = training.choose_slopes(date_parts, has_periods=bool(periods))
     # The day of the month is never one-hot encoded, so only trees get it as a date part.
-    if not (is_plain and training.repeats(DAY_OF_MONTH)):
-        parts.pop(DAY_OF_MONTH, None)
+    if not (for_trees and training.repeats(DAY_OF_MONTH)):
+        date_parts.pop(DAY_OF_MONTH, None)
     encoder = TimeEncoder(
         column=name,
         zone=table.columns[name].zone,
         first=first_date,
-        center=np.floor(days.minimum) if is_plain else days.mean,
+        center=np.floor(days.minimum) if for_trees else days.mean,
         scale=days.deviation or days.maximum - days.minimum,  # a subsample can have zero deviation
-        parts=parts,
+        parts=date_parts,
         has_missing=n_missing > 0,
         form=form,
-        is_plain=is_plain,
+        is_plain=for_trees,
         periods=periods,
         slopes=slopes,
-        training=None if is_plain else training,
+        training=None if for_trees else training,
     )
 
     last_date = np.datetime64(int(np.floor(days.maximum)), "D")
     reason = f"times from {first_date} to {last_date}"
     if periods:
-        reason += f", in {len(periods)} periods of {periods[1]} days"
-    if not (is_plain or training.repeats("month")):
+        period_days = periods[1]  # These are the starts of the periods, and the first is 0.
+        reason += f", in {len(periods)} periods of {period_days} days"
+    if not (for_trees or training.repeats("month")):
         reason += "; too short to extrapolate seasons"
     return EncoderChoice(name, encoder, _reason(reason, {"missing": n_missing}), unread)
 
@@ -427,6 +440,7 @@ def _as_interval(choice: EncoderChoice, time: _TimeColumn, start: str, gaps: Day
     """Encode a column by the days since the column ``start``, of which ``gaps`` is a sample."""
     center = float(np.nanmean(gaps))
     scale = float(np.nanstd(gaps))
+    # The column `start` already has the features for long-term change, so only cycles stay.
     encoder = replace(
         time.encoder,
         parts=time.training.choose_cycles(time.encoder.parts),
@@ -456,8 +470,9 @@ def _split_into_periods(days: ColumnStatistics, options: EncoderOptions) -> list
     """
     n_days = int(np.floor(days.maximum) - np.floor(days.minimum)) + 1
     max_periods = min(_MAX_PERIODS, days.n_finite // (_BIN_ROWS_FACTOR * options.min_frequency))
-    periods = range(0, n_days, math.ceil(n_days / max(max_periods, 1)))
-    return list(periods) if len(periods) > 1 else []
+    period_days = math.ceil(n_days / max(max_periods, 1))
+    starts = range(0, n_days, period_days)
+    return list(starts) if len(starts) > 1 else []
 
 
 def _choose_number(
@@ -471,8 +486,8 @@ def _choose_number(
 ) -> EncoderChoice:
     """Choose the features of a numeric column; see `NumberEncoder`."""
     column = table.columns[name]
-    n_missing = table.n_rows - numbers.n_finite
-    n_text = n_missing - column.n_missing - column.n_infinite
+    n_not_finite = table.n_rows - numbers.n_finite
+    n_text = n_not_finite - column.n_missing - column.n_infinite
     reason = f"numbers from {numbers.minimum:g} to {numbers.maximum:g}"
     infinite_label = "infinite" if options.for_trees else "infinite count as missing"
     special_counts = {
@@ -486,6 +501,7 @@ def _choose_number(
 
     value_counts = _count_numbers(column, numbers.n_finite, form)  # empty if there are many
     categories = []
+    # A line fits two values exactly, so only interactions gain from making them categories.
     if len(value_counts) > 2 or options.interactions:
         categories = [
             value for value in sorted(value_counts) if value_counts[value] >= options.min_frequency
@@ -500,7 +516,7 @@ def _choose_number(
         center=numbers.mean,
         scale=numbers.deviation,
         logarithm=logarithm,
-        has_missing=n_missing > 0,
+        has_missing=n_not_finite > 0,
         categories=categories,
         form=form,
         edges=edges,
@@ -517,6 +533,7 @@ def _choose_number(
 
 def assign_to_bins(counts: NDArray[Any], n_bins: int) -> NDArray[np.intp]:
     """Return a bin index for each ordered category, so that the bins have similar total counts."""
+    # A category goes to the bin of its middle row. Bins that stay empty are then left out.
     middles = np.cumsum(counts) - counts / 2
     bins = np.floor(middles * (n_bins / counts.sum()))
     _, consecutive_bins = np.unique(bins, return_inverse=True)
@@ -528,7 +545,7 @@ def _compute_quantile_edges(sample: NDArray[np.float64], options: EncoderOptions
     values, counts = np.unique(sample, return_counts=True)
     n_bins = min(_MAX_BINS, len(sample) // (_BIN_ROWS_FACTOR * options.min_frequency))
     bins = assign_to_bins(counts, max(n_bins, 1))
-    edges = values[1:][np.diff(bins) > 0]
+    edges = values[1:][np.diff(bins) > 0]  # the lowest value of each bin but the first
     if len(edges) > 1:
         n_decimals = 2 - math.floor(math.log10(edges[-1] - edges[0]))
         edges = np.unique(np.round(edges, n_decimals))
@@ -539,15 +556,16 @@ def _count_numbers(
     column: ColumnSummary, n_numeric_rows: int, form: NumberFormat
 ) -> dict[float, int]:
     """Count the rows per distinct number; the result is empty if there are too many numbers."""
-    texts = column.name_counts
-    is_complete = texts.n_counted + sum(column.number_counts.values()) >= n_numeric_rows
-    if not is_complete or len(texts) + len(column.number_counts) > _FEW_TEXTS:
+    text_counts = column.name_counts
+    is_complete = text_counts.n_counted + sum(column.number_counts.values()) >= n_numeric_rows
+    if not is_complete or len(text_counts) + len(column.number_counts) > _FEW_TEXTS:
         return {}
     counts: Counter[float] = Counter()
     for number, n in column.number_counts.items():
         # Going by the name gives the float32 and float64 versions of 0.1 the same key.
         counts[float(category_name(number))] += n
-    for number, n in zip(read_floats(texts.names.to_pylist(), form), texts.counts, strict=True):
+    parsed = read_floats(text_counts.names.to_pylist(), form)
+    for number, n in zip(parsed, text_counts.counts, strict=True):
         if math.isfinite(number):
             counts[float(number)] += int(n)
     return counts if len(counts) <= _FEW_NUMBERS else {}
@@ -556,7 +574,9 @@ def _count_numbers(
 def _logarithm(sample: NDArray[np.float64]) -> encoders.Logarithm:
     """Fit a `Logarithm` transform to a sample, which must not be constant."""
     origin = float(np.median(sample))
+    # Leaving out the values at the median keeps the spread positive.
     spread = float(np.median(np.abs(sample[sample != origin] - origin)))
+    # A first, unscaled transform gives the mean and deviation that standardize the final one.
     transformed = encoders.Logarithm(origin, spread)(sample)
     return encoders.Logarithm(origin, spread, float(transformed.mean()), float(transformed.std()))
 
@@ -605,8 +625,8 @@ def _choose_categories(
 
     # Is it free text?
     has_words = _count_rare_words(counts, list(frequent)) >= _FREE_TEXT_WORDS
-    are_distinct = n_rare_values >= _MOSTLY_DISTINCT * n_rare_rows
-    has_free_text = has_words and are_distinct and n_rare_rows >= _FREE_TEXT_FRACTION * n_known
+    are_rare_distinct = n_rare_values >= _MOSTLY_DISTINCT * n_rare_rows
+    has_free_text = has_words and are_rare_distinct and n_rare_rows >= _FREE_TEXT_FRACTION * n_known
     is_mostly_words = has_words and 2 * n_rare_rows > n_known
     if options.text == "hash" and (has_free_text or is_mostly_words):
         encoder = encoders.WordEncoder(name, _HASHED_WIDTH)
@@ -632,18 +652,19 @@ def _choose_categories(
     reason = _reason(choice.reason, {"missing": n_missing})
     if counts.n_uncounted:
         reason += f"; counts are estimates, since only {len(counts):,} categories were tracked"
-    unread = choice.unread
+    warning = choice.unread
     if has_free_text:
-        unread = (
+        warning = (
             f"{n_rare_rows:,} of {n_rows:,} rows have free text, whose words are not used; "
             "text='hash' turns them into features"
         )
-    return replace(choice, reason=reason, unread=unread)
+    return replace(choice, reason=reason, unread=warning)
 
 
 def _make_one_hot(
     name: str, column: ColumnSummary, n_known: int, frequent: Mapping[str, int]
 ) -> encoders.CategoryEncoder:
+    """Build the encoder for the ``frequent`` categories; ``n_known`` rows are not missing."""
     return encoders.CategoryEncoder(
         column=name,
         categories=_sort_categories(list(frequent)),
@@ -655,6 +676,7 @@ def _make_one_hot(
 def _choose_one_hot(
     name: str, column: ColumnSummary, n_known: int, frequent: Mapping[str, int]
 ) -> EncoderChoice:
+    """One-hot encode a column. ``frequent`` maps the categories to keep to their row counts."""
     reason = f"{len(frequent):,} categories"
     if n_other := n_known - sum(frequent.values()):
         n_rare = column.categories.n_distinct - len(frequent)
@@ -682,42 +704,46 @@ def _choose_high_cardinality(
     if sum(frequent.values()) == n_known:
         return _choose_one_hot(name, column, n_known, frequent)
 
-    # Next to a category's own coefficient, its cross-fitted mean would only tell the folds apart.
+    # In a linear model, a frequent category has its own coefficient. It gets no target mean, which
+    # would add nothing but the noise between the folds.
     excluded = [] if options.for_trees else list(frequent)
     means = None
     if has_target:
         means, table_names = high_cardinality.fit_target_means(
             name, counts, excluded, options.for_trees
         )
-        table = means.tabulate(folds=[None])
+        lookup = means.tabulate(folds=[None])  # from all rows, with no fold held out
     else:
-        table, table_names = high_cardinality.fit_frequencies(
+        lookup, table_names = high_cardinality.fit_frequencies(
             name, counts, excluded, options.for_trees
         )
     needs_codes = bool(frequent) or (column.n_missing > 0 and not options.for_trees)
     encoder = encoders.HighCardinalityEncoder(
         column=name,
         kind="target mean" if has_target else "frequency",
-        table=table,
+        table=lookup,
         frequent=_make_one_hot(name, column, n_known, frequent) if needs_codes else None,
     )
 
     about = "about " if counts.n_uncounted else ""
     reason = f"{about}{counts.n_distinct:,} categories, encoded by their {encoder.kind}"
-    unread = ""
-    if has_target and not len(table.keys):
+    warning = ""
+    if has_target and not len(lookup.keys):
         if len(frequent) < n_frequent_before:
-            unread = (
+            warning = (
                 "its categories differ in their target by no more than chance, so trees cannot "
                 "tell them apart; set min_frequency if they matter together with other columns"
             )
         reason += ", which is the same for all, since they differ by no more than chance"
     reason = _reason(reason, {"frequent ones keep their names": len(frequent)})
-    return EncoderChoice(name, encoder, reason, unread, table_names=table_names, target_means=means)
+    return EncoderChoice(
+        name, encoder, reason, warning, table_names=table_names, target_means=means
+    )
 
 
 def _adapt_min_frequency(counts: CategoryCounts, n_known: int, options: EncoderOptions) -> float:
-    """Return how many rows a category needs for a one-hot feature next to the target means."""
+    """Return how many rows a category needs to get its own feature besides the target mean."""
+    # Trees can tell categories apart by their target means, if every class has one.
     if options.for_trees and not high_cardinality.has_unencoded_classes(counts):
         return _DOMINANT_FRACTION_FOR_TREES * n_known
     # A feature for fewer rows than the smoothing would fit more noise than effect.

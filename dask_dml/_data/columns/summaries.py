@@ -111,7 +111,7 @@ class SampledCells(NamedTuple):
         if len(self.rows) == 0 and len(other.rows) == 0:
             return self
         rows = np.concatenate([new_positions.first[self.rows], new_positions.second[other.rows]])
-        stays = rows >= 0
+        stays = rows >= 0  # A row that leaves has a negative position.
         values = pa.concat_arrays([self.values, other.values])
         return SampledCells(rows[stays], values.filter(stays))
 
@@ -148,7 +148,10 @@ class NonNumericSummary:
         return sum(part.nbytes for part in parts)
 
     def merge(self, other: NonNumericSummary, new_positions: _NewPositions) -> NonNumericSummary:
-        """Summarize the rows of both."""
+        """Summarize the rows of both.
+
+        ``new_positions`` tells where the sampled rows of each are in the merged sample.
+        """
         return NonNumericSummary(
             categories=self.categories + other.categories,
             is_categorical=self.is_categorical or other.is_categorical,
@@ -194,7 +197,7 @@ class ColumnSummary:
 
     @cached_property
     def categories(self) -> CategoryCounts:
-        """The counts of the names and of the numbers together."""
+        """The number of rows per distinct value, with numbers converted to category names."""
         if not self.number_counts:
             return self.name_counts
         named: Counter[str] = Counter()
@@ -302,6 +305,7 @@ class TableSummary:
             )
             has_unique_names = non_numeric.categories.n_counted == len(non_numeric.categories)
             number_counts = {}
+            # The numbers of a `counted` column are already among its categories.
             if numeric_index is not None and name not in self.options.counted:
                 number_counts = self.numeric.get_counts(numeric_index)
             columns[name] = ColumnSummary(
@@ -385,6 +389,7 @@ def compute_count_limit(categories: CategoryCounts, options: SummaryOptions) -> 
     """Return how many categories a column keeps if its value counts were requested."""
     if categories.target is None:
         return MAX_COUNTED_CATEGORIES
+    # For target encoding, keep as many as fit in this column's share of the memory budget.
     n_fitting = categories.count_fitting(CATEGORY_BUDGET_BYTES / len(options.counted))
     return max(n_fitting, MAX_COUNTED_CATEGORIES)
 

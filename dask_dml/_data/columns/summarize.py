@@ -140,7 +140,8 @@ class PartialSummary:
         return int(sizeof(self.done)) + sum(part.nbytes for part in self.waiting)
 
     def __add__(self, other: PartialSummary) -> PartialSummary:
-        # Rows are summarized in order, so ours cannot wait once later ones are done.
+        # Summaries are added in row order. So if `other` already has one, our waiting partitions
+        # must be summarized now.
         if other.done is not None:
             release_arrow_memory()
             return replace(other, done=self.finish() + other.done)
@@ -155,6 +156,7 @@ class PartialSummary:
     def finish(self) -> TableSummary:
         """Return the summary of all the partitions."""
         total = self.done
+        # Consecutive partitions with the same column types are summarized as one frame.
         for _, batch in groupby(self.waiting, self._describe_types):
             release_arrow_memory()
             summary = _summarize_batch(list(batch), self.options)
@@ -171,7 +173,8 @@ class PartialSummary:
             elif type(dtype) is np.dtypes.ObjectDType:
                 types[j] = f"objects of {type_of(part.frame.iloc[:, j])}"
             elif type(dtype) is np.dtypes.Int64DType and not self.options.counted:
-                types[j] = np.dtype(np.float64)  # as in the files where a value is missing
+                # Match the partitions in which a missing value has made this column float.
+                types[j] = np.dtype(np.float64)
         # Comparing the classes first keeps NumPy from reading a string as the name of a dtype.
         return [(type(dtype), dtype) for dtype in types]
 
@@ -199,6 +202,7 @@ def summarize_partition(
         target_sums.check_target_length(len(frame), y, number)
     dtypes = frame.dtypes.tolist()
     nbytes = _estimate_nbytes(frame, dtypes)
+    # A small partition waits, to be summarized in one batch with its neighbors.
     part = _WaitingPartition(frame, number, y=y, groups=groups, dtypes=dtypes, nbytes=nbytes)
     return PartialSummary(options, done=None, waiting=(part,)).flush_if_full()
 
@@ -208,9 +212,11 @@ def _estimate_nbytes(frame: pd.DataFrame, dtypes: Sequence[Any]) -> int:
 
     The text is not measured if the cells alone fill a batch.
     """
+    # The index counts as one more column.
     nbytes = _CELL_BYTES * (frame.size + len(frame.index))
     if nbytes >= _BATCH_BYTES or not any(map(_may_hold_text, dtypes)):
         return nbytes
+    # Arrow strings are collected, and measured in a single call at the end.
     text_chunks = []
     for array in column_arrays(frame):
         values: Any = array
@@ -228,7 +234,11 @@ def _estimate_nbytes(frame: pd.DataFrame, dtypes: Sequence[Any]) -> int:
 
 
 def _concatenate(batch: Sequence[_WaitingPartition]) -> pd.DataFrame:
-    """Join partitions. A column whose dtypes differ holds categoricals, or integers and floats."""
+    """Concatenate the partitions of a batch.
+
+    A column's dtypes can differ in only two ways: categoricals with different categories, which are
+    united, and integers next to floats, which become floats.
+    """
     if len(batch) == 1:
         return batch[0].frame
     joined = pd.concat([part.frame for part in batch], ignore_index=True)
@@ -271,6 +281,7 @@ def _summarize_batch(batch: Sequence[_WaitingPartition], options: SummaryOptions
     partition_slices = [
         slice(start, stop) for start, stop in pairwise(accumulate(lengths, initial=0))
     ]
+    # Each row gets a pseudo-random rank from its id, which decides whether it is sampled.
     ranks = rank_rows(
         np.concatenate([_number_rows(part.frame.index, part.number) for part in batch])
     )
@@ -287,6 +298,7 @@ def _summarize_batch(batch: Sequence[_WaitingPartition], options: SummaryOptions
         groups, checksums = _assign_groups(batch, reader, partition_slices)
         row_sums = TargetSums.of_rows(y, groups % options.n_groups, options.max_classes)
         if options.samples_rows:
+            # The target travels as the index.
             sampled_rows = frame.iloc[sample_indices].set_axis(y[sample_indices])
         if options.samples_target:
             sampled_target = y[sample_indices]
@@ -336,9 +348,10 @@ def _summarize_batch(batch: Sequence[_WaitingPartition], options: SummaryOptions
 def _assign_groups(
     batch: Sequence[_WaitingPartition], reader: FrameReader, partitions: Sequence[slice]
 ) -> tuple[NDArray[np.int64], frozenset[tuple[int, int]]]:
-    """Return each row's group for cross fitting, and the `TableSummary.checksums`.
+    """Return each row's group for cross fitting, and a checksum of each partition.
 
-    Groups that came with the partitions are used as they are, and need no checksums.
+    The groups are derived from hashes of the rows' values. If the partitions came with groups,
+    those are used instead, and there are no checksums.
     """
     given_groups = [part.groups for part in batch if part.groups is not None]
     if given_groups:
@@ -348,38 +361,43 @@ def _assign_groups(
     return target_sums.group_by_values(hashes.of_values), checksums
 
 
-def _summarize_formats(reader: FrameReader, j: int, sampled: NDArray[np.intp]) -> NonNumericSummary:
-    """Summarize a column's times or text, without counting its categories."""
+def _summarize_formats(
+    reader: FrameReader, j: int, sample_indices: NDArray[np.intp]
+) -> NonNumericSummary:
+    """Summarize the times or text of column ``j``, without counting its categories."""
     column = reader.read_series(j)
     if isinstance(column.dtype, pd.CategoricalDtype):
         return NonNumericSummary(is_categorical=True)
     if reader.kinds[j] == CATEGORY:
-        return _summarize_text(reader.read_categories(j), sampled)
+        return _summarize_text(reader.read_categories(j), sample_indices)
     if reader.kinds[j] == TIME and column.notna().any():
-        return _summarize_times(column, sampled)
+        return _summarize_times(column, sample_indices)
     return NonNumericSummary()
 
 
-def _summarize_times(column: pd.Series[Any], sampled: NDArray[np.intp]) -> NonNumericSummary:
+def _summarize_times(column: pd.Series[Any], sample_indices: NDArray[np.intp]) -> NonNumericSummary:
+    """Summarize a datetime column. Objects may each have their own zone, so they go to UTC."""
     zone = getattr(column.dtype, "tz", None)
     if column.dtype == object and any(getattr(value, "tzinfo", None) for value in column):
         zone = "UTC"
     zone = None if zone is None else str(zone)
     times = read_times(column, zone)
-    cells = SampledCells(np.arange(len(sampled)), pa.array(times[sampled]))
+    cells = SampledCells(np.arange(len(sample_indices)), pa.array(times[sample_indices]))
     return NonNumericSummary(times=Calendar.of_times(times), sampled_times=cells, zone=zone)
 
 
-def _summarize_text(categories: FactorizedColumn, sampled: NDArray[np.intp]) -> NonNumericSummary:
+def _summarize_text(
+    categories: FactorizedColumn, sample_indices: NDArray[np.intp]
+) -> NonNumericSummary:
     """Count the formats of a text column, and sample what may be numbers or times."""
-    codes, names, _, counts = categories
-    may_parse = parse_text.may_parse(names)
+    codes, distinct_texts, _, counts = categories
+    may_parse = parse_text.may_parse(distinct_texts)
     if not may_parse.any():
         return NonNumericSummary(text=parse_text.TextSummary(n_uncounted=int(counts.sum())))
-    formats = parse_text.summarize_text(names.filter(may_parse), counts[may_parse])
+    formats = parse_text.summarize_text(distinct_texts.filter(may_parse), counts[may_parse])
     formats.n_uncounted += int(counts.sum() - counts[may_parse].sum())
-    sampled_codes = codes[sampled]
+    sampled_codes = codes[sample_indices]
     # A missing value has the code -1, which selects the appended False.
     rows = np.flatnonzero(np.append(may_parse, False).take(sampled_codes))
-    cells = SampledCells(rows, names.take(sampled_codes[rows]))
+    cells = SampledCells(rows, distinct_texts.take(sampled_codes[rows]))
     return NonNumericSummary(text=formats, sampled_text=cells)

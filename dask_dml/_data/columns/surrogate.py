@@ -127,6 +127,7 @@ class SurrogateSample(pd.DataFrame):
             counts[part.positions, : part.counts.shape[1]] = part.counts
             is_counted[part.positions] = part.is_counted
 
+        # Sorting by position restores the table's order of columns.
         surrogate = cls(pd.concat(frames, axis=1).sort_index(axis=1).set_axis(names, axis=1))
         surrogate.counts = pd.DataFrame(counts.T, columns=names, copy=False)
         surrogate.is_counted = pd.Series(is_counted, names).astype(bool)
@@ -164,18 +165,19 @@ class SurrogateSample(pd.DataFrame):
                 f"X has shape {(summary.n_rows, len(source.columns))}: at least one row and one "
                 "column are needed"
             )
-        parts = list(_describe_columns(summary, source, was_counted))
-        surrogate = cls.of_columns(source.columns, parts, summary.n_rows)
+        column_groups = list(_describe_columns(summary, source, was_counted))
+        surrogate = cls.of_columns(source.columns, column_groups, summary.n_rows)
         surrogate.was_counted = was_counted
         if surrogate.n_sampled == surrogate.n_rows:
-            surrogate.is_whole = all(_has_real_sample(summary, part) for part in parts)
-        for part in parts:
-            j = part.positions[0]  # A column with categories is a part by itself.
+            surrogate.is_whole = all(_has_real_sample(summary, group) for group in column_groups)
+        # Attach the target sums of the columns that have them.
+        for group in column_groups:
+            j = group.positions[0]  # A column with categories is a group by itself.
             non_numeric = summary.non_numeric.get(summary.names[j])
             if non_numeric and non_numeric.categories.target is not None:
                 surrogate.targets[source.columns[j]] = _align_target(
                     non_numeric.categories.target,
-                    n_values=part.values.shape[1],
+                    n_values=group.values.shape[1],
                     n_padded=len(surrogate.counts),
                 )
         return surrogate
@@ -286,6 +288,7 @@ class SurrogateSample(pd.DataFrame):
         counts = self.selected_counts.iloc[:, columns].to_numpy(np.int64).T
         is_known = ~np.isnan(values)
         column_of_value, _ = np.nonzero(is_known)
+        # A value may be listed several times, so we add up its counts first.
         totals = add_counts(NumberCounts(column_of_value, values[is_known], counts[is_known]))
         return totals.keep_frequent(1).values
 
@@ -321,6 +324,7 @@ def reduce_known(reduce: Callable[..., Array], rows: Array) -> Array:
     values share one call.
     """
     ordered = np.sort(rows.T)  # NaN comes last.
+    # An all-missing column keeps one NaN, so that its result is NaN.
     n_known = np.maximum(np.count_nonzero(~np.isnan(ordered), axis=1), 1)
     results = [reduce(ordered[n_known == n, :n], axis=1) for n in np.unique(n_known)]
     # The results are sorted by their number of values, so restore the order of the columns.
@@ -334,8 +338,12 @@ def _is_exact_in_float64(dtype: Any) -> bool:
 
 
 def choose_options(source: pd.DataFrame, counts: bool, quantiles: bool) -> SummaryOptions:
-    """Return the options for a table with the dtypes of ``source``; see `make_summarizer`."""
+    """Choose how to summarize a table with the dtypes of ``source``.
+
+    ``counts`` and ``quantiles`` say whether the transformer needs value counts and quantiles.
+    """
     if not counts:
+        # Columns with few distinct numbers are counted anyway, within a budget for the table.
         n_values = min(_MAX_UNREQUESTED_COUNTS // max(source.shape[1], 1), MAX_COUNTED_NUMBERS)
         return SummaryOptions(needs_quantiles=quantiles, count_limit=CountLimit(n_values))
     # Numbers are counted as floats, which would confuse long integers. Those are counted by name.
@@ -370,22 +378,26 @@ def _summarize(
     number: int,
     y: Any,
 ) -> PartialSummary:
-    """Convert partition ``number`` to features, and summarize these; see `make_summarizer`."""
+    """Convert partition ``number`` to features, and summarize these.
+
+    With ``needs_counts`` and a target y, the target is also summed for each distinct value.
+    """
     groups = None if y is None else target_sums.group_rows(part, refuse_missing(y, "y"), number)
-    rows = part if converter is unchanged else as_frame(part, converter, columns)
+    features = part if converter is unchanged else as_frame(part, converter, columns)
     target = y if needs_counts else None
     if target is not None:  # Only values that are counted by name get target sums.
         options = replace(options, counted=set(map(str, columns)), count_limit=CountLimit())
     return summarize_partition(
-        rows, number, options=options, columns=columns, y=target, groups=groups
+        features, number, options=options, columns=columns, y=target, groups=groups
     )
 
 
 def _align_target(target: TargetSums, n_values: int, n_padded: int) -> TargetSums:
-    """Rearrange `CategoryCounts.target` for `SurrogateSample.targets`.
+    """Reorder a column's target sums to match its values in a `SurrogateSample`.
 
-    The column has ``n_values`` values, of which a missing one is last, and is padded to
-    ``n_padded``. The uncounted rows come after the padding.
+    ``target`` has sums for each category, then for the uncounted rows, then for the missing ones.
+    The surrogate lists ``n_values`` values, with the missing one last, and pads them to
+    ``n_padded``. The result follows that order, and has the uncounted rows after the padding.
     """
     n_categories = target.matrix.shape[0] - N_EXTRA_SETS
     uncounted_set = n_padded
@@ -445,9 +457,10 @@ def _describe_numbers(
 
 
 def _pad_counts(entries: NumberCounts, sizes: NDArray[np.intp]) -> tuple[Array, Array]:
-    """Return values and counts with a row for each column, padded with its last value or NaN.
+    """Arrange value counts as two matrices, values and counts, with a row for each table column.
 
-    ``sizes`` is the number of entries of each column. The padding has a count of zero.
+    ``sizes`` is each column's number of distinct values. Short rows are padded with their last
+    value, or with NaN if they have none. The padding has a count of zero.
     """
     is_filled = np.arange(max(sizes.max(), 1)) < sizes[:, None]
     has_values = sizes > 0
@@ -476,15 +489,19 @@ def _describe_moments(summary: TableSummary, positions: NDArray[np.intp]) -> Col
 
 
 def _describe_column(summary: TableSummary, j: int, dtype: Any, was_counted: bool) -> ColumnValues:
-    """Describe a column of any type by its value counts, or uncounted numbers by their moments."""
+    """Build the stand-in for column ``j`` from its value counts.
+
+    A numeric column with incomplete counts is described by its moments instead. But if counts were
+    requested (``was_counted``), it keeps its most frequent values.
+    """
     column = summary.columns[summary.names[j]]
     n_known = summary.n_rows - column.n_missing
     n_kept = summaries.compute_count_limit(column.categories, summary.options)
     categories = column.categories.keep_frequent(n_kept)
-    is_counted = categories.n_counted + column.n_infinite >= n_known
+    has_all_values = categories.n_counted + column.n_infinite >= n_known
     is_numeric = column.numbers.n_finite + column.n_infinite >= n_known
     keeps_frequent = was_counted and len(categories) > 0
-    if is_numeric and not (is_counted or keeps_frequent):
+    if is_numeric and not (has_all_values or keeps_frequent):
         return _describe_moments(summary, np.array([j]))
 
     if column.times.days.n_finite and not categories:
@@ -496,6 +513,7 @@ def _describe_column(summary: TableSummary, j: int, dtype: Any, was_counted: boo
         values = cast_categories(categories.names, dtype)
         counts = categories.counts.astype(np.float64)
     if not len(values):
+        # `_complete_columns` needs at least one value, so we add one that stands for no rows.
         values = np.append(values, np.nan)
         counts = np.zeros(1)
     return _complete_columns(
@@ -503,7 +521,7 @@ def _describe_column(summary: TableSummary, j: int, dtype: Any, was_counted: boo
         np.array([j]),
         values=values[None],
         counts=counts[None],
-        is_counted=np.array([is_counted]),
+        is_counted=np.array([has_all_values]),
         n_infinite=np.array([column.n_infinite if values.dtype.kind in "biuf" else 0]),
     )
 
@@ -516,13 +534,16 @@ def _complete_columns(
     is_counted: NDArray[np.bool_],
     n_infinite: NDArray[np.int64],
 ) -> ColumnValues:
-    """Append infinity and NaN to the finite ``values`` of some columns, and give them a sample."""
-    for special, n_rows in ((np.inf, n_infinite), (np.nan, summary.n_missing[positions])):
-        if n_rows.any():
+    """Append infinity and NaN to the finite ``values`` of some columns, and give them a sample.
+
+    ``values`` and ``counts`` have a row for each of the table's columns at ``positions``.
+    """
+    for special, n_special in ((np.inf, n_infinite), (np.nan, summary.n_missing[positions])):
+        if n_special.any():
             # A column without such rows repeats its last value, with a count of zero.
-            appended = np.where(n_rows > 0, np.float64(special), values[:, -1])
+            appended = np.where(n_special > 0, np.float64(special), values[:, -1])
             values = np.column_stack([values, appended])
-            counts = np.column_stack([counts, n_rows])
+            counts = np.column_stack([counts, n_special])
     sample = _generate_sample(values, counts, len(summary.ranks))
     if values.dtype.kind in "biuf":
         sample = _follow_real_sample(sample, _read_sample(summary, positions), values, is_counted)
@@ -530,8 +551,12 @@ def _complete_columns(
 
 
 def _generate_sample(values: NDArray[Any], counts: Array, n_sampled: int) -> NDArray[Any]:
-    """Repeat values by their counts, but ignore missing ones where they would fill the sample."""
+    """Make up a sample of each column, by repeating its values in proportion to their counts.
+
+    The arrays have a row for each column of the table.
+    """
     sample = _repeat_by_counts(values, counts, n_sampled)
+    # A nearly empty column may get only missing values. We sample it again from its known ones.
     known_counts = np.where(pd.isna(values), 0.0, counts)
     nearly_empty = np.flatnonzero(pd.isna(sample).all(axis=1) & known_counts.any(axis=1))
     sample[nearly_empty] = _repeat_by_counts(
@@ -549,7 +574,8 @@ def _follow_real_sample(
     """
     has_numbers = ~np.isnan(real).all(axis=1)
 
-    # Counted columns copy the real sample's rank order, to keep their correlations.
+    # A column whose values were all counted keeps its generated values. They are put in the rank
+    # order of the real sample, which preserves the correlations between columns.
     counted = np.flatnonzero(has_numbers & is_counted)
     order = np.argsort(real[counted], kind="stable")
     sample[counted[:, None], order] = np.sort(sample[counted])
@@ -565,7 +591,10 @@ def _follow_real_sample(
 
 
 def _read_sample(summary: TableSummary, positions: NDArray[np.intp]) -> Array:
-    """Return the sampled numbers of one column of any type, or of several numeric columns."""
+    """Return the sampled numbers of one column of any type, or of several numeric columns.
+
+    ``positions`` are column indices in the table. The result has a row for each of them.
+    """
     if len(positions) == 1:
         return summary.sampled(summary.names[positions[0]])[None]
     return summary.numeric.sample[summary.numeric.columns.searchsorted(positions)]
@@ -592,7 +621,10 @@ def _match_moments(numbers: ColumnStatistics) -> tuple[Array, Array]:
 
 
 def _repeat_by_counts(values: NDArray[Any], counts: Array, n_sampled: int) -> NDArray[Any]:
-    """Return ``n_sampled`` values for each column, each repeated in proportion to its count."""
+    """Return ``n_sampled`` values for each column, each repeated in proportion to its count.
+
+    The arguments and the result have a row for each column of the table.
+    """
     cumulative = np.cumsum(counts, axis=1)
     totals = np.maximum(cumulative[:, -1:], 1.0)
     # Where each value's run ends in the sample, rounded half down.

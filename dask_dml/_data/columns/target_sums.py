@@ -55,10 +55,11 @@ class TargetSums:
 
     @classmethod
     def of_rows(cls, y: NDArray[Any], groups: NDArray[np.int64], max_classes: int) -> TargetSums:
-        """Make one set for each row, which is empty if its target is missing or infinite."""
+        """Return separate sums for each row. They are zero if its target is missing or infinite."""
         is_known = np.isfinite(y) if y.dtype.kind == "f" else pd.notna(y)
         y = y[is_known]
         groups = groups[is_known]
+        # The CSR row pointers for one entry in each row whose target is known.
         indptr = np.append(0, np.cumsum(is_known))
         if _are_classes(pd.unique(y), max_classes):
             codes, labels = pd.factorize(y, sort=True)
@@ -86,7 +87,11 @@ class TargetSums:
         return int(self.matrix.dtype.itemsize) + _INDEX_BYTES
 
     def pool(self, destinations: NDArray[np.integer[Any]], n_sets: int) -> TargetSums:
-        """Merge the sets into ``n_sets`` new ones; set i goes into ``destinations[i]``."""
+        """Add up sets of rows, such as categories, into ``n_sets`` new ones.
+
+        Set i, which is row i of the matrix, goes into ``destinations[i]``.
+        """
+        # In CSC format, `indices` holds each entry's row, so renumbering them moves the entries.
         csc = self._by_column
         new_rows = destinations.astype(np.int32, copy=False).take(csc.indices)
         moved = scipy.sparse.csc_array((csc.data, new_rows, csc.indptr), (n_sets, csc.shape[1]))
@@ -100,7 +105,11 @@ class TargetSums:
         return scipy.sparse.csc_array(self.matrix)
 
     def spread(self, positions: NDArray[np.intp], n_sets: int) -> TargetSums:
-        """Move the sets to increasing ``positions`` among ``n_sets``; the others are empty."""
+        """Insert empty rows into the matrix, so that row i becomes row ``positions[i]``.
+
+        ``positions`` must be increasing. The result has ``n_sets`` rows.
+        """
+        # The number of entries in each new row, after a leading 0 with which `indptr` starts.
         lengths = np.zeros(n_sets + 1, np.int32)
         lengths[1:][positions] = np.diff(self.matrix.indptr)
         indptr = np.cumsum(lengths, dtype=np.int32)
@@ -128,6 +137,7 @@ class TargetSums:
         _, labels = pd.factorize(np.concatenate(non_empty or [self.labels]), sort=True)
         if _are_classes(labels, self.max_classes):
             return self._with_labels(labels), other._with_labels(labels)
+        # Together they have too many distinct numbers for classes.
         shift = float(labels.mean())
         return self._as_continuous(shift), other._as_continuous(shift)
 
@@ -136,6 +146,7 @@ class TargetSums:
         assert self.labels is not None
         if len(all_labels) == len(self.labels):
             return self
+        # A column of the matrix has the index `label_code * N_GROUPS + group`.
         new_codes = pd.Index(all_labels).get_indexer(pd.Index(self.labels))
         old_codes, groups = np.divmod(self.matrix.indices, N_GROUPS)
         columns = new_codes[old_codes] * N_GROUPS + groups
@@ -164,9 +175,13 @@ class TargetSums:
         return np.asarray(by_group.reshape(-1, N_GROUPS).sum(axis=1), np.int64)
 
     def measure_clumping(self) -> float:
-        """Return the chance that two rows of a set share their group, averaged over the sets."""
-        # The number of rows is the sum of the power 0, or that of the counts of all labels.
+        """Return the chance that two rows of a category are in the same group.
+
+        The result is the mean over the categories that have at least two rows.
+        """
+        # Mark the statistics that count rows: the sum of y ** 0, or the count of every label.
         is_count = np.array([1.0, 0.0, 0.0]) if self.labels is None else np.ones(len(self.labels))
+        # Add them up within each group, which gives the shape (n_categories, N_GROUPS).
         group_sizes = self.matrix @ np.kron(is_count[:, None], np.eye(N_GROUPS))
         n_rows = group_sizes.sum(axis=1)
         n_pairs = n_rows * (n_rows - 1)
@@ -188,7 +203,8 @@ class TargetSums:
         else:
             shift = 0.0
             conversion = _powers(self.labels == label, shift)
-        # This converts the statistics as in `_as_continuous`, and adds up the selected groups.
+        # `conversion[s, p]` is what statistic s adds to the sum of (value - shift) ** p. The
+        # Kronecker product applies it to the selected groups, and adds them up.
         n_rows, sums, squares = (self.matrix @ np.kron(conversion, groups[:, None])).T
         means = sums / np.maximum(n_rows, 1.0)
         return Moments(n_rows, means + shift, np.maximum(squares - sums * means, 0.0))
@@ -208,6 +224,7 @@ def _powers(values: NDArray[Any], shift: float) -> Array:
 def _make_matrix(
     values: NDArray[Any], columns: NDArray[Any], starts: NDArray[Any], n_statistics: int
 ) -> Csr:
+    """Build the matrix of a `TargetSums` from its CSR arrays; ``starts`` is the indptr."""
     shape = len(starts) - 1, n_statistics * N_GROUPS
     return scipy.sparse.csr_array(
         (values, columns.astype(np.int32), starts.astype(np.int32)), shape
@@ -244,7 +261,8 @@ def estimate_smoothing(moments: Moments) -> float:
 
 
 def differ_significantly(moments: Moments) -> bool:
-    """Whether the categories' means differ by more than chance, be it by much or by little."""
+    """Whether the categories' target means differ by more than chance."""
+    # The first weighting of the categories detects large differences best, the second small ones.
     for smooth in (_TYPICAL_SMOOTHING, _MAX_SMOOTHING):
         correlation, error = _estimate_correlation(moments, smooth)
         if correlation > _SIGNIFICANT_ERRORS * error:
@@ -304,7 +322,8 @@ def group_rows(part: pd.DataFrame, y: Any, number: int) -> NDArray[np.int64]:
     """
     labels, _ = pd.factorize(plain_values(y, "y").ravel(), sort=True)
     check_target_length(len(part), labels, number)
-    # Sort by target, then by a hash of the row. Only identical rows tie, so ties do not matter.
+    # Sorting by target and hash makes the shuffle below independent of the order of the rows.
+    # Only identical rows tie, so ties do not matter.
     order = np.lexsort((FrameReader(part).hash_rows().of_values, labels))
     # Shuffle the rows of each label, and deal them out to the groups in turn.
     random = np.random.default_rng(number)

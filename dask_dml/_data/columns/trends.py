@@ -76,8 +76,8 @@ class _TargetSeries(NamedTuple):
             return self
         centered = np.where(is_known, numbers - numbers[is_known].mean(), 0.0)
         slope = np.linalg.lstsq(centered[:, None], self.y, rcond=None)[0]
-        # A lag feature is missing at first. Those rows are taken to be explained.
         residuals = self.y - self.y[is_known].mean() - slope * centered
+        # A lag feature is missing on the earliest days. Those rows are taken to be explained.
         is_leading = self.days < self.days[is_known].min()
         return self._replace(y=np.where(is_leading, 0.0, residuals))
 
@@ -95,13 +95,15 @@ class _BinMeans(NamedTuple):
             return False
         unexplained = 1.0 - np.corrcoef(self.days, self.means)[0, 1] ** 2
         degrees_of_freedom = len(self.means) - 2
+        # This is the two-sided p-value of the t-test, written in terms of 1 - r**2.
         p_value = betainc(degrees_of_freedom / 2, 0.5, unexplained)
         return bool(p_value < _SIGNIFICANCE)
 
     def has_shifted(self, period: TrainingPeriod) -> bool:
         """Whether the target ends far from the level that later dates would get.
 
-        That level is the overall mean, 0, or that of the first bin if the months repeat.
+        That level is the overall mean, which is 0 since the target is standardized. If the months
+        repeat, later dates get the level of the first bin instead.
         """
         shifts = self.means[-_N_RECENT_BINS:]
         variances = 1.0 / self.n_rows[-_N_RECENT_BINS:]
@@ -112,7 +114,10 @@ class _BinMeans(NamedTuple):
         return _exceeds(shifts, limits)
 
     def leaves_line(self) -> bool:
-        """Whether the last bin, from which a trend goes on, is far from the line of the others."""
+        """Whether the last bin is far from the line through the others.
+
+        That bin matters most, because a trend is extrapolated from there.
+        """
         line = np.polynomial.Polynomial.fit(self.days[:-1], self.means[:-1], deg=1)
         residuals = self.means - line(self.days)
         # Second differences ignore a smooth curve, and have 6 times the variance of the noise.
@@ -123,9 +128,10 @@ class _BinMeans(NamedTuple):
 def choose_trends(
     choices: Sequence[EncoderChoice], table: TableSummary
 ) -> tuple[list[EncoderChoice], list[str]]:
-    """Let datetime columns extrapolate a steady trend of the target.
+    """Give a trend feature to each datetime column along which the target changes steadily.
 
-    Also returns the columns along which the target moves in a way that no feature extrapolates.
+    Returns the updated choices, and the names of the datetime columns along which the target moves
+    in a way that no feature extrapolates.
     """
     adapted = []
     unfollowed = []
@@ -142,6 +148,7 @@ def choose_trends(
                 targets = steady_targets
                 choice = _with_trend(choice, encoder, period, table)
             for target in targets:
+                # This is a generator, so each target needs a new one.
                 numeric_columns = _sample_numbers(choices, table)
                 if _is_unfollowed(target, period, numeric_columns, has_trend=has_trend):
                     unfollowed.append(choice.column)
@@ -156,8 +163,9 @@ def _with_trend(
     """Return the choice with an encoder that extrapolates the target's steady trend."""
     training = replace(training, has_short_trend=not training.repeats("month"))
     times = table.times(choice.column, encoder.form)
-    # A trend in yearly steps needs the one-hot months to fit the growth within a year. They fail
-    # to if they share it with periods, or have so few rows that regularization shrinks them.
+    # Over several years, the encoder already has a trend in yearly steps. That is enough if the
+    # one-hot months fit the growth within a year. They cannot if one-hot periods take a share of
+    # it, or if they have so few rows that regularization shrinks them.
     months_fit_growth = not encoder.periods and times.days.n_finite >= _MIN_ROWS_FOR_MONTHS
     if training.compares_years and months_fit_growth:
         slopes = encoder.slopes
@@ -190,12 +198,15 @@ def _is_unfollowed(
         if len(bins.means) < _MIN_BINS:
             return False
         if has_trend:
+            # In a longer period, the comparison of years above would have found a change of pace.
             return period.n_days < _MIN_DAYS_FOR_PACE and bins.leaves_line()
+        # With neither a trend nor yearly growth to extrapolate, any drift or shift is missed.
         return not period.compares_years and (bins.is_steady() or bins.has_shifted(period))
 
     def helps(numbers: Array) -> bool:
         """Whether a column supplies the lacking trend, or explains what the date misses."""
         if counts_time(numbers, target.days):
+            # A counter of time adds a trend, which helps only if the date has none.
             return not (has_trend or period.compares_years)
         residuals = target.without_effect_of(numbers)
         return residuals.y.var() < _MAX_UNEXPLAINED * target.y.var() and not is_missed(residuals)
@@ -220,7 +231,8 @@ def _has_growth_changed(target: _TargetSeries) -> bool:
     # Noise that lasts for weeks shows only in the changes from month to month.
     changes = np.diff(growth)
     noise = _STDS_PER_MAD * np.median(np.abs(changes - np.median(changes))) / math.sqrt(2.0)
-    # A class is a matter of chance even if it does not vary within the few rows of a month.
+    # The few rows of a month may all have one class by chance. So a class gets its overall
+    # deviation, which is 1 since the target is standardized.
     row_std = 1.0 if target.is_class else np.std(target.y - means[bins])
     errors = np.maximum(noise, row_std * np.sqrt(variances))
     limits = np.maximum(_MIN_YEARLY_SHIFT_STDS, _MIN_SHIFT_ERRORS * errors)
@@ -247,6 +259,7 @@ def _exceeds(shifts: Array, limits: Array) -> bool:
 
 
 def _compute_bin_means(target: _TargetSeries, period: TrainingPeriod) -> _BinMeans:
+    """Split the training period into bins of equal length, and average the target in each."""
     edges = np.linspace(period.first, period.last, _N_BINS + 1)[1:-1]
     _, bins = np.unique(np.digitize(target.days, edges), return_inverse=True)  # skips empty bins
     n_rows = np.bincount(bins).astype(np.float64)
@@ -255,6 +268,7 @@ def _compute_bin_means(target: _TargetSeries, period: TrainingPeriod) -> _BinMea
 
 
 def _sample_numbers(choices: Sequence[EncoderChoice], table: TableSummary) -> Iterator[Array]:
+    """Yield the sampled values of each column that is encoded as numbers."""
     for choice in choices:
         if isinstance(choice.encoder, NumberEncoder):
             yield table.sampled(choice.column, choice.encoder.form)
@@ -284,7 +298,11 @@ def _sample_targets(table: TableSummary, days: Days) -> list[_TargetSeries]:
 
 
 def _as_numbers(target: pd.Index) -> list[NumericTarget]:
-    """Return the target if it is numeric, and an indicator of each class if it may have classes."""
+    """Return the numeric series in which to look for a trend of the target.
+
+    These are the target itself if it is numeric, and 0/1 indicators of its classes. A target with a
+    few distinct numbers may be either, so it gets both.
+    """
     indicators = [numeric for numeric in split_target(target) if numeric.is_class]
     if target.dtype.kind not in "iuf":
         return indicators
