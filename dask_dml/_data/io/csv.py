@@ -100,6 +100,7 @@ def read_head(file: File, options: CsvOptions) -> CsvPart:
         encoding, text = _decode_head(content, options.encoding)
     has_wide_characters = encoding.startswith(("utf-16", "utf-32"))
     is_compressed = file.path.lower().endswith(COMPRESSIONS)
+    # A seekable file can be split into parts at the line breaks in its raw bytes.
     is_seekable = not has_wide_characters and not is_compressed and b"\n" in content
 
     # Skip a byte order mark, blank lines and Excel's "sep=" line. `start` is the position in the
@@ -151,7 +152,10 @@ def _decode_head(content: bytes, given_encoding: str | None) -> tuple[str, str]:
 
 
 def _name_columns(rows: list[list[str]], sep: str, url: str) -> list[str]:
-    """Return `CsvPart.names`, given the header and the first rows after it."""
+    """Return the column names, given the header and the first rows after it.
+
+    If the rows end in a separator, the unnamed field after it gets the name "".
+    """
     header, *body = rows
     names = [name.strip() for name in header]
     has_trailing_separator = bool(body) and not any(row[-1] for row in body)
@@ -200,6 +204,7 @@ def _first_rows(text: str, sep: str, is_cut: bool) -> tuple[int, list[list[str]]
         rows.pop()  # We reached the end of the text, which may be in the middle of this row.
     width_counts = Counter(len(row) for row in rows if row)
     usual_width = max(width_counts, key=lambda width: (width_counts[width], width), default=0)
+    # Walk to the first row that cannot be preamble. Unless it is a header, nothing is skipped.
     n_skipped = 0
     for number, row in enumerate(rows):
         is_full = len(row) == usual_width and all(row)
@@ -293,7 +298,7 @@ def _cut(whole: CsvPart, stream: IO[bytes]) -> Iterator[tuple[CsvPart, bytes]]:
 
 def _next_line_start(stream: IO[bytes], offset: int) -> int:
     """Return the position of the first line that starts at or after ``offset``."""
-    stream.seek(offset - 1)
+    stream.seek(offset - 1)  # If this byte is a line break, the line starts right at `offset`.
     stream.readline()
     return int(stream.tell())
 
@@ -334,7 +339,8 @@ def _locate_quotes(content: bytes, sep: str) -> NDArray[np.intp]:
         is_inside = len(delimiting) % 2 == 1
         # In an escaped quote, as in "say ""hi""", we treat the first quote as closing the field and
         # the second as reopening it. A quote that follows a literal quote does not open a field.
-        follows_literal = content[position - 1] == ord('"') and delimiting[-1:] != [position - 1]
+        follows_delimiting = bool(delimiting) and delimiting[-1] == position - 1
+        follows_literal = content[position - 1] == ord('"') and not follows_delimiting
         if is_inside or (may_open and not follows_literal):
             delimiting.append(position)
     return np.array(delimiting, np.intp)
@@ -387,6 +393,7 @@ def _as_utf8(content: bytes, part: CsvPart) -> bytes:
     """
     if part.is_seekable:
         return content if content.isascii() else content.decode(part.encoding).encode()
+    # The whole file was read, and the offsets of the part refer to its converted text.
     return _plain_lines(content.decode(part.encoding))[part.start : part.end]
 
 
@@ -410,7 +417,7 @@ def _parse(text: bytes, part: CsvPart, types: Mapping[str, ColumnType]) -> pa.Ta
     if "" in part.names:
         parsed_as[""] = pa.null()  # makes any value after the trailing separator an error
     _check_quotes_close(text, part)
-    if not text.lstrip(b"\r\n"):
+    if not text.lstrip(b"\r\n"):  # Arrow refuses text without rows.
         return pa.table({name: pa.array([], dtype) for name, dtype in parsed_as.items()})
     return parser.read_csv(
         pa.BufferReader(text),

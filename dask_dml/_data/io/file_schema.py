@@ -146,8 +146,10 @@ def list_files(
             )
         first_url_by_format.setdefault(file_format, file.url)
     if len(first_url_by_format) > 1:
-        (one, url), (other, other_url), *_ = first_url_by_format.items()
-        raise IngestError(f"{url} is {one} and {other_url} is {other}: ingest one format")
+        (one_format, url), (other_format, other_url), *_ = first_url_by_format.items()
+        raise IngestError(
+            f"{url} is {one_format} and {other_url} is {other_format}: ingest one format"
+        )
     return next(iter(first_url_by_format)), files
 
 
@@ -184,20 +186,22 @@ def unique_names(names: Sequence[str], label: str) -> list[str]:
     return list(names)
 
 
-def _files_at(url: str, given: Format | None, storage_options: Mapping[str, Any]) -> list[File]:
+def _files_at(
+    url: str, given_format: Format | None, storage_options: Mapping[str, Any]
+) -> list[File]:
     """List the files that one path, glob, directory or URL stands for."""
     try:
         filesystem, path = fsspec.core.url_to_fs(url, **storage_options)
     except (ImportError, ValueError) as error:
         raise IngestError(f"{url} cannot be reached: {error}") from error
-    prefix = url.split("://", maxsplit=1)[0] + "://" if "://" in url else ""
+    protocol = url.split("://", maxsplit=1)[0] + "://" if "://" in url else ""
     # Only directories below this root are treated as Hive partitions.
     root = PurePosixPath(path)
     if is_glob(path):
         paths = sorted(filter(filesystem.isfile, filesystem.glob(path)))
         root = next(parent for parent in root.parents if not is_glob(str(parent)))
     elif filesystem.isdir(path):
-        paths = _select_tables(url, sorted(filesystem.find(path)), given)
+        paths = _select_tables(url, sorted(filesystem.find(path)), given_format)
     else:
         paths = []
         with suppress(FileNotFoundError):
@@ -207,20 +211,21 @@ def _files_at(url: str, given: Format | None, storage_options: Mapping[str, Any]
     if not paths:
         raise IngestError(f"no file matches {url}")
     return [
-        File(filesystem, name, f"{prefix}{name}", _parse_hive_folders(name, root)) for name in paths
+        File(filesystem, name, f"{protocol}{name}", _parse_hive_folders(name, root))
+        for name in paths
     ]
 
 
-def _select_tables(url: str, paths: Sequence[str], given: Format | None) -> list[str]:
+def _select_tables(url: str, paths: Sequence[str], given_format: Format | None) -> list[str]:
     """Select which files in a directory to read, and warn of skipped ones that may hold data.
 
-    If a format is ``given``, files are read whatever their suffix.
+    With a ``given_format``, files are read whatever their suffix.
     """
     names = {path: PurePosixPath(path).name for path in paths}
     # Spark, Hadoop and macOS store metadata next to the data, in files that start with "." or "_".
     visible = [path for path in paths if not names[path].startswith((".", "_"))]
     suffixes = (*SUFFIXES, *COMPRESSIONS)
-    selected = [path for path in visible if given or path.lower().endswith(suffixes)]
+    selected = [path for path in visible if given_format or path.lower().endswith(suffixes)]
     if visible and not selected:
         raise IngestError(
             f"the names of the files in {url}, such as {names[visible[0]]}, do not tell their "
@@ -374,27 +379,29 @@ def choose_types(
     # "1.000" in a later file is read as one thousand.
     usual_decimal = "," if has_decimal_commas and not are_commas_separators else ""
 
-    marks = MISSING_MARKS | options.missing
+    missing_marks = MISSING_MARKS | options.missing
     text_type = ColumnType("str", options.missing)
     types: dict[str, ColumnType] = {}
     doubts: dict[str, str] = {}
     for name, summary in columns.items():
-        chosen = _choose_type(summary, number_formats[name], marks, is_english)
+        type_or_reason = _choose_type(summary, number_formats[name], missing_marks, is_english)
         is_categorical = name in options.categorical
-        if isinstance(chosen, str):  # the reason why it stays text
+        if isinstance(type_or_reason, str):  # The column stays text.
             types[name] = text_type
-            if chosen and not is_categorical:
-                doubts[name] = chosen
-        elif is_categorical and chosen.kind == "M":
+            if type_or_reason and not is_categorical:
+                doubts[name] = type_or_reason
+        elif is_categorical and type_or_reason.kind == "M":
             types[name] = text_type
         else:
-            notation = _describe_notation(summary, chosen, number_formats[name], usual_decimal)
-            types[name] = replace(chosen, notation=notation)
+            notation = _describe_notation(
+                summary, type_or_reason, number_formats[name], usual_decimal
+            )
+            types[name] = replace(type_or_reason, notation=notation)
     return types, doubts
 
 
 def _describe_notation(
-    summary: TextSummary, chosen: ColumnType, form: NumberFormat | None, usual_decimal: str
+    summary: TextSummary, column_type: ColumnType, form: NumberFormat | None, usual_decimal: str
 ) -> Notation:
     """Return the decimal mark or date format of a column, for a fitted model to remember.
 
@@ -402,20 +409,25 @@ def _describe_notation(
     Numbers with neither points nor commas get ``usual_decimal``, that of the other columns.
     """
     patterns = summary.known
-    if chosen.kind == "M":
-        return Notation(time=chosen.time, has_offset=all(map(parse_text.has_offset, patterns)))
-    if form is None or chosen.kind not in "iuf":
+    if column_type.kind == "M":
+        return Notation(time=column_type.time, has_offset=all(map(parse_text.has_offset, patterns)))
+    if form is None or column_type.kind not in "iuf":
         return Notation()
     # The punctuation of a pattern is "", ",", "." or ",.".
     punctuations = {"".join(mark for mark in ",." if mark in pattern) for pattern in patterns}
     if punctuations == {""}:
         return Notation(usual_decimal)
     if form.decimal:
-        return Notation("" if chosen.is_plain else form.decimal)
+        return Notation("" if column_type.is_plain else form.decimal)
     # The mark is ambiguous. If we guessed wrong, "1.000" was read 1000 times too small, and "1,000"
     # 1000 times too large.
-    factor = {".": 1e3, ",": 1e-3}.get(punctuations.pop()) if len(punctuations) == 1 else None
-    return Notation(chosen.number.decimal, is_guess=True, factor=factor)
+    if punctuations == {"."}:
+        factor = 1e3
+    elif punctuations == {","}:
+        factor = 1e-3
+    else:
+        factor = None  # No single factor corrects all values.
+    return Notation(column_type.number.decimal, is_guess=True, factor=factor)
 
 
 def _choose_type(
@@ -438,6 +450,7 @@ def _choose_type(
     if form is None or form.unit:
         return _choose_time_type(summary, marks)
     with_comma = [pattern for pattern in patterns if "," in pattern]
+    # An empty `form.decimal` means that the values fit either decimal mark.
     if not form.decimal and with_comma and not is_english:
         return (
             f"the comma in {summary.examples[with_comma[0]]!r} may be a decimal comma or separate "
@@ -447,7 +460,7 @@ def _choose_type(
 
 
 def _choose_time_type(summary: TextSummary, marks: frozenset[str]) -> ColumnType | str:
-    """Like `_choose_type`, for a column that holds neither numbers nor booleans."""
+    """Return the datetime type of a column, or the reason why it stays text ("" if plain text)."""
     time_format = parse_text.infer_time_format(summary)
     if time_format is None:
         return _explain_text(summary)
@@ -463,7 +476,11 @@ def _choose_time_type(summary: TextSummary, marks: frozenset[str]) -> ColumnType
 def _choose_number_type(
     patterns: Collection[str], form: NumberFormat, marks: frozenset[str], has_missing: bool
 ) -> ColumnType | str:
-    """Like `_choose_type`, for numbers in an unambiguous format."""
+    """Return the type of a numeric column, or the reason why it has to stay text.
+
+    ``patterns`` are its values with the digits masked, and ``marks`` stand for missing values.
+    """
+    # Arrow parses plain numbers directly. All others go through floats, which hold fewer digits.
     is_plain = form.decimal == "." and all(map(_PLAIN_NUMBER.fullmatch, patterns))
     # Letters occur in exponents and in "inf".
     if any(form.decimal in pattern or re.search("[a-zA-Z]", pattern) for pattern in patterns):
@@ -471,7 +488,7 @@ def _choose_number_type(
     n_digits = max(sum(map(str.isdigit, pattern)) for pattern in patterns)
     if n_digits > (_INTEGER_DIGITS if is_plain else _FLOAT_DIGITS):
         return f"its integers have {n_digits} digits, which numbers do not hold exactly"
-    # Integers with a leading zero, such as "07", are not plain.
+    # Integers with a leading zero, such as "07", are not left to Arrow.
     is_plain = is_plain and not any(re.match("-?0.", pattern) for pattern in patterns)
     if not has_missing:
         dtype = "int64"
@@ -487,6 +504,7 @@ def _explain_text(summary: TextSummary) -> str:
 
     Returns "" if there is nothing to warn of.
     """
+    # One example stands for all values with the same digit pattern, such as "9,999.99".
     examples = [summary.examples[pattern] for pattern in summary.known]
     example_array = arrow().array(examples, arrow().string())
     if parse_text.infer_time_format(summary, _MOSTLY) is not None:
@@ -526,7 +544,7 @@ def _explain_unread(
     unread = np.flatnonzero(~is_read).tolist()
     if all(re.fullmatch(r"0\d+", examples[i]) for i in unread):
         return ""  # codes such as 01067 are meant to be text
-    # An example with more than just digits shows the format best.
+    # Prefer an example with more than just digits (False sorts first), as it shows the format.
     usual = min((examples[i] for i in np.flatnonzero(is_read)), key=str.isdigit)
     odd = examples[unread[0]]
     if is_read_in_any_form[unread[0]]:
@@ -575,6 +593,7 @@ def convert_column(column: pa.Array, wanted: ColumnType, label: str) -> pd.Serie
                 "type in dtype=..."
             )
 
+    # NumPy's integers and booleans have no missing value.
     if column.null_count and isinstance(dtype, np.dtype) and dtype.kind in "iub":
         raise IngestError(
             f"{label} has missing values, which {dtype} cannot hold: give it another type in "
@@ -588,8 +607,8 @@ def convert_column(column: pa.Array, wanted: ColumnType, label: str) -> pd.Serie
                 f"{label} cannot be {dtype}: {error}. Give it another type in dtype=..."
             ) from error
     # `to_pandas` would convert integers with nulls to floats, which keep only 15 digits.
-    convert = getattr(dtype, "__from_arrow__", None)
-    return column.to_pandas().astype(dtype) if convert is None else pd.Series(convert(column))
+    from_arrow = getattr(dtype, "__from_arrow__", None)
+    return column.to_pandas().astype(dtype) if from_arrow is None else pd.Series(from_arrow(column))
 
 
 def _parse_column(text: pa.Array, wanted: ColumnType) -> pa.Array:

@@ -207,6 +207,7 @@ def ingest(
             return _ingest_svmlight(
                 files, store, column_arguments, dtype=dtype, write_options=write_options
             )
+        # Labels must not be parsed as dates, and dropped columns need not be parsed at all.
         categorical_columns = [name for name in (target, ids, *one_hot, *categorical) if name]
         csv_options = replace(csv_options, categorical=categorical_columns, as_text=drop)
         frame = open_tables(file_format, files, csv_options).frame
@@ -268,7 +269,7 @@ def _ingest_svmlight(
 def _ingest_frame(
     frame: Any,
     store: object,
-    columns: dict[str, Any],
+    column_arguments: dict[str, Any],
     missing: Missing,
     dtype: str | None,
     label: str,
@@ -276,13 +277,13 @@ def _ingest_frame(
 ) -> Dataset:
     """Summarize, encode and write a DataFrame. For a Dask DataFrame, the workers do this."""
     arrow()  # fail early, with installation instructions, if pyarrow is missing
-    if columns["categorical"] and write_options["layout"] != "horizontal":
+    if column_arguments["categorical"] and write_options["layout"] != "horizontal":
         raise IncompatibleError(
             f"categorical=[...] keeps rows whole, and layout={write_options['layout']!r} "
             "cuts them: use layout='horizontal', or one_hot=[...]"
         )
-    frame, names, index = _move_index_to_columns(frame, label)
-    roles = _assign_roles(names, index, columns)
+    frame, names, index_names = _move_index_to_columns(frame, label)
+    roles = _assign_roles(names, index_names, column_arguments)
     non_features = {
         "y" if key == "target" else key: name for key, name in roles.non_features.items()
     }
@@ -291,15 +292,16 @@ def _ingest_frame(
 
     # The first pass summarizes the columns.
     is_local = not is_dask_frame(frame)
-    table = _as_dask_frame(frame) if is_local else frame
+    lazy_frame = _as_dask_frame(frame) if is_local else frame
     target = roles.non_features.get("target")
     counted = {name for name in (*roles.encoded, target) if name}
-    summary = summarize_table(table, SummaryOptions(counted), is_local=is_local)
+    summary = summarize_table(lazy_frame, SummaryOptions(counted), is_local=is_local)
     _check_types(summary.columns, roles, label)
     _check_missing(summary, roles, missing, label)
     encoder, categories = _choose_encoder(summary.columns, roles, dtype, label)
 
     # The second pass encodes and writes them.
+    # Sparse numeric columns bypass the encoder, which would make them dense.
     if not roles.encoded and is_sparse(frame[roles.features].dtypes):
         if missing == "drop":
             frame = frame.dropna()
@@ -310,17 +312,17 @@ def _ingest_frame(
         return write_dataset(store, features, y, **given, **write_options)
     lengths = summary.partitions
     if missing == "drop":
-        table = table.map_partitions(drop_incomplete, meta=table._meta)
-        lengths = summary.complete
+        lazy_frame = lazy_frame.map_partitions(drop_incomplete, meta=lazy_frame._meta)
+        lengths = summary.complete  # each partition's number of rows without missing values
     for name in filter(None, (target, non_features.get("ids"))):
         if summary.columns[name].type == "text" and summary.columns[name].numbers.n_finite:
             # Some partitions hold numbers rather than strings, so convert all values to strings.
-            table[name] = table[name].map(category_name, meta=(name, object))
+            lazy_frame[name] = lazy_frame[name].map(category_name, meta=(name, object))
     stored_target = None if target is None else _choose_target(summary.columns[target], target)
     location = resolve_location(store, write_options.pop("storage_options"))
     try:
-        X = encode_table(encoder, table, None, lengths)
-        arrays = lazy_arrays(X=X, **{key: table[name] for key, name in non_features.items()})
+        X = encode_table(encoder, lazy_frame, None, lengths)
+        arrays = lazy_arrays(X=X, **{key: lazy_frame[name] for key, name in non_features.items()})
         arrays = dict(zip(arrays, with_known_chunks(*arrays.values()), strict=True))
         features = arrays.pop("X")
         rows = InputRows(
@@ -374,8 +376,9 @@ def _move_index_to_columns(frame: Any, label: str) -> tuple[Any, list[str], list
     """
     index_names = [str(name) for name in getattr(frame.index, "names", [frame.index.name])]
     has_unnamed_level = "None" in index_names
-    if has_unnamed_level or any(str(name) in index_names for name in frame.columns):
-        index_names = []
+    clashes_with_column = any(str(name) in index_names for name in frame.columns)
+    if has_unnamed_level or clashes_with_column:
+        index_names = []  # The index stays where it is, and cannot be used.
     else:
         frame = frame.reset_index()
     names = [str(name) for name in frame.columns]
@@ -452,6 +455,7 @@ def _check_types(columns: Mapping[str, ColumnSummary], roles: ColumnRoles, label
     if non_numeric:
         raise _non_numeric_error(non_numeric, label)
 
+    # The target and the encoded columns may hold numbers or text. These two are stricter.
     special_types = {"sample_weight": NUMERIC, "ids": ("integer", "text")}
     used = list(roles.non_features.items())
     used += [("one_hot", name) for name in roles.one_hot]
@@ -504,14 +508,16 @@ def _check_missing(summary: TableSummary, roles: ColumnRoles, missing: Missing, 
     n_complete = sum(summary.complete)
     if n_rows == 0:
         raise IngestError(f"{label} has no rows")
-    counts = {
+    missing_counts = {
         name: column.n_missing for name, column in summary.columns.items() if column.n_missing
     }
     if missing == "keep":
-        counts = {name: count for name, count in counts.items() if name not in roles.features}
-    if not counts:
+        missing_counts = {
+            name: count for name, count in missing_counts.items() if name not in roles.features
+        }
+    if not missing_counts:
         return
-    listed = ", ".join(f"{name} ({count:,})" for name, count in counts.items())
+    listed = ", ".join(f"{name} ({count:,})" for name, count in missing_counts.items())
     if missing == "error":
         raise IngestError(
             f"{label} has missing values: {listed}. Leave out these rows with missing='drop', keep "
@@ -545,9 +551,9 @@ def _choose_encoder(
         if column in roles.one_hot:
             encoders.append(CategoryEncoder(column, category_names, is_dense=True))
             continue
-        given = roles.categorical[column]
-        if given is not None:
-            values = list(given)
+        given_categories = roles.categorical[column]
+        if given_categories is not None:
+            values = list(given_categories)
             observed = category_names
             category_names = [category_name(value) for value in values]
             _check_categories(observed, set(category_names), f"column {column!r} of {label}")
@@ -558,6 +564,7 @@ def _choose_encoder(
         columns[column].type for column in roles.features if column not in roles.encoded
     }
     if dtype is None:
+        # "single" means float32, and "" is the type of a column without values.
         is_single = "single" in numeric_types and numeric_types <= {"single", "bool", ""}
         dtype = "float32" if is_single else "float64"
     if dtype not in ("float32", "float64"):

@@ -87,7 +87,7 @@ def _estimate_chunk_bytes(chunk: pq.ColumnChunkMetaData, dtype: pa.DataType) -> 
     if types.is_primitive(dtype) or types.is_dictionary(dtype):
         value_bytes = 0 if types.is_null(dtype) else max(int(dtype.bit_width) // 8, 1)
         return n_values * value_bytes
-    if not chunk.physical_type.endswith("BYTE_ARRAY"):
+    if not chunk.physical_type.endswith("BYTE_ARRAY"):  # such as the numbers in a list
         return n_values * _PHYSICAL_BYTES.get(chunk.physical_type, 8)
     text_bytes: int = chunk.total_uncompressed_size
     statistics = chunk.statistics

@@ -73,7 +73,8 @@ def check_frames_fit(*frames: dd.DataFrame | dd.Series) -> None:
     from dask_dml._compat.dask import freeze_partitions
 
     for frame in frames:
-        # Optimizing takes time, but only then do we know which columns and files are read.
+        # Only the optimized frame tells which columns and files are really read. Optimizing is
+        # slow, so we skip it if even the unoptimized reads are small.
         if _select_large(_measure_frame(frame)):
             (frozen,) = freeze_partitions(frame)
             _check(_measure_frame(frozen.simplify()))
@@ -102,6 +103,7 @@ def _check(estimates: Iterator[_ReadEstimate]) -> None:
     for estimate in _select_large(estimates):
         needed_bytes = _IDLE_WORKER_BYTES + estimate.peak_bytes
         limit_bytes = _fetch_enforced_limit_bytes()
+        # A read that filters its rows may take far less than the estimate.
         if needed_bytes > limit_bytes and not estimate.is_filtered:
             raise IngestError(
                 f"a file is too large for workers with a memory limit of {limit_bytes / 1e6:,.0f} "
@@ -129,6 +131,7 @@ def _fetch_enforced_limit_bytes() -> float:
     if client is None or not dask.config.get("distributed.worker.memory.terminate"):
         return math.inf
     workers = fetch_workers(client).values()
+    # It is the nanny that kills a worker which exceeds its limit.
     if not all(worker["memory_limit"] and worker["nanny"] for worker in workers):
         return math.inf
     return max((float(worker["memory_limit"]) for worker in workers), default=math.inf)
@@ -171,8 +174,10 @@ def _measure_dask_parquet(read: ParquetRead) -> _ReadEstimate:
     """Estimate the memory that Dask takes to read the largest partition of the largest file."""
     path, _ = _select_largest_file(read.filesystem, [path for path, _ in read.pieces])
     file = File(read.filesystem, path, url=path)
-    pieces = [row_groups for other, row_groups in read.pieces if other == path]
-    estimate = _measure_row_groups(file, *pieces, columns=read.columns)
+    row_groups_by_partition = [
+        row_groups for piece_path, row_groups in read.pieces if piece_path == path
+    ]
+    estimate = _measure_row_groups(file, *row_groups_by_partition, columns=read.columns)
     return estimate._replace(is_filtered=read.is_filtered)
 
 
@@ -219,7 +224,10 @@ def _select_largest_file(filesystem: AbstractFileSystem, paths: Sequence[str]) -
 def _measure_row_groups(
     file: File, *pieces: Sequence[int] | None, columns: Collection[str]
 ) -> _ReadEstimate:
-    """Measure the largest of some pieces of a file. Each lists row groups, or is None for all."""
+    """Estimate the memory for reading the largest of some pieces of a Parquet file.
+
+    A piece lists the row groups that are read together, or is None for the whole file.
+    """
     with file.open() as stream:
         reader = arrow("parquet").ParquetFile(stream)
         types = {field.name: field.type for field in reader.schema_arrow if field.name in columns}
@@ -236,6 +244,7 @@ def _measure_row_groups(
     has_large_group = bytes_by_group[largest_piece].max(initial=0) > _ORDINARY_READ_BYTES
     if has_large_group:
         n_rows = sum(reader.metadata.row_group(group).num_rows for group in largest_piece)
+        # Aim at row groups that take half the memory of an ordinary read.
         advised_rows = max(n_rows * _ORDINARY_READ_BYTES // (2 * peak_bytes), 1)
         remedy = (
             "Select fewer columns, or write it with smaller row groups, as in to_parquet(..., "

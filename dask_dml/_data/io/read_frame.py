@@ -82,8 +82,10 @@ def are_table_files(source: object) -> bool:
         return False
     url = os.fspath(source)
     suffix = plain_suffix(url)
-    if suffix in (*_TABLES, ".zarr"):
-        return suffix != ".zarr"
+    if suffix == ".zarr":
+        return False
+    if suffix in _TABLES:
+        return True
     filesystem, path = fsspec.core.url_to_fs(url)
     if is_glob(path):
         return True
@@ -278,8 +280,8 @@ def _make_column_type(dtype: object, options: CsvOptions) -> ColumnType:
     """Return how to parse a column whose dtype is given, and whose values are not scanned."""
     if ColumnType(dtype).kind == "O":
         return ColumnType("str", marks=options.missing)
-    decimal = options.decimals[0]
-    is_plain = decimal == "."
+    decimal = options.decimals[0]  # the point, unless the options rule it out
+    is_plain = decimal == "."  # Arrow can then parse the column directly.
     return ColumnType(
         dtype,
         marks=options.missing | MISSING_MARKS,
@@ -426,6 +428,7 @@ def scan_parquet(file: File) -> tuple[list[ParquetPart], _ParquetSchema]:
             continue
         for column in map(group.column, range(group.num_columns)):
             if column.statistics is None or column.statistics.null_count != 0:
+                # A nested field, such as "address.city", counts for its top-level column.
                 with_nulls.add(column.path_in_schema.partition(".")[0])
 
     pandas_metadata = json.loads((schema.metadata or {}).get(b"pandas", "{}"))
@@ -513,7 +516,8 @@ def _read_parquet_verbatim(
 ) -> pd.DataFrame:
     """Read columns of a Parquet partition without losing precision, for example of decimals.
 
-    Each column gets the same dtype in all partitions.
+    Each column gets the same dtype in all partitions. ``of_folders`` has the types of the columns
+    that come from Hive partition directories.
     """
     folder_types = {name: keep_verbatim(chosen) for name, chosen in of_folders.items()}
     frame = _read_parquet(part, columns, schema, folder_types)

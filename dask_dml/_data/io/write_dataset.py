@@ -558,27 +558,29 @@ def write_rows(
     The workers of the current cluster compute and write the blocks, unless ``rows.is_local`` is
     set. See `write_dataset` for the other arguments.
     """
-    features, grid, mean_nbytes = _plan_features(rows, chunks, layout)
-    n_sampled = _sample_size(sample_rows, grid.n_rows, grid.n_columns, mean_nbytes)
-    lazy_chunks = _cut_rows(rows, features, grid)
+    feature_format, grid, value_nbytes = _plan_features(rows, chunks, layout)
+    n_sampled = _sample_size(sample_rows, grid.n_rows, grid.n_columns, value_nbytes)
+    lazy_chunks = _cut_rows(rows, feature_format, grid)
     dtypes = _choose_column_dtypes(rows, target)
-    with staged_write(location, overwrite) as group:
-        arrays = features.create(group, grid)
+    with staged_write(location, overwrite) as zarr_group:
+        arrays = feature_format.create(zarr_group, grid)
         for name, dtype in dtypes.items():
             arrays[name] = create_array(
-                group, name, shape=(grid.n_rows,), dtype=dtype, chunks=grid.row_chunks[:1]
+                zarr_group, name, shape=(grid.n_rows,), dtype=dtype, chunks=grid.row_chunks[:1]
             )
-        drawn = draw_sample(grid.row_chunks, n_sampled, seed)
-        plan_writes = partial(_plan_row_chunk, arrays, grid, features, target, drawn)
+        sampled_by_chunk = draw_sample(grid.row_chunks, n_sampled, seed)
+        plan_writes = partial(
+            _plan_row_chunk, arrays, grid, feature_format, target, sampled_by_chunk
+        )
         written = _write_row_chunks(lazy_chunks, plan_writes, location, rows.is_local)
         check_all_chunks_arrived(arrays, location)
 
         starts = np.cumsum((0, *grid.row_chunks[:-1]))
         sampled_indices = [
-            start + positions for start, positions in zip(starts, drawn, strict=True)
+            start + positions for start, positions in zip(starts, sampled_by_chunk, strict=True)
         ]
         sample_array_names = _write_sample(
-            group, features, np.concatenate(sampled_indices), written
+            zarr_group, feature_format, np.concatenate(sampled_indices), written
         )
 
         labels = None if target is None else target.labels
@@ -586,8 +588,8 @@ def write_rows(
             "layout": layout,
             "n_rows": grid.n_rows,
             "n_columns": grid.n_columns,
-            "dtype": str(features.dtype),
-            "features": features.manifest(),
+            "dtype": str(feature_format.dtype),
+            "features": feature_format.manifest(),
             "feature_names": rows.names,
             "target": rows.target_name,
             "labels": None if labels is None else labels.dtype.kind,
@@ -596,7 +598,7 @@ def write_rows(
         }
         if rows.sample_shape is not None:
             manifest["sample_shape"] = list(rows.sample_shape)
-        mark_complete(group, "dataset", [*arrays, *sample_array_names], manifest)
+        mark_complete(zarr_group, "dataset", [*arrays, *sample_array_names], manifest)
     return open_single_dataset(location)
 
 
@@ -620,7 +622,7 @@ def _write_row_chunks(
     location: StoreLocation,
     is_local: bool,
 ) -> list[_WrittenChunk]:
-    """Run the tasks that ``plan`` returns for each row chunk; see `_plan_row_chunk`."""
+    """Write all row chunks, by running the tasks that ``plan`` returns for each."""
     if is_process_local(location.store) and not is_local and cluster_client() is not None:
         # The store lives in this process's memory, so workers would only write to their own
         # copies. We therefore compute each row chunk on the cluster, and write it here.
@@ -661,6 +663,7 @@ def _plan_features(
         grid = make_grid(n_rows, n_columns, itemsize=0.0, chunks=chunks, layout=layout)
         return NoFeatures(dtype), grid, 0.0
 
+    # `n_columns` includes a one-hot column for each category.
     n_numbers = n_columns - sum(map(len, rows.categories.values()))
     is_sparse = issparse(rows.X._meta)
     if is_sparse:
@@ -686,14 +689,16 @@ def _plan_features(
     return FeatureFormat(dtype), grid, value_nbytes
 
 
-def _sample_size(asked: object, n_rows: int, n_columns: int, itemsize: float) -> int:
-    """Return the number of rows in the sample; see ``sample_rows`` of `write_dataset`."""
-    if asked == "auto":
-        limit = max(1, int(_SAMPLE_BYTES / max(n_columns * itemsize, 1)))
-        return min(n_rows, max(_SAMPLE_ROWS, _SAMPLE_ROWS_PER_COLUMN * n_columns), limit)
-    if not isinstance(asked, int | np.integer) or not 1 <= asked <= n_rows:
-        raise DataError(f"sample_rows must be 'auto' or from 1 to {n_rows}, found {asked!r}")
-    return int(asked)
+def _sample_size(sample_rows: object, n_rows: int, n_columns: int, itemsize: float) -> int:
+    """Return the number of rows in a dataset's stored sample."""
+    if sample_rows == "auto":
+        row_nbytes = max(n_columns * itemsize, 1)
+        n_fitting = max(1, int(_SAMPLE_BYTES / row_nbytes))
+        n_wanted = max(_SAMPLE_ROWS, _SAMPLE_ROWS_PER_COLUMN * n_columns)
+        return min(n_rows, n_wanted, n_fitting)
+    if not isinstance(sample_rows, int | np.integer) or not 1 <= sample_rows <= n_rows:
+        raise DataError(f"sample_rows must be 'auto' or from 1 to {n_rows}, found {sample_rows!r}")
+    return int(sample_rows)
 
 
 def _cut_rows(rows: InputRows, features: FeatureFormat, grid: BlockGrid) -> list[_RowChunk]:
@@ -717,6 +722,7 @@ def _cut_rows(rows: InputRows, features: FeatureFormat, grid: BlockGrid) -> list
         feature_blocks = [[join(numbers, codes, features.sizes)] for numbers, codes in pairs]
     else:
         feature_blocks = delayed_grids.pop("X").tolist()
+    # Only the vectors, such as y, are left in `delayed_grids`.
     return [
         _RowChunk(i, blocks, columns={name: vector[i] for name, vector in delayed_grids.items()})
         for i, blocks in enumerate(feature_blocks)
@@ -726,7 +732,7 @@ def _cut_rows(rows: InputRows, features: FeatureFormat, grid: BlockGrid) -> list
 def _plan_row_chunk(
     arrays: Mapping[str, ZarrArray],
     grid: BlockGrid,
-    features: FeatureFormat,
+    feature_format: FeatureFormat,
     target: StoredTarget | None,
     drawn: Sequence[NDArray[np.int64]],
     chunk: _RowChunk,
@@ -737,9 +743,9 @@ def _plan_row_chunk(
     """
     i, blocks, columns = chunk
     task = partial(delayed, pure=False)
-    feature_arrays = {name: arrays[name] for name in features.names}
+    feature_arrays = {name: arrays[name] for name in feature_format.names}
     # Each write returns the rows that were drawn from its block.
-    write = task(features.write)
+    write = task(feature_format.write)
     sampled_blocks = [
         write(feature_arrays, grid, (i, j), block, rows=drawn[i]) for j, block in enumerate(blocks)
     ]
