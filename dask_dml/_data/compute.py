@@ -65,6 +65,7 @@ def current_workers() -> list[Worker]:
     if client is None:
         return [Worker(THIS_PROCESS, n_cores(), free_bytes)]
     return [
+        # Dask reports a memory limit of 0 for a worker that has none.
         Worker(address, int(worker["nthreads"]), int(worker["memory_limit"]) or free_bytes)
         for address, worker in sorted(fetch_workers(client).items())
     ]

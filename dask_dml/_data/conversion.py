@@ -255,7 +255,11 @@ def lazy_arrays(**given: object) -> dict[str, da.Array]:
 
 
 def _with_plain_blocks(array: da.Array, argument: str) -> da.Array:
-    """Lazily convert blocks of objects or labels, and unwrap those that hold category codes."""
+    """Lazily convert the blocks of an array to the types that the models read.
+
+    In X, objects become numbers, and a `CodedMatrix` is unwrapped to its category codes.
+    Non-numeric blocks of any other ``argument``, such as y, go through `plain_values`.
+    """
     converter: Callable[..., Any]
     if argument == "X":
         needs_conversion = array.dtype == object  # An object array may still hold numbers.

@@ -49,6 +49,7 @@ def as_chunked_array(values: Any, chunks: tuple[int, ...] | None = None) -> da.A
     row_nbytes = values.dtype.itemsize * math.prod(shape[1:])
     if stored_height * row_nbytes <= BLOCK_BYTES:
         widths = list(shape[1:])
+    # A piece is as high as one on-disk chunk. Each task reads a stack of whole pieces.
     piece_nbytes = stored_height * values.dtype.itemsize * math.prod(widths)
     pieces_per_task = max(_PIECE_BYTES // max(piece_nbytes, 1), 1)
     height = min(stored_height * pieces_per_task, shape[0])
@@ -68,7 +69,7 @@ class Sliced:
     """
 
     def __init__(self, values: Any, dtype: DTypeLike) -> None:
-        self.values = getattr(values, "iloc", values)
+        self.values = getattr(values, "iloc", values)  # A DataFrame is sliced by position.
         self.name = uuid.uuid4().hex
         self.shape = values.shape
         self.dtype = dtype
@@ -103,6 +104,7 @@ def with_whole_samples(X: da.Array) -> da.Array:
 
 
 def _check_joined_chunks_fit(X: da.Array) -> None:
+    """Raise IncompatibleError if a worker cannot hold a chunk of whole rows in each thread."""
     nbytes = count_joined_bytes(X)
     if nbytes <= BLOCK_BYTES:
         return

@@ -114,7 +114,7 @@ def convert_partition(part: Any, converter: Callable[[Any], Any]) -> Any:
 def map_paired_partitions(function: Callable[[Any, Any], Any], frame: Any, other: Any) -> Any:
     """Apply a function to the partitions of two dask frames, paired by position and not by index.
 
-    Returns None unless both come from the same source, since their partitions could then differ.
+    Returns None unless both come from the same source, as only then are they partitioned alike.
     """
     if not (is_dask_frame(frame) and is_dask_frame(other)):
         return None
@@ -231,7 +231,7 @@ class EncodedRows(LazyRows):
             blocks = blocks.map_blocks(CodedMatrix, dtype=blocks.dtype, meta=meta)
         rows = cls(blocks.dask, blocks.name, blocks.chunks, meta=blocks._meta)
         rows.encoding = encoding
-        rows.encoded_name = rows.name
+        rows.encoded_name = rows.name  # A change in place renames the array, which reveals it.
         return rows
 
     @property
@@ -284,7 +284,7 @@ class EncodedRows(LazyRows):
         if self.typed_frame is None:
             converter = as_partition_argument(self.encoding.converter)
             result = frame.map_partitions(as_frame, converter, columns, meta=meta)
-        else:
+        else:  # The rows already exist as a DataFrame, which keeps their integer dtypes.
             result = self.typed_frame.copy()
             result.columns = columns
         if self.ndim == 2:
@@ -332,7 +332,7 @@ def as_predictions(rows: Any, model: object = None) -> Any:
     is_text = rows.dtype.kind == "U" or has_text_classes
     frame = rows.encoding.frame
     dtype = "str" if is_text else rows.dtype
-    meta = _as_series(frame._meta, lambda part: [], dtype)
+    meta = _as_series(frame._meta, lambda part: [], dtype)  # an empty Series
     converter = as_partition_argument(rows.encoding.converter)
     series = frame.map_partitions(_as_series, converter, dtype, meta=meta, token="predict")
     return PredictedSeries(series, rows)
@@ -459,8 +459,9 @@ def arrays_from_partitions(given: dict[str, FramePartitions]) -> dict[str, da.Ar
     from dask_dml._compat.dask import extract_tasks
 
     groups = _group_by_partitioning(given)
-    layer = "partitions-" + tokenize(groups)
+    layer_name = "partitions-" + tokenize(groups)
     tasks: dict[Key, Any] = {}
+    # Each task converts one partition of all frames in a group, and returns a list of blocks.
     converted_keys = []
     for group in groups:
         converted = _convert_together(group)
@@ -472,7 +473,7 @@ def arrays_from_partitions(given: dict[str, FramePartitions]) -> dict[str, da.Ar
 
     arrays: dict[str, da.Array] = {}
     for group, keys in zip(groups, converted_keys, strict=True):
-        arrays |= _split_into_arrays(group, keys, layer, tasks)
+        arrays |= _split_into_arrays(group, keys, layer_name, tasks)
     return arrays
 
 
@@ -522,9 +523,10 @@ def _convert_together(group: dict[str, FramePartitions]) -> DaskFrame:
 def _split_into_arrays(
     group: dict[str, FramePartitions], keys: Sequence[tuple[str, int]], layer: str, tasks: Graph
 ) -> dict[str, da.Array]:
-    """Return an array for each frame, which picks its blocks from the lists of `_convert_together`.
+    """Return a dask array for each frame of a group that was converted together.
 
-    ``keys`` are the keys of those lists. ``tasks`` compute them, and get the layer name ``layer``.
+    ``keys`` names one task per partition, whose result is a list with a block for each frame.
+    ``tasks`` is their graph, which all arrays share under the name ``layer``.
     """
     lengths: tuple[float, ...] | None = _get_lengths(group)
     if lengths is None or len(lengths) != len(keys):

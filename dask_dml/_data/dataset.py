@@ -120,7 +120,7 @@ class Dataset(BaseDataset):
         self.target: str | None = manifest["target"]
         self.sample_shape = _read_sample_shape(manifest, location.url)
         self.storage = self._features.storage
-        n_values_by_block = manifest["features"].get("values")
+        n_values_by_block = manifest["features"].get("values")  # only in sparse stores
         self.n_values: int | None = None if n_values_by_block is None else sum(n_values_by_block)
         self.categories: dict[str, list[Any]] = manifest["features"].get("categories", {})
         self.block_nbytes = self._features.block_nbytes(grid)

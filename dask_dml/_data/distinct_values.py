@@ -32,7 +32,7 @@ def pack_values(values: Sequence[Hashable] | NDArray[np.object_]) -> Values:
     """Return Python objects as an Arrow array if all are text, and else as an array of objects."""
     objects = np.fromiter(values, object, len(values))
     if pd.api.types.infer_dtype(objects, skipna=False) in ("string", "empty"):
-        with suppress(UnicodeEncodeError):
+        with suppress(UnicodeEncodeError):  # Arrow cannot hold lone surrogates.
             return pa.array(objects, pa.large_string())
     return objects
 
@@ -93,11 +93,12 @@ class PartialCounts(SizedByAttributes):
 
     def finish(self) -> ValueCounts:
         """Return the total counts, with the values in the order of Python's `sorted`."""
-        values, order, starts = _group([part.values for part in self.parts])
+        values, order, run_starts = _group([part.values for part in self.parts])
         release_arrow_memory()
+        # A value may have several kinds of count. For each, `reduceat` adds up the runs of equal
+        # values, and `_narrow` picks the smallest dtype.
         totals = [
-            # `reduceat` adds up each run of equal values.
-            _narrow(np.add.reduceat(np.concatenate(counts)[order], starts, dtype=np.int64))
+            _narrow(np.add.reduceat(np.concatenate(counts)[order], run_starts, dtype=np.int64))
             for counts in zip(*(part.counts for part in self.parts), strict=True)
         ]
         return ValueCounts(values, np.stack(totals))
@@ -122,6 +123,7 @@ def _group(parts: Sequence[Values]) -> tuple[Values, NDArray[np.intp], NDArray[n
         order = np.argsort(values, kind="stable")
         not_equal = np.not_equal
     release_arrow_memory()
+    # Compare each value with its predecessor in batches, to avoid a sorted copy of all values.
     is_first = np.ones(len(values), bool)
     for start in range(1, len(values), _COMPARED_VALUES):
         stop = start + _COMPARED_VALUES
@@ -189,7 +191,7 @@ class CodeLookup:
 
     @cached_property
     def _sorted_keys(self) -> tuple[NDArray[Any], NDArray[np.int32]]:
-        """The sorted numbers or hashes of text, and the position of the value of each."""
+        """The search keys (numbers, or hashes of text), sorted, and their indices in ``values``."""
         keys = self.values if are_numbers(self.values) else hash_names(self.values)
         order = np.argsort(keys).astype(np.int32)
         return keys[order], order

@@ -278,6 +278,7 @@ def frame_block(
     # NumPy's numeric columns are converted all at once, and any others one by one.
     if not is_sparse and all(map(_is_numpy_number, frame.dtypes)):
         block = np.ascontiguousarray(frame.to_numpy(dtype=dtype))
+        # R writes a missing integer as the smallest int32, which has to become NaN.
         for j, column_dtype in enumerate(frame.dtypes):
             if column_dtype.kind == "i" and (block[:, j] == R_MISSING_INTEGER).any():
                 # In float32, neighboring integers match too, so we go back to the column itself.
@@ -447,6 +448,7 @@ def as_text(values: Any) -> pa.Array:
             if pa.types.is_floating(array.type):
                 return array.cast(pa.int64()).cast(pa.large_string())  # raises on fractions
             names = array.cast(pa.large_string())
+            # R writes a missing integer as the smallest int32.
             is_missing = compute.equal(names, str(R_MISSING_INTEGER))
             return compute.if_else(is_missing, None, names)
     names = [None if is_missing_value(value) else category_name(value) for value in values]
@@ -489,7 +491,7 @@ def _is_text(series: pd.Series[Any]) -> bool:
 
 
 def _read_text(text: pa.Array, form: NumberFormat) -> NDArray[np.float64]:
-    """Parse text as numbers in bulk, and then try each distinct value that failed by itself."""
+    """Parse text as numbers in bulk. Values that fail, such as "True", are tried one by one."""
     if form == ANY_FORM:
         detected = parse_text.infer_number_format(parse_text.summarize_text(text), NEARLY_ALL)
         if detected and not detected.unit:
@@ -512,8 +514,10 @@ def _read_float(value: Any, form: NumberFormat) -> float:
     if isinstance(value, np.timedelta64):
         return float(value / np.timedelta64(1, "s"))
     if isinstance(value, str):
-        if value in BOOLEANS or value.isdecimal():  # This also reads "01067" as 1067.
-            return float(BOOLEANS.get(value, value))
+        if value in BOOLEANS:
+            return float(BOOLEANS[value])
+        if value.isdecimal():  # This also reads "01067" as 1067.
+            return float(value)
         return parse_text.parse_number(value, form)
     if isinstance(value, int | np.integer) and value == R_MISSING_INTEGER:
         return np.nan
@@ -558,7 +562,10 @@ def list_float32_aliases(
 
 
 def with_float32_keys(codes: dict[float, int]) -> dict[float, int]:
-    """Add the `list_float32_aliases` of the categories, so that float32 input matches them."""
+    """Extend a map from numeric categories to codes, so that float32 input matches too.
+
+    For example, 0.10000000149 gets the code of 0.1.
+    """
     aliases, indices = list_float32_aliases(np.array(list(codes), np.float64))
     alias_codes = np.array(list(codes.values()))[indices]
     return dict(zip(aliases.tolist(), alias_codes.tolist(), strict=True)) | codes
@@ -639,7 +646,8 @@ def read_categories(column: pd.Series[Any]) -> tuple[NDArray[np.int32], pa.Large
     if isinstance(column.array, pd.arrays.ArrowStringArray):
         return _encode_names(column.array.__arrow_array__())
     category_of_row, categories = factorize(column)
-    if isinstance(column.dtype, pd.CategoricalDtype):  # It may list those of all partitions.
+    if isinstance(column.dtype, pd.CategoricalDtype):
+        # The dtype may list the categories of all partitions, so we find those that occur here.
         counts = np.bincount(category_of_row + 1)[1:]  # The shift makes room for the code -1.
         used = np.flatnonzero(counts)
     else:
@@ -732,8 +740,10 @@ def read_times(column: Column, zone: str | None, form: str = ISO) -> Times:
     if series.dtype.kind in "iufbm":  # Numbers and durations are no times.
         return times
 
+    # Text is parsed in bulk, which may reveal its format.
     if series.dtype != np.dtype(object) or _is_text(series):
         times, form = _read_times_in_bulk(as_text(series), zone, form)
+    # What remains, such as datetime objects, is read once for each distinct value.
     is_unread = np.isnat(times)
     if is_unread.any():
         codes, values = factorize(series[is_unread])
@@ -798,9 +808,12 @@ def infer_sort_key(column: pd.Series[Any]) -> SortKey | None:
 
 
 def _infer_text_sort_key(names: pa.Array) -> SortKey | None:
-    """Like `infer_sort_key`, given the distinct values of a text column."""
+    """Return a function that makes a text column sortable, or None if its order is unclear.
+
+    ``names`` are its distinct values. They may be dates, numbers, or periods such as "2024-W05".
+    """
     summary = parse_text.summarize_text(names)
-    time_form = parse_text.infer_time_format(summary, 0.5)
+    time_form = parse_text.infer_time_format(summary, min_fraction=0.5)
     if time_form == "":  # These are dates, but day and month cannot be told apart.
         return None
     if time_form is not None:

@@ -28,6 +28,7 @@ def hash_data(X: object, *others: object) -> str:
     parts = [part for values in filter(is_dask_collection, data) for part in _list_parts(values)]
     tasks = [delayed(_hash_values, pure=False)(part) for part in parts]
     lazy_hashes = compute_tasks(tasks, is_local=False) if tasks else ()
+    # None keeps the place of each lazy argument.
     in_memory = [None if is_dask_collection(values) else values for values in data]
     return _hash_values([*lazy_hashes, *in_memory])
 
@@ -58,6 +59,7 @@ def _flatten(value: object) -> Iterator[object]:
 
 
 def _list_parts(values: Any) -> list[Delayed]:
+    """Return the chunks or partitions of a Dask collection as a flat list."""
     if isinstance(values, Delayed):
         return [values]
     # The graphs are left unoptimized, so that a task shared by X and y runs only once.

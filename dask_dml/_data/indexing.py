@@ -126,7 +126,7 @@ def _gather_rows(
     selections: Sequence[slice | NDArray[np.int32]],
     order: NDArray[np.int32] | None,
 ) -> Any:
-    """Stack the selected rows of each block, and reorder them; see `RowLocations`."""
+    """Stack the selected rows of each block, and permute them by ``order`` if it is given."""
     stacked: Any = stack_rows(
         [block[selection] for block, selection in zip(blocks, selections, strict=True)]
     )
@@ -213,7 +213,7 @@ class PositionalIndexer:
         rows = np.asarray(indices)
         lengths = self._lengths
         partition_of_row = np.searchsorted(np.cumsum(lengths), rows, side="right")
-        # Each partition of the result is as long as the selection from the same one of the frame.
+        # Partition i of the result gets as many rows as are selected from the frame's partition i.
         row_chunks = np.bincount(partition_of_row, minlength=len(lengths))
         return take_partitions(self._frame, lengths, rows, row_chunks.tolist())
 
@@ -239,10 +239,12 @@ def take_partitions(
     from dask_dml._compat.dask import per_partition
 
     (frame,) = freeze_frames(frame)
-    groups = np.split(rows, np.cumsum(row_chunks)[:-1])  # the rows of each new partition
-    if len(groups) == len(lengths):
+    rows_by_partition = np.split(rows, np.cumsum(row_chunks)[:-1])  # the rows of each new partition
+    if len(rows_by_partition) == len(lengths):
         starts = np.cumsum((0, *lengths[:-1]))
-        positions = [group - start for group, start in zip(groups, starts, strict=True)]
+        positions = [
+            wanted - start for wanted, start in zip(rows_by_partition, starts, strict=True)
+        ]
         if all(map(_are_in_bounds, positions, lengths)):
             # No row leaves its partition, so Dask can fuse the selection with the read.
             return frame.map_partitions(_take_positions, per_partition(positions), meta=frame._meta)
@@ -251,10 +253,11 @@ def take_partitions(
     parts = frame.to_delayed()
     take = delayed(_take_positions, pure=True)
     gather = delayed(_gather_parts, pure=True)
+    # An empty partition is an empty slice of the first one, which keeps the columns.
     no_rows = RowLocations(blocks=[0], selections=[slice(0)], order=None)
     gathered = []
-    for group in groups:
-        sources, selections, order = locate_rows(group, lengths) if len(group) else no_rows
+    for wanted in rows_by_partition:
+        sources, selections, order = locate_rows(wanted, lengths) if len(wanted) else no_rows
         taken = [
             take(parts[i], selection) for i, selection in zip(sources, selections, strict=True)
         ]
@@ -273,6 +276,7 @@ def _take_positions(
 
 
 def _gather_parts(parts: Sequence[Any], order: NDArray[np.int32] | None) -> Any:
+    """Concatenate DataFrames, and permute the rows by ``order`` if it is given."""
     from dask.dataframe.dispatch import concat  # Unlike pandas, it unites the categories.
 
     joined = concat(parts)
@@ -284,10 +288,10 @@ def register_accessors() -> None:
     import dask.dataframe as dd
 
     # scikit-learn selects rows of a Series only if it has an `iloc` attribute.
-    for name, kind, register in (
+    for name, frame_class, register in (
         ("take", dd.DataFrame, dd.extensions.register_dataframe_accessor),
         ("take", dd.Series, dd.extensions.register_series_accessor),
         ("iloc", dd.Series, dd.extensions.register_series_accessor),
     ):
-        if not hasattr(kind, name):
+        if not hasattr(frame_class, name):
             register(name)(PositionalIndexer)

@@ -204,12 +204,13 @@ class Rows:
         """Replace a dataset with its dask arrays, which any worker may compute.
 
         Its integer features become floats. Its target and weights are used unless others were
-        given. See `require_poolable` for ``operation``.
+        given. ``operation`` names the call in the error for data that must stay with its parties.
         """
         self.require_poolable(operation)
         origin = self.origin
         if origin is None:
             return self
+        # An X that a transformer has computed from the dataset is a dask array already.
         X = self.X if self.dataset is None else widen_integers(origin.X)
         y = origin.y if self.y is None else self.y
         weight = origin.sample_weight if self.sample_weight is None else self.sample_weight
@@ -307,7 +308,7 @@ class Rows:
         X = self.X
         if self.is_lazy:
             if isinstance(X, EncodedRows) and not is_dask_frame(y):
-                X = X.with_lengths()
+                X = X.with_lengths()  # cheaper than letting `align_row_chunks` compute X
             features = X if self.dataset is None else self.dataset.X
             aligned = align_row_chunks(**lazy_arrays(X=features, y=y, sample_weight=weight))
             y = aligned["y"]
@@ -371,7 +372,7 @@ class Rows:
         else:
             X, target = check(read_local_features(self.X), target)
         if is_csr(X):
-            X = as_csr(X, X.dtype)
+            X = as_csr(X, X.dtype)  # sorts the indices and sums duplicates
 
         n_rows, n_columns = X.shape
         value_nbytes = matrix_nbytes(X) / (n_rows * n_columns)

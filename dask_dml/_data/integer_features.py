@@ -52,6 +52,7 @@ def _choose_for_frame(frame: Any) -> IntegerType | None:
     common = np.result_type(*{getattr(dtype, "numpy_dtype", dtype) for dtype in dtypes})
     # NumPy combines uint64 and signed integers into floats.
     dtype: IntegerType = common if common.kind in "iu" else np.dtype(np.int64)
+    # The values must be checked too: they may be missing, or too large for int64.
     if is_frame(frame):
         return dtype if _frame_fits(frame, dtype) else None
     (frozen,) = freeze_frames(frame)

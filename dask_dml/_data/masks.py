@@ -49,12 +49,12 @@ def fill_masked(block: Any, argument: str = "X", dtype: np.dtype[Any] | None = N
 
 
 def fill_masked_chunks(array: da.Array, argument: str) -> da.Array:
-    """Lazily fill every chunk, since any may be masked whatever the array's ``meta`` claims.
+    """Lazily turn masked values into missing ones, even if the array's ``meta`` shows no mask.
 
     An array that declares masks is widened to a dtype that can hold missing values. Any other keeps
     its dtype, so a masked integer raises DataError when it is computed.
     """
-    # The arrays of our own stores and caches have no masks.
+    # Arrays that we have filled already, and those of our own stores and caches, have no masks.
     is_plain = array.name.startswith((_FILLED_PREFIX, "dml-"))
     if is_plain or not isinstance(array._meta, np.ndarray):
         return array
@@ -87,6 +87,7 @@ def unfilled_if_persisted(array: da.Array) -> da.Array:
         return array
     (unfilled_name,) = graph.dependencies[array.name]
     layer = graph.layers[unfilled_name]
+    # The graph of a persisted array holds nothing but futures, which are `TaskRef`s.
     is_persisted = isinstance(layer, MaterializedLayer) and all(
         isinstance(task, TaskRef) for task in layer.values()
     )

@@ -57,10 +57,11 @@ class _TaskPickler(cloudpickle.Pickler):
     def __init__(self, file: io.BytesIO, reference_type: type[Any]) -> None:
         super().__init__(file, protocol=pickle.HIGHEST_PROTOCOL)
         self._reference_type = reference_type
+        # Maps the key of each task that is referred to, to (its number, the reference).
         self.references: dict[Hashable, tuple[int, Any]] = {}
 
     def persistent_id(self, value: Any) -> int | None:
-        """Return the index of a reference, or None to have any other value pickled as usual."""
+        """Number each reference to another task by its key; None means "pickle as usual"."""
         if not isinstance(value, self._reference_type):
             return None
         index, _ = self.references.setdefault(value.key, (len(self.references), value))
@@ -153,9 +154,10 @@ def _pack_task(key: Hashable, task: object) -> object:
 def pack_node(
     node: GraphNode, key: Hashable, renamed: Mapping[Key, Key], caller: bytes = CALL_PACKED
 ) -> Task:
-    """Pack a node of a task graph as the task ``key``; see `pack_call` for ``caller``.
+    """Pickle a node of a task graph into a new task ``key``, which only a worker unpickles.
 
-    ``renamed`` holds the new keys of those of its dependencies whose keys change too.
+    ``renamed`` holds the new keys of those dependencies whose keys change too. ``caller`` is the
+    pickled function that unpacks and runs the node.
     """
     # A node is a function of one dict, which has the results of its dependencies by their old keys.
     inputs = {old_key: _Dependency(renamed.get(old_key, old_key)) for old_key in node.dependencies}

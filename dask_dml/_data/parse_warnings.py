@@ -97,6 +97,7 @@ class PartitionFindings:
         self._call_id = uuid4().hex
         self._findings = _Findings(describe)
         _collectors[self._call_id] = self
+        # If some partitions are never computed, we warn when this object is garbage collected.
         weakref.finalize(self, self._findings.warn)
 
     def add(
@@ -195,7 +196,8 @@ def _subscribe() -> None:
 
 
 def _handle_event(event: tuple[float, Any]) -> None:
-    _, (call_id, partition, n_partitions, n_rows, findings) = event
+    """Pass a worker's findings on to their call's collector, if that still exists."""
+    _timestamp, (call_id, partition, n_partitions, n_rows, findings) = event
     collector = _collectors.get(call_id)
     if collector is not None:
         collector.add(partition, n_partitions, n_rows, findings)

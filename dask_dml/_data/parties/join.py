@@ -157,8 +157,8 @@ def join_stores(
         )
     ids = _require_ids(datasets)
     feature_names = _join_feature_names(datasets)
-    with_target = _select_target_parties(datasets, target)
-    target_holder = with_target[0] if with_target else None
+    parties_with_target = _select_target_parties(datasets, target)
+    target_holder = parties_with_target[0] if parties_with_target else None
     leader = next(iter(datasets)) if target_holder is None else target_holder
 
     # Match the rows, in the order of the party `leader`.
@@ -168,10 +168,10 @@ def join_stores(
     row_chunks = choose_row_chunks(
         row_indices[leader], datasets[leader].grid.row_chunks, chunk_size
     )
-    if len(with_target) > 1:
+    if len(parties_with_target) > 1:
         digests = {
             name: reader.run(name, target_digests, datasets[name].y, row_indices[name], row_chunks)
-            for name in with_target
+            for name in parties_with_target
         }
         _check_agreement(digests, datasets)
     for name, dataset in datasets.items():
