@@ -34,6 +34,7 @@ class PredictedSeries(dd.Series):
     def __array_ufunc__(
         self, numpy_ufunc: np.ufunc, method: str, *inputs: Any, **kwargs: Any
     ) -> Any:
+        """Apply a ufunc. If an operand is an array, use the predictions as an array too."""
         if not any(map(_is_array, inputs)):
             return super().__array_ufunc__(numpy_ufunc, method, *inputs, **kwargs)
         arrays = [value._rows if isinstance(value, PredictedSeries) else value for value in inputs]

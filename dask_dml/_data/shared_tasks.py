@@ -40,10 +40,14 @@ def select_shared_tasks(loaders: Sequence[GraphLoader]) -> GraphLoader:
 
 
 def is_worth_sharing(shared: GraphLoader, n_chunks: int) -> bool:
-    """Whether shared tasks are large, or reduce all chunks to a few values such as their mean."""
+    """Whether the tasks that all chunks need should run once, instead of once per chunk.
+
+    That pays if they are large to send, or reduce all chunks to a few values such as their mean.
+    """
     n_results = len(shared.keys)
-    if n_results >= max(n_chunks, 3):
-        return False  # There is a result for each chunk, so they may hold all the data.
+    has_result_per_chunk = n_results >= n_chunks
+    if has_result_per_chunk and n_results > 2:
+        return False  # So many results may hold all the data.
     n_tasks = len(shared.graph)
     if n_tasks > max(n_chunks, _MAX_RESULTS):
         return True  # Many tasks with few results are probably a reduction.

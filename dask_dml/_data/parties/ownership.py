@@ -42,7 +42,7 @@ class Ownership:
         whose name the fit did not know is not checked.
         """
         for owner in dataset.owners:
-            fitted = self.columns.get(owner.name, owner.columns)
+            fitted = self.columns.get(owner.name, owner.columns)  # (start, stop)
             # Empty ranges are equal, so a party without columns may be anywhere in the list.
             if range(*fitted) != range(*owner.columns):
                 raise DataError(
@@ -137,6 +137,7 @@ def join_slices(
             f"slices of {', '.join(map(repr, ownership.columns))}"
         )
     in_order = [by_party[owner] for owner in ownership.columns]
+    # Only the slice of the party with the target has the other entries, such as the intercept.
     whole = by_party[ownership.target] | {"owner": None}
     if whole["feature_names"] is not None:
         whole["feature_names"] = [name for part in in_order for name in part["feature_names"]]

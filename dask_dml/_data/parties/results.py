@@ -53,7 +53,8 @@ class Placement:
         """Like `mean_of_rows`, but only the sum of each chunk leaves its party, for the client."""
         if weight is None:
             return self._sum(values) / len(values)
-        return self._sum((values.T * weight).T) / self._sum(weight)
+        weighted_rows = (values.T * weight).T
+        return self._sum(weighted_rows) / self._sum(weight)
 
     def _sum(self, values: da.Array) -> NDArray[np.float64]:
         """Sum the rows of each chunk at its party, and add up those sums in this process."""
@@ -76,6 +77,7 @@ class PartyArray(da.Array):
     @classmethod
     def wrap(cls, array: da.Array, placement: Placement) -> Self:
         """Return the same array as an instance of this class."""
+        # An empty layer marks the graph as federated. Arrays derived from this one inherit it.
         graph = HighLevelGraph.merge(array.dask, HighLevelGraph({_MARK: {}}, {_MARK: set()}))
         wrapped = cls(graph, array.name, array.chunks, meta=array._meta)
         wrapped.placement = placement

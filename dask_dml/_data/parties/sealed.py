@@ -85,7 +85,7 @@ def _call_and_seal(packed: bytes, values: Sequence[object]) -> Sealed:
             inputs.append(DataNode(None, value))
     key = uuid.uuid4().hex
     recipe[key] = Task(key, call_packed, packed, List(*inputs))
-    result = _call_and_reveal(packed, values)
+    result = _call_and_reveal(packed, values)  # The recipe is run only by a pickled copy.
     return Sealed(recipe, key, sizeof(result), result)
 
 
@@ -102,10 +102,11 @@ class PartyGraph:
 
     def list_needed(self, keys: Iterable[Key]) -> list[Key]:
         """Return the keys of all tasks that have to run in order to compute ``keys``."""
-        needed: dict[Key, None] = {}
+        needed: dict[Key, None] = {}  # an ordered set
         pending = list(keys)
         while pending:
             key = pending.pop()
+            # Keys without a node are on the cluster already.
             if key in self._nodes and key not in needed:
                 needed[key] = None
                 pending += self._nodes[key].dependencies

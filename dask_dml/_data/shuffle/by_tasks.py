@@ -33,7 +33,8 @@ def shuffle_by_tasks(source: DaskSource, plan: ShufflePlan) -> DaskSource:
     chunks = source.chunks()
     graph = _ShuffleGraph(plan, merge_graphs(chunks))
     n_rows_by_task: dict[Key, float] = {}
-    for group in plan.group_chunks(source.parts[0].chunks[0]):
+    chunk_lengths = source.parts[0].chunks[0]
+    for group in plan.group_chunks(chunk_lengths):
         inputs = []
         for number in group.numbers:
             references = [TaskRef(value.key) for value in chunks[number]]
@@ -77,7 +78,7 @@ class _ShuffleGraph:
             for key, n_rows in inputs.items():
                 piece_key = self.add("select", DealtRows.select, TaskRef(key), block_range)
                 pieces[piece_key] = fraction * n_rows
-            if len(block_range) > 1:
+            if len(block_range) > 1:  # The pieces of a single block are joined by `_assemble`.
                 pieces = self._merge(pieces)
             yield from self.route(pieces, block_range)
 
@@ -119,6 +120,6 @@ def make_shuffled_source(
     return replace(
         source.with_arrays(arrays),
         known_nbytes=tuple(n_rows * row_nbytes for n_rows in plan.row_chunks),
-        min_parts=0,
+        min_parts=0,  # Each chunk is one block, and must not be split further.
         mixes_all_chunks=True,
     )

@@ -92,6 +92,8 @@ class ShufflePlan:
     def list_rows(self, block: int) -> NDArray[np.intp]:
         """Return the rows that `assign` gives to a block, in their stored order."""
         n_runs = self.row_chunks[block]  # It gets one row from each run of `n_blocks` rows.
+        # A row goes to the block `(position in its run + shift) % n_blocks`. We solve this for the
+        # position.
         positions = (block - self._draw_shifts(0, n_runs)) % self.n_blocks
         return np.asarray(np.arange(n_runs) * self.n_blocks + positions, np.intp)
 
@@ -122,7 +124,7 @@ class ShufflePlan:
         starts = np.cumsum([0, *lengths]).tolist()
         return [
             ChunkGroup(tuple(numbers[span]), tuple(lengths[span]), starts[span.start])
-            for span in group_neighbors(lengths, self.row_chunks[0])
+            for span in group_neighbors(lengths, max_size=self.row_chunks[0])
         ]
 
     def deal(self, group: ChunkGroup, *chunks: Sequence[Any]) -> DealtRows:

@@ -43,6 +43,7 @@ def shuffle_through_cache(
     )
     token = uuid4().hex
     reader_key = f"shuffle-reader-{token}"
+    # The reader is a task of its own, so that the graph holds it once and not once per block.
     tasks: dict[Key, Any] = {**shared.graph, reader_key: Task(reader_key, _identity, reader)}
     block_keys = [(f"shuffle-read-{token}", block) for block in range(plan.n_blocks)]
     for block, key in enumerate(block_keys):
@@ -99,7 +100,11 @@ class _ShuffleReader:
     def _cut_group(
         self, group_index: int, block: int, store: BlockStore, inputs: Sequence[object]
     ) -> RawBlock:
-        """Read a group, return a block's piece of it, and cache those of the block's neighbors."""
+        """Read a group of chunks, and return its *piece* for ``block``: the rows that go there.
+
+        The pieces of neighboring blocks, which are expected on the same machine, are cached, so
+        that they need not read the group again.
+        """
         group = self.groups[group_index]
         loaders = [replace(self.loaders[chunk], inputs=inputs) for chunk in group.numbers]
         dealt = self.plan.deal(group, *(loader.run_tasks() for loader in loaders))

@@ -158,10 +158,10 @@ def _as_storable(name: str, values: NDArray[Any]) -> NDArray[Any]:
 
 
 def _restore_dtype(values: NDArray[Any], dtype: np.dtype[Any]) -> NDArray[Any]:
-    """Undo `_as_storable`."""
+    """Convert stored strings or numbers back to the ``dtype`` that they had when saved."""
     if values.dtype.kind == "O":
         return build_array(dtype, values.shape, values.ravel().tolist())
-    check_shape(values.shape)
+    check_shape(values.shape)  # A forged file may declare a vast empty array.
     return values.astype(dtype, casting="equiv", copy=False)
 
 
@@ -229,7 +229,7 @@ def _prepare_staging_copy(
 ) -> StagingCopy:
     """Check the destination of `staged_write`, and return the copy to resume or a new one."""
     if job is not None:
-        # This comes first, so that no error advises overwriting what cannot be overwritten.
+        # `_get_resumable_copy` may advise overwrite=True, so first check that this would work.
         check_free(location, overwrite=True, kind=kind)
         resumable = _get_resumable_copy(location, job, overwrite)
         if resumable is not None:
@@ -288,7 +288,7 @@ class StagingCopy:
 
     @property
     def _is_being_renamed(self) -> bool:
-        """Whether this is a local copy that was completed just now; see `_RENAMING_S`."""
+        """Whether a local copy was completed so recently that its writer may yet rename it."""
         folder = self.location.folder
         if folder is None or is_version(folder.name) or self.manifest.get("state") != "complete":
             return False
@@ -348,7 +348,8 @@ def _move_into_place(
 
     Without ``overwrite``, a store that has appeared in the meantime raises StoreExistsError.
     """
-    if written.folder is None or is_version(written.name):
+    is_already_subgroup = written.folder is None or is_version(written.name)
+    if is_already_subgroup:
         if not overwrite and read_manifest(location):
             raise _overtaken_error(location)
         return written

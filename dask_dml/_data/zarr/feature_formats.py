@@ -194,7 +194,7 @@ class SparseFeatures(FeatureFormat):
         def one_row_per_block(width: int, dtype: np.dtype[Any]) -> ArraySpec:
             return ArraySpec(shape=(len(grid.row_chunks), width), dtype=dtype, chunks=(1, width))
 
-        capacity = max(1, *self.values)
+        capacity = max(1, *self.values)  # the number of non-zeros in the fullest block
         data = one_row_per_block(capacity, self.dtype)
         indices = one_row_per_block(capacity, _INDEX)
         indptr = one_row_per_block(grid.row_chunks[0] + 1, _INDEX)
@@ -220,10 +220,11 @@ class SparseFeatures(FeatureFormat):
         """Write each CSR array of a block as one padded row, and return the sampled ``rows``."""
         i = block_id[0]
         expected = (grid.row_chunks[i], grid.n_columns)
-        if block.shape != expected or block.nnz != self.values[i]:
+        expected_nnz = self.values[i]
+        if block.shape != expected or block.nnz != expected_nnz:
             raise DataError(
                 f"block {i} of X has shape {block.shape} and {block.nnz} values, expected "
-                f"{expected} and {self.values[i]}: its task graph produced different blocks "
+                f"{expected} and {expected_nnz}: its task graph produced different blocks "
                 "the second time"
             )
         for name, part in zip(self.names, self.divide(block), strict=True):
@@ -289,7 +290,8 @@ class CategoricalFeatures(FeatureFormat):
         def chunked_by_rows(width: int, dtype: np.dtype[Any]) -> ArraySpec:
             return ArraySpec((grid.n_rows, width), dtype, chunks=(grid.row_chunks[0], width))
 
-        code_type = np.min_scalar_type(-max(self.sizes))  # the smallest signed dtype
+        # Negating the size makes NumPy choose the smallest signed dtype that holds all codes.
+        code_type = np.min_scalar_type(-max(self.sizes))
         codes = chunked_by_rows(len(self.sizes), code_type)
         numbers = chunked_by_rows(self.n_numbers, self.dtype)
         return (codes, numbers) if self.n_numbers else (codes,)
@@ -371,6 +373,7 @@ class _SparseRows(da.Array):
     __slots__ = ()
 
     def __getattribute__(self, name: str) -> Any:
+        """Take reductions, such as `sum`, from a dense version: Dask cannot reduce CSR blocks."""
         if name in _REDUCTIONS:
             meta = np.empty((0, 0), self.dtype)
             return getattr(self.map_blocks(M.toarray, dtype=self.dtype, meta=meta), name)

@@ -127,12 +127,11 @@ class RetryingAccess:
     def _note_outage(self, failure: Exception, request_start_s: float) -> float:
         """Return when the current outage began, and log it if it is new."""
         previous_outage_s = self._outage_start_s
-        # A request that started long after the previous outage began counts as a new outage.
-        if (
-            previous_outage_s is not None
-            and request_start_s <= previous_outage_s + 2.0 * self._wait_s
-        ):
-            return previous_outage_s
+        if previous_outage_s is not None:
+            # A request that started long after the previous outage began counts as a new outage.
+            is_same_outage = request_start_s <= previous_outage_s + 2.0 * self._wait_s
+            if is_same_outage:
+                return previous_outage_s
         self._outage_start_s = time.monotonic()
         problem = f"{self.url} is not responding ({self._describe(failure)})"
         logger.warning("%s: waiting for it, up to %g s", problem, self._wait_s)
@@ -273,7 +272,8 @@ class RemoteStore(Store):
         super().__init__()
         self.whole = store
         self.access = access
-        self._root = f"{root.strip('/')}/".lstrip("/")  # empty, or with a final slash
+        path = root.strip("/")
+        self._root = f"{path}/" if path else ""
 
     def at(self, name: str) -> RemoteStore:
         """Return the child ``name`` of this group as a separate store."""

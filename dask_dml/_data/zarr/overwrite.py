@@ -172,7 +172,7 @@ def list_unrelated_names(location: StoreLocation) -> set[str]:
 
 
 def _is_manifest(name: str, value: object) -> bool:
-    """Whether an attribute is a manifest. Either sign suffices, since the other may be damaged."""
+    """Whether a Zarr attribute is our manifest, by its name or, if that is damaged, its entries."""
     if not isinstance(value, dict):
         return False
     has_our_name = name == "dask_dml" and not value.keys().isdisjoint(["format", "state"])
@@ -185,7 +185,11 @@ def _refusal(location: StoreLocation, obstacle: str) -> StoreExistsError:
 
 
 def _infer_kind(location: StoreLocation, keys: Collection[str]) -> str | None:
-    """Return the kind of one of our stores, or None if too little of it is left to tell."""
+    """Tell whether our store with the files ``keys`` is a "checkpoint", "model" or "dataset".
+
+    The store may be damaged, so its manifests are searched as text, and the names of its arrays are
+    the fallback. Returns None if too little is left to tell.
+    """
     names = _collect_array_names(keys)
     if names == CHECKPOINT_NAMES:  # The manifest of a complete checkpoint calls it a model.
         return "checkpoint"

@@ -180,7 +180,8 @@ def plan_budget(
         memory_bytes = int(fraction * min(worker.memory_bytes for worker in workers))
     elif isinstance(memory_bytes, bool) or not isinstance(memory_bytes, int | np.integer):
         raise DataError(f"memory_bytes must be a number of bytes, found {memory_bytes!r}")
-    task_bytes = (1 + _CHUNK_COPIES) * chunk_bytes
+    compression_bytes = _CHUNK_COPIES * chunk_bytes
+    task_bytes = chunk_bytes + compression_bytes  # The smallest window is one chunk.
     needed_bytes = task_bytes if is_local else task_bytes * n_threads
     if memory_bytes < needed_bytes:
         where = "" if is_local else f" on each of {n_threads} threads of a worker"
@@ -194,7 +195,7 @@ def plan_budget(
     else:
         n_per_process = n_threads
         n_at_once = sum(worker.n_threads for worker in workers)
-    window_bytes = int(memory_bytes) // n_per_process - _CHUNK_COPIES * chunk_bytes
+    window_bytes = int(memory_bytes) // n_per_process - compression_bytes
     return n_at_once, window_bytes
 
 
@@ -263,7 +264,8 @@ def _plan_tasks(
 
 def _plan_array_tasks(source: ZarrArray, target: ZarrArray, window_bytes: int) -> list[CopyTask]:
     """Create a task for each window of a dense array, marked as done if all its chunks exist."""
-    itemsize = _ID_BYTES if source.dtype.kind == "T" else source.dtype.itemsize
+    is_text = source.dtype.kind == "T"
+    itemsize = _ID_BYTES if is_text else source.dtype.itemsize
     written = written_chunks(target)
     windows = plan_windows(
         source.shape, source.chunks, target.chunks, itemsize=itemsize, window_bytes=window_bytes
@@ -280,6 +282,7 @@ def _plan_array_tasks(source: ZarrArray, target: ZarrArray, window_bytes: int) -
 
 def _plan_sparse_tasks(source: Stored, target: Stored, window_bytes: int) -> list[CopyTask]:
     """Create the tasks that copy the three CSR arrays together, like a 1-D array of rows."""
+    # Block i is the chunk (i, 0) of each CSR array, and is complete once all three exist.
     written_by_array = [written_chunks(target.arrays[name]) for name in target.features.names]
     complete_blocks = {(i,) for i, _ in set.intersection(*written_by_array)}
     height = target.grid.row_chunks[0]
@@ -309,7 +312,8 @@ def _count_elements(region: Region) -> int:
 def _copy_window(source: ZarrArray, target: ZarrArray, window: Region) -> None:
     """Copy the region ``window``, which consists of whole target chunks, from source to target."""
     shape = [stop - start for start, stop in window]
-    values = np.empty(shape, object if source.dtype.kind == "T" else source.dtype)
+    is_text = source.dtype.kind == "T"
+    values = np.empty(shape, object if is_text else source.dtype)
     for index in chunks_overlapping(source.chunks, window):
         region = chunk_region(source.shape, source.chunks, index)
         chunk = read_chunk(source, index)
@@ -324,6 +328,7 @@ def _copy_sparse_rows(source: Stored, target: Stored, window: Region) -> None:
     """Copy the range of rows ``window`` of a sparse dataset, writing whole target blocks."""
     shape = target.grid.n_rows, target.grid.n_columns
     parts = []
+    # The regions have only a row axis, hence the 1-tuples. `overlap(a, b)` gives a slice of `a`.
     for (i,) in chunks_overlapping(source.grid.row_chunks[:1], window):
         block = source.features.read(source.arrays, shape, (i, 0))
         (in_window,) = overlap((source.grid.row_bounds(i),), window)
@@ -352,11 +357,13 @@ def plan_windows(
         candidates_by_axis.append(
             sorted({ceil_divide(n_chunks, n) * chunk_length for n in range(1, n_chunks + 1)})
         )
-    n_reads = {
-        window_shape: math.prod(map(_count_reads, shape, source_chunks, window_shape))
-        for window_shape in product(*candidates_by_axis)
-        if math.prod(window_shape) * itemsize <= window_bytes or window_shape == target_chunks
-    }
+    n_reads = {}  # how many source chunks are read in all, by window shape
+    for candidate in product(*candidates_by_axis):
+        fits = math.prod(candidate) * itemsize <= window_bytes
+        is_single_chunk = candidate == target_chunks
+        if fits or is_single_chunk:
+            reads_by_axis = map(_count_reads, shape, source_chunks, candidate)
+            n_reads[candidate] = math.prod(reads_by_axis)
     max_reads = _MAX_READ_RATIO * min(n_reads.values())
     economical = [window_shape for window_shape, count in n_reads.items() if count <= max_reads]
     window_shape = min(economical, key=math.prod)

@@ -301,7 +301,7 @@ def read_whole(array: ZarrArray) -> NDArray[Any]:
         block_id = tuple(map(int, np.unravel_index(number, array.cdata_shape)))
         chunks[block_id] = read_chunk(array, block_id)
     out = np.empty(array.shape, dtype=object if array.dtype.kind == "T" else array.dtype)
-    while chunks:
+    while chunks:  # Popping frees each chunk once it has been copied.
         block_id, values = chunks.popitem()
         region = chunk_region(array.shape, array.chunks, block_id)
         out[tuple(slice(start, stop) for start, stop in region)] = values
@@ -390,7 +390,8 @@ def read_file(store: Store, key: str) -> memoryview:
             raise FileNotFoundError(key)
         return value.as_numpy_array().data
     path = store.root / key
-    if not os.path.realpath(path).startswith(os.path.realpath(store.root) + os.sep):
+    is_inside = os.path.realpath(path).startswith(os.path.realpath(store.root) + os.sep)
+    if not is_inside:
         raise StoreFormatError(f"{path} is a link that leads out of its store, and is not followed")
     try:
         if not path.is_file() and path.exists():

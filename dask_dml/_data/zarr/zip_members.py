@@ -40,6 +40,7 @@ class Unpacker:
     def unpack(self, is_needed: Callable[[str], bool]) -> None:
         """Check the sizes of the members with the needed names, and then unpack them."""
         with zipfile.ZipFile(io.BytesIO(self._content)) as archive:
+            # Members that are not needed are listed as empty, unless an earlier call unpacked them.
             self.files = dict.fromkeys(archive.namelist(), b"") | self.files
             members = [member for member in archive.infolist() if is_needed(member.filename)]
             for member in members:
@@ -80,6 +81,7 @@ class Unpacker:
         """
         too_many_bytes = self._limit_bytes - self._used_bytes + 1
         try:
+            # A negative window size means raw deflate data without a header, as in ZIP files.
             return zlib.decompressobj(-zlib.MAX_WBITS).decompress(deflated, too_many_bytes)
         except zlib.error:
             return b""
