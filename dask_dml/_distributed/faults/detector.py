@@ -276,6 +276,7 @@ class FailureDetector:
             self._all_silent_at_s = time_s
 
         late = [health for health in self._workers.values() if health.overdue_at_s <= time_s]
+        # Only a few inquiries start per tick, so the late workers take turns.
         late.sort(key=lambda health: health.inquired_at_s)
         longest_waiting = late[:_INQUIRIES_PER_TICK]
         to_inquire = [
@@ -299,7 +300,9 @@ class FailureDetector:
         """Record a heartbeat, and compute when the next one becomes overdue."""
         heartbeats = health.heartbeats
         heartbeats.record_heartbeat(time_s)
-        margin_s = max(min(_DEVIATIONS * heartbeats.sigma_s, heartbeats.pause_s), 0.0)
+        jitter_s = _DEVIATIONS * heartbeats.sigma_s
+        # We allow for the usual jitter, up to the tolerated pause.
+        margin_s = max(min(jitter_s, heartbeats.pause_s), 0.0)
         # The time until a heartbeat counts as overdue is capped. Otherwise a worker with a history
         # of irregular heartbeats could be silent for a long time before we check on it.
         limit_s = max(self.policy.confirm_s, 2 * self._interval_s)
@@ -357,6 +360,8 @@ class FailureDetector:
 
     def _check_unreachable(self, health: _WorkerHealth, time_s: float) -> list[Action]:
         """Evict a suspect if both it and its nanny have been unreachable for too long."""
+        # Silence counts only since all workers were last silent at once, because that suggests that
+        # the scheduler itself was cut off.
         unreached_s = time_s - max(health.last_sign_s, health.nanny_reply_s, self._all_silent_at_s)
         if not (health.is_suspect and unreached_s >= self.policy.unreachable_s):
             return []
@@ -368,7 +373,7 @@ class FailureDetector:
         return [Evict(health.address, evidence)]
 
     def _inquire(self, health: _WorkerHealth, time_s: float) -> Action:
-        """Start an inquiry into a late worker, through a few others that are not suspect."""
+        """Have a late worker pinged, also by a few relays: other workers that are not suspect."""
         relays = [
             other.address
             for other in self._workers.values()
@@ -407,9 +412,10 @@ class FailureDetector:
         return actions
 
     def _predict_losses(self, workers: Sequence[_WorkerHealth]) -> dict[_WorkerHealth, float]:
-        """Return the probability of loss of each worker for which it is high twice in a row.
+        """Return the workers at risk of being lost, each with its predicted probability.
 
-        Only workers with a heartbeat since the last prediction are assessed.
+        A worker is at risk once two predictions in a row are high. Only workers with a heartbeat
+        since the last prediction are assessed.
         """
         predictor = self.policy.predictor
         assessed = [
@@ -450,6 +456,7 @@ class PhiAccrual:
         # The nominal time between heartbeats. The estimated mean is never lower than this.
         self.interval_s = interval_s
         self.last_s = -math.inf  # time of the last heartbeat
+        # The statistics of the intervals start from a guess, which counts as one observation.
         self._mean_s = interval_s
         self._variance = (interval_s / 4) ** 2
         self._count = 1
@@ -462,8 +469,9 @@ class PhiAccrual:
         is_in_burst = observed_s < 0.1 * self.interval_s
         if is_first or is_in_burst:
             return
-        # These are Welford's updates, which become exponential averages once the count is capped.
+        # The deviation is clipped, so that one long pause cannot hide the next.
         deviation_s = min(observed_s - self._mean_s, self.interval_s + self.pause_s)
+        # These are Welford's updates, which become exponential averages once the count is capped.
         self._count = min(self._count + 1, _WINDOW)
         weight = 1.0 / self._count
         self._mean_s += weight * deviation_s
@@ -500,24 +508,24 @@ class PauseAwareClock:
     def __init__(self, tick_s: float, slack_s: float = 0.5) -> None:
         self._max_tick_gap_s = tick_s + slack_s
         self._total_stall_s = 0.0
-        self._stalled_after_s = math.inf
+        self._tick_deadline_s = math.inf
         self.resumed_s = -math.inf  # this clock's reading when the scheduler's last stall ended
 
     def time_s(self, now_s: float) -> float:
         """Return ``now_s`` minus the total time for which the scheduler has been stalled.
 
-        If a tick is overdue, the time since it became so is first added to that total.
+        The scheduler counts as stalled from the deadline of a tick until that tick comes.
         """
-        if now_s > self._stalled_after_s:
-            self._total_stall_s += now_s - self._stalled_after_s
-            self._stalled_after_s = now_s
+        if now_s > self._tick_deadline_s:
+            self._total_stall_s += now_s - self._tick_deadline_s
+            self._tick_deadline_s = now_s  # The next call must not count this time again.
             self.resumed_s = now_s - self._total_stall_s
         return now_s - self._total_stall_s
 
     def tick(self, now_s: float) -> float:
         """Record that the scheduler is still running at ``now_s``, and return `time_s` for it."""
         time_s = self.time_s(now_s)
-        self._stalled_after_s = now_s + self._max_tick_gap_s
+        self._tick_deadline_s = now_s + self._max_tick_gap_s
         return time_s
 
 
@@ -539,6 +547,7 @@ class MemoryGauge:
         """
         fraction = memory / memory_limit if memory_limit else 0.0
         readings = self._readings
+        # After a large drop, the older readings would hide how fast the usage is growing again.
         if readings and fraction < readings[-1].fraction - _RELEASED_FRACTION:
             readings.clear()
         readings.append(_MemoryReading(time_s, fraction))

@@ -84,7 +84,7 @@ class GraphKeeper:
         movable = [
             task.key
             for task in not_started
-            # A round of a fit duplicates its own tasks.
+            # Tasks of a fit's round stay, since the round starts copies of them by itself.
             if attempt_of(task.key) is None and self._list_candidates(task)
         ]
         if movable:
@@ -127,7 +127,7 @@ class GraphKeeper:
     def _list_blocked(self) -> set[TaskState]:
         """Return the tasks that no running worker may run, except those that we hold on purpose."""
         scheduler = self._scheduler
-        # Dask keeps the monotonic time at which each task became unrunnable.
+        # We skip tasks that have only just become unrunnable, since they may yet be replaced.
         cutoff_s = monotonic() - _SETTLE_S
         waiting = [
             task
@@ -155,9 +155,10 @@ class GraphKeeper:
     # -- tasks that may be killing workers --------------------------------------------------
 
     def take_over_retries(self, keys: Collection[Key], clients: Iterable[str]) -> list[TaskState]:
-        """Reset Dask's count of deaths for those ``keys`` that the clients' plain graphs need.
+        """Keep Dask from giving up on a lost worker's tasks ``keys``, so that we can judge them.
 
-        Returns those tasks. Tasks that a round of a fit needs are left to that round.
+        This applies to the tasks that ``clients`` need outside the rounds of a fit, since rounds
+        manage their own retries. Returns those tasks.
         """
         if not keys:
             return []
@@ -168,7 +169,7 @@ class GraphKeeper:
         for key in keys:
             task = self._scheduler.tasks.get(key)
             if task is not None and task in plain_tasks:
-                task.suspicious = 0
+                task.suspicious = 0  # Dask's count of the workers that died on it
                 taken_over.append(task)
             else:
                 self.forget(key)
@@ -186,7 +187,8 @@ class GraphKeeper:
             self._held[key] = _Held(
                 task.resource_restrictions, task.loose_restrictions, worker.clean()
             )
-            task.resource_restrictions = {UNAVAILABLE_RESOURCE: 1}  # This holds the task.
+            # No worker has this resource, so Dask cannot start the task.
+            task.resource_restrictions = {UNAVAILABLE_RESOURCE: 1}
             task.loose_restrictions = False
 
     def forget(self, key: Key) -> None:
@@ -217,6 +219,7 @@ class GraphKeeper:
         now_s = monotonic()
         if not self._scheduler.workers:
             self.quarantine.record_outage(now_s)
+        # In a trial, a task runs apart from other suspects, so that a death points to it.
         if self._held and self.quarantine.is_time_for_trials(now_s, self.out_of_memory):
             for key in self.quarantine.order_trials(self._held):
                 if self._is_ready(key):
@@ -296,7 +299,7 @@ def _explain_poison(task_name: str, victims: list[str], out_of_memory: Mapping[s
 
 
 def list_unfinished(tasks: Iterable[TaskState]) -> set[TaskState]:
-    """Return all that has yet to run for ``tasks``, including these themselves."""
+    """Return the unfinished ``tasks``, and all unfinished tasks that they wait for."""
     unfinished: set[TaskState] = set()
     pending = list(tasks)
     while pending:

@@ -108,7 +108,7 @@ class PreemptionWatch:
                 "PreemptionWatch(provider=...) must be 'auto', 'none' or one of "
                 f"{', '.join(PROVIDERS)}, got {provider!r}"
             )
-        if provider == "auto" and not base_url:
+        if provider == "auto" and not base_url:  # With a URL, "auto" tries every provider there.
             provider = detect_provider()
         self._url = (base_url or METADATA_URL).rstrip("/")
         url = urlsplit(self._url)
@@ -138,7 +138,7 @@ class PreemptionWatch:
         names = [self.source] if self.source else list(self._providers)
         for name in names:
             notices = await self._providers[name](self._send, now_s)
-            if notices is not None:
+            if notices is not None:  # The provider has responded, possibly with an empty list.
                 self.source = name
                 return notices[0] if notices else None
         if not self.source:

@@ -44,7 +44,7 @@ class Quarantine:
         self._records: dict[Key, _TaskDeaths] = {}
         # The worker and time of each death since the cluster was last calm.
         self._wave: list[tuple[str, float]] = []
-        self._outage_s = -math.inf
+        self._last_without_workers_s = -math.inf
 
     @property
     def suspects(self) -> list[Key]:
@@ -57,11 +57,13 @@ class Quarantine:
 
         The death counts for all of them, but is evidence only against a sole suspect among them.
         """
+        # A wave is a series of deaths with no calm period between them.
         if self._is_calm(now_s, explained=()):
             self._wave.clear()
         self._wave.append((worker, now_s))
-        on_trial = [key for key in self.suspects if key in keys]
+        on_trial = [key for key in self.suspects if key in keys]  # Suspects run only in trials.
         if len(on_trial) == 1:
+            # In a long wave, the worker might have died anyway, so the death is weaker evidence.
             is_long_wave = len(self._wave) > _LONG_WAVE
             self._records[on_trial[0]].evidence += _EVIDENCE_IN_WAVE if is_long_wave else _EVIDENCE
         for key in keys:
@@ -69,7 +71,7 @@ class Quarantine:
 
     def record_outage(self, now_s: float) -> None:
         """Record that there are no workers. Such a time without deaths does not count as calm."""
-        self._outage_s = now_s
+        self._last_without_workers_s = now_s
 
     def forget(self, key: Key) -> None:
         """Clear a task that has finished, or that is no longer needed."""
@@ -80,6 +82,8 @@ class Quarantine:
 
         ``out_of_memory`` holds the workers that died at their memory limit, so were not preempted.
         """
+        # Once a worker has died in a trial, we wait for the deaths to stop, since preemptions could
+        # be the cause. A long wave of deaths is not waited out: the tasks may be causing it.
         has_trial_killed = any(record.evidence > 0.0 for record in self._records.values())
         needs_calm = has_trial_killed and len(self._wave) <= _LONG_WAVE
         if not needs_calm:
@@ -92,7 +96,10 @@ class Quarantine:
         An outage after a death restarts the wait, since there was no worker that could die.
         """
         death_times_s = [at_s for worker, at_s in self._wave if worker not in explained]
-        return not death_times_s or now_s - max(*death_times_s, self._outage_s) >= CALM_S
+        if not death_times_s:
+            return True
+        calm_since_s = max(*death_times_s, self._last_without_workers_s)
+        return now_s - calm_since_s >= CALM_S
 
     def order_trials(self, keys: Collection[Key]) -> list[Key]:
         """Put the most suspect tasks first, so that a verdict costs few workers."""

@@ -349,6 +349,7 @@ class FaultMonitor(SchedulerPlugin):
         The expected heartbeat interval is updated too, since it grows with the number of workers.
         """
         if self._runs:
+            # If one run is nested in another, only the inner one's policy counts.
             overridden = {name for run in self._runs.values() for name in run.enclosing_runs}
             policies = (run.policy for name, run in self._runs.items() if name not in overridden)
             policy = reduce(FaultPolicy.most_patient, policies)
@@ -442,6 +443,7 @@ class FaultMonitor(SchedulerPlugin):
 
         ``observation`` begins the evidence, as in "its nanny killed it at".
         """
+        # Removing the limit is what prevents a second report.
         if limit_bytes := self._memory_limits_bytes.pop(worker, 0):
             self._graphs.out_of_memory[worker] = limit_bytes
             self.publish(
@@ -525,7 +527,9 @@ class FaultMonitor(SchedulerPlugin):
         """Correct Dask's view of a removal: a preemption is planned, and an eviction is not."""
         if (watched := self._workers.get(worker)) is None:
             return is_expected
-        return watched.has_notice or (is_expected and not watched.is_condemned)
+        is_preempted = watched.has_notice
+        is_removed_by_us = watched.is_condemned  # Dask may regard such a removal as expected.
+        return is_preempted or (is_expected and not is_removed_by_us)
 
     # -- watching ---------------------------------------------------------------------------
 
@@ -589,7 +593,8 @@ class FaultMonitor(SchedulerPlugin):
         now_s = time.monotonic()
         for worker, watched in self._workers.items():
             worker_state = self._scheduler.workers.get(worker)
-            # A suspect is left alone too, since nobody knows which tasks it has started.
+            # Only halted workers are relieved, and no suspects: nobody knows which tasks they
+            # began.
             if (
                 worker_state is None
                 or worker_state.status not in _HALTED
@@ -762,7 +767,8 @@ class FaultMonitor(SchedulerPlugin):
         if worker_state is None or watched is None:
             return
         if worker_state in self._graphs.trial_workers and not watched.has_notice:
-            # The worker stays, since its trial must show whether a task exceeds the memory limit.
+            # It runs a task that is suspected of exceeding the memory limit. Draining it now would
+            # leave that question open.
             self._clear_verdicts(worker)
             return
 
@@ -785,7 +791,7 @@ class FaultMonitor(SchedulerPlugin):
             await self._restart(worker, worker_state.nanny)
             if stream is not None:
                 stream.abort()
-        elif worker not in retired and worker in self._workers:
+        elif worker not in retired and worker in self._workers:  # Draining failed, so it stays.
             watched.reason = previous_reason
             watched.is_condemned = False
             self._clear_verdicts(worker)
@@ -859,7 +865,7 @@ class KeepReplicas(ActiveMemoryManagerPolicy):
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
         self._requests: dict[str, _ReplicaRequest] = {}  # by run ID
-        self._reducers: list[ReduceReplicas] = []
+        self._replaced_policies: list[ReduceReplicas] = []
 
     def keep(
         self,
@@ -871,8 +877,8 @@ class KeepReplicas(ActiveMemoryManagerPolicy):
         """Maintain ``n_replicas`` copies of each key on permitted workers, until `drop`."""
         if not self._requests:  # With the first request, this policy replaces `ReduceReplicas`.
             manager = self._scheduler.extensions["amm"]
-            self._reducers = [p for p in manager.policies if isinstance(p, ReduceReplicas)]
-            manager.policies.difference_update(self._reducers)
+            self._replaced_policies = [p for p in manager.policies if isinstance(p, ReduceReplicas)]
+            manager.policies.difference_update(self._replaced_policies)
             manager.add_policy(self)
         self._requests[run] = _ReplicaRequest(keys, n_replicas, is_allowed)
 
@@ -883,7 +889,7 @@ class KeepReplicas(ActiveMemoryManagerPolicy):
         del self._requests[run]
         if not self._requests:  # `ReduceReplicas` takes over again.
             self.manager.policies.discard(self)
-            self.manager.policies.update(self._reducers)
+            self.manager.policies.update(self._replaced_policies)
 
     def run(self) -> SuggestionGenerator:
         """Suggest to the active memory manager what to replicate and what to drop."""
@@ -900,7 +906,7 @@ class KeepReplicas(ActiveMemoryManagerPolicy):
                 for _ in range(n_replicas - len(task.who_has)):
                     yield Suggestion("replicate", task, allowed)
         # Dask's own policies may still drop the replicas of all other keys.
-        for policy in self._reducers:
+        for policy in self._replaced_policies:
             for suggestion in policy.run():
                 if suggestion.ts.key not in kept:
                     yield suggestion

@@ -91,7 +91,7 @@ class Helpers:
         self._install_slots = asyncio.Semaphore(_MAX_CONCURRENT_INSTALLS)
         self._tasks: set[asyncio.Task[object]] = set()
         self._is_leaving = False
-        self.equipped: set[str] = set()
+        self.equipped: set[str] = set()  # the workers and nannies that have our plugin
 
     def spawn(self, work: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
         """Run a coroutine in the background. It is cancelled if `stop` is called."""
@@ -142,7 +142,7 @@ class Helpers:
                 return
             if isinstance(reply, dict) and reply.get("status") == "OK":
                 self.equipped.add(server)
-                if self._is_leaving:
+                if self._is_leaving:  # `remove_all` was called during the installation.
                     await self._remove(server)
                 return
             await asyncio.sleep(_RETRY_S)
@@ -207,7 +207,8 @@ class NannyHelper(NannyPlugin):
             pid = self._nanny.pid
             now_s = time.monotonic()
             state, cpu_s = inspect_process(pid)
-            if state != "stopped" or (pid, cpu_s) != last_reading:
+            has_run = (pid, cpu_s) != last_reading
+            if state != "stopped" or has_run:
                 last_reading = (pid, cpu_s)
                 last_active_s = now_s
                 continue
@@ -242,6 +243,7 @@ class NannyHelper(NannyPlugin):
     async def _kill_worker(self) -> None:
         """Kill the worker's process, but keep its nanny running."""
         nanny = self._nanny
+        # In this status, the nanny would close itself as soon as its worker exits.
         if nanny.status == Status.closing_gracefully:
             nanny.status = Status.running
         # We send SIGKILL before `nanny.kill`, which allows a grace period. If a stopped process
@@ -388,8 +390,8 @@ def importer(run_id: str = "") -> Callable[..., Coroutine[Any, Any, str]]:
         loop = asyncio.get_running_loop()
         thread: Any = ThreadPoolExecutor(1, thread_name_prefix="dml-import")
         try:
-            # If two threads enter a package through different modules, one of them may see a
-            # partially initialized module. The event loop enters this one to unpickle tasks.
+            # The event loop imports `dask.array` when it unpickles tasks. If our thread did so at
+            # the same time, one of them could see a half-initialized module, so we do it first.
             with suppress(ImportError):
                 importlib.import_module("dask.array")
             for name in module_names:
