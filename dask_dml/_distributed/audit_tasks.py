@@ -105,17 +105,19 @@ class AuditTasks:
         # The blocks that no auditor could read, as from a file that only one worker has.
         self.unreadable: set[int] = set()
         self._responsive: set[str] = set()
-        self._workers_of: dict[str, list[str]] = {}  # the responsive ones of each party
+        self._responsive_by_party: dict[str, list[str]] = {}  # the cache of `list_workers`
         parties = self._blocks.source.columns.all_parties
-        self._usual_workers = {party: len(context.workers.workers_of(party)) for party in parties}
+        self._usual_worker_counts = {
+            party: len(context.workers.workers_of(party)) for party in parties
+        }
 
     def list_workers(self, block: int) -> Sequence[str]:
         """Return the workers that may see a block, and were responsive at the last `refresh`."""
         party = self._blocks.source.columns.party(block)
-        if party not in self._workers_of:
+        if party not in self._responsive_by_party:
             allowed = self._context.workers.workers_of(party)
-            self._workers_of[party] = sorted(self._responsive.intersection(allowed))
-        return self._workers_of[party]
+            self._responsive_by_party[party] = sorted(self._responsive.intersection(allowed))
+        return self._responsive_by_party[party]
 
     def await_workers(self, block: int, n_workers: int) -> None:
         """Wait for ``n_workers`` that may hold a block, or for as many as there usually are.
@@ -124,15 +126,15 @@ class AuditTasks:
         """
         party = self._blocks.source.columns.party(block)
         watch = Stopwatch()
-        n_expected = min(n_workers, self._usual_workers[party])
+        n_expected = min(n_workers, self._usual_worker_counts[party])
         while len(self.list_workers(block)) < n_expected and watch.seconds < _RETURN_S:
             time.sleep(_TASKS_S)
             self.refresh()
         n_present = len(self.list_workers(block))
         has_shrunk = n_present < n_expected
-        has_grown = n_present > self._usual_workers[party]
+        has_grown = n_present > self._usual_worker_counts[party]
         if has_shrunk or has_grown:
-            self._usual_workers[party] = n_present
+            self._usual_worker_counts[party] = n_present
 
     def count_copied_bytes(self, block: int) -> float:
         """Return the size of a block that auditors cannot read themselves, and otherwise 0."""
@@ -147,7 +149,7 @@ class AuditTasks:
         workers = self._context.workers
         present = set(workers.refresh(_WORKERS_S))
         self._responsive = present - workers.paused - self._context.monitor.unavailable
-        self._workers_of = {}
+        self._responsive_by_party = {}  # `list_workers` fills this cache again.
         return self._responsive
 
     def run(
@@ -156,6 +158,8 @@ class AuditTasks:
         """Return the reruns of each request, which are empty if no worker could do them."""
         open_requests = [_OpenRequest.open(request) for request in requests]
         durations_s: list[float] = []
+        # If a task is late, another worker is asked too. The limit is generous until the first
+        # result shows how long a rerun takes.
         late_after_s = _FIRST_RESULT_S + _LATE_FACTOR * self._fit_watch.seconds
         try:
             while True:
@@ -190,7 +194,7 @@ class AuditTasks:
                 continue
             outcome = _get_outcome(task.fetch)
             if isinstance(outcome, list):  # The task has succeeded.
-                request.reruns = outcome[0]
+                request.reruns = outcome[0]  # Only one future was fetched.
                 request.close()
                 return task.watch.seconds
             logger.info("%s could not do an audit: %r", task.worker, outcome)
@@ -204,6 +208,7 @@ class AuditTasks:
         """If no worker could read the blocks, arrange to ask the same workers with copies."""
         is_exhausted = not (request.untried or request.tasks)
         if is_exhausted and request.failed_readers and request.may_fall_back_to_copies:
+            # From now on, these blocks are copied from their workers instead of being read.
             self.unreadable.update(computation.block for computation in request.computations)
             request.untried += request.failed_readers
             request.may_fall_back_to_copies = False
@@ -215,7 +220,10 @@ class AuditTasks:
         responsive: set[str],
         late_after_s: float,
     ) -> None:
-        """Turn to the next worker if all that were asked are late or lost, or else give up."""
+        """Ask another worker to rerun a request, if all that were asked are late or lost.
+
+        Once nobody is left to ask, late tasks get `_PATIENCE_S` more before the request is closed.
+        """
         while request.untried and self._are_all_late(request, late_after_s):
             worker = request.untried.pop(0)
             if worker == DRIVER:
@@ -239,7 +247,7 @@ class AuditTasks:
         return True
 
     def _locate(self, computations: Sequence[Computation]) -> dict[int, Any]:
-        """Return the loader of each block, or else the future of a copy."""
+        """Return a loader for each block that auditors can read, and submit copies of the rest."""
         blocks = self._blocks
         sources: dict[int, Any] = {}
         for block in dict.fromkeys(computation.block for computation in computations):

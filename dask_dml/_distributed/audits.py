@@ -55,7 +55,7 @@ class ClusterAudits:
         self._is_asynchronous |= query.is_collective
         if self._why_disabled or query.is_collective:
             return None
-        if shards is not self._shards:
+        if shards is not self._shards:  # The same list is passed until the shards change.
             self._shards = shards
             self._candidates = self._list_candidates(shards)
         n_column_blocks = sum(map(len, self._candidates.values()))

@@ -221,7 +221,7 @@ class BlockManager:
         return any(map(self._is_stranded, self._list_column_blocks(blocks)))
 
     def _is_stranded(self, column_block: int) -> bool:
-        """Whether a column block is bound to certain workers, and its own is not among them."""
+        """Whether a column block's worker is gone, and Dask may not move the block elsewhere."""
         party = self._columns.party(column_block)
         is_bound = bool(party) or self._tasks.is_restricted
         return is_bound and self.placed[column_block] not in self._workers_of(party)
@@ -241,6 +241,7 @@ class BlockManager:
         self._chunks = source.chunks()
         self._register_inputs(source)
         self._replicate_scattered_inputs()
+        # A block that is computed from persisted data prefers the workers that hold that data.
         self._update_placement(self._get_holders(self._find_origins()))
         self._streamed_chunks = set(map(self._chunk_of, self._choose_streamed(source)))
         self._data = [_BlockData(X=None)] * len(self._slices)  # placeholders for `_set_data`
@@ -339,13 +340,12 @@ class BlockManager:
         """
         for column_block in column_blocks:
             chunk, rows = self._slices[column_block]
-            parts: Sequence[Any] = make_raw_block(
-                [futures.get(part.key) for part in self._chunks[chunk]]
-            )
+            part_futures = [futures.get(part.key) for part in self._chunks[chunk]]
+            parts: Sequence[Any] = make_raw_block(part_futures)  # Absent parts become None.
             X, y, weight = parts
             X_or_reader = self._readers[column_block] if X is None else X
             self._data[column_block] = _BlockData(X_or_reader, y, weight, rows=rows)
-        self._keys = []
+        self._keys = []  # The cached result of `keys` is now stale.
 
     def _update_placement(self, holders: Holders) -> None:
         """Reassign the column blocks, keeping those that are read together on one worker."""
@@ -404,7 +404,7 @@ class BlockManager:
         monitor = self._context.monitor
         if n_replicas == 1 or not self._inputs:
             return
-        recipes = monitor.recipe(self._inputs)
+        recipes = monitor.recipe(self._inputs)  # only for the keys that can be recomputed
         scattered = {key: future for key, future in self._inputs.items() if key not in recipes}
         if scattered:
             # The fault monitor must be told to keep the replicas before they are created. Otherwise
@@ -681,7 +681,8 @@ class BlockManager:
         for index, field in enumerate(RawBlock._fields):
             if isinstance(getattr(old_data, field), Future):
                 reloaded[field] = persist(itemgetter(index), raw_block, name="made")
-        return _BlockData(old_data.X)._replace(**reloaded)  # A streamed X keeps its reader.
+        reloaded.setdefault("X", old_data.X)  # A streamed X keeps its reader.
+        return _BlockData(**reloaded)
 
     def _get_holders(
         self, future_by_block: Mapping[int, Future[Any]], avoided: Collection[str] = ()
@@ -726,6 +727,7 @@ class BlockManager:
         if data.rows != WHOLE:
             # The rows are cut out at the source, so that the rest of the chunk is not sent.
             data = data.cut_out(partial(persist, slice_rows, name="cut", worker=holder))
+        # `keep_value` returns its argument. Running it on the new worker makes Dask transfer that.
         X = persist(keep_value, data.X, name="move")
         kept = None if data.kept is None else persist(keep_value, data.kept, name="move")
         self._data[column_block] = data._replace(X=X, kept=kept)
@@ -754,7 +756,8 @@ class BlockManager:
         chunk_slice = self._slices[column_block]
         keys = tuple(part.key for part in self._chunks[chunk_slice.chunk])
         loader = GraphLoader(graph, keys).culled()
-        # After a shuffle, each chunk depends on most of the graph.
+        # A chunk that needs far more than its share of the tasks probably reads other chunks too,
+        # as after a shuffle.
         tasks_per_chunk = len(graph) / len(self._chunks)
         needs_other_chunks = len(loader.graph) > 2 * tasks_per_chunk + _SHARED_TASKS
         return None if needs_other_chunks else slice_loader(loader, chunk_slice)
@@ -817,7 +820,9 @@ class BlockManager:
         assert self._stream is not None
         if may_miss and self._stream.is_cached(column_block, self.placed[column_block]):
             return self._stream.get_cache_only(column_block)
-        # A shared result could be stuck on a silent worker, or be tied to one that dies.
+        # Tasks that many chunks need are normally run once, and their results shared. Here such a
+        # result could be stuck on a silent worker, or be tied to one that dies, so the block's
+        # standalone reader is used.
         if self._context.monitor.unavailable or self._tasks.is_restricted:
             return self._readers[column_block]
         persist = partial(self._persist, name="shared", column_block=column_block)

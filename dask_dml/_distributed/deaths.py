@@ -41,6 +41,7 @@ class DeathLog:
 
     def record_death(self, worker: str, blocks: frozenset[int], now_s: float) -> None:
         """Record a death. If it was reported before, merge the blocks and keep the later time."""
+        # Removing and inserting it again keeps the deaths in order of time.
         if (reported := self._deaths.pop(worker, None)) is not None:
             blocks |= reported.blocks
         self._deaths[worker] = Death(worker, now_s, blocks)

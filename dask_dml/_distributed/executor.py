@@ -117,7 +117,8 @@ class ClusterExecutor(Executor):
             self.parts = self.blocks if isinstance(self.blocks, VerticalBlockManager) else None
 
             self._rebalancer = Rebalancer(context, self.blocks)
-            audited_fraction = 0.0 if faulty is None else policy.audit
+            can_roll_back = faulty is not None  # Audits are of use only if the fit can roll back.
+            audited_fraction = policy.audit if can_roll_back else 0.0
             self._audits = ClusterAudits(context, self.blocks, audited_fraction)
             self.blocks.load()
             self._opened = opened.pop_all()
@@ -187,7 +188,8 @@ class ClusterExecutor(Executor):
             query, round_number, sums_on_workers, receipt_request
         ) as cluster_round:
             try:
-                cluster_round.run(shards, rpc, is_repeated=bool(timings.busy_s), poll=poll)
+                has_run_before = bool(timings.busy_s)
+                cluster_round.run(shards, rpc, is_repeated=has_run_before, poll=poll)
             finally:  # A failed round is audited too.
                 self._audits.add(
                     query,
@@ -273,7 +275,10 @@ class ClusterExecutor(Executor):
         return needed_shards
 
     def _cut_chain(self) -> Iterator[Shard]:
-        """Yield shards of consecutive blocks, each cut from the placement as it is by then."""
+        """Yield runs of consecutive blocks that share a worker, one for each round of `chain`.
+
+        This is lazy, because blocks may move to other workers between two rounds.
+        """
         max_length = max(self._n_blocks // _CHAIN_ROUNDS, 1)
         start = 0
         while start < self._n_blocks:
@@ -289,6 +294,7 @@ class ClusterExecutor(Executor):
         return self._timings[query.label].result_nbytes or query.result_nbytes
 
     def _should_sum_on_workers(self, query: Query[A], n_shards: int) -> bool:
+        """Whether the shards' results are so large that the driver should get only their total."""
         if self.blocks.has_column_parts or n_shards <= _FEW_SHARDS:
             return False
         return query.is_bulky or self._estimate_result_nbytes(query) * n_shards > _LARGE_BYTES

@@ -92,6 +92,7 @@ class _BlockAssigner:
         self._block_nbytes = block_nbytes
         self._capacity = capacity
         self._load_bytes = dict.fromkeys(capacity, 0.0)
+        # The time that every worker would take if the load were perfectly balanced.
         self._fair_time = sum(block_nbytes) / sum(capacity.values())
 
     def keep_held_blocks(self, holders: Mapping[int, Collection[str]]) -> None:
@@ -126,7 +127,8 @@ class _BlockAssigner:
         A single move may save nothing, for example if two workers are equally busy. We therefore
         simulate a sequence of moves, and keep the step that saves most, net of its transfers.
 
-        See `assign_blocks` for ``holders`` and ``worth``.
+        ``holders`` lists the workers that already have each block. ``worth`` is how many bytes can
+        be transferred for the cost of one unit of `_time`.
         """
         busiest = max(self._capacity, key=self._time)
         initial_time = self._time(busiest)
@@ -197,6 +199,7 @@ def limit_capacity(
     Blocks that Dask spills to disk are read back in every round, which costs more than waiting for
     a slow worker. If total memory is insufficient, blocks are assigned in proportion to memory.
     """
+    # If the data exceeds the total memory, every worker's room is stretched by this factor.
     overfill_factor = max(total_bytes / sum(room_bytes[worker] for worker in capacity), 1.0)
     # Workers fill up in this order. What a full worker cannot take is shared among the rest.
     unfilled = sorted(capacity, key=lambda worker: room_bytes[worker] / capacity[worker])
@@ -210,6 +213,7 @@ def limit_capacity(
         if fits or not unfilled:
             break
         bytes_of_full[tightest] = max_bytes
+    # A full worker gets the speed at which its proportional share just fills its room.
     lowered = {worker: nbytes / bytes_per_capacity for worker, nbytes in bytes_of_full.items()}
     return {**capacity, **lowered}
 
@@ -284,7 +288,7 @@ class WorkerSpeeds:
         self._block_nbytes = block_nbytes
         self._expected_rounds = expected_rounds
         self._speed: dict[str, float] = {}
-        self._tried: set[str] = set()
+        self._warmed_up: set[str] = set()  # the workers that have had their first round
         # Each worker's measured speeds in the short rounds since blocks were last moved.
         self._since_move: dict[str, list[float]] = {}
         # Seconds of short rounds that remain until `_review` averages those speeds.
@@ -312,16 +316,17 @@ class WorkerSpeeds:
         idle = self._speed.keys() - measured.keys() - late
         for worker in idle:
             speed = self._speed[worker]
-            self._speed[worker] = max(speed, min(speed * _IDLE_SPEED_GROWTH, median_speed))
+            if speed < median_speed:
+                self._speed[worker] = min(speed * _IDLE_SPEED_GROWTH, median_speed)
         # A worker's first task includes imports and data loading, so its first measured speed is
         # raised to at least the median.
-        first_timers = (measured.keys() | late) - self._tried
+        first_timers = (measured.keys() | late) - self._warmed_up
         for worker, speed in measured.items():
             self._speed[worker] = max(speed, median_speed) if worker in first_timers else speed
         for worker, speed in overtaken:
             if worker not in first_timers:
                 self._speed[worker] = min(self._speed.get(worker, math.inf), speed)
-        self._tried |= first_timers
+        self._warmed_up |= first_timers
         self._has_mean_speeds = False
         is_review_pending = self._review_in_s < math.inf
         if is_review_pending and busy_s < UNEVEN_S:
@@ -329,9 +334,10 @@ class WorkerSpeeds:
 
     def note_move(self) -> None:
         """Record that blocks were moved, so that the load balance is checked again shortly."""
-        # If this move was itself the result of a follow-up check, no further check is scheduled.
+        # If this move was itself the result of such a review, no further one is scheduled.
         # Otherwise a block that is slow on every worker would be moved forever.
-        if not self._has_mean_speeds:
+        follows_review = self._has_mean_speeds
+        if not follows_review:
             self._since_move = {}
             self._review_in_s = _REVIEW_S
 
@@ -386,7 +392,8 @@ class WorkerSpeeds:
             n_threads = threads.get(worker, 1)
             speed = self._speed.get(worker, math.inf)
             thread_s = load_bytes / (speed * n_threads)
-            n_per_thread = min(max(round(thread_s / _SHARD_S), 1), max_per_thread)
+            n_for_duration = max(round(thread_s / _SHARD_S), 1)  # Each should take `_SHARD_S`.
+            n_per_thread = min(n_for_duration, max_per_thread)
             limit_bytes = memory_bytes.get(worker) if memory_bytes else None
             n_for_memory = (
                 math.ceil(load_bytes / (_SHARD_MEMORY * limit_bytes)) if limit_bytes else 1
@@ -400,8 +407,11 @@ class WorkerSpeeds:
 
     def _is_any_overloaded(self, threads: Mapping[str, int], placed: Mapping[int, str]) -> bool:
         """Whether a round takes much longer than it would with perfectly balanced loads."""
-        can_move_blocks = 1 < len(threads) < len(self._block_nbytes)
+        n_workers = len(threads)
+        n_blocks = len(self._block_nbytes)
+        can_move_blocks = n_workers > 1 and n_blocks > n_workers
         busiest_s = self._busiest_s(threads, placed)
+        # The speeds of short rounds are noisy, unless they are means over several rounds.
         are_speeds_reliable = busiest_s >= UNEVEN_S or self._has_mean_speeds
         if not (can_move_blocks and are_speeds_reliable):
             return False

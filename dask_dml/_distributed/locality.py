@@ -199,6 +199,7 @@ def arrange(source: DaskSource, fleet: Fleet, needs_rows: str) -> Arrangement:
 
     # Both ways are open, so the one with less traffic wins: moving the columns once, or leaving
     # them and exchanging scores in every round.
+    # Of the columns, only the fraction 1 / n_workers is on the right worker already.
     joining_bytes = nbytes * (1.0 - 1.0 / fleet.n_workers)
     n_workers_per_row = min(source.columns.n_parts, fleet.n_workers)
     staying_bytes = _ROUNDS * _ROW_BYTES * sum(source.row_chunks) * (n_workers_per_row - 1)

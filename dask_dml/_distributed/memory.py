@@ -63,7 +63,7 @@ class MemoryBudget:
         """
         # Reserve memory for reading a partition of a table, which is larger before it is encoded.
         read_nbytes = 0.0 if self._is_on_cluster else self._source.read_nbytes
-        reserved_bytes = PROCESS_BYTES + COPIES_READ * read_nbytes if read_nbytes else 0.0
+        reserved_bytes = (PROCESS_BYTES + COPIES_READ * read_nbytes) if read_nbytes else 0.0
         room_bytes = {}
         for worker, limit_bytes in self._workers.memory_limits().items():
             free_bytes = min(RESIDENT_FRACTION * limit_bytes, limit_bytes - reserved_bytes)

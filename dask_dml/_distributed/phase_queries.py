@@ -44,6 +44,7 @@ class TargetQuery(Query[TargetResult]):
 
     def __call__(self, block: Block) -> TargetResult:
         row_block_number = block.number // self.n_parts
+        # `block` is numbered as a column block, but steps and scores go by blocks of rows.
         row_block = block._replace(number=row_block_number, X=None).after(self.steps)
         total_scores: TreeSum[Array] = TreeSum(self.n_parts)
         for worker_scores in self.scored:

@@ -88,7 +88,8 @@ class BlockPlacement:
             return True  # Such blocks are placed by memory, not by speed.
         if not self._speeds.is_uneven(self.get_usable_threads(), self.placed):
             return True
-        return self.choose_workers(self.assigned_holders) == self.placed
+        best_placement = self.choose_workers(self.assigned_holders)
+        return best_placement == self.placed
 
     def choose_workers(self, holders: Holders) -> dict[int, str]:
         """Choose a worker for each column block, preferring the ``holders`` that have it."""
@@ -103,13 +104,16 @@ class BlockPlacement:
         return placed
 
     def _estimate_capacity(self) -> tuple[dict[str, float], float]:
-        """Return the arguments ``capacity`` and ``worth`` for `assign_blocks`."""
+        """Return each worker's relative capacity for blocks, and what a better balance is worth.
+
+        The latter is how many bytes may be transferred to take one byte off the busiest worker.
+        """
         threads = self.get_usable_threads()
         if self.memory.has_streamed_state:
             # Memory alone decides, since a state without room is rebuilt in every round. A worker
             # without a limit counts as the largest.
             limits_bytes = self._workers.memory_limits()
-            largest_bytes = max([1, *limits_bytes.values()])
+            largest_bytes = max(limits_bytes.values(), default=0) or 1  # 0 means no limit.
             capacity = {
                 worker: float(limits_bytes.get(worker) or largest_bytes) for worker in threads
             }
@@ -132,7 +136,11 @@ class BlockPlacement:
     def _assign(
         self, blocks: Sequence[int], capacity: Mapping[str, float], holders: Holders, worth: float
     ) -> dict[int, str]:
-        """Assign one party's column blocks by speed, as far as the workers' memory allows."""
+        """Assign one party's column blocks by speed, as far as the workers' memory allows.
+
+        ``capacity`` is each worker's speed. ``worth`` is how many bytes are worth transferring to
+        take one byte of load off the busiest worker.
+        """
         # `assign_blocks` knows the blocks by their index in `blocks`.
         nbytes = [self.layout.column_block_nbytes[block] for block in blocks]
         holders_by_index = {i: holders[block] for i, block in enumerate(blocks) if block in holders}
@@ -156,7 +164,8 @@ class BlockPlacement:
         as belonging to the worker that holds its target values.
         """
         shard_counts = self._count_shards(max_per_thread)
-        if (self.placed, shard_counts) == self._cut_from:
+        is_unchanged = (self.placed, shard_counts) == self._cut_from
+        if is_unchanged:
             return self._shards
 
         layout = self.layout
@@ -185,6 +194,8 @@ class BlockPlacement:
         counts = self._speeds.shards(self._workers.threads, self.placed, max_per_thread, limits)
         if not self.layout.has_column_parts:
             return counts
+        # Each shard sends a gradient of `n_columns` values. This traffic should stay small compared
+        # with the `n_rows` raw predictions, which are sent in any case.
         n_columns = self.layout.columns.edges[-1]
         max_shards = max(self.layout.n_rows // (_GRADIENT_ROWS * n_columns), 1)
         return {worker: min(n_shards, max_shards) for worker, n_shards in counts.items()}

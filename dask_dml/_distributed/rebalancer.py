@@ -43,7 +43,7 @@ class Rebalancer:
         unavailable = self._context.monitor.unavailable
         log.read_monitor()
         current_threads = self._refresh_workers(round_.records)
-        previous_threads = registry.threads
+        previous_threads = registry.threads  # `admit` updates this below; a refresh does not.
         unusable = (unavailable | registry.paused).intersection(current_threads)
         has_same_workers = (
             current_threads == previous_threads and unusable == self._placement.unusable
@@ -80,9 +80,8 @@ class Rebalancer:
     def compare_blas(self, records: Iterable[TaskRecord]) -> None:
         """Report once if workers use different BLAS libraries, which breaks determinism."""
         was_reported = len(self._blas_users) > 1
-        worker_by_blas = {
-            record.blas: record.worker for record in records if record.blas
-        } | self._blas_users
+        in_this_round = {record.blas: record.worker for record in records if record.blas}
+        worker_by_blas = in_this_round | self._blas_users  # Earlier examples are kept.
         self._blas_users = worker_by_blas
         if len(worker_by_blas) > 1 and not was_reported:
             evidence = "; ".join(
@@ -102,7 +101,7 @@ class Rebalancer:
         contributors = {record.worker for record in records}
         all_contributed = contributors.issuperset(self._placement.placed.values())
         is_quiet = all_contributed and context.monitor.is_watching and context.log.is_empty
-        return context.workers.refresh(_REFRESH_S if is_quiet else 0.0)
+        return context.workers.refresh(max_age_s=_REFRESH_S if is_quiet else 0.0)
 
     def _report_moves(self, n_moved: int, unusable: Collection[str]) -> None:
         names = ", ".join(sorted(unusable)) or "none"

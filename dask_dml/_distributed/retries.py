@@ -166,15 +166,17 @@ class RoundRecovery:
         self._shard_numbers = count()
         self._finished_by_worker: dict[str, list[Attempt]] = {}
         self._deaths = DeathLog()
-        self._frozen_replacements: list[str] = []  # since the last result
-        self._original_workers: set[str] = set()
-        self._out_of_memory: Mapping[str, int] = {}
+        # The workers, other than the original ones, that have frozen since the last result.
+        self._frozen_replacements: list[str] = []
+        self._original_workers: set[str] = set()  # those that had a shard when the round began
+        self._out_of_memory: Mapping[str, int] = {}  # the limit of each worker that died at it
         # The evidence that it takes to declare a block poison.
-        self._min_deaths = policy.poison_deaths + (2 if is_computed_before else 0)
-        self._min_conclusive_deaths = 2 if is_computed_before else 1
-        # Whether some block has so many deaths that its next one should be conclusive. All isolated
-        # blocks then wait, since any of them might disturb the calm.
+        self._deaths_for_verdict = policy.poison_deaths + (2 if is_computed_before else 0)
+        self._conclusive_deaths_for_verdict = 2 if is_computed_before else 1
+        # Whether some block is close to being declared poison. All isolated blocks then wait for a
+        # calm cluster, since a death proves nothing while other workers are dying too.
         self._needs_calm = False
+        # When the isolated blocks began to wait for calm, which they do for `MAX_HOLD_S` at most.
         self._held_since_s = -math.inf
 
     @property
@@ -225,7 +227,7 @@ class RoundRecovery:
             return False, []
         attempt = shard.live.pop(attempt_number)
         attempt.ended_s = now_s
-        self._frozen_replacements.clear()
+        self._frozen_replacements.clear()  # Only freezes with no result between them stop the fit.
         self._finished_by_worker.setdefault(attempt.worker, []).append(attempt)
         del self._open_shards[shard_number]
         return True, [other.key for other in shard.live.values()]
@@ -287,7 +289,8 @@ class RoundRecovery:
         if shard is None or attempt_number not in shard.live:
             return
         del shard.live[attempt_number]
-        # Duplicates fail together if the task that loads their block does. That is one failure.
+        # Duplicates fail together if the task that loads their block does. So a failure counts only
+        # once the pause after the previous one is over.
         is_new_failure = now_s >= shard.not_before_s
         if is_new_failure:
             shard.n_failed += 1
@@ -312,7 +315,7 @@ class RoundRecovery:
           them would not save time.
         """
         self._deaths.record_workers(threads, now_s)
-        if not threads:
+        if not threads:  # The limit `MAX_HOLD_S` starts over once there are workers again.
             self._held_since_s = now_s
         self._needs_calm = any(map(self._is_close_to_verdict, self._open_shards.values()))
         healthy = {worker: n for worker, n in threads.items() if worker not in unavailable}
@@ -323,7 +326,8 @@ class RoundRecovery:
 
         loads = self._count_loads(healthy or threads)
         s_per_byte = self._median_s_per_byte(threads)
-        has_quorum = self._count_bytes(self.missing) <= (1.0 - _QUORUM) * sum(self._block_nbytes)
+        missing_bytes = self._count_bytes(self.missing)
+        is_mostly_done = missing_bytes <= (1.0 - _QUORUM) * sum(self._block_nbytes)
         # A shard without a live attempt is retried. One that is stuck or late gets a duplicate.
         actions: list[Action] = []
         for shard_number, shard in list(self._open_shards.items()):
@@ -335,7 +339,7 @@ class RoundRecovery:
                 reason = f"{names} is suspect, paused or about to be lost"
             else:
                 reason = self._explain_straggling(shard, now_s, s_per_byte, computed)
-                should_speculate = bool(reason) and (has_quorum or loads.has_idle)
+                should_speculate = bool(reason) and (is_mostly_done or loads.has_idle)
                 if not should_speculate:
                     continue
             if healthy:
@@ -392,6 +396,7 @@ class RoundRecovery:
         have died on the shard, it is split into single blocks to find the one responsible.
         """
         shard = self._open_shards[shard_number]
+        # An isolated block is held back while workers are dying, but not forever.
         is_held_too_long = now_s >= self._held_since_s + MAX_HOLD_S
         is_too_soon_after_death = shard.is_isolated and now_s < self._deaths.last_death_s + REST_S
         if now_s < shard.not_before_s or (is_too_soon_after_death and not is_held_too_long):
@@ -400,7 +405,7 @@ class RoundRecovery:
         self._weigh_last_death(shard)
         stop = self._check_poison(shard) or self._check_retries(shard)
         if stop is not None:
-            shard.not_before_s = math.inf
+            shard.not_before_s = math.inf  # It is never retried.
             return [stop]
         if self._should_split(shard):
             self._split(shard_number, now_s)
@@ -427,8 +432,13 @@ class RoundRecovery:
         """Whether so many workers have died on a shard that its blocks should be tried singly."""
         if shard.is_isolated or self._is_collective:
             return False
-        min_deaths = max(min(DEATHS_TO_SPLIT, self._policy.poison_deaths - 1), 1)
-        return any(len(self._deaths.list_on(block)) >= min_deaths for block in shard.blocks)
+        n_deaths = max((len(self._deaths.list_on(block)) for block in shard.blocks), default=0)
+        if n_deaths == 0:
+            return False
+        # A block is declared poison only after a death in isolation, so we split before the last
+        # death that the policy allows.
+        is_next_death_last = n_deaths + 1 >= self._policy.poison_deaths
+        return n_deaths >= DEATHS_TO_SPLIT or is_next_death_last
 
     def _split(self, shard_number: int, now_s: float) -> None:
         """Replace a shard with an isolated shard for each of its blocks."""
@@ -453,7 +463,7 @@ class RoundRecovery:
         if not shard.is_isolated:
             return False
         n_deaths = self._deaths.count_successive(shard.blocks[0])
-        return n_deaths + self._min_conclusive_deaths >= self._min_deaths
+        return n_deaths + self._conclusive_deaths_for_verdict >= self._deaths_for_verdict
 
     def _weigh_last_death(self, shard: _Shard) -> None:
         """Count the death that ended an isolated attempt, if any, as conclusive or as doubtful.
@@ -474,10 +484,10 @@ class RoundRecovery:
 
         The workers are blamed instead if the last ran out of memory and no block has a result.
         """
-        block = shard.blocks[0]
-        if shard.n_conclusive_deaths < self._min_conclusive_deaths:
+        block = shard.blocks[0]  # Only isolated shards, of one block, have conclusive deaths.
+        if shard.n_conclusive_deaths < self._conclusive_deaths_for_verdict:
             return None
-        if self._deaths.count_successive(block) < self._min_deaths:
+        if self._deaths.count_successive(block) < self._deaths_for_verdict:
             return None
         workers = tuple(death.worker for death in self._deaths.list_on(block))
         reason = (
@@ -517,6 +527,7 @@ class RoundRecovery:
         return blocks_differ and most_are_missing
 
     def _blame_workers(self) -> Stop:
+        """Return a `Stop` that names the workers that ran out of memory as too small."""
         workers = tuple(death.worker for death in self._deaths.list_of(self._out_of_memory))
         reason = explain_small_workers([self._out_of_memory[worker] for worker in workers])
         return Stop("workers-too-small", self.missing, workers, reason)
@@ -571,7 +582,8 @@ class RoundRecovery:
         for worker, attempts in self._finished_by_worker.items():
             n_threads = threads.get(worker, 1)
             for index, attempt in enumerate(attempts):
-                # If all threads were busy, count only the time after a thread became free.
+                # Time in the queue is not counted. The attempts are in the order in which they
+                # ended, so this one got its thread from the one `n_threads` places earlier.
                 is_queued = index >= n_threads
                 thread_free_s = attempts[index - n_threads].ended_s if is_queued else -math.inf
                 taken_s = attempt.ended_s - max(attempt.started_s, thread_free_s)

@@ -124,13 +124,13 @@ class ClusterRound(Generic[A]):
         # Maps attempts that were sent as a direct call (RPC), not as a Dask task, to their workers.
         self._rpc_workers: dict[AttemptKey, str] = {}
         # Finished attempts whose large results remain on the workers, keyed by their blocks.
-        self._stored: dict[tuple[int, ...], AttemptKey] = {}
-        # Every attempt that has been in `_stored`, including those that a later result replaced.
-        self._ever_stored: set[AttemptKey] = set()
+        self._left_on_workers: dict[tuple[int, ...], AttemptKey] = {}
+        # Every attempt that has been in `_left_on_workers`, even if a later result replaced it.
+        self._ever_left_on_workers: set[AttemptKey] = set()
         self._threads = context.workers.threads
-        self._checked_s = time.monotonic()
+        self._workers_checked_s = time.monotonic()
         self._shortage_timer = ShortageTimer(context.policy.wait_for_workers_s, context.log.add)
-        self._cause: BaseException | None = None
+        self._last_task_error: BaseException | None = None
 
     @cached_property
     def _recovery(self) -> RoundRecovery:
@@ -182,8 +182,9 @@ class ClusterRound(Generic[A]):
 
         # Column parts are sent their `Phases` instead.
         if not self._block_manager.has_column_parts:
-            # If the RPC missed a shard, the delta may have been the reason. It may also just have
-            # been slow, so a second try is better than sending a large query for nothing.
+            # The delta is a short form of the query, which works only on blocks that have seen the
+            # earlier ones. That may be why the RPC missed a shard, so after an RPC we send the full
+            # query, unless it is large.
             is_delta_worth_trying = rpc is None or self._query.nbytes > _LARGE_QUERY_BYTES
             query = self._query.delta if is_repeated and is_delta_worth_trying else self._query
             self._set_payload(query, remaining[0].worker)
@@ -267,7 +268,7 @@ class ClusterRound(Generic[A]):
         key_by_fetch = {
             tasks.fetch: key
             for key, tasks in self._attempt_tasks.items()
-            if key not in self._ever_stored
+            if key not in self._ever_left_on_workers
         }
         if not key_by_fetch:
             time.sleep(_TASKS_S)  # nothing is running, since all shards are waiting for workers
@@ -295,7 +296,7 @@ class ClusterRound(Generic[A]):
         The result is discarded if another attempt at these blocks has already finished. If the
         blocks could not answer the query's delta, the attempt is submitted again in full.
         """
-        needs_full_query = results[0] is None  # see `StaleBlockError`
+        needs_full_query = results[0] is None  # A block lacked cached data that the task relied on.
         if needs_full_query:
             self._release([key])
             if key in self._recovery.live:
@@ -336,9 +337,9 @@ class ClusterRound(Generic[A]):
         # If two attempts at the same blocks have finished, we keep the later result. It comes from
         # a speculative copy, which means that the original worker may be unresponsive. The blocks
         # of two attempts never overlap partially.
-        self._stored[self._recovery.attempts[key].blocks] = key
-        self._ever_stored.add(key)
-        n_stored_blocks = sum(len(blocks) for blocks in self._stored)
+        self._left_on_workers[self._recovery.attempts[key].blocks] = key
+        self._ever_left_on_workers.add(key)
+        n_stored_blocks = sum(len(blocks) for blocks in self._left_on_workers)
         if n_stored_blocks >= len(self._recovery.missing):
             self._submit_sum()
 
@@ -346,15 +347,15 @@ class ClusterRound(Generic[A]):
         """Sum the stored results along a tree of workers, and start fetching the total."""
         # The driver's own worker, if any, is the root of the tree, since it needs the total.
         attempts_by_worker: dict[str, list[Attempt]] = {self._context.host: []}
-        for blocks in sorted(self._stored):
-            attempt = self._recovery.attempts[self._stored[blocks]]
+        for blocks in sorted(self._left_on_workers):
+            attempt = self._recovery.attempts[self._left_on_workers[blocks]]
             attempts_by_worker.setdefault(attempt.worker, []).append(attempt)
 
-        # `_stored` is rebuilt in the order in which the sum will list the shards.
-        self._stored = {}
+        # `_left_on_workers` is rebuilt in the order in which the sum will list the shards.
+        self._left_on_workers = {}
         futures_by_worker = []
         for worker, attempts in attempts_by_worker.items():
-            self._stored |= {attempt.blocks: attempt.key for attempt in attempts}
+            self._left_on_workers |= {attempt.blocks: attempt.key for attempt in attempts}
             futures = [self._attempt_tasks[attempt.key].futures[0] for attempt in attempts]
             if futures:
                 futures_by_worker.append((worker, futures))
@@ -369,13 +370,13 @@ class ClusterRound(Generic[A]):
 
         The results of all other attempts are fetched one by one from now on.
         """
-        stored = list(self._stored.values())
-        self._stored = {}
+        stored = list(self._left_on_workers.values())
+        self._left_on_workers = {}
         self._sums_on_workers = False
-        self._ever_stored.clear()
+        self._ever_left_on_workers.clear()
         self._release([_SUM])
         for key, tasks in self._attempt_tasks.items():
-            if key not in stored:
+            if key not in stored:  # Its fetch would only wait, and leave the result on the worker.
                 tasks.fetch.cancel()
                 self._attempt_tasks[key] = self._start_fetch(tasks.futures)
         return stored
@@ -397,12 +398,13 @@ class ClusterRound(Generic[A]):
             self._fetch_separately()
             return
         self._release([key])
-        self._cause = error
+        self._last_task_error = error
         reason = "its worker ran out of memory"
         if isinstance(error, KilledWorker):
             reason = "its worker died"
-            # The error may refer to this task itself or to a task that computes one of its blocks.
             self._record_deaths()
+            # The attempt is blamed whether the worker ran its task, or one that computes its
+            # blocks.
             worker = str(error.last_worker.address)
             self._recovery.record_death(worker, [key], time.monotonic())
         self._recovery.record_failure(key, time.monotonic(), reason)
@@ -416,8 +418,8 @@ class ClusterRound(Generic[A]):
                 self._recovery.record_eviction(report.event.worker)
             if report.blamed:
                 worker = report.event.worker
-                # Each thread was running one of the worker's first tasks. We skip tasks that serve
-                # no attempt, such as those that restore finished blocks.
+                # `processing` is in order of priority, so with n threads its first n tasks were
+                # running. We skip tasks that serve no attempt, such as restoring finished blocks.
                 attempt_task_keys = [
                     key for key in report.processing if self._get_attempts_by_keys([key])
                 ]
@@ -432,9 +434,9 @@ class ClusterRound(Generic[A]):
         Raises an error if workers have been lacking for too long.
         """
         now_s = time.monotonic()
-        if now_s - self._checked_s < _WORKERS_S:
+        if now_s - self._workers_checked_s < _WORKERS_S:
             return
-        self._checked_s = now_s
+        self._workers_checked_s = now_s
         workers = self._context.workers
         shortage = workers.shortage()
         unavailable = self._context.monitor.unavailable
@@ -491,7 +493,7 @@ class ClusterRound(Generic[A]):
             worker = action.workers[-1] if action.workers else ""
             error = self._make_error(action.reason, action.blocks, worker)
             self._context.log.report(action.kind, worker, str(error), "the fit was stopped")
-            raise error from self._cause
+            raise error from self._last_task_error
 
     def _submit(self, attempt: Attempt, is_second_try: bool = False) -> None:
         """Submit the tasks of an attempt, or withdraw the attempt if they could not start yet.
@@ -605,7 +607,11 @@ class ClusterRound(Generic[A]):
         is_owned: bool = False,
         nbytes: int = 0,
     ) -> Future[Any]:
-        """Submit one task of an attempt; `SubmitTask` explains the keyword arguments."""
+        """Submit one task of an attempt, by default to the attempt's worker.
+
+        ``name`` is appended to the task's key, ``is_owned`` ties the task to its worker, and
+        ``nbytes`` is the size of the arguments, which counts toward the round's traffic.
+        """
         self.nbytes += nbytes
         key = (*self._key_prefix, *attempt.key, *name)
         future = self._context.tasks.submit(

@@ -116,7 +116,7 @@ class RPCClient:
         # The latest shards and block locations, and each worker's part of them in pickled form.
         self._shards: Sequence[Shard] = ()
         self._keys: Sequence[BlockKeys] = ()
-        self._subtree: dict[str, bytes] = {}
+        self._pickled_by_worker: dict[str, bytes] = {}
 
     def is_suitable(self, query_nbytes: int, busy_s: float) -> bool:
         """Whether a round can use an RPC, given its request's size and its usual compute time."""
@@ -146,7 +146,8 @@ class RPCClient:
             receipt_request=receipt_request,
         )
         # The driver's worker is made the root of the tree, so that its machine gets each sum once.
-        fan_out = 1 if self._host in shards_by_worker else None
+        is_driver_on_worker = self._host in shards_by_worker
+        fan_out = 1 if is_driver_on_worker else None
         replies = in_loop(
             self._client, forward_rpc(connection_pool(self._client), request, fan_out)
         )
@@ -165,6 +166,7 @@ class RPCClient:
 
         # This is a local function, so that it is pickled by value for workers without the package.
         def stop_serving(dask_worker: Worker) -> None:
+            # `serve_rpcs` keeps the IDs of the runs that it serves on the handler itself.
             runs = getattr(dask_worker.handlers.get("dml_call"), "runs", set[str]())
             if runs == {run_id}:  # No other run needs the handler.
                 del dask_worker.handlers["dml_call"]
@@ -183,17 +185,17 @@ class RPCClient:
     ) -> Mapping[str, bytes]:
         """Return each worker's pickled `Shards`, with the driver's own worker first."""
         if shards is self._shards and keys is self._keys:
-            return self._subtree
+            return self._pickled_by_worker
         by_worker: dict[str, list[tuple[int, list[BlockKeys]]]] = {self._host: []}
         for number, (worker, blocks) in enumerate(shards):
             block_keys = [keys[block] for block in blocks]
             by_worker.setdefault(worker, []).append((number, block_keys))
-        self._subtree = {
+        self._pickled_by_worker = {
             worker: pickle.dumps(assigned) for worker, assigned in by_worker.items() if assigned
         }
         self._shards = shards
         self._keys = keys
-        return self._subtree
+        return self._pickled_by_worker
 
 
 async def forward_rpc(
@@ -208,6 +210,7 @@ async def forward_rpc(
 
     async def forward(branch: Sequence[tuple[str, bytes]]) -> RPCResult:
         (worker, shards), *descendants = branch
+        # The timeout grows with the depth of the branch, so that a worker outwaits those below it.
         n_levels = 1 + math.log(len(branch), child_fan_out)
         limit_s = request.limit_s + STEP_S * n_levels
         child_request = request._replace(subtree=dict(descendants), shards=shards)

@@ -50,7 +50,7 @@ class StreamReaders:
             self._shared = shared if is_worth_sharing(shared, len(self._whole_graphs)) else None
         self._shared_results: Future[Sequence[Any]] | None = None
         self._being_read: set[int] = set()  # the blocks whose tasks use `_shared_results`
-        self._cached_at: dict[int, str] = {}
+        self._cached_at: dict[int, str] = {}  # the worker that last read each block
         self._is_cache_reliable = cache is not None and cache.uses_disk
 
     def get_standalone(self, number: int) -> BlockLoader:
@@ -95,7 +95,8 @@ class StreamReaders:
         for number in numbers:
             self._cached_at.pop(number, None)
         if self._cache is not None and self._cache.has_warned:
-            self._is_cache_reliable = False  # Otherwise, every round would be tried twice.
+            # Tasks that relied on a failing cache would miss, and be repeated, in every round.
+            self._is_cache_reliable = False
 
     def _wrap(self, number: int, load_chunk: BlockLoader) -> BlockLoader:
         """Turn the loader of a chunk into that of one column block, which tries the cache first."""
@@ -138,7 +139,8 @@ class StreamContext(NamedTuple):
     def open_states(self) -> dict[int, dict[int, Any]]:
         """Return the training states of this worker's blocks; see `BlockStream.states`.
 
-        Those of blocks that have left are dropped, unless the task runs in place of another worker.
+        The states of blocks that have moved to other workers are dropped. That is skipped if the
+        task runs elsewhere than planned, since `assigned` then lists another worker's blocks.
         """
         if self.get_store is None:
             return {}
@@ -149,7 +151,10 @@ class StreamContext(NamedTuple):
         return states
 
     def request_room(self) -> bool:
-        """Return whether this worker may keep one more state, and report repeated refusals."""
+        """Return whether this worker has memory to keep the training state of one more block.
+
+        After many refusals, this leaves a warning for the user in the worker's store.
+        """
         is_standing_in = get_worker().address != self.worker
         if is_standing_in or self.get_store is None:
             return False

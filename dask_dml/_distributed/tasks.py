@@ -117,8 +117,8 @@ class TaskSubmitter:
         self._client = client
         self._run_id = run_id
         self._resources = dict(restriction.resources)
-        self._n_sums = itertools.count()
-        self._n_loads = itertools.count()
+        self._sum_serial = itertools.count()
+        self._load_serial = itertools.count()
 
     def key(self, name: str, *numbers: int) -> Key:
         """Build the Dask key for a task of this run."""
@@ -170,7 +170,7 @@ class TaskSubmitter:
         """
         (worker, local_results), *others = results
         branch_sums = [self.add_up(add, branch) for branch in split_branches(others, FAN_OUT_BULKY)]
-        key = self.key("sum", next(self._n_sums))
+        key = self.key("sum", next(self._sum_serial))
         return self.submit(add, [*local_results, *branch_sums], key=key, worker=worker)
 
     def persist(self, parts: Sequence[Delayed], worker: str) -> list[Future[Any]]:
@@ -191,7 +191,7 @@ class TaskSubmitter:
         new_keys: dict[DaskKey, DaskKey] = {}
         for block, keys in keys_by_block.items():
             for old_key in graph.list_needed(keys):
-                new_keys.setdefault(old_key, self.key("load", block, next(self._n_loads)))
+                new_keys.setdefault(old_key, self.key("load", block, next(self._load_serial)))
         wanted = [old_key for keys in keys_by_block.values() for old_key in keys]
         with self._restrict(worker, is_owned=True):
             futures = self._client.get(
@@ -211,6 +211,7 @@ class TaskSubmitter:
 def _allow_large_task(nbytes: int) -> AbstractContextManager[object]:
     """Silence Dask's advice on large graphs, since blocks and weights are sent on purpose."""
     setting = "distributed.admin.large-graph-warning-threshold"
-    if 2 * nbytes < parse_bytes(dask.config.get(setting)):
+    threshold_bytes = 2 * nbytes  # with a margin for the rest of the graph
+    if threshold_bytes < parse_bytes(dask.config.get(setting)):
         return nullcontext()
-    return dask.config.set({setting: 2 * nbytes})
+    return dask.config.set({setting: threshold_bytes})

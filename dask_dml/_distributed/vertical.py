@@ -91,7 +91,7 @@ class VerticalBlockManager(BlockManager):
         self._accepted_sums: dict[int, list[Future[PhaseResult]]] = {}
         # For audits: the inputs of this round's attempts, and the receipts of the accepted ones.
         self._attempt_inputs: list[_PhaseInputs] = []
-        self._answers: list[tuple[Receipt, Computation]] = []
+        self._matched_receipts: list[tuple[Receipt, Computation]] = []
 
     def submit(
         self,
@@ -123,6 +123,7 @@ class VerticalBlockManager(BlockManager):
         get_target = self.layout.get_target_column_block
         reads = query.reads - {"X"}
         targets = {get_target(block): self._select_parts(block, reads) for block in numbers}
+        # The results carry this index, so that an audit can find the `inputs` behind a receipt.
         attempt_index = len(self._attempt_inputs)
         inputs.target_result = submit(
             evaluate_targets,
@@ -191,9 +192,10 @@ class VerticalBlockManager(BlockManager):
         return task, {"worker": worker, "is_owned": is_owned, "nbytes": nbytes}
 
     def _fill_in_value(self, part: int, phase: Any) -> Any:
-        """Return the phase, with its part's result of `reduce_parts` in its ``own_field``.
+        """Give a phase the value that `reduce_parts` left on the worker of its column part.
 
-        A phase that names no such field is returned unchanged.
+        A future of that value, such as a Cholesky factor, goes into the field whose name is
+        ``phase.own_field``. A phase that names no field is returned unchanged.
         """
         if not phase.own_field:
             return phase
@@ -206,7 +208,8 @@ class VerticalBlockManager(BlockManager):
     def _get_future_or_reader(self, block: int, part: int) -> object:
         number = self._columns.in_block(block)[part]
         X = self._data[number].X
-        return self._choose_reader(number, may_miss=False) if callable(X) else X
+        is_streamed = callable(X)
+        return self._choose_reader(number, may_miss=False) if is_streamed else X
 
     def read_results(
         self, numbers: Sequence[int], query: Query[Any], results: Sequence[Any]
@@ -237,7 +240,7 @@ class VerticalBlockManager(BlockManager):
                 input_holders=input_holders,
                 is_confidential=self._columns.is_owned,
             )
-            self._answers.append((receipt, computation))
+            self._matched_receipts.append((receipt, computation))
 
     def _rebuild_query(
         self, query_class: type, column_block: int, inputs: _PhaseInputs
@@ -266,8 +269,8 @@ class VerticalBlockManager(BlockManager):
 
         The arguments are not needed, since each phase has a query and receipts of its own.
         """
-        answers = self._answers
-        self._answers = []
+        answers = self._matched_receipts
+        self._matched_receipts = []
         self._attempt_inputs = []
         return answers
 
@@ -331,6 +334,7 @@ class ColumnTask:
 
     def read(self) -> Iterator[tuple[int, int, Any, Any]]:
         """Yield (block, part, function, values) for each column block, loading it if needed."""
+        # An item of `X` is either an array in memory, or a function that reads a streamed block.
         blocks_or_readers = (x if callable(x) else make_raw_block([x]) for x in self.X)
         loaded: Iterator[Any] = read_ahead(blocks_or_readers, self.context.n_ahead)
         for block, part in self.column_blocks:
@@ -379,7 +383,7 @@ def evaluate_scores(task: ColumnTask, request: ReceiptRequest | None) -> PhaseRe
     totals: dict[int, TreeSum[Array]] = {}
     for block, part, phase, columns in task.read():
         scores = runner.run(ScoresQuery(phase), Block(task.number_of(block, part), columns))
-        leaf = (0, part)
+        leaf = (0, part)  # (level, index) in the tree
         totals.setdefault(block, TreeSum(task.n_parts)).add(leaf, scores)
         del columns  # free the memory before the next column block is read
     nodes = {block: total.nodes for block, total in totals.items()}
@@ -411,7 +415,7 @@ def evaluate_targets(
     for column_block, arguments in targets.items():
         block = column_block // query.n_parts
         sums, row_values[block] = runner.run(query, cut_block(column_block, *arguments))
-        leaf = (0, block)
+        leaf = (0, block)  # (level, index) in the tree
         total.add(leaf, sums)
 
     # The driver never fetches the scores, so their receipts and records travel with this result.
@@ -450,7 +454,7 @@ def evaluate_sums(
         total = totals.setdefault(part, TreeSum(task.n_blocks))
         query = SumsQuery(phase, target_result, task.n_parts)
         number = task.number_of(block, part)
-        leaf = (0, block)
+        leaf = (0, block)  # (level, index) in the tree
         total.add(leaf, runner.run(query, Block(number, columns)))
         del columns  # free the memory before the next column block is read
     nodes = {part: total.nodes for part, total in totals.items()}
