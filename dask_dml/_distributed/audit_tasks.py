@@ -246,7 +246,7 @@ class AuditTasks:
                 return False
         return True
 
-    def _locate(self, computations: Sequence[Computation]) -> dict[int, Any]:
+    def _prepare_sources(self, computations: Sequence[Computation]) -> dict[int, Any]:
         """Return a loader for each block that auditors can read, and submit copies of the rest."""
         blocks = self._blocks
         sources: dict[int, Any] = {}
@@ -260,7 +260,7 @@ class AuditTasks:
     ) -> _RerunTask:
         """Start the computations on a worker, and start fetching their results."""
         context = self._context
-        sources = self._locate(computations)
+        sources = self._prepare_sources(computations)
         copies = _select_copies(sources)
         future = context.tasks.submit_pinned(
             function,
@@ -311,7 +311,7 @@ class AuditTasks:
         if is_on_worker or self._blocks.source.columns.is_owned:
             return ()
         try:
-            sources = self._fetch_copies(self._locate(computations))
+            sources = self._fetch_copies(self._prepare_sources(computations))
             reruns = function(computations, sources, self._n_blocks, DRIVER)
         except Exception as error:  # noqa: BLE001 - the source may be out of the driver's reach
             logger.info("the driver could not do an audit: %r", error)

@@ -51,7 +51,7 @@ class ClusterAudits:
 
         This also counts the round's answers, for `describe`.
         """
-        self._repeat_failure()
+        self._raise_earlier_failure()
         self._is_asynchronous |= query.is_collective
         if self._why_disabled or query.is_collective:
             return None
@@ -104,7 +104,7 @@ class ClusterAudits:
 
     def audit(self) -> None:
         """Audit the latest answers of all workers, and raise `AuditError` if one is wrong."""
-        self._repeat_failure()
+        self._raise_earlier_failure()
         if self._why_disabled:
             return
         watch = Stopwatch()
@@ -131,7 +131,7 @@ class ClusterAudits:
         """Record whose answers can no longer be audited, with only these workers left."""
         self._auditor.unaudited |= self._schedule.note_departures(present)
 
-    def _repeat_failure(self) -> None:
+    def _raise_earlier_failure(self) -> None:
         """Raise a failed audit's error again, in case the model has caught it and carried on."""
         if self._failure is not None:
             raise self._failure

@@ -201,7 +201,7 @@ class GraphKeeper:
         """Leave all held tasks to Dask again."""
         for key in list(self._held):
             self.forget(key)
-            if self._is_ready(key):
+            if self._has_inputs(key):
                 self._scheduler.transitions({key: "processing"}, _STIMULUS)
 
     @property
@@ -214,7 +214,7 @@ class GraphKeeper:
         """Fail the held tasks that have proved to be poison, and start trials of the others."""
         for key in list(self._held):
             # Failing one task makes Dask release the others of its graph.
-            if self._is_ready(key) and self.quarantine.is_poison(key):
+            if self._has_inputs(key) and self.quarantine.is_poison(key):
                 self._fail(self._scheduler.tasks[key])
         now_s = monotonic()
         if not self._scheduler.workers:
@@ -222,10 +222,10 @@ class GraphKeeper:
         # In a trial, a task runs apart from other suspects, so that a death points to it.
         if self._held and self.quarantine.is_time_for_trials(now_s, self.out_of_memory):
             for key in self.quarantine.order_trials(self._held):
-                if self._is_ready(key):
+                if self._has_inputs(key):
                     self._start_trial(self._scheduler.tasks[key])
 
-    def _is_ready(self, key: Key) -> bool:
+    def _has_inputs(self, key: Key) -> bool:
         """Whether a held task has its inputs, which may have been lost with its worker."""
         return self._scheduler.tasks.get(key) in self._scheduler.unrunnable
 

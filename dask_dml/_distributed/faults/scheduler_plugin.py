@@ -169,14 +169,14 @@ class FaultMonitor(SchedulerPlugin):
         }
         scheduler.handlers.update(self._handlers)
         self._watch_loop = run_in_background(self._watch(), self._suspend_detection)
-        self._linger()
+        self._schedule_uninstall()
 
     async def before_close(self) -> None:
         """Stop the monitor when the scheduler closes."""
         self._uninstall()
         self._helpers.stop()
 
-    def _linger(self) -> None:
+    def _schedule_uninstall(self) -> None:
         """Uninstall the monitor after a while, unless another fit begins."""
         self._uninstall_timer = asyncio.get_running_loop().call_later(
             self.linger_s, self._uninstall
@@ -229,7 +229,7 @@ class FaultMonitor(SchedulerPlugin):
 
         # The client is subscribed here, before we reply, so that it cannot miss any later event.
         self._scheduler.subscribe_topic(FEED, client)
-        self._adapt()
+        self._update_thresholds()
         for suspect in self._detector.suspects:
             self._pause(suspect)
         failures = [event for watched in self._workers.values() for event in watched.failures]
@@ -336,14 +336,14 @@ class FaultMonitor(SchedulerPlugin):
         for client in clients_without_runs:
             self._scheduler.unsubscribe_topic(FEED, client)
         if self._runs:
-            self._adapt()
+            self._update_thresholds()
         elif run_ids:  # The last fit has just ended.
             for worker in self._workers:
                 self._resume(worker)
             self._graphs.release_all()
-            self._linger()
+            self._schedule_uninstall()
 
-    def _adapt(self) -> None:
+    def _update_thresholds(self) -> None:
         """Update the failure detector with the most lenient thresholds of all running fits.
 
         The expected heartbeat interval is updated too, since it grows with the number of workers.
@@ -362,7 +362,7 @@ class FaultMonitor(SchedulerPlugin):
     def add_worker(self, scheduler: Scheduler, worker: str) -> None:
         """Watch a new worker."""
         self._watch_worker(worker)
-        self._adapt()
+        self._update_thresholds()
         if worker in self._workers:
             self.publish(
                 "worker-joined", worker, "registered with the scheduler", "watched from now on"
@@ -390,7 +390,7 @@ class FaultMonitor(SchedulerPlugin):
         for run in self._runs.values():
             for rendezvous in run.rendezvous_by_phase.values():
                 rendezvous.remove_worker(worker)
-        self._adapt()
+        self._update_thresholds()
         self._publish_departure(watched, processing, stimulus_id, is_expected=is_expected)
 
     def _publish_departure(
