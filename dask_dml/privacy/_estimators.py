@@ -68,9 +68,9 @@ _BATCH_VALUES = 1_000_000  # A prediction computes about this many values of fea
 def _give_up_if_released(
     table: PrivateTable, fit: FitRecord, audited_fraction: float, error: AuditError
 ) -> str:
-    """After a failed audit, return why the fit may not be repeated, or "" if it may.
+    """After a failed audit, give the fit up if wrong answers may already be in the ledger.
 
-    It may not if the ledger could hold wrong answers. The fit is then also marked as finished.
+    Returns the explanation for the user, or "" if the fit may be repeated.
     """
     were_released_answers_audited = audited_fraction == 1.0 and not error.doubted
     if were_released_answers_audited:
@@ -247,6 +247,7 @@ class PrivateModel(Storable):
         if not (name is None or (isinstance(name, str) and name)):
             raise IncompatibleError(f"name must be a non-empty string or None, found {name!r}")
         schema = self._arrange_schema(table, target)
+        # A schema entry such as [0, 1] may have been meant as a range.
         for column, advice in table._doubtful_pairs.items():
             if column != target:
                 warnings.warn(f"{advice}. It is read as categories", UserWarning, stacklevel=3)
@@ -260,6 +261,7 @@ class PrivateModel(Storable):
             "epsilon": float(self.epsilon),
             "version": VERSION,
         }
+        # If this resumes an interrupted fit, adopt that fit's order of columns.
         return table._ledger.match_description(description)
 
     def _arrange_schema(self, table: PrivateTable, target: str) -> Schema:
@@ -406,7 +408,7 @@ class PrivateModel(Storable):
     def _restore(self, state: dict[str, Any]) -> None:
         super()._restore(state)
         saved_schema = parse_schema(state["schema"])
-        terms = state["terms"]
+        terms = state["terms"]  # a row for each field of `PrivateFeatures`, a column per feature
         coef = np.ravel(self.coef_)
         target = state["target"]
         schema = {name: saved_schema[name] for name in self.feature_names_in_}
@@ -455,6 +457,7 @@ class LogisticRegression(ClassifierMixin, PrivateModel):
     """
 
     def _check_target(self, name: str, target: Column) -> Column:
+        """Require two categories, and return them sorted, with numbers before strings."""
         if not (isinstance(target, CategoryList) and len(target.values) == 2):
             raise IncompatibleError(
                 f"privacy.LogisticRegression needs a target of two categories, but {name!r} has "

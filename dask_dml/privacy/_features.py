@@ -52,15 +52,19 @@ class PrivateFeatures:
         return map(Term._make, zip(*values, strict=True))
 
     def limit(self, reach: float) -> PrivateFeatures:
-        """Shorten the pieces, so that no standardized feature exceeds ``reach`` in magnitude."""
-        is_piece = self.low < self.high
+        """Clip the numeric features to at most ``reach`` times their scale around their mean."""
+        is_piece = self.low < self.high  # The other features are indicators.
         width = reach * self.scale
         low = np.where(is_piece, np.maximum(self.low, self.mean - width), self.low)
         high = np.where(is_piece, np.minimum(self.high, self.mean + width), self.high)
         return replace(self, low=low, high=high)
 
     def compute(self, X: Array) -> Array:
-        """Return the features, shape (n, d). Each row of the result depends only on its own row."""
+        """Return the features, shape (n, d). Each row of the result depends only on its own row.
+
+        A feature with low < high is its column, clipped to that interval. Any other is 1 for the
+        category whose code is `low`, or for missing values if `low` is NaN.
+        """
         values = X[:, self.columns.astype(np.intp)]
         is_missing = np.isnan(values)
         pieces = np.where(is_missing, self.mean, np.clip(values, self.low, self.high))
@@ -87,8 +91,8 @@ class NoisyHistogram:
     def denoise(cls, column: Column, edges: Array, noisy: Array, std: float) -> Self:
         """Build a histogram from ``noisy`` fractions, zeroing those that may be only noise.
 
-        The last fraction is that of missing values. A numeric column keeps one unbroken run of bins
-        instead, however small some of their fractions are.
+        Categories are judged one by one, and so is the last fraction, that of missing values. In a
+        numeric column, only the bins at both ends are zeroed.
         """
         noisy = np.clip(noisy, 0.0, 1.0)
         fractions = np.where(noisy > 2.5 * std, noisy, 0.0)
@@ -100,7 +104,8 @@ class NoisyHistogram:
 
     def refine(self) -> Array:
         """Return edges for the same number of bins, narrower where the density is high."""
-        # The square root keeps a frequent value, such as 0, from taking most of the bins.
+        # Each new bin gets an equal share of this mass. The square root keeps a frequent value,
+        # such as 0, from taking most of the bins, and the constant leaves some for empty stretches.
         mass = np.sqrt(self.fractions * len(self.fractions)) + 0.25
         cumulative = np.append(0.0, np.cumsum(mass))
         return np.interp(np.linspace(0.0, cumulative[-1], len(self.edges)), cumulative, self.edges)
@@ -122,9 +127,11 @@ class NoisyHistogram:
         A piece is the column, clipped to the interval between two neighboring knots.
         """
         cumulative = np.append(0.0, np.cumsum(np.sqrt(self.fractions)))
-        # These are the indices of the edges that become inner knots.
-        cuts = np.searchsorted(cumulative, cumulative[-1] * np.arange(1, n_pieces) / n_pieces)
-        cuts = cuts[cumulative[cuts] < cumulative[-1]]
+        # Cut at the bin edges that give each piece an equal share. The square root makes this a
+        # compromise between equal numbers of bins and equal numbers of people.
+        total = cumulative[-1]
+        cuts = np.searchsorted(cumulative, total * np.arange(1, n_pieces) / n_pieces)
+        cuts = cuts[cumulative[cuts] < total]  # Any other cut has only empty bins above it.
         knots = sorted(set(self.edges[[0, *cuts, -1]].tolist()))
         for low, high in pairwise(knots):
             mean, std = self.compute_moments(low, high)
@@ -159,13 +166,17 @@ class _CandidateTerm(NamedTuple):
 def _propose_terms(
     index: int, column: Column, histogram: NoisyHistogram, n_pieces: int
 ) -> Iterator[_CandidateTerm]:
-    """Yield a column's pieces or categories, and then the indicator of its missing values."""
+    """Yield the candidate features of column ``index``.
+
+    A numeric column gives linear pieces, and a categorical one an indicator for each category that
+    occurs. An indicator of missing values comes last, if there are any.
+    """
     indicators: list[tuple[float, float]] = []  # (code, fraction); the code NaN means missing
     if not isinstance(column, Range):
         indicators.extend(enumerate(histogram.fractions.tolist()))
     elif histogram.fractions.any():
         pieces = list(histogram.split(index, n_pieces))
-        for piece in pieces:
+        for piece in pieces:  # `split` scales them to a total variance of 0.25.
             yield _CandidateTerm(piece, fraction=1.0, variance=0.25 / len(pieces))
     indicators.append((math.nan, histogram.missing))
     for code, fraction in indicators:
@@ -189,5 +200,6 @@ def choose_features(
 
     terms = np.array([candidate.term for candidate in chosen], np.float64)
     fields = terms.reshape(-1, len(Term._fields)).T  # There may be no terms at all.
+    # The 1 is for the constant feature.
     mean_squared_norm = 1.0 + sum(candidate.variance for candidate in chosen)
     return PrivateFeatures(*fields), mean_squared_norm

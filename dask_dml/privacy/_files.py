@@ -24,7 +24,7 @@ from dask_dml.errors import IngestError
 
 
 def open_partitions(paths: Sequence[str], names: Sequence[str]) -> list[Delayed]:
-    """Return a Delayed frame for each part of the files, with those of ``names`` that it has."""
+    """Return a Delayed frame for each part of the files, with the columns ``names`` if present."""
     kind, listed = list_files(paths, None)
     if kind == "svmlight":
         raise IngestError(f"{listed[0].url} has no named columns: pass CSV or Parquet files")
@@ -69,6 +69,7 @@ def _resolve_location(file: File) -> str | Path:
 
 
 def _split_csv(file: File) -> list[Any]:
+    """Split a CSV file into parts at row boundaries, without inferring any column's type."""
     options = CsvOptions(encoding="utf-8")
     parts, _ = csv.scan_file(csv.read_head(file, options), options, columns=())
     return parts

@@ -63,7 +63,7 @@ class Ledger:
     def __init__(self, path: Path, settings: Mapping[str, Any]) -> None:
         self.path = path
         self._delta = settings["delta"]
-        self.settings = json.loads(json.dumps(settings))
+        self.settings = json.loads(json.dumps(settings))  # as they will be read from the file
         self._budget = Fraction(to_rho(settings["epsilon"], self._delta))
         if not path.exists():
             self._create()
@@ -167,7 +167,7 @@ class Ledger:
         # The file appears complete or not at all, so an empty file is always a damaged ledger.
         draft = self.path.with_name(f".{uuid.uuid4().hex[:8]}.{self.path.name}")
         try:
-            with closing(sqlite3.connect(draft)) as database, database:
+            with closing(sqlite3.connect(draft)) as database, database:  # commits, then closes
                 for name, columns in (_TABLES | {"checksum": "value TEXT"}).items():
                     database.execute(f"CREATE TABLE {name} ({columns})")
                 database.execute("INSERT INTO checksum VALUES ('0')")
@@ -201,6 +201,7 @@ class Ledger:
     def _lock(self, database: sqlite3.Connection) -> None:
         """Begin a transaction. If a short wait is not enough, log that and wait much longer."""
         has_lock = _try_to_lock(database)
+        # The connection was opened with a short timeout. All further waits get the long one.
         database.execute(f"PRAGMA busy_timeout = {1e3 * _LOCK_TIMEOUT_S:.0f}")
         if has_lock:
             return

@@ -111,6 +111,7 @@ class ColumnHistograms(BoundedQuery):
         return math.isqrt(SENSITIVITY**2 // len(self.columns))
 
     def _sum(self, block: Block, rows: slice) -> Array:
+        """Return the histograms of some rows, joined end to end."""
         values = block.X[rows].T
         weight = block.X[rows, _WEIGHT]
         pairs = zip(self.columns, self.edges, strict=True)
@@ -135,23 +136,27 @@ class SecondMoments(BoundedQuery):
         return _OFF_DIAGONAL * (_MAX_ROW_NORM / self.radius) ** 2
 
     def _sum(self, block: Block, rows: slice) -> Array:
+        """Return the upper triangle of Z.T @ Z in fixed point, for the standardized rows Z."""
         Z = _standardize(self.features, block.X[rows])
         weight = block.X[rows, _WEIGHT]
+        # One factor does two things: it shrinks a row that is longer than the radius, and converts
+        # to units in which the radius is `_MAX_ROW_NORM` * sqrt(weight).
         norms = np.maximum(np.sqrt(_sum_squares(Z)), self.radius * _FEATURE_SCALE)
-        # Shrink each row to the radius, and let the radius be `_MAX_ROW_NORM` for a weight of 1.
         factors = np.nan_to_num(_MAX_ROW_NORM * np.sqrt(weight) / norms)
         Z = np.trunc(Z * factors[:, None])
-        # This enforces the bound, however the scaling above was rounded.
+        # Privacy must not depend on rounding, so drop any row that could still add too much.
         Z[_DIAGONAL * _sum_squares(Z) > SENSITIVITY * weight] = 0.0
+        # Entries off the diagonal are sent once instead of twice, which allows them a larger scale.
         products: Array = (Z.T @ Z) * np.where(np.eye(Z.shape[1]), _DIAGONAL, _OFF_DIAGONAL)
         return products[np.triu_indices(Z.shape[1])]
 
     def read(self, answer: Sums) -> Array:
-        """Convert the fixed-point upper triangle to the symmetric matrix.
+        """Convert the fixed-point sums of the upper triangle to the symmetric matrix.
 
-        The diagonal was summed on a scale of its own.
+        Diagonal entries were multiplied by `_DIAGONAL`, and the others by `_OFF_DIAGONAL`. Dividing
+        by `scale` undoes the latter, so the diagonal needs a correction.
         """
-        size = len(self.features) + 1
+        size = len(self.features) + 1  # with the constant
         upper = np.zeros((size, size))
         upper[np.triu_indices(size)] = answer / self.scale
         is_diagonal = np.eye(size, dtype=bool)
@@ -173,7 +178,10 @@ class Whiten(Step):
     name = "whitened"
 
     def __call__(self, block: Block) -> NDArray[np.int16]:
-        """Return the whitened rows in fixed point, with their shrink factors as a last column."""
+        """Return the whitened rows in fixed point, with their shrink factors as a last column.
+
+        Before whitening, a standardized row that is longer than `radius` is shrunk to that length.
+        """
         matrix = _quantize(self.matrix * _COEF_SCALE, _MAX_COEF)
         cached = np.empty((len(block.X), matrix.shape[1] + 1), np.int16)
         with np.errstate(all="ignore"):
@@ -216,7 +224,7 @@ class Iterate:
         # Undo both fixed-point scales, and the shrinking of the rows.
         scores = whitened @ coef / (_FEATURE_SCALE * _COEF_SCALE) / shrink_factors
         y = (block.X[rows, _TARGET] - self.y_center) / self.y_scale
-        norms = np.floor(np.sqrt(_sum_squares(whitened))) + 1.0
+        norms = np.floor(np.sqrt(_sum_squares(whitened))) + 1.0  # integer upper bounds
         predictions = expit(scores) if self.is_logistic else scores
         return RowResiduals(whitened, norms, shrink_factors, y - predictions)
 
@@ -228,8 +236,9 @@ class GradientNorms(BoundedQuery):
     iterate: Iterate
 
     def _sum(self, block: Block, rows: slice) -> Array:
-        _, norms, factors, residuals = self.iterate.evaluate(block, rows)
-        gradient_norms = np.abs(factors * residuals) * norms / _FEATURE_SCALE
+        """Return a histogram of the norms of the rows' gradients."""
+        _, row_norms, shrink_factors, residuals = self.iterate.evaluate(block, rows)
+        gradient_norms = np.abs(shrink_factors * residuals) * row_norms / _FEATURE_SCALE
         return _count(gradient_norms, NORM_EDGES, block.X[rows, _WEIGHT], SENSITIVITY)
 
 
@@ -245,15 +254,16 @@ class Gradient(BoundedQuery):
         return 1
 
     def _sum(self, block: Block, rows: slice) -> Array:
+        """Sum the rows' clipped negative gradients, in units where `clip_norm` is `SENSITIVITY`."""
         whitened, row_norms, shrink_factors, residuals = self.iterate.evaluate(block, rows)
         if self.iterate.is_logistic:
             # Clipping alone would shrink the rows of a rare class and spare the others, which
             # biases the probabilities. We shrink a row as its less likely class would require,
-            # whichever class it has. The sensitivity does not rest on this.
+            # whichever class it has. This is for accuracy, not for privacy.
             worst_residuals = np.maximum(np.abs(residuals), 1.0 - np.abs(residuals))
             worst_gradient_norms = worst_residuals * row_norms / _FEATURE_SCALE
             shrink_factors = np.minimum(shrink_factors, self.clip_norm / worst_gradient_norms)
-        limits = np.floor(SENSITIVITY * block.X[rows, _WEIGHT])
+        limits = np.floor(SENSITIVITY * block.X[rows, _WEIGHT])  # the largest norm a row may add
         multipliers = shrink_factors * residuals * limits / (self.clip_norm * _FEATURE_SCALE)
         # A row u adds a multiple m u. Capping |m| at limit // |u| is what clips the gradient.
         return _quantize(multipliers, limits // row_norms) @ whitened

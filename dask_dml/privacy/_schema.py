@@ -48,7 +48,8 @@ class Range:
         """Return the clipped values, with NaN for missing ones."""
         if isinstance(column.dtype, np.dtype) and column.dtype.kind in "biuf":
             with np.errstate(all="ignore"):
-                numbers = column.to_numpy(np.float64) + 0.0  # The addition quiets a signaling NaN.
+                # Adding 0 turns a signaling NaN into a plain one, which causes no warning later.
+                numbers = column.to_numpy(np.float64) + 0.0
         else:
             numbers = _map_values(column, _read_number, np.float64)
         return np.clip(numbers, self.low, self.high)
@@ -66,6 +67,7 @@ class CategoryList:
         codes = {_canonical_name(value): code for code, value in enumerate(self.values)}
         for spellings in _BOOLEAN_SPELLINGS:
             matches = [codes[name] for name in spellings if name in codes]
+            # Accept all spellings of true (or false), unless the schema tells some of them apart.
             if len(matches) == 1:
                 codes |= dict.fromkeys(spellings, matches[0])
         return codes
@@ -113,6 +115,7 @@ def _parse_column(name: str, entry: Any) -> Column:
     elif isinstance(entry, list | range):
         values = [value.item() if isinstance(value, np.generic) else value for value in entry]
         names = {_canonical_name(value) for value in values if isinstance(value, str | int | float)}
+        # A value that is repeated, missing (named "") or of another type leaves us a name short.
         are_valid_and_distinct = len(names - {""}) == len(values)
         if values and are_valid_and_distinct:
             return CategoryList(values)
@@ -209,11 +212,12 @@ def read_person_ids(column: pd.Series[Any]) -> NDArray[np.object_]:
 
     def read(value: Any) -> str | None:
         is_float = isinstance(value, float | np.floating) and not math.isnan(value)
-        was_float = isinstance(value, str) and _LARGE_FLOAT.fullmatch(value.strip())
-        if is_float or was_float:
+        is_float_as_text = isinstance(value, str) and _LARGE_FLOAT.fullmatch(value.strip())
+        if is_float or is_float_as_text:
             raise _float_ids_error(column.name)
         name = _canonical_name(value)
-        # pandas would confuse strings with null characters, and Arrow refuses lone surrogates.
+        # `ascii` escapes null characters, which confuse pandas, and lone surrogates, which Arrow
+        # refuses.
         return None if name in MISSING_MARKS else ascii(name)
 
     return _map_values(column, read, np.object_)
@@ -239,8 +243,9 @@ def _read_number(value: Any) -> float:
     if not isinstance(value, np.complexfloating | np.datetime64 | np.timedelta64 | np.ndarray):
         with suppress(ArithmeticError, TypeError, ValueError):
             return float(value)
-    with suppress(ValueError):
-        return parse_number(value, NumberFormat()) if isinstance(value, str) else math.nan
+    if isinstance(value, str):  # Our parser knows more notations than `float` does.
+        with suppress(ValueError):
+            return parse_number(value, NumberFormat())
     return math.nan
 
 

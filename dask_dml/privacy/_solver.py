@@ -110,6 +110,7 @@ class PrivateSolver(Solver[PrivateState]):
         self._is_piecewise = is_piecewise
         self._is_logistic = isinstance(target, CategoryList)
         self._plan = _LOGISTIC_PLAN if self._is_logistic else _REGRESSION_PLAN
+        # The "locate" rounds refine the bins of numeric columns, so categories do not need them.
         if not any(isinstance(column, Range) for column in self._columns):
             self._plan = [(stage, weight) for stage, weight in self._plan if stage != "locate"]
         self.n_rounds = len(self._plan)
@@ -124,6 +125,7 @@ class PrivateSolver(Solver[PrivateState]):
     def ask(self, state: PrivateState) -> BoundedQuery:
         total_weight = sum(weight for _, weight in self._plan)
         stage, weight = self._plan[state.n_iter]
+        # This round's share of the privacy budget.
         rho = self._rho * weight / total_weight
         if stage == "whiten":
             squared_radius = state.mean_squared_norm * (2.0 if self._is_logistic else 1.0)
@@ -162,16 +164,17 @@ class PrivateSolver(Solver[PrivateState]):
         """Return the features, their coefficients in their own units, and the intercept."""
         iterate = self._average(state)
         features = state.features
-        # In a skewed table, a few extreme rows decide the squared error. It pays to extrapolate to
-        # them only if the predictions vary far more than the residuals, which the gradients show.
+        # In a skewed table, a few extreme rows decide the squared error. Extrapolating to them pays
+        # only if the predictions vary far more than the residuals, so we otherwise clip the
+        # features. The median norm of the rows' gradients stands in for the size of the residuals.
         prediction_variance = iterate.coef @ state.moments @ iterate.coef
         if prediction_variance < 10.0 * state.median_norm**2:
             features = features.limit(_SHORT_REACH)
         # Undo the whitening, and then the standardization. The first weight is the constant's.
         weights = state.whiten.matrix @ iterate.coef
         coef = iterate.y_scale * weights[1:] / features.scale
-        at_mean = iterate.y_center + iterate.y_scale * weights[0] + state.intercept_shift
-        return features, coef, float(at_mean - coef @ features.mean)
+        prediction_at_mean = iterate.y_center + iterate.y_scale * weights[0] + state.intercept_shift
+        return features, coef, float(prediction_at_mean - coef @ features.mean)
 
     def _make_edges(self, n_bins: int) -> list[Array]:
         """Return each column's bin edges: ``n_bins`` equal bins, or one bin for each category."""
@@ -212,6 +215,7 @@ class PrivateSolver(Solver[PrivateState]):
         (histogram,) = query.read(answer)
         counts = histogram[:-1]  # without the bin of missing values
         n_people = max(float(counts.sum()), 10.0)
+        # More people, or more budget per column, keep more bins above the noise.
         n_bins = np.clip(n_people * math.sqrt(self._rho / len(self._columns)) / 5.0, 4, 48)
         # A rate below the noise cannot be told from zero. A regression replaces the rate later.
         min_rate = min(query.noise_std / query.scale / n_people, 0.5)
@@ -232,7 +236,10 @@ class PrivateSolver(Solver[PrivateState]):
         return replace(state, edges=edges)
 
     def _describe(self, state: PrivateState, query: ColumnHistograms, answer: Sums) -> PrivateState:
-        """Choose the features. The higher the signal-to-noise ratio, the more pieces they have."""
+        """Choose the features from the histograms of all columns.
+
+        A numeric column is cut into linear pieces: the less noise there is, the more pieces.
+        """
         *histograms, y_histogram = self._denoise(state, query, answer)
         if not self._is_logistic:
             y_mean, y_std = y_histogram.compute_moments(y_histogram.edges[0], y_histogram.edges[-1])
@@ -240,8 +247,10 @@ class PrivateSolver(Solver[PrivateState]):
         n_columns = len(histograms)
         signal = state.n_people * math.sqrt(self._rho * self._information(state)) / n_columns
         max_pieces = min(MAX_PIECES, MAX_FEATURES // n_columns)
-        n_pieces = max(min(int(0.7 * math.sqrt(signal)), max_pieces), 1)
-        # A classifier follows the tails of a column only as far as the noise permits.
+        n_affordable = min(int(0.7 * math.sqrt(signal)), max_pieces)
+        n_pieces = max(n_affordable, 1)
+        # Standardized features are clipped to +-reach. For a classifier, more noise means a shorter
+        # reach, and `n_pieces` serves as the measure of that.
         reach = min(max(n_pieces, 2), _SHORT_REACH) if self._is_logistic else _LONG_REACH
         if self._is_logistic and state.minority_rate < RARE_RATE:
             # The noise does not shrink with the rate, so each piece needs enough rare cases.
@@ -257,7 +266,11 @@ class PrivateSolver(Solver[PrivateState]):
         return state.y_std**2 if self._is_logistic else 0.25
 
     def _whiten(self, state: PrivateState, query: SecondMoments, answer: Sums) -> PrivateState:
-        """Choose the whitening, the penalty and the start, along the moments' eigenvectors."""
+        """Prepare the descent: choose the whitening, the L2 penalty and the first iterate.
+
+        All matrices share the eigenvectors of the features' second moments, so we only have to
+        choose their eigenvalues.
+        """
         n_people = state.n_people
         noisy_eigenvalues, eigenvectors = np.linalg.eigh(query.read(answer) / n_people)
         noise_level = query.noise_std / query.scale / n_people * math.sqrt(len(noisy_eigenvalues))
@@ -265,6 +278,7 @@ class PrivateSolver(Solver[PrivateState]):
             noisy_eigenvalues, noise_level, trace=state.mean_squared_norm
         )
         upper_bounds = eigenvalues + 3.0 * noise_level + 1e-3
+        # Count the directions that the data fills: about 1 far above the noise, and 0 far below.
         n_effective = (eigenvalues / upper_bounds).sum()
         # Whitening multiplies the eigenvalues by these factors, after which they add up to 1.
         factors = 1.0 / (upper_bounds * n_effective)
@@ -273,6 +287,7 @@ class PrivateSolver(Solver[PrivateState]):
         signal_to_noise = self._rho * n_people * self._information(state) * eigenvalues * factors
         penalty = (0.25 + 0.5 / signal_to_noise) * state.mean_squared_norm * factors
         from_eigenvalues = partial(_compose_matrix, eigenvectors)
+        # Start from the intercept-only model, in whitened coordinates. Feature 0 is the constant.
         intercept = math.log(state.y_mean / (1.0 - state.y_mean)) if self._is_logistic else 0.0
         inverse_whitening = from_eigenvalues(1.0 / np.sqrt(factors))
         intercept_only = inverse_whitening[0] * intercept
@@ -287,13 +302,14 @@ class PrivateSolver(Solver[PrivateState]):
 
     def _clip(self, state: PrivateState, query: GradientNorms, answer: Sums) -> PrivateState:
         """Choose the clip norm from a histogram of gradient norms, unless it is all noise."""
-        # The clip norm lies a little beyond the last bin that is clearly occupied.
+        # Only bins that have an upper edge in `NORM_EDGES`, and stand out from the noise, count.
         occupied = np.flatnonzero(answer[: len(NORM_EDGES)] > 4.0 * query.noise_std)
         if not len(occupied):
             return state
         cumulative = np.cumsum(answer[occupied])
         median_bin = occupied[np.searchsorted(cumulative, cumulative[-1] / 2.0)]
         median_norm, largest_norm = NORM_EDGES[[median_bin, occupied[-1]]].tolist()
+        # Neighboring edges differ by a factor of sqrt(2), so this leaves a margin of one bin.
         return replace(state, clip_norm=math.sqrt(2.0) * largest_norm, median_norm=median_norm)
 
     def _descend(self, state: PrivateState, query: Gradient, answer: Sums) -> PrivateState:
@@ -307,6 +323,7 @@ class PrivateSolver(Solver[PrivateState]):
             state = replace(state, gradient=gradient, gradient_changes=changes)
             hessian = _estimate_logistic_hessian(state, query)
         else:
+            # Whitening has made the Hessian of least squares roughly a multiple of the identity.
             hessian = state.n_people / state.n_effective * np.eye(len(look_ahead))
         step = np.linalg.solve(hessian + state.penalty, gradient)
         return replace(state, iterates=[*state.iterates, look_ahead - step])
@@ -317,11 +334,12 @@ class PrivateSolver(Solver[PrivateState]):
         Noise in the log-odds raises a small probability more than it lowers it. Each iterate makes
         up for that with a lower intercept, so their average predicts too few cases.
         """
-        excess = query.read(answer) / state.n_people
-        predicted_rate = np.clip(state.y_mean - excess, 0.0, 1.0)
+        missed_rate = query.read(answer) / state.n_people
+        predicted_rate = np.clip(state.y_mean - missed_rate, 0.0, 1.0)
         shift = np.clip(logit(state.y_mean) - logit(predicted_rate), -1.0, 1.0)
-        noise_std = query.noise_std / SENSITIVITY / (state.n_people * state.y_std**2)
-        reliability = _INTERCEPT_ERROR**2 / (_INTERCEPT_ERROR**2 + noise_std**2)
+        # Dividing by y_std**2 = p * (1 - p) converts the noise of a rate p to that of its log-odds.
+        shift_std = query.noise_std / SENSITIVITY / (state.n_people * state.y_std**2)
+        reliability = _INTERCEPT_ERROR**2 / (_INTERCEPT_ERROR**2 + shift_std**2)
         return replace(state, intercept_shift=float(reliability * shift))
 
 
@@ -348,11 +366,11 @@ def _estimate_logistic_hessian(state: PrivateState, query: Gradient) -> Array:
     in which it changes, much as full-matrix AdaGrad does (Duchi, Hazan & Singer 2011).
     """
     n_per_direction = state.n_people / state.n_effective
-    at_mean_rate = n_per_direction * state.y_std**2
+    curvature_at_mean_rate = n_per_direction * state.y_std**2
     noise_std = query.noise_std * query.clip_norm / SENSITIVITY
     squared_changes, directions = np.linalg.eigh(np.asarray(state.gradient_changes))
     damping = np.sqrt(np.maximum(squared_changes, 0.0) / state.n_effective) / _MAX_LOGIT_STEP
-    curvatures = at_mean_rate + _NOISE_DAMPING * noise_std + damping
+    curvatures = curvature_at_mean_rate + _NOISE_DAMPING * noise_std + damping
     # The second derivative of the log loss is at most 1 / 4, so this much is always enough.
     return _compose_matrix(directions, np.minimum(curvatures, n_per_direction / 3.0))
 

@@ -127,7 +127,7 @@ class PrivateTable:
         refuse_url(ledger, "ledger")
         self._source = _as_frame_or_paths(source)
         self._paths: list[str] = self._source if isinstance(self._source, list) else []
-        if not self._paths:
+        if not self._paths:  # A frame's columns can be checked now, without reading any row.
             select_columns(self._source, _list_columns(self._schema, unit), "source")
             if unit is not None:
                 check_id_type(self._source[unit])
@@ -200,6 +200,8 @@ class PrivateTable:
 
         The last column of the schema is the target. A row's values and weight are in one array, so
         they stay together even if a source returns its rows in another order when it is read again.
+
+        The source's y is only a placeholder.
         """
         column_names = (*schema, "weight")
         if is_frame(self._source):
@@ -226,7 +228,10 @@ class PrivateTable:
         )
 
     def _encode_lazily(self, schema: Schema) -> da.Array:
-        """Return the X of `_open` for files or a Dask frame."""
+        """Encode files or a Dask frame as an array of the schema's columns and the rows' weights.
+
+        `_unit` names the column of person ids, if any. The weights of a person's rows add up to 1.
+        """
         encode = partial(_encode, schema, self._unit)
         names = _list_columns(schema, self._unit)
         if is_dask_frame(self._source):
@@ -297,7 +302,8 @@ def _encode(schema: Schema, unit: str | None, part: pd.DataFrame) -> pd.DataFram
     rows = pd.DataFrame(encode_rows(schema, part)).rename(columns=str)
     if unit is not None:
         rows[_PERSON] = pd.array(read_person_ids(part[unit]), "str")
-    target_and_person = rows.columns[len(schema) - 1 :]
+    target_position = len(schema) - 1
+    target_and_person = rows.columns[target_position:]
     return rows.dropna(subset=target_and_person)
 
 
