@@ -332,8 +332,10 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         # A dataset that was written from a DataArray has its coordinates as column names. They have
         # just been compared, so scikit-learn need not warn that only one of the two has names.
         if self._coordinates and isinstance(X, FrameEncoding) and X.dataset is not None:
+            # Fitted on a DataArray, and given a dataset: remove the names.
             X = _rename_columns(X, pd.RangeIndex(len(X.columns)))
         elif hasattr(self, "feature_names_in_") and read_coordinates(original):
+            # Fitted with names, and given a DataArray: add the names.
             if isinstance(X, FrameEncoding):
                 X = _rename_columns(X, pd.Index(self.feature_names_in_))
             else:
@@ -380,6 +382,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
             )
 
         dtype = self._inverse_type(rows)
+        # A wide array keeps its column chunks, since whole rows would make the blocks too large.
         if not hasattr(self, "feature_names_in_") and self._open_wide(rows) is not None:
             return map_chunks(LazyTransformer._restore_rows, self, rows, dtype)
         empty = np.empty((0, len(input_names)), dtype)
@@ -410,7 +413,9 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         """Open the training data, and record its text columns and decimal separators."""
         wide_array = self._open_wide(X)
         X = open_for_transformer(X) if wide_array is None else wide_array
-        remember_coordinates(self, None)  # scikit-learn may call `partial_fit` or `transform`.
+        # Forget the last fit's xarray coordinates. scikit-learn's `fit` may call `partial_fit` or
+        # `transform`, which would check X against them.
+        remember_coordinates(self, None)
         table = X.source if isinstance(X, FrameEncoding) else X
         self._text_columns = _list_text_columns(table) if is_frame(table) else []
         self._decimals = get_decimals(X.frame if isinstance(X, FrameEncoding) else X)
@@ -434,14 +439,18 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         return self._transform_table(self._fit_table(table, y))
 
     def _transform_table(self, before: FrameEncoding) -> Any:
-        """Return a lazy result that transforms each partition when it is computed."""
+        """Append this step to the lazy encoding ``before``, and return the resulting rows.
+
+        If possible, the surrogate sample is transformed too, which saves the next step a pass.
+        """
         step = with_default_output(self)  # A later refit does not affect this copy.
         frame = self._select(before.frame) if before.is_raw else before.frame
-        empty = self._empty_output(before.dtype)
+        empty_output = self._empty_output(before.dtype)
         surrogate = None
         if isinstance(before.surrogate, SurrogateSample):
             surrogate = step._transform_surrogate(before.surrogate)
-        if isinstance(surrogate, SurrogateSample) and np.float32 in (before.dtype, empty.dtype):
+        uses_float32 = np.float32 in (before.dtype, empty_output.dtype)
+        if isinstance(surrogate, SurrogateSample) and uses_float32:
             # The statistics may have been computed in float64, so round them like the data.
             surrogate = surrogate.rounded()
         encoding = replace(
@@ -449,10 +458,10 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
             frame=frame,
             converter=bind_step(partial(_apply, step._make_transform(before.dtype)), before),
             columns=self._names_out,
-            dtype=empty.dtype,
-            row_nbytes=max_row_nbytes(empty),
+            dtype=empty_output.dtype,
+            row_nbytes=max_row_nbytes(empty_output),
             surrogate=surrogate,
-            has_codes=isinstance(empty, CategoricalBlock),
+            has_codes=isinstance(empty_output, CategoricalBlock),
         )
         return EncodedRows.of_frame(encoding)
 
@@ -527,6 +536,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         if self._needs_quantiles and not X.has_quantiles:
             return False
         if self._needs_counts:
+            # If the earlier pass has tried to count the values, another would find no more.
             return X.was_counted or bool(X.selected_is_counted.all())
         return X.has_moments
 
@@ -569,9 +579,11 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         Returns None if they can only be computed by a pass over the data. For an output of category
         codes it returns an empty block, which makes the next step's `_summarizer` raise.
         """
-        sources = self._sources
+        sources = self._sources  # the input column of each output column
         names = self._names_out
-        if sources is None:  # Statistics cannot be derived, so all rows have to be transformed.
+        if sources is None:
+            # Nothing can be derived column by column. But if the sample holds the whole table, we
+            # can simply transform it.
             if not X.is_whole or X.n_rows * len(names) > _MAX_SURROGATE_VALUES:
                 return None
             rows = self._transform_rows(X.sampled_rows)
@@ -579,6 +591,8 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         empty = self._empty_output(np.float64)
         if isinstance(empty, CategoricalBlock):
             return empty
+        # Counts of all distinct values carry over to any function of a column. Moments carry over
+        # only if it shifts and scales.
         if not (X.selected_is_counted.all() or self._is_affine(X)):
             return None
         return X.derive(self._transform_rows(X), sources, names)
@@ -615,6 +629,7 @@ class NumberTransformer(LazyTransformer):
         self._fit_matrix(X)
 
     def _transform_rows(self, X: Any, **options: Any) -> Any:
+        """Transform a numeric DataFrame as one array, which scikit-learn validates faster."""
         matrix = as_matrix(X)
         if matrix is None:
             return super()._transform_rows(X, **options)

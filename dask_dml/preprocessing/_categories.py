@@ -139,6 +139,7 @@ class Categorizer(_FrameTransformer, TransformerMixin):
         X = self._open(X)
         self._names_out = pd.Index(list(X.columns))
         if self.categories is not None:
+            # Each entry is a categorical dtype, or the pair (categories, ordered).
             self.categories_ = {
                 name: dtype if hasattr(dtype, "categories") else pd.CategoricalDtype(*dtype)
                 for name, dtype in self.categories.items()
@@ -246,7 +247,8 @@ class DummyEncoder(_FrameTransformer, TransformerMixin):
             n_dummies = max(len(dtype.categories) - n_dropped, 0)
             one_hot = part.iloc[:, start : start + n_dummies].to_numpy(bool)
             start += n_dummies
-            # A row with no True is the first category if `drop_first`, and otherwise missing (-1).
+            # With a column of False in front, `argmax` gives 0 for a row with no True. Such a row
+            # is the first category if `drop_first`, and otherwise missing, which has the code -1.
             no_category = np.zeros((len(part), 1), bool)
             positions = np.hstack([no_category, one_hot]).argmax(axis=1)
             codes = positions if self.drop_first else positions - 1
@@ -335,6 +337,7 @@ class LabelEncoder(SavedWhole, sklearn.preprocessing.LabelEncoder):
         return map_partitions(self._decode, dd.from_dask_array(y))
 
     def _encode(self, y: Any) -> NDArray[Any]:
+        """Return the labels' codes, taken from the categorical `dtype_` if `fit` used one."""
         if self.dtype_ is None:
             encoded: NDArray[Any] = super().transform(np.asarray(y))
             return encoded.astype(np.intp, copy=False)  # empty input would give floats

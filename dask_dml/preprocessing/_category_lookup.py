@@ -28,11 +28,14 @@ class CategoryLookup:
         self._is_text = isinstance(values, pa.Array) and len(values) > 0
         # Hashes keep long names out of the task graph.
         self._lookup = CodeLookup(hash_names(values) if self._is_text else values, positions)
+        # Float categories are kept to recognize values that were rounded to float32.
         self._floats = categories if categories.dtype == np.float64 else np.empty(0)
+        # If "missing" is a category, scikit-learn puts it last.
         self._missing_position = np.int32(len(categories) - 1 if is_missing[-1] else ABSENT)
 
     def locate(self, column: pd.Series[Any]) -> NDArray[np.int32]:
         """Return the position of each row's category, or `ABSENT` if it is unknown."""
+        # Each distinct value is looked up only once. `key_of_row` holds indices into `keys`.
         key_of_row: NDArray[np.integer[Any]]
         if self._is_text:
             key_of_row, names = read_categories(column)
@@ -47,7 +50,7 @@ class CategoryLookup:
 def undo_float32_rounding(values: NDArray[Any], categories: NDArray[Any]) -> NDArray[Any]:
     """Replace each value that is a category rounded to float32 by the category itself.
 
-    A pass over Dask data counts both under one name; see `category_name`.
+    For example, 0.10000000149 becomes 0.1. A fit on Dask data counts both as one category.
     """
     if categories.dtype != np.float64 or values.dtype.kind not in "fO":
         return values

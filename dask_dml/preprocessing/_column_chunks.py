@@ -53,12 +53,12 @@ def fit_chunks(step: ColumnwiseStep, X: da.Array) -> None:
     fit = delayed(partial(_fit_summary, clone(step), X.dtype), name="fit-columns", pure=False)
     first_rows = [0, *accumulate(X.chunks[0])]
     tasks = []
-    for chunks, width in zip(X.to_delayed().T, X.chunks[1], strict=True):
+    for row_chunks, width in zip(X.to_delayed().T, X.chunks[1], strict=True):
         if width:
-            source = pd.DataFrame(np.empty((0, width), X.dtype))
-            options = choose_options(source, step._needs_counts, step._needs_quantiles)
+            empty_frame = pd.DataFrame(np.empty((0, width), X.dtype))
+            options = choose_options(empty_frame, step._needs_counts, step._needs_quantiles)
             summarize = delayed(partial(_summarize_chunk, options), pure=False)
-            summaries = [summarize(chunk, i, first_rows[i]) for i, chunk in enumerate(chunks)]
+            summaries = [summarize(chunk, i, first_rows[i]) for i, chunk in enumerate(row_chunks)]
             tasks.append(fit(add_in_tree(summaries)))
     with track_call(step) as call:
         call.begin("learning the columns")
@@ -79,10 +79,11 @@ def _summarize_chunk(
 
 
 def _fit_summary(step: ColumnwiseStep, dtype: DTypeLike, total: PartialSummary) -> ColumnwiseStep:
+    """Return a clone of ``step`` that is fitted to the summary of one chunk of columns."""
     summary = total.finish()
-    source = pd.DataFrame(np.empty((0, len(summary.names)), dtype))
+    empty_frame = pd.DataFrame(np.empty((0, len(summary.names)), dtype))
     fitted: ColumnwiseStep = clone(step)
-    fitted._fit_surrogate(SurrogateSample.of_summary(summary, source, step._needs_counts))
+    fitted._fit_surrogate(SurrogateSample.of_summary(summary, empty_frame, step._needs_counts))
     return fitted
 
 
@@ -111,9 +112,9 @@ def transform_chunks(step: ColumnwiseStep, X: da.Array) -> da.Array:
 def map_chunks(method: _Method[_StepT], step: _StepT, X: da.Array, dtype: DTypeLike) -> da.Array:
     """Lazily call ``method`` on each chunk, with a copy of ``step`` for the chunk's columns.
 
-    Columns that the step drops are left out, and so are chunks that have no others.
+    Columns that the step drops are left out. A chunk disappears if all its columns are dropped.
     """
-    sources = step._sources
+    sources = step._sources  # the input column of each output column
     kept = np.arange(X.shape[1]) if sources is None else np.array(sources, np.intp)
     if not len(kept):
         empty: da.Array = X[:, :0].astype(dtype)

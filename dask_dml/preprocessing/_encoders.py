@@ -38,8 +38,10 @@ class BaseEncoder(LazyTransformer):
     def _fit_surrogate(self, X: SurrogateSample) -> None:
         """Fit, but raise if a column has too many categories and rare ones are not grouped."""
         uncounted = [name for name, is_counted in X.selected_is_counted.items() if not is_counted]
+        # In these columns, rare values were not counted, so `transform` will find them unknown.
         is_grouped = self.min_frequency is not None or self.max_categories is not None
-        if uncounted and not (is_grouped and self.handle_unknown != "error"):
+        may_lack_rare_values = is_grouped and self.handle_unknown != "error"
+        if uncounted and not may_lack_rare_values:
             encoder = type(self).__name__
             unknown = "infrequent_if_exist" if encoder == "OneHotEncoder" else "use_encoded_value"
             raise DataError(
@@ -75,9 +77,10 @@ class BaseEncoder(LazyTransformer):
         return np.result_type(*types) if self.handle_unknown == "error" else object
 
     def _tabulate(self, encode: Callable[[Any, Any], NDArray[Any]]) -> list[NDArray[Any]]:
-        """Return each column's output for its categories, and then for an unknown value.
+        """Return a lookup table per column: each category's output, and last an unknown value's.
 
-        ``encode(encoder, X)`` is called with an encoder whose categories are their positions.
+        To fill the tables, ``encode(encoder, X)`` is called on a copy of this encoder, in which the
+        categories are replaced by the numbers 0, 1, 2, ...
         """
         sizes = list(map(len, self.categories_))
         numbered = copy(self)
@@ -109,9 +112,10 @@ class BaseEncoder(LazyTransformer):
         if not isinstance(X, np.ndarray):
             return self._as_fitted(frame, first_rows), inverse
 
-        # An array stays an array, so its values are matched to the fitted categories here.
+        # `_as_fitted` is for frames. In an array, we only restore the categories that were rounded
+        # to float32, which takes float64.
         distinct = np.take_along_axis(X, np.column_stack(first_rows), axis=0)
-        if distinct.dtype == np.float32:  # It could not hold the restored values.
+        if distinct.dtype == np.float32:
             distinct = distinct.astype(np.float64)
         for values, categories in zip(distinct.T, self.categories_, strict=False):
             values[:] = undo_float32_rounding(values, categories)
@@ -164,8 +168,9 @@ def _factorize_columns(frame: pd.DataFrame) -> tuple[list[NDArray[np.intp]], NDA
         # the first occurrence of each value.
         running_maximum = np.maximum.accumulate(codes[:, j])
         first_rows.append(np.flatnonzero(np.diff(running_maximum, prepend=-1)))
-    all_codes = np.arange(max(map(len, first_rows)))
-    return [rows.take(all_codes, mode="clip") for rows in first_rows], codes
+    max_distinct = max(map(len, first_rows))
+    padded = [rows.take(np.arange(max_distinct), mode="clip") for rows in first_rows]
+    return padded, codes
 
 
 @init_accepts_dask_ml_arguments
@@ -199,14 +204,20 @@ class OneHotEncoder(BaseEncoder, sklearn.preprocessing.OneHotEncoder):
     def _transform_rows(self, X: Any, **options: Any) -> Any:
         if not self.sparse_output:
             return super()._transform_rows(self._as_fitted(X) if hasattr(X, "iloc") else X)
+        # Encode each distinct value only once, and then look up the code of each cell.
         distinct, inverse = self._distinct_rows(X)
-        return self._block(np.take_along_axis(self._compute_codes(distinct), inverse, axis=0))
+        codes = np.take_along_axis(self._compute_codes(distinct), inverse, axis=0)
+        return self._block(codes)
 
     def _compute_codes(self, X: Any) -> NDArray[np.int32]:
-        """Encode X with scikit-learn, and convert its CSR matrix to a code for each cell of X."""
+        """Encode X with scikit-learn, and convert its CSR matrix to a code for each cell of X.
+
+        The code says which of its column's one-hot features is 1, or is `NO_CATEGORY` if none is.
+        """
         one_hot = super()._transform_rows(X)
         n_rows = one_hot.shape[0]
         feature_starts = np.cumsum([0, *self._n_features_outs])
+        # Find the row and the input column of each stored 1.
         rows = np.repeat(np.arange(n_rows), np.diff(one_hot.indptr))
         input_columns = np.searchsorted(feature_starts, one_hot.indices, side="right") - 1
         codes = np.full((n_rows, len(self.categories_)), NO_CATEGORY, np.int32)
@@ -214,6 +225,7 @@ class OneHotEncoder(BaseEncoder, sklearn.preprocessing.OneHotEncoder):
         return codes
 
     def _make_transform(self, dtype: DTypeLike) -> Callable[[Any], Any]:
+        """Return a function that encodes a partition by looking its cells up in tables of codes."""
         tables = self._tabulate(OneHotEncoder._compute_codes)
         to_codes = partial(_look_up, CategoryLocator(self), tables)
         to_block = partial(_make_block, self._n_features_outs, self.dtype)
@@ -228,6 +240,7 @@ class OneHotEncoder(BaseEncoder, sklearn.preprocessing.OneHotEncoder):
         return self._block(np.empty((0, len(self.categories_)), np.int32))
 
     def _block(self, codes: NDArray[np.int32]) -> NamedBlock:
+        """Wrap category codes in a block that stands for their named one-hot features."""
         block = _make_block(self._n_features_outs, self.dtype, codes)
         names = pd.Index(self.get_feature_names_out(), dtype=object)
         return NamedBlock(block.numbers, block.codes, block.sizes, names)
@@ -294,6 +307,8 @@ class CategoryLocator:
     def __init__(self, encoder: BaseEncoder) -> None:
         self._lookups = list(map(CategoryLookup, encoder.categories_))
         self._names = getattr(encoder, "feature_names_in_", range(encoder.n_features_in_))
+        # The checker exists only to give scikit-learn's errors and warnings about unknown values
+        # and column names. One category per column is enough for that.
         handle_unknown = getattr(encoder, "handle_unknown", "ignore")
         checker = OneHotEncoder(
             handle_unknown="ignore" if handle_unknown == "use_encoded_value" else handle_unknown,
@@ -305,7 +320,7 @@ class CategoryLocator:
         sklearn.preprocessing.OneHotEncoder.fit(self._checker, first_categories)
 
     def locate(self, rows: Any) -> list[NDArray[np.int32]]:
-        """Return the positions for each column, with `ABSENT` for unknown values."""
+        """For each column, return the index of each row's category, or `ABSENT` if unknown."""
         if not len(rows):
             return [np.empty(0, np.int32)] * len(self._lookups)
         frame = rows if is_frame(rows) else pd.DataFrame(as_dense(rows))
@@ -313,21 +328,26 @@ class CategoryLocator:
         columns = [column for _, column in frame.items()]
         positions = [lookup.locate(columns[j]) for j, lookup in enumerate(self._lookups)]
         if any(ABSENT in column_positions for column_positions in positions):
+            # Show the unknown values to scikit-learn, which raises or warns as configured.
             examples = [
                 self._select_unknown(j, column, positions[j]) for j, column in enumerate(columns)
             ]
-            self._checker._compute_codes(self._make_frame(examples))  # raises or warns
+            self._checker._compute_codes(self._make_frame(examples))
         return positions
 
     def _select_unknown(
         self, j: int, column: pd.Series[Any], positions: NDArray[np.int32]
     ) -> NDArray[Any]:
-        """Return the unknown values that matter for a message, or else a known one."""
+        """Return the unknown values of column ``j`` that scikit-learn should report.
+
+        If there are none, a known category is returned as a placeholder.
+        """
         rows = np.flatnonzero(positions == ABSENT)
         if not len(rows):
             return np.asarray(self._checker.categories_[j])
         if self._checker.handle_unknown != "error":
-            # One value is enough for a warning. We prefer infinity, which is refused even then.
+            # One value is enough for a warning. But infinity must raise an error even in this mode,
+            # so we take that if there is one, and otherwise the first value.
             example = 0
             if column.dtype.kind == "f":
                 example = int(np.argmax(column.take(rows).isin([np.inf, -np.inf])))
@@ -353,7 +373,9 @@ def _look_up(locator: CategoryLocator, tables: Sequence[NDArray[Any]], rows: Any
 def _make_block(
     sizes: Sequence[int], dtype: DTypeLike, codes: NDArray[np.int32]
 ) -> CategoricalBlock:
+    """Store one-hot features as category codes. ``sizes`` has each column's number of features."""
     if 0 in sizes:  # a column whose only category is dropped has no features
         codes = np.ascontiguousarray(codes[:, np.array(sizes) > 0])
     kept_sizes = tuple(int(size) for size in sizes if size)
-    return CategoricalBlock(np.empty((len(codes), 0), dtype), codes, kept_sizes)
+    no_numeric_columns = np.empty((len(codes), 0), dtype)
+    return CategoricalBlock(no_numeric_columns, codes, kept_sizes)

@@ -180,6 +180,7 @@ class BlockTransformer(TransformerMixin, BaseEstimator):
             return map_partitions(self._apply, X)
         if not isinstance(X, da.Array):
             return self._apply(X)
+        # A dummy row reveals the dtype and the width of the output.
         example = self._apply(np.ones((1, X.shape[1]), X.dtype))
         return map_row_blocks(self._apply, with_whole_samples(X), example.dtype, example.shape[1:])
 

@@ -56,7 +56,8 @@ def _wrap_partial_fit(method: Callable[..., object]) -> Callable[..., Any]:
         del bound["self"]
         arguments = {name: unwrap_if_array(value, name) for name, value in bound.items()}
         method(self, **arguments)
-        if self._training_dtype is None:  # `fit` has set it, and may call this on a surrogate.
+        # Keep a dtype that is already set: within `fit`, X may be only a surrogate of the data.
+        if self._training_dtype is None:
             self._training_dtype = _infer_float_dtype(arguments["X"])
         remember_coordinates(self, self._coordinates or read_coordinates(X))
         return self
@@ -92,8 +93,10 @@ class StandardScaler(_Scaler, sklearn.preprocessing.StandardScaler):
         return True
 
     def _fit_surrogate(self, X: SurrogateSample) -> None:
+        """Let scikit-learn set all attributes, and then put in the moments of the whole table."""
         super()._fit_surrogate(X.counted)
         n, mean, variance = X.moments()
+        # As in scikit-learn, this is one number unless missing values make the counts differ.
         self.n_samples_seen_ = n[0] if n.min() == n.max() else n
         if self.with_mean or self.with_std:
             self.mean_ = mean
@@ -161,7 +164,7 @@ class RobustScaler(_Scaler, sklearn.preprocessing.RobustScaler):
         # scikit-learn loops over the columns in Python, so we compute the quantiles ourselves.
         # Its `fit` gets a dummy value, and only checks the parameters.
         self._fit_matrix(pd.DataFrame([0.0]))
-        validate_data(self, X, skip_check_array=True)
+        validate_data(self, X, skip_check_array=True)  # records the real columns
         matrix = as_matrix(X.sampled_rows)
         sample = check_array(
             X.sampled_rows if matrix is None else matrix,
@@ -176,6 +179,7 @@ class RobustScaler(_Scaler, sklearn.preprocessing.RobustScaler):
             is_constant = high - low < 10 * np.finfo(high.dtype).eps
             self.scale_ = np.where(is_constant, 1.0, high - low)
             if self.unit_variance:
+                # The distance between the same two quantiles of a standard normal distribution.
                 normal_range = np.diff(ndtri(np.divide(self.quantile_range, 100.0)))
                 self.scale_ = self.scale_ / normal_range
 

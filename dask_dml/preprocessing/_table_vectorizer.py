@@ -86,7 +86,7 @@ class _TrainingTable(NamedTuple):
     """What `fit_transform` needs to encode the training rows. ``lengths`` are per partition."""
 
     table: Any
-    with_groups: Callable[[Any], Any]
+    assign_folds: Callable[[Any], Any]
     lengths: tuple[int, ...]
     target_means: Mapping[str, TargetMeans]
 
@@ -231,12 +231,12 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
     def fit_transform(self, X: Any, y: Any = None) -> Any:  # type: ignore[override]
         """Fit to a table and return its cross-fitted features; see `fit` and `transform`."""
         with track_call(self) as call:
-            table, with_groups, lengths, target_means = self._learn(X, y)
+            table, assign_folds, lengths, target_means = self._learn(X, y)
             if not is_dask_frame(table):
                 call.begin("encoding the rows")
             encoder = self._encoder
             if target_means:
-                table = with_groups(table)
+                table = assign_folds(table)
                 encoder = _cross_fit(encoder, target_means)
             # No check is needed, since `_learn` has already warned about unparsable values.
             return encode_table(encoder, table, check=None, lengths=lengths)
@@ -278,16 +278,17 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             table = self._name_by_position(table)
         check = BatchCheck(self._schema, raises=self.on_mismatch == "raise")
         if notations := get_notations(X):
+            # X was read from files. Correct any columns that were parsed differently in training.
             table, check = reconcile(table, notations, self._encoder, check)
         return encode_table(self._encoder, table, check, known_lengths(X))
 
     def _check_whole_frame(self, frame: Any) -> Any:
-        """Check a Dask DataFrame as one batch without encoding it; see `check_whole_frame`.
+        """Compare a Dask DataFrame's columns with the training data, over all partitions at once.
 
-        Returns the same rows. A mismatch raises at once, or warns when these rows are computed.
+        Returns the same rows, not encoded. A mismatch raises now, or warns when they are computed.
         """
         if self.on_mismatch == "raise":
-            self.transform(frame)
+            self.transform(frame)  # Only its check is needed, not its lazy result.
             return frame
         named = frame if hasattr(self, "feature_names_in_") else self._name_by_position(frame)
         check = BatchCheck(self._schema, raises=False)
@@ -302,6 +303,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         labels = [str(label) for label in table.columns]
         if len(labels) != len(fitted_labels) or set(labels) == set(fitted_labels):
             return table
+        # Match by position only if one side has x0, x1, ..., the names of an array's columns.
         is_either_default = default_names(len(fitted_labels)) in (fitted_labels, labels)
         is_unnamed = all(label.removeprefix("x").isdigit() for label in labels)
         if is_either_default and is_unnamed:
@@ -357,13 +359,13 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         return pd.DataFrame(rows, pd.Index(names, name="column"), ["became", "features", "reason"])
 
     def _describe_choice(self, choice: EncoderChoice) -> tuple[str, int, str]:
-        """Return a row of `describe`."""
+        """Return what a column became, its number of features, and the reason."""
         encoder = choice.encoder
         if encoder is None:
             return "left out", 0, choice.reason
         became = "categorical" if getattr(encoder, "categories", ()) else encoder.kind
-        by_itself = replace(self._encoder, encoders=[encoder], pairs=())
-        return became, len(by_itself.names), choice.reason
+        one_column_encoder = replace(self._encoder, encoders=[encoder], pairs=())
+        return became, len(one_column_encoder.names), choice.reason
 
     def __sklearn_is_fitted__(self) -> bool:
         return "n_features_in_" in vars(self)
@@ -406,12 +408,13 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
 
         options = self._make_encoder_options(summary.n_rows)
         choices = choose_encoders(summary, options)
-        with_groups = partial(with_value_groups, summary=summary)
+        # For cross fitting, this function assigns each row to a fold, based on its values.
+        assign_folds = partial(with_value_groups, summary=summary)
         if any(means.has_clumped_folds for means in _get_target_means(choices).values()):
             # Identical rows share a fold, which defeats cross fitting, so draw random folds.
             summary = summarize_by_random_groups(table, self._summary_options, y)
             choices = choose_encoders(summary, options)
-            with_groups = partial(with_random_groups, y=y, lengths=summary.partitions)
+            assign_folds = partial(with_random_groups, y=y, lengths=summary.partitions)
         choices, unfollowed_times = choose_trends(choices, summary)
 
         choices, self._schema = learn_schema(choices, summary, get_notations(X))
@@ -429,7 +432,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         elif hasattr(self, "feature_names_in_"):
             del self.feature_names_in_
         remember_coordinates(self, read_coordinates(X))
-        return _TrainingTable(table, with_groups, summary.partitions, target_means)
+        return _TrainingTable(table, assign_folds, summary.partitions, target_means)
 
     def _make_encoder_options(self, n_rows: int) -> EncoderOptions:
         return EncoderOptions(
@@ -559,7 +562,10 @@ def _get_target_means(choices: Sequence[EncoderChoice]) -> dict[str, TargetMeans
 
 
 def _cross_fit(fitted: TableEncoder, target_means: Mapping[str, TargetMeans]) -> TableEncoder:
-    """Return the encoder of the training rows, whose tables have the means outside each fold."""
+    """Return a copy of the encoder for the training rows, which must not see their own targets.
+
+    It encodes each fold's categories by the target means of the other folds.
+    """
     encoders = []
     for encoder in fitted.encoders:
         if isinstance(encoder, HighCardinalityEncoder) and encoder.column in target_means:

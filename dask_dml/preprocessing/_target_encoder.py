@@ -128,33 +128,39 @@ class TargetEncoder(BaseEncoder, sklearn.preprocessing.TargetEncoder):
         return self._pool_targets(X, codes)
 
     def _pool_targets(self, X: SurrogateSample, codes: NDArray[np.intp]) -> list[TargetSums]:
-        """Pool each column's target sums by the codes of its counted values.
+        """Regroup each column's target sums from its distinct values to its fitted categories.
 
-        A last set gets the values whose code is -1, and those that were not counted.
+        ``codes[i, j]`` is the category of the i-th counted value of column j, or -1 if it has none.
+        An extra, last category gets such values, and those that were too rare to be counted.
         """
         pooled = []
         for name, column_codes, categories in zip(
             X.columns, codes.T, self.categories_, strict=True
         ):
-            last_set = len(categories)
-            destinations = np.append(np.where(column_codes < 0, last_set, column_codes), last_set)
-            pooled.append(X.targets[name].pool(destinations, last_set + 1))
+            unknown = len(categories)
+            of_counted = np.where(column_codes < 0, unknown, column_codes)
+            destinations = np.append(of_counted, unknown)  # The uncounted values' sums come last.
+            pooled.append(X.targets[name].pool(destinations, unknown + 1))
         return pooled
 
     @property
     def _encoded_labels(self) -> list[object]:
-        """The class of each feature that a column becomes, or None for a continuous target."""
+        """The classes whose rates encode a column, one per feature; [None] for a regression."""
         if self.classes_ is None:
             return [None]
         if self.target_type_ != "binary":
             return list(self.classes_)
-        return [self.classes_[-1] if len(self.classes_) > 1 else np.nan]  # No label equals NaN.
+        if len(self.classes_) > 1:
+            return [self.classes_[-1]]
+        return [np.nan]  # A lone class is the negative one. No label equals NaN, so the rate is 0.
 
     def _set_encodings(self, sums: Sequence[TargetSums], fold: int | None, n_folds: int) -> Self:
         """Compute the encodings and the target mean from all samples outside ``fold``."""
         groups = select_training_groups(fold, n_folds)
         labels = self._encoded_labels
-        if not sums[0].compute_moments(labels[0], groups).weight.any():
+        # Any column and label will do for counting rows.
+        has_training_rows = sums[0].compute_moments(labels[0], groups).weight.any()
+        if not has_training_rows:
             n_rows = int(sums[0].compute_moments(labels[0]).weight.sum())
             raise DataError(
                 f"X has {n_rows} rows, too few for the {n_folds} folds of TargetEncoder: "
@@ -167,7 +173,7 @@ class TargetEncoder(BaseEncoder, sklearn.preprocessing.TargetEncoder):
             for label in labels:
                 moments = column_sums.compute_moments(label, groups)
                 encoding, target_mean = shrink_means(moments, self.smooth)
-                self.encodings_.append(encoding[:-1])  # The last set is for unknown values.
+                self.encodings_.append(encoding[:-1])  # The last entry is for unknown values.
                 target_means.append(target_mean)
         mean_by_label = np.array(target_means[: len(labels)])  # All columns have the same.
         self.target_mean_ = mean_by_label if self.target_type_ == "multiclass" else mean_by_label[0]
@@ -180,9 +186,11 @@ class TargetEncoder(BaseEncoder, sklearn.preprocessing.TargetEncoder):
         table = self._fit_table(table, y)
         surrogate = table.surrogate
         if self.classes_ is not None:
+            # The target sums of any column give the sizes of the classes.
             class_sizes = surrogate.targets[surrogate.columns[0]].count_labels()
             fewest = int(class_sizes.min())
-            if fewest < n_folds <= class_sizes.max():
+            are_all_classes_small = class_sizes.max() < n_folds
+            if fewest < n_folds and not are_all_classes_small:
                 warnings.warn(
                     f"The least populated class in y has only {fewest} members, which is less than "
                     f"n_splits={n_folds}. If y is continuous, pass target_type='continuous'.",
@@ -208,6 +216,8 @@ class TargetEncoder(BaseEncoder, sklearn.preprocessing.TargetEncoder):
         return EncodedRows.of_frame(encoding)
 
     def _count_folds(self) -> int:
+        """Return the number of folds that `cv` asks for, and refuse what lazy data cannot do."""
+        # In scikit-learn, the default of both parameters is the string "deprecated".
         if self.shuffle != "deprecated" or self.random_state != "deprecated":
             warn_at_call_site(
                 "`TargetEncoder.shuffle` and `TargetEncoder.random_state` are deprecated in "
@@ -230,9 +240,12 @@ class TargetEncoder(BaseEncoder, sklearn.preprocessing.TargetEncoder):
         """Return the column statistics of `fit_transform`'s output, for the next pipeline step.
 
         Each fold has its own encoder, so an output column has one value per category and fold.
+
+        ``tables[output][fold, category]`` holds that value. Here we count the rows that get it.
         """
         by_category = self._pool_targets(X, np.column_stack(locator.locate(X.counted)))
         n_folds = len(tables[0])
+        # The targets were summed by random groups of rows. These masks select each fold's groups.
         fold_groups = [~select_training_groups(fold, n_folds) for fold in range(n_folds)]
         label = self._encoded_labels[0]  # Any label will do, since only row counts are used.
         columns = []
@@ -247,8 +260,10 @@ class TargetEncoder(BaseEncoder, sklearn.preprocessing.TargetEncoder):
         return SurrogateSample.of_columns(self._names_out, columns, X.n_rows)
 
     def _transform_rows(self, X: Any, **options: Any) -> Any:
+        """Encode each distinct value once, and then copy the results to the rows that have it."""
         distinct, inverse = self._distinct_rows(X)
         encoded = np.asarray(super()._transform_rows(distinct))
+        # `_sources` has the input column of each output, of which there may be one per class.
         return np.take_along_axis(encoded, inverse[:, self._sources], axis=0)
 
     def _make_transform(self, dtype: DTypeLike) -> Callable[[Any], Any]:
@@ -265,28 +280,33 @@ class TargetEncoder(BaseEncoder, sklearn.preprocessing.TargetEncoder):
 
 
 def _stack_encodings(encoders: Sequence[TargetEncoder]) -> list[Array]:
-    """Return a table for each output column, with a row for each encoder.
+    """Combine the encoders of all folds into lookup tables, ``tables[output][fold, category]``.
 
-    A row holds the encodings of the categories, and then the target mean for unknown ones.
+    The last entry of each row is the fold's target mean, which unknown categories get.
     """
     target_means = np.array([np.ravel(encoder.target_mean_) for encoder in encoders])
     n_labels = target_means.shape[1]
     tables = []
     for output in range(len(encoders[0].encodings_)):
         encodings = np.stack([encoder.encodings_[output] for encoder in encoders])
-        tables.append(np.column_stack([encodings, target_means[:, output % n_labels]]))
+        label = output % n_labels  # Each input column has one output per label.
+        tables.append(np.column_stack([encodings, target_means[:, label]]))
     return tables
 
 
 def _encode(
     locator: CategoryLocator, tables: Sequence[Array], folds: NDArray[np.int64] | int, X: Any
 ) -> Array:
-    """Encode X with the tables of `_stack_encodings`. ``folds`` has each sample's fold."""
+    """Replace each category in X by its target mean, ``tables[output][fold, category]``.
+
+    ``folds`` has each sample's fold, or one fold for all.
+    """
     positions = locator.locate(X)
     outputs_per_column = len(tables) // len(positions)
     encoded = np.empty((len(X), len(tables)))
     for output, table in enumerate(tables):
-        encoded[:, output] = table[folds, positions[output // outputs_per_column]]
+        input_column = output // outputs_per_column
+        encoded[:, output] = table[folds, positions[input_column]]
     return encoded
 
 
@@ -297,7 +317,10 @@ def _cross_fit(
     before: Callable[[Any], Any],
     part: pd.DataFrame,
 ) -> Array:
-    """Encode each row of a partition with the encodings that were fitted without its fold."""
+    """Encode each row of a partition with the encodings that were fitted without its fold.
+
+    ``before`` applies the pipeline's earlier steps, and ``columns`` names their output.
+    """
     n_folds = len(tables[0])
     folds = part[GROUP_COLUMN].to_numpy() % n_folds
     X = part.drop(columns=GROUP_COLUMN)
