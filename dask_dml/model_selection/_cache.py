@@ -74,7 +74,7 @@ def cache_data(X: Any, *aligned: Any) -> Iterator[list[Any]]:
             cached = _cache_collections([*arrays, *aligned], files)
             # The first cached arrays replace the dataset's own, in a copy. The rest are `aligned`.
             dataset = copy(dataset)
-            vars(dataset).update(zip(names, cached, strict=False))
+            vars(dataset).update(zip(names, cached[: len(names)], strict=True))
             yield [dataset, *cached[len(names) :]]
 
 
@@ -83,7 +83,8 @@ def _cache_collections(inputs: list[Any], files: ExitStack) -> list[Any]:
     warn_of_order(*inputs)
     check_partition_sizes(*filter(is_dask_frame, inputs))
     opened = [_open_collection(values) for values in inputs]
-    # The inputs' graphs are left unoptimized, so that a task shared by X and y runs only once.
+    # A grid is an array of one input's Delayed chunks or partitions. Their graphs are left
+    # unoptimized, so that a task shared by X and y runs only once.
     grids = {
         position: _to_parts(values)
         for position, values in enumerate(opened)
@@ -104,6 +105,7 @@ def _cache_collections(inputs: list[Any], files: ExitStack) -> list[Any]:
             prefix = files.enter_context(_temporary_prefix(client))
             cached_parts = iter(_write_parts(parts, graph, prefix))
 
+    # Put the cached parts back into the grids, in the order in which they were taken out.
     cached = list(inputs)
     for position, grid in grids.items():
         for index in np.ndindex(grid.shape):
@@ -117,11 +119,16 @@ def _open_collection(values: Any) -> Any:
     if is_dask_frame(values):
         return freeze_frames(values)[0]
     values = unwrap_array(values, "X")
+    # Caching filled copies of persisted chunks would count their memory twice. `_assemble` fills in
+    # the masked values later.
     return unfilled_if_persisted(values) if isinstance(values, da.Array) else values
 
 
 def _fits_in_memory(estimates: list[list[Any]]) -> bool:
-    """Whether the cache has room for all inputs, given `_estimate_nbytes` of each."""
+    """Whether all inputs fit in the share of the workers' memory that the cache may use.
+
+    Each input has a list of possibly lazy ``estimates`` of its bytes, of which the largest counts.
+    """
     budget_bytes = _CACHE_FRACTION * sum(worker.memory_bytes for worker in current_workers())
     total_bytes = sum(max(sizes) for sizes in compute_tasks(estimates, is_local=False))
     return bool(total_bytes <= budget_bytes)
@@ -214,7 +221,10 @@ def _temporary_prefix(client: Client | None) -> Iterator[Path]:
 
 
 def _write_parts(parts: Sequence[Delayed], graph: Mapping[Any, Any], prefix: Path) -> list[Delayed]:
-    """Write each chunk or partition to a temporary file, and return one read task per file."""
+    """Write each chunk or partition to a temporary file, and return one read task per file.
+
+    Each read task keeps ``graph``, to compute its part again on a machine that lacks the file.
+    """
     files = [
         _PartFile(Path(f"{prefix}-{number}"), GraphLoader(graph, (part.key,)))
         for number, part in enumerate(parts)
@@ -244,7 +254,7 @@ class _PartFile:
     def read(self) -> Any:
         """Load the cached data from any worker's file on this machine, or else recompute it."""
         own_path = worker_folder() / self.name
-        # Without a cluster the name is absolute, and outside a task there is no worker folder.
+        # Joining changes the path only on a worker. Elsewhere, `worker_folder` is an empty path.
         is_on_worker = own_path != self.name
         other_workers_paths = own_path.parent.parent.glob(f"*/{self.name}") if is_on_worker else ()
         for path in chain([own_path], other_workers_paths):

@@ -78,8 +78,8 @@ class CandidateFit:
             step_name, _, short_name = name.rpartition("__")
             if short_name != "random_state" or value is not None:
                 continue
-            step_class = type(parameters.get(step_name, estimator))
-            if _uses_global_generator(step_class):
+            step = parameters.get(step_name, estimator)  # The name is "" for the estimator itself.
+            if _uses_global_generator(type(step)):
                 seeds[name] = check_random_state(None).randint(np.iinfo(np.int32).max)
         return replace(self, options=self.options | {"parameters": self.parameters | seeds})
 
@@ -265,12 +265,13 @@ class LastStepFit(CandidateFit):
     def _select_arguments(
         self, features: Any, rows: NDArray[np.intp], option: str
     ) -> tuple[Any, Any, dict[str, Any]]:
-        """Return X, y and the metadata in ``option``, "fit_params" or "score_params", for rows.
+        """Return X, y and the keyword arguments with which to fit or score the given rows.
 
-        ``features`` already holds only these rows.
+        ``features`` already holds only these rows. ``option`` is "fit_params" or "score_params".
         """
         # A model such as ``Ridge(copy_X=False)`` overwrites its input.
         X = features if self.is_lazy else deepcopy(features)
+        # The range stands in for the whole X, of which only the length is needed.
         params = index_metadata(range(self.n_rows), self.options[option] or {}, rows)
         return X, select_target(self.y, rows), params
 

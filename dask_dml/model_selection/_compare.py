@@ -149,6 +149,7 @@ def _compare(
     labels = flatten_labels(first_model, compute_known_columns(y=target)["y"])
     classes = np.sort(pd.unique(labels.ravel())) if is_classification else None
     check_pos_label(classes, pos_label)
+    # Warn here, once for all models and folds, if we have to guess the positive class.
     if classes is not None and is_guess(classes, pos_label):
         warn_of_guess(classes)
     splitter = check_cv(cv, labels, classifier=is_classification)
@@ -193,7 +194,7 @@ def _score_on_splits(
                 train_rows = np.sort(train_rows)
                 test_rows = np.sort(test_rows)
             elif is_lazy:
-                model = ParallelPostFit(model)
+                model = ParallelPostFit(model)  # fits in memory, and predicts block by block
             train = safe_indexing(X, train_rows), select_target(y, train_rows)
             test = safe_indexing(X, test_rows), select_target(y, test_rows)
             try:
@@ -201,7 +202,8 @@ def _score_on_splits(
             except Exception as error:  # noqa: BLE001 - other libraries may raise anything
                 errors[name] = error
                 if len(errors) == len(models):
-                    raise errors[next(iter(models))] from None
+                    first_name = next(iter(models))
+                    raise errors[first_name] from None
                 message = f"{name} failed, so its row is empty. {type(error).__name__}: {error}"
                 warn_at_call_site(message, FitFailedWarning)
         _check_same_quantile(scores)
@@ -209,7 +211,7 @@ def _score_on_splits(
 
 
 def _check_same_quantile(scores: dict[str, list[dict[str, float]]]) -> None:
-    """Refuse models that have no loss in common. Means may be compared with medians."""
+    """Refuse models that predict different quantiles. A mean (None) counts as the median."""
     quantiles = {name: folds[-1].get("quantile") for name, folds in scores.items() if folds}
     if len({round(quantile or 0.5, 12) for quantile in quantiles.values()}) > 1:
         listed = ", ".join(
@@ -291,7 +293,8 @@ def _summarize(folds: pd.DataFrame, splits: list[Split], main_metric: str) -> pd
     it gains the ``_behind`` column and loses ``fit_s``.
     """
     best_model = folds[main_metric].groupby("model").mean().fillna(np.inf).idxmin()
-    behind = folds[main_metric].sub(folds[main_metric].xs(best_model, level="model"), level="fold")
+    best_by_fold = folds[main_metric].xs(best_model, level="model")
+    behind = folds[main_metric].sub(best_by_fold, level="fold")
     folds.insert(list(folds).index(main_metric) + 1, f"{main_metric}_behind", behind)
     seconds = folds.pop("fit_s").groupby("model").median()
     by_model = folds.groupby("model")
@@ -302,6 +305,6 @@ def _summarize(folds: pd.DataFrame, splits: list[Split], main_metric: str) -> pd
     columns: dict[str, pd.Series[Any]] = {}
     for name in map(str, folds):
         columns |= {name: means[name], f"{name}_se": standard_errors[name]}
-        if name.endswith("_behind"):
+        if name.endswith("_behind"):  # Show the time right after the main metric.
             columns["fit_s"] = seconds
     return pd.DataFrame(columns).rename_axis(None)

@@ -81,8 +81,8 @@ class SharedPasses(ParallelBackendBase):
         self._store = store
         self._fallback_backend = active_backend()
         self._waiting: list[_Batch] = []
-        # The results that an interrupted search has left. Their fits stay in their groups, since
-        # the last digits of a joint fit depend on its members.
+        # The results that an interrupted search has saved. These fits still take part in joint
+        # fits, since leaving them out would change the last digits of the others' results.
         self._stored: dict[_Batch, dict[str, Any]] = {}
         self._n_jobs: int | None = None
         # If all fits of the latest run failed, this is the first fit; otherwise it is None.
@@ -93,7 +93,10 @@ class SharedPasses(ParallelBackendBase):
         return _N_JOBS
 
     def configure(self, n_jobs: int = 1, parallel: Any = None, **options: Any) -> int:
-        """Record the settings of the `Parallel` call that is about to use this backend."""
+        """Record the settings of the `Parallel` call that is about to use this backend.
+
+        Returns a huge number of workers, so that joblib submits all fits before it waits for one.
+        """
         self.parallel = parallel
         self._n_jobs = n_jobs or None
         return _N_JOBS
@@ -115,7 +118,7 @@ class SharedPasses(ParallelBackendBase):
                 for batch in waiting:
                     vars(batch).clear()
                 raise
-        if not out.results:  # The batch is not a fit of a search.
+        if not out.results:  # `_run` skips batches that are not fits of a search.
             out.results = out.calls()
         out.finish(out)  # joblib's callback
         results = out.results
@@ -154,10 +157,11 @@ class SharedPasses(ParallelBackendBase):
                 self._run_separately(last_steps)
 
     def _run_together(self, fits: Mapping[_Batch, CandidateFit]) -> None:
-        """Fit linear models jointly where possible, and leave the other fits unfinished.
+        """Jointly fit each group of linear models that differ only in their penalties.
 
-        If only some results of a group are stored, the whole group is fitted again, but the stored
-        results are kept.
+        Batches that cannot be fitted in this way are left without results. If an interrupted search
+        has stored only part of a group, the whole group is fitted again, so that the rest get the
+        same results as without the interruption.
         """
         linear_fits = {
             batch: fit for batch, fit in fits.items() if batch.results is None and fit.is_linear

@@ -88,7 +88,7 @@ def _open_data(
         if stays_lazy:
             X, y, *metadata = stack.enter_context(cache_data(X, y, *params.values()))
             params = dict(zip(params, metadata, strict=True))
-            rows = open_rows(X)
+            rows = open_rows(X)  # A dataset has been replaced by its cached copy.
         if rows.dataset is not None:
             X = rows.dataset
             y = rows.dataset.y if y is None else y
@@ -135,6 +135,7 @@ def _delegate_to_best_estimator(name: str) -> Any:
         return getattr(ParallelPostFit(best), name)(X)
 
     def is_available(self: _SearchMixin) -> bool:
+        """Offer the method only if scikit-learn's search does."""
         try:
             return bool(getattr(super(_SearchMixin, self), name))
         except AttributeError as error:  # `__cause__` says why, for example refit=False
@@ -424,7 +425,11 @@ class HyperbandSearchCV(_SearchParameters, _SearchMixin, BaseSearchCV):
         self._checked_cv_orig = check_cv(list(cv.split(X, y, **split_params)))
 
     def _run_search(self, evaluate_candidates: Callable[..., dict[str, Any]]) -> None:
-        """Run each bracket. Bracket b starts b steps before the last step, which uses all rows."""
+        """Run several *brackets* of successive halving.
+
+        Each step of a bracket keeps the best of its candidates, and gives them more training rows.
+        The last step uses all rows. Bracket b starts b steps before it, with new candidates.
+        """
         random = check_random_state(self.random_state)
         factor = self.aggressiveness
         splits = [
@@ -432,7 +437,7 @@ class HyperbandSearchCV(_SearchParameters, _SearchMixin, BaseSearchCV):
         ]
         n_rows = min(len(train) for train, _ in splits)
         min_train_rows = min(n_rows, _MIN_SAMPLES)
-        last_step = math.floor(math.log(self.max_iter, factor) + 1e-9)
+        last_step = math.floor(math.log(self.max_iter, factor) + 1e-9)  # log(243, 3) is 4.999...
         metric = self.refit if isinstance(self.refit, str) else "score"
 
         for bracket in range(last_step, -1, -1):
@@ -447,6 +452,7 @@ class HyperbandSearchCV(_SearchParameters, _SearchMixin, BaseSearchCV):
                 more_results = {name: [value] * n_candidates for name, value in step_info.items()}
                 all_results = evaluate_candidates(candidates, cv, more_results)
 
+                # The results cover the whole search so far, and end with those of this step.
                 scores = all_results[f"mean_test_{metric}"][-n_candidates:]
                 best_first = np.argsort(-scores, kind="stable")
                 n_kept = math.ceil(n_candidates / factor)
@@ -562,6 +568,7 @@ def _predict_lazy_folds(
     """Fit a model on each training set; return the test predictions in the order of X's rows."""
     if current_driver() is not None:
         options["n_jobs"] = 1  # joblib's threads would not see the driver's client
+    # `cross_validate` only fits the models. It must use threads, which share the cached data.
     with parallel_config(require="sharedmem"):
         results = sklearn.model_selection.cross_validate(
             estimator,
@@ -586,7 +593,8 @@ def _predict_lazy_folds(
             columns = np.searchsorted(classes, fitted.classes_)
             part = pad_missing_classes(columns, part, len(classes), method)
         parts.append(part)
-    return stack_rows(parts)[np.argsort(np.concatenate(test_sets))]
+    original_order = np.argsort(np.concatenate(test_sets))
+    return stack_rows(parts)[original_order]
 
 
 def _skip_scoring(*_: object) -> float:

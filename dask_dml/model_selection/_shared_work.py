@@ -109,6 +109,8 @@ def fit_together(fits: Sequence[CandidateFit]) -> list[dict[str, Any]] | None:
             error_score=options["error_score"],
         )
 
+    # A metric can come from sums over the rows only if it weights them as the fit does. Otherwise
+    # `score` is called.
     are_weighted_alike = weights.is_score_weighted == weights.is_fit_weighted
     summed_metric = _summed_metric(options["scorer"]) if are_weighted_alike else None
     models = [fit.build_steps(fit.parameters).last for fit in candidates.values()]
@@ -147,7 +149,11 @@ def fit_together(fits: Sequence[CandidateFit]) -> list[dict[str, Any]] | None:
 
 
 def _can_transform_all_folds(steps: CandidateSteps) -> bool:
-    """Whether there is at most a scaler, whose shift the model's intercept can absorb."""
+    """Whether one transformed X can serve all folds.
+
+    It can without transformers, or with a lone `StandardScaler` if the model has an intercept,
+    which absorbs the differences between the folds' means.
+    """
     if not steps.transformers:
         return True
     (_, first), *others = steps.transformers
@@ -222,6 +228,8 @@ def transform_once(fits: Sequence[CandidateFit], stack: ExitStack) -> Sequence[L
         return None
 
     train, test = first.split
+    # Training scores need the training rows a second time, since `transform` may give other
+    # features than `fit_transform`.
     scored_sets = [test, train] if first.options["return_train_score"] else [test]
     try:
         features = [safe_indexing(first.X, rows) for rows in (train, *scored_sets)]
@@ -253,6 +261,7 @@ def transform_once(fits: Sequence[CandidateFit], stack: ExitStack) -> Sequence[L
 def _can_share_features(fit: CandidateFit, steps: CandidateSteps) -> bool:
     """Whether fitting the last step on cached features saves work, and gives the same result."""
     transformers, last = steps
+    # Even without transformers, linear models gain by being fitted jointly.
     saves_work = bool(transformers or get_penalty_parameters(last))
     if not saves_work or not all(_is_row_wise(step) for _, step in transformers):
         return False
@@ -295,10 +304,10 @@ def on_one_matrix(fits: Mapping[Key, LastStepFit]) -> dict[Key, CandidateFit]:
 def _select_target_and_metadata(
     fit: LastStepFit, rows: NDArray[np.intp]
 ) -> tuple[Any, dict[str, Any]]:
-    """Load some rows of the target, and of the options "fit_params" and "score_params".
+    """Return the given rows of y, and of the arrays in "fit_params" and "score_params".
 
-    An array that both options have stays one array, since `fit_together` tells by identity whether
-    the fit and the scorer have the same weights.
+    Each distinct array is indexed only once. If the fit and the scorer share their weights, they
+    thus still share one object afterwards, which `fit_together` checks with ``is``.
     """
     metadata = {option: fit.options[option] or {} for option in ("fit_params", "score_params")}
     by_id = {str(id(value)): value for params in metadata.values() for value in params.values()}
@@ -314,7 +323,7 @@ def _stack_features(parts: Sequence[Any]) -> Any:
     """Concatenate the rows of several inputs of the same kind, lazily if they are lazy."""
     opened = [open_rows(part) for part in parts]
     first = opened[0]
-    if isinstance(first.X, DatasetRows):  # It may have a target and weights.
+    if isinstance(first.X, DatasetRows):  # Stay a dataset, to keep its target and weights.
         return select_rows(first.X.dataset, np.concatenate([part.X.rows for part in opened]))
     blocks = [part.features() for part in opened]
     return da.concatenate(with_known_chunks(*blocks)) if first.is_lazy else stack_rows(blocks)
@@ -341,5 +350,6 @@ def _summed_metric(scorer: object) -> str | None:
     """
     if is_passthrough_scorer(scorer):
         return "score"
+    # Scorers do not know their names, and cannot be compared with ==.
     names_by_repr = {repr(get_scorer(name)): name for name in SUMMED_SCORES if name != "score"}
     return names_by_repr.get(repr(scorer))

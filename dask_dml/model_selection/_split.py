@@ -164,14 +164,15 @@ def _split_by_row_numbers(
     # To keep lazy rows in their chunks, the selected indices are grouped by the chunks of the first
     # lazy input. All inputs use this order, so their rows stay aligned.
     lazy_chunks = (chunks for chunks in chunks_by_input if chunks is not None)
-    chunk_ends = np.cumsum(next(lazy_chunks, [n_rows]))
+    first_lazy_chunks = next(lazy_chunks, [n_rows])  # Data in memory counts as one chunk.
+    chunk_ends = np.cumsum(first_lazy_chunks)
     selections = [_group_by_chunk(rows, chunk_ends) for rows in train_and_test]
     results = []
     for original, array, chunks in zip(originals, opened, chunks_by_input, strict=True):
         for rows, n_taken_by_chunk in selections:
             if is_dask_frame(array):
-                # Dask would align frames by their divisions, which may differ between sources.
                 part = take_partitions(array, chunks or (), rows, n_taken_by_chunk)
+                # Dask would align frames by their divisions, which may differ between sources.
                 part = part.clear_divisions()
             else:
                 part = _take(original, array, rows)
@@ -180,6 +181,7 @@ def _split_by_row_numbers(
 
 
 def _check_one_rule(names: Iterable[str], shuffle: bool) -> None:
+    """Allow only one of shuffle=False and the arguments in ``names``, such as "stratify"."""
     given = [f"{name}=..." for name in names]
     if not shuffle:
         given.insert(0, "shuffle=False")
@@ -242,7 +244,10 @@ def _are_partitioned_alike(given: Sequence[Any]) -> bool:
 
 
 def _freeze_together(arrays: Sequence[Any]) -> list[Any]:
-    """Freeze the dask frames among the arrays; those that share a source keep sharing it."""
+    """Stop Dask's optimizer from repartitioning the dask frames among the arrays.
+
+    They are frozen in one call, so that frames from the same source still share it.
+    """
     frames = [array for array in arrays if is_dask_frame(array)]
     frozen = iter(freeze_frames(*frames) if frames else ())
     return [next(frozen) if is_dask_frame(array) else array for array in arrays]
@@ -300,8 +305,10 @@ def _get_column(first: Any, column: Any, argument: str) -> Any:
         return unwrap_array(column, argument)
     if column in getattr(first, "columns", ()):
         return first[column]
-    names = getattr(first, "columns", [getattr(first, "target", None)])
-    if list(names) == [column]:  # the name refers to the target of a dataset
+    # A dataset has no `columns`. Only its target can be selected by name.
+    target_name = getattr(first, "target", None)
+    names = getattr(first, "columns", [target_name])
+    if list(names) == [column]:
         return first.y
     raise DataError(
         f"train_test_split({argument}={column!r}): there is no such column in the first input; it "
@@ -326,7 +333,7 @@ def _to_sortable(column: pd.Series[Any]) -> tuple[SortKey, NDArray[Any]]:
 
     Raises DataError unless every value that is present can be converted.
     """
-    unparsed = column.dropna()
+    unparsed = column.dropna()  # All values count as unparsed until a sort key reads them.
     if unparsed.empty:
         raise DataError(f"train_test_split(time={column.name!r}): all values are missing")
     sort_key = infer_sort_key(column)
@@ -386,6 +393,8 @@ def _split_frames(
 
     Each row is assigned a value: its position, its time, a hash of its group or a random number.
     One threshold on that value selects the training rows, and a second one the test rows.
+
+    ``key`` is the column of labels, groups or times, if the ``rule`` needs one.
     """
     from dask_dml._compat.dask import count_partitions, have_same_rows, per_partition
 
@@ -393,13 +402,15 @@ def _split_frames(
     is_aligned = have_same_rows(frames_and_key)
     frames_and_key = freeze_frames(*frames_and_key)
     test_fraction, train_fraction = fractions
-    # These defaults are for the random rules, whose `starts` only seed each partition's generator.
+    # These defaults are for the rules "random" and "stratify". Each row draws a number in [0, 1):
+    # the highest go to the training set, and the lowest to the test set. In place of its first
+    # row's position, each partition gets its number in `starts`, as a seed.
     to_values: SortKey | None = None
     thresholds: Any = 1.0 - train_fraction, test_fraction
     starts: Any = range(count_partitions(frames_and_key[0]))
     if rule == "position":
         *starts, n_rows = accumulate(count_rows(frames_and_key[-1]), initial=0)
-        n_test = math.ceil(round(test_fraction * n_rows, 6))
+        n_test = math.ceil(round(test_fraction * n_rows, 6))  # 0.07 * 100 is slightly above 7.
         uses_all_rows = test_fraction + train_fraction > 1.0 - 1e-6
         n_train = n_rows - n_test if uses_all_rows else math.floor(train_fraction * n_rows)
         thresholds = n_train, n_train + n_test
@@ -457,7 +468,8 @@ def _compute_thresholds(
         )
     cumulative_counts = np.cumsum(counts)
     test, train = fractions
-    wanted_counts = np.round(np.array([min(train, 1.0), 1.0 - test]) * cumulative_counts[-1], 6)
+    fractions_below = np.array([min(train, 1.0), 1.0 - test])  # for low and for high
+    wanted_counts = np.round(fractions_below * cumulative_counts[-1], 6)
     # The largest value is no candidate, because it would leave the test set empty.
     distances = np.abs(cumulative_counts[:-1, None] - wanted_counts)
     thresholds: NDArray[Any] = distinct[distances.argmin(axis=0)]
@@ -483,6 +495,9 @@ class _PartitionSplit:
 
         For a split by position, ``start`` is the index of the partition's first row in the whole
         frame. Otherwise it is the partition number, and only seeds the random generator.
+
+        ``companions`` are the matching partitions of other inputs. The last is the column of
+        labels, groups or times, if the rule needs one.
         """
         if any(len(other) != len(part) for other in companions):
             raise DataError(
@@ -495,8 +510,8 @@ class _PartitionSplit:
         if self.rule == "position":
             values: Any = start + np.arange(len(part))
             is_training = values < train_limit
-            is_taken = ~is_training & (values < test_limit) if is_test else is_training
-        elif self.to_values is not None:
+            is_taken = (~is_training & (values < test_limit)) if is_test else is_training
+        elif self.to_values is not None:  # by time or by groups
             values = self.to_values(companions[-1])
             # The negated comparison puts rows with a missing time in the training set.
             is_taken = values > test_limit if is_test else ~(values > train_limit)
