@@ -31,7 +31,8 @@ class Criterion:
     def from_argument(cls, criterion: Any, classes: NDArray[Any] | None) -> Criterion:
         """Wrap an estimator's ``criterion``: a loss module, its class, a function or None."""
         if isinstance(criterion, SavedFunction):
-            criterion()  # Raises an error that says how to load the model.
+            # This placeholder in a loaded model raises an error that says how to get the function.
+            criterion()
         try:
             function = criterion() if isinstance(criterion, type) else criterion
         except TypeError as error:

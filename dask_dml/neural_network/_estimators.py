@@ -232,6 +232,7 @@ class _TorchEstimator(RunParameters, Estimator):
             single_threaded(),
             self._open_run(
                 rows,
+                # Small data is trained on in this process, unless the network is costly.
                 may_fetch=lambda source: not self._is_costly(source, get_initial(source)),
                 plan_shuffle=lambda source: self._plan_shuffle(source, get_initial(source), seed),
             ) as run,
@@ -281,12 +282,12 @@ class _TorchEstimator(RunParameters, Estimator):
         """Return the message of a `ConvergenceWarning` or "". Raises if the fit has failed."""
         if not math.isfinite(loss):
             raise make_divergence_error(state.n_iter)
-        initial = solver.descent.query.state.ravel()
+        start = solver.descent.query.state.ravel()
 
         def measure_all(points: Iterable[Array]) -> Array:
             return np.array([measure_loss(point) for point in points])
 
-        if loss < 0.0 and falls_without_end(measure_all, initial, state.vector - initial):
+        if loss < 0.0 and falls_without_end(measure_all, start, state.vector - start):
             raise IncompatibleError(
                 f"criterion has no lower bound: it is {loss:.4g}, and keeps falling in the "
                 "direction that training took. Check its sign"
@@ -296,7 +297,8 @@ class _TorchEstimator(RunParameters, Estimator):
             return f"{change}: lower learning_rate, or standardize X and y"
         last_rate = solver.get_learning_rate(state)
         if last_rate < _DECAYED_FRACTION * self.learning_rate:
-            further_loss = measure_loss(extrapolate(initial, state.vector))
+            # Has the scheduler ended training too soon? Try a point further in the same direction.
+            further_loss = measure_loss(extrapolate(start, state.vector))
             if has_barely_begun(first_loss, loss, further_loss, tol=MAX_EXCESS * abs(loss)):
                 return (
                     f"{change} and is still falling steeply, but lr_scheduler has reduced the rate "
@@ -313,9 +315,10 @@ class _TorchEstimator(RunParameters, Estimator):
         if self._is_warm:
             check_sample_shape(self, form)
             self._open_rows(rows.X)  # compares the names of the features
+        # float32 holds 8-bit and 16-bit integers exactly, in half the memory of float64.
         is_array = isinstance(rows.X, np.ndarray)
         if is_array and rows.X.dtype.itemsize <= 2 and _holds_integers(rows.X):
-            rows = replace(rows, X=rows.X.astype(np.float32))  # half the memory of the default
+            rows = replace(rows, X=rows.X.astype(np.float32))
         return rows, form
 
     def _build_initial(
@@ -343,6 +346,7 @@ class _TorchEstimator(RunParameters, Estimator):
     def _plan_shuffle(
         self, source: Source, initial: _InitialModule, seed: int
     ) -> ShufflePlan | None:
+        """Plan how to shuffle the rows into new blocks, or return None to keep the blocks."""
         if not self.shuffle:
             return None
         n_rows = sum(source.row_chunks)
@@ -358,7 +362,10 @@ class _TorchEstimator(RunParameters, Estimator):
         )
 
     def _count_replicas(self, n_rows: int) -> int:
-        """Return `max_replicas`, or by default as many replicas as each get enough steps."""
+        """Return how many copies of the network train in parallel.
+
+        The default is the largest of 2, 4 and `USUAL_BLOCKS` that leaves each copy enough steps.
+        """
         if self.max_replicas is not None:
             return int(self.max_replicas)
         n_steps = self.epochs * n_rows / self.batch_size
@@ -398,7 +405,8 @@ class _TorchEstimator(RunParameters, Estimator):
             validation_fraction=float(self.validation_fraction) if holds_out else 0.0,
         )
         schedule = adapt_to_blocks(run, summary, schedule)
-        # Blocks that differ keep all replicas, since in turn they would undo each other's work.
+        # With fewer replicas, more blocks take turns. We allow that only if the blocks are alike,
+        # since they would otherwise undo each other's work.
         if schedule.are_blocks_alike:
             n_replicas = self._count_replicas(summary.n_rows)
             n_blocks = int(np.count_nonzero(summary.row_chunks))
@@ -431,9 +439,11 @@ class _TorchEstimator(RunParameters, Estimator):
             embeddings=tuple((span, len(table)) for table, span in replica.locate_embeddings()),
             decay=decay_interval if self.lr_scheduler is None else None,
         )
-        # R replicas should move R times as far as one. Their learning rate gives the square root of
-        # that, and momentum the rest. Buffers, such as running means, are just averaged.
-        needed_momentum = 1.0 - 1.0 / math.sqrt(len(schedule.groups[0]))
+        # The average of R replicas should move R times as far as one. A higher learning rate gives
+        # a factor of sqrt(R), and momentum m gives another of 1 / (1 - m). Buffers, such as running
+        # means, come last in the vector and get no momentum.
+        n_replicas = len(schedule.groups[0])
+        needed_momentum = 1.0 - 1.0 / math.sqrt(n_replicas)
         momentum = np.zeros_like(vector)
         momentum[: replica.n_parameters] = min(needed_momentum, _MAX_OUTER_MOMENTUM)
         eta = float(self.learning_rate)
@@ -457,20 +467,20 @@ class _TorchEstimator(RunParameters, Estimator):
             yield run
             return
         source = self._open_validation_set(X, y, training, recipe)
-        with closing(LocalExecutor(source)) as executor:
+        with closing(LocalExecutor(source)) as validation_executor:
             query = DataSummaryQuery(self._target_kind, source.feature_names)
             try:
-                validation = executor.run_round(query).total
+                validation_summary = validation_executor.run_round(query).total
             except DataError as error:
                 raise DataError(f"in X_val or y_val: {error}") from error
             if recipe.criterion.classes is not None:
-                recipe.criterion.check_labels(validation.classes, "y_val", known_from="y")
-            elif len(validation.split_targets()) != len(summary.split_targets()):
+                recipe.criterion.check_labels(validation_summary.classes, "y_val", known_from="y")
+            elif len(validation_summary.split_targets()) != len(summary.split_targets()):
                 raise DataError(
-                    f"y_val has {len(validation.split_targets())} columns, but y has "
+                    f"y_val has {len(validation_summary.split_targets())} columns, but y has "
                     f"{len(summary.split_targets())}: pass the same targets"
                 )
-            yield replace(run, executor=WithValidationSet(run.executor, executor))
+            yield replace(run, executor=WithValidationSet(run.executor, validation_executor))
 
     def _open_validation_set(self, X: Any, y: Any, training: Rows, recipe: Recipe) -> Source:
         """Open X_val and y_val, and check that they have the columns of the training set."""
@@ -535,6 +545,7 @@ class _TorchEstimator(RunParameters, Estimator):
         if self.validation_fraction >= 1.0:
             raise wrong_argument(self, "validation_fraction", "a number between 0 and 1")
         if self.lr_scheduler is not None:
+            # A trial run reports a faulty scheduler before any data is read.
             replay_scheduler(self.lr_scheduler, self.learning_rate, losses=(), epochs=self.epochs)
 
     def _state(self) -> dict[str, Any]:
@@ -547,7 +558,7 @@ class _TorchEstimator(RunParameters, Estimator):
         }
 
     def _restore(self, state: dict[str, Any]) -> None:
-        super()._restore({"loss": math.nan} | state)  # Earlier versions did not measure it.
+        super()._restore({"loss": math.nan} | state)  # Earlier versions did not save the loss.
         self.sample_shape_ = tuple(state["sample_shape"])
         self._target_shape = tuple(state["target_shape"])
         require(np.prod(self.sample_shape_) == self.n_features_in_, "sample_shape")
@@ -698,7 +709,7 @@ class TorchRegressor(RegressorMixin, _TorchEstimator):
 
     def _make_criterion(self, probed: Probe, summary: DataSummary) -> Criterion:
         n_outputs = probed.n_outputs
-        n_targets = max(len(summary.targets), 1)
+        n_targets = len(summary.targets) or 1  # `targets` is empty if y is 1-D.
         if n_outputs != n_targets:
             raise IncompatibleError(
                 f"the module returns {n_outputs} outputs for each sample, but y has {n_targets} "

@@ -134,7 +134,8 @@ class Network:
         whether X has an integer dtype. The trial also initializes any lazy layers.
         """
         _check_tensors(module)
-        # Ids may come as floats, for example from a table that has other numbers too.
+        # This guess only decides what is tried first. Ids may also come as floats, for example from
+        # a table that has other numbers too.
         expects_ids = has_integers and bool(list_embeddings(module))
         errors = []
         for takes_ids, example_value in product((expects_ids, not expects_ids), (1, 0)):

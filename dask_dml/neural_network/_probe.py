@@ -45,9 +45,11 @@ def probe(network: Network, module: Module) -> Probe:
         if not (isinstance(output, torch.Tensor) and isinstance(weight, torch.Tensor)):
             return
         if weight.ndim > 1:
-            n_positions = output.numel() / len(weight) / EXAMPLE_ROWS
+            n_output_channels = len(weight)
+            n_positions = output.numel() / n_output_channels / EXAMPLE_ROWS
             positions_by_layer[layer] = positions_by_layer.get(layer, 0.0) + n_positions
 
+    # Embeddings only look rows up, so their weights cost no arithmetic.
     layers = set(module.modules()).difference(list_embeddings(module))
     with single_threaded() as torch, seeded(torch, 0), torch.enable_grad():
         hookable = [layer for layer in layers if not isinstance(layer, torch.jit.ScriptModule)]

@@ -129,7 +129,8 @@ class Replica:
 def _may_change(buffer: Tensor) -> bool:
     """Whether a buffer may be a running statistic or a counter, unlike a mask or an index."""
     if buffer.is_floating_point():
-        return bool(buffer.isfinite().all())
+        return bool(buffer.isfinite().all())  # An attention mask contains -inf.
+    # A counter, such as batch normalization's `num_batches_tracked`, is one int64.
     return bool(buffer.ndim == 0 and buffer.dtype == import_torch().int64)
 
 
@@ -178,9 +179,10 @@ class AddRecipeSlot(Step):
 
 
 def _recall_recipe(block: Block, sent: Recipe | None) -> Recipe:
-    """Return the recipe that a block has kept, or else keep the one that the query has sent.
+    """Return the recipe for the network, which a block keeps so that it is sent only once.
 
-    If there is neither, `StaleBlockError` asks for the query again, with its recipe.
+    ``sent`` is the query's recipe, if it has one. If the block has none either, `StaleBlockError`
+    asks for the query again, with its recipe.
     """
     slot: _RecipeSlot = block.kept.get(AddRecipeSlot.name, _RecipeSlot())
     if slot.recipe is None:
@@ -214,7 +216,11 @@ class TrainReplica(LocalSteps):
         return replace(self, recipe=None)
 
     def __call__(self, block: Block) -> StepSums:
-        """Train on a block; return the change and the mean loss, weighted by the block's size."""
+        """Train on a block; return the change and the mean loss, weighted by the block's size.
+
+        The change of the parameters is followed by a mask of the embedding rows that the block has
+        used, so that `average` can average each row over only the blocks that used it.
+        """
         recipe = _recall_recipe(block, self.recipe)
         n_block_rows = len(block.y)
         rows = self.schedule.select_rows(block.number, n_block_rows, self.part)
@@ -223,7 +229,8 @@ class TrainReplica(LocalSteps):
             size = len(initial_vector) + sum(n_ids for _, n_ids in self.embeddings)
             return StepSums(n_block_rows, np.zeros(size, initial_vector.dtype), np.zeros(1))
         replica = recipe.make_replica(initial_vector)
-        n_batches = min(math.ceil(len(rows) / self.schedule.batch_size), len(rows) // 2)
+        max_batches = len(rows) // 2  # so that each has at least two rows
+        n_batches = min(math.ceil(len(rows) / self.schedule.batch_size), max_batches)
         batches = np.array_split(rows, n_batches)
         with single_threaded() as torch, torch.enable_grad():
             optimizer = torch.optim.AdamW(
@@ -273,19 +280,22 @@ class TrainReplica(LocalSteps):
     def _compute_rates(self, n_steps: int, n_rows: int) -> Array:
         """Return each step's learning rate in a block of ``n_rows``, with warm-up and decay."""
         # Averaging removes noise as a larger batch would, so Adam's square-root scaling applies.
-        peak = self.eta * math.sqrt(len(self.schedule.groups[self.part.group]))
+        n_replicas = len(self.schedule.groups[self.part.group])
+        peak = self.eta * math.sqrt(n_replicas)
         peak *= self.schedule.compute_rate_factor(n_rows, self.part)
-        rates = peak * np.minimum(np.arange(1, n_steps + 1) / _WARM_UP_STEPS, 1.0)
+        warm_up_factors = np.minimum(np.arange(1, n_steps + 1) / _WARM_UP_STEPS, 1.0)
+        rates = peak * warm_up_factors
         if self.decay is None:
             return rates
         steps = np.linspace(self.start, self.stop, n_steps, endpoint=False)
+        # The rate falls linearly to zero between the two step numbers in `decay`.
         return np.asarray(rates * np.interp(steps, self.decay, (1.0, 0.0)))
 
     def average(self, sums: StepSums) -> Array:
-        """Return the vector plus the blocks' average change.
+        """Return the parameters plus the blocks' average change, weighted by their sizes.
 
-        An embedding's row is averaged over only the blocks that used it. For this, the summed
-        changes are followed by the total size of those blocks, for each row of each embedding.
+        An id's embedding is averaged over only the blocks that used the id. In ``sums.state``, the
+        summed changes are followed by each id's *usage*: the total size of those blocks.
         """
         vector_size = self.state.size
         change = sums.state[:vector_size] / sums.n_rows

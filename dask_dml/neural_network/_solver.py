@@ -62,9 +62,8 @@ class NetworkSolver(Solver[NetworkState]):
         if self.lr_scheduler is None:
             return first_rate
         losses = state.validation_losses or state.descent.progress.objectives.tolist()
-        return replay_scheduler(
-            self.lr_scheduler, first_rate, losses[: self._epochs - 1], self._epochs
-        )
+        max_steps = self._epochs - 1  # Once training is over, we report the last epoch's rate.
+        return replay_scheduler(self.lr_scheduler, first_rate, losses[:max_steps], self._epochs)
 
     def tell(
         self, state: NetworkState, query: Any, answer: StepSums | WeightedLoss
@@ -99,21 +98,23 @@ class NetworkSolver(Solver[NetworkState]):
         )
 
     def _record_validation(self, state: NetworkState, loss: float) -> NetworkState:
+        """Record an epoch's validation loss, and stop if it has not improved for too long."""
         if not math.isfinite(loss):
             raise FitError(
                 f"the validation loss is {loss} after epoch {state.n_iter}: give the validation "
                 "rows a positive weight, lower learning_rate, or scale X and y"
             )
         losses = (*state.validation_losses, loss)
-        n_stalled = len(losses) - 1 - int(np.argmin(losses))  # epochs since the best one
+        best_epoch = int(np.argmin(losses)) + 1
+        epochs_since_best = len(losses) - best_epoch
         uses_early_stopping = self.patience < math.inf
-        keeps_parameters = uses_early_stopping and n_stalled == 0
+        keeps_parameters = uses_early_stopping and epochs_since_best == 0
         return replace(
             state,
             validation_loss=loss,
             validation_losses=losses,
             best_parameters=state.descent.parameters if keeps_parameters else state.best_parameters,
-            reason=CONVERGED if n_stalled >= self.patience else "",
+            reason=CONVERGED if epochs_since_best >= self.patience else "",
         )
 
 

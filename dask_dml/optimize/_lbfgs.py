@@ -54,9 +54,11 @@ class LBFGSSolver(Solver[LBFGSState]):
         # The trial point is accepted, and the next line search starts from it.
         search = search.accept_pair(evaluation, search.step * search.direction)
         search = search.start_line(_compute_direction(search))
+        # The tolerance is relative to `size`, the magnitude of the objective.
         is_below_tol = search.predicted_decrease <= self.tol * search.size
         n_below_tol = state.n_below_tol + 1 if is_below_tol else 0
-        is_done = n_below_tol >= _STEPS_BELOW_TOL or search.n_idle > PATIENCE or search.slope == 0.0
+        cannot_improve = search.n_idle > PATIENCE or search.slope == 0.0
+        is_done = n_below_tol >= _STEPS_BELOW_TOL or cannot_improve
         reason = check_convergence(n_iter=search.n_iter, max_iter=self.max_iter, is_exact=is_done)
         return LBFGSState(
             search=search,
@@ -73,7 +75,7 @@ class LBFGSSolver(Solver[LBFGSState]):
         """
         value, gradient = self.objective.complete(search.trial, sums)
         numbers = np.append(gradient, value)
-        if not search.is_evaluated:
+        if not search.is_evaluated:  # This is the fit's first evaluation.
             check_finite_at_start(numbers)
         if not np.isfinite(numbers).all():
             value = np.inf
@@ -96,6 +98,7 @@ def _compute_direction(search: WolfeState) -> Array:
 
 def _is_within_float32_rounding(search: WolfeState) -> bool:
     """Whether a line search may have stalled only because the loss is computed in float32."""
-    is_decrease_tiny = -search.slope <= 1e-6 * search.size
-    is_perfect_fit = search.size <= 1e-10 * abs(search.initial)
+    loss_magnitude = search.size
+    is_decrease_tiny = -search.slope <= 1e-6 * loss_magnitude
+    is_perfect_fit = loss_magnitude <= 1e-10 * abs(search.initial)
     return is_decrease_tiny or is_perfect_fit

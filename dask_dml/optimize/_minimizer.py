@@ -199,6 +199,7 @@ class Minimizer(RunParameters, Estimator):
 
             tol = self._tol
             if self.learning_rate is None and _is_badly_scaled(summary.total):
+                # The solver works on theta / scales, whose entries have more similar effects.
                 scales = run.run_query(GradientScales(objective, flat_start, inspected_block))
                 objective = replace(objective, scales=scales)
                 flat_start = flat_start / scales
@@ -312,9 +313,11 @@ class Minimizer(RunParameters, Estimator):
         block = _choose_inspected_block(run)
         over_short = run.run_query(Curvature(objective, start, block, batch_size, step=_SHORT_STEP))
         over_long = run.run_query(Curvature(objective, start, block, batch_size, step=_LONG_STEP))
+        # Users turn `check_loss` off for a loss with kinks, which would fail the gradient check.
         may_have_kinks = over_short > _KINK_RATIO * over_long or not self.check_loss
         curvature = over_long if may_have_kinks else over_short
-        return float(np.fmin(0.5 / (curvature or 1.0), _MAX_LEARNING_RATE))
+        eta = 0.5 / curvature if curvature != 0.0 else 0.5
+        return float(np.fmin(eta, _MAX_LEARNING_RATE))  # NaN gives the limit too.
 
     def _check_loss_takes_weights(self) -> None:
         try:

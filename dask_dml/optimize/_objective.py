@@ -131,6 +131,7 @@ class Evaluate(Query[Array]):
     is_aggregate = True
 
     def __call__(self, block: Block) -> Array:
+        """Return a row for each point, with the block's gradient followed by its loss."""
         if not len(block.y):
             return np.zeros((len(self.points), len(self.points[0]) + 1))
         with single_threaded_blas():
@@ -155,6 +156,7 @@ class WholeObjective:
         return np.array([value for value, _ in map(self.objective.complete, points, sums)])
 
     def list_directions(self, point: Array, gradient: Array) -> list[Array]:
+        """Return the gradient and, for few enough parameters, a rough Newton direction."""
         if len(point) > MAX_WHITENED:
             return [gradient]
         moments = self.run_query(GradientMoments(self.objective, point, self.inspected_block))
@@ -181,7 +183,7 @@ class MiniBatchSteps(LocalSteps):
         n_batches = math.ceil(len(rows) / self.schedule.batch_size)
         batches = np.array_split(rows, n_batches) if n_batches else []
         eta = self.eta * self.schedule.compute_rate_factor(n_rows, self.part)
-        theta = self.state[0, 0]
+        theta = self.state[0, 0]  # The state has the shape (1, 1, n_parameters).
         mean_loss = 0.0
         with single_threaded_blas(), np.errstate(all="ignore"):
             for batch in batches:
@@ -233,6 +235,7 @@ class GradientScales(Inspect):
     is_aggregate = True
 
     def examine(self, block: Block, rows: NDArray[np.intp], rng: np.random.Generator) -> Array:
+        """Return 1 / the size of each parameter's derivative; the median size replaces a 0."""
         squares = sum(gradient**2 for gradient in self._list_group_gradients(block, rows))
         sizes = np.sqrt(np.asarray(squares) / len(rows))
         typical = np.median(sizes[sizes > 0.0]) if sizes.any() else 1.0
@@ -245,6 +248,7 @@ class GradientMoments(Inspect):
     is_aggregate = True
 
     def examine(self, block: Block, rows: NDArray[np.intp], rng: np.random.Generator) -> Array:
+        """Sum the outer products of the gradients of small groups of rows."""
         gradients = np.array(self._list_group_gradients(block, rows))
         with np.errstate(all="ignore"):
             return np.asarray(gradients.T @ gradients)
@@ -260,13 +264,17 @@ class Curvature(Inspect):
     is_aggregate = True
 
     def examine(self, block: Block, rows: NDArray[np.intp], rng: np.random.Generator) -> float:
-        """Run the power iteration, with differences of gradients as products with the Hessian."""
+        """Estimate the Hessian's largest eigenvalue by power iteration.
+
+        The change of the gradient over a small step stands in for the product with the Hessian.
+        """
         rows = rows[: self.batch_size]
         direction = rng.normal(size=len(self.theta))
         _, gradient = self.objective.estimate(self.theta, block, rows)
         for _ in range(_POWER_ITERATIONS):
-            theta = self.theta + self.step * direction / (np.linalg.norm(direction) or 1.0)
-            _, moved_gradient = self.objective.estimate(theta, block, rows)
+            length = np.linalg.norm(direction) or 1.0
+            moved_theta = self.theta + self.step * direction / length
+            _, moved_gradient = self.objective.estimate(moved_theta, block, rows)
             direction = (moved_gradient - gradient) / self.step
         return float(np.linalg.norm(direction))
 
@@ -314,9 +322,10 @@ class CheckLoss(Inspect):
 
     def _check_sum(self, theta: Array, block: Block, rows: NDArray[np.intp]) -> None:
         """Raise an error unless the losses and gradients of groups of rows add up to the whole."""
-        n_groups = min(max(len(rows) // MIN_GROUP_ROWS, 1), _CHECKED_GROUPS)
+        max_groups = max(len(rows) // MIN_GROUP_ROWS, 1)
+        n_groups = min(_CHECKED_GROUPS, max_groups)
         groups = np.array_split(rows, n_groups)
-        whole = self._sum_as_vector(theta, block, rows)
+        whole = self._sum_as_vector(theta, block, rows)  # the loss, and then its gradient
         parts = [self._sum_as_vector(theta, block, group) for group in groups]
         if np.isfinite([whole, *parts]).all() and not _adds_up(parts, whole):
             raise _invalid(
@@ -331,7 +340,7 @@ class CheckLoss(Inspect):
         if block.sample_weight is None:
             return
         doubled = block._replace(sample_weight=2.0 * block.sample_weight)
-        once = self._sum_as_vector(self.theta, block, rows)
+        once = self._sum_as_vector(self.theta, block, rows)  # the loss, and then its gradient
         twice = self._sum_as_vector(self.theta, doubled, rows)
         if not _adds_up([once, once], twice):
             raise _invalid(
@@ -341,10 +350,14 @@ class CheckLoss(Inspect):
 
 
 def check_penalty(objective: CustomObjective, theta: Array, is_smooth: bool) -> None:
-    """Raise an `IncompatibleError` if the penalty function is faulty; see `CheckLoss`."""
+    """Raise an `IncompatibleError` unless the penalty and its gradient are finite at ``theta``.
+
+    If ``is_smooth``, the gradient must also agree with finite differences.
+    """
     if objective.penalty is None:
         return
-    penalty = replace(objective, total_weight=1.0).compute_penalty  # as the user returns it
+    # `compute_penalty` divides by the total weight, but messages should show the user's values.
+    penalty = replace(objective, total_weight=1.0).compute_penalty
     value, gradient = penalty(theta)
     if not np.isfinite(np.append(value, gradient)).all():
         raise _invalid("or its gradient is NaN or infinite at start: choose another", "penalty")
@@ -370,7 +383,10 @@ def _check_gradient(
     start: Array,
     rng: np.random.Generator,
 ) -> None:
-    """Raise an `IncompatibleError` if a derivative differs from all its finite differences."""
+    """Compare some entries of the gradient with finite differences of several step sizes.
+
+    Raises `IncompatibleError` if no step size confirms an entry. ``name`` is "loss" or "penalty".
+    """
     # Terms that are missing from a gradient often vanish at a start such as zero.
     for theta in (start, _move_away(start, 0.01, rng)):
         value, gradient = function(theta)
