@@ -406,7 +406,7 @@ class ALS(RunParameters, Estimator):
         )
 
     def _index_users(self) -> _Users:
-        """Return the users, which are indexed once, and again if their arrays are replaced."""
+        """Return the lookup of users by id, which is cached until a fitted array is replaced."""
         arrays = (self.user_ids_, self.user_factors_, self.user_biases_)
         cache: _UserCache | None = vars(self).get("_user_cache")
         if cache is None or any(map(is_not, cache.arrays, arrays)):
@@ -456,9 +456,10 @@ class _Users:
     @classmethod
     def of(cls, ids: NDArray[Any], factors: NDArray[Any], biases: NDArray[Any]) -> Self:
         index = _as_index(ids)
-        # pandas fills the hash table in the first lookup, which is not safe among threads.
+        # pandas builds its hash table in the first lookup, which is not thread-safe. Do it now.
         index.get_indexer(index[:1])
-        return cls(index, factors, biases, np.column_stack([factors, biases]).mean(axis=0))
+        average_user = np.column_stack([factors, biases]).mean(axis=0)
+        return cls(index, factors, biases, average_user)
 
     def get_vectors(self, ids: pd.Series[Any]) -> NDArray[np.float32]:
         """Return a row of factors and bias for each id. An unknown one gets the average."""
@@ -528,9 +529,10 @@ class _Scorer:
         ``frame``.
         """
         n_items = len(self.items if self.allowed is None else self.allowed)
+        # A task is limited both in the scores that it computes and in the rows that it returns.
         parts_per_user = max(n_items / _PARTITION_SCORES, min(k, n_items) / _PARTITION_ROWS)
         n_needed = math.ceil(len(users) * parts_per_user)
-        n_parts = max(min(n_needed, _MAX_PARTS, len(users)), 1)
+        n_parts = min(n_needed, _MAX_PARTS, len(users)) if n_needed > 0 else 1
         edges = [part * len(users) // n_parts for part in range(n_parts + 1)]
         encode = partial(schema.encode, users=users, items=self.items)
         return edges, schema.shuffle(frame, encode, edges, len(self.items))
@@ -538,9 +540,9 @@ class _Scorer:
     def rank(
         self, users: pd.Index, vectors: NDArray[np.float32], excluded: csr_array, k: int
     ) -> pd.DataFrame:
-        """Return the k best items of each user, given a vector of its factors and then its bias."""
+        """Return each user's k best items. ``vectors`` has a row per user: factors, then bias."""
         queries = vectors.copy()
-        queries[:, -1] = 1.0  # picks up the item's bias
+        queries[:, -1] = 1.0  # so that the dot product includes the item's bias
         best = find_best(queries, self.item_vectors, excluded=excluded, k=k, allowed=self.allowed)
         # The user's bias and the mean do not affect the order, so they are added afterwards.
         offsets = vectors[best["query"], -1] + np.float64(self.objective.mean)
@@ -566,11 +568,12 @@ class _Scorer:
         """Join Delayed results of `rank` or `fold_in` into a Dask DataFrame."""
         import dask.dataframe as dd
 
-        meta = pd.DataFrame(dict.fromkeys(("query", "item", "rank"), np.empty(0, np.int64)))
+        no_results = pd.DataFrame(dict.fromkeys(("query", "item", "rank"), np.empty(0, np.int64)))
         ids = {self.schema.user: users, self.schema.item: self.items}
         # Dask would otherwise convert ids of any other Python type to strings.
         with dask.config.set({"dataframe.convert-string": False}):
-            return dd.from_delayed(parts, _label(meta.assign(score=0.0), ids), verify_meta=False)
+            meta = _label(no_results.assign(score=0.0), ids)
+            return dd.from_delayed(parts, meta, verify_meta=False)
 
 
 def _label(best: pd.DataFrame, ids: dict[str, pd.Index]) -> pd.DataFrame:
@@ -587,14 +590,15 @@ def _label(best: pd.DataFrame, ids: dict[str, pd.Index]) -> pd.DataFrame:
 def _encode_both_sides(
     schema: Schema, users: pd.Index, items: pd.Index, edges: NDArray[Any], part: pd.DataFrame
 ) -> Entries:
-    """Return two entries for each interaction: one in its user's row, and one in its item's.
+    """Return two matrix entries per interaction: one in its user's row, and one in its item's.
 
-    The items' rows follow the users'. They are dealt out in turn to the chunks, which start at
-    ``edges``; see `ALS._stack_sides`.
+    Users are numbered first, and then items. They are dealt out to the chunks like cards: number i
+    goes to chunk ``i % n_chunks``. ``edges`` are the boundaries of the chunks' rows.
     """
     user_numbers, item_numbers, values = schema.encode(part, users, items)
     row_numbers = np.concatenate([user_numbers, len(users) + item_numbers])
-    row_in_chunk, chunk = np.divmod(row_numbers, len(edges) - 1)
+    n_chunks = len(edges) - 1
+    row_in_chunk, chunk = np.divmod(row_numbers, n_chunks)
     return Entries(
         rows=edges[chunk] + row_in_chunk,
         columns=np.concatenate([item_numbers, user_numbers]),
@@ -605,8 +609,9 @@ def _encode_both_sides(
 def _split_biases(
     vectors: NDArray[np.float32], n_factors: int
 ) -> tuple[NDArray[np.float32], NDArray[np.float32]]:
+    """Return the factors, and the biases from the column after them, or zeros if there is none."""
     factors = np.ascontiguousarray(vectors[:, :n_factors])
-    biases = vectors[:, n_factors:].sum(axis=1)  # zeros if there is no column for them
+    biases = vectors[:, n_factors:].sum(axis=1)  # The sum is over one column, or over none.
     return factors, biases
 
 

@@ -96,7 +96,7 @@ def _look_up(ids: pd.Index, given: pd.Index) -> NDArray[np.intp]:
 
 def filter_by_ids(frame: pd.DataFrame, column: str, ids: pd.Index) -> pd.DataFrame:
     """Return the rows that have one of ``ids`` in a column."""
-    if frame[column].dtype == ids.dtype:  # `isin` makes no Python object for each string.
+    if frame[column].dtype == ids.dtype:  # `isin` is faster: it need not convert strings.
         return frame[frame[column].isin(ids)]
     return frame[find_positions(ids, frame[column]) >= 0]
 
@@ -245,10 +245,11 @@ def _split(
     # For 16-bit integers, NumPy's stable sort is a fast radix sort.
     range_of_entry = np.searchsorted(edges[1:], rows, "right").astype(np.uint16)
     order = np.argsort(range_of_entry, kind="stable")
-    ends = np.cumsum(np.bincount(range_of_entry, minlength=len(edges) - 1))
+    counts = np.bincount(range_of_entry, minlength=len(edges) - 1)
+    indices_by_range = np.split(order, np.cumsum(counts)[:-1])
     return [
         Entries(rows[selected] - start, columns[selected], values[selected])
-        for start, selected in zip(edges[:-1], np.split(order, ends[:-1]), strict=True)
+        for start, selected in zip(edges[:-1], indices_by_range, strict=True)
     ]
 
 

@@ -81,6 +81,7 @@ def solve_rows(
         x[:] = 0.0
         residual[:] = 0.0
         for entry in range(first, stop):
+            # Have the CPU load the row of `other` that a later entry will need.
             ahead = indices[min(entry + _PREFETCH_DISTANCE, len(indices) - 1)] * k
             for j in range(0, k, 2 * LANES):
                 prefetch(other, ahead + j)
@@ -131,7 +132,7 @@ def _replace_worst(
     node = 0
     while 2 * node + 1 < len(scores):
         child = 2 * node + 1
-        right = min(child + 1, len(scores) - 1)
+        right = min(child + 1, len(scores) - 1)  # the left child again, if it is the only one
         if (scores[right], -items[right]) < (scores[child], -items[child]):
             child = right
         if (score, -item) <= (scores[child], -items[child]):

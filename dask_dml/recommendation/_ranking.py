@@ -132,6 +132,7 @@ def ranking_metrics(
     )
     relevant = relevant.drop_duplicates()
     test_users = relevant.groupby("user").size().rename("n_relevant").reset_index()
+    # A hit is a relevant pair that was recommended. If it is repeated, its best rank counts.
     hits = (
         best.merge(relevant, on=["user", "item"])
         .groupby(["user", "item"])["rank"]
@@ -139,7 +140,8 @@ def ranking_metrics(
         .reset_index()
     )
     served_users = test_users.merge(best[["user"]].drop_duplicates(), on="user")
-    # A hit's part in each metric depends only on its rank and on its user's relevant items.
+    # What a hit adds to a metric depends only on its rank and on its user's number of relevant
+    # items, so it is enough to count the hits by these two.
     hit_counts, n_users, n_served, min_rank, max_rank = compute(
         hits.merge(test_users, on="user").groupby(["rank", "n_relevant"]).size(),
         test_users["n_relevant"].size,
@@ -175,6 +177,7 @@ def _average_metrics(hit_counts: pd.Series[int], n_users: int, k: int) -> dict[s
     ranks = hits["rank"]
     max_hits = hits["n_relevant"].clip(upper=k)
     discounts = 1.0 / np.log2(np.arange(k) + 2.0)
+    # The gain of a perfect ranking, which has hits in its first `max_hits` places.
     ideal_gain = np.cumsum(discounts)[max_hits.to_numpy(int) - 1]
     terms = {
         "recall": n_hits / max_hits,
@@ -190,19 +193,19 @@ def _match_ids(best: Any, relevant: Any) -> list[Any]:
     If one is a Dask DataFrame, the other becomes one too. Dask's merges would miss pairs whose ids
     are equal but have different types.
     """
-    dtypes = {}
-    for name in relevant.columns:
-        kinds = [_get_id_dtype(best[name]), _get_id_dtype(relevant[name])]
-        is_only_one_numeric = is_numeric_dtype(kinds[0]) != is_numeric_dtype(kinds[1])
-        if is_only_one_numeric and not any(map(is_object_dtype, kinds)):
+    common_dtypes = {}
+    for name in relevant.columns:  # the user column, and then the item column
+        dtypes = [_get_id_dtype(best[name]), _get_id_dtype(relevant[name])]
+        is_only_one_numeric = is_numeric_dtype(dtypes[0]) != is_numeric_dtype(dtypes[1])
+        if is_only_one_numeric and not any(map(is_object_dtype, dtypes)):
             raise DataError(
-                f"the ids in {name!r} are {kinds[0]} in recommended, but {kinds[1]} in test: "
+                f"the ids in {name!r} are {dtypes[0]} in recommended, but {dtypes[1]} in test: "
                 "convert them with astype"
             )
         # Concatenation finds a dtype that can hold both.
-        dtypes[name] = pd.concat([pd.Series(dtype=kind) for kind in kinds]).dtype
-    names = dict(zip(dtypes, ("user", "item"), strict=True))
-    tables = [table.astype(dtypes).rename(columns=names) for table in (best, relevant)]
+        common_dtypes[name] = pd.concat([pd.Series(dtype=dtype) for dtype in dtypes]).dtype
+    names = dict(zip(common_dtypes, ("user", "item"), strict=True))
+    tables = [table.astype(common_dtypes).rename(columns=names) for table in (best, relevant)]
     if not any(map(is_dask_frame, tables)):
         return tables
     import dask.dataframe as dd

@@ -77,7 +77,8 @@ class FixedSide:
         columns = factors @ rotation
         squares = np.zeros(n_padded)
         squares[:k] = np.maximum(eigenvalues, 0.0)
-        # A column of ones takes the place of the biases, if there are any.
+        # If there are biases, a column of ones replaces them. Its coefficient will be the bias of
+        # the user or item that is solved for.
         columns[:, k:width] = 1.0
         squares[k:width] = n_rows
         return cls(
@@ -94,7 +95,10 @@ class FixedSide:
         return self.columns.nbytes + self.biases.nbytes
 
     def solve(self, matrix: csr_array) -> tuple[NDArray[np.float32], Array]:
-        """Return the best factors of a CSR matrix's rows, in the rotated basis, and the losses."""
+        """Solve for the factors of each user (or item), given its row of interactions.
+
+        Returns the factors, in the rotated basis of `columns`, and the loss of each row.
+        """
         from dask_dml.recommendation._kernels import solve_rows
 
         objective = self.objective
@@ -105,7 +109,9 @@ class FixedSide:
         diagonal = np.ones(len(self.squares))  # The padding keeps a 1, to avoid dividing by 0.
         diagonal[:width] = objective.penalties(width)
         if objective.is_implicit:
-            # The diagonal counts every pair with a weight of 1, and an interaction adds the rest.
+            # Every pair counts with a weight of 1, even without an interaction. That adds the Gram
+            # matrix, which the rotation has made diagonal. An interaction adds its remaining
+            # weight.
             targets = objective.confidence * matrix.data
             loss_at_zero = targets
             weights = targets - 1.0
@@ -155,11 +161,14 @@ class SideQuery(Query[Any]):
         raise NotImplementedError
 
     def finish(self, total: dict[int, tuple[NDArray[Any], ...]]) -> list[NDArray[Any]]:
-        """Assemble the blocks' pieces of each array, in the order of the row numbers."""
+        """Assemble the blocks' pieces of each array, in the order of the row numbers.
+
+        Each block's answer is a tuple: its row numbers, and then its piece of each array.
+        """
         answers = list(total.values())
-        _, *examples = answers[0]
+        _, *first_pieces = answers[0]
         n_rows = len(self.numbers)
-        arrays = [np.empty((n_rows, *example.shape[1:]), example.dtype) for example in examples]
+        arrays = [np.empty((n_rows, *first.shape[1:]), first.dtype) for first in first_pieces]
         for row_numbers, *pieces in answers:
             for array, piece in zip(arrays, pieces, strict=True):
                 array[row_numbers - self.numbers.start] = piece
@@ -170,6 +179,7 @@ class RowMoments(SideQuery):
     """Returns each row's number of entries, and the sums of its values and of their squares."""
 
     def evaluate(self, matrix: csr_array) -> tuple[NDArray[Any], ...]:
+        """Return the number, the sum and the sum of squares of each row's entries."""
         return (
             np.diff(matrix.indptr),
             sum_per_row(matrix, matrix.data),
@@ -225,6 +235,7 @@ class ALSSolver(Solver[ALSState]):
         return SolveSide(side, FixedSide.of(state.solved, self.objective))
 
     def tell(self, state: ALSState, query: Any, answer: list[Any]) -> ALSState:
+        """Record the side that was just solved. Rounds alternate, and the last is the users'."""
         solved, losses = answer
         fixed = query.fixed
         n_factors = self.n_factors
@@ -236,7 +247,8 @@ class ALSSolver(Solver[ALSState]):
             raise FitError("the factors overflowed: rescale the values, for example with np.log1p")
         return ALSState(
             solved=solved,
-            # The users were solved in the rotated basis, so the items must be rotated too.
+            # In the last round, the previous state holds the items. The users were solved in a
+            # rotated basis, so the items must be rotated too.
             items=state.solved @ fixed.rotation if is_last else None,
             n_rounds=state.n_rounds + 1,
             n_iter=state.n_rounds // 2,
