@@ -86,15 +86,16 @@ class ClassQuery(Query[ClassSums]):
         by_label = {}
         for label in summary.classes.tolist():
             rows = np.flatnonzero(block.y == label)
-            class_weights = None if weight is None else weight[rows]
-            n_rows = len(rows) if class_weights is None else np.count_nonzero(class_weights)
-            if self.is_aggregate and 0 < n_rows < MIN_GROUP_ROWS:
+            row_weights = None if weight is None else weight[rows]
+            n_rows = len(rows) if row_weights is None else np.count_nonzero(row_weights)
+            would_reveal_rows = 0 < n_rows < MIN_GROUP_ROWS
+            if self.is_aggregate and would_reveal_rows:
                 raise IncompatibleError(
                     f"class {label!r} has fewer than {MIN_GROUP_ROWS} rows in block "
                     f"{block.number}. They must stay with their party, and their sums would reveal "
                     "them: write the store with larger chunks, or merge rare classes"
                 )
-            by_label[label] = self.summarize_class(take_rows(block.X, rows), class_weights)
+            by_label[label] = self.summarize_class(take_rows(block.X, rows), row_weights)
         return ClassSums(summary, by_label)
 
 
@@ -246,7 +247,7 @@ class _NaiveBayes(Estimator):
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
         """Return the accuracy of the predictions; see `fit` for the arguments."""
         X, y, weight = self._open_rows(X, y, sample_weight).to_score(self)
-        if get_parties(X) is not None:
+        if get_parties(X) is not None:  # Only sums may leave a party, not its predictions.
             return compute_lazy_accuracy(self, X, y, weight)
         return score_predictions(self, y, self.predict(X), weight)
 
@@ -329,6 +330,7 @@ class GaussianNB(_NaiveBayes, naive_bayes.GaussianNB):
         self.class_prior_ = self.class_count_ / self.class_count_.sum()
         if self.priors is not None:
             self.class_prior_ = self._check_priors("priors")
+        # Cast the four fitted arrays, such as `theta_`.
         for name in self._fitted:
             setattr(self, f"{name}_", getattr(self, f"{name}_").astype(dtype))
 
@@ -422,7 +424,7 @@ class MultinomialNB(_NaiveBayes, naive_bayes.MultinomialNB):
             self._update_class_log_prior(self.class_prior)
 
     def _make_log_likelihood(self) -> ColumnSum:
-        floor = np.log(_TINY)
+        floor = np.log(_TINY)  # replaces log(0), which would give NaN for a count of 0
         return ColumnSum(
             contribution=_sum_log_probabilities,
             parameters={"logarithms": np.maximum(self.feature_log_prob_, floor)},

@@ -194,14 +194,16 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         check_coordinates(self, X)
         scoring = _default_scoring(model) if self.scoring is None else self.scoring
         scorer = check_scoring(model, scoring)
-        weights = {} if rows.sample_weight is None else {"sample_weight": rows.sample_weight}
+        weight_kwargs = {} if rows.sample_weight is None else {"sample_weight": rows.sample_weight}
+        # Given this wrapper in place of the model, the scorer gets lazy predictions.
         if rows.is_lazy and uses_only_predictions(scorer):
-            return adapt_to_lazy_data(scorer)(self, X, rows.y, **weights)
+            return adapt_to_lazy_data(scorer)(self, X, rows.y, **weight_kwargs)
         if rows.is_lazy and scoring is None and takes_lazy_data(model):
-            return scorer(model, X, y, **weights)
+            return scorer(model, X, y, **weight_kwargs)  # calls the model's own `score`
         names = self._block_names(X)
-        X, y, *loaded = to_memory(rows.X, rows.y, *weights.values())
-        return scorer(model, as_standard(X, names), y, **dict(zip(weights, loaded, strict=True)))
+        X, y, *loaded_weights = to_memory(rows.X, rows.y, *weight_kwargs.values())
+        weight_kwargs = dict(zip(weight_kwargs, loaded_weights, strict=True))
+        return scorer(model, as_standard(X, names), y, **weight_kwargs)
 
     def set_output(self, *, transform: Any = None) -> Self:
         """Set the output container of `transform`, as in scikit-learn."""
@@ -254,9 +256,10 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
             return getattr(model, method)(widen_and_fill(X))
         with suppress(TypeError):  # a model that holds a lock or a session cannot be copied
             model = deepcopy(model)  # so that refitting does not change lazy results
-        # A leading `TableVectorizer` checks the whole frame instead of each partition. This changes
-        # the model, so it needs the copy.
-        if model is not self._model and is_dask_frame(rows.X):
+        # A column may look unusable in one partition, so a leading `TableVectorizer` checks the
+        # whole frame instead. We may turn off its checks of partitions only in a copy.
+        is_copy = model is not self._model
+        if is_copy and is_dask_frame(rows.X):
             rows = replace(rows, X=check_whole_frame(self._model, rows.X))
             for step in list_first_steps(model):
                 skip_batch_checks(step)
@@ -289,13 +292,14 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
 
             input_frame = dd.from_dask_array(blocks) if input_frame is None else input_frame
             shared_apply = as_partition_argument(sent_once_if_large(apply))
+            # Each partition calls `partition.pipe(apply)`. As an argument, `apply` can be lazy.
             return input_frame.map_partitions(M.pipe, shared_apply, meta=meta)
         if keeps_index and isinstance(meta, np.ndarray) and meta.ndim <= 2:
             columns = pd.RangeIndex(meta.shape[1]) if meta.ndim == 2 else None
             mapped = map_frame(apply, blocks, meta.dtype, columns)
             return as_predictions(mapped, self._model) if method == "predict" else mapped
         result = map_row_blocks(apply, blocks, meta.dtype, meta.shape[1:])
-        if scipy.sparse.issparse(meta):
+        if scipy.sparse.issparse(meta):  # Tell Dask that the chunks are sparse.
             return da.Array(result.dask, result.name, result.chunks, meta=meta)
         return result
 
@@ -449,6 +453,7 @@ class Incremental(FitsNearWorkers, ParallelPostFit):
         # If y's chunk lengths are unknown, y came from a Series and is assumed to be partitioned
         # like X. If they are known, y is an array, whose chunks may differ from those of X.
         shares_partitions = lengths is None
+        # One pass over y finds both its chunk lengths and its classes.
         if needs_classes or lengths is None:
             read = delayed(partial(_read_labels, needs_classes))
             # Convert y on its own, so that reading the labels does not compute X as well.
@@ -486,8 +491,9 @@ def _require_partial_fit(model: BaseEstimator) -> None:
 
 
 def _open_executor(source: DaskSource) -> Executor:
-    if small := load_into_this_process(source):
-        return LocalExecutor(small)
+    """Return an executor for one pass, which runs in this process if the data is small."""
+    if local_source := load_into_this_process(source):
+        return LocalExecutor(local_source)
     return default_runtime().executor(source, new_run_id(), expected_rounds=1)
 
 

@@ -73,7 +73,11 @@ def accept_lazy_inputs(metric: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _reduce_metric(metric: Metric, columns: dict[str, Any], compute: bool) -> Any:
-    """Compute a metric on the workers and repeat its warnings here, or return it lazily."""
+    """Compute a metric on the workers and repeat its warnings here, or return it lazily.
+
+    A reduction plans all its steps but the last, which it returns with its arguments. Only that
+    step can warn.
+    """
     y, scores = (columns[name] for name in metric.names)
     reduction = select_reduction(metric, y, scores)
     if not compute:
@@ -200,7 +204,8 @@ def adapt_to_lazy_data(scorer: Any) -> Any:
     if (metric := get_metric(scorer)) is None:
         return _InMemoryScorer(scorer)
     if not is_standard_scorer(scorer):
-        return with_metric(scorer, wraps(metric)(partial(_call_metric, metric)))
+        in_memory_metric = wraps(metric)(partial(_call_metric, metric))
+        return with_metric(scorer, in_memory_metric)
     is_adapted = _get_package(metric) == "dask_dml"
     return scorer if is_adapted else with_metric(scorer, accept_lazy_inputs(metric))
 

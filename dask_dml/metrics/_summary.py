@@ -84,10 +84,10 @@ def _select_counted(rows: ScoredSamples) -> ScoredSamples:
 
 
 def _sum_classification(block: ScoredSamples, classes: NDArray[Any]) -> dict[str, Any]:
-    """Sum a block's losses, and its counts by class. A block without usable rows lacks these.
+    """Return a block's row count and weight, and its losses and counts by class if it has any.
 
-    Labels that the model does not know are left out, and a few of them become the keys of
-    "unknown", for `check_totals` to report.
+    Rows whose label the model does not know are left out. A few such labels are listed under
+    "unknown" for the error message, as the keys of a dict, so that adding blocks merges them.
     """
     counted = _select_counted(block)
     unknown = []
@@ -124,7 +124,10 @@ def _compute_log_and_brier_losses(scores: Array, codes: NDArray[np.intp]) -> tup
 
 
 def _tabulate_binary(block: ScoredSamples, classes: NDArray[Any], outputs: Outputs) -> Tables:
-    """Tabulate binary scores for `compute_areas`. A matrix of scores gives no table."""
+    """Tabulate a block's scores for the areas under the ROC and precision-recall curves.
+
+    With more than two classes, the scores are a matrix, and there is no table.
+    """
     rows = _select_counted(block)
     if rows.scores.ndim > 1:
         return {}
@@ -140,6 +143,7 @@ def _finish_classification(totals: dict[str, Any], positive_index: int) -> dict[
     f1 = divide(2.0 * true_positives, support + n_predicted)
     is_binary = areas is not None
     occurs = support + n_predicted > 0.0
+    # Report the positive class of two, and otherwise the mean over the classes that occur.
     averaged_classes = [positive_index] if is_binary else occurs
     values = {
         "log_loss": totals["log_loss"] / totals["weight"],
@@ -227,7 +231,7 @@ def _sum_regression(rows: ScoredSamples, quantile: float | None) -> dict[Any, An
         "poisson_deviance": np.nan,
         "gamma_deviance": np.nan,
     }
-    has_one_target = len(sums["squares"]) == 1
+    has_one_target = len(sums["squares"]) == 1  # There is one sum for each target.
     if has_one_target and np.all(rows.scores > 0.0):
         if np.all(y >= 0.0):
             errors["poisson_deviance"] = sum_errors(rows, metrics.mean_poisson_deviance)

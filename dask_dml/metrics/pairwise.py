@@ -64,7 +64,7 @@ def _by_blocks(function: Callable[..., Any]) -> Callable[..., Any]:
         check_same_coordinates(X=options["X"], Y=options.get("Y"))
         X_rows = open_rows(options.pop("X"), argument="X")
         Y_rows = open_rows(options.pop("Y", None), argument="Y")
-        options |= options.pop("kwds", {})
+        options |= options.pop("kwds", {})  # `bind` nests the function's **kwds.
         if not (X_rows.is_lazy or Y_rows.is_lazy):
             return function(X_rows.X, Y_rows.X, **options)
         variance_argument = _VARIANCE_ARGUMENTS.get(options.get("metric", ""))
@@ -75,6 +75,7 @@ def _by_blocks(function: Callable[..., Any]) -> Callable[..., Any]:
             )
         X = None if X_rows.X is None else _as_lazy(X_rows.features())
         Y = X if Y_rows.X is None else _as_lazy(Y_rows.features())
+        # Norms that were computed for all rows would not match a block.
         options = {name: value for name, value in options.items() if name not in _PRECOMPUTED_NORMS}
         compare = partial(_compare_blocks, function, options)
         meta = np.empty((0, 0))
