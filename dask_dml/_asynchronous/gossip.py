@@ -52,7 +52,7 @@ class Exchange:
         membership has changed since the sender's generation.
         """
         request = message.values
-        sender_generation = request["generation"]
+        sender_generation: int = request["generation"]
         is_sender_ahead = sender_generation > self.registration.view.generation
         if is_sender_ahead:
             yield from self.registration.renew()

@@ -243,7 +243,7 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
         self._check_arguments()
         estimator_name = type(self).__name__
         is_federated = isinstance(rows.dataset, OwnedDataset)
-        shape = getattr(rows.X, "shape", ())
+        shape: tuple[int, ...] = getattr(rows.X, "shape", ())
         width = shape[1] if len(shape) > 1 else 0  # 0 if it is not known yet
         # Computing the full scatter matrix needs all features of a sample on one worker. The
         # iterative solver, used for wide data, also works on data that is partitioned by columns.

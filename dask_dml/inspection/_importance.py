@@ -309,7 +309,7 @@ def _build_time_grids(column: pd.Series[Any], times: NDArray[Any]) -> Iterator[_
 
     def shift_by(offsets: NDArray[Any]) -> pd.Series[Any]:
         values = np.where(is_present, times + offsets, times)
-        shifted: pd.Series[pd.Timestamp] = pd.Series(values, column.index, name=column.name)
+        shifted: pd.Series[Any] = pd.Series(values, column.index, name=column.name)
         zone = getattr(column.dtype, "tz", None)
         if zone is None:
             return shifted

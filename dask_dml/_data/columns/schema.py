@@ -418,7 +418,7 @@ def _representatives(values: Column, include_patterns: bool = False) -> list[Any
             if not is_known.any():
                 return []
             first_known = is_known.argmax()  # All values have the same type, so one is enough.
-            return column.iloc[[first_known]].tolist()
+            return list(column.iloc[[first_known]])
         if isinstance(column.dtype, pd.CategoricalDtype):
             return _representatives(column.cat.categories.to_series(), include_patterns)
         if pd.api.types.infer_dtype(column, skipna=True) == "string":

@@ -355,6 +355,7 @@ def _move_into_place(
         return written
 
     assert location.folder is not None
+    assert written.folder is not None
     folder = location.folder.resolve()
     if _rename_to_free_folder(written, folder):
         return location
