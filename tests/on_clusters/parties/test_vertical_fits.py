@@ -275,7 +275,7 @@ def test_a_party_without_workers_is_named(client, stores, monkeypatch):
     dataset = owned(stores, "two")
     monkeypatch.setattr(
         "dask_dml._distributed.worker_registry.WorkerRegistry.workers_of",
-        lambda self, owner: [] if owner == "shop" else list(self.threads),
+        lambda self, party: [] if party == "shop" else list(self.threads),
     )
     with pytest.raises(ClusterError, match=r"'shop' has no worker.*bank-0"):
         LogisticRegression().fit(dataset)

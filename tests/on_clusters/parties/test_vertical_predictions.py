@@ -267,7 +267,7 @@ def test_a_party_without_workers_is_named_before_anything_runs(client, models, m
     dataset = owned("two")
     monkeypatch.setattr(
         "dask_dml._distributed.worker_registry.WorkerRegistry.workers_of",
-        lambda self, owner: [] if owner == "clinic" else list(self.threads),
+        lambda self, party: [] if party == "clinic" else list(self.threads),
     )
     monkeypatch.setattr("distributed.Client.persist", None)
     for predict in (model.predict, model.predict_proba, model.score):
