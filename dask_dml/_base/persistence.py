@@ -266,14 +266,11 @@ def _identify_class(estimator: BaseEstimator) -> dict[str, Any]:
 def _get_estimator_state(estimator: BaseEstimator) -> dict[str, Any]:
     """Return the attributes to save, or raise IncompatibleError if the class is unsupported."""
     if is_wrapper(estimator):
-        _check_wrapper(estimator)
+        _check_wrapper(estimator)  # This covers its parts, such as a calibrator.
     if saved_wrappers.is_wrapper_or_part(estimator):
         return saved_wrappers.get_wrapper_state(estimator)
-    cls = type(estimator)
-    try:
-        class_on_load = cls if _is_custom(cls) else _get_estimator_class(cls.__name__)
-    except LookupError:
-        raise _cannot_save(estimator) from None
+
+    class_on_load = _require_loadable_class(estimator)
     if isinstance(estimator, Storable) and not hasattr(estimator, "n_features_in_"):
         # This estimator is nested in a transformer and is not fitted, so it has only parameters.
         return {"parameters": estimator._plain_params()}
@@ -281,9 +278,20 @@ def _get_estimator_state(estimator: BaseEstimator) -> dict[str, Any]:
         return estimator._state()
     # A scikit-learn transformer nested in one of ours can be saved if we have a subclass with the
     # same name. It will be loaded as that subclass.
-    if issubclass(class_on_load, type(estimator)) and not issubclass(class_on_load, Storable):
+    has_our_subclass = issubclass(class_on_load, type(estimator))
+    needs_own_format = issubclass(class_on_load, Storable)  # It loads only what `_state` returns.
+    if has_our_subclass and not needs_own_format:
         return dict(vars(estimator))
     raise _cannot_save(estimator)
+
+
+def _require_loadable_class(estimator: BaseEstimator) -> type:
+    """Return the class that a saved estimator is loaded as, or raise IncompatibleError."""
+    cls = type(estimator)
+    try:
+        return cls if _is_custom(cls) else _get_estimator_class(cls.__name__)
+    except LookupError:
+        raise _cannot_save(estimator) from None
 
 
 def _cannot_save(model: BaseEstimator) -> IncompatibleError:

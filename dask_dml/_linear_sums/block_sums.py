@@ -306,20 +306,14 @@ def sum_by_blas(
     n_outputs, n_terms = request.theta.shape
     loss_sum = 0.0
     gradient = np.zeros((n_outputs, n_terms))
-    gram_size = n_outputs * n_terms if request.order == 2 else 0
-    gram = np.zeros((gram_size, gram_size), request.gram_dtype)
-    # With a single output, each float64 chunk of rows is used only once, so it can be multiplied by
-    # the row weights in place. Otherwise the product goes into `scratch`.
-    is_in_place = n_outputs == 1 and request.gram_dtype == np.float64
-    scratch = np.empty((0 if is_in_place else scratch_rows(n_terms), n_terms), request.gram_dtype)
-    generator = np.random.default_rng(SAMPLE_SEED)
+    gram = _GramByBlas(request) if request.order == 2 else None
     n_done = 0
     with single_threaded_blas():
         for design in design_blocks(X, n_terms, request.center):
             span = slice(n_done, n_done + len(design))
             n_done = span.stop
             loss_terms = evaluate(design @ request.theta.T, target[span], request.order)
-            # A loss that fits its scale has it as the last term, and supplies that column.
+            # A loss that fits its width has it as the last term, and supplies that column.
             if loss_terms.width_column is not None:
                 design[:, -1] = loss_terms.width_column
             if weight is None:
@@ -328,43 +322,53 @@ def sum_by_blas(
                 loss_sum += float(weight[span] @ loss_terms.loss)
                 loss_terms = loss_terms.apply_weight(weight[span])
             gradient += loss_terms.gradient.T @ design
-            # The gradient has used all rows, but a weighted subsample may do for the Gram matrix.
-            if loss_terms.hessian is not None and request.gram_fraction < 1.0:
-                drawn, importance_weights = draw_by_hessian(
-                    generator, request.gram_fraction, loss_terms.hessian, loss_terms.coupling
-                )
-                design = design[drawn]
-                loss_terms = loss_terms.take(drawn).apply_weight(importance_weights)
-            _add_gram_by_blas(
-                gram, design, loss_terms, scaled=design if is_in_place else scratch[: len(design)]
+            if gram is not None:
+                gram.add(design, loss_terms)
+    return Statistics(n_done, loss_sum, gradient, gram=None if gram is None else gram.finish())
+
+
+class _GramByBlas:
+    """Sums a Gram matrix over chunks of rows, weighted by the second derivatives of the loss."""
+
+    def __init__(self, request: SumSpec) -> None:
+        self._n_outputs, n_terms = request.theta.shape
+        self._fraction = request.gram_fraction
+        self._generator = np.random.default_rng(SAMPLE_SEED)
+        self._gram = np.zeros((request.theta.size, request.theta.size), request.gram_dtype)
+        # With a single output, each float64 chunk of rows is used only once, so it can be
+        # multiplied by the row weights in place.
+        is_in_place = self._n_outputs == 1 and request.gram_dtype == np.float64
+        scratch_shape = (scratch_rows(n_terms), n_terms)
+        self._scratch = None if is_in_place else np.empty(scratch_shape, request.gram_dtype)
+
+    def add(self, design: Array, loss_terms: LossTerms) -> None:
+        """Add the rows ``design``, or a weighted subsample of them. This may overwrite them."""
+        from dask_dml._matrix.kernels.products import add_outer_products
+
+        if loss_terms.hessian is not None and self._fraction < 1.0:
+            drawn, importance_weights = draw_by_hessian(
+                self._generator, self._fraction, loss_terms.hessian, loss_terms.coupling
             )
-    if request.order == 1:
-        return Statistics(n_done, loss_sum, gradient, gram=None)
-    if n_outputs == 1:
-        _mirror(gram)  # Only its lower triangle has been summed.
-    return Statistics(n_done, loss_sum, gradient, gram.astype(np.float64, copy=False))
+            design = design[drawn]
+            loss_terms = loss_terms.take(drawn).apply_weight(importance_weights)
 
+        n_rows, n_terms = design.shape
+        scaled = design if self._scratch is None else self._scratch[:n_rows]
+        by_output = self._gram.reshape(self._n_outputs, n_terms, self._n_outputs, n_terms)
+        # Each pair of outputs (k, j) has its own row weights.
+        for k, j, pair_weight in iterate_pairs(loss_terms):
+            np.multiply(design, np.sqrt(pair_weight)[:, None], out=scaled, casting="same_kind")
+            if self._n_outputs == 1:
+                add_outer_products(self._gram, scaled)
+            else:
+                # NumPy uses syrk for a matrix times its own transpose, which halves the work.
+                add_pair(by_output, k, j, scaled.T @ scaled)
 
-def _add_gram_by_blas(
-    gram: NDArray[np.floating], design: Array, loss_terms: LossTerms, scaled: NDArray[np.floating]
-) -> None:
-    """Add the weighted Gram matrix of the rows `design` to `gram`.
-
-    `scaled` is a scratch buffer of the same shape as `design`. With one output, only the lower
-    triangle of `gram` is updated, which saves memory traffic.
-    """
-    from dask_dml._matrix.kernels.products import add_outer_products
-
-    n_outputs = loss_terms.gradient.shape[1]
-    n_terms = design.shape[1]
-    # Each pair of outputs (k, j) has its own row weights, from the second derivatives.
-    for k, j, pair_weight in iterate_pairs(loss_terms):
-        np.multiply(design, np.sqrt(pair_weight)[:, None], out=scaled, casting="same_kind")
-        if n_outputs == 1:
-            add_outer_products(gram, scaled)
-        else:
-            # NumPy uses syrk for a matrix times its own transpose, which halves the work.
-            add_pair(gram.reshape(n_outputs, n_terms, n_outputs, n_terms), k, j, scaled.T @ scaled)
+    def finish(self) -> Array:
+        """Return the full matrix as float64."""
+        if self._n_outputs == 1:
+            _mirror(self._gram)  # `add_outer_products` sums only the lower triangle.
+        return self._gram.astype(np.float64, copy=False)
 
 
 def _mirror(gram: NDArray[np.floating[Any]]) -> None:

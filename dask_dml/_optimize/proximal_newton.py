@@ -8,7 +8,7 @@ for all coefficients, and shows which ones should join the set.
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import cast
+from typing import NamedTuple, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -54,6 +54,15 @@ class ProximalNewtonState(LineState):
     cached_hessian: Array | None = None  # kept only if the objective is quadratic
     # Extra L1 weight that is applied while solving a subsample, to offset the sampling noise.
     margin: float = 0.0
+
+
+class _PredictedStep(NamedTuple):
+    """What a Newton step would achieve. The arrays have shape (d,)."""
+
+    is_moving: NDArray[np.bool_]
+    gradient_after: Array  # predicted only within the active set
+    squared_decrement: float
+    gap: float  # an upper bound on how far the moving coordinates can lower the objective
 
 
 @dataclass(frozen=True)
@@ -277,48 +286,56 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
         gradient that is predicted after a Newton step. It is feasible wherever that gradient is
         within the L1 weights.
         """
-        # 1. Bound the gap by a Newton step on the active coordinates that are free to move.
-        negative_weights = self._negative_weights
-        subgradient = least_subgradient(
-            point, evaluation.gradient, self.l1_weights, negative_weights
-        )
-        is_unpenalized = negative_weights == 0.0
-        is_moving = (point != 0.0) | (subgradient != 0.0) | is_unpenalized
-        moving = np.flatnonzero(is_moving[active])  # positions within `active`
-        gap = 0.0
-        decrement2 = 0.0
-        gradient_after = evaluation.gradient.copy()
-        if len(moving):
-            hessian_rows = cast("Array", evaluation.hessian)[moving]
-            restricted = Evaluation(
-                evaluation.value, subgradient[active[moving]], hessian_rows[:, moving]
-            )
-            direction, rounding_gap = newton_direction(restricted, self.goal.is_quadratic)
-            decrement2 = max(float(-(restricted.gradient @ direction)), 0.0)
-            extent = self.goal.tile_extent(len(subgradient))[active[moving]]
-            change = self.goal.self_concordance * bound_score_change(direction, extent)
-            gap = decrement2 * _gap_per_decrement2(change) + rounding_gap
-            gradient_after[active] += direction @ hessian_rows
-        # Rounding errors may make the dual point slightly infeasible. Scaling it back into the
-        # feasible set would increase the duality gap, so add an allowance for that.
-        gap += GRADIENT_RTOL * abs(evaluation.value)
+        step = self._predict_newton_step(point, evaluation, active)
+        is_active = np.zeros(len(point), dtype=bool)
+        is_active[active] = True
 
-        # 2. Find the coordinates whose gradient may exceed their L1 weight after that step.
-        excess = excess_over_weights(gradient_after, self.l1_weights, negative_weights)
+        excess = excess_over_weights(step.gradient_after, self.l1_weights, self._negative_weights)
         slack = self._allowed_excess(self.l1_weights, evaluation.value) - excess
         # Outside the active set, only a bound on the step's effect on the gradient is known.
-        uncertified = slack < np.sqrt(self.curvature * decrement2)
-        uncertified[active] = slack[active] < 0.0
+        uncertainty = np.where(is_active, 0.0, np.sqrt(self.curvature * step.squared_decrement))
+        may_exceed = slack < uncertainty
         # The one-hot columns of a categorical feature sum to one, so one column's gradient follows
-        # from the others and may equal its L1 weight exactly. Accept an active coordinate whose
-        # gradient exceeds the weight only by rounding error, and add that error to the duality gap.
-        is_tight = uncertified & (excess <= _TIGHT * self.l1_weights)
-        if is_tight[active].any():
-            uncertified[active] &= ~is_tight[active]
-            gap += _TIGHT * abs(evaluation.value)
+        # from the others and may equal its L1 weight exactly.
+        exceeds_by_rounding = may_exceed & is_active & (excess <= _TIGHT * self.l1_weights)
         # The Newton step brings the gradients of the moving coordinates to their L1 weights.
-        uncertified[active[moving]] = False
+        uncertified = may_exceed & ~exceeds_by_rounding & ~step.is_moving
+
+        # Rounding errors may make the dual point slightly infeasible. Scaling it back into the
+        # feasible set would increase the duality gap, so add an allowance for that.
+        gap = step.gap + GRADIENT_RTOL * abs(evaluation.value)
+        if exceeds_by_rounding.any():
+            gap += _TIGHT * abs(evaluation.value)
         return gap, uncertified
+
+    def _predict_newton_step(
+        self, point: Array, evaluation: Evaluation, active: NDArray[np.intp]
+    ) -> _PredictedStep:
+        """Predict a Newton step on the active coordinates that the penalty does not hold at 0."""
+        subgradient = least_subgradient(
+            point, evaluation.gradient, self.l1_weights, self._negative_weights
+        )
+        is_unpenalized = self._negative_weights == 0.0
+        is_free = (point != 0.0) | (subgradient != 0.0) | is_unpenalized
+        is_moving = np.zeros(len(point), dtype=bool)
+        is_moving[active] = is_free[active]
+        if not is_moving.any():
+            return _PredictedStep(is_moving, evaluation.gradient, squared_decrement=0.0, gap=0.0)
+
+        in_hessian = np.flatnonzero(is_moving[active])  # The Hessian covers only the active set.
+        hessian_rows = cast("Array", evaluation.hessian)[in_hessian]
+        restricted = Evaluation(
+            evaluation.value, subgradient[is_moving], hessian_rows[:, in_hessian]
+        )
+        direction, rounding_gap = newton_direction(restricted, self.goal.is_quadratic)
+        gradient_after = evaluation.gradient.copy()
+        gradient_after[active] += direction @ hessian_rows
+
+        squared_decrement = max(float(-(restricted.gradient @ direction)), 0.0)
+        extent = self.goal.tile_extent(len(point))[is_moving]
+        log_hessian_change = self.goal.self_concordance * bound_score_change(direction, extent)
+        gap = squared_decrement * _gap_per_decrement2(log_hessian_change) + rounding_gap
+        return _PredictedStep(is_moving, gradient_after, squared_decrement, gap)
 
     def _choose_terms(
         self, minimum: Array, excess: Array, is_candidate: NDArray[np.bool_]

@@ -318,27 +318,18 @@ def _split_numbers(
     has_missing = counts[start] > 0
     # Try sending missing values to the right and, if there are any, also to the left.
     for attempt in range(2 if has_missing else 1):
-        is_missing_left = attempt == 1
-        g = 0
-        h = 0
-        n = 0
-        if is_missing_left:
-            g = gradients[start]
-            h = hessians[start]
-            n = counts[start]
-        g_below[0] = 0
-        h_below[0] = 0
-        n_below[0] = 0
-        for b in range(1, size):
-            at = np.uint64(start + b)
-            g += gradients[at]
-            h += hessians[at]
-            n += counts[at]
-            g_below[np.uint64(b)] = g
-            h_below[np.uint64(b)] = h
-            n_below[np.uint64(b)] = n
-        _compute_gains(scratch, size, search, settings, monotonic_cst=monotonic_cst)
-        if not _count_larger(gains, size, best_gain):
+        tries_missing_left = attempt == 1
+        _fill_cumulative_sums(
+            scratch,
+            gradients,
+            hessians,
+            counts,
+            start=start,
+            size=size,
+            include_missing=tries_missing_left,
+        )
+        _fill_gains(scratch, size, search, settings, monotonic_cst=monotonic_cst)
+        if _count_larger(gains, size, best_gain) == 0:  # faster than finding the maximum
             continue
 
         best_bin = 0
@@ -351,21 +342,58 @@ def _split_numbers(
             h_below[best_bin] * search.hessian_unit,
             float(n_below[best_bin]),
         )
-        # If empty bins follow the best bin, put the threshold in the middle of them, because new
-        # samples may fall into those bins at prediction time.
-        last_empty = best_bin
-        while last_empty + 1 < size and n_below[last_empty + 1] == n_below[best_bin]:
-            last_empty += 1
-        has_numbers_on_right = last_empty + 1 < size  # If not, only missing values go right.
-        threshold = (best_bin + last_empty) // 2 if has_numbers_on_right else last_empty
-        if not has_missing:  # Missing values at prediction time go to the larger child.
-            is_missing_left = 2.0 * left.n_samples > search.sums.n_samples
-        send_left_up_to(bitset, threshold, is_missing_left)
+        threshold = _center_in_empty_bins(n_below, best_bin, size)
+        # If training has no missing values, those at prediction time go to the larger child.
+        is_left_larger = 2.0 * left.n_samples > search.sums.n_samples
+        send_left_up_to(bitset, threshold, tries_missing_left if has_missing else is_left_larger)
     return best_gain, left
 
 
 @borrowing
-def _compute_gains(
+def _fill_cumulative_sums(
+    scratch: _ThresholdScratch,
+    gradients: Integers,
+    hessians: Integers,
+    counts: Integers,
+    start: int,
+    size: int,
+    include_missing: bool,
+) -> None:
+    """Write to ``scratch`` the sums of the left child for every threshold of one feature."""
+    g_below, h_below, n_below, _ = scratch
+    g = 0
+    h = 0
+    n = 0
+    if include_missing:
+        g = gradients[start]
+        h = hessians[start]
+        n = counts[start]
+    g_below[0] = 0
+    h_below[0] = 0
+    n_below[0] = 0
+    # Unsigned indices save Numba's check for negative ones.
+    for b in range(1, size):
+        at = np.uint64(start + b)
+        g += gradients[at]
+        h += hessians[at]
+        n += counts[at]
+        g_below[np.uint64(b)] = g
+        h_below[np.uint64(b)] = h
+        n_below[np.uint64(b)] = n
+
+
+@borrowing
+def _center_in_empty_bins(n_below: Integers, best_bin: int, size: int) -> int:
+    """Return a threshold amid the empty bins after ``best_bin``, where new samples may fall."""
+    last_empty = best_bin
+    while last_empty + 1 < size and n_below[last_empty + 1] == n_below[best_bin]:
+        last_empty += 1
+    has_numbers_on_right = last_empty + 1 < size  # If not, only missing values go right.
+    return (best_bin + last_empty) // 2 if has_numbers_on_right else last_empty
+
+
+@borrowing
+def _fill_gains(
     scratch: _ThresholdScratch,
     size: int,
     search: _SearchedNode,

@@ -293,25 +293,28 @@ class SubsampledNewton(Optimizer[SubsampledState]):
 
         `is_rounding` says that the next step's predicted decrease is below rounding error.
         """
-        tol = self.goal.tol
+        state = replace(state, gap=gradient_gap(evaluation.value, evaluation.gradient, self.goal))
+        if not self._is_certifiable:
+            return self.goal.check(state, state.gap, is_exact=is_rounding)
+        if state.gram_fraction == 0.0:
+            # A later Hessian may prove convergence, so a negligible step is no reason to stop.
+            return self.goal.check(state, state.gap, is_exact=False)
+
         # Multiplied by this factor, the sampled Hessian is a lower bound on the full one.
         bound_factor = lower_bound_factor(state.gram_fraction)
-        gap = gradient_gap(evaluation.value, evaluation.gradient, self.goal)
-        state = replace(state, gap=gap)
-        can_certify_now = self._is_certifiable and state.gram_fraction > 0.0
-        awaits_hessian = self._is_certifiable and not can_certify_now
-        is_exact = is_rounding and not awaits_hessian
         # `lower_bound_gap` is expensive, because it factorizes the Hessian. Its result is roughly
         # ``state.relative_decrease / bound_factor``, so call it only if that estimate meets `tol`.
-        if can_certify_now and state.relative_decrease <= tol * bound_factor:
-            gap = float(np.fmin(gap, lower_bound_gap(evaluation, bound_factor, self.goal)))
-            state = replace(state, gap=gap, certified_fraction=state.gram_fraction)
-            if gap <= tol:
-                state = self._take_last_step(state, evaluation)
-            # If this Hessian already used all rows, stop even without a good enough bound on the
-            # gap. Newton's method then takes over.
-            is_exact |= bound_factor == 1.0
-        return self.goal.check(state, state.gap, is_exact=is_exact)
+        is_worth_factorizing = state.relative_decrease <= self.goal.tol * bound_factor
+        if not is_worth_factorizing:
+            return self.goal.check(state, state.gap, is_exact=is_rounding)
+
+        tighter_gap = np.fmin(state.gap, lower_bound_gap(evaluation, bound_factor, self.goal))
+        state = replace(state, gap=float(tighter_gap), certified_fraction=state.gram_fraction)
+        if state.gap <= self.goal.tol:
+            state = self._take_last_step(state, evaluation)
+        # With all rows, stop even if the bound is still too loose. Newton's method then takes over.
+        has_used_all_rows = bound_factor == 1.0
+        return self.goal.check(state, state.gap, is_exact=is_rounding or has_used_all_rows)
 
     def _take_last_step(self, state: SubsampledState, evaluation: Evaluation) -> SubsampledState:
         """Take a last step without evaluating it, if the result provably stays within tolerance."""
