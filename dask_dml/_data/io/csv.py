@@ -407,6 +407,7 @@ def _parse(text: bytes, part: CsvPart, types: Mapping[str, ColumnType]) -> pa.Ta
     arrow_type_of_kind = {
         "b": pa.bool_(),
         "i": pa.int64(),
+        "u": pa.uint64(),
         "f": pa.float64(),
         "M": pa.timestamp("us"),
     }

@@ -328,3 +328,14 @@ def test_hexadecimal_ids_are_not_numbers_with_an_exponent(tmp_path):
     table = read_frame(path).compute()
     assert table["id"].tolist() == ["12e45678", "1234e567", "123456e7"]
     assert table["x"].tolist() == [1e5, 1.23456e7, 1234.56]
+
+
+@pytest.mark.parametrize(("dtype", "largest"), [("uint8", 255), ("UInt64", 2**64 - 1)])
+def test_columns_can_be_read_as_unsigned_integers(tmp_path, dtype, largest):
+    path = tmp_path / "a.csv"
+    path.write_text(f"id,change\n1,2\n{largest},-1\n")
+    ids = read_frame(path, dtype={"id": dtype}).compute()["id"]
+    assert ids.dtype == dtype
+    assert ids.tolist() == [1, largest]
+    with pytest.raises(IngestError, match=f"column 'change' of .* cannot be {dtype}"):
+        read_frame(path, dtype={"change": dtype}).compute()
