@@ -25,6 +25,7 @@ from dask_dml._compat.distributed import fetch_workers, get_versions
 from dask_dml._data.dataset import Dataset, open_single_dataset
 from dask_dml._data.parties.federated_dataset import require_features
 from dask_dml._distributed.link import measure_link
+from dask_dml._matrix.operations import matrix_nbytes
 from dask_dml._supervision.client import SCHEDULER_ERRORS, current_client
 from dask_dml._supervision.fault_events import LOSSES
 from dask_dml._supervision.scope import Scope
@@ -245,5 +246,5 @@ def _measure_read_speed(dataset: Dataset) -> float:
     for _ in range(2):
         started_s = time.perf_counter()
         block = dataset.X.blocks[0].compute(scheduler="synchronous")
-        speeds.append(block.nbytes / (time.perf_counter() - started_s))
+        speeds.append(matrix_nbytes(block) / (time.perf_counter() - started_s))
     return float(max(speeds))

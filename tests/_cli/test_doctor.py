@@ -7,6 +7,7 @@ import time
 
 import numpy as np
 import pytest
+import scipy.sparse
 from click.testing import CliRunner
 from distributed import LocalCluster
 
@@ -81,3 +82,10 @@ def test_a_scheduler_that_needs_certificates_is_an_error_of_one_line():
     done = CliRunner().invoke(main, ["doctor", "--scheduler", "tls://127.0.0.1:9"])
     assert done.exit_code == 1
     assert "Error: tls://127.0.0.1:9 needs certificates" in done.stderr
+
+
+def test_the_read_speed_of_a_sparse_dataset_is_measured(tmp_path):
+    path = tmp_path / "sparse.zarr"
+    dml.write_dataset(path, scipy.sparse.identity(100, format="csr"), np.arange(100.0))
+    _, findings = examine(str(path))
+    assert list(findings) == ["versions", "reading", "blocks"]
