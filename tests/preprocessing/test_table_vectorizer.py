@@ -577,3 +577,11 @@ def test_free_text_among_stock_phrases_is_hashed_or_named_by_a_warning(n_stock):
     with pytest.warns(UserWarning, match=f"'note': {200 - n_stock} of 200 rows have free text"):
         TableVectorizer().fit(table)
     assert TableVectorizer(text="hash").fit(table).describe().loc["note", "became"] == "words"
+
+
+def test_unparsable_values_are_reported_even_if_their_column_gets_no_indicator(monkeypatch):
+    monkeypatch.setattr("dask_dml._data.columns.select_encoder._MAX_MISSING_INDICATORS", 0)
+    prices = [f"{price:.2f}" for price in np.random.default_rng(0).normal(50, 5, N)]
+    table = pd.DataFrame({"price": [*prices, None, "on request"]})
+    with pytest.warns(UserWarning, match="on request"):
+        TableVectorizer().fit(table)

@@ -148,7 +148,8 @@ def _limit_missing_indicators(
         name = encoder.column
         # This continues a reason such as "numbers from 0 to 9; 12 missing".
         reason = f"{by_column[name].reason}, which have no feature"
-        by_column[name] = EncoderChoice(name, replace(encoder, has_missing=False), reason)
+        without_indicator = replace(encoder, has_missing=False)
+        by_column[name] = replace(by_column[name], encoder=without_indicator, reason=reason)
     return list(by_column.values())
 
 
