@@ -257,8 +257,9 @@ def _select_grid_rows(numbers: Array) -> NDArray[np.intp]:
     The points are distinct, and ascend from the 2nd to the 98th percentile. Half of them are
     quantiles, to cover the dense regions, and the others are about evenly spaced.
     """
-    n_finite = int(np.isfinite(numbers).sum())
-    order = np.argsort(numbers)[:n_finite]
+    order = np.argsort(numbers)
+    order = order[np.isfinite(numbers[order])]
+    n_finite = len(order)
     ascending = numbers[order]
     n_points = _MAX_POINTS // 2
     quantile_ranks = np.linspace(0.02 * n_finite, 0.98 * (n_finite - 1), n_points).astype(int)

@@ -13,6 +13,7 @@ from dask_dml.inspection._effects import (
     proportion_difference,
     stability_index,
 )
+from dask_dml.inspection._importance import _select_grid_rows
 
 
 @pytest.mark.parametrize("share", [0.001, 0.02, 0.5])
@@ -68,3 +69,11 @@ def test_p_values_of_the_stability_index_are_nearly_exact():
     ]
     # 40 of 4,000 are expected, with a standard deviation of 6.
     assert abs((np.array(p_values) <= 0.01).sum() - 40) < 30
+
+
+def test_infinite_values_do_not_change_the_points_of_a_plot():
+    finite = np.log(np.arange(1.0, 500.0))
+    mixed = np.concatenate([np.repeat([-np.inf, np.inf, np.nan], 100), finite])
+    np.testing.assert_array_equal(
+        mixed[_select_grid_rows(mixed)], finite[_select_grid_rows(finite)]
+    )
