@@ -266,7 +266,7 @@ def _identify_class(estimator: BaseEstimator) -> dict[str, Any]:
 def _get_estimator_state(estimator: BaseEstimator) -> dict[str, Any]:
     """Return the attributes to save, or raise IncompatibleError if the class is unsupported."""
     if is_wrapper(estimator):
-        _check_wrapper(estimator)  # This covers its parts, such as a calibrator.
+        _check_wrapper(estimator)  # Its parts, such as calibrators, need no check.
     if saved_wrappers.is_wrapper_or_part(estimator):
         return saved_wrappers.get_wrapper_state(estimator)
 

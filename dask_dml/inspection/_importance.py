@@ -314,7 +314,10 @@ def _build_time_grids(column: pd.Series[Any], times: NDArray[Any]) -> Iterator[_
         zone = getattr(column.dtype, "tz", None)
         if zone is None:
             return shifted
-        return shifted.dt.tz_localize(zone, ambiguous="NaT", nonexistent="shift_forward")
+        localized: pd.Series[Any] = shifted.dt.tz_localize(
+            zone, ambiguous="NaT", nonexistent="shift_forward"
+        )
+        return localized
 
     distinct_hours = np.unique(hours[is_present].astype(int))
     if len(distinct_hours) > 1:
