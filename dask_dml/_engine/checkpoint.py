@@ -328,26 +328,27 @@ class StateKeeper:
             faults += result.faults
 
         # 2. Report that the fit has resumed.
-        if state.reason:
-            action = f"nothing left to do: {state.reason} in round {last_round}"
-        else:
-            action = f"resumed after round {last_round}"
-        if self._is_rollback:
-            evidence = "an audit had verified that state"
-            event = FaultEvent(
-                time_s=time.time(),
-                kind="state-restored",
-                worker="",
-                evidence=evidence,
-                action=action,
-                cost_s=cost_s,
-            )
-        else:
-            event = self._describe_resumption(action, cost_s)
-        event = replace(event, run=self._run_id)
+        event = replace(self._make_resume_event(progress, cost_s), run=self._run_id)
         self._loaded = None
         executor.publish(event)
         return replace(summary, faults=(*faults, event)), passes
+
+    def _make_resume_event(self, progress: Progress, cost_s: float) -> FaultEvent:
+        last_round = progress.n_rounds - 1
+        if progress.state.reason:
+            action = f"nothing left to do: {progress.state.reason} in round {last_round}"
+        else:
+            action = f"resumed after round {last_round}"
+        if not self._is_rollback:
+            return self._describe_resumption(action, cost_s)
+        return FaultEvent(
+            time_s=time.time(),
+            kind="state-restored",
+            worker="",
+            evidence="an audit had verified that state",
+            action=action,
+            cost_s=cost_s,
+        )
 
     def write_if_due(self) -> None:
         """Save the state after the last completed round, if it is time to do so."""
@@ -661,17 +662,15 @@ class CheckpointManager(StateKeeper):
 
     def _add_resume_hint(self, error: BaseException) -> None:
         """Say in the error where the checkpoint is, unless repeating the call would fail again."""
-        is_resumable_error = isinstance(error, FitError | ClusterError | StoreError)
-        if isinstance(error, DaskDMLError) and not is_resumable_error:
-            return
         hint = (
             f"Its state after {self._n_rounds_written} rounds is kept in "
             f"{self._folder.at(self._written_names[-1]).url}: the same call resumes from there, "
             "on any cluster"
         )
-        if is_resumable_error:
+        if isinstance(error, FitError | ClusterError | StoreError):
             error.args = (f"{str(error).rstrip('.')}. {hint}", *error.args[1:])
-        else:  # Ctrl-C, or an error of other code, whose message we leave alone
+        elif not isinstance(error, DaskDMLError):
+            # This is Ctrl-C, or an error of other code, whose message we leave alone.
             error.add_note(hint)
 
     def _write(self) -> None:
@@ -725,9 +724,8 @@ class CheckpointManager(StateKeeper):
         content = {"record": np.frombuffer(to_bytes(record), np.uint8)}
         attributes = {"kind": "checkpoint", "version": __version__}
         existing_names = self._list_checkpoints()
-        if (
-            name in existing_names
-        ):  # left by an earlier run, and skipped on resume because it is corrupt
+        if name in existing_names:
+            # An earlier run has left it, and it was skipped on resume because it is corrupt.
             self._remove(name)
         save_arrays(self._folder.at(name), content, attributes, overwrite=True)
         self._written_names = [*self._written_names, name][-_N_KEPT:]
@@ -769,15 +767,15 @@ def identify_fit(
     chunks = np.asarray(row_chunks, dtype=np.int64)
     size = f"{chunks.min()}" if chunks.min() == chunks.max() else f"{chunks.min()}-{chunks.max()}"
     names = list(feature_names)
-    arguments = {
+    encodable = {
         name: str(value) if isinstance(value, SavedFunction) else value
         for name, value in arguments.items()
     }
     # Encoding turns NaN and arrays into plain values that can be compared with ``==``.
-    arguments = encode(arguments, get_state, inline_below=math.inf).data
+    comparable = encode(encodable, get_state, inline_below=math.inf).data
     return {
         "estimator": estimator,
-        **{f"argument {name!r}": value for name, value in arguments.items()},
+        **{f"argument {name!r}": value for name, value in comparable.items()},
         "blocks": f"{len(chunks)} of {size} rows, {_digest(chunks)}",
         "columns": f"{len(names)}, {names[0]!r} to {names[-1]!r}, {_digest(names)}",
     }

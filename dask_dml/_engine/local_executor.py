@@ -179,10 +179,11 @@ class LocalExecutor(Executor):
 
     def _load(self) -> None:
         """Load the blocks that are meant to stay in memory, unless they are already loaded."""
-        if not self._blocks:
-            read_groups = group_reads(self._resident, self._read_with_previous)
-            loaded = self._map(self._load_group, read_groups)
-            self._blocks = {block.number: block for block in chain.from_iterable(loaded)}
+        if self._blocks:
+            return
+        read_groups = group_reads(self._resident, self._read_with_previous)
+        loaded_groups = self._map(self._load_group, read_groups)
+        self._blocks = {block.number: block for group in loaded_groups for block in group}
 
     def _load_group(self, numbers: Sequence[int]) -> list[Block]:
         loaded = read_ahead(self._loaders[number] for number in numbers)

@@ -180,20 +180,19 @@ def run_solver(
     emit = combine_callbacks(callbacks)
     driven = _DrivenSolver(solver, executor, spec.run_id)
 
-    # 1. Start afresh, or resume from a saved state.
-    restored = None if checkpoints is None else checkpoints.restore(solver)
-    if checkpoints is None or restored is None:
-        n_rounds = 0
-        with single_threaded_blas():
-            state = solver.start()
-    else:
+    # 1. Resume from a saved state, or start afresh.
+    if checkpoints is not None and (restored := checkpoints.restore(solver)) is not None:
         n_rounds = restored.n_rounds
-        state = restored.state
+        state: S = restored.state
         driven.run_new_steps(state)
         summary, verification_passes = checkpoints.verify_row_order(
             solver, executor, summary, restored
         )
         passes += restored.passes + verification_passes
+    else:
+        n_rounds = 0
+        with single_threaded_blas():
+            state = solver.start()
     emit(FitStarted(spec, summary, first_round=n_rounds))
 
     query_results: list[RoundResult[object]] = []  # of the queries of the current round

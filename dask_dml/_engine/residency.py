@@ -29,15 +29,23 @@ def choose_resident(
         blocks = [block for block, holder in placed.items() if holder == worker]
         groups = group_reads(blocks, read_with_previous)
         nbytes_by_group = [sum(block_nbytes[block] for block in group) for group in groups]
-        # Of the bytes up to any group, at most this fraction is resident.
-        fraction = min(budget_bytes / max(sum(nbytes_by_group), 1.0), 1.0)
-        seen_nbytes = 0.0
-        resident_nbytes = 0.0
-        for group, group_nbytes in zip(groups, nbytes_by_group, strict=True):
-            seen_nbytes += group_nbytes
-            if resident_nbytes + group_nbytes <= fraction * seen_nbytes:
-                resident_nbytes += group_nbytes
-                chosen.update(group)
+        for index in _choose_evenly(nbytes_by_group, budget_bytes):
+            chosen.update(groups[index])
+    return chosen
+
+
+def _choose_evenly(item_nbytes: Sequence[float], budget_bytes: float) -> list[int]:
+    """Return the indices of evenly spread items that together fit in the budget."""
+    # Of the bytes up to any item, at most this fraction is chosen.
+    fraction = min(budget_bytes / max(sum(item_nbytes), 1.0), 1.0)
+    chosen = []
+    seen_nbytes = 0.0
+    chosen_nbytes = 0.0
+    for index, nbytes in enumerate(item_nbytes):
+        seen_nbytes += nbytes
+        if chosen_nbytes + nbytes <= fraction * seen_nbytes:
+            chosen_nbytes += nbytes
+            chosen.append(index)
     return chosen
 
 

@@ -154,11 +154,12 @@ class TreeSum(Generic[T]):
             is_right_child = index % 2 == 1
             sibling = (level, index - 1 if is_right_child else index + 1)
             # At the right edge of the tree, a node may have no sibling, and moves up unchanged.
-            if _first_block(sibling) < self.n_blocks:
-                if sibling not in self._nodes:
-                    break
+            has_sibling = _first_block(sibling) < self.n_blocks
+            if sibling in self._nodes:
                 other = self._nodes.pop(sibling)
                 total = _merge(other, total) if is_right_child else _merge(total, other)
+            elif has_sibling:
+                break  # The merging goes on when the sibling arrives.
             level += 1
             index //= 2
         self._nodes[level, index] = total

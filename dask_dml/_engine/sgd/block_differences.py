@@ -73,8 +73,10 @@ class CompareBlocks(Query[BlockScatter]):
             )
         sample_weight = aligned_weight(block.sample_weight)
         moments = compute_moments(block.X, sample_weight)
-        block_target_means = self.target_means  # empty for classification
-        if len(block_target_means):
+        is_classification = len(self.target_means) == 0
+        if is_classification:
+            block_target_means = self.target_means
+        else:
             block_target_means = compute_moments(block.y.reshape(n_rows, -1), sample_weight).mean
         # A short block counts less, since one rare value would make it look different.
         discount = _compute_discount(n_rows, self.mean_block_rows)

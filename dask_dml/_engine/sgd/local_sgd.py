@@ -222,8 +222,10 @@ class LocalSGD(Solver[DescentState], Generic[Q]):
         has_parts_left = state.n_parts < len(self._divide_epoch(state))
         if has_parts_left:
             return replace(state, is_between=True)
+        return self._close_epoch(state, query)
 
-        # The epoch is complete.
+    def _close_epoch(self, state: DescentState, query: LocalSteps) -> DescentState:
+        """Decide whether to stop after a complete epoch, and reset the counters for the next."""
         progress = replace(state.progress)  # a copy, since `end_epoch` changes it
         penalties = query.penalty(state.parameters[0])  # The other entries are optimizer state.
         progress.end_epoch(state.losses, penalties, query.has_validation)

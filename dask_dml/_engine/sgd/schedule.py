@@ -67,19 +67,24 @@ class BlockSchedule:
         if n_blocks == 1:
             return [Part(epoch)]
         steps_per_block = self.n_steps / n_blocks
-        slices = []
-        for first, stride in _list_doubling_slices(steps_per_block, n_steps_before=step / n_blocks):
-            # A slice with too many steps for one round is cut into interleaved pieces.
-            n_pieces = max(math.ceil(steps_per_block / stride / self.max_local_steps), 1)
-            # The rows may be sorted, so the pieces are visited in a fixed random order.
-            pieces = np.random.default_rng(n_pieces).permutation(n_pieces).tolist()
-            slices += [(first + piece * stride, n_pieces * stride) for piece in pieces]
+        slices = self._list_slices(steps_per_block, n_steps_before=step / n_blocks)
         group_order = (
             np.random.default_rng([self.seed, epoch]).permutation(len(self.groups)).tolist()
         )
         return [
             Part(epoch, first, stride, group) for first, stride in slices for group in group_order
         ]
+
+    def _list_slices(self, steps_per_block: float, n_steps_before: float) -> list[tuple[int, int]]:
+        """Return a pair (first, stride) for each of a block's rounds in an epoch."""
+        slices = []
+        for first, stride in _list_doubling_slices(steps_per_block, n_steps_before):
+            # A slice with too many steps for one round is cut into interleaved pieces.
+            n_pieces = max(math.ceil(steps_per_block / stride / self.max_local_steps), 1)
+            # The rows may be sorted, so the pieces are visited in a fixed random order.
+            pieces = np.random.default_rng(n_pieces).permutation(n_pieces).tolist()
+            slices += [(first + piece * stride, n_pieces * stride) for piece in pieces]
+        return slices
 
     def get_share(self, part: Part) -> float:
         """Return the fraction of all rows that are in a part."""

@@ -85,12 +85,12 @@ def measure_outcome(
     noise_fraction = min(_NOISE_FACTOR * end.shape[-1] / n_rows, _MAX_NOISE)
     required_fall = max(_compute_tolerance(value, tol), noise_fraction * abs(value))
     with np.errstate(all="ignore"):  # The fit may have diverged.
-        points = [start, extrapolate(start, end)]
-        for direction in (*objective.list_directions(end, gradient), end - start):
-            slope = float(np.sum(gradient * direction))
-            if np.isfinite(slope) and slope != 0.0:
-                # If a parabola with this slope falls by `required_fall` anywhere, it does so here.
-                points.append(end - 2.0 * required_fall / slope * direction)
+        further = extrapolate(start, end)
+        points = [
+            start,
+            further,
+            *_list_trial_points(objective, start, end, gradient, required_fall),
+        ]
         start_value, further_value, *trial_values = objective.evaluate(points).tolist()
     can_improve = any(trial < value - required_fall for trial in trial_values)
     can_improve |= has_barely_begun(start_value, value, further_value, tol)
@@ -101,6 +101,19 @@ def measure_outcome(
         is_worse_than_start=_is_worse(value, start_value, tol),
         is_short_of_minimum=can_improve and not is_as_good_as_zero,
     )
+
+
+def _list_trial_points(
+    objective: TrueObjective, start: Array, end: Array, gradient: Array, required_fall: float
+) -> list[Array]:
+    """Step downhill from ``end``, along versions of the gradient and along the way of the fit."""
+    points = []
+    for direction in (*objective.list_directions(end, gradient), end - start):
+        slope = float(np.sum(gradient * direction))
+        if np.isfinite(slope) and slope != 0.0:
+            # If a parabola with this slope falls by `required_fall` anywhere, it does so here.
+            points.append(end - 2.0 * required_fall / slope * direction)
+    return points
 
 
 def _is_worse(value: float, start_value: float, tol: float) -> bool:
@@ -126,7 +139,9 @@ def whiten(gradient: Array, moments: Array) -> Array:
     correlations = moments / np.outer(scales, scales) + _DAMPING * np.eye(len(scales))
     if not np.isfinite(correlations).all():
         return gradient
-    return np.asarray(np.linalg.solve(correlations, (gradient / scales).T).T / scales)
+    scaled_gradient = gradient / scales
+    scaled_direction = np.linalg.solve(correlations, scaled_gradient.T).T
+    return np.asarray(scaled_direction / scales)
 
 
 def extrapolate(start: Array, end: Array) -> Array:
