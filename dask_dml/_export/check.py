@@ -38,7 +38,8 @@ def check_export(
             agrees = exported == in_python
         else:
             agrees = _are_close(exported.astype(np.float64), in_python)
-        differing = np.flatnonzero(~agrees.reshape(len(rows), -1).all(axis=1))
+        row_agrees = agrees.reshape(len(rows), -1).all(axis=1)
+        differing = np.flatnonzero(~row_agrees)
         if len(differing):
             first = differing[0]
             (values,) = rows.iloc[[first]].to_dict("records")

@@ -203,17 +203,22 @@ def equals(x: Expression, value: float) -> Expression:
 
 def lookup(x: Expression, known: Mapping[Any, float], other: float, missing: float) -> Expression:
     """Return ``known.get(x, other)`` for a number or text x, or ``missing`` if x is missing."""
-    outer = LookupTable(known, other, missing)
-    if x.operation == "lookup":  # Two lookups in a row become one.
-        inner: LookupTable = x.parameter
-        known = {key: outer.get(value) for key, value in inner.known.items()}
-        return lookup(x.operands[0], known, outer.get(inner.other), outer.get(inner.missing))
+    if x.operation == "lookup":
+        return _merge_lookups(x, LookupTable(known, other, missing))
     # Keys that give `other` are redundant, unless they override a `CategoryValue`.
     if not any(isinstance(key, CategoryValue) for key in known):
         # The empty string stays, because `to_onnx` must know if it differs from a missing value.
         known = {key: value for key, value in known.items() if value != other or key == ""}
     known = {key: float(value) for key, value in known.items()}
     return _apply("lookup", x, parameter=LookupTable(known, float(other), float(missing)))
+
+
+def _merge_lookups(inner_lookup: Expression, outer: LookupTable) -> Expression:
+    """Return one lookup that has the effect of ``inner_lookup`` followed by ``outer``."""
+    (x,) = inner_lookup.operands
+    inner: LookupTable = inner_lookup.parameter
+    known = {key: outer.get(value) for key, value in inner.known.items()}
+    return lookup(x, known, outer.get(inner.other), outer.get(inner.missing))
 
 
 def tree(operands: Sequence[Expression], nodes: Nodes) -> Expression:

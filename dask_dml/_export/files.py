@@ -128,13 +128,15 @@ def export(
 
 
 def _check_connection(connection: object, is_needed: bool) -> None:
-    if is_needed and not (isinstance(connection, str) or hasattr(connection, "cursor")):
-        raise IncompatibleError(
-            "check runs on a PostgreSQL server for this dialect, so connection must be a psycopg "
-            f"connection or a URL like 'postgresql://user@host/database', found "
-            f"{None if connection is None else type(connection).__name__}"
-        )
-    if connection is not None and not is_needed:
+    if is_needed:
+        is_usable = isinstance(connection, str) or hasattr(connection, "cursor")
+        if not is_usable:
+            found = None if connection is None else type(connection).__name__
+            raise IncompatibleError(
+                "check runs on a PostgreSQL server for this dialect, so connection must be a "
+                f"psycopg connection or a URL like 'postgresql://user@host/database', found {found}"
+            )
+    elif connection is not None:
         raise IncompatibleError(
             "connection is used only with dialect='postgresql' and check=rows: leave it out"
         )

@@ -9,6 +9,7 @@ from operator import add
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 from sklearn.base import BaseEstimator, is_classifier
 
 from dask_dml._data.dtypes import read_codes
@@ -72,6 +73,20 @@ def translate_model(model: BaseEstimator, features: StepFeatures) -> GraphOutput
         zero_if_valid = dot(checks, [1.0] * len(checks))
         return [score + zero_if_valid for score in scores]
 
+    _check_last_step(model, features)
+    if isinstance(model, PROJECTIONS):
+        return GraphOutputs(checked(transform(model, features).as_numbers()), is_matrix=True)
+    if isinstance(model, KMeans):
+        scores = checked(_score_clusters(model, features))
+        return GraphOutputs([argmax(scores)], labels=np.arange(len(scores), dtype=np.int32))
+    if isinstance(model, TreeEstimator):
+        return _finish_trees(model, checked(_score_trees(model, features)))
+    if isinstance(model, PrivateModel):
+        return _translate_private(model, features)
+    return _finish_linear(model, checked(_score_linear(model, features)))
+
+
+def _check_last_step(model: BaseEstimator, features: StepFeatures) -> None:
     kinds = (*PROJECTIONS, KMeans, TreeEstimator, FittedLinearModel, PrivateModel)
     if not (isinstance(model, kinds) and type(model).__module__.startswith("dask_dml.")):
         raise CannotExportError(
@@ -83,16 +98,6 @@ def translate_model(model: BaseEstimator, features: StepFeatures) -> GraphOutput
             f"it takes {model.n_features_in_} features, but the steps before it give "
             f"{len(features.columns)}: fit the pipeline as a whole"
         )
-    if isinstance(model, PROJECTIONS):
-        return GraphOutputs(checked(transform(model, features).as_numbers()), is_matrix=True)
-    if isinstance(model, KMeans):
-        scores = checked(_score_clusters(model, features))
-        return GraphOutputs([argmax(scores)], labels=np.arange(len(scores), dtype=np.int32))
-    if isinstance(model, TreeEstimator):
-        return _finish_trees(model, checked(_score_trees(model, features)))
-    if isinstance(model, PrivateModel):
-        return _translate_private(model, features)
-    return _finish_linear(model, checked(_score_linear(model, features)))
 
 
 def _score_linear(model: FittedLinearModel, features: StepFeatures) -> list[Expression]:
@@ -155,14 +160,7 @@ def one_versus_rest(probabilities: Sequence[Expression]) -> list[Expression]:
 
 def _translate_private(model: PrivateModel, features: StepFeatures) -> GraphOutputs:
     """Translate a differentially private linear model, which encodes its raw columns itself."""
-    inputs = []
-    for raw, domain in zip(features.columns, model._columns.values(), strict=True):
-        if isinstance(domain, Range):
-            inputs.append(as_number(raw))
-        else:
-            spellings = list_spellings(domain.codes)
-            inputs.append(map_categories(raw, spellings, partial(map, domain.get_code)))
-
+    inputs = _read_private_inputs(model, features)
     terms = []
     for input_index, low, high, mean, _ in model._features:
         x = inputs[input_index]
@@ -181,6 +179,18 @@ def _translate_private(model: PrivateModel, features: StepFeatures) -> GraphOutp
     if isinstance(target, Range):
         return GraphOutputs([clip(score, target.low, target.high)])
     return _finish_linear(model, [score])
+
+
+def _read_private_inputs(model: PrivateModel, features: StepFeatures) -> list[Expression]:
+    """Return each raw column as a number, or as the code of its category."""
+    inputs = []
+    for raw, domain in zip(features.columns, model._columns.values(), strict=True):
+        if isinstance(domain, Range):
+            inputs.append(as_number(raw))
+        else:
+            spellings = list_spellings(domain.codes)
+            inputs.append(map_categories(raw, spellings, partial(map, domain.get_code)))
+    return inputs
 
 
 # -- trees ----------------------------------------------------------------------------------------
@@ -239,14 +249,7 @@ def _score_trees(model: TreeEstimator, features: StepFeatures) -> list[Expressio
 
 def _read_tree_features(model: TreeEstimator, features: StepFeatures) -> list[Expression]:
     """Return the features that the trees test: numbers as they are, and categories as bins."""
-    numbers = []
-    for input_index, feature in enumerate(features.columns):
-        codes = model._categories._codes.get(input_index)
-        if codes is None:
-            numbers.append(as_number(feature))
-        else:
-            numbers.append(map_categories(feature, list_spellings(codes), partial(_encode, codes)))
-
+    numbers = _read_tree_inputs(model, features)
     # The binner reorders the features, and leaves out those that cannot be split.
     binner = model._ensemble.binner
     tree_features = []
@@ -262,6 +265,18 @@ def _read_tree_features(model: TreeEstimator, features: StepFeatures) -> list[Ex
             check_precision(numbers[input_index], edges[:-1])
             tree_features.append(numbers[input_index])
     return tree_features
+
+
+def _read_tree_inputs(model: TreeEstimator, features: StepFeatures) -> list[Expression]:
+    """Return each input of the model as a number, or as the code of its category."""
+    numbers = []
+    for input_index, feature in enumerate(features.columns):
+        codes = model._categories._codes.get(input_index)
+        if codes is None:
+            numbers.append(as_number(feature))
+        else:
+            numbers.append(map_categories(feature, list_spellings(codes), partial(_encode, codes)))
+    return numbers
 
 
 def _encode(codes: dict[str, int], values: list[Any]) -> list[float]:
@@ -295,17 +310,25 @@ def _list_splits(ensemble: Ensemble, used: Sequence[int]) -> list[SplitNode | No
             goes_left = ~goes_left
             left, right = right, left
 
-        test: float | tuple[int, ...] = math.inf  # This stays if all numbers go left.
-        if binner.is_category[column]:
-            test = tuple(np.flatnonzero(goes_left).tolist())
-        elif not goes_left[-1]:
-            last_left_edge = np.count_nonzero(goes_left[1:]) - 1
-            test = float(binner.edges[binner.starts[column] + last_left_edge])
         splits[node] = SplitNode(
             operand_of_column[column],
-            test,
+            _make_split_test(ensemble, column, goes_left),
             is_missing_left=bool(goes_left[0]),
             left=left,
             right=right,
         )
     return splits
+
+
+def _make_split_test(
+    ensemble: Ensemble, column: int, goes_left: NDArray[np.bool_]
+) -> float | tuple[int, ...]:
+    """Return the bins of the categories that go left, or the largest number that does."""
+    binner = ensemble.binner
+    if binner.is_category[column]:
+        return tuple(np.flatnonzero(goes_left).tolist())
+    all_numbers_go_left = goes_left[-1]
+    if all_numbers_go_left:
+        return math.inf
+    last_left_edge = np.count_nonzero(goes_left[1:]) - 1  # Bin 0 has no edge.
+    return float(binner.edges[binner.starts[column] + last_left_edge])

@@ -132,20 +132,24 @@ def _translate_calibrated(model: CalibratedClassifierCV, features: StepFeatures)
 
 def _compute_responses(outputs: GraphOutputs, method: str) -> Sequence[Expression]:
     """Return what the installed scikit-learn gives to the calibrators of a classifier."""
-    is_new_sklearn = calibrates_probabilities()  # 1.10 or later
-    prefers_probabilities = is_new_sklearn and outputs.probabilities
-    if outputs.scores and not prefers_probabilities:
+    if calibrates_probabilities():
+        return _compute_responses_since_1_10(outputs, method)
+    if outputs.scores:
+        return outputs.scores
+    if method in ("isotonic", "sigmoid"):
+        is_binary = len(outputs.probabilities) == 2
+        return outputs.probabilities[1:] if is_binary else outputs.probabilities
+    return [log(p + _TEMPERATURE_EPSILON) for p in outputs.probabilities]
+
+
+def _compute_responses_since_1_10(outputs: GraphOutputs, method: str) -> Sequence[Expression]:
+    """Prefer probabilities: as log-odds for the sigmoid, and logarithms for temperature scaling."""
+    if not outputs.probabilities:
         return outputs.scores
     is_binary = len(outputs.probabilities) == 2
     probabilities = outputs.probabilities[1:] if is_binary else outputs.probabilities
     if method == "isotonic":
         return probabilities
-    # Older versions take logarithms only for temperature scaling.
-    if not is_new_sklearn:
-        if method == "sigmoid":
-            return probabilities
-        return [log(p + _TEMPERATURE_EPSILON) for p in outputs.probabilities]
-    # Newer versions take log-odds for the sigmoid, and logarithms for temperature scaling.
     clipped = [clip(p, _MIN_PROBABILITY, 1.0 - _MIN_PROBABILITY) for p in probabilities]
     if method == "sigmoid":
         return [log(p / (constant(1.0) - p)) for p in clipped]

@@ -55,7 +55,8 @@ def list_strict_spellings(categories: Collection[str]) -> dict[Spelling, str]:
     If all categories look like numbers, times or booleans, the column may have had such a type, so
     their values and other spellings are listed too. Otherwise, only the names match.
     """
-    if not all(_read_values(name) or _respell(name) for name in categories):
+    may_be_typed = all(_read_values(name) or _respell(name) for name in categories)
+    if not may_be_typed:
         return {name: name for name in categories}
     spellings = _list_unpadded(categories)
     # Text with spaces maps to itself, so that it stays unseen instead of matching by its value.

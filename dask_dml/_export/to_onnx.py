@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-from numpy.typing import ArrayLike, DTypeLike
+from numpy.typing import ArrayLike, DTypeLike, NDArray
 
 from dask_dml._export.expressions import (
     Expression,
@@ -83,28 +83,33 @@ def _declare_input(name: str, kind: str) -> ValueInfoProto:
 def _declare_outputs(writer: _OnnxWriter, outputs: GraphOutputs) -> list[ValueInfoProto]:
     """Add the nodes for the prediction and any probabilities, and return their declarations."""
     double = _import_onnx().TensorProto.DOUBLE
-    prediction = writer.tensors[outputs.predictions[0]]
     dtype = double
     shape: list[str | int] = ["n"]
     if outputs.is_matrix:
         prediction = writer.stack(outputs.predictions)
         shape.append(len(outputs.predictions))
     elif outputs.labels is not None:
-        labels = outputs.labels
-        if labels.dtype == object:
-            labels = np.array(labels.tolist())  # NumPy infers the type of the objects.
-        classes = writer.constant(labels, object if labels.dtype.kind in "UT" else labels.dtype)
-        dtype = writer.constants[-1].data_type  # that of `classes`, which was just added
-        # A label cannot be missing in ONNX, so that case gives the first one.
-        is_missing = writer.add("IsNaN", prediction)
-        index = writer.add("Where", is_missing, writer.constant(0.0), prediction)
-        prediction = writer.add("Gather", classes, writer.cast(index, np.int64))
+        prediction, dtype = _take_labels(writer, outputs.labels, index=outputs.predictions[0])
+    else:
+        prediction = writer.tensors[outputs.predictions[0]]
     declared = [writer.output(prediction, _PREDICTION, dtype, shape)]
     if outputs.probabilities:
         matrix = writer.stack(outputs.probabilities)
         shape = ["n", len(outputs.probabilities)]
         declared.append(writer.output(matrix, _PROBABILITIES, double, shape))
     return declared
+
+
+def _take_labels(writer: _OnnxWriter, labels: NDArray[Any], index: Expression) -> tuple[str, int]:
+    """Add the nodes for ``labels[index]``, and return that tensor's name and ONNX type."""
+    if labels.dtype == object:
+        labels = np.array(labels.tolist())  # NumPy infers the type of the objects.
+    classes = writer.constant(labels, object if labels.dtype.kind in "UT" else labels.dtype)
+    dtype = writer.constants[-1].data_type  # that of `classes`, which was just added
+    # A label cannot be missing in ONNX, so that case gives the first one.
+    is_missing = writer.add("IsNaN", writer.tensors[index])
+    filled_index = writer.add("Where", is_missing, writer.constant(0.0), writer.tensors[index])
+    return writer.add("Gather", classes, writer.cast(filled_index, np.int64)), dtype
 
 
 class _OnnxWriter:

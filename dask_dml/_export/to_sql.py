@@ -51,12 +51,11 @@ def to_sql(graph: Graph, dialect: Dialect, table: Sequence[str], keep: Sequence[
     outputs = writer.translate_all(expressions, roots)
     results = kept + outputs
 
-    texts = [result.text for result in results]
+    output_texts = [output.text for output in outputs]
     if graph.outputs.labels is not None:
-        # The prediction follows the kept columns. It is an index, which becomes its label here.
-        labels = [_write_label(label, dialect) for label in graph.outputs.labels.tolist()]
-        cases = " ".join(f"WHEN {k} THEN {label}" for k, label in enumerate(labels))
-        texts[len(kept)] = f"CASE {outputs[0].text} {cases} END"
+        labels = graph.outputs.labels.tolist()
+        output_texts[0] = _write_label_lookup(output_texts[0], labels, dialect)
+    texts = [column.text for column in kept] + output_texts
     names = _name_outputs(graph, keep, dialect)
     _check_input_names(graph)
     selected = ",\n  ".join(
@@ -127,6 +126,12 @@ def _check_input_names(graph: Graph) -> None:
 def _read_column(name: str) -> str:
     # Without the table's alias, SQLite would take the name of an absent column for a string.
     return f"raw.{quote_name(name)}"
+
+
+def _write_label_lookup(index: str, labels: Sequence[object], dialect: Dialect) -> str:
+    """Write the SQL for ``labels[index]``."""
+    cases = [f"WHEN {k} THEN {_write_label(label, dialect)}" for k, label in enumerate(labels)]
+    return f"CASE {index} {' '.join(cases)} END"
 
 
 def _write_label(label: object, dialect: Dialect) -> str:
@@ -234,7 +239,12 @@ class _SqlWriter:
             return self._read(expression.operands[0].parameter.name, "has_zone")
         if operation == "lookup" and expression.operands[0].is_text:
             return self._look_up_category(expression.operands[0].parameter.name, parameter)
+        return self._translate_from_operands(expression)
 
+    def _translate_from_operands(self, expression: Expression) -> _Sql:
+        """Translate an expression that reads no raw column itself."""
+        operation = expression.operation
+        parameter = expression.parameter
         operands = [self._translated[operand] for operand in expression.operands]
         if operation == "tree":
             # Bins are converted once to the form that the dialect's membership test needs.
@@ -278,22 +288,10 @@ class _SqlWriter:
 
     def _look_up_category(self, column: str, table: LookupTable) -> _Sql:
         """Look up a raw column by its text, and failing that by its value."""
-        by_text = {}
-        by_value = defaultdict[str, dict[float, float]](dict)
-        for key, result in table.known.items():
-            if not isinstance(key, CategoryValue):
-                by_text[key] = result
-            elif not _is_same(result, table.other):
-                by_value[key.kind][key.value] = result
-
-        # The SQL is built from the inside out: the lookup by value is the ELSE of that by text.
-        used_readings = []
-        otherwise = self._double(table.other)
-        for kind, results in by_value.items():
-            value = self._read(column, f"{kind}_category")
-            used_readings.append(value)
-            otherwise = self._switch(value.text, results, otherwise)
-
+        otherwise, used_readings = self._look_up_by_value(column, table)
+        by_text = {
+            key: result for key, result in table.known.items() if not isinstance(key, CategoryValue)
+        }
         if _ignores_padding(by_text, table.other):
             reading = self._read(column, "trimmed")
             by_text = {key: by_text[key] for key in by_text if key == key.strip(WHITESPACE)}
@@ -308,6 +306,20 @@ class _SqlWriter:
             used_readings,
             _COST * len(used_readings),
         )
+
+    def _look_up_by_value(self, column: str, table: LookupTable) -> tuple[str, list[_Sql]]:
+        """Return the SQL for the keys that are a `CategoryValue`, and the readings that it uses."""
+        results_by_kind = defaultdict[str, dict[float, float]](dict)
+        for key, result in table.known.items():
+            if isinstance(key, CategoryValue) and not _is_same(result, table.other):
+                results_by_kind[key.kind][key.value] = result
+        readings = []
+        sql = self._double(table.other)
+        for kind, results in results_by_kind.items():
+            reading = self._read(column, f"{kind}_category")
+            readings.append(reading)
+            sql = self._switch(reading.text, results, otherwise=sql)
+        return sql, readings
 
     def _write(self, operation: str, x: Sequence[str], parameter: Any) -> str:
         """Write an operation, given the SQL of its operands in ``x``."""

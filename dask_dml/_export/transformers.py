@@ -106,13 +106,9 @@ def _translate_columns(step: ColumnTransformer, features: StepFeatures) -> StepF
         inputs = [features.columns[j] for j in step._transformer_to_input_indices[name]]
         if transformer == "drop" or not inputs:
             continue
-        branch = features._replace(columns=inputs)
-        for branch_step in flatten_pipeline(transformer):
-            branch = transform(branch_step, branch)
-        weight = weights.get(name)
-        if weight is not None:
-            weight = float(np.float32(weight)) if branch.is_float32 else weight
-            branch = _map_numbers(branch, mul, [weight] * len(branch.columns))
+        branch = _translate_branch(
+            transformer, features._replace(columns=inputs), weights.get(name)
+        )
         indices = step.output_indices_[name]
         positions = (
             range(indices.start, indices.stop) if isinstance(indices, slice) else indices.tolist()
@@ -120,6 +116,18 @@ def _translate_columns(step: ColumnTransformer, features: StepFeatures) -> StepF
         outputs |= dict(zip(positions, branch.columns, strict=True))
         is_float32 &= branch.is_float32
     return StepFeatures(features.table, [outputs[j] for j in sorted(outputs)], is_float32)
+
+
+def _translate_branch(
+    transformer: BaseEstimator, features: StepFeatures, weight: float | None
+) -> StepFeatures:
+    """Apply one transformer or pipeline of a `ColumnTransformer`, and then its weight."""
+    for step in flatten_pipeline(transformer):
+        features = transform(step, features)
+    if weight is None:
+        return features
+    factor = float(np.float32(weight)) if features.is_float32 else weight
+    return _map_numbers(features, mul, [factor] * len(features.columns))
 
 
 # -- scalers --------------------------------------------------------------------------------------
@@ -239,13 +247,21 @@ def _translate_imputer(step: SimpleImputer, features: StepFeatures) -> StepFeatu
             outputs.append(_if_marked(x, marker, then=filler, otherwise=x))
 
     if step.add_indicator:
-        for j in step.indicator_.features_:
-            feature = features.columns[j]
-            if isinstance(step.statistics_[j], str | None):
-                outputs.append(_mark_text(feature, marker))
-            else:
-                outputs.append(_if_marked(as_number(feature), marker, then=1.0, otherwise=0.0))
+        outputs += _list_indicators(step, features, marker)
     return features._replace(columns=outputs)
+
+
+def _list_indicators(step: SimpleImputer, features: StepFeatures, marker: Any) -> list[Expression]:
+    """Return an imputer's missing indicators, which are 1 where a feature is ``marker``."""
+    indicators = []
+    for j in step.indicator_.features_:
+        feature = features.columns[j]
+        is_text = isinstance(step.statistics_[j], str | None)
+        if is_text:
+            indicators.append(_mark_text(feature, marker))
+        else:
+            indicators.append(_if_marked(as_number(feature), marker, then=1.0, otherwise=0.0))
+    return indicators
 
 
 def _impute_text(feature: Feature, marker: str | None, replacement: str | None) -> InputColumn:
@@ -283,7 +299,7 @@ def _translate_encoder(step: BaseEstimator, features: StepFeatures) -> StepFeatu
     This leaves the rules for dropped, infrequent and unknown categories to the encoder itself.
     """
     step = copy(step)
-    step.categories_ = list(map(_name_times, step.categories_))
+    step.categories_ = list(map(_convert_times_to_text, step.categories_))
     accepts_unseen = getattr(step, "handle_unknown", "") != "error"
     encoded = _encode_all_categories(step, accepts_unseen)
     sources = np.array(step._sources)  # the input column of each output column
@@ -313,20 +329,23 @@ def _look_up_row(table: NDArray[Any] | Csr, index: Expression) -> list[Expressio
     return [equals(hot_column, k) for k in range(table.shape[1])]
 
 
-def _name_times(categories: NDArray[Any]) -> NDArray[Any]:
-    """Replace dates and durations by their names, as a fit on Dask data does."""
-    if categories.dtype.kind not in "mM" and not isinstance(categories[0], date | timedelta):
+def _convert_times_to_text(categories: NDArray[Any]) -> NDArray[Any]:
+    """Convert dates and durations to strings, as a fit on Dask data does. Others are unchanged."""
+    are_times = categories.dtype.kind in "mM" or isinstance(categories[0], date | timedelta)
+    if not are_times:
         return categories
     if any(time is pd.NaT for time in pd.Series(categories, dtype=categories.dtype)):
         raise CannotExportError(
             "it has NaT as a category, which scikit-learn does not treat as missing: convert that "
             "column to text or to numbers"
         )
+    # An array of objects may still have None or NaN as a category.
     return np.array([np.nan if pd.isna(x) else str(x) for x in pd.Index(categories)], object)
 
 
 def _has_text(categories: Iterable[Any]) -> bool:
-    return not all(isinstance(x, Real | Decimal | np.bool_) or pd.isna(x) for x in categories)
+    non_numbers = (x for x in categories if not isinstance(x, Real | Decimal | np.bool_))
+    return any(not pd.isna(x) for x in non_numbers)
 
 
 def _invent_unseen(categories: NDArray[Any]) -> str | float:

@@ -237,9 +237,10 @@ def _encode_number(encoder: NumberEncoder, x: Expression) -> _EncodedColumn:
     if encoder.is_plain:
         return _EncodedColumn(numbers=[x], codes=[])
     x = finite(x)
-    numbers = [(x - encoder.center) / encoder.scale]
+    standardized = (x - encoder.center) / encoder.scale
     if encoder.logarithm or encoder.categories:
-        numbers = [clip(numbers[0], -encoders.CLIP_STDS, encoders.CLIP_STDS)]
+        standardized = clip(standardized, -encoders.CLIP_STDS, encoders.CLIP_STDS)
+    numbers = [standardized]
     if log := encoder.logarithm:
         numbers.append((asinh((x - log.origin) / log.spread) - log.center) / log.scale)
     codes = [_compute_number_code(encoder, x)] if encoder.groups else []
@@ -358,19 +359,24 @@ def _map_into_period(period: dates.TrainingPeriod, days: Expression, date: _Date
     distance = absolute(days - nearest)
     if not period.repeats("month"):
         return if_less(period.margin, distance, then=math.nan, otherwise=nearest)
-    # Move by ceil(distance in years), and at least 1. Expressions have no ceil, so we compute the
-    # negated number: -ceil(x) is floor(-x).
-    minus_n_years = clip(
-        floor((distance - dates.LEAP_SHIFT_DAYS) / -dates.YEAR_DAYS), -math.inf, -1.0
-    )
-    moved_year = if_less(
-        days, nearest, then=date.year - minus_n_years, otherwise=date.year + minus_n_years
-    )
+    moved_year = _move_year(date.year, days, nearest, distance)
     time_of_day = days % 1.0
     moved = clip(
         _join_date(moved_year, date.month, date.day) + time_of_day, period.first, period.last
     )
     return if_less(period.margin, distance, then=moved, otherwise=nearest)
+
+
+def _move_year(
+    year: Expression, days: Expression, nearest: Expression, distance: Expression
+) -> Expression:
+    """Move the ``year`` of ``days`` toward ``nearest``, by their ``distance`` in whole years."""
+    # The number is rounded up, to at least 1. Expressions have no ceil, but -ceil(x) is floor(-x).
+    minus_distance_years = (distance - dates.LEAP_SHIFT_DAYS) / -dates.YEAR_DAYS
+    minus_n_years = clip(floor(minus_distance_years), -math.inf, -1.0)
+    later_year = year - minus_n_years
+    earlier_year = year + minus_n_years
+    return if_less(days, nearest, then=later_year, otherwise=earlier_year)
 
 
 def _encode_time(encoder: TimeEncoder, microseconds: Expression) -> _EncodedColumn:
@@ -398,9 +404,8 @@ def _encode_time(encoder: TimeEncoder, microseconds: Expression) -> _EncodedColu
     if encoder.periods:
         first_day = int(np.datetime64(encoder.first, "D").astype(int))
         period_days = encoder.periods[1]  # The first period starts at 0.
-        codes.append(
-            _locate((days_in_period - first_day) // period_days, range(len(encoder.periods)))
-        )
+        period_index = (days_in_period - first_day) // period_days
+        codes.append(_locate(period_index, range(len(encoder.periods))))
     if encoder.has_missing:
         codes.append(if_missing(days, then=0.0, otherwise=NO_CATEGORY))
     return _EncodedColumn(numbers, codes)
