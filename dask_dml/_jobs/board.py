@@ -272,9 +272,10 @@ class JobBoard(SchedulerPlugin):
         """
         if start != "processing" or finish != "released":
             return
-        is_part_of_round = is_dml_key(key)  # Such a task ends soon anyway.
+        if is_dml_key(key):
+            return  # A task that is part of a round ends soon anyway.
         for job in self._started:
-            if key in job.unfinished_tasks and not is_part_of_round:
+            if key in job.unfinished_tasks:
                 job.cancelled_tasks.add(key)
 
     def add_client(self, scheduler: Scheduler, client: str) -> None:
@@ -304,16 +305,20 @@ class JobBoard(SchedulerPlugin):
             new = _JobState(loads(settings), call)
             if conflict := self._describe_conflict(new):
                 return conflict
-            for other in self._jobs.values():
-                if other.name == new.name and not other.superseded_by:
-                    other.superseded_by = token
-            self._jobs[token] = new
-            new.set_status(QUEUED)
-            self._spawn(self._supervise(new), new)
+            self._enqueue(token, new)
         # The client may release the input once it has the reply, so wait until the job holds it.
         job = self._jobs[token]
         await job.wait_until(lambda: job.pseudo_client in self._scheduler.clients or job.has_ended)
         return ""
+
+    def _enqueue(self, token: str, job: _JobState) -> None:
+        """Start supervising a new job, which takes its name from any earlier one."""
+        for other in self._jobs.values():
+            if other.name == job.name and not other.superseded_by:
+                other.superseded_by = token
+        self._jobs[token] = job
+        job.set_status(QUEUED)
+        self._spawn(self._supervise(job), job)
 
     def _describe_conflict(self, job: _JobState) -> str:
         """Say which active job has the same name or output, or return "" if none has."""
@@ -516,12 +521,7 @@ class JobBoard(SchedulerPlugin):
         There are two time limits: one while the cluster has no suitable worker, and one, only
         before the first attempt, while all suitable workers drive other jobs.
         """
-        limit_s = job.settings.policy.wait_for_workers_s
-        if not self._rank_workers(job):
-            job.warn(f"no worker can host job {job.name!r}. Waiting for at most {limit_s:g} s")
-        elif not self._choose_host(job):
-            job.warn(f"job {job.name!r} is queued, since every worker drives another job")
-
+        self._warn_if_no_host(job)
         began_s = time.monotonic()
         last_had_workers_s = began_s
         job.is_waiting = True
@@ -540,6 +540,13 @@ class JobBoard(SchedulerPlugin):
                 last_had_workers_s = now_s
             await asyncio.sleep(_POLL_S)
         return None
+
+    def _warn_if_no_host(self, job: _JobState) -> None:
+        limit_s = job.settings.policy.wait_for_workers_s
+        if not self._rank_workers(job):
+            job.warn(f"no worker can host job {job.name!r}. Waiting for at most {limit_s:g} s")
+        elif not self._choose_host(job):
+            job.warn(f"job {job.name!r} is queued, since every worker drives another job")
 
     def _check_shortage(self, job: _JobState, waited_s: float) -> None:
         """Raise an error if no worker can start a driver, or the wait for one has been too long."""
@@ -584,12 +591,15 @@ class JobBoard(SchedulerPlugin):
         job.notify()
         await job.wait_until(lambda: job.is_forgotten, job.settings.expiry_s)
         del self._jobs[job.settings.token]
-        # After its last job, the board removes itself from the scheduler.
-        if not self._jobs and self._scheduler.plugins.get(self.name) is self:
-            self._scheduler.remove_plugin(self.name)
-            self._abandoned.clear()
-            # The other handlers stay, or Dask would log a traceback for each late request.
-            del self._scheduler.handlers["dml_job_submit"]
+        is_installed = self._scheduler.plugins.get(self.name) is self
+        if is_installed and not self._jobs:
+            self._uninstall()
+
+    def _uninstall(self) -> None:
+        self._scheduler.remove_plugin(self.name)
+        self._abandoned.clear()
+        # The other handlers stay, or Dask would log a traceback for each late request.
+        del self._scheduler.handlers["dml_job_submit"]
 
     async def _run(self, job: _JobState) -> None:
         """Drive a job until it ends, and then stop whatever a cancellation has left running."""
@@ -693,11 +703,7 @@ class JobBoard(SchedulerPlugin):
             job.started_s = time.time()
             job.progressed_s = job.started_s
         job.set_status(RUNNING, f"on {worker}")
-        # While there were no workers, Dask's no-workers-timeout may have failed the input's tasks.
-        tasks = self._scheduler.tasks
-        inputs = [tasks[key] for key in job.settings.keys if key in tasks]
-        if failed := [task.key for task in inputs if task.state == "erred"]:
-            self._scheduler.stimulus_retry(failed)
+        self._retry_failed_input(job)
         return DriverAssignment(
             settings=job.settings,
             attempt=job.attempt,
@@ -706,6 +712,13 @@ class JobBoard(SchedulerPlugin):
             holder=job.holder if job.holder in self._scheduler.workers else "",
             records=dict(job.records),
         )
+
+    def _retry_failed_input(self, job: _JobState) -> None:
+        # While there were no workers, Dask's no-workers-timeout may have failed the input's tasks.
+        tasks = self._scheduler.tasks
+        inputs = [tasks[key] for key in job.settings.keys if key in tasks]
+        if failed := [task.key for task in inputs if task.state == "erred"]:
+            self._scheduler.stimulus_retry(failed)
 
     async def _start_driver(
         self, job: _JobState, worker: str, assignment: DriverAssignment
@@ -780,6 +793,10 @@ class JobBoard(SchedulerPlugin):
             await asyncio.sleep(_POLL_S)
         if job.cancelled_tasks:
             job.stuck_workers |= await self._stop_tasks(job.cancelled_tasks)
+        await self._restart_stuck_workers(job)
+
+    async def _restart_stuck_workers(self, job: _JobState) -> None:
+        """Restart them, and say in the job's outcome where that was not possible."""
         failures = []
         for worker in sorted(job.stuck_workers):
             obstacle = await self._restart(worker, job)

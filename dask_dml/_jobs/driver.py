@@ -299,9 +299,7 @@ class Driver:
         self._has_progressed = False
         # A job that has ended needs no state to resume from.
         scheduler_copy = self._scheduler_copy if outcome is None else None
-        lines = self._outbox.take_lines()
-        if lines and self._writer is not None:
-            lines = self._writer.output.redact("\n".join(lines)).splitlines()
+        lines = self._take_redacted_lines()
         return DriverReport(
             token=self.token,
             attempt=self._assignment.attempt,
@@ -317,6 +315,12 @@ class Driver:
             outcome=outcome,
             is_stuck=self._is_stuck,
         )
+
+    def _take_redacted_lines(self) -> list[str]:
+        lines = self._outbox.take_lines()
+        if lines and self._writer is not None:
+            return self._writer.output.redact("\n".join(lines)).splitlines()
+        return lines
 
     def _send(self, report: DriverReport) -> BoardReply | None:
         """Send a report until it arrives. Returns None if this driver is no longer needed."""

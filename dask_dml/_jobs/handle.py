@@ -243,11 +243,12 @@ class Job:
             stored = read_stored_job(resolve_location(self._store))
         except (OSError, StoreError):
             return None
+        if stored is None:
+            return None
         # Once the driver has accepted the output, it is this job's even under another token.
         is_accepted = self._has_opened_output or self._status == FINISHED
-        if stored is not None and (is_accepted or stored.token == self._token):
-            return stored.status
-        return None
+        is_this_job = is_accepted or stored.token == self._token
+        return stored.status if is_this_job else None
 
     def _adopt_stored_end(self, error: Exception) -> None:
         """Take the status from the job's output if that shows an end, or else raise ``error``."""
@@ -420,13 +421,13 @@ class Job:
             f"{self.name!r}).result(). If the cluster itself is gone, submit the job again"
         ) from cause
 
-    def _enforce_deadline(self, reply: Future[Any], deadline_s: float) -> None:
+    def _enforce_deadline(self, future: Future[Any], deadline_s: float) -> None:
         """Raise TimeoutError if the scheduler has not replied by the caller's deadline."""
         left_s = deadline_s + _REPLY_S - time.monotonic()
         if left_s >= self._patience_s:
             return  # `_ask` gives up on a silent scheduler before then.
-        if not wait([reply], max(left_s, 0.0)).done:
-            reply.cancel()
+        if not wait([future], max(left_s, 0.0)).done:
+            future.cancel()
             raise TimeoutError(f"the scheduler has not answered about job {self.name!r}")
 
     def _wait_for_client(self) -> None:

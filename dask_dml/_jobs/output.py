@@ -279,6 +279,14 @@ class OutputWriter:
                 return
             self._job = replace(self._job, data_hash=stored.data_hash)
 
+        self._take_lease(is_same_submission)
+        self._continue_log()
+        self._keep_writing("status", self._send_heartbeat, _HEARTBEAT_S)
+        if stored is not None:
+            self._load_state(stored)
+        self._keep_writing("state", self._write_state, _POLL_S)
+
+    def _take_lease(self, is_same_submission: bool) -> None:
         if is_same_submission:
             # A job that is already under way should not fail because the disk has filled up.
             self._attempt("status", self._write_status)
@@ -286,12 +294,6 @@ class OutputWriter:
             with self._explaining_errors():
                 self._write_status()
         self._has_lease = True
-
-        self._continue_log()
-        self._keep_writing("status", self._send_heartbeat, _HEARTBEAT_S)
-        if stored is not None:
-            self._load_state(stored)
-        self._keep_writing("state", self._write_state, _POLL_S)
 
     def _continue_log(self) -> None:
         """Keep the log of earlier drivers, and add a line that says why this one runs."""
@@ -313,23 +315,24 @@ class OutputWriter:
             self._send_heartbeat()
 
     def _check_succession(self, stored: StoredJob, hash_data: Callable[[], str]) -> None:
-        """Raise an error unless the earlier submission ``stored`` has stopped, on the same data.
-
-        If its driver may still be alive, we watch the status file for one lease period. A live
-        driver would rewrite the file within that time.
-        """
+        """Check that the earlier submission ``stored`` has stopped, on the same data."""
         is_recent = time.time() - stored.updated_s < _CLOCK_SKEW_S
         may_be_alive = stored.status == RUNNING and is_recent
-        deadline_s = time.monotonic() + (_LEASE_S if may_be_alive else 0.0)
-        while time.monotonic() < deadline_s and is_running(stored.writer, time.time()):
-            time.sleep(_POLL_S)
-            self._check_unchanged(stored)
+        if may_be_alive:
+            self._wait_out_lease(stored)
         if stored.data_hash and stored.data_hash != hash_data():
             raise self.output.refusal(
                 f"holds job {stored.name!r} on other data (the values, their order or their "
                 "chunks differ)"
             )
         self._check_unchanged(stored)
+
+    def _wait_out_lease(self, stored: StoredJob) -> None:
+        """Watch the status file for one lease period, in which a live driver would rewrite it."""
+        deadline_s = time.monotonic() + _LEASE_S
+        while time.monotonic() < deadline_s and is_running(stored.writer, time.time()):
+            time.sleep(_POLL_S)
+            self._check_unchanged(stored)
 
     def _check_unchanged(self, stored: StoredJob) -> None:
         """Raise an error if another driver has rewritten the status file since it was read."""

@@ -138,7 +138,8 @@ def _run_remotely_or_stay(
     ``args[0]`` is the estimator. A call inside another wrapped call or a job always runs here.
     """
     with open_scope(args[0] if args else None):
-        may_move = bool(args) and not _is_placed.get() and current_driver() is None
+        is_nested = _is_placed.get() or current_driver() is not None
+        may_move = bool(args) and not is_nested
         result = _try_as_job(function, args, kwargs) if may_move else None
         # Tell the calls nested in this one that the place is decided, so that they stay here.
         token = _is_placed.set(may_move or _is_placed.get())
@@ -193,14 +194,19 @@ def _choose_cluster(
     runtime: Runtime | None, estimator: object, data: Sequence[object]
 ) -> Client | None:
     """Return the client whose cluster should host the driver, or None to keep it here."""
-    given_client = None if runtime is None else runtime.client
     if (runtime is not None and runtime.stays_in_client) or is_in_task():
         return None
     if runtime is not None and runtime.driver == "worker":
         refuse_parties(data, "Runtime(driver='worker')")
-        return require_client(given_client, "Runtime(driver='worker')")
+        return require_client(runtime.client, "Runtime(driver='worker')")
+    return _choose_distant_cluster(runtime, estimator, data)
 
-    # Nobody has chosen a driver, so it moves only if the call needs a cluster that is far away.
+
+def _choose_distant_cluster(
+    runtime: Runtime | None, estimator: object, data: Sequence[object]
+) -> Client | None:
+    """Return the call's client if it needs a cluster that is far away, and otherwise None."""
+    given_client = None if runtime is None else runtime.client
     client = given_client or current_client()
     if not isinstance(client, Client) or client.asynchronous or not is_connected(client):
         return None

@@ -89,14 +89,16 @@ def start_job(
 def _submit_to_board(client: Client, job: Job, pickled_call: bytes, settings: JobSettings) -> None:
     """Install the board and send it the job. Raise ClusterError if another job is in the way."""
     message = {"version": __version__, "call": pickled_call, "settings": dumps(settings)}
-    conflict = None  # The board replies with "" if it accepts the job, and None means no board.
     with job._withdrawn_on_error():
         try:
             import_on_scheduler(client, JobBoard.__module__)
-            # The board may remove itself between two requests, if its last job has just gone.
-            while conflict is None:
+            while True:
                 client.register_plugin(JobBoard(), name=NAME)
                 conflict = job._ask("dml_job_submit", **message)
+                # The board may remove itself between two requests, if its last job has just gone.
+                has_reached_board = conflict is not None
+                if has_reached_board:
+                    break
         except (OSError, DisconnectedError, NoWorkersError, SilentSchedulerError):
             raise
         except SCHEDULER_ERRORS as error:
@@ -178,18 +180,23 @@ def _check_shared_folder(
         if not workers:
             folder.mkdir(parents=True, exist_ok=True)
             return str(folder)
-        # The workers share the file system if they see a file that is created there now.
-        existing = next(parent for parent in (folder, *folder.parents) if parent.is_dir())
-        with NamedTemporaryFile(prefix=".dml-", dir=existing) as marker:
-            seen = client.run(os.path.exists, marker.name, workers=workers, on_error="ignore")
+        blind = _list_blind_workers(client, workers, folder)
     except OSError:
         return ""  # The driver will report it if it cannot write there either.
-    if blind := [worker for worker, exists in seen.items() if not exists]:
+    if blind:
         raise CannotDriveError(
             f"{argument}={str(store)!r} is a folder of this machine, which worker {blind[0]} does "
             "not see: use a URL such as s3://..., or a shared file system"
         )
     return ""
+
+
+def _list_blind_workers(client: Client, workers: list[str], folder: Path) -> list[str]:
+    """Return the workers that do not see a new file in a folder, or its nearest existing parent."""
+    existing = next(parent for parent in (folder, *folder.parents) if parent.is_dir())
+    with NamedTemporaryFile(prefix=".dml-", dir=existing) as marker:
+        seen = client.run(os.path.exists, marker.name, workers=workers, on_error="ignore")
+    return [worker for worker, exists in seen.items() if not exists]
 
 
 def require_client(client: Any, caller: str) -> Client:
