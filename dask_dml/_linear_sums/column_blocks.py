@@ -168,14 +168,7 @@ class LossPhase(Phase):
             weight = None if weight is None else weight[drawn]
         weight = aligned_weight(weight)
 
-        residual = np.empty((len(target), len(self.intercepts)))
-        loss_sum = 0.0
-        batches = _iterate_terms(self.loss, raw_prediction, self.intercepts, target, order=1)
-        for span, terms in batches:
-            if weight is not None:
-                terms = terms.apply_weight(weight[span])
-            loss_sum += float(_sum_rows(terms.loss[:, None])[0])
-            residual[span] = terms.gradient
+        loss_sum, residual = self._evaluate(raw_prediction, target, weight)
 
         gradient = np.zeros(self.intercepts.shape)
         has_intercepts = gradient.size > 0
@@ -192,6 +185,20 @@ class LossPhase(Phase):
             n_rows, upscaling * loss_sum, gradient, gram=None, preconditioned=preconditioned
         )
         return TargetResult(sums, residual)
+
+    def _evaluate(
+        self, raw_prediction: Array, target: NDArray[np.generic], weight: Array | None
+    ) -> tuple[float, Array]:
+        """Return the weighted sum of the losses, and each row's residual."""
+        residual = np.empty((len(target), len(self.intercepts)))
+        loss_sum = 0.0
+        batches = _iterate_terms(self.loss, raw_prediction, self.intercepts, target, order=1)
+        for span, terms in batches:
+            if weight is not None:
+                terms = terms.apply_weight(weight[span])
+            loss_sum += float(_sum_rows(terms.loss[:, None])[0])
+            residual[span] = terms.gradient
+        return loss_sum, residual
 
 
 @dataclass(frozen=True, slots=True)
@@ -221,7 +228,9 @@ class GradientPhase(Phase):
         sums = np.zeros((X.shape[1] + 1, residual.shape[1]))
         for span, part in iterate_parts(rows, SUBBLOCK_ROWS):
             part.add_gradient(shift, residual[span], sums)
-        return np.ascontiguousarray((sums[:-1] - implicit_center[:, None] * sums[-1]).T)
+        residual_sums = sums[-1]
+        centered = sums[:-1] - implicit_center[:, None] * residual_sums
+        return np.ascontiguousarray(centered.T)
 
 
 def _iterate_terms(

@@ -255,9 +255,6 @@ def _add_sums(
 
     `evaluate` and `parameters` are those of a `CompiledLoss`.
 
-    An empty `rows.weight` means that all weights are 1, and an empty `sums.grams` that no Gram
-    matrix is wanted.
-
     If `plan.is_wide`, the rows are read in place, and `panels` holds only their last columns.
     """
     X = rows.X
@@ -274,11 +271,13 @@ def _add_sums(
     n_rows, n_columns = X.shape
     n_outputs, n_padded_terms = theta.shape
     n_panels = n_padded_terms // LANES
+    is_weighted = len(weight) > 0
+    n_grams = len(grams)
     # `panels` holds a centered copy of the current rows, in groups of eight columns. It may have
     # more rows and columns than the data. Spare columns are zero, and spare rows have zero
     # residuals, so neither adds to the sums.
-    panels = _panels(1 if is_wide else n_panels, max_rows)
-    scaled = _panels(n_panels if len(grams) else 0, max_rows)
+    panels = _allocate_panels(1 if is_wide else n_panels, max_rows)
+    scaled = _allocate_panels(n_panels if n_grams else 0, max_rows)
     # The intercept's column of ones follows the features. If the loss fits its scale (width), that
     # term's column comes last.
     tail_padding = np.zeros(LANES)
@@ -317,9 +316,9 @@ def _add_sums(
         if has_width:
             # The loss has replaced the scores with its `width_column`.
             for i in range(m):
-                has_weight = len(weight) == 0 or weight[start + i] > 0.0
+                has_weight = not is_weighted or weight[start + i] > 0.0
                 panels[width_panel, i, width_lane] = scores[0, i] if has_weight else 0.0
-        if len(weight):
+        if is_weighted:
             _weigh(losses, weight, start, m)
             for k in range(n_outputs):
                 _weigh(residuals[k], weight, start, m)
@@ -342,14 +341,15 @@ def _add_sums(
         n_in_gram = min(plan.gram_rows, m)
         # The Gram matrix uses `n_in_gram` consecutive rows of this sub-block. The first of them is
         # chosen pseudo-randomly, by a multiplicative hash of the sub-block's index.
-        draw = (rows.first_subblock + start // max_rows) * _KNUTH_MULTIPLIER % 2**32 // 2**16
+        subblock = rows.first_subblock + start // max_rows
+        draw = subblock * _KNUTH_MULTIPLIER % 2**32 // 2**16
         first = draw % (m - n_in_gram + 1)
         # Each pair of outputs (k, j) has its own Gram matrix.
-        for pair in range(len(grams)):
+        for pair in range(n_grams):
             k, j = pairs[pair]
             for i in range(m):
                 gram_weights[i] = curvatures[k, i] * (1.0 if k == j else curvatures[j, i])
-            if len(weight):
+            if is_weighted:
                 _weigh(gram_weights, weight, start, m)
             _add_gram(panels, gram_weights, first, n_in_gram, scaled, grams[pair])
 
@@ -364,7 +364,7 @@ def _weigh(values: Array, weight: Array, start: int, m: int) -> None:
 
 
 @inlined
-def _panels(n_panels: int, n_rows: int) -> Array:
+def _allocate_panels(n_panels: int, n_rows: int) -> Array:
     """Allocate a zeroed buffer for ``n_rows`` rows, stored as ``n_panels`` groups of eight columns.
 
     The buffer is aligned so that a row's eight values in each group fill one cache line.
@@ -404,7 +404,7 @@ def _fill_and_score(
     n_panels = len(panels)
     n_outputs = len(theta)
     n_feature_panels = (n_columns + LANES - 1) // LANES
-    n_simd_rows = _n_fast(X, start, m)
+    n_simd_rows = _count_simd_rows(X, start, m)
     n_ahead = _ROWS_AHEAD * n_columns
     values_per_line = LINE_BYTES // X.itemsize
     n_lines = LANES * n_columns // values_per_line + 1
@@ -490,7 +490,7 @@ def _fill_and_score(
 
 
 @inlined
-def _n_fast(X: NDArray[np.floating], start: int, m: int) -> int:
+def _count_simd_rows(X: NDArray[np.floating], start: int, m: int) -> int:
     """Return how many of the m rows from `start` can be read by SIMD loads without overrunning `X`.
 
     The count is rounded down to a multiple of eight. It can be negative at the very end of `X`.
@@ -512,7 +512,7 @@ def _fill_tails(
     n_columns = X.shape[1]
     first_column = n_columns // LANES * LANES
     n_in_tail = n_columns - first_column
-    n_simd_rows = _n_fast(X, start, m) if n_in_tail else 0
+    n_simd_rows = _count_simd_rows(X, start, m) if n_in_tail else 0
     if n_simd_rows > 0:
         shift = load(center, first_column)
         padding = load(tail_padding, 0)
@@ -562,7 +562,7 @@ def _score_rows(
     """
     n_columns = X.shape[1]
     n_padded_terms = theta.shape[1]
-    n_whole = n_columns // LANES * LANES
+    tail_start = n_columns // LANES * LANES
     for i in range(0, m, 4):
         r0, r1, r2, r3 = _four_rows(start, i, m, n_columns)
         for k in range(len(theta)):
@@ -571,15 +571,15 @@ def _score_rows(
             s1 = splat(0.0)
             s2 = splat(0.0)
             s3 = splat(0.0)
-            for j in range(0, n_whole, LANES):
+            for j in range(0, tail_start, LANES):
                 coef = load(theta, at + j)
                 shift = load(center, j)
                 s0 += (load(X, r0 + j) - shift) * coef
                 s1 += (load(X, r1 + j) - shift) * coef
                 s2 += (load(X, r2 + j) - shift) * coef
                 s3 += (load(X, r3 + j) - shift) * coef
-            if n_padded_terms > n_whole:
-                coef = load(theta, at + n_whole)
+            if n_padded_terms > tail_start:
+                coef = load(theta, at + tail_start)
                 s0 += load(tails, i * LANES) * coef
                 s1 += load(tails, (i + 1) * LANES) * coef
                 s2 += load(tails, (i + 2) * LANES) * coef
@@ -609,7 +609,7 @@ def _add_gradient_of_rows(
     """
     n_columns = X.shape[1]
     n_padded_terms = sums.shape[1]
-    n_whole = n_columns // LANES * LANES
+    tail_start = n_columns // LANES * LANES
     for i in range(0, m, 4):
         r0, r1, r2, r3 = _four_rows(start, i, m, n_columns)
         for k in range(len(sums)):
@@ -617,7 +617,7 @@ def _add_gradient_of_rows(
             f1 = splat(residuals[k, i + 1])
             f2 = splat(residuals[k, i + 2])
             f3 = splat(residuals[k, i + 3])
-            for j in range(0, n_whole, LANES):
+            for j in range(0, tail_start, LANES):
                 shift = load(center, j)
                 at = k * n_padded_terms + j
                 subtotal = load(sums, at) + f0 * (load(X, r0 + j) - shift)
@@ -625,9 +625,9 @@ def _add_gradient_of_rows(
                 subtotal += f2 * (load(X, r2 + j) - shift)
                 subtotal += f3 * (load(X, r3 + j) - shift)
                 store(sums, at, subtotal)
-    if n_padded_terms > n_whole:
+    if n_padded_terms > tail_start:
         for k in range(len(sums)):
-            at = k * n_padded_terms + n_whole
+            at = k * n_padded_terms + tail_start
             subtotal = load(sums, at)
             for i in range(m):
                 subtotal += splat(residuals[k, i]) * load(tails, i * LANES)
@@ -693,7 +693,7 @@ def _add_gram(
 def _write_scores(X: NDArray[np.floating], center: Array, theta: Array, scores: Array) -> None:
     """Write ``(X - center) @ theta.T`` to `scores`."""
     no_intercept = np.zeros(LANES)
-    tails = _panels(1, _MAX_ROWS)  # for the last columns, which do not fill a SIMD vector
+    tails = _allocate_panels(1, _MAX_ROWS)  # for the last columns, which do not fill a SIMD vector
     subblock_scores = np.zeros((len(theta), _MAX_ROWS))
     for start in range(0, len(X), _MAX_ROWS):
         n_rows = min(_MAX_ROWS, len(X) - start)
@@ -705,7 +705,7 @@ def _write_scores(X: NDArray[np.floating], center: Array, theta: Array, scores: 
 def _sum_columns(X: NDArray[np.floating], center: Array, residual: Array, gradient: Array) -> None:
     """Add ``residual.T @ (X - center)`` to `gradient`."""
     no_intercept = np.zeros(LANES)
-    tails = _panels(1, _MAX_ROWS)
+    tails = _allocate_panels(1, _MAX_ROWS)
     subblock_residuals = np.zeros((len(gradient), _MAX_ROWS))
     subblock_gradient = np.zeros_like(gradient)
     for start in range(0, len(X), _MAX_ROWS):

@@ -105,8 +105,9 @@ def block_moments(
     target_columns = np.ascontiguousarray(values.T) if values.ndim == 2 else values[None]
     n_targets = len(target_columns)
     size = n_columns + n_targets
-    pilot_rows = np.arange(min(len(values), _PILOT_ROWS))
-    if weight is not None:
+    if weight is None:
+        pilot_rows = np.arange(min(len(values), _PILOT_ROWS))
+    else:
         pilot_rows = np.flatnonzero(weight > 0.0)[:_PILOT_ROWS]
     if not len(pilot_rows):
         return JointMoments(
@@ -120,6 +121,33 @@ def block_moments(
     # Sum the products around the means of the first rows, and then correct for the true means.
     feature_center = _compute_column_means(X[pilot_rows])
     target_centers = np.array([math.fsum(y[pilot_rows]) / len(pilot_rows) for y in target_columns])
+    total_weight, column_sums, products = _sum_products(
+        X, target_columns, weight, feature_center, target_centers
+    )
+    mean_deviation = column_sums / total_weight
+    scatter = products - total_weight * (mean_deviation[:, None] * mean_deviation)
+    return JointMoments(
+        total_weight,
+        mean_deviation + np.append(feature_center, target_centers),
+        scatter,
+        n_rows=len(values),
+        n_targets=n_targets,
+    )
+
+
+def _sum_products(
+    X: BlockMatrix,
+    target_columns: Array,
+    weight: Array | None,
+    feature_center: Array,
+    target_centers: Array,
+) -> tuple[float, Array, Array]:
+    """Return the total weight, and the weighted sums of the centered columns and their products.
+
+    The columns are the features followed by the targets. Different targets get the product 0.
+    """
+    n_columns = X.shape[1]
+    size = n_columns + len(target_columns)
     products = np.zeros((size, size))
     column_sums = np.zeros(size)
     total_weight = 0.0
@@ -141,15 +169,7 @@ def block_moments(
         products[:n_columns, column] = with_features
         products[column, column] = 2.0 * sums.loss
         column_sums[column] = -sums.gradient[0, -1]
-    mean_deviation = column_sums / total_weight
-    scatter = products - total_weight * (mean_deviation[:, None] * mean_deviation)
-    return JointMoments(
-        total_weight,
-        mean_deviation + np.append(feature_center, target_centers),
-        scatter,
-        n_rows=len(values),
-        n_targets=n_targets,
-    )
+    return total_weight, column_sums, products
 
 
 def _compute_column_means(X: BlockMatrix) -> Array:
