@@ -24,6 +24,7 @@ from dask_dml.errors import IncompatibleError
 MAX_RAW_PREDICTION = 700.0
 # A class with no samples is treated as having this frequency, so that its raw prediction is finite.
 _MIN_CLASS_FREQUENCY = float(np.exp(-30.0))
+_CALL = "loss(y, raw_prediction)"  # how messages refer to a user's loss
 
 # A link function maps predictions to raw predictions; see `Loss.inverse_link`.
 Link = Literal["identity", "log", "logit", "vote"]
@@ -482,29 +483,34 @@ class CustomLoss(Loss):
 def _check_derivatives(returned: object, raw_prediction: Array) -> list[Array]:
     """Return the result of a user's loss as two arrays, or raise an error that explains it."""
     shape = raw_prediction.shape
-    call = "loss(y, raw_prediction)"
     if not (isinstance(returned, tuple | list) and len(returned) == 2):
         raise IncompatibleError(
-            f"{call} returned a {type(returned).__name__}, expected a pair: return the gradient "
+            f"{_CALL} returned a {type(returned).__name__}, expected a pair: return the gradient "
             f"and the hessian, each of shape {shape}"
         )
     arrays = [np.asarray(part, np.float64) for part in returned]
-    for name, values in zip(("gradient", "hessian"), arrays, strict=True):
-        if values.shape != shape:
-            raise IncompatibleError(
-                f"{call} returned a {name} of shape {values.shape}, expected {shape}: return one "
-                "value for each entry of raw_prediction"
-            )
-        is_bad = ~np.isfinite(values)
-        if name == "hessian":
-            is_bad |= values < 0.0
-        if is_bad.any():
-            expected = "finite and not negative" if name == "hessian" else "finite"
-            raise IncompatibleError(
-                f"{call} returned a {name} of {values[is_bad][0]} for the raw prediction "
-                f"{raw_prediction[is_bad][0]:g}, but it must be {expected}: clip it, for example"
-            )
+    gradient, hessian = arrays
+    _check_derivative("gradient", gradient, raw_prediction, is_signed=True)
+    _check_derivative("hessian", hessian, raw_prediction, is_signed=False)
     return arrays
+
+
+def _check_derivative(name: str, values: Array, raw_prediction: Array, is_signed: bool) -> None:
+    if values.shape != raw_prediction.shape:
+        raise IncompatibleError(
+            f"{_CALL} returned a {name} of shape {values.shape}, expected "
+            f"{raw_prediction.shape}: return one value for each entry of raw_prediction"
+        )
+    is_bad = ~np.isfinite(values)
+    expected = "finite"
+    if not is_signed:
+        is_bad |= values < 0.0
+        expected = "finite and not negative"
+    if is_bad.any():
+        raise IncompatibleError(
+            f"{_CALL} returned a {name} of {values[is_bad][0]} for the raw prediction "
+            f"{raw_prediction[is_bad][0]:g}, but it must be {expected}: clip it, for example"
+        )
 
 
 RegressionLossName = Literal[
