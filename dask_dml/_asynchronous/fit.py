@@ -160,18 +160,22 @@ class _SweepReporter:
         for sweep in self._pending:
             if sweep.number < last_number:
                 report(sweep)
-        # The last sweep, and any that no heartbeat has brought, share the remaining time and passes
-        # equally.
+        # What remains is the last sweep, and any that no heartbeat has brought.
         first_remaining = min(self._next_number, last_number)
         for number in range(first_remaining, n_sweeps):
-            n_left = n_sweeps - number
-            sweep = Sweep(
-                number=number,
-                objective=float(result.objectives[number]),
-                passes=self._reported_passes + (result.passes - self._reported_passes) / n_left,
-                ended_s=self._reported_s + (total_s - self._reported_s) / n_left,
-            )
-            report(sweep)
+            report(self._estimate_sweep(number, result, total_s))
+
+    def _estimate_sweep(self, number: int, result: TrainingResult, total_s: float) -> Sweep:
+        """Give a sweep an equal share of the time and passes that have not been reported yet."""
+        n_sweeps_left = len(result.objectives) - number
+        passes_per_sweep = (result.passes - self._reported_passes) / n_sweeps_left
+        seconds_per_sweep = (total_s - self._reported_s) / n_sweeps_left
+        return Sweep(
+            number=number,
+            objective=float(result.objectives[number]),
+            passes=self._reported_passes + passes_per_sweep,
+            ended_s=self._reported_s + seconds_per_sweep,
+        )
 
     def _take_cost(self, sweep: Sweep) -> RoundResult[None]:
         """Return the time, passes and traffic of a sweep, and mark them as reported.

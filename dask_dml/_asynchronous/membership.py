@@ -191,14 +191,16 @@ class Rendezvous:
         else:
             # A key range gets its hosts when a peer first asks for it.
             self._hosts.setdefault(values.get("key_range", 0), [])
-        # A peer that was reported for a timeout has turned out to be alive, so replies get more
-        # time from now on.
-        was_merely_slow = sender in self._silent and sender not in self._unreachable
-        if was_merely_slow:
-            self._reply_s = min(2.0 * self._reply_s, _MAX_REPLY_S)
-        self._silent.discard(sender)
+        self._mark_as_active(sender)
         self._choose_hosts()
         return self._publish_view(sender)
+
+    def _mark_as_active(self, number: int) -> None:
+        """Note that a peer is alive. If it was reported for a timeout, replies get more time."""
+        was_merely_slow = number in self._silent and number not in self._unreachable
+        if was_merely_slow:
+            self._reply_s = min(2.0 * self._reply_s, _MAX_REPLY_S)
+        self._silent.discard(number)
 
     def _publish_view(self, number: int) -> Message:
         """Return the `View` for the peer ``number``. Any change to it begins a new generation."""
@@ -224,8 +226,9 @@ class Rendezvous:
         """Add a peer, take its blocks away from earlier peers, and return its number."""
         for peer in list(self._peers.values()):
             remaining = tuple(block for block in peer.blocks if block not in blocks)
-            self._peers[peer.number] = replace(peer, blocks=remaining)
-            if not remaining:
+            if remaining:
+                self._peers[peer.number] = replace(peer, blocks=remaining)
+            else:
                 del self._peers[peer.number]
         number = self._n_joined
         self._n_joined += 1
@@ -250,14 +253,7 @@ class Rendezvous:
             self._unreachable.discard(accused)
             return
 
-        # Add up how long live peers have been cut off, and give up if that is too long.
-        now_s = self._now()
-        since_last_error_s = now_s - self._last_error_s
-        self._last_error_s = now_s
-        if since_last_error_s > _BLOCKED_RESET_S:
-            self._blocked_s = 0.0
-        elif is_alive_but_cut_off:
-            self._blocked_s += since_last_error_s
+        self._update_blocked_time(is_alive_but_cut_off)
         self._unreachable.add(accused)
         if self._blocked_s > _BLOCKED_S and accuser in self._peers:
             reason = (
@@ -268,6 +264,16 @@ class Rendezvous:
             )
             self._result = Message("failed", {"reason": reason})
 
+    def _update_blocked_time(self, is_alive_but_cut_off: bool) -> None:
+        """After a connection error, add up how long live peers have been cut off."""
+        now_s = self._now()
+        since_last_error_s = now_s - self._last_error_s
+        self._last_error_s = now_s
+        if since_last_error_s > _BLOCKED_RESET_S:
+            self._blocked_s = 0.0
+        elif is_alive_but_cut_off:
+            self._blocked_s += since_last_error_s
+
     def _choose_hosts(self) -> None:
         """Give every parameter-server shard a primary and a replica among the active peers.
 
@@ -276,16 +282,15 @@ class Rendezvous:
         active = [number for number in self._peers if number not in self._silent]
         for hosts in self._hosts.values():  # Each list is updated in place; its primary is first.
             hosts[:] = [number for number in hosts if number in active]
-            # Vacancies go to the peers that host the fewest shards.
-            n_as_primary = Counter(
-                shard_hosts[0] for shard_hosts in self._hosts.values() if shard_hosts
-            )
-            n_as_host = Counter(
-                number for shard_hosts in self._hosts.values() for number in shard_hosts
-            )
+            n_vacancies = _HOSTS_PER_SHARD - len(hosts)
             candidates = [number for number in active if number not in hosts]
-            candidates.sort(key=lambda number: (n_as_primary[number], n_as_host[number]))
-            hosts += candidates[: _HOSTS_PER_SHARD - len(hosts)]
+            hosts.extend(self._sort_by_load(candidates)[:n_vacancies])
+
+    def _sort_by_load(self, numbers: list[int]) -> list[int]:
+        """Sort peers by how many shards they host as the primary, and then in any role."""
+        n_as_primary = Counter(hosts[0] for hosts in self._hosts.values() if hosts)
+        n_as_host = Counter(number for hosts in self._hosts.values() for number in hosts)
+        return sorted(numbers, key=lambda number: (n_as_primary[number], n_as_host[number]))
 
 
 class Registration:
@@ -356,7 +361,8 @@ class Registration:
         if reply is None:
             values = {"member": self.number, "accused": peer.number, "address": peer.address}
             yield from self._call_rendezvous(Message("accuse", values))
-        elif reply.kind == "moved":
+            return None
+        if reply.kind == "moved":
             yield from self.renew()
             return None
         return reply

@@ -60,15 +60,18 @@ class ServerState(ABC):
         values = message.values
         peer = values["member"]
         if "blocks" in values:
-            # A peer announces its blocks, and takes them over from those that joined before it,
-            # which have lower numbers.
-            blocks = [block for block in values["blocks"] if self._holders[block] < peer]
-            self._holders[blocks] = peer
-            return bool(blocks)
+            return self._take_over_blocks(peer, values["blocks"])
         is_from_holder = self._holders[values["block"]] == peer
         if self.result is not None or not is_from_holder:
             return False
         return self._take_report(message)
+
+    def _take_over_blocks(self, peer: int, announced: tuple[int, ...]) -> bool:
+        """Give a peer its blocks, unless a later peer holds them. Return whether it gained any."""
+        # Peers are numbered as they join, and `_NO_PEER` is below all of them.
+        gained = [block for block in announced if self._holders[block] < peer]
+        self._holders[gained] = peer
+        return bool(gained)
 
     def is_ready(self, peer: int) -> bool:
         """Whether a peer can proceed without waiting for slower peers."""
@@ -215,12 +218,7 @@ class ServerHost:
         """
         registration = self._registration
         while self._is_primary:
-            hosts = self._hosts
-            replica = hosts[1] if len(hosts) > 1 else None
-            if replica is None or replica != self._replica:
-                self._replica = replica
-                self._needs_snapshot = True
-                self._unconfirmed = []
+            replica = self._refresh_replica()
             if replica is None:
                 # Another process may have become the primary while this one was stalled. With no
                 # replica to tell us, we ask the rendezvous.
@@ -242,32 +240,50 @@ class ServerHost:
             yield Until(lambda: not self._is_copying, registration.view.reply_s)
         return False
 
+    def _refresh_replica(self) -> Peer | None:
+        """Return the current replica. If it is new or there is none, replication starts afresh."""
+        hosts = self._hosts
+        replica = hosts[1] if len(hosts) > 1 else None
+        if replica is None or replica != self._replica:
+            self._replica = replica
+            self._needs_snapshot = True
+            self._unconfirmed = []
+        return replica
+
     def _send_copy(self, replica: Peer) -> Program[None]:
-        """Send the replica its missing updates, or a snapshot of the whole state."""
-        # More updates may be appended to this list while we wait for the reply.
+        """Bring the replica up to date. If that fails, it gets a snapshot next time."""
+        # While we wait for the reply, this list may grow, or be replaced if the replica changes.
         unconfirmed = self._unconfirmed
-        n_sent = len(self._unconfirmed)
-        values = {
-            "key_range": self._key_range,
-            "generation": self._registration.view.generation,
-            # How many updates the replica must already have for these to follow on.
-            "after": _SNAPSHOT if self._needs_snapshot else self._n_updates - n_sent,
-            "n_updates": self._n_updates,
-        }
-        missing = [self.state.save()] if self._needs_snapshot else unconfirmed
-        arrays = {
-            str(index): np.frombuffer(encode_message(message), np.uint8)
-            for index, message in enumerate(missing)
-        }
+        n_sent = len(unconfirmed)
+        message = self._make_copy_message()
         try:
-            reply = yield from self._registration.call(replica, Message("copy", values, arrays))
+            reply = yield from self._registration.call(replica, message)
         finally:
             self._is_copying = False
-        # `_replicate` starts a new list whenever the replica changes.
         is_same_replica = unconfirmed is self._unconfirmed
         if is_same_replica:
             self._needs_snapshot = reply is None or reply.kind != "copied"
             del unconfirmed[:n_sent]
+
+    def _make_copy_message(self) -> Message:
+        """Pack the updates that the replica lacks, or a snapshot of the whole state."""
+        if self._needs_snapshot:
+            contents = [self.state.save()]
+            n_preceding_updates = _SNAPSHOT
+        else:
+            contents = self._unconfirmed
+            n_preceding_updates = self._n_updates - len(contents)
+        values = {
+            "key_range": self._key_range,
+            "generation": self._registration.view.generation,
+            "after": n_preceding_updates,
+            "n_updates": self._n_updates,
+        }
+        arrays = {
+            str(index): np.frombuffer(encode_message(message), np.uint8)
+            for index, message in enumerate(contents)
+        }
+        return Message("copy", values, arrays)
 
     def _receive_copy(self, message: Message) -> Message:
         """As the replica, apply the updates or the snapshot sent by the primary.
@@ -309,6 +325,7 @@ class ServerClient:
         must be ready to receive a task in reply to any message.
         """
         registration = self._registration
+        request = Message(kind, values, arrays)
         while registration.result is None:
             yield from registration.wait_for_peers()
             view = registration.view
@@ -316,20 +333,21 @@ class ServerClient:
             if not hosts:
                 yield from registration.renew(self._key_range)
                 continue
-            sender = {"member": registration.number, "generation": view.generation}
-            message = Message(kind, {**values, **sender, "key_range": self._key_range}, arrays)
+            header = {
+                "member": registration.number,
+                "generation": view.generation,
+                "key_range": self._key_range,
+            }
+            message = Message(request.kind, {**request.values, **header}, request.arrays)
             # The timeout is longer because the server may wait for its replica or for slower peers.
             reply = yield from registration.call(hosts[0], message, view.reply_s + HOLD_S)
             if reply is None:
                 continue
             if reply.kind == "wait":  # The message has arrived, so only its answer is still needed.
-                kind = "next"
-                values = {}
+                request = Message("next")
             elif reply.kind == "unknown":
                 yield from registration.renew()
-                kind = "update"
-                values = {"blocks": registration.blocks}
+                request = Message("update", {"blocks": registration.blocks})
             else:
                 return reply
-            arrays = {}
         return registration.result

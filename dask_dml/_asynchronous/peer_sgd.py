@@ -82,20 +82,24 @@ class _DescendingPeer:
             gossip.log_sweeps(self._state.progress.objectives)
             query = self._descent.ask(self._state)
             sums = yield from self._sum_blocks(query, gossip.this_peer)
-            # Each group's leader adds up its members' sums, averages them with the other leaders,
-            # and hands the mean back to its members.
-            if gossip.is_leader:
-                sums = yield from gossip.sum_group(sums)
-                mean = yield from gossip.mix(sums, n_mixings)
-                exchange.publish("mean", round_number, mean)
-            else:
-                gossip.send_to_leader(sums)
-                mean = yield from exchange.fetch("mean", round_number, gossip.leader)
+            mean = yield from self._average(gossip, sums, round_number, n_mixings)
             self._advance(query, mean)
         state = self._state
         values = {"passes": float(state.n_iter), "clock": state.step, "reason": state.reason}
         arrays = {"point": state.parameters, "objectives": state.progress.objectives}
         return Message("finished", values, arrays)
+
+    def _average(
+        self, gossip: Gossip, sums: Array, round_number: int, n_mixings: int
+    ) -> Program[Array]:
+        """Return the mean of the groups' sums, which each leader computes for its followers."""
+        if not gossip.is_leader:
+            gossip.send_to_leader(sums)
+            return (yield from self.exchange.fetch("mean", round_number, gossip.leader))
+        group_sums = yield from gossip.sum_group(sums)
+        mean = yield from gossip.mix(group_sums, n_mixings)
+        self.exchange.publish("mean", round_number, mean)
+        return mean
 
     def _sum_blocks(self, query: LocalSteps, peer: Peer) -> Program[Array]:
         """Run SGD on this peer's blocks, and return the fields of their `StepSums` as a vector."""
@@ -110,8 +114,10 @@ class _DescendingPeer:
         # The vector is [n_rows, *losses, *parameters], with the last two weighted by `n_rows`. All
         # were averaged alike, so dividing by `n_rows` gives means over all rows.
         n_rows = peer_mean[0]
-        losses, parameters = np.split(peer_mean[1:] / n_rows, [len(self._state.losses)])
-        parameters = parameters.reshape(self._state.parameters.shape)
+        per_row = peer_mean[1:] / n_rows
+        n_losses = len(self._state.losses)
+        losses = per_row[:n_losses]
+        parameters = per_row[n_losses:].reshape(self._state.parameters.shape)
         row_mean = StepSums(n_rows=1, state=parameters, losses=losses)
         self._state = self._descent.advance(self._state, query, row_mean)
 

@@ -94,15 +94,18 @@ class ProgressBoard:
         return min(max(interval_s, _MIN_HEARTBEAT_S), _MAX_HEARTBEAT_S)
 
     def record(self, heartbeat: Heartbeat) -> None:
-        """Store a heartbeat. A sweep that is sent again, also by another peer, counts once.
-
-        The *reporter* is the peer that sends the sweeps. Their times are converted from its clock
-        to the time since training began.
-        """
+        """Store a heartbeat and the new sweeps in it."""
         elapsed_s = self._now() - self._started_s
         # A peer's first heartbeat fixes the offset between its clock and ours.
         offset_s = self._offsets_s.setdefault(heartbeat.address, elapsed_s - heartbeat.sent_s)
         self._latest[heartbeat.address] = heartbeat
+        self._add_sweeps(heartbeat, offset_s)
+
+    def _add_sweeps(self, heartbeat: Heartbeat, offset_s: float) -> None:
+        """Keep the sweeps that are next in sequence, so that one that is sent again counts once.
+
+        Their sender becomes the *reporter*. ``offset_s`` converts its clock to training time.
+        """
         sweeps = [Sweep._make(fields) for fields in heartbeat.sweeps]
         has_reporter = self._reporter in self._latest  # Lost peers are removed from `_latest`.
         if sweeps and not has_reporter:

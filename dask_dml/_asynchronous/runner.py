@@ -24,6 +24,7 @@ from distributed.comm import get_address_host
 
 from dask_dml._asynchronous.membership import (
     RENDEZVOUS,
+    Instruction,
     OnBlock,
     Program,
     Registration,
@@ -292,16 +293,17 @@ class PeerRunner:
                     self._turn.notify_all()  # Another program's `Until` may now be fulfilled.
                 if self._has_ended.is_set():
                     raise self._error or StaleRunError("the fit of this task was interrupted")
-                if isinstance(instruction, Until):
-                    instruction_result = self._turn.wait_for(
-                        instruction.condition, instruction.timeout_s
-                    )
-                    continue
-                self._turn.release()
-                try:
-                    instruction_result = self._perform(instruction)
-                finally:
-                    self._turn.acquire()
+                instruction_result = self._perform_unlocked(instruction)
+
+    def _perform_unlocked(self, instruction: Instruction) -> object:
+        """Carry out an instruction, and meanwhile leave the lock `_turn` to other programs."""
+        if isinstance(instruction, Until):  # `wait_for` releases the lock by itself.
+            return self._turn.wait_for(instruction.condition, instruction.timeout_s)
+        self._turn.release()
+        try:
+            return self._perform(instruction)
+        finally:
+            self._turn.acquire()
 
     def _perform(self, instruction: SendMessage | OnBlock | Spawn) -> object:
         """Carry out an instruction, and return the value with which its program resumes."""

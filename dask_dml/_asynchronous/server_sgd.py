@@ -208,13 +208,10 @@ class _DescendingWorker:
             "penalties": query.penalty(parameters[0]),
             **self._slice_update(self._fit.key_ranges[0]),
         }
-        # Send the update as a UDP datagram, except in two cases where it goes in the RPC below:
-        # - in the first epoch, when updates are large and harmful if delayed;
-        # - after a lost datagram, because a firewall may be blocking UDP.
-        has_previous_arrived = task["has_arrived"]
-        if self._fit.has_datagrams and part.epoch > 0 and has_previous_arrived:
+        if self._should_use_datagram(part.epoch, has_previous_arrived=task["has_arrived"]):
             primary = self._registration.view.hosts_of(key_range=0)[0]
-            datagram = Message("change", self._report, {"change": arrays.pop("change")})
+            change = arrays.pop("change")  # The report below then goes without it.
+            datagram = Message("change", self._report, {"change": change})
             yield SendMessage(primary.address, datagram, timeout_s=0.0)
 
         values = self._report | {"worker": worker}
@@ -222,6 +219,14 @@ class _DescendingWorker:
         if reply.kind != "finished":
             self._is_update_accepted = not self._fit.is_stale(self._report, reply.values["clock"])
         return reply
+
+    def _should_use_datagram(self, epoch: int, has_previous_arrived: bool) -> bool:
+        """Whether to send an update by UDP, apart from its report."""
+        if epoch == 0:  # Early updates are large, and harmful if delayed.
+            return False
+        if not has_previous_arrived:  # A firewall may be blocking UDP.
+            return False
+        return self._fit.has_datagrams
 
     def _prepare_update(self, task: Mapping[str, Any], change: Array) -> None:
         """Store the next update: ``change``, plus what the server missed of the previous one."""

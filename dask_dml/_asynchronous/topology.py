@@ -238,8 +238,9 @@ def mixing_weights(mixing: Mixing, n_peers: int) -> Array:
     """
     if isinstance(mixing, np.ndarray) and len(mixing) == n_peers:
         return mixing
-    distance = np.subtract.outer(np.arange(n_peers), np.arange(n_peers)) % n_peers
-    distance = np.minimum(distance, n_peers - distance)
+    ranks = np.arange(n_peers)
+    clockwise_distance = np.subtract.outer(ranks, ranks) % n_peers
+    distance = np.minimum(clockwise_distance, n_peers - clockwise_distance)
     if isinstance(mixing, str):  # "metropolis"
         is_linked = distance <= 1
     else:

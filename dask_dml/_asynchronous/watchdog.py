@@ -47,7 +47,10 @@ class Watchdog:
             return
         if self._stalled_since_s is None:
             self._stalled_since_s = now_s
-        stalled_s = now_s - self._stalled_since_s
+        self._report_stall(stall_cause, stalled_s=now_s - self._stalled_since_s)
+
+    def _report_stall(self, stall_cause: str, stalled_s: float) -> None:
+        """Warn once of a long stall, and raise a `FitError` if it exceeds the limit."""
         message = f"run {self._run_id} has made no progress for {stalled_s:.0f} s: {stall_cause}"
         if stalled_s > self._limit_s:
             advice = (

@@ -157,12 +157,12 @@ class MQTransport(Transport):
 
     async def _receive(self, fragment: Msg) -> None:
         """Process a fragment, and pass a complete message to the waiting caller or the handler."""
+        # An empty fragment is the broker's notice that nobody listens, so the reply is None.
+        message: Message | None = None
         if fragment.data:
             message = self._reassemble(fragment)
-            if message is None:
+            if message is None:  # It is incomplete, or was rejected.
                 return
-        else:
-            message = None  # This is the broker's notice that the request has no subscriber.
         # A reply arrives on the subject of its call, and a request on this transport's address.
         future = self._pending_replies.get(fragment.subject)
         if future is not None and not future.done():

@@ -35,6 +35,8 @@ _HANDSHAKE_S = 5.0
 # first message even from an unrelated client, which would otherwise get a connection error when we
 # close the socket with unread data.
 _READ_BYTES = 65_536
+# Up to this size, copying a message into one buffer costs less than several system calls.
+_MAX_JOINED_BYTES = 65_536
 # Delay before accepting connections again after running out of file descriptors, in seconds.
 _PAUSE_S = 0.1
 
@@ -111,12 +113,7 @@ class TCPClient:
             connection.settimeout(timeout_s)
             if self._client_tls is not None:
                 connection = self._client_tls.wrap_socket(connection, server_hostname=host)
-            hello = self._authenticator.sign(to, b"")
-            connection.sendall(hello)
-            # The server signs its answer for this very greeting; see `_answer_handshake`.
-            rejection = self._authenticator.verify(hello.hex(), connection.recv(MAC_HEADER_BYTES))
-            if rejection:
-                raise MessageError("the remote process does not belong to this run")
+            self._shake_hands(connection, to)
         except (OSError, MessageError) as error:
             # The OS accepts connections even for a slow or stopped process, so a timeout during the
             # handshake does not indicate a network problem.
@@ -130,6 +127,16 @@ class TCPClient:
         self._connection_errors.pop(to, None)
         self._track(connection)
         return connection
+
+    def _shake_hands(self, connection: socket.socket, to: str) -> None:
+        """Prove that this process knows the key, and check that the server does too."""
+        hello = self._authenticator.sign(to, b"")
+        connection.sendall(hello)
+        answer = connection.recv(MAC_HEADER_BYTES)
+        # The server signs its answer for this very greeting; see `_answer_handshake`.
+        rejection = self._authenticator.verify(hello.hex(), answer)
+        if rejection:
+            raise MessageError("the remote process does not belong to this run")
 
     def _track(self, connection: socket.socket) -> None:
         """Configure an authenticated connection, and track it so that `close` can close it."""
@@ -221,7 +228,7 @@ def _send(connection: socket.socket, pieces: Sequence[Any]) -> None:
     """Send the length of a message, and then its buffers."""
     size = sum(map(len, pieces))
     buffers = [LENGTH.pack(size), *pieces]
-    if size <= _READ_BYTES:  # Copying a short message costs less than several system calls.
+    if size <= _MAX_JOINED_BYTES:
         buffers = [b"".join(buffers)]
     for buffer in buffers:
         connection.sendall(buffer)
