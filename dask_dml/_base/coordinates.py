@@ -22,7 +22,7 @@ from dask_dml._utils.pipelines import flatten_pipeline, is_parallel_post_fit
 def remember_coordinates(model: object, coordinates: list[str] | None) -> None:
     """Record the training data's coordinates in a model, replacing those of an earlier fit."""
     for receiver in _iter_receivers(model):
-        if not hasattr(type(receiver), "_coordinates"):  # an estimator of another library
+        if not _keeps_coordinates(receiver):
             continue
         if coordinates is None:
             vars(receiver).pop("_coordinates", None)
@@ -38,10 +38,7 @@ def check_coordinates(model: object, X: object, argument: str = "X") -> None:
     """
     coordinates = read_coordinates(X, argument)
     for receiver in _iter_receivers(model):
-        # Only our own classes remember coordinates. Asking the class bypasses any `__getattr__`.
-        fitted_coordinates = (
-            receiver._coordinates if hasattr(type(receiver), "_coordinates") else None
-        )
+        fitted_coordinates = receiver._coordinates if _keeps_coordinates(receiver) else None
         if coordinates is None and fitted_coordinates is None:
             continue
         compare_labels(
@@ -50,6 +47,11 @@ def check_coordinates(model: object, X: object, argument: str = "X") -> None:
             argument=argument,
             reference=f"the training data of {type(receiver).__name__}",
         )
+
+
+def _keeps_coordinates(estimator: object) -> bool:
+    # Only our own classes do. Asking the class bypasses any `__getattr__`.
+    return hasattr(type(estimator), "_coordinates")
 
 
 def _get_names(X: object) -> list[str] | None:

@@ -42,16 +42,17 @@ def takes_lazy_data(value: Any) -> bool:
         return True
     if not hasattr(value, "get_params"):
         return False
-    module_name_parts = {
-        name for base in type(value).__mro__ for name in base.__module__.split(".")
-    }
-    if module_name_parts.isdisjoint({"dask", "dask_dml", "dask_ml"}):
+    if not _is_made_for_dask(type(value)):
         return False
-    # Wrappers and searches convert the data for their inner estimators themselves.
-    converts_data = isinstance(value, MetaEstimatorMixin) and not isinstance(
-        value, ColumnTransformer
-    )
-    return converts_data or takes_lazy_data(value.get_params(deep=False))
+    if isinstance(value, MetaEstimatorMixin) and not isinstance(value, ColumnTransformer):
+        return True  # Wrappers and searches convert the data for their inner estimators themselves.
+    return takes_lazy_data(value.get_params(deep=False))
+
+
+def _is_made_for_dask(cls: type) -> bool:
+    """Whether a class or one of its bases is in a module such as `dask_ml` or `xgboost.dask`."""
+    name_parts = {part for base in cls.__mro__ for part in base.__module__.split(".")}
+    return bool(name_parts & {"dask", "dask_dml", "dask_ml"})
 
 
 def to_memory(*given: Any) -> list[Any]:

@@ -151,21 +151,22 @@ def check_savable(estimator: BaseEstimator) -> None:
     if not _is_model(estimator):
         raise _cannot_save(estimator)
 
-    def get_state(value: object) -> dict[str, Any] | None:
-        state = get_object_state(value)
-        if isinstance(value, SavedWhole) and state and "transformers" in state:
-            # The fit of a ColumnTransformer replaces its selectors by the columns that they choose.
-            state["transformers"] = [transformer for _, transformer, _ in state["transformers"]]
-        return state
-
     to_encode: object = estimator
     if isinstance(estimator, Storable) and _is_custom(type(estimator)):
         to_encode = estimator._plain_params()
     try:
         # This is a dry run. Its error begins with the name of the offending attribute.
-        encode(to_encode, get_state)
+        encode(to_encode, _get_state_without_selectors)
     except TypeError as error:
         raise IncompatibleError(f"{type(estimator).__name__}.{error}") from None
+
+
+def _get_state_without_selectors(value: object) -> dict[str, Any] | None:
+    """Like `get_object_state`, but skip a ColumnTransformer's selectors, which its fit replaces."""
+    state = get_object_state(value)
+    if isinstance(value, SavedWhole) and state and "transformers" in state:
+        state["transformers"] = [transformer for _, transformer, _ in state["transformers"]]
+    return state
 
 
 def _is_model(value: object) -> bool:
@@ -434,9 +435,10 @@ def _decode_model(encoded: Encoded, get_class: Callable[[str], Any]) -> BaseEsti
 def _from_description(description: dict[str, Any]) -> BaseEstimator:
     """Rebuild an estimator from the output of `_describe`."""
     name = description["estimator"]
-    if name in WRAPPERS and not description.get("is_custom"):
+    is_custom = description.get("is_custom")
+    if name in WRAPPERS and not is_custom:
         return saved_wrappers.build_wrapper(name, **description["state"])
-    cls = _get_custom_class(name) if description.get("is_custom") else _get_estimator_class(name)
+    cls = _get_custom_class(name) if is_custom else _get_estimator_class(name)
     # The state of a `Storable` is at the top level of its description. Any other is nested.
     state = description if issubclass(cls, Storable) else description["state"]
     return _build_estimator(cls, **state)
@@ -531,12 +533,17 @@ def _is_built_in(cls: type) -> bool:
     return cls.__module__.startswith("dask_dml.")
 
 
-def _get_custom_class(name: str) -> type[BaseEstimator]:
-    """Find a custom estimator by name among the classes that this process has already defined."""
-    # Collect the direct and indirect subclasses of `Storable`.
+def _list_storable_classes() -> list[type]:
+    """Return `Storable` and its direct and indirect subclasses."""
     classes: list[type] = [Storable]
     for cls in classes:  # The list grows as we iterate.
         classes += cls.__subclasses__()
+    return classes
+
+
+def _get_custom_class(name: str) -> type[BaseEstimator]:
+    """Find a custom estimator by name among the classes that this process has already defined."""
+    classes = _list_storable_classes()
     by_module = {cls.__module__: cls for cls in classes if cls.__name__ == name and _is_custom(cls)}
     # Rerunning a notebook's cell or unpickling defines a class again. Of such duplicates, we prefer
     # the one that the module now has under that name.
@@ -717,17 +724,17 @@ class Storable(BaseEstimator):
 
     def _check_shapes(self) -> None:
         """Raise ValueError unless the restored attributes agree with `_shapes` and each other."""
-        # "p" counts the features. `_check_shape` adds other letters, such as "k" for the outputs.
-        axis_lengths = {"p": self.n_features_in_}
         attributes = vars(self)
-        feature_names = attributes.get("feature_names_in_")
-        min_features = 1 if self._slice_owner is None else 0  # a party may hold only the target
-        require(axis_lengths["p"] >= min_features, "n_features")
-        require(
-            feature_names is None or feature_names.shape == (axis_lengths["p"],), "feature_names"
-        )
+        n_features = self.n_features_in_
+        is_slice = self._slice_owner is not None
+        min_features = 0 if is_slice else 1  # A party may hold only the target.
+        require(n_features >= min_features, "n_features")
+        if (feature_names := attributes.get("feature_names_in_")) is not None:
+            require(feature_names.shape == (n_features,), "feature_names")
+
+        axis_lengths = {"p": n_features}  # `_check_shape` adds others, such as "k" for the outputs.
         for name in self._shapes.keys() & self._fitted:
-            if self._slice_owner is not None and f"{name}_" not in attributes:
+            if is_slice and f"{name}_" not in attributes:
                 continue  # It is in the slice of another party.
             _check_shape(name, np.asarray(attributes[f"{name}_"]), self._shapes[name], axis_lengths)
         if (classes := attributes.get("classes_")) is not None:

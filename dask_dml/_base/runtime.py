@@ -198,18 +198,14 @@ class Runtime:
         failed an audit in this fit; None turns audits off.
         """
         client = self._client()
-        is_data_on_cluster = isinstance(source, DaskSource) and source.is_on_cluster
         self._secede_if_waiting(source)
         if self.groups is not None:
-            cluster = _unless_local(client)
-            if cluster is not None:
-                require_synchronous(cluster)
-            check_groups(self.groups, () if cluster is None else tuple(cluster.nthreads()))
+            check_groups(self.groups, _fetch_worker_addresses(_unless_local(client)))
         if client is None or client == "local":
             return LocalExecutor(source, cache=cache)
         # The fit inherits the Dask annotations of its input, unless that is already on the cluster.
         lazy_arrays = (
-            source.arrays if isinstance(source, DaskSource) and not is_data_on_cluster else ()
+            source.arrays if isinstance(source, DaskSource) and not source.is_on_cluster else ()
         )
         # Imported lazily: this loads a quarter of the package, which local fits do not need.
         from dask_dml._distributed.executor import ClusterExecutor
@@ -355,6 +351,13 @@ def _iter_runtimes(value: object) -> Iterator[Runtime]:
         for name, attribute in list(vars(value).items()):
             if not (name.startswith("_") or name.endswith("_")):
                 yield from _iter_runtimes(attribute)
+
+
+def _fetch_worker_addresses(client: Client | None) -> tuple[str, ...]:
+    if client is None:
+        return ()
+    require_synchronous(client)
+    return tuple(client.nthreads())
 
 
 def _unless_local(client: Client | Literal["local"] | None) -> Client | None:

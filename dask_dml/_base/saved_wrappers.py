@@ -95,13 +95,7 @@ def build_wrapper(name: str, /, **state: Any) -> BaseEstimator:
         vars(wrapper)[parameter.name] = None if is_required else parameter.default
     vars(wrapper).update({key: value for key, value in state.items() if _is_saved(cls, key)})
     if name in WRAPPERS:
-        models = get_wrapped(wrapper)
-        parameter_name = WRAPPERS[name].parameter
-        require(
-            models and all(isinstance(model, BaseEstimator) for model in models), parameter_name
-        )
-        # The fitted model stands in for the given one, which was not saved. A new fit clones it.
-        setattr(wrapper, parameter_name, models[0])
+        _restore_given_model(wrapper, WRAPPERS[name].parameter)
     if "best_threshold_" in state:  # a fitted TunedThresholdClassifierCV
         compat.set_tuned_pos_label(wrapper, state["pos_label"])
     if "X_thresholds_" in state:  # a fitted IsotonicRegression
@@ -109,6 +103,13 @@ def build_wrapper(name: str, /, **state: Any) -> BaseEstimator:
             require(state[key].ndim == 1 and state[key].dtype.kind == "f", key)
         compat.build_interpolation(wrapper)
     return wrapper
+
+
+def _restore_given_model(wrapper: BaseEstimator, parameter_name: str) -> None:
+    """Let the fitted model stand in for the given one, which was not saved. A new fit clones it."""
+    models = get_wrapped(wrapper)
+    require(models and all(isinstance(model, BaseEstimator) for model in models), parameter_name)
+    setattr(wrapper, parameter_name, models[0])
 
 
 def _check_calibration(was_fitted_on_probabilities: bool) -> None:
