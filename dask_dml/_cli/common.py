@@ -100,12 +100,7 @@ def open_cluster(scheduler: str | None, n_workers: int | None, **options: Any) -
             cluster: Any = opened.enter_context(LocalCluster(n_workers=n_workers, **options))
         else:
             print_status(f"connecting to {scheduler}")
-            certificate = getattr(Security(), "tls_client_cert", None)
-            if scheduler.startswith("tls://") and certificate is None:
-                raise ClusterError(
-                    f"{scheduler} needs certificates: set distributed.comm.tls in Dask's "
-                    "configuration; see https://distributed.dask.org/en/stable/tls.html"
-                )
+            _check_certificate(scheduler)
             cluster = scheduler
             if scheduler.startswith("gateway://"):
                 cluster = opened.enter_context(connect_to_gateway(scheduler))
@@ -114,6 +109,16 @@ def open_cluster(scheduler: str | None, n_workers: int | None, **options: Any) -
         if find_spec("bokeh") is not None:
             print_status(f"dashboard: {client.dashboard_link}")
         yield client
+
+
+def _check_certificate(scheduler: str) -> None:
+    """Raise a `ClusterError` if the address needs TLS, but no certificate is configured."""
+    certificate = getattr(Security(), "tls_client_cert", None)
+    if scheduler.startswith("tls://") and certificate is None:
+        raise ClusterError(
+            f"{scheduler} needs certificates: set distributed.comm.tls in Dask's "
+            "configuration; see https://distributed.dask.org/en/stable/tls.html"
+        )
 
 
 def check_output_free(path: str, overwrite: bool) -> None:

@@ -260,12 +260,8 @@ def fit_command(
         if is_classifier(predictor):
             _check_classes(X, y)
 
-    if y is None:  # X is a dataset, which includes its target and needs no vectorizer.
-        pipeline = predictor
-    else:
-        for_trees = isinstance(predictor, TreeEstimator)
-        vectorizer = TableVectorizer(for_trees=for_trees, **vectorizer_options)
-        pipeline = make_pipeline(vectorizer, predictor)
+    is_dataset = y is None  # A dataset includes its target, and needs no vectorizer.
+    pipeline = predictor if is_dataset else _prepend_vectorizer(predictor, vectorizer_options)
     if detach:
         job = submit(pipeline, X, y, name=name, output=model)
         result = {"job": job.name}
@@ -280,6 +276,11 @@ def fit_command(
     save(pipeline, model, overwrite=overwrite)
     summary = summarize_fit(pipeline) | {"estimator": estimator, "seconds": round(elapsed_s, 3)}
     print_result({"model": without_secrets(model), **summary})
+
+
+def _prepend_vectorizer(predictor: BaseEstimator, options: dict[str, Any]) -> BaseEstimator:
+    vectorizer = TableVectorizer(for_trees=isinstance(predictor, TreeEstimator), **options)
+    return make_pipeline(vectorizer, predictor)
 
 
 def _check_detachable(overwrite: bool) -> None:

@@ -80,15 +80,20 @@ def open_inputs(
     require_columns(frame, "--target", [target])
     require_columns(frame, "--drop", drop)
     if missing == "drop":
-        has_target = frame[target].notnull()
-        (n_missing,) = compute((~has_target).sum())
-        if n_missing:
-            print_status(f"dropped {n_missing:,} rows with a missing target")
-            frame = frame[has_target]
+        frame = _drop_rows_without_target(frame, target)
     y = frame[target]
     if missing == "error":
         y = y.map_partitions(_refuse_missing, meta=y._meta)
     return frame.drop(columns=[target, *drop]), y
+
+
+def _drop_rows_without_target(frame: Any, target: str) -> Any:
+    has_target = frame[target].notnull()
+    (n_missing,) = compute((~has_target).sum())
+    if not n_missing:
+        return frame
+    print_status(f"dropped {n_missing:,} rows with a missing target")
+    return frame[has_target]
 
 
 def require_columns(frame: Any, option: str, names: Sequence[str]) -> None:

@@ -102,26 +102,31 @@ def predict_command(
     else:
         rows, outputs = _open_dataset(stores)
 
-    if any(map(is_wrapper, iter_steps(fitted))):
-        fitted = ParallelPostFit(fitted)  # scikit-learn's wrappers need each block in memory.
-    # Apply the pipeline's transformers up front. Otherwise `predict` and `predict_proba` would each
-    # validate the input.
-    if isinstance(fitted, Pipeline) and len(fitted) > 1:
-        rows = fitted[:-1].transform(rows)
-        fitted = fitted[-1]
-    rows = _read_once(rows)
-    outputs["prediction"] = fitted.predict(rows)
+    predictor, features = _apply_transformers(fitted, rows)
+    outputs["prediction"] = predictor.predict(features)
     if proba:
-        outputs["proba"] = fitted.predict_proba(rows)
+        outputs["proba"] = predictor.predict_proba(features)
 
     if Path(out).suffix.lower() == ".npy":  # This format holds a single array.
         only = "proba" if proba else "prediction"
         outputs = {only: outputs[only]}
-    proba_names = [f"proba_{label}" for label in fitted.classes_] if proba else []
-    n_rows = write_frames(
-        out, (prediction_frame(block, proba_names) for block in _compute(outputs))
-    )
+    proba_names = [f"proba_{label}" for label in predictor.classes_] if proba else []
+    frames = (prediction_frame(block, proba_names) for block in _compute(outputs))
+    n_rows = write_frames(out, frames)
     print_result({"predictions": without_secrets(out), "n_rows": n_rows})
+
+
+def _apply_transformers(model: BaseEstimator, rows: Any) -> tuple[BaseEstimator, Any]:
+    """Return the estimator that predicts, and its lazy input.
+
+    Transforming up front keeps `predict` and `predict_proba` from each validating the rows.
+    """
+    if any(map(is_wrapper, iter_steps(model))):  # scikit-learn's wrappers need blocks in memory.
+        return ParallelPostFit(model), _read_once(rows)
+    if isinstance(model, Pipeline) and len(model) > 1:
+        features = model[:-1].transform(rows)
+        return model[-1], _read_once(features)
+    return model, _read_once(rows)
 
 
 def _set_on_mismatch(model: BaseEstimator, on_mismatch: str, path: str) -> None:
