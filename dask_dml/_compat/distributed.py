@@ -267,12 +267,17 @@ def _sync(
     if wait is None or not may_block_forever or not is_connected(client):
         options = {"asynchronous": asynchronous, "callback_timeout": callback_timeout}
         return type(client).sync(client, func, *args, **options, **kwargs)
-    # Carries the error of `func`, if any, from the event loop to this thread.
+    return _run_and_wait(client, partial(func, *args, **kwargs), wait)
+
+
+def _run_and_wait(client: Client, request: Callable[[], Any], wait: Wait) -> Any:
+    """Await ``request()`` in the client's event loop, while this thread blocks in ``wait``."""
+    # Carries the request's error, if any, from the event loop to this thread.
     errors: list[Exception] = []
 
     async def call() -> Any:
         try:
-            return await func(*args, **kwargs)
+            return await request()
         except Exception as error:  # noqa: BLE001 - asyncio would change the type of some errors
             errors.append(error)
 
@@ -565,9 +570,12 @@ class _ScaleLimit:
         result = apply_scaling()
         n_after = len(self._cluster.plan)
         adaptive = getattr(self._cluster, "_adaptive", None)
+        if adaptive is None:
+            return result
         # Adaptive scaling itself calls `scale` only upwards, and within its maximum. Any other call
         # is the user's, and sets the new maximum.
-        if adaptive is None or n_before <= n_after <= adaptive.maximum:
+        may_be_adaptive_call = n_before <= n_after <= adaptive.maximum
+        if may_be_adaptive_call:
             return result
         with self._lock:
             if self._n_jobs:
