@@ -436,11 +436,10 @@ class DaskSource:
 
     def with_arrays(self, arrays: Sequence[da.Array]) -> DaskSource:
         """Return a source with other dask arrays, given in the order of the property `arrays`."""
-        y, *optional_weight = arrays[len(self.parts) :]
-        parts = tuple(arrays[: len(self.parts)])
-        return replace(
-            self, parts=parts, y=y, sample_weight=optional_weight[0] if optional_weight else None
-        )
+        n_feature_arrays = len(self.parts)
+        y, *optional_weight = arrays[n_feature_arrays:]
+        weight = optional_weight[0] if optional_weight else None
+        return replace(self, parts=tuple(arrays[:n_feature_arrays]), y=y, sample_weight=weight)
 
     def take_first_chunks(self, n_chunks: int) -> DaskSource:
         """Return a source with the first chunks that have rows. Columns must not be split."""
@@ -620,9 +619,16 @@ def read_ahead(
     Prefetching keeps requests in flight to a slow store and lets decoding use more cores. With
     ``n_ahead=0``, a chunk is loaded only once the earlier blocks are no longer in use.
     """
-    with ThreadPoolExecutor(max(n_ahead, 1), thread_name_prefix="dml-read-ahead") as readers:
-        # Each entry has the blocks of one chunk, and the read of that chunk unless it is loaded.
-        pending: deque[tuple[list[T | BlockLoader], Future[RawBlock] | None]] = deque()
+    max_pending = max(n_ahead, 1)
+    # Each entry has the blocks of one chunk, and the read of that chunk unless it is loaded.
+    pending: deque[tuple[list[T | BlockLoader], Future[RawBlock] | None]] = deque()
+
+    def hand_out(n_kept: int) -> Iterator[T | RawBlock]:
+        """Yield the blocks of the oldest pending chunks, until at most ``n_kept`` chunks remain."""
+        while len(pending) > n_kept:
+            yield from _iter_loaded(*pending.popleft())
+
+    with ThreadPoolExecutor(max_pending, thread_name_prefix="dml-read-ahead") as readers:
         same_chunk: list[T | BlockLoader] = []  # the blocks of the latest entry
         for block in blocks:
             if same_chunk and shares_chunk(block, same_chunk[-1]):
@@ -631,17 +637,14 @@ def read_ahead(
             same_chunk = [block]
             reading = None
             if not isinstance(block, tuple):
-                if n_ahead == 0:  # Hand out all earlier blocks before this read starts.
-                    while pending:
-                        yield from _iter_loaded(*pending.popleft())
+                if n_ahead == 0:
+                    yield from hand_out(n_kept=0)
                 loader = block.whole if isinstance(block, SliceLoader) else block
                 # The loader runs in this task's context because user code may call `get_worker`.
                 reading = readers.submit(copy_context().run, loader)
-            if len(pending) >= max(n_ahead, 1):
-                yield from _iter_loaded(*pending.popleft())
+            yield from hand_out(n_kept=max_pending - 1)  # makes room for this chunk
             pending.append((same_chunk, reading))
-        while pending:
-            yield from _iter_loaded(*pending.popleft())
+        yield from hand_out(n_kept=0)
 
 
 def _iter_loaded(

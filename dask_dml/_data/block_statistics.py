@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Any, NamedTuple, Self
 
 import dask.array as da
@@ -96,15 +97,14 @@ def summarize(values: da.Array, names: Sequence[str], is_local: bool = False) ->
     # The quantiles come from a sample, which has fewer rows if the blocks are wide.
     n_affordable = _SAMPLE_VALUES // max(column_chunks)
     n_sampled = min(max(n_affordable, _BLOCK_SAMPLE_ROWS), _SAMPLE_ROWS)
-    # Only the number per chunk is used: from it, each task draws the same rows again.
-    drawn_positions = draw_sample(row_chunks, n_sampled)
+    n_sampled_by_chunk = [len(positions) for positions in draw_sample(row_chunks, n_sampled)]
     starts = np.cumsum((0, *row_chunks)).tolist()
     summarize_later = delayed(summarize_block, nout=2, pure=False)
     # Block (i, j) gives `summaries[i][j]` and `sampled_pieces[j][i]`.
     summaries: list[list[Delayed]] = [[] for _ in row_chunks]
     sampled_pieces: list[list[Delayed]] = [[] for _ in column_chunks]
     for (i, j), block in np.ndenumerate(values.to_delayed()):
-        summary, sampled_rows = summarize_later(block, starts[i], len(drawn_positions[i]))
+        summary, sampled_rows = summarize_later(block, starts[i], n_sampled_by_chunk[i])
         summaries[i].append(summary)
         sampled_pieces[j].append(sampled_rows)
     samples = [delayed(stack_rows)(pieces) for pieces in sampled_pieces]
@@ -139,17 +139,23 @@ def _summarize_sample(X: BlockMatrix) -> tuple[Quantiles, Quantiles]:
         return quantiles, Quantiles(n_rare, rare_quantiles)
     rows: Any = X.to_csr() if isinstance(X, CategoricalBlock) else X
     stored = scipy.sparse.csc_array(rows[:, columns])
-    for k, j in enumerate(columns):
-        values = stored.data[stored.indptr[k] : stored.indptr[k + 1]]
-        values = values[~np.isnan(values)]
-        if medians[j] != 0.0:  # Then the zeros, which are not stored, are rare values too.
-            values = np.append(values, np.zeros(quantiles.n_values[j] - len(values)))
-        rare = np.sort(values[values != medians[j]])
+    for column, (start, stop) in zip(columns, pairwise(stored.indptr), strict=True):
+        nonzeros = stored.data[start:stop]
+        rare = _sort_rare_values(nonzeros, medians[column], quantiles.n_values[column])
         if len(rare):
-            n_rare[j] = len(rare)
+            n_rare[column] = len(rare)
             quantile_indices = np.ceil(_RARE_RANKS * len(rare)).astype(np.intp) - 1
-            rare_quantiles[:, j] = rare[np.maximum(quantile_indices, 0)]
+            rare_quantiles[:, column] = rare[np.maximum(quantile_indices, 0)]
     return quantiles, Quantiles(n_rare, rare_quantiles)
+
+
+def _sort_rare_values(nonzeros: NDArray[Any], median: float, n_values: int) -> NDArray[Any]:
+    """Return a column's values other than NaN and its median. ``n_values`` counts its zeros too."""
+    values: NDArray[Any] = nonzeros[~np.isnan(nonzeros)]
+    if median != 0.0:  # Then the zeros, which are not stored, are rare values too.
+        values = np.append(values, np.zeros(n_values - len(values)))
+    rare: NDArray[Any] = np.sort(values[values != median])
+    return rare
 
 
 def summarize_block(X: Any, start: int, n_sampled: int) -> tuple[StatisticsTable, Any]:

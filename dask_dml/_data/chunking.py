@@ -128,21 +128,9 @@ def make_grid(
 
     Raises IncompatibleError if ``chunks`` would split the columns of a horizontal layout.
     """
-    is_auto = isinstance(chunks, str) and chunks == "auto"
     if n_columns == 0:
-        # Such a dataset has only ids or a target, which are chunked like one column of numbers.
-        if not is_auto:
-            height, _ = _chunk_sizes(chunks)
-            chunks = (height, None)
-        one_column_grid = make_grid(
-            n_rows,
-            n_columns=1,
-            itemsize=np.dtype(np.float64).itemsize,
-            chunks=chunks,
-            layout=layout,
-        )
-        return BlockGrid.without_columns(n_rows, one_column_grid.row_chunks[0])
-    if is_auto:
+        return _make_grid_without_columns(n_rows, chunks, layout)
+    if _is_auto(chunks):
         return choose_grid(n_rows, n_columns, itemsize, layout=layout, memory_bytes=memory_bytes())
     check_layout(layout)
     height, width = _chunk_sizes(chunks)
@@ -164,6 +152,20 @@ def make_grid(
             "compressed: use smaller chunks"
         )
     return grid
+
+
+def _make_grid_without_columns(n_rows: int, chunks: object, layout: Layout) -> BlockGrid:
+    """Chunk a dataset that has only ids or a target as if it had one column of floats."""
+    if not _is_auto(chunks):
+        height, _ = _chunk_sizes(chunks)
+        chunks = (height, None)
+    itemsize = np.dtype(np.float64).itemsize
+    one_column = make_grid(n_rows, n_columns=1, itemsize=itemsize, chunks=chunks, layout=layout)
+    return BlockGrid.without_columns(n_rows, one_column.row_chunks[0])
+
+
+def _is_auto(chunks: object) -> bool:
+    return isinstance(chunks, str) and chunks == "auto"
 
 
 def _chunk_sizes(chunks: Any) -> Any:

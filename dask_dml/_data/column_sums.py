@@ -74,13 +74,20 @@ class ColumnSum:
         Each chunk of X is mapped to its contribution, and `add` sums those of the same rows.
         """
         lengths = known_lengths(X)
-        if lengths is not None:
-            # The contribution of a long and narrow chunk can be far larger than the chunk. So the
-            # rows are split further here, and get their original chunks back at the end.
-            nbytes = [n_rows * self.n_sums * _FLOAT_BYTES for n_rows in lengths]
-            heights_by_chunk = split_rows(lengths, nbytes, min_parts=1)
-            shorter_chunks = tuple(n_rows for heights in heights_by_chunk for n_rows in heights)
-            X = X.rechunk({0: shorter_chunks}, method="tasks")
+        if lengths is None:
+            return self.add([self._map_contributions(X)], dtype, across)
+        # The contribution of a long and narrow chunk can be far larger than the chunk. So the
+        # rows are split further here, and get their original chunks back at the end.
+        nbytes = [n_rows * self.n_sums * _FLOAT_BYTES for n_rows in lengths]
+        heights_by_chunk = split_rows(lengths, nbytes, min_parts=1)
+        shorter_chunks = tuple(n_rows for heights in heights_by_chunk for n_rows in heights)
+        contributions = self._map_contributions(X.rechunk({0: shorter_chunks}, method="tasks"))
+        result = self.add([contributions], dtype, across)
+        rechunked: da.Array = result.rechunk({0: lengths}, method="tasks")
+        return rechunked
+
+    def _map_contributions(self, X: da.Array) -> da.Array:
+        """Return an array whose chunks are the contributions of X's chunks that have columns."""
         # All tasks share one name, because Dask queues only large groups of similar tasks. It would
         # otherwise read chunks faster than their contributions are added up.
         name = f"contribution-{tokenize(X.name, self)}"
@@ -94,8 +101,8 @@ class ColumnSum:
         }
         graph = HighLevelGraph.from_collections(name, tasks, dependencies=cast(Any, [X]))
         chunks = (X.chunks[0], (self.n_sums,) * len(non_empty))
-        result = self.add([da.Array(graph, name, chunks, dtype=np.float64)], dtype, across)
-        return result if lengths is None else result.rechunk({0: lengths}, method="tasks")
+        contributions: da.Array = da.Array(graph, name, chunks, dtype=np.float64)
+        return contributions
 
     def add(
         self, contributions: Sequence[da.Array], dtype: DTypeLike, across: Sequence[int]

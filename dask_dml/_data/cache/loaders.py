@@ -10,6 +10,7 @@ from typing import Any
 from uuid import uuid4
 
 import dask
+import dask.array as da
 from dask.task_spec import Task, TaskRef
 
 from dask_dml._data.block_source import (
@@ -84,15 +85,11 @@ def tee_source(source: Source, cache: FitCache) -> tuple[Source, Source]:
     arrays = list(source.arrays)
     if source.offset is not None:
         arrays.append(source.offset)
-    # For each chunk of rows, its delayed piece of each array.
-    chunks = list(zip(*(grid.ravel() for grid in delayed_chunks(*arrays)), strict=True))
-    loaders = make_graph_loaders(chunks)
-    # Tasks that every chunk needs run only once, and each loader gets their results as inputs.
-    shared = select_shared_tasks(loaders)
-    loaders = [loader.without(shared) for loader in loaders]
+    shared, loaders = _make_chunk_loaders(arrays)
     task_keys = [key for loader in loaders for key in loader.graph]
-    # If the chunks have many tasks in common, as after a shuffle, two passes are cheaper.
-    if len(task_keys) > 2 * len(set(task_keys)):
+    # Each loader runs all of its tasks, even those that others run too, as after a shuffle.
+    are_two_passes_cheaper = 2 * len(set(task_keys)) < len(task_keys)
+    if are_two_passes_cheaper:
         return source, source
     get_store = cache.open()
     annotations = {} if cache.client is None else annotations_of(arrays)
@@ -115,6 +112,14 @@ def tee_source(source: Source, cache: FitCache) -> tuple[Source, Source]:
         return replace(source.with_known_nbytes().with_arrays(new_arrays), offset=offset)
 
     return build(_TeedChunk.read_first), build(_TeedChunk.read_last)
+
+
+def _make_chunk_loaders(arrays: Sequence[da.Array]) -> tuple[GraphLoader, list[GraphLoader]]:
+    """Return a loader of the shared tasks, and one per row chunk that takes its results."""
+    chunks_by_array = [grid.ravel() for grid in delayed_chunks(*arrays)]
+    loaders = make_graph_loaders(list(zip(*chunks_by_array, strict=True)))
+    shared = select_shared_tasks(loaders)
+    return shared, [loader.without(shared) for loader in loaders]
 
 
 @dataclass(frozen=True, slots=True)

@@ -212,18 +212,23 @@ class BlockStore:
                 return False
             if not self._folder.is_dir():
                 self._create_folder()
-            limit_bytes = self._settings.limit_bytes
-            if limit_bytes is None:
-                # The cache may take as much space as it leaves free.
-                limit_bytes = shutil.disk_usage(self._folder).free - nbytes
-                reason = f"the disk of {self._parent} is too full"
-            else:
-                reason = f"the cache has reached its limit of {limit_bytes:,} bytes"
-            if sum(self._file_bytes.values()) + nbytes > limit_bytes:
+            if reason := self._explain_lack_of_room(nbytes):
                 self._report(reason)
                 return False
             self._file_bytes[name] = nbytes
             return True
+
+    def _explain_lack_of_room(self, nbytes: int) -> str:
+        """Return why there is no room for a new file of this size, or "" if there is."""
+        cached_bytes_after = sum(self._file_bytes.values()) + nbytes
+        limit_bytes = self._settings.limit_bytes
+        if limit_bytes is None:  # The cache may then take as much space as it leaves free.
+            free_bytes_after = shutil.disk_usage(self._folder).free - nbytes
+            if cached_bytes_after > free_bytes_after:
+                return f"the disk of {self._parent} is too full"
+        elif cached_bytes_after > limit_bytes:
+            return f"the cache has reached its limit of {limit_bytes:,} bytes"
+        return ""
 
     def _create_folder(self) -> None:
         self._remove_abandoned()
@@ -282,5 +287,7 @@ def _is_running(pid: int) -> bool:
     """Whether a process is alive. One that we may not inspect counts as alive."""
     try:
         return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
-    except psutil.Error as error:
-        return not isinstance(error, psutil.NoSuchProcess)
+    except psutil.NoSuchProcess:
+        return False
+    except psutil.Error:
+        return True

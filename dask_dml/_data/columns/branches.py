@@ -164,8 +164,8 @@ def join_features(
     # An array would lose the dtypes of text and integers. With text, the result is a DataFrame.
     # With integers, it is an array that carries that DataFrame as `typed_frame`.
     typed_frame = None
-    is_numeric = not any(map(has_non_numeric_values, metas))
-    if layout == "dense" and (not is_numeric or any(map(has_integers, metas))):
+    has_non_numbers = any(map(has_non_numeric_values, metas))
+    if layout == "dense" and (has_non_numbers or any(map(has_integers, metas))):
         to_table = bind_converter(partial(_as_table, input_columns, names), converters)
         frame: dd.DataFrame = inputs.map_partitions(
             convert_partition,
@@ -173,7 +173,7 @@ def join_features(
             meta=stack_frames(metas, inputs._meta.index, names),
             enforce_metadata=False,
         )
-        if not is_numeric:
+        if has_non_numbers:
             return frame
         typed_frame = frame
 
@@ -182,19 +182,17 @@ def join_features(
             check_numeric(meta)
     stack = _STACKERS[layout]
     empty_block = stack(metas)
+    dtype = empty_block.dtype
+    to_block = bind_converter(partial(_as_block, input_columns, stack, dtype), converters)
     encoding = replace(
         table,
         frame=inputs,
-        converter=bind_converter(
-            partial(_as_block, input_columns, stack, empty_block.dtype), converters
-        ),
+        converter=to_block,
         # Sparse output has no column names, just as for in-memory input.
         columns=pd.RangeIndex(len(names)) if layout == "sparse" else names,
-        dtype=empty_block.dtype,
+        dtype=dtype,
         row_nbytes=max_row_nbytes(empty_block),
-        surrogate=_join_surrogates(branches, names, empty_block.dtype)
-        if layout == "dense"
-        else None,
+        surrogate=_join_surrogates(branches, names, dtype) if layout == "dense" else None,
         has_codes=layout == "codes",
         meta=empty_block if issparse(empty_block) else None,
     )

@@ -254,10 +254,12 @@ class FrameCategories:
 
     def _get_recoding(self, column: int, dtype: pd.CategoricalDtype) -> NDArray[np.float64]:
         """Return our code for each of a dtype's categories, followed by NaN for missing values."""
-        cached_dtype, codes = self._recodings.get(column, (None, np.empty(0)))
-        if cached_dtype is not dtype:
-            codes = np.append(self._read_codes(column, dtype.categories), np.nan)
-            self._recodings[column] = dtype, codes
+        if column in self._recodings:
+            cached_dtype, cached_codes = self._recodings[column]
+            if cached_dtype is dtype:
+                return cached_codes
+        codes: NDArray[np.float64] = np.append(self._read_codes(column, dtype.categories), np.nan)
+        self._recodings[column] = dtype, codes
         return codes
 
     def __getstate__(self) -> dict[str, Any]:

@@ -74,9 +74,7 @@ class CategoryCounts:
         keys = np.concatenate([self.keys, other.keys])
         order = np.argsort(keys, kind="stable")  # This merges two sorted runs in linear time.
         keys = keys[order]
-        # A category that both sides have is now a run of two equal keys.
-        starts_run = np.ones(len(keys), bool)
-        starts_run[1:] = keys[1:] != keys[:-1]
+        starts_run = _mark_run_starts(keys)  # A category that both sides have is a run of two keys.
         run_starts = np.flatnonzero(starts_run)
 
         # Where each category of `self`, and then of `other`, is in the result.
@@ -208,9 +206,14 @@ class CategoryCounts:
 def _merge_smallest(first: Keys, second: Keys) -> Keys:
     """Return the `_SKETCH_KEYS` smallest distinct keys of two sorted arrays, or all if fewer."""
     keys = np.sort(np.concatenate([first[:_SKETCH_KEYS], second[:_SKETCH_KEYS]]))
-    is_first = np.ones(len(keys), bool)
-    is_first[1:] = keys[1:] != keys[:-1]
-    return keys[is_first][:_SKETCH_KEYS].copy()
+    return keys[_mark_run_starts(keys)][:_SKETCH_KEYS].copy()
+
+
+def _mark_run_starts(sorted_keys: Keys) -> NDArray[np.bool_]:
+    """Return a mask of the first key in each run of equal keys."""
+    is_first = np.ones(len(sorted_keys), bool)
+    is_first[1:] = sorted_keys[1:] != sorted_keys[:-1]
+    return is_first
 
 
 def compute_fair_share(sizes: Iterable[int], budget: int) -> float:

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import difflib
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import pairwise
@@ -142,9 +142,10 @@ class NumberEncoder:
     @cached_property
     def groups(self) -> Sequence[Sequence[str]]:
         """The one-hot feature names, in at most one group: bins or categories, then "missing"."""
-        names = [f"{self.column}={category_name(category)}" for category in self.categories]
         if self.edges:
             names = name_bins(self.column, list(map(category_name, self.edges)))
+        else:
+            names = [f"{self.column}={category_name(category)}" for category in self.categories]
         if self.has_missing:
             names.append(f"{self.column}={MISSING}")
         return [names] if names else []
@@ -480,17 +481,27 @@ class TimeEncoder:
 
         # A time outside the training period takes some features from a comparable time within it.
         counterparts = days if self.training is None else self.training.counterparts(days)
-        for j, slope in enumerate(self.slopes):
-            # The day count stays within the training period, whereas trends go on beyond it.
-            slope_days = counterparts if slope == DAYS else days
-            feature = self._compute_slope(slope, slope_days, part_values)
-            numbers[:, j] = np.where(np.isnan(slope_days), 0.0, feature)
+        self._write_slopes(part_values, days, counterparts, numbers)
         self._write_parts(part_values, counterparts, is_missing, codes)
         if self.periods:
             codes[:, len(self.parts)] = self._locate_periods(counterparts)
         if self.has_missing:
             codes[is_missing, -1] = 0  # "missing" is the only category of the last group.
         return is_missing
+
+    def _write_slopes(
+        self,
+        part_values: Mapping[str, NDArray[np.int64]],
+        days: dates.Days,
+        counterparts: dates.Days,
+        numbers: Numbers,
+    ) -> None:
+        """Write a column of ``numbers`` for each slope, with 0 where its day is unknown."""
+        for j, slope in enumerate(self.slopes):
+            # The day count stays within the training period, whereas trends go on beyond it.
+            slope_days = counterparts if slope == DAYS else days
+            feature = self._compute_slope(slope, slope_days, part_values)
+            numbers[:, j] = np.where(np.isnan(slope_days), 0.0, feature)
 
     def _compute_slope(
         self, slope: str, days: dates.Days, parts: Mapping[str, NDArray[np.int64]]
@@ -748,14 +759,7 @@ class TableEncoder:
         # The encoders write column by column, which is several times faster in Fortran order.
         numbers = np.zeros((n_rows, self.n_numbers), self.dtype, order="F")
         codes = np.full((n_rows, len(self.sizes)), NO_CATEGORY, np.int32, order="F")
-        next_number_column = 0
-        next_code_column = 0
-        for encoder in self.encoders:
-            numbers_out = numbers[:, next_number_column : next_number_column + len(encoder.numbers)]
-            codes_out = codes[:, next_code_column : next_code_column + len(encoder.groups)]
-            next_number_column += numbers_out.shape[1]
-            next_code_column += codes_out.shape[1]
-
+        for encoder, numbers_out, codes_out in self._iter_output_views(numbers, codes):
             values = columns[encoder.column]
             if isinstance(encoder, HighCardinalityEncoder):
                 unusable = encoder.encode(values, numbers_out, codes_out, cross_fitting_groups)
@@ -769,11 +773,25 @@ class TableEncoder:
                 start_times = self.times[start_column].read(columns[start_column])
                 numbers_out[:, -1] = encoder.interval(start_times, encoder.read(values))
 
-        for code_column, pair in enumerate(self.pairs, start=next_code_column):
+        first_pair_column = len(self.sizes) - len(self.pairs)
+        for code_column, pair in enumerate(self.pairs, start=first_pair_column):
             codes[:, code_column] = pair.encode(codes)
         return NamedBlock(
             np.ascontiguousarray(numbers), np.ascontiguousarray(codes), self.sizes, self.names
         )
+
+    def _iter_output_views(
+        self, numbers: Numbers, codes: Codes
+    ) -> Iterator[tuple[Encoder, Numbers, Codes]]:
+        """Yield each encoder with views of the columns that it fills in the two arrays."""
+        number_start = 0
+        code_start = 0
+        for encoder in self.encoders:
+            number_stop = number_start + len(encoder.numbers)
+            code_stop = code_start + len(encoder.groups)
+            yield encoder, numbers[:, number_start:number_stop], codes[:, code_start:code_stop]
+            number_start = number_stop
+            code_start = code_stop
 
     def _read_columns(self, frame: pd.DataFrame) -> dict[str, Column]:
         """Return the columns that are needed: as lists if they are short, and else as Series."""

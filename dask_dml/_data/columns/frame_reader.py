@@ -115,10 +115,12 @@ class FrameReader:
             values = self._read_tile(tile)
             # R writes a missing integer as this value. Whether it counts as missing depends on the
             # dtype, so such columns are read again, one by one.
-            for index in np.flatnonzero((values == R_MISSING_INTEGER).any(axis=1)):
-                series = self.read_series(tile[index])
-                values[index] = read_floats(series)
-                self.types[tile[index]] = type_of(series)
+            may_have_missing = (values == R_MISSING_INTEGER).any(axis=1)
+            for index_in_tile in np.flatnonzero(may_have_missing):
+                column = tile[index_in_tile]
+                series = self.read_series(column)
+                values[index_in_tile] = read_floats(series)
+                self.types[column] = type_of(series)
             yield tile, values
 
     def _read_tile(self, columns: NDArray[np.intp]) -> Array:

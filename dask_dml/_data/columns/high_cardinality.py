@@ -29,6 +29,7 @@ from dask_dml._utils.typing import Array
 N_FOLDS = 5
 # Two rows of a category may share their fold this often. By chance, they do in 1 of `N_FOLDS`.
 _MAX_CLUMPING = 0.3
+_CLUMPING_SAMPLE = 10_000  # the number of categories on which that is measured
 # At most this many classes get a feature each. A numeric target with more values is continuous.
 MAX_CLASSES = 10
 # A table of up to this many categories keeps their names, and so can be exported.
@@ -79,7 +80,7 @@ class TargetMeans:
     @property
     def has_clumped_folds(self) -> bool:
         """Whether the rows of a category tend to share a fold, so that no other fold has any."""
-        sample = np.arange(min(len(self.keys), _ALWAYS_KEPT))  # The order of keys is random.
+        sample = np.arange(min(len(self.keys), _CLUMPING_SAMPLE))  # The order of keys is random.
         return self.sums.take(sample).measure_clumping() > _MAX_CLUMPING
 
     @property
@@ -158,11 +159,7 @@ def fit_target_means(
     moments = [repeated_sums.compute_moments(label) for label in labels]
     smoothing = list(map(estimate_smoothing, moments))
 
-    # Categories so rare that their mean would hardly differ from the prior may be left out.
-    has_enough_rows = counts.counts >= _MIN_WEIGHT * min(smoothing)
-    n_kept = np.clip(np.count_nonzero(has_enough_rows), _ALWAYS_KEPT, _MAX_VALUES // len(labels))
-    is_frequent = counts.select_frequent(int(n_kept))
-    kept = included[is_frequent[included]]
+    kept = _select_worth_keeping(counts, included, smoothing)
     if for_trees and not any(map(differ_significantly, moments)):
         kept = kept[:0]  # Trees would split on noise, however far it is shrunk.
     kept, keys = _sort_by_key(counts, kept)
@@ -180,6 +177,20 @@ def fit_target_means(
         for_trees=for_trees,
     )
     return means, _pack_names(counts, kept)
+
+
+def _select_worth_keeping(
+    counts: CategoryCounts, among: NDArray[np.intp], smoothing: Sequence[float]
+) -> NDArray[np.intp]:
+    """Return those of the category positions ``among`` that are frequent enough for the table.
+
+    The means of the rarest would hardly differ from the prior. ``smoothing`` is given by feature.
+    """
+    n_with_enough_rows = np.count_nonzero(counts.counts >= _MIN_WEIGHT * min(smoothing))
+    max_categories = _MAX_VALUES // len(smoothing)
+    n_kept = int(np.clip(n_with_enough_rows, _ALWAYS_KEPT, max_categories))
+    is_frequent = counts.select_frequent(n_kept)
+    return among[is_frequent[among]]
 
 
 def _pool_sums(

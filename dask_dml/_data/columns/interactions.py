@@ -98,11 +98,7 @@ def choose_pairs(encoder: TableEncoder, sample: pd.DataFrame, min_frequency: int
         ]
 
     folds = _split_rows(encoder, sample)
-    candidates = []
-    for i, j in combinations(coarse, 2):
-        for variant in range(len(_BIN_COUNTS)):
-            gain = _compute_gain(coarse[i][variant], coarse[j][variant], folds, fits)
-            candidates.append(_Candidate(gain, i, j, variant))
+    candidates = _score_candidates(coarse, folds, fits)
     pairs = [
         _make_pair(coarse[i][variant], coarse[j][variant], min_frequency)
         for _, i, j, variant in _select_candidates(candidates)
@@ -113,6 +109,18 @@ def choose_pairs(encoder: TableEncoder, sample: pd.DataFrame, min_frequency: int
 def _select_largest(values: NDArray[np.number], n_values: int) -> NDArray[np.intp]:
     """Return the positions of the largest values, in increasing order."""
     return np.sort(np.argsort(-values, kind="stable")[:n_values])
+
+
+def _score_candidates(
+    coarse: dict[int, list[_CoarseSample]], folds: NDArray[np.int_], fits: Sequence[_AdditiveFit]
+) -> list[_Candidate]:
+    """Compute the gain of each pair of columns, given as ``coarse[column][variant]``."""
+    candidates = []
+    for first, second in combinations(coarse, 2):
+        for variant in range(len(_BIN_COUNTS)):
+            gain = _compute_gain(coarse[first][variant], coarse[second][variant], folds, fits)
+            candidates.append(_Candidate(gain, first, second, variant))
+    return candidates
 
 
 def _select_candidates(candidates: Sequence[_Candidate]) -> list[_Candidate]:
@@ -280,9 +288,12 @@ def _compute_gain(
     slots = folds * n_cells + cells
     gain = 0.0
     for fit in fits:
-        # These have a row for each fold, so [::-1] gives the other fold.
+        # These have a row for each fold.
         residual_sums = np.bincount(slots, fit.residuals, minlength=2 * n_cells).reshape(2, n_cells)
         hessian_sums = np.bincount(slots, fit.hessians, minlength=2 * n_cells).reshape(2, n_cells)
         effects = residual_sums / (hessian_sums + _PENALTY)
-        gain += float(np.sum(effects * residual_sums[::-1] - 0.5 * effects**2 * hessian_sums[::-1]))
+        other_fold_residuals = residual_sums[::-1]
+        other_fold_hessians = hessian_sums[::-1]
+        cell_gains = effects * other_fold_residuals - 0.5 * effects**2 * other_fold_hessians
+        gain += float(np.sum(cell_gains))
     return gain
