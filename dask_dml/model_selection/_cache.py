@@ -51,7 +51,8 @@ logger = logging.getLogger(__name__)
 # Cached data may fill this fraction of the memory. The rest is left for the fits, whose transformed
 # copy of the data can be as large as the cache.
 _CACHE_FRACTION = 0.25
-_FEW_PARTS = 4
+# A part that needs more than this fraction of all tasks has probably been shuffled.
+_MAX_TASK_FRACTION = 0.25
 
 
 @contextmanager
@@ -90,20 +91,7 @@ def _cache_collections(inputs: list[Any], files: ExitStack) -> list[Any]:
         for position, values in enumerate(opened)
         if is_dask_collection(values)
     }
-    parts = [part for grid in grids.values() for part in grid.ravel()]
-
-    with using_cluster() as client:
-        graph = merge_graphs([tuple(parts)])
-        estimates = [_estimate_nbytes(opened[position], grid) for position, grid in grids.items()]
-        # A lost file is recomputed by a single worker, which not every graph allows.
-        must_persist = client is not None and (
-            needs_cluster(graph) or _is_shuffled(graph, grids.values())
-        )
-        if must_persist or _fits_in_memory(estimates):
-            cached_parts = iter(_persist_parts(parts))
-        else:
-            prefix = files.enter_context(_temporary_prefix(client))
-            cached_parts = iter(_write_parts(parts, graph, prefix))
+    cached_parts = iter(_cache_parts(opened, grids, files))
 
     # Put the cached parts back into the grids, in the order in which they were taken out.
     cached = list(inputs)
@@ -112,6 +100,27 @@ def _cache_collections(inputs: list[Any], files: ExitStack) -> list[Any]:
             grid[index] = next(cached_parts)
         cached[position] = _assemble(opened[position], grid)
     return cached
+
+
+def _cache_parts(
+    opened: list[Any], grids: Mapping[int, NDArray[Any]], files: ExitStack
+) -> Sequence[Delayed]:
+    """Cache the parts of all grids, in memory or else in files, and return them in order.
+
+    ``grids[position]`` holds the chunks or partitions of ``opened[position]``.
+    """
+    parts = [part for grid in grids.values() for part in grid.ravel()]
+    with using_cluster() as client:
+        graph = merge_graphs([tuple(parts)])
+        estimates = [_estimate_nbytes(opened[position], grid) for position, grid in grids.items()]
+        # A lost file is recomputed by a single worker, which not every graph allows.
+        must_persist = client is not None and (
+            needs_cluster(graph) or _is_shuffled(graph, grids.values())
+        )
+        if must_persist or _fits_in_memory(estimates):
+            return _persist_parts(parts)
+        prefix = files.enter_context(_temporary_prefix(client))
+        return _write_parts(parts, graph, prefix)
 
 
 def _open_collection(values: Any) -> Any:
@@ -158,11 +167,13 @@ def _is_shuffled(graph: Mapping[Any, Any], grids: Iterable[NDArray[Any]]) -> boo
     A single worker could not recompute such a partition on its own. ``grids`` holds one array of
     delayed chunks or partitions per input. Only the first element of each array is checked.
     """
-    first_parts = (grid.flat[0] for grid in grids if grid.size > _FEW_PARTS)
-    max_tasks = len(graph) / _FEW_PARTS
-    return any(
-        len(GraphLoader(graph, (part.key,)).culled().graph) > max_tasks for part in first_parts
-    )
+    for grid in grids:
+        has_many_parts = grid.size > 1 / _MAX_TASK_FRACTION  # With few, each needs a large share.
+        if has_many_parts:
+            first_part_tasks = GraphLoader(graph, (grid.flat[0].key,)).culled().graph
+            if len(first_part_tasks) > _MAX_TASK_FRACTION * len(graph):
+                return True
+    return False
 
 
 def _estimate_nbytes(values: Any, parts: NDArray[Any]) -> list[Any]:

@@ -233,8 +233,6 @@ class LastStepFit(CandidateFit):
         sets_to_score = {"test_scores": (self.X.test, test)}
         if self.options["return_train_score"]:
             sets_to_score["train_scores"] = self.X.scored_train, train
-        scorer = self.options["scorer"]
-        error_score = self.options["error_score"]
         model = self._configure(self.parameters)
         result: dict[str, Any] = {"fit_error": None, "n_test_samples": len(test)}
 
@@ -243,24 +241,34 @@ class LastStepFit(CandidateFit):
         try:
             model.fit(X, y, **params)
         except Exception:
-            if error_score == "raise":
+            if self.options["error_score"] == "raise":
                 raise
             result["fit_error"] = traceback.format_exc()
         fitted_s = time.perf_counter()
+        del X, y, params  # Free these copies of the training set before scoring makes its own.
 
         for name, (features, rows) in sets_to_score.items():
             if result["fit_error"]:
-                scorers = get_scorers(scorer)
-                result[name] = dict.fromkeys(scorers, error_score) if scorers else error_score
+                result[name] = self._make_error_scores()
             else:
-                X, y, params = self._select_arguments(features, rows, "score_params")
-                adapted = adapt_to_lazy_data(scorer) if self.is_lazy else scorer
-                result[name] = score_fitted(
-                    model, X, y, scorer=adapted, params=params, error_score=error_score
-                )
+                result[name] = self._score(model, features, rows)
         result["fit_time"] = fitted_s - started_s
         result["score_time"] = time.perf_counter() - fitted_s
         return result
+
+    def _score(self, model: BaseEstimator, features: Any, rows: NDArray[np.intp]) -> Any:
+        X, y, params = self._select_arguments(features, rows, "score_params")
+        scorer = self.options["scorer"]
+        if self.is_lazy:
+            scorer = adapt_to_lazy_data(scorer)
+        error_score = self.options["error_score"]
+        return score_fitted(model, X, y, scorer=scorer, params=params, error_score=error_score)
+
+    def _make_error_scores(self) -> Any:
+        """Return the score of a failed fit, or a dict of them if there are several metrics."""
+        error_score = self.options["error_score"]
+        scorers = get_scorers(self.options["scorer"])
+        return dict.fromkeys(scorers, error_score) if scorers else error_score
 
     def _select_arguments(
         self, features: Any, rows: NDArray[np.intp], option: str

@@ -152,21 +152,25 @@ def _compare(
     # Warn here, once for all models and folds, if we have to guess the positive class.
     if classes is not None and is_guess(classes, pos_label):
         warn_of_guess(classes)
-    splitter = check_cv(cv, labels, classifier=is_classification)
-    groups_argument = {} if groups is None else {"groups": to_memory(groups)[0]}
-    splits = [
-        (as_indices(train), as_indices(test))
-        for train, test in splitter.split(X, labels, **groups_argument)
-    ]
-    if is_classification:
-        splits = _without_unknown_classes(splits, labels)
-
+    splits = _make_splits(X, labels, groups, cv=cv, is_classification=is_classification)
     scores = _score_on_splits(
         models, X, y, splits=splits, pos_label=pos_label, is_lazy=rows.is_lazy
     )
     by_fold = pd.concat(scores, names=["model", "fold"]).drop(columns="quantile", errors="ignore")
     main_metric = next(name for name in ("log_loss", "rmse", "pinball_loss") if name in by_fold)
     return _summarize(by_fold, splits, main_metric).reindex(list(models))
+
+
+def _make_splits(
+    X: Any, labels: NDArray[Any], groups: Any, *, cv: Any, is_classification: bool
+) -> list[Split]:
+    splitter = check_cv(cv, labels, classifier=is_classification)
+    groups_argument = {} if groups is None else {"groups": to_memory(groups)[0]}
+    splits = [
+        (as_indices(train), as_indices(test))
+        for train, test in splitter.split(X, labels, **groups_argument)
+    ]
+    return _without_unknown_classes(splits, labels) if is_classification else splits
 
 
 def _score_on_splits(
@@ -188,17 +192,9 @@ def _score_on_splits(
         for name, model in models.items():
             if name in errors:
                 continue
-            train_rows, test_rows = split
-            if is_lazy and takes_lazy_data(model):
-                # With sorted indices, each partition is read only once.
-                train_rows = np.sort(train_rows)
-                test_rows = np.sort(test_rows)
-            elif is_lazy:
-                model = ParallelPostFit(model)  # fits in memory, and predicts block by block
-            train = safe_indexing(X, train_rows), select_target(y, train_rows)
-            test = safe_indexing(X, test_rows), select_target(y, test_rows)
+            prepared, train, test = _prepare_fit(model, X, y, split=split, is_lazy=is_lazy)
             try:
-                scores[name].append(_fit_and_evaluate(clone(model), train, test, pos_label))
+                scores[name].append(_fit_and_evaluate(clone(prepared), train, test, pos_label))
             except Exception as error:  # noqa: BLE001 - other libraries may raise anything
                 errors[name] = error
                 if len(errors) == len(models):
@@ -208,6 +204,22 @@ def _score_on_splits(
                 warn_at_call_site(message, FitFailedWarning)
         _check_same_quantile(scores)
     return {name: pd.DataFrame(records) for name, records in scores.items() if name not in errors}
+
+
+def _prepare_fit(
+    model: BaseEstimator, X: Any, y: Any, *, split: Split, is_lazy: bool
+) -> tuple[BaseEstimator, tuple[Any, Any], tuple[Any, Any]]:
+    """Return a model that accepts the data, and the training and the test set as (X, y)."""
+    train_rows, test_rows = split
+    if is_lazy and takes_lazy_data(model):
+        # With sorted indices, each partition is read only once.
+        train_rows = np.sort(train_rows)
+        test_rows = np.sort(test_rows)
+    elif is_lazy:
+        model = ParallelPostFit(model)  # fits in memory, and predicts block by block
+    train = safe_indexing(X, train_rows), select_target(y, train_rows)
+    test = safe_indexing(X, test_rows), select_target(y, test_rows)
+    return model, train, test
 
 
 def _check_same_quantile(scores: dict[str, list[dict[str, float]]]) -> None:
@@ -256,8 +268,11 @@ def _check_models(models: object) -> bool:
     for name, model in models.items():
         if isinstance(model, type) or not hasattr(model, "fit"):
             raise TypeError(f"compare_models: {name!r} must be an estimator, got {model!r}")
-        kinds[name] = "classifier" if is_classifier(model) else "regressor"
-        if kinds[name] == "regressor" and not is_regressor(model):
+        if is_classifier(model):
+            kinds[name] = "classifier"
+        elif is_regressor(model):
+            kinds[name] = "regressor"
+        else:
             raise IncompatibleError(
                 f"compare_models: {name!r} is neither a classifier nor a regressor, so it has no "
                 "predictions to compare with y"

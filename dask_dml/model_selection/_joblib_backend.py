@@ -133,11 +133,7 @@ class SharedPasses(ParallelBackendBase):
         transformed data. The remaining fits run separately.
         """
         fits = {batch: fit for batch in batches if (fit := batch.fit) is not None}
-        self._stored = {}
-        if self._store is not None:
-            for batch, fit in fits.items():
-                if (result := self._store.read(fit.describe())) is not None:
-                    self._stored[batch] = result
+        self._stored = self._read_stored(fits)
         with parallel_config(backend=self._fallback_backend):
             sharing = {batch: fit for batch, fit in fits.items() if fit.may_share}
             self._run_together(sharing)
@@ -147,6 +143,13 @@ class SharedPasses(ParallelBackendBase):
             self._run_separately(fits)
         have_all_failed = all(batch.has_failed for batch in fits)
         self.failed = next(iter(fits.values()), None) if have_all_failed else None
+
+    def _read_stored(self, fits: Mapping[_Batch, CandidateFit]) -> dict[_Batch, dict[str, Any]]:
+        """Return the results that an interrupted search has saved for some of these fits."""
+        if self._store is None:
+            return {}
+        results = {batch: self._store.read(fit.describe()) for batch, fit in fits.items()}
+        return {batch: result for batch, result in results.items() if result is not None}
 
     def _run_split(self, fits: Mapping[_Batch, CandidateFit]) -> None:
         """Run fits that have the same split and transformers, if they have work to share."""

@@ -180,21 +180,27 @@ class _SearchMixin(FitsNearWorkers):
         X = widen_and_fill(X)
         y = unwrap_if_array(y, "y")
         rows = open_rows(X)
-        search = copy(self)  # so that adapting its scorer does not change this search
-        if rows.is_lazy and hasattr(self, "best_estimator_"):
-            if rows.dataset is not None:
-                X = rows.dataset
-                y = rows.dataset.y if y is None else y
-            if not takes_lazy_data(self.best_estimator_):
-                X, y, *metadata = to_memory(X, y, *params.values())
-                params = dict(zip(params, metadata, strict=True))
-            elif isinstance(self.scorer_, dict):
-                search.scorer_ = {
-                    name: adapt_to_lazy_data(scorer) for name, scorer in self.scorer_.items()
-                }
-            else:
-                search.scorer_ = adapt_to_lazy_data(self.scorer_)
-        return BaseSearchCV.score(search, X, y, **params)
+        if not (rows.is_lazy and hasattr(self, "best_estimator_")):
+            return BaseSearchCV.score(self, X, y, **params)
+        if rows.dataset is not None:
+            X = rows.dataset
+            y = rows.dataset.y if y is None else y
+        if takes_lazy_data(self.best_estimator_):
+            return BaseSearchCV.score(self._with_lazy_scorers(), X, y, **params)
+        X, y, *metadata = to_memory(X, y, *params.values())
+        params = dict(zip(params, metadata, strict=True))
+        return BaseSearchCV.score(self, X, y, **params)
+
+    def _with_lazy_scorers(self) -> Self:
+        """Return a copy of this search whose scorers accept lazy data."""
+        search = copy(self)
+        if isinstance(self.scorer_, dict):
+            search.scorer_ = {
+                name: adapt_to_lazy_data(scorer) for name, scorer in self.scorer_.items()
+            }
+        else:
+            search.scorer_ = adapt_to_lazy_data(self.scorer_)
+        return search
 
     def _search(self, X: Any, y: Any, params: dict[str, Any]) -> None:
         """Run scikit-learn's `fit` with our joblib backend, which shares work between the fits."""
@@ -438,7 +444,6 @@ class HyperbandSearchCV(_SearchParameters, _SearchMixin, BaseSearchCV):
         n_rows = min(len(train) for train, _ in splits)
         min_train_rows = min(n_rows, _MIN_SAMPLES)
         last_step = math.floor(math.log(self.max_iter, factor) + 1e-9)  # log(243, 3) is 4.999...
-        metric = self.refit if isinstance(self.refit, str) else "score"
 
         for bracket in range(last_step, -1, -1):
             # This number gives all brackets about the same cost.
@@ -452,11 +457,16 @@ class HyperbandSearchCV(_SearchParameters, _SearchMixin, BaseSearchCV):
                 more_results = {name: [value] * n_candidates for name, value in step_info.items()}
                 all_results = evaluate_candidates(candidates, cv, more_results)
 
-                # The results cover the whole search so far, and end with those of this step.
-                scores = all_results[f"mean_test_{metric}"][-n_candidates:]
-                best_first = np.argsort(-scores, kind="stable")
-                n_kept = math.ceil(n_candidates / factor)
-                candidates = [candidates[k] for k in best_first[:n_kept]]
+                candidates = self._keep_best(candidates, all_results)
+
+    def _keep_best(self, candidates: list[Any], all_results: dict[str, Any]) -> list[Any]:
+        """Return those of the latest step's candidates that go on to the next step."""
+        metric = self.refit if isinstance(self.refit, str) else "score"
+        # The results cover the whole search so far, and end with those of this step.
+        scores = all_results[f"mean_test_{metric}"][-len(candidates) :]
+        best_first = np.argsort(-scores, kind="stable")
+        n_kept = math.ceil(len(candidates) / self.aggressiveness)
+        return [candidates[k] for k in best_first[:n_kept]]
 
     @staticmethod
     def _select_best_index(refit: Any, refit_metric: str, results: dict[str, Any]) -> int:
@@ -566,20 +576,7 @@ def _predict_lazy_folds(
     estimator: BaseEstimator, X: Any, y: Any, method: str, **options: Any
 ) -> Any:
     """Fit a model on each training set; return the test predictions in the order of X's rows."""
-    if current_driver() is not None:
-        options["n_jobs"] = 1  # joblib's threads would not see the driver's client
-    # `cross_validate` only fits the models. It must use threads, which share the cached data.
-    with parallel_config(require="sharedmem"):
-        results = sklearn.model_selection.cross_validate(
-            estimator,
-            X,
-            y,
-            scoring=_skip_scoring,
-            return_estimator=True,
-            return_indices=True,
-            error_score="raise",
-            **options,
-        )
+    results = _fit_folds(estimator, X, y, options)
     test_sets = list(map(as_indices, results["indices"]["test"]))
     if not np.array_equal(np.sort(np.concatenate(test_sets)), np.arange(num_samples(X))):
         raise ValueError(_NO_PARTITION)
@@ -595,6 +592,24 @@ def _predict_lazy_folds(
         parts.append(part)
     original_order = np.argsort(np.concatenate(test_sets))
     return stack_rows(parts)[original_order]
+
+
+def _fit_folds(estimator: BaseEstimator, X: Any, y: Any, options: dict[str, Any]) -> Any:
+    """Fit a model on each training set; return the "estimator" and "indices" of all folds."""
+    if current_driver() is not None:
+        options = options | {"n_jobs": 1}  # joblib's threads would not see the driver's client
+    # `cross_validate` only fits the models. It must use threads, which share the cached data.
+    with parallel_config(require="sharedmem"):
+        return sklearn.model_selection.cross_validate(
+            estimator,
+            X,
+            y,
+            scoring=_skip_scoring,
+            return_estimator=True,
+            return_indices=True,
+            error_score="raise",
+            **options,
+        )
 
 
 def _skip_scoring(*_: object) -> float:

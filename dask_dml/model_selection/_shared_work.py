@@ -88,8 +88,7 @@ def fit_together(fits: Sequence[CandidateFit]) -> list[dict[str, Any]] | None:
     first = fits[0]
     options = first.options
     steps = first.build_steps(first.parameters)
-    # scikit-learn passes the same dict of parameters to all fits of a candidate.
-    candidates = {id(fit.options["parameters"]): fit for fit in fits}
+    candidates = {_get_candidate_key(fit): fit for fit in fits}
     splits = {get_split_key(fit): fit.split for fit in fits}
     is_full_grid = len(fits) == len(candidates) * len(splits)
     if options["return_train_score"] or not is_full_grid or not _can_transform_all_folds(steps):
@@ -135,17 +134,26 @@ def fit_together(fits: Sequence[CandidateFit]) -> list[dict[str, Any]] | None:
     results = []
     for fit in fits:
         split_index = list(splits).index(get_split_key(fit))
-        candidate_index = list(candidates).index(id(fit.options["parameters"]))
-        _, test = fit.split
-        result = {
-            "fit_time": fit_time_s,
-            "score_time": 0.0,
-            "fit_error": None,
-            "test_scores": scores[split_index][candidate_index],
-            "n_test_samples": len(test),
-        }
-        results.append(result)
+        candidate_index = list(candidates).index(_get_candidate_key(fit))
+        results.append(_make_result(fit, scores[split_index][candidate_index], fit_time_s))
     return results
+
+
+def _get_candidate_key(fit: CandidateFit) -> int:
+    """Identify a fit's candidate. scikit-learn gives all its fits the same dict of parameters."""
+    return id(fit.options["parameters"])
+
+
+def _make_result(fit: CandidateFit, test_scores: Any, fit_time_s: float) -> dict[str, Any]:
+    """Report one member of a joint fit in the form of `fit_and_score`."""
+    _, test = fit.split
+    return {
+        "fit_time": fit_time_s,
+        "score_time": 0.0,
+        "fit_error": None,
+        "test_scores": test_scores,
+        "n_test_samples": len(test),
+    }
 
 
 def _can_transform_all_folds(steps: CandidateSteps) -> bool:
@@ -228,15 +236,8 @@ def transform_once(fits: Sequence[CandidateFit], stack: ExitStack) -> Sequence[L
         return None
 
     train, test = first.split
-    # Training scores need the training rows a second time, since `transform` may give other
-    # features than `fit_transform`.
-    scored_sets = [test, train] if first.options["return_train_score"] else [test]
     try:
-        features = [safe_indexing(first.X, rows) for rows in (train, *scored_sets)]
-        if steps.transformers:
-            pipeline = clone(Pipeline(steps.transformers))
-            training_features = pipeline.fit_transform(features[0], select_target(first.y, train))
-            features = [training_features, *map(pipeline.transform, features[1:])]
+        features = _compute_features(first, steps, train, test)
         cached = stack.enter_context(cache_data(*features))
     except (ValueError, TypeError, DaskDMLError):
         # The caller falls back to separate fits, which report an error for each candidate.
@@ -256,6 +257,22 @@ def transform_once(fits: Sequence[CandidateFit], stack: ExitStack) -> Sequence[L
             LastStepFit(clone(steps.last), X=X, y=first.y, options=options, n_rows=n_rows)
         )
     return last_step_fits
+
+
+def _compute_features(
+    fit: CandidateFit, steps: CandidateSteps, train: NDArray[np.intp], test: NDArray[np.intp]
+) -> list[Any]:
+    """Fit the transformers on the training rows, and return the fields of `SplitFeatures`."""
+    # Training scores need the training rows a second time, since `transform` may give other
+    # features than `fit_transform`.
+    scored_sets = [test, train] if fit.options["return_train_score"] else [test]
+    training_input = safe_indexing(fit.X, train)
+    scored_inputs = [safe_indexing(fit.X, rows) for rows in scored_sets]
+    if not steps.transformers:
+        return [training_input, *scored_inputs]
+    pipeline = clone(Pipeline(steps.transformers))
+    training_features = pipeline.fit_transform(training_input, select_target(fit.y, train))
+    return [training_features, *map(pipeline.transform, scored_inputs)]
 
 
 def _can_share_features(fit: CandidateFit, steps: CandidateSteps) -> bool:

@@ -333,11 +333,13 @@ def _to_sortable(column: pd.Series[Any]) -> tuple[SortKey, NDArray[Any]]:
 
     Raises DataError unless every value that is present can be converted.
     """
-    unparsed = column.dropna()  # All values count as unparsed until a sort key reads them.
-    if unparsed.empty:
+    present = column.dropna()
+    if present.empty:
         raise DataError(f"train_test_split(time={column.name!r}): all values are missing")
     sort_key = infer_sort_key(column)
-    if sort_key is not None:
+    if sort_key is None:
+        unparsed = present
+    else:
         values = sort_key(column)
         unparsed = column[pd.isna(values) & column.notna().to_numpy()]
         if unparsed.empty:
@@ -401,35 +403,25 @@ def _split_frames(
     frames_and_key = _with_key(frames, key)
     is_aligned = have_same_rows(frames_and_key)
     frames_and_key = freeze_frames(*frames_and_key)
-    test_fraction, train_fraction = fractions
-    # These defaults are for the rules "random" and "stratify". Each row draws a number in [0, 1):
-    # the highest go to the training set, and the lowest to the test set. In place of its first
-    # row's position, each partition gets its number in `starts`, as a seed.
-    to_values: SortKey | None = None
-    thresholds: Any = 1.0 - train_fraction, test_fraction
+    # Only a split by position needs real starts. The others take the partition's number as a seed.
     starts: Any = range(count_partitions(frames_and_key[0]))
     if rule == "position":
         *starts, n_rows = accumulate(count_rows(frames_and_key[-1]), initial=0)
-        n_test = math.ceil(round(test_fraction * n_rows, 6))  # 0.07 * 100 is slightly above 7.
-        uses_all_rows = test_fraction + train_fraction > 1.0 - 1e-6
-        n_train = n_rows - n_test if uses_all_rows else math.floor(train_fraction * n_rows)
-        thresholds = n_train, n_train + n_test
+        split = _plan_by_position(n_rows, fractions, seed)
     elif rule == "time":
-        to_values, values = _to_sortable(
-            pd.concat(compute_tasks(frames_and_key[-1].to_delayed(), is_local=False))
-        )
-        thresholds = _compute_thresholds(values, fractions, f"time={key.name!r}")
+        split = _plan_by_time(frames_and_key[-1], key.name, fractions, seed)
     elif rule == "groups":
-        to_values = partial(_hash_groups, seed=seed)
-        hashes = compute_tasks(
-            [delayed(to_values)(part) for part in frames_and_key[-1].to_delayed()], is_local=False
-        )
-        thresholds = _compute_thresholds(np.concatenate(hashes), fractions, f"groups={key.name!r}")
+        split = _plan_by_groups(frames_and_key[-1], key.name, fractions, seed)
+    else:
+        # Each row draws a number in [0, 1). The highest are for training, the lowest for testing.
+        test_fraction, train_fraction = fractions
+        thresholds = 1.0 - train_fraction, test_fraction
+        split = _PartitionSplit(rule, to_values=None, thresholds=thresholds, seed=seed)
+
     # Each task receives one partition of the frame to split, and the matching partitions of
     # `companions`. The last companion is the stratify, group or time column, if there is one. If
     # the frames may be misaligned, they are all companions, so that tasks can compare lengths.
     companions = frames_and_key[len(frames) :] if is_aligned else frames_and_key
-    split = _PartitionSplit(rule, to_values, thresholds, seed)
     return [
         frame.map_partitions(
             split.select,
@@ -441,6 +433,36 @@ def _split_frames(
         for frame in frames_and_key[: len(frames)]
         for is_test in (False, True)
     ]
+
+
+def _plan_by_position(n_rows: int, fractions: tuple[float, float], seed: int) -> _PartitionSplit:
+    """Plan to train on the first rows, and to test on those that follow."""
+    test_fraction, train_fraction = fractions
+    n_test = math.ceil(round(test_fraction * n_rows, 6))  # 0.07 * 100 is slightly above 7.
+    uses_all_rows = test_fraction + train_fraction > 1.0 - 1e-6
+    n_train = n_rows - n_test if uses_all_rows else math.floor(train_fraction * n_rows)
+    thresholds = n_train, n_train + n_test
+    return _PartitionSplit("position", to_values=None, thresholds=thresholds, seed=seed)
+
+
+def _plan_by_time(
+    times: Any, name: object, fractions: tuple[float, float], seed: int
+) -> _PartitionSplit:
+    """Read a lazy column of times, and plan to test on the latest rows."""
+    to_values, values = _to_sortable(pd.concat(compute_tasks(times.to_delayed(), is_local=False)))
+    thresholds = _compute_thresholds(values, fractions, f"time={name!r}")
+    return _PartitionSplit("time", to_values, thresholds, seed)
+
+
+def _plan_by_groups(
+    groups: Any, name: object, fractions: tuple[float, float], seed: int
+) -> _PartitionSplit:
+    """Read a lazy column of groups, and plan to test on those with the highest hashes."""
+    to_hashes = partial(_hash_groups, seed=seed)
+    tasks = [delayed(to_hashes)(part) for part in groups.to_delayed()]
+    hashes = compute_tasks(tasks, is_local=False)
+    thresholds = _compute_thresholds(np.concatenate(hashes), fractions, f"groups={name!r}")
+    return _PartitionSplit("groups", to_hashes, thresholds, seed)
 
 
 def _hash_groups(column: pd.Series[Any], seed: int) -> NDArray[Any]:
@@ -508,21 +530,22 @@ class _PartitionSplit:
         generator = np.random.default_rng((self.seed, start))
         train_limit, test_limit = self.thresholds
         if self.rule == "position":
-            values: Any = start + np.arange(len(part))
-            is_training = values < train_limit
-            is_taken = (~is_training & (values < test_limit)) if is_test else is_training
+            positions = start + np.arange(len(part))
+            is_in_train: Any = positions < train_limit
+            is_in_test: Any = (train_limit <= positions) & (positions < test_limit)
         elif self.to_values is not None:  # by time or by groups
             values = self.to_values(companions[-1])
-            # The negated comparison puts rows with a missing time in the training set.
-            is_taken = values > test_limit if is_test else ~(values > train_limit)
+            is_in_train = ~(values > train_limit)  # Unlike <=, this includes missing times.
+            is_in_test = values > test_limit
         else:
             # A plain random split is a stratified one with a single label.
             labels = np.zeros(len(part), int)
             if self.rule == "stratify":
                 labels = pd.factorize(companions[-1], use_na_sentinel=False)[0]
-            values = _spread(labels, generator)
-            is_taken = values < test_limit if is_test else values >= train_limit
-        rows = np.flatnonzero(is_taken)
+            draws = _spread(labels, generator)
+            is_in_train = draws >= train_limit
+            is_in_test = draws < test_limit
+        rows = np.flatnonzero(is_in_test if is_test else is_in_train)
         keeps_order = self.rule in ("position", "time")
         return part.iloc[rows if keeps_order else generator.permutation(rows)]
 
