@@ -115,13 +115,8 @@ class Criterion:
     def _compute(self, outputs: Tensor, targets: Tensor) -> Tensor:
         """Apply the default loss, or else the user's criterion, whose result is then checked."""
         torch = import_torch()
-        functional = torch.nn.functional
         if self.function is None:
-            if self.classes is None:
-                return (outputs - targets).square()
-            if outputs.ndim == 2:
-                return functional.cross_entropy(outputs, targets, reduction="none")
-            return functional.binary_cross_entropy_with_logits(outputs, targets, reduction="none")
+            return self._compute_default(outputs, targets)
         try:
             losses = self.function(outputs, targets)
         except (RuntimeError, TypeError, ValueError, IndexError) as error:
@@ -142,6 +137,15 @@ class Criterion:
                 "of PyTorch on the outputs"
             )
         return losses
+
+    def _compute_default(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        """Return the squared errors of a regressor, or the cross-entropies of a classifier."""
+        functional = import_torch().nn.functional
+        if self.classes is None:
+            return (outputs - targets).square()
+        if outputs.ndim == 2:
+            return functional.cross_entropy(outputs, targets, reduction="none")
+        return functional.binary_cross_entropy_with_logits(outputs, targets, reduction="none")
 
     def check_logits(self, ending: str) -> None:
         """Raise an error unless a classifier's outputs are what the loss and `predict` expect."""

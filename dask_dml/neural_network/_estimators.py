@@ -408,11 +408,8 @@ class _TorchEstimator(RunParameters, Estimator):
         # With fewer replicas, more blocks take turns. We allow that only if the blocks are alike,
         # since they would otherwise undo each other's work.
         if schedule.are_blocks_alike:
-            n_replicas = self._count_replicas(summary.n_rows)
-            n_blocks = int(np.count_nonzero(summary.row_chunks))
-            steps_per_replica = schedule.n_steps / min(n_replicas, n_blocks)
-            local_steps = math.ceil(max(steps_per_replica / _ROUNDS_PER_EPOCH, _MIN_LOCAL_STEPS))
-            schedule = replace(schedule, max_replicas=n_replicas, max_local_steps=local_steps)
+            schedule = self._limit_round_size(schedule, summary)
+
         max_rows_at_full_rate = max(schedule.max_full_rows, float(schedule.batch_size))
         slowdown = max(summary.row_chunks) / max_rows_at_full_rate
         if slowdown > _MAX_SLOWDOWN:
@@ -424,6 +421,14 @@ class _TorchEstimator(RunParameters, Estimator):
                 stacklevel=2,
             )
         return schedule
+
+    def _limit_round_size(self, schedule: BlockSchedule, summary: DataSummary) -> BlockSchedule:
+        """Limit the replicas and the steps of a round, aiming at `_ROUNDS_PER_EPOCH` rounds."""
+        n_replicas = self._count_replicas(summary.n_rows)
+        n_blocks = int(np.count_nonzero(summary.row_chunks))
+        steps_per_replica = schedule.n_steps / min(n_replicas, n_blocks)
+        local_steps = math.ceil(max(steps_per_replica / _ROUNDS_PER_EPOCH, _MIN_LOCAL_STEPS))
+        return replace(schedule, max_replicas=n_replicas, max_local_steps=local_steps)
 
     def _make_solver(
         self, recipe: Recipe, schedule: BlockSchedule, module: Module, has_validation_set: bool
@@ -439,13 +444,7 @@ class _TorchEstimator(RunParameters, Estimator):
             embeddings=tuple((span, len(table)) for table, span in replica.locate_embeddings()),
             decay=decay_interval if self.lr_scheduler is None else None,
         )
-        # The average of R replicas should move R times as far as one. A higher learning rate gives
-        # a factor of sqrt(R), and momentum m gives another of 1 / (1 - m). Buffers, such as running
-        # means, come last in the vector and get no momentum.
-        n_replicas = len(schedule.groups[0])
-        needed_momentum = 1.0 - 1.0 / math.sqrt(n_replicas)
-        momentum = np.zeros_like(vector)
-        momentum[: replica.n_parameters] = min(needed_momentum, _MAX_OUTER_MOMENTUM)
+        momentum = _choose_outer_momentum(replica, vector, n_replicas=len(schedule.groups[0]))
         eta = float(self.learning_rate)
         if query.decay is not None and not self.early_stopping:
             # Keep the mean rate at `learning_rate`. Early stopping seldom reaches the decay.
@@ -570,6 +569,17 @@ class _TorchEstimator(RunParameters, Estimator):
         # Earlier versions gave integers to any module with an embedding, if X had them.
         took_ids = state.get("has_integers") and list_embeddings(self.module_)
         self._takes_ids = bool(state.get("takes_ids", took_ids))
+
+
+def _choose_outer_momentum(replica: Replica, vector: NDArray[Any], n_replicas: int) -> NDArray[Any]:
+    """Return the momentum between rounds, for each entry of the replica's ``vector``."""
+    # The average of R replicas should move R times as far as one. A higher learning rate gives
+    # a factor of sqrt(R), and momentum m gives another of 1 / (1 - m). Buffers, such as running
+    # means, come last in the vector and get no momentum.
+    needed_momentum = 1.0 - 1.0 / math.sqrt(n_replicas)
+    momentum = np.zeros_like(vector)
+    momentum[: replica.n_parameters] = min(needed_momentum, _MAX_OUTER_MOMENTUM)
+    return momentum
 
 
 def _measure_training_loss(

@@ -11,6 +11,7 @@ from dask_dml.neural_network._network import (
     Module,
     Network,
     Tensor,
+    import_torch,
     list_embeddings,
     seeded,
     single_threaded,
@@ -37,6 +38,27 @@ def probe(network: Network, module: Module) -> Probe:
 
     `Network.adapt_to` must have accepted the module.
     """
+    # Embeddings only look rows up, so their weights cost no arithmetic.
+    layers = set(module.modules()).difference(list_embeddings(module))
+    output, positions_by_layer = _run_counting_positions(network, module, layers)
+    n_multiply_adds = 0
+    for layer in layers:
+        n_weights = sum(tensor.numel() for tensor in layer.parameters(recurse=False))
+        n_uses = max(round(positions_by_layer.get(layer, 0.0)), 1)
+        n_multiply_adds += n_weights * n_uses
+    return Probe(
+        n_outputs=output.numel() // EXAMPLE_ROWS,
+        n_trainable=sum(tensor.numel() for tensor in module.parameters() if tensor.requires_grad),
+        sample_flops=2.0 * n_multiply_adds,
+        ending=_name_ending(output),
+    )
+
+
+def _run_counting_positions(
+    network: Network, module: Module, layers: set[Module]
+) -> tuple[Tensor, dict[Module, float]]:
+    """Return the output for an example, and how often ``layers`` apply their weights per sample."""
+    torch = import_torch()
     positions_by_layer: dict[Module, float] = {}
 
     def count_reuses(layer: Module, _: object, output: object) -> None:
@@ -49,9 +71,7 @@ def probe(network: Network, module: Module) -> Probe:
             n_positions = output.numel() / n_output_channels / EXAMPLE_ROWS
             positions_by_layer[layer] = positions_by_layer.get(layer, 0.0) + n_positions
 
-    # Embeddings only look rows up, so their weights cost no arithmetic.
-    layers = set(module.modules()).difference(list_embeddings(module))
-    with single_threaded() as torch, seeded(torch, 0), torch.enable_grad():
+    with single_threaded(), seeded(torch, 0), torch.enable_grad():
         hookable = [layer for layer in layers if not isinstance(layer, torch.jit.ScriptModule)]
         hooks = [layer.register_forward_hook(count_reuses) for layer in hookable]
         try:
@@ -59,18 +79,7 @@ def probe(network: Network, module: Module) -> Probe:
         finally:
             for hook in hooks:
                 hook.remove()
-
-    n_multiply_adds = 0
-    for layer in layers:
-        n_weights = sum(tensor.numel() for tensor in layer.parameters(recurse=False))
-        n_uses = max(round(positions_by_layer.get(layer, 0.0)), 1)
-        n_multiply_adds += n_weights * n_uses
-    return Probe(
-        n_outputs=output.numel() // EXAMPLE_ROWS,
-        n_trainable=sum(tensor.numel() for tensor in module.parameters() if tensor.requires_grad),
-        sample_flops=2.0 * n_multiply_adds,
-        ending=_name_ending(output),
-    )
+    return output, positions_by_layer
 
 
 def _name_ending(output: Tensor) -> str:

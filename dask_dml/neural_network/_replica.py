@@ -238,13 +238,7 @@ class TrainReplica(LocalSteps):
             )
             total_loss = self._take_steps(recipe, replica, optimizer, block=block, batches=batches)
         with np.errstate(all="ignore"):  # The solver reports a replica that has diverged.
-            change = replica.flatten() - initial_vector
-            used_id_masks = []
-            for table, span in replica.locate_embeddings():
-                is_used = _mark_used_rows(optimizer, table)
-                table_change = change[span].reshape(len(table), -1)  # a view
-                table_change[~is_used] = 0.0  # Only weight decay has moved these rows.
-                used_id_masks.append(is_used)
+            change, used_id_masks = _measure_change(replica, initial_vector, optimizer)
             result = n_block_rows * np.concatenate([change, *used_id_masks], dtype=change.dtype)
         return StepSums(n_block_rows, result, np.array([n_block_rows * total_loss / len(rows)]))
 
@@ -305,6 +299,20 @@ class TrainReplica(LocalSteps):
             table_change = sums.state[span].reshape(n_ids, -1)
             change[span] = (table_change / np.maximum(usage, 1)[:, None]).ravel()
         return np.asarray(self.state + change)
+
+
+def _measure_change(
+    replica: Replica, initial_vector: NDArray[Any], optimizer: Any
+) -> tuple[NDArray[Any], list[NDArray[np.bool_]]]:
+    """Return the change of a replica's vector, and a mask of the used rows of each embedding."""
+    change = replica.flatten() - initial_vector
+    used_id_masks = []
+    for table, span in replica.locate_embeddings():
+        is_used = _mark_used_rows(optimizer, table)
+        table_change = change[span].reshape(len(table), -1)  # a view
+        table_change[~is_used] = 0.0  # Only weight decay has moved these rows.
+        used_id_masks.append(is_used)
+    return change, used_id_masks
 
 
 def _mark_used_rows(optimizer: Any, table: Tensor) -> NDArray[np.bool_]:
