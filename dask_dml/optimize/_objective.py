@@ -392,27 +392,39 @@ def _check_gradient(
         value, gradient = function(theta)
         if not np.isfinite(np.append(gradient, value)).all():
             continue
-        rounding_error = 1e-5 * np.abs(gradient).max() + 1e-8 * abs(value)
         for j in sorted(rng.permutation(len(theta))[:_CHECKED_COORDINATES]):
-            estimates = []
-            for step in _DIFFERENCE_STEPS:
-                move = np.zeros(len(theta))
-                move[j] = step * max(abs(theta[j]), 1.0)
-                up, _ = function(theta + move)
-                down, _ = function(theta - move)
-                estimates.append((up - down) / (2 * move[j]))
-                # This term matters only where the function and its gradient are zero.
-                curvature_error = 1e-6 * abs(up + down - 2 * value) / move[j]
-                allowed = _GRADIENT_RTOL * abs(gradient[j]) + rounding_error + curvature_error
-                if abs(estimates[-1] - gradient[j]) <= allowed:
-                    break
-            else:  # No step size has confirmed the derivative.
-                raise _invalid(
-                    f"returned the derivative {gradient[j]:.6g} for entry {j} of theta, but finite "
-                    f"differences of its {name} give {estimates[0]:.6g}: correct the gradient, or "
-                    f"pass check_loss=False if the {name} has kinks",
-                    name,
-                )
+            _check_derivative(name, function, theta, j, value=value, gradient=gradient)
+
+
+def _check_derivative(
+    name: str,
+    function: Callable[[Array], tuple[float, Array]],
+    theta: Array,
+    j: int,
+    *,
+    value: float,
+    gradient: Array,
+) -> None:
+    """Raise an error unless the finite difference of some step size confirms ``gradient[j]``."""
+    rounding_error = 1e-5 * np.abs(gradient).max() + 1e-8 * abs(value)
+    estimates = []
+    for step in _DIFFERENCE_STEPS:
+        move = np.zeros(len(theta))
+        move[j] = step * max(abs(theta[j]), 1.0)
+        up, _ = function(theta + move)
+        down, _ = function(theta - move)
+        estimates.append((up - down) / (2 * move[j]))
+        # This term matters only where the function and its gradient are zero.
+        curvature_error = 1e-6 * abs(up + down - 2 * value) / move[j]
+        allowed = _GRADIENT_RTOL * abs(gradient[j]) + rounding_error + curvature_error
+        if abs(estimates[-1] - gradient[j]) <= allowed:
+            return
+    raise _invalid(
+        f"returned the derivative {gradient[j]:.6g} for entry {j} of theta, but finite "
+        f"differences of its {name} give {estimates[0]:.6g}: correct the gradient, or "
+        f"pass check_loss=False if the {name} has kinks",
+        name,
+    )
 
 
 def check_finite_at_start(sums: Array) -> None:
