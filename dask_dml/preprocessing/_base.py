@@ -117,10 +117,10 @@ def open_for_transformer(X: Any) -> Any:
     rows = open_rows(X, reads_files=True)
     refuse_extra_dimensions(rows.X)
     X = rows.collections("preprocessing").X
-    lengths = None
     # The lazy output of an earlier step is used as it is, unless it has sparse blocks.
     if isinstance(X, EncodedRows) and X.encoding.meta is None:
         return X.encoding
+    lengths = None
     if isinstance(X, da.Array):
         array = X
         X = _array_to_frame(array, rows.names)
@@ -582,12 +582,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         sources = self._sources  # the input column of each output column
         names = self._names_out
         if sources is None:
-            # Nothing can be derived column by column. But if the sample holds the whole table, we
-            # can simply transform it.
-            if not X.is_whole or X.n_rows * len(names) > _MAX_SURROGATE_VALUES:
-                return None
-            rows = self._transform_rows(X.sampled_rows)
-            return SurrogateSample.of_rows(as_dense(rows), names)
+            return self._transform_whole_sample(X, names)
         empty = self._empty_output(np.float64)
         if isinstance(empty, CategoricalBlock):
             return empty
@@ -596,6 +591,15 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         if not (X.selected_is_counted.all() or self._is_affine(X)):
             return None
         return X.derive(self._transform_rows(X), sources, names)
+
+    def _transform_whole_sample(
+        self, X: SurrogateSample, names: pd.Index[Any]
+    ) -> SurrogateSample | None:
+        """Transform the sampled rows if they are all rows of a small table, or else return None."""
+        if not X.is_whole or X.n_rows * len(names) > _MAX_SURROGATE_VALUES:
+            return None
+        rows = self._transform_rows(X.sampled_rows)
+        return SurrogateSample.of_rows(as_dense(rows), names)
 
     def _is_affine(self, X: SurrogateSample) -> bool:
         """Whether the transform only shifts and scales the non-missing values of each column."""

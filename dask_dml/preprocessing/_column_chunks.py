@@ -53,13 +53,14 @@ def fit_chunks(step: ColumnwiseStep, X: da.Array) -> None:
     fit = delayed(partial(_fit_summary, clone(step), X.dtype), name="fit-columns", pure=False)
     first_rows = [0, *accumulate(X.chunks[0])]
     tasks = []
-    for row_chunks, width in zip(X.to_delayed().T, X.chunks[1], strict=True):
-        if width:
-            empty_frame = pd.DataFrame(np.empty((0, width), X.dtype))
-            options = choose_options(empty_frame, step._needs_counts, step._needs_quantiles)
-            summarize = delayed(partial(_summarize_chunk, options), pure=False)
-            summaries = [summarize(chunk, i, first_rows[i]) for i, chunk in enumerate(row_chunks)]
-            tasks.append(fit(add_in_tree(summaries)))
+    for stacked_chunks, width in zip(X.to_delayed().T, X.chunks[1], strict=True):
+        if not width:
+            continue
+        empty_frame = pd.DataFrame(np.empty((0, width), X.dtype))
+        options = choose_options(empty_frame, step._needs_counts, step._needs_quantiles)
+        summarize = delayed(partial(_summarize_chunk, options), pure=False)
+        summaries = [summarize(chunk, i, first_rows[i]) for i, chunk in enumerate(stacked_chunks)]
+        tasks.append(fit(add_in_tree(summaries)))
     with track_call(step) as call:
         call.begin("learning the columns")
         fitted_copies = compute_tasks(tasks, is_local=False)
@@ -127,7 +128,8 @@ def map_chunks(method: _Method[_StepT], step: _StepT, X: da.Array, dtype: DTypeL
         columns = kept[kept_start:kept_stop]
         if not len(columns):
             continue
-        apply = partial(_apply, method, _select(step, columns), columns - start, dtype)
+        columns_in_chunk = columns - start
+        apply = partial(_apply, method, _select(step, columns), columns_in_chunk, dtype)
         output_j = len(widths)
         for i in range(X.numblocks[0]):
             tasks[name, i, output_j] = (apply, (X.name, i, j))

@@ -89,12 +89,13 @@ class BaseEncoder(LazyTransformer):
         numbered.__dict__.pop("feature_names_in_", None)
 
         # Row i has category i of each column, or an unknown value if the column has no more.
-        rows = np.arange(max(sizes) + 1)[:, None]
+        row_numbers = np.arange(max(sizes) + 1)[:, None]
         # An encoder that refuses unknown values gets its first category as a placeholder.
         unknown = 0 if self.handle_unknown == "error" else ABSENT
+        every_category = np.where(row_numbers < sizes, row_numbers, unknown)
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "Found unknown categories")
-            outputs = encode(numbered, np.where(rows < sizes, rows, unknown))
+            outputs = encode(numbered, every_category)
         return [outputs[: size + 1, j].copy() for j, size in enumerate(sizes)]
 
     def _distinct_rows(self, X: Any) -> tuple[Any, NDArray[np.intp]]:
@@ -112,14 +113,15 @@ class BaseEncoder(LazyTransformer):
         if not isinstance(X, np.ndarray):
             return self._as_fitted(frame, first_rows), inverse
 
-        # `_as_fitted` is for frames. In an array, we only restore the categories that were rounded
-        # to float32, which takes float64.
         distinct = np.take_along_axis(X, np.column_stack(first_rows), axis=0)
-        if distinct.dtype == np.float32:
-            distinct = distinct.astype(np.float64)
-        for values, categories in zip(distinct.T, self.categories_, strict=False):
+        return self._undo_rounding(distinct), inverse
+
+    def _undo_rounding(self, X: NDArray[Any]) -> NDArray[Any]:
+        """Restore the categories that were rounded to float32. This may overwrite X."""
+        restored = X.astype(np.float64) if X.dtype == np.float32 else X
+        for values, categories in zip(restored.T, self.categories_, strict=False):
             values[:] = undo_float32_rounding(values, categories)
-        return distinct, inverse
+        return restored
 
     def _as_fitted(
         self, frame: pd.DataFrame, rows: Sequence[NDArray[np.intp]] = ()
@@ -345,14 +347,14 @@ class CategoryLocator:
         rows = np.flatnonzero(positions == ABSENT)
         if not len(rows):
             return np.asarray(self._checker.categories_[j])
-        if self._checker.handle_unknown != "error":
-            # One value is enough for a warning. But infinity must raise an error even in this mode,
-            # so we take that if there is one, and otherwise the first value.
-            example = 0
-            if column.dtype.kind == "f":
-                example = int(np.argmax(column.take(rows).isin([np.inf, -np.inf])))
-            rows = rows[[example]]
-        return self._checker._cast_column(column.take(rows), j)
+        if self._checker.handle_unknown == "error":
+            return self._checker._cast_column(column.take(rows), j)
+        # One value is enough for a warning. Infinity is preferred, since it must still raise.
+        if column.dtype.kind == "f":
+            is_infinite = column.take(rows).isin([np.inf, -np.inf]).to_numpy(bool)
+            if is_infinite.any():
+                rows = rows[is_infinite]
+        return self._checker._cast_column(column.take(rows[:1]), j)
 
     def _make_frame(self, columns: Sequence[NDArray[Any]]) -> pd.DataFrame:
         """Make a frame with the encoder's column names. Short columns repeat their last value."""

@@ -134,7 +134,10 @@ class MinMaxScaler(_Scaler, sklearn.preprocessing.MinMaxScaler):
     def _is_affine(self, X: SurrogateSample) -> bool:
         """Whether no value of X is clipped."""
         values = X.counted.to_numpy(np.float64)
-        return not (self.clip and np.any((values < self.data_min_) | (values > self.data_max_)))
+        if not self.clip:
+            return True
+        is_clipped = (values < self.data_min_) | (values > self.data_max_)
+        return not is_clipped.any()
 
 
 class RobustScaler(_Scaler, sklearn.preprocessing.RobustScaler):

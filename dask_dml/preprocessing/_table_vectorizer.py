@@ -495,18 +495,22 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
 
     def _open_target(self, table: Any, y: Any) -> Any:
         """Return the validated target if it is of use, and otherwise None."""
-        is_lazy = is_dask_frame(table)
         if not self.interactions:
-            is_used = self._uses_target(table._meta if is_lazy else table)
-            target = open_single_target(y) if is_used else None
-            if target is not None and not is_lazy:
-                target = compute_columns(y=target)["y"]
-                check_consistent_length(table, target)
-            return target
+            return self._open_optional_target(table, y)
         # Interactions require a target, whereas target means and trends can do without one.
         target, _ = Rows(table, unwrap_array(y, "y")).target_and_weight(self)
-        if not is_lazy:
+        if not is_dask_frame(table):
             target = column_or_1d(compute_known_columns(y=target)["y"], warn=True)
+            check_consistent_length(table, target)
+        return target
+
+    def _open_optional_target(self, table: Any, y: Any) -> Any:
+        is_lazy = is_dask_frame(table)
+        if not self._uses_target(table._meta if is_lazy else table):
+            return None
+        target = open_single_target(y)
+        if target is not None and not is_lazy:
+            target = compute_columns(y=target)["y"]
             check_consistent_length(table, target)
         return target
 
@@ -518,14 +522,9 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         self.n_features_in_ = len(choices)
 
     def _check_arguments(self) -> None:
-        for name in ("min_frequency", "max_categories"):
-            value = getattr(self, name)
-            is_default = name == "min_frequency" and value is None
-            is_count = isinstance(value, int | np.integer) and value >= 1
-            if not (is_default or is_count):
-                raise ValueError(
-                    f"TableVectorizer({name}=...) must be an integer >= 1, got {value!r}"
-                )
+        if self.min_frequency is not None:
+            _check_count("min_frequency", self.min_frequency)
+        _check_count("max_categories", self.max_categories)
         check_choice(self, "text", "drop", "hash")
         check_choice(self, "on_mismatch", "warn", "raise")
         for name in ("for_trees", "interactions", "splines"):
@@ -550,6 +549,11 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         super()._restore(state)
         if pairs is not None:
             self._set_choices(self._choices, pairs)
+
+
+def _check_count(name: str, value: Any) -> None:
+    if not (isinstance(value, int | np.integer) and value >= 1):
+        raise ValueError(f"TableVectorizer({name}=...) must be an integer >= 1, got {value!r}")
 
 
 def _choose_min_frequency(n_rows: int) -> int:

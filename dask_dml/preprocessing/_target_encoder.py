@@ -186,17 +186,7 @@ class TargetEncoder(BaseEncoder, sklearn.preprocessing.TargetEncoder):
         table = self._fit_table(table, y)
         surrogate = table.surrogate
         if self.classes_ is not None:
-            # The target sums of any column give the sizes of the classes.
-            class_sizes = surrogate.targets[surrogate.columns[0]].count_labels()
-            fewest = int(class_sizes.min())
-            are_all_classes_small = class_sizes.max() < n_folds
-            if fewest < n_folds and not are_all_classes_small:
-                warnings.warn(
-                    f"The least populated class in y has only {fewest} members, which is less than "
-                    f"n_splits={n_folds}. If y is continuous, pass target_type='continuous'.",
-                    UserWarning,
-                    stacklevel=3,
-                )
+            _warn_of_small_class(surrogate, n_folds)
 
         sums = self._sum_by_category(surrogate)
         fold_means = _stack_encodings(
@@ -224,9 +214,8 @@ class TargetEncoder(BaseEncoder, sklearn.preprocessing.TargetEncoder):
                 "scikit-learn, and have no effect on Dask data: omit them",
                 FutureWarning,
             )
-        n_folds = _DEFAULT_FOLDS if self.cv is None else self.cv
-        if isinstance(n_folds, KFold | StratifiedKFold) and n_folds.shuffle:
-            n_folds = n_folds.n_splits
+        cv = _DEFAULT_FOLDS if self.cv is None else self.cv
+        n_folds = cv.n_splits if isinstance(cv, KFold | StratifiedKFold) and cv.shuffle else cv
         if not (isinstance(n_folds, int | np.integer) and 2 <= n_folds <= N_GROUPS):
             raise IncompatibleError(
                 f"TargetEncoder(cv={self.cv!r}) is only supported for in-memory data: for Dask "
@@ -277,6 +266,20 @@ class TargetEncoder(BaseEncoder, sklearn.preprocessing.TargetEncoder):
     def _sources(self) -> list[int]:
         n_outputs = len(self.encodings_) // self.n_features_in_  # one per class if multiclass
         return [j for j in range(self.n_features_in_) for _ in range(n_outputs)]
+
+
+def _warn_of_small_class(surrogate: SurrogateSample, n_folds: int) -> None:
+    # The target sums of any column give the sizes of the classes.
+    class_sizes = surrogate.targets[surrogate.columns[0]].count_labels()
+    fewest = int(class_sizes.min())
+    are_all_classes_small = class_sizes.max() < n_folds
+    if fewest < n_folds and not are_all_classes_small:
+        warnings.warn(
+            f"The least populated class in y has only {fewest} members, which is less than "
+            f"n_splits={n_folds}. If y is continuous, pass target_type='continuous'.",
+            UserWarning,
+            stacklevel=4,
+        )
 
 
 def _stack_encodings(encoders: Sequence[TargetEncoder]) -> list[Array]:
