@@ -15,6 +15,10 @@ from dask_dml.privacy._schema import Column, Range
 
 MAX_FEATURES = 500  # Drawing the noise for their second moments takes several seconds.
 MAX_PIECES = 12
+# A bin counts as occupied if it exceeds the noise's standard deviation by these factors.
+_CATEGORY_STDS = 2.5  # a category, or the missing values
+_NUMERIC_STDS = 3.0  # a bin of a numeric column
+_NEIGHBOR_STDS = 0.5  # a numeric bin next to an occupied one
 
 
 class Term(NamedTuple):
@@ -95,7 +99,7 @@ class NoisyHistogram:
         numeric column, only the bins at both ends are zeroed.
         """
         noisy = np.clip(noisy, 0.0, 1.0)
-        fractions = np.where(noisy > 2.5 * std, noisy, 0.0)
+        fractions = np.where(noisy > _CATEGORY_STDS * std, noisy, 0.0)
         if isinstance(column, Range):
             occupied = _locate_occupied_bins(noisy[:-1], std)
             fractions[:-1] = 0.0
@@ -145,14 +149,14 @@ def _locate_occupied_bins(noisy: Array, std: float) -> slice:
 
     It extends over neighbors that are probably occupied too. If no bin stands out, it has all bins.
     """
-    occupied = np.flatnonzero(noisy > 3.0 * std)
+    occupied = np.flatnonzero(noisy > _NUMERIC_STDS * std)
     if not len(occupied):
         return slice(0, len(noisy))
     first = occupied[0]
     last = occupied[-1]
-    while first > 0 and noisy[first - 1] > 0.5 * std:
+    while first > 0 and noisy[first - 1] > _NEIGHBOR_STDS * std:
         first -= 1
-    while last < len(noisy) - 1 and noisy[last + 1] > 0.5 * std:
+    while last < len(noisy) - 1 and noisy[last + 1] > _NEIGHBOR_STDS * std:
         last += 1
     return slice(first, last + 1)
 
@@ -171,18 +175,22 @@ def _propose_terms(
     A numeric column gives linear pieces, and a categorical one an indicator for each category that
     occurs. An indicator of missing values comes last, if there are any.
     """
-    indicators: list[tuple[float, float]] = []  # (code, fraction); the code NaN means missing
     if not isinstance(column, Range):
-        indicators.extend(enumerate(histogram.fractions.tolist()))
+        for code, fraction in enumerate(histogram.fractions.tolist()):
+            if fraction:
+                yield _propose_indicator(index, code, fraction)
     elif histogram.fractions.any():
         pieces = list(histogram.split(index, n_pieces))
         for piece in pieces:  # `split` scales them to a total variance of 0.25.
             yield _CandidateTerm(piece, fraction=1.0, variance=0.25 / len(pieces))
-    indicators.append((math.nan, histogram.missing))
-    for code, fraction in indicators:
-        if fraction:
-            term = Term(index, low=code, high=code, mean=fraction, scale=1.0)
-            yield _CandidateTerm(term, fraction, variance=fraction * (1.0 - fraction))
+    if histogram.missing:
+        yield _propose_indicator(index, math.nan, histogram.missing)
+
+
+def _propose_indicator(index: int, code: float, fraction: float) -> _CandidateTerm:
+    """Return the indicator of a category in column ``index``; the code NaN means missing."""
+    term = Term(index, low=code, high=code, mean=fraction, scale=1.0)
+    return _CandidateTerm(term, fraction, variance=fraction * (1.0 - fraction))
 
 
 def choose_features(

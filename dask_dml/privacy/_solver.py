@@ -66,6 +66,10 @@ _MAX_LOGIT_STEP = 0.35
 _CHANGE_DECAY = 0.8
 _INTERCEPT_ERROR = 0.2  # the typical error of the log-odds before the calibration
 _SIGNAL_PER_PIECE = 4.0
+_SIGNAL_PER_BIN = 5.0
+_MIN_BINS = 4
+_MAX_BINS = 48
+_MIN_PEOPLE = 10.0  # We divide by the noisy count, which may even be negative.
 # The largest magnitudes of a standardized feature; see `PrivateFeatures.limit`.
 _SHORT_REACH = 8
 _LONG_REACH = 1000
@@ -136,14 +140,17 @@ class PrivateSolver(Solver[PrivateState]):
             return Gradient(rho, self._look_ahead(state), state.clip_norm)
         if stage == "calibrate":
             return Residuals(rho, self._average(state))
-        # The other stages ask for histograms. "describe" needs those of all columns.
-        column_indices = list(range(len(self._columns)))
-        if stage == "count":
-            column_indices = column_indices[-1:]  # the target
-        elif stage == "locate":
-            column_indices = [j for j in column_indices if isinstance(self._columns[j], Range)]
+        column_indices = self._list_histogram_columns(stage)
         inner_edges = [state.edges[j][1:-1] for j in column_indices]
         return ColumnHistograms(rho, column_indices, inner_edges)
+
+    def _list_histogram_columns(self, stage: str) -> list[int]:
+        """Return the columns whose histograms the stage "count", "locate" or "describe" needs."""
+        if stage == "count":
+            return [len(self._columns) - 1]  # the target
+        if stage == "locate":
+            return [j for j, column in enumerate(self._columns) if isinstance(column, Range)]
+        return list(range(len(self._columns)))
 
     def tell(self, state: PrivateState, query: Query[Any], answer: Sums) -> PrivateState:
         updates: dict[str, Callable[..., PrivateState]] = {
@@ -214,9 +221,10 @@ class PrivateSolver(Solver[PrivateState]):
         """Estimate the number of people and the rate of the second class, and choose the bins."""
         (histogram,) = query.read(answer)
         counts = histogram[:-1]  # without the bin of missing values
-        n_people = max(float(counts.sum()), 10.0)
+        n_people = max(float(counts.sum()), _MIN_PEOPLE)
         # More people, or more budget per column, keep more bins above the noise.
-        n_bins = np.clip(n_people * math.sqrt(self._rho / len(self._columns)) / 5.0, 4, 48)
+        signal = n_people * math.sqrt(self._rho / len(self._columns))
+        n_bins = np.clip(signal / _SIGNAL_PER_BIN, _MIN_BINS, _MAX_BINS)
         # A rate below the noise cannot be told from zero. A regression replaces the rate later.
         min_rate = min(query.noise_std / query.scale / n_people, 0.5)
         rate = float(np.clip(counts[-1] / n_people, min_rate, 1.0 - min_rate))
@@ -244,22 +252,29 @@ class PrivateSolver(Solver[PrivateState]):
         if not self._is_logistic:
             y_mean, y_std = y_histogram.compute_moments(y_histogram.edges[0], y_histogram.edges[-1])
             state = replace(state, y_mean=y_mean, y_std=y_std)
-        n_columns = len(histograms)
-        signal = state.n_people * math.sqrt(self._rho * self._information(state)) / n_columns
-        max_pieces = min(MAX_PIECES, MAX_FEATURES // n_columns)
-        n_affordable = min(int(0.7 * math.sqrt(signal)), max_pieces)
-        n_pieces = max(n_affordable, 1)
-        # Standardized features are clipped to +-reach. For a classifier, more noise means a shorter
-        # reach, and `n_pieces` serves as the measure of that.
-        reach = min(max(n_pieces, 2), _SHORT_REACH) if self._is_logistic else _LONG_REACH
-        if self._is_logistic and state.minority_rate < RARE_RATE:
-            # The noise does not shrink with the rate, so each piece needs enough rare cases.
-            rare_signal = signal * state.y_std
-            n_pieces = min(n_pieces, max(int(rare_signal / _SIGNAL_PER_PIECE), 1))
+        n_pieces, reach = self._choose_pieces_and_reach(state, n_columns=len(histograms))
         features, mean_squared_norm = choose_features(
             self._columns[:-1], histograms, n_pieces if self._is_piecewise else 1
         )
         return replace(state, features=features.limit(reach), mean_squared_norm=mean_squared_norm)
+
+    def _choose_pieces_and_reach(self, state: PrivateState, n_columns: int) -> tuple[int, int]:
+        """Return the pieces per numeric column, and where standardized features are clipped."""
+        signal = state.n_people * math.sqrt(self._rho * self._information(state)) / n_columns
+        max_pieces = min(MAX_PIECES, MAX_FEATURES // n_columns)
+        n_affordable = min(int(0.7 * math.sqrt(signal)), max_pieces)
+        n_pieces = max(n_affordable, 1)
+        if not self._is_logistic:
+            return n_pieces, _LONG_REACH
+
+        # More noise calls for a shorter reach, just as it calls for fewer pieces.
+        reach = min(max(n_pieces, 2), _SHORT_REACH)
+        if state.minority_rate < RARE_RATE:
+            # The noise does not shrink with the rate, so each piece needs enough rare cases.
+            rare_signal = signal * state.y_std
+            max_rare_pieces = max(int(rare_signal / _SIGNAL_PER_PIECE), 1)
+            return min(n_pieces, max_rare_pieces), reach
+        return n_pieces, reach
 
     def _information(self, state: PrivateState) -> float:
         """Return a rough Fisher information of one row, which is small if a class is rare."""
