@@ -240,10 +240,9 @@ class ALS(RunParameters, Estimator):
         ids = fitted_users.ids if users is None else _as_ids(users, "users")
         vectors = fitted_users.get_vectors(ids.to_series(name="users"))
         schema = replace(self._table_schema, value=None)
-        excluded_pairs = (
-            pd.DataFrame({self.user: [], self.item: []}) if exclude is None else exclude
-        )
-        excluded_pairs = open_interactions(excluded_pairs, schema.columns, "exclude")
+        if exclude is None:
+            exclude = pd.DataFrame({self.user: [], self.item: []})
+        excluded_pairs = open_interactions(exclude, schema.columns, "exclude")
         if users is not None and not is_dask_frame(excluded_pairs):
             # The pairs of other users need not go to the cluster.
             excluded_pairs = filter_by_ids(excluded_pairs, self.user, ids)
@@ -368,12 +367,16 @@ class ALS(RunParameters, Estimator):
         X = join_chunks(chunks, csr_array, (lengths, (width,)), empty_csr(width, np.dtype("f8")))
         y = da.concatenate([da.arange(i, n_ids, n_chunks, chunks=-1) for i in range(n_chunks)])
         # Every chunk depends on the whole table, so it is computed once and kept.
-        client = self._runtime()._client()
-        scheduler: object = client
-        if client in (None, "local"):
-            scheduler = None if is_dask_frame(frame) else "threads"
-        X, y = dask.persist(X, y, scheduler=scheduler, optimize_graph=False)
+        X, y = dask.persist(X, y, scheduler=self._choose_scheduler(frame), optimize_graph=False)
         return Rows(X, y)
+
+    def _choose_scheduler(self, frame: Any) -> object:
+        """Return the Dask scheduler that computes the training matrix; None is Dask's default."""
+        client = self._runtime()._client()
+        if client not in (None, "local"):
+            return client
+        # A Dask frame may hold data that only its cluster can compute.
+        return None if is_dask_frame(frame) else "threads"
 
     def _choose_objective(
         self, counts: NDArray[np.int64], sums: Array, squares: Array

@@ -70,7 +70,14 @@ def find_best(
                     best=best[tile_queries],
                 )
 
-    # Each row is a heap, which has the score -inf in the places that no item has filled.
+    return _list_by_rank(scores, best)
+
+
+def _list_by_rank(scores: NDArray[np.float32], best: NDArray[np.int64]) -> pd.DataFrame:
+    """Sort each query's heap of scores and items in place, and return them as one table.
+
+    The places that no item has filled have the score -inf, and are left out.
+    """
     order = np.lexsort((best, -scores))
     scores[:] = np.take_along_axis(scores, order, axis=1)
     best[:] = np.take_along_axis(best, order, axis=1)

@@ -123,6 +123,7 @@ class FixedSide:
         factors = np.empty((n_rows, len(diagonal)), np.float32)
         losses = sum_per_row(matrix, loss_at_zero)
         mean_square = self.squares / len(self.columns)
+        # This fills `factors`, and lowers `losses` from their values at zero.
         solve_rows(
             indptr,
             indices,
@@ -241,8 +242,9 @@ class ALSSolver(Solver[ALSState]):
         n_factors = self.n_factors
         is_last = state.n_rounds == 2 * self.max_iter
         # The losses include the penalty of the solved side, but not that of the fixed one.
-        penalty = self.objective.regularization * fixed.squares[:n_factors].sum()
-        value = float(losses.sum() + penalty + _BIAS_PENALTY * np.square(fixed.biases).sum())
+        factor_penalty = self.objective.regularization * fixed.squares[:n_factors].sum()
+        bias_penalty = _BIAS_PENALTY * np.square(fixed.biases).sum()
+        value = float(losses.sum() + factor_penalty + bias_penalty)
         if not (math.isfinite(value) and np.isfinite(solved).all()):
             raise FitError("the factors overflowed: rescale the values, for example with np.log1p")
         return ALSState(
