@@ -445,7 +445,6 @@ class Incremental(FitsNearWorkers, ParallelPostFit):
     def _open_source(self, rows: Rows, needs_classes: bool) -> tuple[DaskSource, Any]:
         """Return the blocks in training order, and the classes if they are needed."""
         blocks = open_blocks(rows.X)
-        classes = None
         # A source always has a target, so an unsupervised model gets a placeholder.
         y = Rows(blocks).without_target().y if rows.y is None else rows.y
         arrays = lazy_arrays(X=blocks, y=y, sample_weight=rows.sample_weight)
@@ -453,28 +452,26 @@ class Incremental(FitsNearWorkers, ParallelPostFit):
         # If y's chunk lengths are unknown, y came from a Series and is assumed to be partitioned
         # like X. If they are known, y is an array, whose chunks may differ from those of X.
         shares_partitions = lengths is None
-        # One pass over y finds both its chunk lengths and its classes.
+        classes = None
         if needs_classes or lengths is None:
-            read = delayed(partial(_read_labels, needs_classes))
-            # Convert y on its own, so that reading the labels does not compute X as well.
-            (column,) = lazy_arrays(y=y).values()
-            (chunks,) = delayed_chunks(column)
-            results = compute_tasks([read(chunk) for chunk in chunks.ravel()], is_local=False)
-            lengths, labels = zip(*results, strict=True)
-            classes = np.unique(np.concatenate(labels))
+            lengths, classes = _scan_target(y, needs_classes)
         if shares_partitions:
             arrays = {name: _assume_lengths(array, lengths) for name, array in arrays.items()}
 
         arrays = align_row_chunks(**arrays)
-        order = np.flatnonzero(arrays["X"].chunks[0])  # skips empty blocks
-        if self.shuffle_blocks:
-            check_random_state(self.random_state).shuffle(order)
-        selected = order.tolist() if len(order) else [0]  # An array needs at least one block.
+        selected = self._order_blocks(arrays["X"].chunks[0])
         arrays = {name: array.blocks[selected] for name, array in arrays.items()}
         source = dask_source(
             arrays["X"], arrays["y"], arrays.get("sample_weight"), feature_names=None
         )
         return replace(source, min_parts=0), classes  # Chunks are not split into smaller blocks.
+
+    def _order_blocks(self, lengths: tuple[int, ...]) -> list[int]:
+        """Return the numbers of the blocks that have rows, in training order."""
+        order = np.flatnonzero(lengths)
+        if self.shuffle_blocks:
+            check_random_state(self.random_state).shuffle(order)
+        return [int(number) for number in order] or [0]  # An array needs at least one block.
 
 
 def _require_partial_fit(model: BaseEstimator) -> None:
@@ -575,6 +572,17 @@ def _without_rows(apply: Callable[[Any], Any], X: Any) -> Any:
     """Return ``apply(X)`` cut to zero rows, or None if it returns None."""
     result = apply(X)
     return None if result is None else result[:0]
+
+
+def _scan_target(y: Any, needs_classes: bool) -> tuple[tuple[int, ...], NDArray[Any]]:
+    """Read y once; return the lengths of its chunks, and its classes (empty unless needed)."""
+    read = delayed(partial(_read_labels, needs_classes))
+    # Convert y on its own, so that reading the labels does not compute X as well.
+    (column,) = lazy_arrays(y=y).values()
+    (chunks,) = delayed_chunks(column)
+    results = compute_tasks([read(chunk) for chunk in chunks.ravel()], is_local=False)
+    lengths, labels = zip(*results, strict=True)
+    return lengths, np.unique(np.concatenate(labels))
 
 
 def _read_labels(needs_classes: bool, values: NDArray[Any]) -> tuple[int, NDArray[Any]]:
