@@ -31,15 +31,19 @@ class BufferPool:
         n_bytes = n_items * np.dtype(dtype).itemsize
         if n_bytes < _SMALL_BYTES:
             return np.empty(shape, dtype)
-        memory = memoryview(b"")
-        # We catch the error instead of checking first, since another thread could empty the list.
-        with suppress(IndexError):
-            memory = self._free.pop()
-        if len(memory) < n_bytes:
-            # Over-allocating is free, because untouched pages use no physical memory.
-            memory = np.empty(max(n_bytes, _MIN_BUFFER_BYTES), np.uint8).data
+        memory = self._take_buffer(n_bytes)
         array = np.frombuffer(memory, dtype, n_items)
         if len(memory) <= _MAX_POOLED_BYTES:
             # The memory returns to the pool once the array and all its views are gone.
             weakref.finalize(array, self._free.append, memory)
         return array.reshape(shape)
+
+    def _take_buffer(self, n_bytes: int) -> memoryview:
+        """Return the buffer that was freed last, or a new one if that one is too small."""
+        # We catch the error instead of checking first, since another thread could empty the list.
+        with suppress(IndexError):
+            memory = self._free.pop()
+            if len(memory) >= n_bytes:
+                return memory
+        # Over-allocating is free, because untouched pages use no physical memory.
+        return np.empty(max(n_bytes, _MIN_BUFFER_BYTES), np.uint8).data

@@ -64,14 +64,18 @@ class CategoricalBlock:
         takes_all_rows = isinstance(rows, slice) and rows == slice(None)
         if not takes_all_rows:
             block = CategoricalBlock(self.numbers[rows], self.codes[rows], self.sizes)
-        n_columns = self.shape[1]
-        all_columns = (0, n_columns, 1)
-        if isinstance(columns, slice) and columns.indices(n_columns) == all_columns:
-            return block
-        if isinstance(columns, slice) and columns == slice(0, 0):
-            # Dask takes this empty slice as the ``meta`` that records the type of the chunks.
-            return CategoricalBlock(block.numbers[:, :0], block.codes[:, :0], ())
-        return block.to_csr()[:, columns]
+        return block._index_columns(columns)
+
+    def _index_columns(self, columns: Any) -> Any:
+        """Return ``self[:, columns]``, which keeps the codes only for all columns or for none."""
+        if isinstance(columns, slice):
+            n_columns = self.shape[1]
+            if columns.indices(n_columns) == (0, n_columns, 1):
+                return self
+            if columns == slice(0, 0):
+                # Dask takes this empty slice as the ``meta`` that records the type of the chunks.
+                return CategoricalBlock(self.numbers[:, :0], self.codes[:, :0], ())
+        return self.to_csr()[:, columns]
 
     def take_columns(self, columns: NDArray[np.intp]) -> CategoricalBlock:
         """Select columns, given their indices in ascending order.
@@ -103,9 +107,8 @@ class CategoricalBlock:
         coef = np.ascontiguousarray(coef, np.float64)
         scores = np.empty((len(self), coef.shape[1]))
         rows = CodedRows(self.numbers, self.codes, self.sizes)
-        rows.put_scores(
-            shift=np.empty(0), coef=coef, constant=np.zeros(coef.shape[1]), scores=scores
-        )
+        no_shift = np.empty(0)
+        rows.put_scores(shift=no_shift, coef=coef, constant=np.zeros(coef.shape[1]), scores=scores)
         return scores
 
     def to_csr(self) -> Any:
@@ -133,7 +136,8 @@ class CategoricalBlock:
         lowest = self._reduce_codes(np.minimum)
         highest = self._reduce_codes(np.maximum)
         for group, size in enumerate(self.sizes):
-            if not (lowest[group] >= NO_CATEGORY and highest[group] < size):
+            is_in_range = lowest[group] >= NO_CATEGORY and highest[group] < size
+            if not is_in_range:
                 code_range = f"{lowest[group]} to {highest[group]}"
                 return f"codes from {code_range} in group {group}, which has {size} categories"
         return ""
@@ -143,11 +147,12 @@ class CategoricalBlock:
         # NumPy reduces a few long rows much faster than many short ones. So join every `_BUNDLE`
         # rows into one, reduce those, and then reduce the result along with the leftover rows.
         n_bundled = len(self) - len(self) % _BUNDLE
-        candidates = self.codes[n_bundled:]
-        if n_bundled:
-            bundles = self.codes[:n_bundled].reshape(-1, _BUNDLE * len(self.sizes))
-            candidates = np.vstack([extreme.reduce(bundles).reshape(_BUNDLE, -1), candidates])
-        return np.asarray(extreme.reduce(candidates))
+        leftover = self.codes[n_bundled:]
+        if not n_bundled:
+            return np.asarray(extreme.reduce(leftover))
+        bundles = self.codes[:n_bundled].reshape(-1, _BUNDLE * len(self.sizes))
+        extreme_bundle = extreme.reduce(bundles).reshape(_BUNDLE, -1)
+        return np.asarray(extreme.reduce(np.vstack([extreme_bundle, leftover])))
 
 
 class CodedMatrix(scipy.sparse.csr_matrix):  # XGBoost and LightGBM do not accept `csr_array`.

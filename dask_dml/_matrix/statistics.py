@@ -289,14 +289,7 @@ def column_statistics(X: Any) -> ColumnStatistics:
     if is_csr(X):
         return _sparse_statistics(X)
     if isinstance(X, CategoricalBlock):
-        parts = [column_statistics(X.numbers)]
-        for codes, size in zip(X.codes.T, X.sizes, strict=True):
-            present = codes[codes != NO_CATEGORY]
-            one_hot = indicator_statistics(
-                np.bincount(present, minlength=size), np.full(size, len(present))
-            )
-            parts.append(replace(one_hot, missing=np.full(size, len(codes) - len(present))))
-        return ColumnStatistics.concatenate(parts)
+        return _categorical_statistics(X)
 
     # A dense block is summarized in tiles. Even an empty one has a tile, so that we get arrays.
     total = ColumnStatistics()
@@ -325,13 +318,10 @@ def value_statistics(values: Array) -> ColumnStatistics:
     maximum = np.fmax.reduce(nan_filled, axis=-1, initial=-np.inf)
     # `_fill` works in place. If there is anything to fill, `nan_filled` is our own copy.
     zero_filled = _fill(nan_filled, non_finite, 0.0)
-    divisor = np.maximum(n_finite, 1)
+
     # The squares may overflow or underflow. `ColumnStatistics.deviation` handles both cases.
     with np.errstate(over="ignore", under="ignore", invalid="ignore"):
-        mean = zero_filled.sum(axis=-1) / divisor
-        is_valid = np.isfinite(mean)
-        if not is_valid.all():  # The sum overflowed, so divide first.
-            mean = np.where(is_valid, mean, (zero_filled / divisor[..., None]).sum(axis=-1))
+        mean = _average(zero_filled, n_finite)
         # A constant column gets its exact value as the mean, so that its variance is exactly 0.
         mean = np.where(minimum == maximum, minimum, mean)
         deviations = _fill(zero_filled - mean[..., None], non_finite, 0.0)
@@ -343,6 +333,17 @@ def value_statistics(values: Array) -> ColumnStatistics:
     return ColumnStatistics(*statistics)
 
 
+def _average(zero_filled: Array, n_values: Any) -> Any:
+    """Divide the sums along the last axis by ``n_values``, even if those sums overflow."""
+    divisor = np.maximum(n_values, 1)
+    mean = zero_filled.sum(axis=-1) / divisor
+    is_valid = np.isfinite(mean)
+    if is_valid.all():
+        return mean
+    divided_first = (zero_filled / divisor[..., None]).sum(axis=-1)
+    return np.where(is_valid, mean, divided_first)
+
+
 def _fill(values: Array, gaps: NDArray[np.intp], value: float) -> Array:
     """Write ``value`` to the flat positions ``gaps``, in place, and return the same array.
 
@@ -351,6 +352,18 @@ def _fill(values: Array, gaps: NDArray[np.intp], value: float) -> Array:
     if len(gaps):
         values.put(gaps, value)
     return values
+
+
+def _categorical_statistics(X: CategoricalBlock) -> ColumnStatistics:
+    parts = [column_statistics(X.numbers)]
+    for codes, size in zip(X.codes.T, X.sizes, strict=True):
+        present = codes[codes != NO_CATEGORY]
+        n_missing = len(codes) - len(present)
+        one_hot = indicator_statistics(
+            ones=np.bincount(present, minlength=size), n_rows=np.full(size, len(present))
+        )
+        parts.append(replace(one_hot, missing=np.full(size, n_missing)))
+    return ColumnStatistics.concatenate(parts)
 
 
 def _sparse_statistics(X: Csr) -> ColumnStatistics:
@@ -370,10 +383,10 @@ def _sparse_statistics(X: Csr) -> ColumnStatistics:
     with np.errstate(over="ignore", invalid="ignore"):
         mean = np.bincount(columns, values, n_columns) / divisor
         mean = np.where(minimum == maximum, minimum, mean)  # exact for constant columns
-        values -= mean[columns]  # From here on, these are the deviations.
+        deviations = np.subtract(values, mean[columns], out=values)
         # `bincount` sums sequentially and is less accurate than `sum`, so we correct the mean.
-        correction = np.bincount(columns, values, n_columns) / divisor
-        squares = np.bincount(columns, values**2, n_columns)
+        correction = np.bincount(columns, deviations, n_columns) / divisor
+        squares = np.bincount(columns, deviations**2, n_columns)
         scatter = np.maximum(squares - n_finite * correction**2, 0.0)
     infinite = n_stored - n_finite - missing
     stored = ColumnStatistics(
@@ -423,21 +436,33 @@ def compute_quantiles(X: Any, probabilities: Array) -> Quantiles:
         first_one_hot = X.numbers.shape[1]
         n_counted_rows[first_one_hot:] -= np.repeat(n_missing, X.sizes)
         X = X.to_csr()
-    rows = scipy.sparse.csr_array(X)
+    return _sparse_quantiles(scipy.sparse.csr_array(X), n_counted_rows, probabilities)
+
+
+def _sparse_quantiles(rows: Csr, n_counted_rows: Counts, probabilities: Array) -> Quantiles:
+    """Compute quantiles of columns whose stored values and zeros number ``n_counted_rows``.
+
+    A *rank* counts a column's sorted values with its implicit zeros. A *position* is an index into
+    the stored values, sorted by column and then by value.
+    """
+    n_columns = rows.shape[1]
     is_number = ~np.isnan(rows.data)
     values = rows.data[is_number]
     columns = rows.indices[is_number]
     order = np.lexsort((values, columns))
     n_stored_numbers = np.bincount(columns, minlength=n_columns)
     column_starts = np.cumsum(n_stored_numbers) - n_stored_numbers
+
     # In sorted order, the implicit zeros lie between the negative and the positive values.
     n_stored_with_nan = np.bincount(rows.indices, minlength=n_columns)
     n_zeros = n_counted_rows - n_stored_with_nan
     n_negative = np.bincount(columns[values < 0.0], minlength=n_columns)
     n_values = n_stored_numbers + n_zeros
+
     # We round before taking the ceiling, so that 0.07 * 100 = 7.000000000000001 gives 7, not 8.
     rank = np.ceil(np.round(probabilities[:, None] * n_values, 6)).astype(np.int64) - 1
     rank = np.maximum(rank, 0)
+
     is_zero = (rank >= n_negative) & (rank < n_negative + n_zeros)
     position = column_starts + np.where(rank < n_negative, rank, rank - n_zeros)
     # One appended zero stands for all implicit zeros.

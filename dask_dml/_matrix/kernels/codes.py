@@ -76,15 +76,15 @@ def _lay_out(n_numbers: int, sizes: tuple[int, ...]) -> _Layout:
     order = np.argsort(-n_categories, kind="stable")
     sorted_sizes = n_categories[order]
     n_in_later_groups = sorted_sizes.sum() - np.cumsum(sorted_sizes)
-    width = n_padded + n_in_later_groups
-    edges = n_padded**2 + np.append(0, np.cumsum(sorted_sizes * width))
+    strip_widths = n_padded + n_in_later_groups
+    group_edges = n_padded**2 + np.append(0, np.cumsum(sorted_sizes * strip_widths))
     return _Layout(
         offsets=n_numbers + np.cumsum(n_categories) - n_categories,
         order=order,
-        start=edges[:-1],
-        width=width,
+        start=group_edges[:-1],
+        width=strip_widths,
         n_padded=n_padded,
-        size=int(edges[-1]),
+        size=int(group_edges[-1]),
     )
 
 
@@ -122,7 +122,8 @@ class CodedRows:
         n_numbers = self.numbers.shape[1]
         if len(shift):
             # The stored value of a one-hot column is 1, so shifting it scales its coefficient.
-            coef = coef * np.append(np.ones(n_numbers), 1.0 - shift[n_numbers:])[:, None]
+            factors = np.append(np.ones(n_numbers), 1.0 - shift[n_numbers:])
+            coef = coef * factors[:, None]
         self._run(_put_scores, self._pad(shift), coef, constant, scores)
 
     def add_gradient(self, shift: Array, residuals: Array, gradient: Array) -> None:
@@ -146,23 +147,21 @@ class CodedRows:
         """Update each column's ``moments`` and ``count``. An empty ``weight`` means all ones."""
         n_rows, n_numbers = self.numbers.shape
         if n_numbers:
-            numeric = column_moments(self.numbers, weight if len(weight) else None)
-            moments[SUM, :n_numbers] += numeric[SUM]
-            moments[SUM_SQUARES, :n_numbers] += numeric[SUM_SQUARES]
-            np.minimum(
-                moments[MINIMUM, :n_numbers], numeric[MINIMUM], out=moments[MINIMUM, :n_numbers]
-            )
-            np.maximum(
-                moments[MAXIMUM, :n_numbers], numeric[MAXIMUM], out=moments[MAXIMUM, :n_numbers]
-            )
+            added = column_moments(self.numbers, weight if len(weight) else None)
+            numeric = moments[:, :n_numbers]  # a view
+            numeric[SUM] += added[SUM]
+            numeric[SUM_SQUARES] += added[SUM_SQUARES]
+            np.minimum(numeric[MINIMUM], added[MINIMUM], out=numeric[MINIMUM])
+            np.maximum(numeric[MAXIMUM], added[MAXIMUM], out=numeric[MAXIMUM])
             count[:n_numbers] += n_rows
-        self._run(_count_codes, weight, moments[SUM], count)
+
+        self._run(_count_codes, weight, moments[SUM], count)  # adds to the last two arguments
         # All stored values of the one-hot columns are 1.
-        moments[SUM_SQUARES, n_numbers:] = moments[SUM, n_numbers:]
-        for extreme in (MINIMUM, MAXIMUM):
-            moments[extreme, n_numbers:] = np.where(
-                count[n_numbers:] > 0, 1.0, moments[extreme, n_numbers:]
-            )
+        one_hot = moments[:, n_numbers:]
+        is_present = count[n_numbers:] > 0
+        one_hot[SUM_SQUARES] = one_hot[SUM]
+        one_hot[MINIMUM, is_present] = 1.0
+        one_hot[MAXIMUM, is_present] = 1.0
 
     @property
     def _layout(self) -> _Layout:
@@ -265,9 +264,10 @@ def _put_scores(
     as the coefficient of a column of ones that follows them.
     """
     n_rows, n_numbers = numbers.shape
-    panels = _make_panels(len(shift), n_numbers)
+    n_padded = len(shift)
+    panels = _make_panels(n_padded, n_numbers)
     numeric_scores = np.zeros(_PANEL_ROWS)
-    padded_coef = np.zeros((len(constant), len(shift)))
+    padded_coef = np.zeros((len(constant), n_padded))
     padded_coef[:, :n_numbers] = coef[:n_numbers].T
     padded_coef[:, n_numbers] = constant
     for first in range(0, n_rows, _PANEL_ROWS):
@@ -284,8 +284,8 @@ def _put_scores(
                 s5 = splat(0.0)
                 s6 = splat(0.0)
                 s7 = splat(0.0)
-                for j in range(0, len(shift), LANES):
-                    panel_coef = load(padded_coef, k * len(shift) + j)
+                for j in range(0, n_padded, LANES):
+                    panel_coef = load(padded_coef, k * n_padded + j)
                     at = j * _PANEL_ROWS + i * LANES
                     s0 += load(panels, at) * panel_coef
                     s1 += load(panels, at + LANES) * panel_coef
@@ -320,31 +320,32 @@ def _add_gradient(
     column stores, which is 1 minus its shift.
     """
     n_rows, n_numbers = numbers.shape
+    n_padded = len(shift)
     n_outputs = residuals.shape[1]
-    panels = _make_panels(len(shift), n_numbers)
-    sums = np.zeros((n_outputs, len(shift)))
+    panels = _make_panels(n_padded, n_numbers)
+    numeric_sums = np.zeros((n_outputs, n_padded))
     for first in range(0, n_rows, _PANEL_ROWS):
         n_batch = min(_PANEL_ROWS, n_rows - first)
         _fill_panels(numbers, first, n_batch, shift=shift, panels=panels)
         for k in range(n_outputs):
-            for j in range(0, len(shift), LANES):
+            for j in range(0, n_padded, LANES):
                 # Four accumulators let the CPU overlap the additions of consecutive rows.
                 s0 = splat(0.0)
                 s1 = splat(0.0)
                 s2 = splat(0.0)
                 s3 = splat(0.0)
                 n_bundled = n_batch // 4 * 4
-                start = j * _PANEL_ROWS
+                panel_start = j * _PANEL_ROWS
                 for i in range(0, n_bundled, 4):
-                    at = start + i * LANES
+                    at = panel_start + i * LANES
                     s0 += splat(residuals[first + i, k]) * load(panels, at)
                     s1 += splat(residuals[first + i + 1, k]) * load(panels, at + LANES)
                     s2 += splat(residuals[first + i + 2, k]) * load(panels, at + 2 * LANES)
                     s3 += splat(residuals[first + i + 3, k]) * load(panels, at + 3 * LANES)
                 for i in range(n_bundled, n_batch):
-                    s0 += splat(residuals[first + i, k]) * load(panels, start + i * LANES)
-                to = k * len(shift) + j
-                store(sums, to, load(sums, to) + ((s0 + s1) + (s2 + s3)))
+                    s0 += splat(residuals[first + i, k]) * load(panels, panel_start + i * LANES)
+                sum_at = k * n_padded + j
+                store(numeric_sums, sum_at, load(numeric_sums, sum_at) + ((s0 + s1) + (s2 + s3)))
             for i in range(n_batch):
                 residual = residuals[first + i, k]
                 for group in range(len(offsets)):
@@ -352,8 +353,8 @@ def _add_gradient(
                     if code >= 0:
                         column = np.uint64(offsets[group] + code)
                         gradient[column, k] += residual * shifted_ones[column]
-    gradient[:n_numbers] += sums[:, :n_numbers].T
-    gradient[-1] += sums[:, n_numbers]
+    gradient[:n_numbers] += numeric_sums[:, :n_numbers].T
+    gradient[-1] += numeric_sums[:, n_numbers]
 
 
 def _add_gram(
@@ -372,16 +373,17 @@ def _add_gram(
     ``shift`` is subtracted from the numeric columns, and is padded to whole SIMD vectors.
     """
     order = layout.order
-    start = layout.start
-    width = layout.width
+    group_starts = layout.start
+    strip_widths = layout.width
     n_rows, n_numbers = numbers.shape
-    n_panels = len(shift) // LANES
-    panels = _make_panels(len(shift), n_numbers)
-    weighted_panels = _make_panels(len(shift), n_numbers)
+    n_padded = len(shift)
+    n_panels = n_padded // LANES
+    panels = _make_panels(n_padded, n_numbers)
+    weighted_panels = _make_panels(n_padded, n_numbers)
     # Unsigned indices avoid numba's check for negative indices, which would be slow in this loop.
     zero = np.uint64(0)
     one = np.uint64(1)
-    strips = np.zeros(len(order), np.uint64)
+    strip_starts = np.zeros(len(order), np.uint64)
     slots = np.zeros(len(order), np.uint64)
     panel_size = _PANEL_ROWS * LANES
     for first in range(0, n_rows, _PANEL_ROWS):
@@ -414,20 +416,22 @@ def _add_gram(
             for rank in range(len(order)):
                 code = codes[first + i, order[rank]]
                 if code >= 0:
-                    strips[n_present] = np.uint64(start[rank] + code * width[rank])
-                    slots[n_present] = np.uint64(width[rank] + code)
+                    strip_starts[n_present] = np.uint64(
+                        group_starts[rank] + code * strip_widths[rank]
+                    )
+                    slots[n_present] = np.uint64(strip_widths[rank] + code)
                     n_present += one
             # Categories times numeric columns.
             for panel in range(n_panels):
-                part = load(weighted_panels, panel * panel_size + i * LANES)
+                weighted_row = load(weighted_panels, panel * panel_size + i * LANES)
                 for k in range(n_present):
-                    index = np.int64(strips[k]) + panel * LANES
-                    store(table, index, load(table, index) + part)
+                    index = np.int64(strip_starts[k]) + panel * LANES
+                    store(table, index, load(table, index) + weighted_row)
             # Categories times categories.
             hessian = hessians[first + i]
             for k in range(n_present):
                 for other in range(k + one, n_present):
-                    table[strips[k] + slots[other]] += hessian
+                    table[strip_starts[k] + slots[other]] += hessian
 
 
 @inlined

@@ -173,7 +173,8 @@ def _compile(function: Callable[..., Any], compiler: Any, signature: Any, **opti
     timer.start()
     try:
         # The new name has a hash of the sources, so that no stale cache entry is loaded.
-        return compiler(signature, cache=True, **options)(_rename(function, signature))
+        renamed = _rename(function, signature)
+        return compiler(signature, cache=True, **options)(renamed)
     except (RuntimeError, OSError) as error:
         # Compile without a cache if no cache directory is writable or the disk is full.
         if isinstance(error, RuntimeError) and "no locator available" not in str(error):
@@ -220,15 +221,21 @@ def _read_module(name: str) -> tuple[bytes, frozenset[str]]:
     Only top-level imports count.
     """
     source = Path(inspect.getfile(sys.modules[name])).read_bytes()
+    candidates = _list_imported_names(source.decode())
+    package = name.partition(".")[0]
+    loaded = [candidate for candidate in candidates if candidate in sys.modules]
+    return source, frozenset(module for module in loaded if module.partition(".")[0] == package)
+
+
+def _list_imported_names(source: str) -> set[str]:
+    """Return the dotted names in top-level imports that may be those of modules."""
     candidates = set[str]()
-    for module, imported in _IMPORT.findall(source.decode()):
+    for module, imported in _IMPORT.findall(source):
         # In ``from a import b``, both ``a`` and ``a.b`` may be modules.
         candidates.add(module)
         prefix = f"{module}." if module else ""
         candidates.update(prefix + word for word in re.findall(r"[\w.]+", imported))
-    package = name.partition(".")[0]
-    loaded = [candidate for candidate in candidates if candidate in sys.modules]
-    return source, frozenset(module for module in loaded if module.partition(".")[0] == package)
+    return candidates
 
 
 @functools.cache
