@@ -108,7 +108,12 @@ class Board:
 
     def collect(self) -> Iterator[Metric]:
         """Yield the Prometheus metrics that the dashboard serves at `/metrics`."""
-        from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
+        yield from self._collect_running_fits()
+        yield from self._collect_faulty_workers()
+        yield from self._collect_counters()
+
+    def _collect_running_fits(self) -> Iterator[Metric]:
+        from prometheus_client.core import GaugeMetricFamily
 
         running = [fit for fit in self._fits.values() if fit["ended_s"] is None]
         yield GaugeMetricFamily("dask_dml_fits", "Number of running fits", value=len(running))
@@ -122,6 +127,9 @@ class Board:
                 gaps.add_metric([fit["id"]], bounds[-1])
         yield gaps
 
+    def _collect_faulty_workers(self) -> Iterator[Metric]:
+        from prometheus_client.core import GaugeMetricFamily
+
         faulty = GaugeMetricFamily(
             "dask_dml_faulty_worker",
             "Unix time at which an audit last found a worker faulty",
@@ -131,6 +139,9 @@ class Board:
         for worker, event in latest.items():
             faulty.add_metric([worker, event["evidence"]], event["time_s"])
         yield faulty
+
+    def _collect_counters(self) -> Iterator[Metric]:
+        from prometheus_client.core import CounterMetricFamily
 
         for name, what, counts in (
             ("rounds", "Rounds of all fits", self.n_rounds),
@@ -180,8 +191,9 @@ def _describe_workers(
         if state is None or fault["worker"] not in workers:
             continue
         is_no_longer_new = state == "new" and fault["time_s"] < end_s - _NEW_S
-        if not is_no_longer_new:
-            workers[fault["worker"]]["state"] = state
+        if is_no_longer_new:
+            continue
+        workers[fault["worker"]]["state"] = state
 
     is_running_on_cluster = fit["ended_s"] is None and fit["is_on_cluster"]
     if is_running_on_cluster:
@@ -238,15 +250,19 @@ class DashboardPlugin(SchedulerPlugin):
         self._cached_s = 0.0
         scheduler.handlers["dml_fit"] = self.dml_fit
         server = getattr(scheduler, "http_application", None)
-        if server is None:
-            return
+        if server is not None:
+            self._add_routes(server)
+            extend_metrics(scheduler, self._render_metrics)
+
+    def _add_routes(self, server: Any) -> None:
+        """Serve the page and its JSON, under the same prefix as Dask's dashboard."""
         # Find the Bokeh dashboard. There is none if Bokeh is not installed.
         bokeh = next((app for app in server.applications if hasattr(app, "app_paths")), None)
         prefix = ""
         pages = ["dml"]
         if bokeh is not None:
             prefix = bokeh.prefix.rstrip("/")
-            pages = _add_to_menus(scheduler, bokeh)
+            pages = _add_to_menus(self._scheduler, bokeh)
         json_path = f"{prefix}/dml/json"
         page_pattern = f"{prefix}/(?:dml|{_PLOT.strip('/')})"
         routes: list[Any] = [
@@ -254,7 +270,6 @@ class DashboardPlugin(SchedulerPlugin):
             (page_pattern, _PageHandler, {"read": lambda _: fill_page(pages)}),
         ]
         server.add_application(Application(routes))
-        extend_metrics(scheduler, self._render_metrics)
 
     def _render_metrics(self) -> bytes:
         from prometheus_client import CollectorRegistry, generate_latest

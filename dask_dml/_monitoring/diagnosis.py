@@ -98,7 +98,8 @@ def diagnose(
         *_detect_failed_audits(faults),
         *_detect_bad_updates(history, faults),
         *_detect_repeated_work(faults),
-        *_detect_delays(history, faults),
+        *_detect_uneven_load(history),
+        *_detect_slow_messages(history, faults),
     ]
     findings = [
         Finding(cause, evidence, _advise(cause, has_plan), float(lost_s))
@@ -177,8 +178,7 @@ def _list_workers(events: pd.DataFrame) -> str:
     return ", ".join(sorted(set(events["worker"])))
 
 
-def _detect_delays(history: pd.DataFrame, faults: pd.DataFrame) -> Iterator[_Symptom]:
-    """Yield each delay that the round timings reveal."""
+def _detect_uneven_load(history: pd.DataFrame) -> Iterator[_Symptom]:
     if history.empty:  # single-pass fits have no rounds
         return
     # The mean waiting time in a round is the longest compute time minus the mean compute time.
@@ -192,11 +192,15 @@ def _detect_delays(history: pd.DataFrame, faults: pd.DataFrame) -> Iterator[_Sym
         waits_s.sum(),
     )
 
-    # Time in which not even the busiest worker computed went into messages, or into faults.
+
+def _detect_slow_messages(history: pd.DataFrame, faults: pd.DataFrame) -> Iterator[_Symptom]:
+    if history.empty:
+        return
     total_s = history["seconds"].sum()
     megabytes = history["bytes"].sum() / 1e6
-    lost_s = (history["seconds"] - history["busy_s"]).clip(lower=0.0).sum()
-    lost_s -= faults["cost_s"].sum()
+    # Time in which not even the busiest worker computed went into messages, or into faults.
+    idle_s = (history["seconds"] - history["busy_s"]).clip(lower=0.0).sum()
+    lost_s = idle_s - faults["cost_s"].sum()
     if link := history.attrs.get("slow_link"):
         evidence = f"{link}; {lost_s:.1f} of {total_s:.1f} s passed in waiting"
         yield _Symptom("slow link", evidence, lost_s)

@@ -183,12 +183,19 @@ def _report_compilation(client: Client | None, call: TrackedCall) -> Iterator[No
         return should_log
 
     # Repeat the workers' messages on this logger, so that they pass through the filter too.
-    if client is not None and client not in _subscribed:
-        _subscribed.add(client)
-        warn_once = functools.cache(logger.warning)  # all workers compile at the same time
-        client.subscribe_topic(COMPILING, lambda event: warn_once(event[1]))  # (time, message)
+    if client is not None:
+        _relay_compilation_messages(client, logger)
     logger.addFilter(log_filter)
     try:
         yield
     finally:
         logger.removeFilter(log_filter)
+
+
+def _relay_compilation_messages(client: Client, logger: logging.Logger) -> None:
+    """Log what the workers say about compiling, from now on and each message only once."""
+    if client in _subscribed:
+        return
+    _subscribed.add(client)
+    warn_once = functools.cache(logger.warning)  # all workers compile at the same time
+    client.subscribe_topic(COMPILING, lambda event: warn_once(event[1]))  # (time, message)
