@@ -87,9 +87,11 @@ class OptimizerChain(Generic[A, B]):
         switched = replace(
             state, first=first_state, second=self.second.start(first_state.point), is_second=True
         )
-        if self.reuses_gradient and np.array_equal(self.ask(state).point, first_state.point):
-            # `evaluation` was taken where the second optimizer starts, so it serves both.
-            return self._tell_second(switched, evaluation)
+        if self.reuses_gradient:
+            evaluated_point = self.first.ask(state.first).point
+            if np.array_equal(evaluated_point, first_state.point):
+                # `evaluation` was taken where the second optimizer starts, so it serves both.
+                return self._tell_second(switched, evaluation)
         return switched.with_progress_of(first_state, reason="")
 
     def _tell_second(
@@ -103,6 +105,7 @@ class OptimizerChain(Generic[A, B]):
         second_state = self.second.tell(state.second, evaluation)
         is_certified = second_state.gap <= self.tol
         reason = second_state.reason
-        if reason and not is_certified and state.first.reason == MAX_ITER:
+        has_stopped_short = bool(reason) and not is_certified
+        if has_stopped_short and state.first.reason == MAX_ITER:
             reason = MAX_ITER
         return replace(state, second=second_state).with_progress_of(second_state, reason=reason)

@@ -39,6 +39,7 @@ _COLLINEAR = 1e-10
 _MAX_COLLINEAR_SLOPE2 = 1e-10
 _MIN_RECIPROCAL_CONDITION = 1e-13  # below this, a Cholesky factor is too inaccurate to use
 _MIN_CURVATURE = 1e-15  # assumed along the directions of almost collinear features
+_SERIES_LIMIT = 1e-2  # below this, a series replaces a closed form that suffers from cancellation
 
 
 class NewtonStep(NamedTuple):
@@ -173,28 +174,36 @@ def newton_direction(
 
     flat_slope = flat_basis.T @ gradient
     # Rounding errors alone can give the flat directions a slope of up to `noise`.
-    noise = 4.0 * _NOISE * hessian_norm
-    noise *= np.linalg.norm(solution) + np.sqrt(2.0 * abs(evaluation.value))
+    magnitude = np.linalg.norm(solution) + np.sqrt(2.0 * abs(evaluation.value))
+    noise = 4.0 * _NOISE * hessian_norm * magnitude
     if np.linalg.norm(flat_slope) > noise:
-        slope2 = float(flat_slope @ flat_slope)
-        if not is_quadratic and slope2 > _MAX_COLLINEAR_SLOPE2 * abs(evaluation.value):
-            # The objective slopes along a direction without curvature. This happens far from the
-            # optimum, where the loss of a badly misclassified row is almost linear. Take a Polyak
-            # step along that direction, with zero as the lower bound on the objective. The test
-            # above excludes tiny slopes: they come from nearly collinear features, and the step
-            # would give huge coefficients.
-            solution = solution + flat_basis @ flat_slope * (evaluation.value / slope2)
+        if not is_quadratic:
+            solution = _add_polyak_step(solution, flat_basis, flat_slope, evaluation.value)
         return -solution / diagonal_root, np.inf
 
     # The objective is constant in the flat directions, so it has many minimizers.
     null = np.where(np.abs(flat_basis) > tolerance, flat_basis, 0.0) / diagonal_root[:, None]
     direction = _minimize_norm(-solution / diagonal_root, null, point, norm_weights)
-    gap = _rounding_gap(hessian_norm, solution, float(eigenvalues[is_curved].min(initial=np.inf)))
+    least_curvature = float(eigenvalues[is_curved].min(initial=np.inf))
+    gap = _rounding_gap(hessian_norm, solution, least_curvature)
     if is_quadratic:
         # A slope below the rounding noise may still be real, if features are almost but not exactly
         # collinear. Add the decrease that it could give.
         gap += noise**2 / (2.0 * _MIN_CURVATURE)
     return direction, gap
+
+
+def _add_polyak_step(solution: Array, flat_basis: Array, flat_slope: Array, value: float) -> Array:
+    """Extend a negated Newton step along the directions that have a slope but no curvature.
+
+    They occur far from the optimum, where the loss of a badly misclassified row is almost linear.
+    The Polyak step goes to where the objective `value` would reach its lower bound, zero.
+    """
+    slope2 = float(flat_slope @ flat_slope)
+    if slope2 > _MAX_COLLINEAR_SLOPE2 * abs(value):
+        return np.asarray(solution + flat_basis @ flat_slope * (value / slope2))
+    # A tiny slope comes from nearly collinear features, and would give huge coefficients.
+    return solution
 
 
 def _minimize_norm(
@@ -212,7 +221,8 @@ def _minimize_norm(
     # differ by orders of magnitude.
     for _ in range(2):
         weighted_end = weights[:, 0] * (start + direction)
-        direction = direction - null @ scipy.linalg.lstsq(weights * null, weighted_end)[0]
+        removable = scipy.linalg.lstsq(weights * null, weighted_end)[0]
+        direction = direction - null @ removable
     return direction
 
 
@@ -340,22 +350,22 @@ def penalized_gap(evaluation: Evaluation, goal: Goal) -> float:
     hessian = cast("Array", evaluation.hessian)
     gradient = evaluation.gradient
     convexity = np.broadcast_to(goal.convexity, gradient.shape)
-    is_free = convexity == 0.0
-    is_penalized = ~is_free
-    if not is_free.any():
+    is_unpenalized = convexity == 0.0
+    is_penalized = ~is_unpenalized
+    if is_penalized.all():
         return _convexity_gap(gradient, convexity)
     n_terms = len(goal.row_extent)
     intercepts = np.arange(n_terms - 1, len(gradient), n_terms)
-    if not np.array_equal(np.flatnonzero(is_free), intercepts):
+    if not np.array_equal(np.flatnonzero(is_unpenalized), intercepts):
         return np.inf
 
     # 1. The intercept of a class with zero weight diverges, in a direction without curvature.
-    eigenvalues, eigenvectors = scipy.linalg.eigh(hessian[np.ix_(is_free, is_free)])
+    eigenvalues, eigenvectors = scipy.linalg.eigh(hessian[np.ix_(is_unpenalized, is_unpenalized)])
     is_flat = eigenvalues <= 1e-11 * eigenvalues[-1]
     if is_flat.all():
         return np.inf
     intercept_extent = float(goal.row_extent[-1])
-    flat_slopes = np.abs(eigenvectors[:, is_flat].T @ gradient[is_free])
+    flat_slopes = np.abs(eigenvectors[:, is_flat].T @ gradient[is_unpenalized])
     flat_gap = float(
         np.sum(flat_slopes / intercept_extent + 2.0 * eigenvalues[is_flat] / intercept_extent**2)
     )
@@ -363,7 +373,7 @@ def penalized_gap(evaluation: Evaluation, goal: Goal) -> float:
     # 2. In the other directions of the intercepts, the Newton decrement bounds the gain.
     curvatures = eigenvalues[~is_flat]
     whitening = eigenvectors[:, ~is_flat] / np.sqrt(curvatures)
-    intercept_slope = whitening.T @ gradient[is_free]
+    intercept_slope = whitening.T @ gradient[is_unpenalized]
     M = goal.self_concordance * intercept_extent / float(np.sqrt(curvatures[0]))
     scaled_decrement = M * float(np.linalg.norm(intercept_slope))
     if not scaled_decrement < 1.0:
@@ -372,7 +382,7 @@ def penalized_gap(evaluation: Evaluation, goal: Goal) -> float:
 
     # 3. The coefficients' gradient at the best intercepts is a linear prediction plus its error.
     penalty_root = np.sqrt(convexity[is_penalized])
-    coupling = (hessian[np.ix_(is_penalized, is_free)] @ whitening) / penalty_root[:, None]
+    coupling = (hessian[np.ix_(is_penalized, is_unpenalized)] @ whitening) / penalty_root[:, None]
     predicted_gradient = gradient[is_penalized] / penalty_root - coupling @ intercept_slope
     row_norm = float(np.linalg.norm(goal.row_extent[:-1] / penalty_root[: n_terms - 1]))
     sensitivity = float(np.linalg.norm(coupling)) / M + goal.self_concordance * row_norm / M**2
@@ -384,7 +394,7 @@ def penalized_gap(evaluation: Evaluation, goal: Goal) -> float:
 
 def _bound_exp_remainder(r: float) -> float:
     """Return ``exp(r) - 1 - r``, or a close upper bound where that suffers from cancellation."""
-    if r < 1e-2:
+    if r < _SERIES_LIMIT:
         return 0.5 * r**2 * (1.0 + r)
     return float(np.expm1(r)) - r
 
@@ -397,13 +407,15 @@ def self_concordant_gaps(a: float) -> tuple[float, float]:
     """
     if not a < 1.0:
         return np.inf, np.inf
-    if a < 1e-2:
+    if a < _SERIES_LIMIT:
         # For small a the closed forms suffer from cancellation, so use their series. The factor
         # 1.02 bounds the truncated terms.
         gap = a**2 / 2 + a**3 / 6 + a**4 / 12 * 1.02
-        return gap, a**3 / 3 + a**4 / 8 * 1.02
+        gap_after = a**3 / 3 + a**4 / 8 * 1.02
+        return gap, gap_after
     gap = a + (1.0 - a) * float(np.log1p(-a))
-    return gap, float(np.expm1(a)) - a - a**2 + gap
+    gap_after = float(np.expm1(a)) - a - a**2 + gap
+    return gap, gap_after
 
 
 def bound_row_square(goal: Goal) -> float:
@@ -415,7 +427,8 @@ def bound_row_square(goal: Goal) -> float:
     n_terms = len(goal.row_extent)
     extent = np.where(goal.row_extent > 0.0, goal.row_extent, np.inf)
     n_stored = n_terms if goal.n_stored is None else goal.n_stored
-    return float(min(n_stored + np.sum((goal.implied_extent / extent) ** 2), n_terms))
+    square_of_zeros = np.sum((goal.implied_extent / extent) ** 2)
+    return float(min(n_stored + square_of_zeros, n_terms))
 
 
 def bound_score_change(
@@ -449,7 +462,7 @@ def contracted_gap(M: float, decrement: float, change: float) -> float:
     if not change < 10.0:
         return np.inf
     # The step multiplies the gradient's norm by at most `contraction`.
-    if change < 1e-2:
+    if change < _SERIES_LIMIT:
         # The closed form suffers from cancellation, so use its series. Dividing the last term by 11
         # instead of 12 covers the omitted terms.
         contraction = 0.5 * change * (1.0 + change / 3.0 + change**2 / 11.0)
@@ -537,7 +550,8 @@ def nearly_collinear(evaluation: Evaluation) -> NDArray[np.intp]:
     scaled, diagonal_root = _with_unit_diagonal(cast("Array", evaluation.hessian))
     eigenvalues, eigenvectors = scipy.linalg.eigh(scaled)
     flat_basis = eigenvectors[:, eigenvalues <= _COLLINEAR * eigenvalues[-1]]
-    slope = np.abs(flat_basis @ (flat_basis.T @ (evaluation.gradient / diagonal_root)))
+    scaled_gradient = evaluation.gradient / diagonal_root
+    slope = np.abs(flat_basis @ (flat_basis.T @ scaled_gradient))
     noise = 2e-14 * np.sqrt(2.0 * abs(evaluation.value))
     return np.flatnonzero(slope > max(0.2 * slope.max(), noise))
 
@@ -569,16 +583,21 @@ def bound_least_eigenvalue(hessian: Array, extent: Array, null: Array | None = N
         # Give the null space a large eigenvalue, so that it cannot have the smallest.
         null_basis = scipy.linalg.orth(null * extent[:, None])
         scaled += (float(np.diagonal(scaled).max()) or 1.0) * (null_basis @ null_basis.T)
+    return float((_underestimate_least_eigenvalue(scaled) - rounding) * unit**2)
+
+
+def _underestimate_least_eigenvalue(matrix: Array) -> float:
+    """Return the smallest eigenvalue of a symmetric matrix, or a value slightly below it."""
     # Estimating the eigenvalue and verifying it with a second Cholesky factorization takes a third
     # of the time of `eigvalsh`.
     try:
-        factor = scipy.linalg.cholesky(scaled, lower=True)
-        least = 0.9 * estimate_least_eigenvalue(factor, np.ones(len(scaled)))
-        # This raises unless `least` is below all eigenvalues.
-        scipy.linalg.cholesky(scaled - least * np.eye(len(scaled)), lower=True)
+        factor = scipy.linalg.cholesky(matrix, lower=True)
+        guess = 0.9 * estimate_least_eigenvalue(factor, np.ones(len(matrix)))
+        # This raises unless `guess` is below all eigenvalues.
+        scipy.linalg.cholesky(matrix - guess * np.eye(len(matrix)), lower=True)
     except scipy.linalg.LinAlgError:
-        least = float(scipy.linalg.eigvalsh(scaled, subset_by_index=[0, 0])[0])
-    return float((least - rounding) * unit**2)
+        return float(scipy.linalg.eigvalsh(matrix, subset_by_index=[0, 0])[0])
+    return guess
 
 
 def estimate_least_eigenvalue(factor: Array, extent: Array) -> float:

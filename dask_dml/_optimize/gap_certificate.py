@@ -104,9 +104,10 @@ class GapCertificate(Optimizer[GapCertificateState]):
         norm = float(np.linalg.norm(mean_slope))
         is_flat = norm <= 1e-12 * float(np.linalg.norm(slopes_by_point, axis=1).max())
         if is_flat:
-            state = replace(state, gap=self._bound_gap(state, slopes_by_point, weights))
+            gap = self._bound_gap(state, slopes_by_point, weights)
+            return self.goal.check(replace(state, gap=gap), is_exact=True)
         max_points = 20 + 10 * len(self.free)
-        if is_flat or len(slopes_by_point) >= max_points:
+        if len(slopes_by_point) >= max_points:
             return self.goal.check(state, is_exact=True)
         # Look downhill of the weighted mean point for a gradient that cancels the mean slope.
         mean_offset = weights @ state.offsets

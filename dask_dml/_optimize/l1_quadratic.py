@@ -132,14 +132,9 @@ def _minimize_working_set(model: _L1Quadratic, start: Array) -> Array:
     The two alternate until the solution is optimal, or coordinate descent leaves its signs alone.
     """
     point = start.copy()
-    diagonal_root = np.sqrt(np.diagonal(model.hessian))
     last_solution = None
     for _ in range(_MAX_SOLVES):
-        gradient = model.gradient(point)
-        for _ in range(_MAX_SWEEPS):
-            largest_change = _sweep(model, point, gradient)  # updates both arrays in place
-            if largest_change <= _SWEEP_RTOL * float(np.max(diagonal_root * np.abs(point))):
-                break
+        _descend_in_place(model, point)
         if last_solution is not None and np.array_equal(np.sign(last_solution), np.sign(point)):
             return last_solution
 
@@ -151,6 +146,16 @@ def _minimize_working_set(model: _L1Quadratic, start: Array) -> Array:
             return point
         last_solution = point.copy()
     return point
+
+
+def _descend_in_place(model: _L1Quadratic, point: Array) -> None:
+    """Improve `point` by a few sweeps of coordinate descent."""
+    diagonal_root = np.sqrt(np.diagonal(model.hessian))
+    gradient = model.gradient(point)
+    for _ in range(_MAX_SWEEPS):
+        largest_change = _sweep(model, point, gradient)  # updates both arrays in place
+        if largest_change <= _SWEEP_RTOL * float(np.max(diagonal_root * np.abs(point))):
+            break
 
 
 def _sweep(model: _L1Quadratic, point: Array, gradient: Array) -> float:

@@ -101,7 +101,7 @@ class LBFGS(Optimizer[WolfeState]):
         def apply_initial(alpha: Array, vector: Array) -> Array:
             """Apply the preconditioner, scaled to match the curvature along the last step."""
             vector = self._precondition(vector)
-            if not len(alpha):  # The history has no step yet.
+            if not len(state.steps):
                 return vector
             gradient_change = state.changes[-1]
             squared_norm = float(gradient_change @ self._precondition(gradient_change))
@@ -165,11 +165,12 @@ class LBFGS(Optimizer[WolfeState]):
         if np.isinf(self.max_condition) or not len(steps):
             return False
         products = np.einsum("ij,ij->i", steps, changes)
-        least = products / np.einsum("ij,ij->i", steps, steps)
-        largest = np.einsum("ij,ij->i", changes, changes) / products
+        least_eigenvalue_bounds = products / np.einsum("ij,ij->i", steps, steps)
+        largest_eigenvalue_bounds = np.einsum("ij,ij->i", changes, changes) / products
         # The estimate grows with more steps, so the last stage, on all rows, gets some slack.
         allowance = _CONDITION_SLACK if state.fraction == 1.0 else 1.0
-        return bool(largest.max() / least.min() > allowance * self.max_condition)
+        condition = largest_eigenvalue_bounds.max() / least_eigenvalue_bounds.min()
+        return bool(condition > allowance * self.max_condition)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -236,7 +237,8 @@ class BlockNewton(Optimizer[BlockNewtonState]):
             # At step size t, a quadratic falls by t (2 - t) times as much as at the full step.
             expected_at_step = expected_without_pairs * state.step * (2.0 - state.step)
             accepted = replace(accepted, quality=(state.value - accepted.value) / expected_at_step)
-        return self._choose_direction(self._update_pairs(accepted, state), expected_without_pairs)
+        accepted = self._update_pairs(accepted, previous=state)
+        return self._choose_direction(accepted, expected_without_pairs)
 
     def _update_pairs(
         self, state: BlockNewtonState, previous: BlockNewtonState
@@ -278,13 +280,15 @@ class BlockNewton(Optimizer[BlockNewtonState]):
         def precondition(alpha: Array, vector: Array) -> Array:
             # Only the workers can apply the preconditioner. But it is linear, and `vector` is
             # `gradient - alpha @ changes`, so combine their results for those in the same way.
-            vector = cast("Array", state.preconditioned) - alpha @ state.preconditioned_changes
-            if not len(alpha):  # The history has no step yet.
-                return vector
+            combined: Array = (
+                cast("Array", state.preconditioned) - alpha @ state.preconditioned_changes
+            )
+            if not len(state.steps):
+                return combined
             gradient_change = state.changes[-1]
             squared_norm = float(gradient_change @ state.preconditioned_changes[-1])
             # Scale the result to match the curvature along the last step.
-            return vector * (float(state.steps[-1] @ gradient_change) / squared_norm)
+            return combined * (float(state.steps[-1] @ gradient_change) / squared_norm)
 
         state = state.start_line(state.compute_direction(precondition))
         if self._should_renew_preconditioner(state, expected_without_pairs):

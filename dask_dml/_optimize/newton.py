@@ -56,18 +56,23 @@ class Newton(Optimizer[LineState]):
                 gap=newton.gap_after,
                 n_iter=accepted.n_iter + 1,
             )
+        accepted = self._check_stopping(accepted, previous=state, newton=newton, value=value)
+        return accepted if accepted.reason else self._limit_step(accepted, evaluation)
 
+    def _check_stopping(
+        self, accepted: LineState, previous: LineState, newton: NewtonStep, value: float
+    ) -> LineState:
+        """Set the reason to stop, if any. `newton` and `value` belong to the evaluated point."""
         # An objective near zero means that the fit is perfect, or that no minimizer exists.
         is_vanishing = value <= self.goal.vanishing
         is_perfect_fit = is_vanishing and bool(np.isfinite(newton.gap))
         is_exact = (
             is_perfect_fit
             or self._is_at_optimum(newton, value)
-            or self._follows_rounding_errors(state, newton, value)
+            or self._follows_rounding_errors(previous, newton, value)
         )
         obstacle = VANISHED if is_vanishing else ""
-        accepted = self.goal.check(accepted, accepted.gap, is_exact=is_exact, obstacle=obstacle)
-        return accepted if accepted.reason else self._limit_step(accepted, evaluation)
+        return self.goal.check(accepted, accepted.gap, is_exact=is_exact, obstacle=obstacle)
 
     def _is_last_step(self, newton: NewtonStep, value: float) -> bool:
         """Whether to finish by taking this step, without evaluating the point that it leads to.
@@ -143,16 +148,19 @@ class SampleNewton(Newton):
         sampled = self._to_subsample_objective(state.trial, evaluation)
         # A gap on the subsample says nothing about all rows, so it is discarded.
         updated = replace(super().tell(state, sampled), gap=np.nan)
-        if not updated.reason:  # `Newton` would go on, but the next step may gain too little.
-            updated = self.goal.check(
-                updated, remaining=updated.predicted_decrease, size=updated.value
-            )
-            if not updated.reason:
-                return updated
-            # Take the last step without evaluating it.
-            updated = replace(updated, point=updated.trial)
-        # Any result will do as a warm start for the next optimizer, so report convergence.
-        return replace(updated, value=evaluation.value, reason=check_convergence(is_exact=True))
+        if updated.reason:
+            return self._as_warm_start(updated, evaluation.value)
+
+        # `Newton` would go on, but the next step may gain too little to be worth evaluating.
+        checked = self.goal.check(updated, remaining=updated.predicted_decrease, size=updated.value)
+        if checked.reason:
+            return self._as_warm_start(replace(checked, point=checked.trial), evaluation.value)
+        return checked
+
+    @staticmethod
+    def _as_warm_start(state: LineState, value: float) -> LineState:
+        """Report convergence, since any result will do as a start for the next optimizer."""
+        return replace(state, value=value, reason=check_convergence(is_exact=True))
 
     def _to_subsample_objective(self, point: Array, evaluation: Evaluation) -> Evaluation:
         """Convert an estimate of the objective on all rows to the subsample's own objective.

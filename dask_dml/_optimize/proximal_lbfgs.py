@@ -21,6 +21,7 @@ from dask_dml._utils.typing import Array
 # The limits of `minimize_compact_model`, and of the backtracking along each of its Newton steps.
 _MAX_INNER_ITER = 100
 _INNER_RTOL = 1e-9
+_DECREASE_RTOL = 1e-14
 _MAX_TRIALS = 6
 _BACKTRACKING_FACTOR = 0.3
 
@@ -63,15 +64,17 @@ class ProximalLBFGS(Optimizer[QuasiNewtonState]):
         value = state.value
         bound = self._bound_gap(state)
         has_unpenalized = bool(self._is_unpenalized.any())
+        if not has_unpenalized:
+            state = replace(state, gap=bound)
+
         minimum = minimize_compact_model(
             self._build_hessian(state), gradient, self.l1_weights, point
         )
         direction = minimum - point
         slope = float(gradient @ direction) + l1_change(self.l1_weights, point, minimum)
-        if not has_unpenalized:
-            state = replace(state, gap=bound)
         state = state.with_direction(direction, slope, full_step(value, slope))
         state = state.count_idle_steps(bound, is_negligible(value, -slope))
+
         # `bound` ignores the unpenalized coordinates. If there are any, `GapCertificate` later adds
         # their contribution to the bound, so aim for only half of the tolerance here.
         tol_factor = 0.5 if has_unpenalized else 1.0
@@ -99,28 +102,33 @@ class ProximalLBFGS(Optimizer[QuasiNewtonState]):
 
     def _build_hessian(self, state: QuasiNewtonState) -> CompactHessian:
         """Build the compact L-BFGS matrix from an initial diagonal and the curvature pairs."""
-        point = state.point
-        steps = state.steps
-        changes = state.changes
-        diagonal = np.ones_like(point)
-        curvatures = np.einsum("ij,ij->i", steps, changes)
-        if len(steps):
-            # The usual scaling y^T y / s^T y, with a separate y^T y for the active coordinates.
-            is_active = (point != 0.0) | (self.l1_weights == 0.0)
-            last_change = changes[-1]
-            last_curvature = float(steps[-1] @ changes[-1])
-            diagonal[:] = float(last_change @ last_change) / last_curvature
-            active_change = last_change[is_active]
-            if np.any(active_change != 0.0):
-                diagonal[is_active] = float(active_change @ active_change) / last_curvature
+        diagonal = self._estimate_diagonal(state)
         # Normalize each L-BFGS pair (step s, gradient change y) to s^T y = 1. Otherwise, pairs of
         # very different lengths would make the matrix `middle` ill-conditioned.
-        S = steps / np.sqrt(curvatures)[:, None]
-        Y = changes / np.sqrt(curvatures)[:, None]
+        curvatures = np.einsum("ij,ij->i", state.steps, state.changes)
+        S = state.steps / np.sqrt(curvatures)[:, None]
+        Y = state.changes / np.sqrt(curvatures)[:, None]
         lower = np.tril(S @ Y.T, -1)
-        scaled_steps = S * diagonal
-        middle = np.block([[scaled_steps @ S.T, lower], [lower.T, -np.eye(len(S))]])
-        return CompactHessian(diagonal, np.vstack([scaled_steps, Y]).T, middle)
+        predicted_changes = S * diagonal  # what Y would be if the diagonal were the Hessian
+        middle = np.block([[predicted_changes @ S.T, lower], [lower.T, -np.eye(len(S))]])
+        return CompactHessian(diagonal, columns=np.vstack([predicted_changes, Y]).T, middle=middle)
+
+    def _estimate_diagonal(self, state: QuasiNewtonState) -> Array:
+        """Return the initial Hessian ``y^T y / s^T y``, for the last step s and gradient change y.
+
+        The nonzero coordinates and those without an L1 weight use only their own part of ``y^T y``.
+        """
+        if not len(state.steps):
+            return np.ones_like(state.point)
+        change = state.changes[-1]
+        curvature = float(state.steps[-1] @ change)
+        diagonal = np.full_like(state.point, float(change @ change) / curvature)
+
+        is_active = (state.point != 0.0) | (self.l1_weights == 0.0)
+        active_change = change[is_active]
+        if np.any(active_change != 0.0):
+            diagonal[is_active] = float(active_change @ active_change) / curvature
+        return diagonal
 
 
 @dataclass(frozen=True)
@@ -165,30 +173,33 @@ def minimize_compact_model(
     to zero; the right signs come from the current point and the minimum-norm subgradient. If this
     does not decrease the function, a proximal gradient step is taken instead.
     """
+
+    def measure_step(point: Array, trial: Array, gradient: Array) -> tuple[float, Array]:
+        """Return the changes in the function and in its smooth part's gradient."""
+        step = trial - point
+        gradient_change = hessian.multiply(step)
+        smooth_change = float(gradient @ step) + 0.5 * float(step @ gradient_change)
+        return smooth_change + l1_change(l1_weights, point, trial), gradient_change
+
     point = start
     total_decrease = 0.0
     lipschitz = hessian.largest_eigenvalue
     subgradient = least_subgradient(point, gradient, l1_weights)
     tol = _INNER_RTOL * float(np.linalg.norm(subgradient))
 
-    def propose_points() -> Iterator[Array]:
-        """Yield candidates for the next point, from the loop's current `point` and gradients."""
-        yield from _propose_newton_points(hessian, point, subgradient, l1_weights)
-        # The last resort is a proximal gradient step, which always gives a decrease up to rounding.
-        yield soft_threshold(point - gradient / lipschitz, l1_weights / lipschitz)
-
     for _ in range(_MAX_INNER_ITER):
         if float(np.linalg.norm(subgradient)) <= tol:
             break
-        # Take the first proposal that lowers the function. If none does, the outer loop ends too.
-        for trial in propose_points():
-            step = trial - point
-            gradient_change = hessian.multiply(step)
-            value_change = float(gradient @ step) + 0.5 * float(step @ gradient_change)
-            value_change += l1_change(l1_weights, point, trial)
+        for trial in _propose_newton_points(hessian, point, subgradient, l1_weights):
+            value_change, gradient_change = measure_step(point, trial, gradient)
             if value_change < 0.0:
                 break
-        exceeds_rounding = -value_change > 1e-14 * total_decrease
+        else:
+            # A proximal gradient step always gives a decrease, up to rounding.
+            trial = soft_threshold(point - gradient / lipschitz, l1_weights / lipschitz)
+            value_change, gradient_change = measure_step(point, trial, gradient)
+
+        exceeds_rounding = -value_change > _DECREASE_RTOL * total_decrease
         if not exceeds_rounding:
             break
         point = trial

@@ -124,13 +124,21 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
         if (shorter := backtrack(state, value)) is not None:
             return shorter
         state = state.accept(point, value)
-        uncertified = np.zeros(len(point), dtype=bool)
         if has_all_rows:
-            active = self._coordinates(state.terms)
-            duality_gap, uncertified = self._bound_gap(point, evaluation, active)
-            gap = np.nan if uncertified.any() else relative_gap(value, duality_gap, duality_gap)
-            state = replace(state, gap=gap, reason=check_convergence(gap, self.goal.tol))
+            state, uncertified = self._certify(state, evaluation)
+        else:
+            uncertified = np.zeros(len(point), dtype=bool)
         return state if state.reason else self._choose_direction(state, evaluation, uncertified)
+
+    def _certify(
+        self, state: ProximalNewtonState, evaluation: Evaluation
+    ) -> tuple[ProximalNewtonState, NDArray[np.bool_]]:
+        """Record the gap, and stop if it is small. Also mark coordinates that prevent a bound."""
+        active = self._coordinates(state.terms)
+        duality_gap, uncertified = self._bound_gap(state.point, evaluation, active)
+        gap = np.nan if uncertified.any() else relative_gap(state.value, duality_gap, duality_gap)
+        reason = check_convergence(gap, self.goal.tol)
+        return replace(state, gap=gap, reason=reason), uncertified
 
     def _choose_direction(
         self, state: ProximalNewtonState, evaluation: Evaluation, uncertified: NDArray[np.bool_]
@@ -220,10 +228,10 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
     ) -> ProximalNewtonState:
         """Restart from the point `minimum` with more rows, once this subsample is solved."""
         state = self.goal.check(state)
-        n_nonzero = max(int(np.count_nonzero(minimum)), 1)
-        tol = subsample_tolerance(n_nonzero, self._n_sampled(state))
         if state.reason:
             return state
+        n_nonzero = max(int(np.count_nonzero(minimum)), 1)
+        tol = subsample_tolerance(n_nonzero, self._n_sampled(state))
         can_still_improve = -state.slope > tol * abs(state.value)
         if can_still_improve:
             return state
