@@ -150,11 +150,9 @@ def _claim_class() -> Callable[[tuple[str, int], int, float], SchedulerPlugin]:
             n_usable_workers = self.n_threads * n_workers / self.scheduler.total_nthreads
             n_doublings = (time.monotonic() - self.started_s) // _DOUBLING_S
             # This is min(n_usable_workers, 2**n_doublings), without an overflow.
-            return (
-                n_usable_workers
-                if n_doublings >= math.log2(n_usable_workers)
-                else math.exp2(n_doublings)
-            )
+            if n_doublings >= math.log2(n_usable_workers):
+                return n_usable_workers
+            return math.exp2(n_doublings)
 
         def transition(self, key: Any, start: str, finish: str, *args: Any, **kwargs: Any) -> None:
             """Uninstall the claim once its keepalive task is gone."""

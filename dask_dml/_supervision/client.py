@@ -150,10 +150,7 @@ def wait_for_reply(
     while not wait_for_threads([reply], _PING_S).done:
         if client.status == "closed":
             require_connection(client)  # raises ConnectionError
-        ping = in_loop(client, _ping(client))
-        wait_for_threads([reply, ping], min(_SILENT_S, max_silence_s), "FIRST_COMPLETED")
-        was_pending = ping.cancel()  # Only an unfinished ping can be canceled.
-        is_answered = not was_pending and ping.result()
+        is_answered = _answers_ping(client, reply, timeout_s=min(_SILENT_S, max_silence_s))
         if reply.done():
             return
         if is_answered:
@@ -171,6 +168,15 @@ def wait_for_reply(
         if silent_s >= _SILENT_S and not is_logged:
             is_logged = True
             logger.warning("%s. Waiting for at most %g s", reason, max_silence_s)
+
+
+def _answers_ping(client: Client, reply: ThreadFuture[Any], timeout_s: float) -> bool:
+    """Whether the scheduler answers a ping in time. The wait also ends when ``reply`` arrives."""
+    ping = in_loop(client, _ping(client))
+    wait_for_threads([reply, ping], timeout_s, "FIRST_COMPLETED")
+    if ping.cancel():  # Only an unfinished ping can be canceled.
+        return False
+    return ping.result()
 
 
 async def _ping(client: Client) -> bool:

@@ -171,10 +171,8 @@ class MonitorClient:
         tiny_limits_bytes = [
             limit for limit in self.out_of_memory.values() if limit <= TINY_WORKER_BYTES
         ]
-        if (
-            len(tiny_limits_bytes) >= self._policy.poison_deaths
-            and self._last_out_of_memory_s > since_s
-        ):
+        keep_dying = len(tiny_limits_bytes) >= self._policy.poison_deaths
+        if keep_dying and self._last_out_of_memory_s > since_s:
             reason = explain_small_workers(tiny_limits_bytes)
             action = "the computation was stopped"
             self.publish(
@@ -225,8 +223,6 @@ class MonitorClient:
 
     def receive(self, message: Mapping[str, Any]) -> None:
         """Handle an event from the scheduler. This runs in the client's event loop thread."""
-        # The report is stored before `unavailable` changes, so that the fit's thread never sees an
-        # unavailable worker without the event that explains it.
         details = {
             field.name: message[field.name]
             for field in fields(FaultReport)
@@ -234,6 +230,8 @@ class MonitorClient:
         }
         event = FaultEvent.from_message(message)
         self._on_event(event)
+        # The report is stored before `unavailable` changes, so that the fit's thread never sees an
+        # unavailable worker without the event that explains it.
         self._reports.append(FaultReport(event, **details))
         self.has_workers = message["has_workers"]
         if event.kind in _DEPARTURES:
@@ -422,9 +420,16 @@ class FaultLog:
         events = [event for event in self._events if event.worker not in newcomers]
         self._events = [event for event in self._events if event.worker in newcomers]
         self._n_carried_over = len(self._events)
-        costly_indices = [i for i, event in enumerate(events) if event.kind in _COSTLY]
-        if costly_indices:
-            departure_indices = [i for i in costly_indices if events[i].kind in _DEPARTURES]
-            charged = departure_indices[0] if departure_indices else costly_indices[0]
-            events[charged] = replace(events[charged], cost_s=extra_s)
+        culprit = _find_cause_of_delay(events)
+        if culprit is not None:
+            events[culprit] = replace(events[culprit], cost_s=extra_s)
         return tuple(events)
+
+
+def _find_cause_of_delay(events: Sequence[FaultEvent]) -> int | None:
+    """Return the index of the first departure, or else of the first event that delays a round."""
+    for kinds in (_DEPARTURES, _COSTLY):
+        for index, event in enumerate(events):
+            if event.kind in kinds:
+                return index
+    return None

@@ -130,8 +130,9 @@ class Scope:
         if self._outer is not None:
             self._outer.give_up(message)
         is_interrupted = error is not None and not isinstance(error, Exception)
-        if not is_being_raised and not is_interrupted:
-            raise NoWorkersError(message)
+        if is_being_raised or is_interrupted:
+            return
+        raise NoWorkersError(message)
 
     def give_up(self, message: str) -> None:
         """Make the whole call end with `NoWorkersError`, even if a part of it catches that error.
@@ -173,19 +174,20 @@ class Scope:
 
         A new monitor lasts until the outermost scope with this policy ends.
         """
-        restriction = Restriction()
-        # If an annotation is a function, it may choose any worker, so all are watched.
-        with suppress(IncompatibleError):
+        try:
             restriction = Restriction.current()
+        except IncompatibleError:
+            # An annotation that is a function may choose any worker, so all are watched.
+            restriction = Restriction()
         # An open monitor will do if it watches the same workers, or all of them.
         sufficient_restrictions = (restriction, Restriction())
         scopes = list(takewhile(lambda scope: scope.policy == self.policy, self._outwards()))
         outermost = scopes[-1]
         with outermost._lock:
-            for scope in scopes:
-                for monitor in scope._monitors:
-                    if monitor.client is client and monitor.restriction in sufficient_restrictions:
-                        return monitor
+            open_monitors = (monitor for scope in scopes for monitor in scope._monitors)
+            for monitor in open_monitors:
+                if monitor.client is client and monitor.restriction in sufficient_restrictions:
+                    return monitor
             # Keep the cluster from going idle, restart closed workers, and shield them from Ctrl-C.
             outermost._resources.callback(submit_keepalive(client).release)
             outermost._resources.enter_context(keep_planned_workers(client))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import dask
@@ -47,22 +47,23 @@ def detect_shortage(
     ``workers`` is the result of `fetch_workers`, ``scheduler`` is the address to show in the
     message, and ``data_bytes`` is the total size of the data that the workers must hold.
     """
-    workers = {
-        address: worker
-        for address, worker in workers.items()
-        if worker["status"] in USABLE_STATUSES
-    }
-    if not workers:
+    usable = [worker for worker in workers.values() if worker["status"] in USABLE_STATUSES]
+    if not usable:
         advice = "start some (cluster.scale(2))"
         return Shortage("workers-awaited", f"the cluster at {scheduler} has no workers", advice)
-    for worker in workers.values():
+    for worker in usable:
         # A paused worker may resume when a running task finishes and frees its memory.
         if count_running_tasks(worker) or worker.get("status") != "paused":
             return None
+    return _describe_paused(usable, scheduler, data_bytes)
 
-    # All workers are paused, with nothing left to finish.
-    limits_bytes = [int(worker["memory_limit"] or 0) for worker in workers.values()]
-    used_bytes = [int(worker.get("metrics", {}).get("memory", 0)) for worker in workers.values()]
+
+def _describe_paused(
+    workers: Sequence[Mapping[str, Any]], scheduler: str, data_bytes: float
+) -> Shortage:
+    """Say that all workers are paused, and what memory limit they would need."""
+    limits_bytes = [int(worker["memory_limit"] or 0) for worker in workers]
+    used_bytes = [int(worker.get("metrics", {}).get("memory", 0)) for worker in workers]
     pause_fraction = float(dask.config.get("distributed.worker.memory.pause", 0.8) or 1.0)
     needed_bytes = (max(used_bytes) + data_bytes / len(workers)) / _TARGET_MEMORY_FRACTION
     return Shortage(
