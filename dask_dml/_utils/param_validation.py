@@ -75,7 +75,6 @@ def _complete_doc(cls: type) -> str:
     """Return a class's docstring, adding any entries that only its base classes document."""
     own_sections = _split_doc(cls)
     introduction = own_sections.pop("")
-    paragraphs = [introduction]
     with_inherited = {
         "Parameters": _document_parameters(cls),
         "Attributes": _document_attributes(cls),
@@ -83,6 +82,8 @@ def _complete_doc(cls: type) -> str:
     sections = {title: text for title, text in with_inherited.items() if text}
     for title, text in own_sections.items():
         sections.setdefault(title, text)
+
+    paragraphs = [introduction]
     for title, text in sections.items():
         underline = "-" * len(title)
         paragraphs.append(f"{title}\n{underline}\n{text}")
@@ -175,11 +176,13 @@ def check_parameters(estimator: Any) -> None:
 def _check_parameter(estimator: object, name: str, annotation: str) -> None:
     """Validate one parameter against the text of its annotation, such as "Positive | None"."""
     value = getattr(estimator, name)
-    # Strip the optional suffixes. The middle result of `partition` is empty if one is absent.
-    annotation, allows_sentinel, _ = annotation.partition(" | Literal['deprecated']")
-    if allows_sentinel and is_unset(value):
+    sentinel_suffix = " | Literal['deprecated']"
+    if sentinel_suffix in annotation and is_unset(value):
         return
-    type_name, allows_none, _ = annotation.partition(" | None")
+    without_sentinel = annotation.partition(sentinel_suffix)[0]
+    allows_none = " | None" in without_sentinel
+    type_name = without_sentinel.partition(" | None")[0]
+
     numeric_type = globals().get(type_name)  # such as `Positive`
     if type_name == "bool":
         check_choice(estimator, name, True, False)

@@ -54,6 +54,19 @@ def _address_limit_bytes() -> int:
 
 def _iter_cgroup_memory(root: Path) -> Iterator[tuple[int, int]]:
     """Yield the memory limit and usage of each cgroup (v2) that contains this process."""
+    for group in _iter_cgroup_folders(root):
+        with suppress(OSError, ValueError):  # The file is missing, or the limit is "max".
+            limit_bytes = int((group / "memory.max").read_text(encoding="ascii"))
+            used_bytes = int((group / "memory.current").read_text(encoding="ascii"))
+            lines = (group / "memory.stat").read_text(encoding="ascii").splitlines()
+            counters = dict(line.split(maxsplit=1) for line in lines)
+            # The kernel reclaims inactive page cache on demand, so it does not count as used.
+            cached_bytes = int(counters["inactive_file"])
+            yield limit_bytes, used_bytes - cached_bytes
+
+
+def _iter_cgroup_folders(root: Path) -> Iterator[Path]:
+    """Yield the folder of this process's cgroup, and those of its ancestors."""
     top = root / "sys/fs/cgroup"
     group_path = "/"
     with suppress(OSError):  # This file exists only on Linux, and ends in "0::/path/of/group".
@@ -63,13 +76,7 @@ def _iter_cgroup_memory(root: Path) -> Iterator[tuple[int, int]]:
     # The limits of all ancestor cgroups apply too. We include the root cgroup, `top`, because
     # inside a container the root holds the container's own limit.
     for group in (folder, *folder.parents):
-        with suppress(OSError, ValueError):  # The file is missing, or the limit is "max".
-            limit_bytes = int((group / "memory.max").read_text(encoding="ascii"))
-            used_bytes = int((group / "memory.current").read_text(encoding="ascii"))
-            lines = (group / "memory.stat").read_text(encoding="ascii").splitlines()
-            # The kernel reclaims inactive page cache on demand, so it does not count as used.
-            cached_bytes = int(dict(line.split(maxsplit=1) for line in lines)["inactive_file"])
-            yield limit_bytes, used_bytes - cached_bytes
+        yield group
         if group == top:
             break
 

@@ -345,10 +345,13 @@ def unpack(frame: bytes | bytearray | memoryview) -> tuple[Any, dict[str, NDArra
 
     The arrays are views into ``frame`` if it is writable, and copies otherwise.
     """
-    offset = LENGTH.size + int.from_bytes(frame[: LENGTH.size], "little")
-    metadata = memoryview(frame)[LENGTH.size : offset]
+    metadata_bytes = int.from_bytes(frame[: LENGTH.size], "little")
+    metadata_end = LENGTH.size + metadata_bytes
+    metadata = memoryview(frame)[LENGTH.size : metadata_end]
     header, specs = msgpack.unpackb(metadata, use_list=False, strict_map_key=False)
+
     arrays = {}
+    offset = metadata_end
     for name, (shape, code) in specs.items():
         dtype = np.dtype(code)
         # An object array would interpret the received bytes as raw pointers, which is unsafe.
