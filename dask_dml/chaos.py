@@ -227,23 +227,28 @@ class Chaos:
         # `position` is a random number in [0, 1), drawn before the workers were known.
         worker = workers[int(planned.position * len(workers))] if workers else ""
         if planned.kind == "corrupt":
-            if self._corrupt_worker in workers:
-                return  # Only one worker is corrupt at a time.
-            self._corrupt(worker)
-            duration_s = self._length_s - planned.at_s
+            if self._corrupt_worker not in workers:  # Only one worker is corrupt at a time.
+                self._corrupt(planned, worker)
         else:
-            duration_s = 0.0 if planned.kind == "kill" else planned.duration_s
-            problem = self._call_on(worker, _disturb, planned.kind, duration_s) if worker else ""
+            self._kill_or_freeze(planned, worker)
+
+    def _kill_or_freeze(self, planned: _PlannedFault, worker: str) -> None:
+        """Kill, stop or slow down ``worker``. The address is empty if there are no workers."""
+        duration_s = 0.0 if planned.kind == "kill" else planned.duration_s
+        if worker:
+            problem = self._call_on(worker, _disturb, planned.kind, duration_s)
             if problem:
                 self._problem = f"worker {worker} cannot start a child process ({problem})"
                 return
         self.faults.append(Fault(planned.at_s, planned.kind, duration_s, worker))
 
-    def _corrupt(self, worker: str) -> None:
-        """Make ``worker`` miscalculate. The address is empty if the cluster has no workers."""
+    def _corrupt(self, planned: _PlannedFault, worker: str) -> None:
+        """Make ``worker`` miscalculate. The address is empty if there are no workers."""
         self._corrupt_worker = worker
         if worker:
             self._call_on(worker, start_corruption, self._corruption, _LEASE_S)
+        duration_s = self._length_s - planned.at_s
+        self.faults.append(Fault(planned.at_s, planned.kind, duration_s, worker))
 
     def _renew_corruption(self) -> None:
         if self._corrupt_worker and is_connected(self._client):
