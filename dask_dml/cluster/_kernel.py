@@ -158,9 +158,9 @@ def _assign(
     largest_square = center_squares.max()
     tolerance = 2.0 * (p + 8) * _FLOAT32_EPS
     for start in range(0, n_rows, TILE_ROWS):
-        n = min(TILE_ROWS, n_rows - start)
+        n_tile_rows = min(TILE_ROWS, n_rows - start)
         # 1. Copy a tile of rows relative to the origin, and score it in float32.
-        for r in range(n):
+        for r in range(n_tile_rows):
             at = (start + r) * p
             if at + n_padded > X.size:  # SIMD loads would read past the end of the array.
                 for j in range(p):
@@ -173,29 +173,27 @@ def _assign(
         if k > 1:
             find_two_lowest_scores(rows, tile, prepared.panels, prepared.half_squares, scores, best)
 
-        for r in range(n):
+        for r in range(n_tile_rows):
             # 2. Accept the best center, or compare all of them in float64.
             nearest = np.int64(best[r])
             i = start + r
             row_square = np.float64(scores[_ROW_SQUARE, r])
-            # The rounding error of a score grows with |x|**2 + |c|**2. The `min` bounds |c|**2 for
-            # any center c that could be nearer than the best one.
-            error_scale = row_square + min(
-                largest_square, 8.0 * row_square + 2.0 * center_squares[nearest]
-            )
-            has_clear_lead = (
-                scores[_SECOND_LOWEST, r] - scores[_LOWEST, r] > tolerance * error_scale
-            )
+            # The rounding error of a score grows with |x|**2 + |c|**2. `rival_square` bounds
+            # |c|**2 for any center c that could be nearer than the best one.
+            rival_square = min(largest_square, 8.0 * row_square + 2.0 * center_squares[nearest])
+            error_scale = row_square + rival_square
+            lead = scores[_SECOND_LOWEST, r] - scores[_LOWEST, r]
+            has_clear_lead = lead > tolerance * error_scale
             least_distance2 = _compute_distance2(rows, r, centers, nearest)
             fits_float32 = _MIN_SQUARE < error_scale < _MAX_SQUARE
             if k > 1 and not (has_clear_lead and fits_float32):
                 nearest = np.int64(0)
                 least_distance2 = _compute_distance2(rows, r, centers, 0)
                 for c in range(1, k):
-                    other = _compute_distance2(rows, r, centers, c)
-                    if other < least_distance2:
+                    rival_distance2 = _compute_distance2(rows, r, centers, c)
+                    if rival_distance2 < least_distance2:
                         nearest = np.int64(c)
-                        least_distance2 = other
+                        least_distance2 = rival_distance2
 
             # 3. Add the row to its cluster.
             w = weight[i] if len(weight) > 0 else 1.0
@@ -203,8 +201,8 @@ def _assign(
             distance2[i] = least_distance2
             cluster_weights[nearest] += w
             for j in range(0, p, LANES):
-                to = nearest * n_padded + j
-                store(sums, to, load(sums, to) + splat(w) * load(rows, r * n_padded + j))
+                sum_at = nearest * n_padded + j
+                store(sums, sum_at, load(sums, sum_at) + splat(w) * load(rows, r * n_padded + j))
 
 
 @borrowing
@@ -278,14 +276,15 @@ def _assign_sparse(
     labels = out.labels
     distance2 = out.distance2
     p, k = centers.shape
-    squares = np.zeros(k)
+    center_squares = np.zeros(k)
     scores = np.empty(k)
     for j in range(p):
         for c in range(k):
-            squares[c] += centers[j, c] * centers[j, c]
+            center_squares[c] += centers[j, c] * centers[j, c]
+
     for i in range(len(labels)):
         for c in range(k):
-            scores[c] = 0.5 * squares[c]
+            scores[c] = 0.5 * center_squares[c]
         for at in range(indptr[i], indptr[i + 1]):
             j = indices[at]
             x = data[at] - shift[j]
@@ -295,19 +294,20 @@ def _assign_sparse(
         for c in range(1, k):
             if scores[c] < scores[nearest]:
                 nearest = c
+
         w = weight[i] if len(weight) > 0 else 1.0
         # `covered` is the center's squared norm over the columns stored in this row. It is
-        # summed in the same order as the full norm in `squares`, so the two cancel exactly
+        # summed in the same order as the full norm, so the two cancel exactly
         # if the row equals its center, and the distance is 0.
-        sum_squares = 0.0
+        stored_distance2 = 0.0
         covered = 0.0
         for at in range(indptr[i], indptr[i + 1]):
             j = indices[at]
             x = data[at] - shift[j]
             center = centers[j, nearest]
-            sum_squares += (x - center) * (x - center)
+            stored_distance2 += (x - center) * (x - center)
             covered += center * center
             sums[nearest, j] += w * x
         labels[i] = nearest
-        distance2[i] = sum_squares + max(squares[nearest] - covered, 0.0)
+        distance2[i] = stored_distance2 + max(center_squares[nearest] - covered, 0.0)
         cluster_weights[nearest] += w

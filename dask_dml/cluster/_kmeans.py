@@ -178,12 +178,12 @@ class KMeans(
         check_is_fitted(self)
         # If X is split by columns, the distances are summed over its blocks. A block with whole
         # rows takes the shortcut, which does not store the distances to all centers.
-        assign = self._sum_distances(_select_nearest)
+        labeler = self._sum_distances(_select_nearest)
         label_whole_rows = partial(
-            _predict_labels, centers=self.cluster_centers_, names=assign.names
+            _predict_labels, centers=self.cluster_centers_, names=labeler.names
         )
-        assign = replace(assign, shortcut=label_whole_rows)
-        return as_predictions(self._map_rows(assign, X, np.int32))
+        labeler = replace(labeler, shortcut=label_whole_rows)
+        return as_predictions(self._map_rows(labeler, X, np.int32))
 
     def transform(self, X: Any) -> Any:
         """Return the distances to all centers, shape (n, n_clusters); lazy if X is lazy."""
@@ -287,6 +287,13 @@ class KMeans(
                 )
             centers = check_centers(self.init, self.n_clusters, len(summary.mean))
             return make_lloyd(centers, self.max_iter, center_shift_tol)
+        seeding = self._make_seeding(is_pinned, summary)
+        return SequentialSolver(
+            seeding, lambda seeded: make_lloyd(seeded.centers, self.max_iter, center_shift_tol)
+        )
+
+    def _make_seeding(self, is_pinned: bool, summary: DataSummary) -> Solver[Any]:
+        """Return the solver that finds the initial centers."""
         if is_pinned and callable(self.init):
             raise IncompatibleError(
                 "KMeans(init=<function>) needs a sample of the rows, which must stay with their "
@@ -303,10 +310,7 @@ class KMeans(
             max_iter=self.max_iter,
             seed=seed,
         )
-        seeding = Splitting(starts, summary) if is_pinned else Seeding(starts, summary)
-        return SequentialSolver(
-            seeding, lambda seeded: make_lloyd(seeded.centers, self.max_iter, center_shift_tol)
-        )
+        return Splitting(starts, summary) if is_pinned else Seeding(starts, summary)
 
 
 def _predict_labels(X: BlockMatrix, centers: Array, names: Sequence[str]) -> NDArray[np.int32]:

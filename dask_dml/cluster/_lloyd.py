@@ -200,8 +200,10 @@ class SelectedRows:
     def __add__(self, other: Self) -> Self:
         """Merge two selections, keeping the ``n_rows`` rows with the largest keys."""
         # Like NaN, malformed rows spread to the total, where the query's `finish` reports them.
-        if is_malformed(self.rows) or is_malformed(other.rows):
-            return self if is_malformed(self.rows) else other
+        if is_malformed(self.rows):
+            return self
+        if is_malformed(other.rows):
+            return other
         keys = np.concatenate([self.keys, other.keys])
         best = np.argsort(-keys, kind="stable")[: self.n_rows]
         rows = stack_mixed_rows([self.rows, other.rows])[best]
@@ -250,16 +252,7 @@ class SelectDistantRows(Query[SelectedRows]):
         weight = np.ones(X.shape[0]) if weight is None else weight
         distance2 = Nearest(X, self.centers).distance2 if len(self.centers) else np.ones(X.shape[0])
         sampling_weight = weight * distance2
-        # The rows with the largest keys are selected, and those that keep -inf never are.
-        keys = np.full(len(weight), -np.inf)
-        if self.seed is None:  # Without a seed, simply take the farthest rows.
-            np.copyto(keys, distance2, where=sampling_weight > 0.0)
-        else:
-            # Ranking by log(uniform) / weight is the same as weighted sampling without replacement.
-            first_row = sum(self.row_chunks[: block.number])
-            hashes = rank_rows(np.arange(first_row, first_row + len(weight)), self.seed)
-            uniform = (hashes + 0.5) / 2.0**64
-            np.divide(np.log(uniform), sampling_weight, out=keys, where=sampling_weight > 0.0)
+        keys = self._compute_keys(distance2, sampling_weight, block.number)
         best = _select_largest(keys, self.n_rows)
         rows = _dense_or_csr(take_rows(X, best)).astype(np.float64)
         return SelectedRows(
@@ -269,6 +262,19 @@ class SelectDistantRows(Query[SelectedRows]):
             weight=weight[best],
             total=float(sampling_weight.sum()),
         )
+
+    def _compute_keys(self, distance2: Array, sampling_weight: Array, block_number: int) -> Array:
+        """Return a key for each row. The largest keys are selected, and -inf never is."""
+        is_eligible = sampling_weight > 0.0
+        if self.seed is None:
+            return np.where(is_eligible, distance2, -np.inf)
+        first_row = sum(self.row_chunks[:block_number])
+        hashes = rank_rows(np.arange(first_row, first_row + len(distance2)), self.seed)
+        uniform = (hashes + 0.5) / 2.0**64
+        # Ranking by log(uniform) / weight is the same as weighted sampling without replacement.
+        keys = np.full(len(distance2), -np.inf)
+        np.divide(np.log(uniform), sampling_weight, out=keys, where=is_eligible)
+        return keys
 
     def finish(self, total: SelectedRows) -> SelectedRows:
         check_sampled_rows(total.rows)
@@ -381,11 +387,11 @@ def _relocate_empty_clusters(
     sums = assigned.sums.copy()
     empty = np.flatnonzero(weight == 0.0)
     for cluster, row, w in zip(empty, dense(farthest.rows), farthest.weight, strict=False):
-        source = int(((centers - row) ** 2).sum(axis=1).argmin())
-        term = w * (row - origin)
-        if weight[source] > w:
-            weight[source] -= w
-            sums[source] -= term
+        donor = int(((centers - row) ** 2).sum(axis=1).argmin())
+        weighted_row = w * (row - origin)
+        if weight[donor] > w:
+            weight[donor] -= w
+            sums[donor] -= weighted_row
             weight[cluster] = w
-            sums[cluster] = term
+            sums[cluster] = weighted_row
     return ClusterSums(weight, sums, assigned.inertia)

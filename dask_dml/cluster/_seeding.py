@@ -110,19 +110,24 @@ class Starts:
         best_inertia = np.inf
         for attempt in range(self.n_init):
             centers = self._initialize_centers(points, weight, self.seed + attempt)
-            inertia = np.inf
-            origin = choose_origin(centers)
-            for _ in range(min(_MAX_SAMPLE_ITER, self.max_iter)):
-                sums = Nearest(points, centers, weight, origin).sums
-                previous_inertia = inertia
-                centers = sums.means(centers, origin)
-                inertia = sums.inertia
-                if inertia > _STALLED_FRACTION * previous_inertia:
-                    break
+            centers, inertia = self._run_lloyd(points, weight, centers)
             if inertia < best_inertia:
                 best_centers = centers
                 best_inertia = inertia
         return best_centers
+
+    def _run_lloyd(self, points: Any, weight: Array, centers: Array) -> tuple[Array, float]:
+        """Return the improved centers, and the inertia from before their last move."""
+        inertia = np.inf
+        origin = choose_origin(centers)
+        for _ in range(min(_MAX_SAMPLE_ITER, self.max_iter)):
+            sums = Nearest(points, centers, weight, origin).sums
+            previous_inertia = inertia
+            centers = sums.means(centers, origin)
+            inertia = sums.inertia
+            if inertia > _STALLED_FRACTION * previous_inertia:
+                break
+        return centers, inertia
 
     def _initialize_centers(self, points: Any, weight: Array, seed: int) -> Array:
         """Choose centers with the user's function, at random, or by k-means++ and local search."""
@@ -184,12 +189,15 @@ def _local_search(
         removal_cost = np.bincount(
             labels, weight * (without_nearest - with_candidate), len(centers)
         )
-        worst = int(removal_cost.argmin())
-        if (weight * with_candidate).sum() + removal_cost[worst] < inertia:
+        least_useful = int(removal_cost.argmin())
+        swapped_inertia = (weight * with_candidate).sum() + removal_cost[least_useful]
+        if swapped_inertia < inertia:
             # Only rows that have the old or the new center among their two nearest are affected.
-            changed = np.flatnonzero(np.minimum(distance2[:, worst], to_candidate) <= to_second)
-            centers[worst] = candidate
-            distance2[:, worst] = to_candidate
+            changed = np.flatnonzero(
+                np.minimum(distance2[:, least_useful], to_candidate) <= to_second
+            )
+            centers[least_useful] = candidate
+            distance2[:, least_useful] = to_candidate
             labels[changed], to_nearest[changed], to_second[changed] = _find_two_nearest(
                 distance2[changed]
             )
@@ -288,7 +296,6 @@ class Seeding(Solver[SeedingState]):
         """Add a pass's rows to the sample, and cluster the sample if that pass was the last."""
         rows = stack_mixed_rows([state.sample.rows(self._n_features), result.rows])
         n_new = len(result.keys)
-        starts = self._starts
         state = replace(
             state,
             sample=StoredRows.of(rows),
@@ -299,17 +306,26 @@ class Seeding(Solver[SeedingState]):
         n_requested = result.n_rows
         has_all_rows = n_new < n_requested  # Every eligible row was drawn.
         if n_passes == 1:
-            # A true subsample was drawn by weight, so its rows must not be weighted again.
-            weight = result.weight if has_all_rows else np.ones(n_new)
-            if has_all_rows or starts.init not in ("k-means||", "k-means++"):
-                return replace(state, centers=starts.best(rows, weight), reason=CONVERGED)
-            # Rough centers are enough to tell which samples are far from them.
-            rough = replace(starts, n_init=1, swaps_per_center=0)
-            return replace(state, centers=rough.best(rows, weight))
+            return self._cluster_first_draw(state, rows, result.weight, has_all_rows)
         if n_passes < _N_DRAWS and not has_all_rows:
             return replace(state, value=result.total)
-        centers = starts.best(rows, self._importance_weights(state))
+        centers = self._starts.best(rows, self._importance_weights(state))
         return replace(state, value=result.total, centers=centers, reason=CONVERGED)
+
+    def _cluster_first_draw(
+        self, state: SeedingState, rows: Any, sample_weight: Array, has_all_rows: bool
+    ) -> SeedingState:
+        """Fit the final centers if no more passes are needed, and otherwise rough ones."""
+        starts = self._starts
+        if has_all_rows:
+            return replace(state, centers=starts.best(rows, sample_weight), reason=CONVERGED)
+        # The subsample was drawn by weight, so its rows must not be weighted again.
+        ones = np.ones(len(sample_weight))
+        if starts.init in ("k-means||", "k-means++"):
+            # Rough centers are enough to tell which samples are far from them.
+            rough = replace(starts, n_init=1, swaps_per_center=0)
+            return replace(state, centers=rough.best(rows, ones))
+        return replace(state, centers=starts.best(rows, ones), reason=CONVERGED)
 
     def _reference_points(self, state: SeedingState, number: int) -> Array:
         """Return the reference points for sampling pass ``number``, counting from 0.
@@ -393,13 +409,13 @@ class Splitting(Solver[SplittingState]):
                 "stay with their parties (owners=): ask KMeans for fewer clusters, or write "
                 "larger chunks"
             )
-        means = result.means(state.centers, self._origin)
-        weight = result.weight
+        all_means = result.means(state.centers, self._origin)
+        center_shifts = ((all_means - state.centers) ** 2).sum(axis=1)
+        means = all_means[is_filled]
+        weight = result.weight[is_filled]
         # This is each cluster's inertia about its mean, and not about its previous center.
-        scatter = result.inertias - weight * ((means - state.centers) ** 2).sum(axis=1)
-        means = means[is_filled]
-        weight = weight[is_filled]
-        scatter = scatter[is_filled]
+        scatter = result.inertias[is_filled] - weight * center_shifts[is_filled]
+
         state = replace(state, centers=means, value=result.inertia, n_rounds=state.n_rounds + 1)
         is_last_round = state.n_rounds == self._n_rounds
         if is_last_round:
