@@ -156,14 +156,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         """
         self._validate_params()
         self._validate_transformers()
-        for name, transformer in self._named_branches():
-            foreign = next(_foreign_steps(transformer), None)
-            if foreign is not None:
-                raise IncompatibleError(
-                    f"{type(foreign).__name__}, in the branch {name!r}, cannot be fitted on Dask "
-                    "data within a ColumnTransformer: use a transformer from dask_dml, such as "
-                    "dask_dml.preprocessing.BlockTransformer for a custom function"
-                )
+        self._refuse_foreign_steps()
         validate_data(self, table.source, skip_check_array=True)
         self._validate_column_callables(table.source)
         self._validate_remainder(table.source)
@@ -180,12 +173,18 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
             branches.append(branch._replace(transformer=transformer))
         return branches
 
-    def _branches(self, table: FrameEncoding, fitted: bool) -> list[_Branch]:
-        """Pair each transformer that is used with its input columns of ``table``.
+    def _refuse_foreign_steps(self) -> None:
+        for name, transformer in self._named_branches():
+            foreign = next(_foreign_steps(transformer), None)
+            if foreign is not None:
+                raise IncompatibleError(
+                    f"{type(foreign).__name__}, in the branch {name!r}, cannot be fitted on Dask "
+                    "data within a ColumnTransformer: use a transformer from dask_dml, such as "
+                    "dask_dml.preprocessing.BlockTransformer for a custom function"
+                )
 
-        With ``fitted``, these are the fitted transformers, and ``table`` may have its columns in
-        another order than during the fit.
-        """
+    def _prepare_input(self, table: FrameEncoding, fitted: bool) -> tuple[Any, pd.Index[Any]]:
+        """Return the frame that the branches read, and the column names as in the fit."""
         frame = table.frame
         column_names = table.columns
         if not table.is_raw:
@@ -196,9 +195,16 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
             )
         if fitted:
             frame = self._select(frame)
-            # The positions below refer to the columns as they were during the fit.
             column_names = pd.Index(getattr(self, "feature_names_in_", column_names))
+        return frame, column_names
 
+    def _branches(self, table: FrameEncoding, fitted: bool) -> list[_Branch]:
+        """Pair each transformer that is used with its input columns of ``table``.
+
+        With ``fitted``, these are the fitted transformers, and ``table`` may have its columns in
+        another order than during the fit.
+        """
+        frame, column_names = self._prepare_input(table, fitted)
         entries = self._list_used(fitted)
         if not entries:
             raise DataError(
@@ -398,9 +404,12 @@ class _Branch(NamedTuple):
         data, so that later pipeline steps can be fitted without another pass.
         """
         steps = flatten_pipeline(self.transformer)
-        if not steps or self.table.surrogate is not None or isinstance(steps[0], ColumnTransformer):
+        if not steps or self.table.surrogate is not None:
             return False
-        is_passed_on = isinstance(steps[0], FunctionTransformer | LazyTransformer)
+        first = steps[0]
+        if isinstance(first, ColumnTransformer):
+            return False
+        is_passed_on = isinstance(first, FunctionTransformer | LazyTransformer)
         return is_passed_on and not has_non_numeric_values(self.table.source)
 
     def fit_transform(self, summary: Any, y: Any) -> BranchOutput:
@@ -409,13 +418,7 @@ class _Branch(NamedTuple):
         If ``summary`` is given, the first step is fitted from these precomputed column statistics.
         """
         steps = flatten_pipeline(self.transformer)
-        table = self.table
-        if summary is not None and hasattr(steps[0], "_with_summary"):
-            table = steps[0]._with_summary(table, summary, steps[1:])
-        elif summary is not None:
-            # The first step needs no statistics. These are for later ones; see `keeps_surrogate`.
-            surrogate = SurrogateSample.of_summary(summary, table.source, was_counted=False)
-            table = replace(table, surrogate=surrogate)
+        table = self.table if summary is None else self._attach_summary(summary)
         if _passes_through(self.transformer):
             output = BranchOutput(table.frame, unchanged, table.source, table.surrogate)
             return output.weighted(self.weight)
@@ -431,6 +434,16 @@ class _Branch(NamedTuple):
             if isinstance(step, LazyTransformer):
                 X = in_container(X, table.frame, step)
         return self._wrap_result(X, X.shape[1])
+
+    def _attach_summary(self, summary: Any) -> FrameEncoding:
+        """Return the branch's input, along with its precomputed column statistics."""
+        first, *later = flatten_pipeline(self.transformer)
+        if hasattr(first, "_with_summary"):
+            table: FrameEncoding = first._with_summary(self.table, summary, later)
+            return table
+        # The first step needs no statistics. These are for later ones; see `keeps_surrogate`.
+        surrogate = SurrogateSample.of_summary(summary, self.table.source, was_counted=False)
+        return replace(self.table, surrogate=surrogate)
 
     def transform(self, n_features: int) -> BranchOutput:
         """Apply the fitted transformer lazily."""
