@@ -224,8 +224,10 @@ class BlockFormat:
         if is_csr(X):
             X = as_csr(X)
         elif isinstance(X, np.ndarray):
-            X = np.asarray(X, np.float32 if X.dtype in (np.float16, np.float32) else np.float64)
-            X = X.reshape(len(X), *self.shape) if self.shape else X
+            dtype = np.float32 if X.dtype in (np.float16, np.float32) else np.float64
+            X = np.asarray(X, dtype)
+            if self.shape:
+                X = X.reshape(len(X), *self.shape)
         return make_read_only(X)
 
     def __call__(self, block: Block) -> Block:

@@ -453,7 +453,8 @@ class Estimator(FitsNearWorkers, Storable):
             # The result is federated data too, on which the next step of a pipeline can be fitted.
             placement = self._runtime().place(rows.parties)
             assert isinstance(rows.dataset, JoinedRows)
-            return rows.dataset.with_features(map_blocks(widen_integers(rows.dataset.X)), placement)
+            mapped = map_blocks(widen_integers(rows.dataset.X))
+            return rows.dataset.with_features(mapped, placement)
         return self._apply_to_features(map_blocks, rows)
 
     def _map_partitions(
@@ -563,6 +564,12 @@ class WeightedClasses(Estimator):
             weighted_totals = summary.class_weight * factors
             summary = replace(summary, class_weight=weighted_totals)
             summary = summary.with_weight(float(weighted_totals.sum()))
+        self._check_class_count(summary)
+        return summary, EncodeTarget(classes, factors)
+
+    def _check_class_count(self, summary: DataSummary) -> None:
+        """Raise `DataError` if too few classes have a positive weight."""
+        classes = summary.classes
         present = classes[summary.class_weight > 0.0].tolist()
         if len(present) < self._min_classes:
             contents = "only one class" if present else "none"
@@ -571,7 +578,6 @@ class WeightedClasses(Estimator):
                 f"y with a positive weight, but the data contains {contents}: found {present} of "
                 f"{classes[:10].tolist()}"
             )
-        return summary, EncodeTarget(classes, factors)
 
     def _class_factors(self, summary: DataSummary) -> Array | None:
         """Return the sample weight multiplier of each class, shape (K,), or None if unweighted."""

@@ -73,7 +73,8 @@ class Resumption:
         if (restart := driver.replicas.restart) is not None:
             # An earlier driver was lost. Record a fresh start for now: if a replica of the state is
             # found, its history replaces this one.
-            history.add_faults((describe_restart(restart, "started afresh"),), -1)
+            event = describe_restart(restart, "started afresh")
+            history.add_faults((event,), number=-1)  # before the first round
         if not self.is_possible(source):
             return None
         try:
