@@ -27,13 +27,14 @@ def compare_rare_numbers(old: Columns, new: Columns) -> Effect:
     new_rare = new.rare_quantiles
     old_medians = _round(old.quantiles.values[MEDIAN_RANK])
     new_medians = _round(new.quantiles.values[MEDIAN_RANK])
-    is_compared = (old_medians == new_medians) & (old_rare.n_values > 0) & (new_rare.n_values > 0)
+    has_same_median = old_medians == new_medians
+    has_rare_in_both = (old_rare.n_values > 0) & (new_rare.n_values > 0)
     effect = Effect(np.full(len(old.names), np.nan), np.ones(len(old.names)))
-    for j in np.flatnonzero(is_compared):
+    for j in np.flatnonzero(has_same_median & has_rare_in_both):
         effect.size[j], effect.p_value[j] = _compare_quantiles(old_rare, new_rare, column=int(j))
     # If only one table has rare values, there are no quantiles to compare, only counts.
-    is_constant_in_one = (_is_constant(old) != _is_constant(new)) & (old_medians == new_medians)
-    for j in np.flatnonzero(is_constant_in_one):
+    is_constant_in_one = _is_constant(old) != _is_constant(new)
+    for j in np.flatnonzero(has_same_median & is_constant_in_one):
         effect.size[j], effect.p_value[j] = _compare_one_sided(
             n_rare=np.array([old_rare.n_values[j], new_rare.n_values[j]], np.float64),
             n_rows=np.array([old.quantiles.n_values[j], new.quantiles.n_values[j]], np.float64),
@@ -49,9 +50,11 @@ def _compare_quantiles(old: Quantiles, new: Quantiles, column: int) -> tuple[flo
     """
     points = _round(np.array([old.values[1:, column], new.values[1:, column]]))
     values, n_points = np.unique(points, return_counts=True)
-    bins = assign_to_bins(n_points, _N_BINS)[np.searchsorted(values, points)]
-    n_bins = bins.max() + 1
-    old_fractions, new_fractions = (np.bincount(row, minlength=n_bins) / len(row) for row in bins)
+    bin_of_value = assign_to_bins(n_points, _N_BINS)
+    old_bins, new_bins = bin_of_value[np.searchsorted(values, points)]
+    n_bins = bin_of_value.max() + 1
+    old_fractions = np.bincount(old_bins, minlength=n_bins) / len(old_bins)
+    new_fractions = np.bincount(new_bins, minlength=n_bins) / len(new_bins)
     return _compare_ordered_bins(
         old_fractions * old.n_values[column], new_fractions * new.n_values[column]
     )
@@ -91,10 +94,16 @@ def compare_rare_categories(aligned: pd.DataFrame, n_values: Counts) -> tuple[fl
     are_ids = counts.sum(axis=0) < _MIN_ROWS_PER_CATEGORY * np.count_nonzero(counts, axis=0)
     if are_ids.all():
         return NOT_COMPARED
+    return _compare_by_growth(counts)
+
+
+def _compare_by_growth(counts: NDArray[np.int64]) -> tuple[float, float]:
+    """Pool categories of similar growth, and compare the bins. A row is (old count, new count)."""
     # Some categories grow by chance, so the rows that choose the bins must not also fill them.
     ranking_half = np.random.default_rng(0).binomial(counts, 0.5)
     tested_half = counts - ranking_half
-    if len(counts) < 2 or not tested_half.any(axis=0).all():
+    tests_both_tables = tested_half.any(axis=0).all()
+    if len(counts) < 2 or not tests_both_tables:
         return NOT_COMPARED
 
     # Sort the categories by the smoothed fraction of their rows that are new.

@@ -139,15 +139,13 @@ def _describe(choice: EncoderChoice, table: TableSummary) -> RawColumn:
         # The vectorizer keeps a counter of days, but like an id it is expected to advance.
         is_id = resembles_row_numbers(encoder, table)
         return RawColumn("id" if is_id else "number", encoder.form, summary.is_id_like, counts)
+    if isinstance(encoder, TimeEncoder):
+        return _describe_times(table, name, encoder.form)
+
     # The vectorizer has no encoder for a constant column, but a profile must still know its kind.
-    form = encoder.form if isinstance(encoder, TimeEncoder) else ISO
-    times = table.times(name, form)
     n_present = table.n_rows - summary.n_missing
-    if isinstance(encoder, TimeEncoder) or times.days.n_finite == n_present:
-        sample = table.sampled_days(name, form)
-        return RawColumn(
-            "time", form, zone=summary.zone, days=times.days, sampled_days=sample[~np.isnan(sample)]
-        )
+    if table.times(name, ISO).days.n_finite == n_present:
+        return _describe_times(table, name, ISO)
     if summary.numbers.n_finite + summary.n_infinite == n_present:
         # The vectorizer drops a column of numbers only if it is a constant or an id.
         is_id = summary.numbers.minimum < summary.numbers.maximum
@@ -158,6 +156,13 @@ def _describe(choice: EncoderChoice, table: TableSummary) -> RawColumn:
         return RawColumn("number", number_form, counts=counts)
     is_text = encoder is None and len(counts) > 1
     return RawColumn("text" if is_text else "category", counts=counts)
+
+
+def _describe_times(table: TableSummary, name: str, form: Any) -> RawColumn:
+    days = table.times(name, form).days
+    sample = table.sampled_days(name, form)
+    zone = table.columns[name].zone
+    return RawColumn("time", form, zone=zone, days=days, sampled_days=sample[~np.isnan(sample)])
 
 
 def _as_numbers(kinds: Mapping[str, tuple[str, Any]], part: pd.DataFrame) -> pd.DataFrame:

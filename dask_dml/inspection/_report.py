@@ -224,10 +224,15 @@ def _select_top_features(steps: FittedSteps) -> dict[str, Any] | None:
     if names is None or len(names) != weights.shape[1]:
         names = default_names(weights.shape[1])
     labels = getattr(model, "classes_", np.arange(len(weights)))
+    return {"title": title, "kind": value_heading, "values": _list_largest(weights, names, labels)}
+
+
+def _list_largest(weights: Any, names: Any, labels: Any) -> list[tuple[str, float]]:
+    """Name the weights of largest magnitude. Their rows have ``labels``, and columns ``names``."""
     order = np.argsort(-np.abs(weights), axis=None)[:_MAX_FEATURES]
     values = []
     for position in order:
         row, column = np.unravel_index(position, weights.shape)
         name = str(names[column]) if len(weights) == 1 else f"{labels[row]}: {names[column]}"
         values.append((name, float(weights[row, column])))
-    return {"title": title, "kind": value_heading, "values": values}
+    return values
