@@ -237,14 +237,11 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         name = f"{type(self).__name__}(solver={self.solver!r})"
         is_certified = state.gap <= max(self.tol, _ROUNDING)  # False for NaN
         if state.reason != CONVERGED:
-            default_advice = "Increase the number of iterations: raise max_iter"
-            if self._method in ("lbfgs", "gd"):
-                default_advice += f", or use solver={better_solver!r}"
-            advice_by_reason = self._advice | _ADVICE | {STALLED: rounding_advice}
+            advice = self._choose_advice(state.reason, rounding_advice, better_solver)
             message = (
                 f"{self.solver_} failed to converge: {name} stopped before a relative gap of "
                 f"{self.tol:g} ({state.reason}, {state.n_iter} iterations, gap {state.gap:.1e}). "
-                f"{advice_by_reason.get(state.reason, default_advice)}"
+                f"{advice}"
             )
         elif self._has_gap_bound() and np.isfinite(state.value) and not is_certified:
             gap_text = "its relative gap is unknown"
@@ -258,25 +255,26 @@ class LinearEstimator(RunParameters, FittedLinearModel):
             return
         warn_at_call_site(message, ConvergenceWarning)
 
+    def _choose_advice(self, reason: str, rounding_advice: str, better_solver: str) -> str:
+        """Return the remedy for a solver that stopped for `reason` before it converged."""
+        advice_by_reason = self._advice | _ADVICE | {STALLED: rounding_advice}
+        if reason in advice_by_reason:
+            return advice_by_reason[reason]
+        advice = "Increase the number of iterations: raise max_iter"
+        if self._method in ("lbfgs", "gd"):
+            advice += f", or use solver={better_solver!r}"
+        return advice
+
     # -- solving ----------------------------------------------------------------------------
 
     def _minimize(self, run: Run) -> list[Solution]:
         """Summarize the data, then solve the optimization problem for each column of y."""
         source = run.source
-        n_features = len(source.feature_names)
         has_whole_rows = source.columns.n_parts == 1
         # Initialize from a fit to a subsample, unless a warm start provides a better initial point.
         is_sampled = has_whole_rows and self._method == "auto" and not self._is_warm()
         sample_fraction = self._choose_sample_fraction(source) if is_sampled else 0.0
-        suits_moments = n_features <= self._max_moment_features()
-        is_wide = n_features > PRECONDITIONED_FEATURES
-        may_precondition = has_whole_rows and is_wide and not self._newton_requirement
-        summary_round = self._summarize_data(
-            run,
-            sample_fraction,
-            with_moments=has_whole_rows and suits_moments and run.plan.is_synchronous,
-            with_predecessors=may_precondition,
-        )
+        summary_round = self._summarize_for_solver(run, sample_fraction)
 
         passes = 1.0  # that of the data summary
         solutions: list[Solution] = []
@@ -299,6 +297,23 @@ class LinearEstimator(RunParameters, FittedLinearModel):
             solutions.append(solution)
             passes = solution.passes
         return solutions
+
+    def _summarize_for_solver(
+        self, run: Run, sample_fraction: float
+    ) -> RoundResult[LinearDataSummary]:
+        """Make the first pass, with the optional statistics that the solver can use."""
+        has_whole_rows = run.source.columns.n_parts == 1
+        if not has_whole_rows:
+            return self._summarize_data(run, sample_fraction)
+        n_features = len(run.source.feature_names)
+        suits_moments = n_features <= self._max_moment_features()
+        may_precondition = n_features > PRECONDITIONED_FEATURES and not self._newton_requirement
+        return self._summarize_data(
+            run,
+            sample_fraction,
+            with_moments=suits_moments and run.plan.is_synchronous,
+            with_predecessors=may_precondition,
+        )
 
     def _summarize_data(
         self,

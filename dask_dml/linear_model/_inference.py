@@ -312,11 +312,7 @@ def _compute_estimates(likelihood: Likelihood) -> tuple[Array, Array]:
         information = information[n_terms:, n_terms:]
     has_intercept = n_terms > n_columns
 
-    squared_norms = np.diagonal(information).copy()  # of the features before centering
-    if has_intercept:
-        intercept_information = np.diagonal(information)[n_terms - 1 :: n_terms]
-        centers = np.append(likelihood.center, 0.0)
-        squared_norms += np.outer(intercept_information, centers**2).ravel()
+    squared_norms = _compute_uncentered_squares(information, likelihood.center, has_intercept)
 
     # Each class has its intercept last. As in R, it goes first, so that a constant feature is
     # dropped rather than the intercept.
@@ -335,6 +331,16 @@ def _compute_estimates(likelihood: Likelihood) -> tuple[Array, Array]:
     if has_intercept:
         _uncenter_intercepts(estimate, covariance, kept, likelihood.center)
     return estimate, covariance
+
+
+def _compute_uncentered_squares(information: Array, center: Array, has_intercept: bool) -> Array:
+    """Estimate the diagonal that ``information`` would have if the features were not centered."""
+    squares: Array = np.diagonal(information).copy()
+    if has_intercept:
+        centers = np.append(center, 0.0)  # Each class has its intercept last.
+        intercept_information = np.diagonal(information).reshape(-1, len(centers))[:, -1]
+        squares += np.outer(intercept_information, centers**2).ravel()
+    return squares
 
 
 def _drop_collinear(coef: Array, information: Array, kept: NDArray[np.intp]) -> tuple[Array, Array]:
@@ -368,9 +374,12 @@ def _uncenter_intercepts(
     Only the entries at the indices `kept` are used and changed.
     """
     n_terms = len(center) + 1
-    for intercept_index in kept[kept % n_terms == 0]:
-        slope_indices = kept[(kept > intercept_index) & (kept < intercept_index + n_terms)]
-        means = center[slope_indices - intercept_index - 1]
+    class_of_kept = kept // n_terms
+    term_of_kept = kept % n_terms  # 0 is the intercept, and j + 1 is feature j.
+    for intercept_index in kept[term_of_kept == 0]:
+        is_own_slope = (class_of_kept == intercept_index // n_terms) & (term_of_kept > 0)
+        slope_indices = kept[is_own_slope]
+        means = center[term_of_kept[is_own_slope] - 1]
         estimate[intercept_index] -= means @ estimate[slope_indices]
         covariance[intercept_index, kept] -= means @ covariance[np.ix_(slope_indices, kept)]
         covariance[kept, intercept_index] -= covariance[np.ix_(kept, slope_indices)] @ means

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from numbers import Integral
 from typing import Any
@@ -412,11 +412,12 @@ class RidgeCV(JointlySolved, LinearRegressor):
         self, source: Source, solvers: Sequence[JointNewton], states: Sequence[GridState]
     ) -> Array:
         """Compute `cv_results_` block by block, shape (n_samples, n_targets, n_alphas)."""
-        blocks = []
-        queries = []
         with single_threaded_blas():
-            for solver, state in zip(solvers, states, strict=True):
-                queries.append(solver.leave_one_out(state.joint))
+            queries = [
+                solver.leave_one_out(state.joint)
+                for solver, state in zip(solvers, states, strict=True)
+            ]
+        blocks = []
         for loader in source.loaders():
             X, y, sample_weight = loader()
             block_results = np.empty((X.shape[0], len(queries), len(self._read_alphas())))
@@ -650,12 +651,7 @@ class PathSolver(Solver[PathState]):
         l1_ratio = float(self.ratios[ratio_index])
         state = replace(state, alphas=alphas, errors=errors, alpha=alpha, l1_ratio=l1_ratio)
 
-        # The sums over all folds are also the first evaluation that the refit needs.
-        problem, optimizer = self.make_best_problem(state)
-        initial_point = problem.start()
-        refit_state = optimizer.start(initial_point)
-        evaluation = problem.evaluation(initial_point, sums_by_fold.total)
-        refit_state = optimizer.tell(refit_state, evaluation)
+        refit_state = self._begin_refit(state, sums_by_fold)
         reason = check_convergence(is_exact=True)  # a single pass provides all the sums
         return replace(
             state,
@@ -666,6 +662,16 @@ class PathSolver(Solver[PathState]):
             told=refit_state,  # `follow` continues the refit from here.
         )
 
+    def _begin_refit(
+        self, state: PathState, sums_by_fold: folds.FoldStatistics
+    ) -> ProximalNewtonState:
+        """Give the best model's optimizer the sums over all folds as its first evaluation."""
+        problem, optimizer = self.make_best_problem(state)
+        initial_point = problem.start()
+        refit_state = optimizer.start(initial_point)
+        evaluation = problem.evaluation(initial_point, sums_by_fold.total)
+        return optimizer.tell(refit_state, evaluation)
+
     def _solve_all(self, sums: folds.FoldStatistics) -> tuple[Array, Array]:
         """Return the penalty grid and the validation error of every penalty on every fold.
 
@@ -675,7 +681,6 @@ class PathSolver(Solver[PathState]):
         initial_theta = self.problem.request(EvaluationSpec(self.problem.start(), order=1)).theta[0]
         initial_intercept = float(initial_theta[-1]) if self.problem.fit_intercept else None
         fold_weights = sums.weight
-        is_positive = self.problem.penalty.is_positive
         if not np.all(fold_weights > 0.0):
             weightless_fold = int(np.argmin(fold_weights))
             raise DataError(
@@ -692,14 +697,16 @@ class PathSolver(Solver[PathState]):
                 sums.training(fold), initial_intercept, sums.training_weight(fold)
             )
             for ratio_index, ratio in enumerate(self.ratios):
-                path = products.coefficients(alphas[ratio_index], float(ratio), is_positive)
-                for alpha_index, coef in enumerate(path):
-                    theta = coef
-                    if initial_intercept is not None:
-                        theta = np.append(coef, products.intercept(coef))
+                path = self._iter_path(products, alphas[ratio_index], float(ratio))
+                for alpha_index, theta in enumerate(path):
                     half_squares = squared_loss_after(validation_sums, theta - initial_theta)
                     errors[ratio_index, alpha_index, fold] = 2.0 * half_squares / fold_weights[fold]
         return alphas, errors
+
+    def _iter_path(self, products: MeanProducts, alphas: Array, l1_ratio: float) -> Iterator[Array]:
+        """Yield the coefficients for each alpha, followed by the intercept if there is one."""
+        for coef in products.coefficients(alphas, l1_ratio, self.problem.penalty.is_positive):
+            yield np.append(coef, products.intercept(coef)) if self.problem.fit_intercept else coef
 
     def _make_alphas(self, sums: folds.FoldStatistics, intercept: float | None) -> Array:
         """Return the alphas to try in decreasing order, with one row for each `l1_ratio`.

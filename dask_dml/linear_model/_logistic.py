@@ -385,22 +385,26 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
         return values.reshape(shape).swapaxes(1, 2)
 
     def _set_best_penalty(self, state: GridState) -> None:
-        # This is one index into the grid, or without a refit, one for each fold.
-        best = state.best if self.refit else state.scores.argmax(axis=1)
-        C_index, ratio_index = np.divmod(best, len(self.l1_ratios_))
-        alpha = np.mean(self.alphas_[C_index])
-        C = np.mean(self.Cs_[C_index])
-        # With refit=False, the best values of the folds are averaged. As in scikit-learn, C is
-        # averaged if `Cs` was given, and alpha otherwise. The other is set to the reciprocal.
         if not self.refit:
-            by_alpha = is_unset(self.Cs) or not _is_default_grid(self.alphas)
-            if by_alpha:
-                C = _reciprocal(alpha)
-            else:
-                alpha = _reciprocal(C)
-        self.alpha_: Any = float(alpha)
-        self.C_: Any = float(C)
-        self.l1_ratio_: Any = float(np.mean(self.l1_ratios_[ratio_index]))
+            self._set_mean_penalty(best_of_each_fold=state.scores.argmax(axis=1))
+            return
+        C_index, ratio_index = divmod(state.best, len(self.l1_ratios_))
+        self.alpha_: Any = float(self.alphas_[C_index])
+        self.C_: Any = float(self.Cs_[C_index])
+        self.l1_ratio_: Any = float(self.l1_ratios_[ratio_index])
+
+    def _set_mean_penalty(self, best_of_each_fold: NDArray[np.intp]) -> None:
+        """Average the folds' best penalties, as alphas or as values of C, like scikit-learn."""
+        C_indices, ratio_indices = np.divmod(best_of_each_fold, len(self.l1_ratios_))
+        by_alpha = is_unset(self.Cs) or not _is_default_grid(self.alphas)
+        if by_alpha:
+            self.alpha_ = float(np.mean(self.alphas_[C_indices]))
+            self.C_ = float(_reciprocal(self.alpha_))
+        else:
+            mean_C = float(np.mean(self.Cs_[C_indices]))
+            self.alpha_ = float(_reciprocal(mean_C))
+            self.C_ = mean_C
+        self.l1_ratio_ = float(np.mean(self.l1_ratios_[ratio_indices]))
 
     def _set_solutions(self, solutions: Sequence[Solution]) -> None:
         """Set the coefficients, but keep the per-fold `n_iter_` that `_set_scores` has set."""

@@ -79,8 +79,12 @@ def get_penalty_parameters(model: Any) -> tuple[str, ...]:
     # Unpenalized models are excluded to prevent leakage. All candidates start from coefficients
     # that were fitted on data that includes the test set. Without a penalty, any coefficient that
     # the training set does not determine would keep that initial value.
-    is_penalized = getattr(model, "alpha", 1) != 0 and getattr(model, "C", 1) != np.inf
-    if not is_penalized or getattr(model, "penalty", "l2") is None:
+    is_unpenalized = (
+        getattr(model, "alpha", 1) == 0
+        or getattr(model, "C", 1) == np.inf
+        or getattr(model, "penalty", "l2") is None
+    )
+    if is_unpenalized:
         return ()
     return names if model._runtime().plan.is_synchronous else ()
 
@@ -117,17 +121,23 @@ def _make_folds(splits: Sequence[Split], n_rows: int) -> _FoldLayout:
         fold_of_row[test] = fold
 
     fold_sizes = np.bincount(fold_of_row, minlength=n_folds)
-    training_folds = []
-    for train, _ in splits:
-        n_training_rows = np.bincount(fold_of_row[np.unique(train)], minlength=n_folds)
-        has_duplicates = n_training_rows.sum() != len(train)
-        has_partial_fold = np.any((n_training_rows > 0) & (n_training_rows != fold_sizes))
-        if has_duplicates or has_partial_fold:
-            raise IncompatibleError("a training set contains only part of a fold")
-        training_folds.append(tuple(np.flatnonzero(n_training_rows).tolist()))
+    training_folds = [_find_whole_folds(train, fold_of_row, fold_sizes) for train, _ in splits]
     union = {fold for set_folds in training_folds for fold in set_folds}
     training_folds.append(tuple(sorted(union)))
     return _FoldLayout(n_folds, fold_of_row, training_folds)
+
+
+def _find_whole_folds(
+    train: NDArray[np.intp], fold_of_row: NDArray[np.intp], fold_sizes: NDArray[np.intp]
+) -> tuple[int, ...]:
+    """Return the folds that make up the rows `train`, or raise IncompatibleError."""
+    n_folds = len(fold_sizes)
+    n_training_rows = np.bincount(fold_of_row[np.unique(train)], minlength=n_folds)
+    has_duplicates = n_training_rows.sum() != len(train)
+    has_partial_fold = np.any((n_training_rows > 0) & (n_training_rows != fold_sizes))
+    if has_duplicates or has_partial_fold:
+        raise IncompatibleError("a training set contains only part of a fold")
+    return tuple(np.flatnonzero(n_training_rows).tolist())
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,11 +200,11 @@ def search_penalties(
         search = _JointSearch(run, models, layout, scale)
         summary = search.summary.total
         set_summaries = _summarize_training_sets(summary, y, weight, layout)
-        if not all(_is_summable(metric, summary, y[test]) for _, test in splits):
-            metric = None
-        make_metric = SUMMED_SCORES[metric or "score"]  # The solver needs one in any case.
+        is_summable = all(_is_summable(metric, summary, y[test]) for _, test in splits)
+        summed_metric = metric if is_summable else None
+        make_metric = SUMMED_SCORES[summed_metric or "score"]  # The solver needs one in any case.
         solver, state = search.fit(set_summaries, make_metric(summary))
-        if metric:
+        if summed_metric:
             return [list(scores) for scores in state.scores]
 
         # The score cannot be computed from sums, so fetch the raw predictions for the scorer.

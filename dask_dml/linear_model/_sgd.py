@@ -517,14 +517,9 @@ class SGDClassifier(_StochasticDescent, LinearClassifier):
         classes = summary.classes
         class_counts = summary.class_rows
         if is_partial:
+            self._refuse_unknown_labels(summary)
             classes = self.classes_
             class_counts = np.ones(len(self.classes_))  # placeholders, as "balanced" is refused
-            unknown = [label for label in summary.classes.tolist() if label not in classes]
-            if unknown:
-                raise DataError(
-                    f"y has the labels {unknown[:10]}, which are not among the `classes` passed in "
-                    f"the first call to partial_fit: {classes.tolist()[:10]}"
-                )
         summary_by_counts = replace(summary, classes=classes, class_weight=class_counts)
         _, weighting = self._encode_target(summary_by_counts)
         factors = (
@@ -534,6 +529,15 @@ class SGDClassifier(_StochasticDescent, LinearClassifier):
         if len(classes) == 2:
             return factors[None], EncodeTarget(classes)
         return np.column_stack([np.ones(len(classes)), factors]), EncodeTarget(classes)
+
+    def _refuse_unknown_labels(self, summary: DataSummary) -> None:
+        classes = self.classes_
+        unknown = [label for label in summary.classes.tolist() if label not in classes]
+        if unknown:
+            raise DataError(
+                f"y has the labels {unknown[:10]}, which are not among the `classes` passed in "
+                f"the first call to partial_fit: {classes.tolist()[:10]}"
+            )
 
     @available_if(_has_probabilities)
     def predict_proba(self, X: Any) -> Any:

@@ -281,19 +281,19 @@ class AsynchronousState(ServerState):
         if self._is_backtracking:
             self._backtrack()
             return
-        if not was_backtracking:
-            self._start = self._points[-1]
-            self._step_size = min(_STEP_INCREASE * self._step_size, 1.0)
 
         # Predict the next sweep's decrease by assuming the same rate of convergence as in this one.
         next_decrease = decrease
         if decrease < self._least_decrease:
             next_decrease = decrease**2 / self._least_decrease
-        if was_backtracking:
+        self._has_converged = next_decrease <= _TOL_FACTOR * self._fit.tol * abs(loss)
+
+        if was_backtracking:  # This sweep only evaluated `_start` again.
             self._least_decrease = decrease
         else:
             self._least_decrease = min(decrease, self._least_decrease)
-        self._has_converged = next_decrease <= _TOL_FACTOR * self._fit.tol * abs(loss)
+            self._start = self._points[-1]
+            self._step_size = min(_STEP_INCREASE * self._step_size, 1.0)
 
     def _backtrack(self) -> None:
         self._n_back += 1

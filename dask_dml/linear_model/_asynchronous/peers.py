@@ -144,12 +144,12 @@ class Leader:
     def train(self) -> Program[Message]:
         """Take steps until all peers have converged, and return the result."""
         n_backtracks = 0
-        point = yield from self._descend(_INITIAL_STEP_SIZE)
-        while point is None:  # The steps were too large.
-            n_backtracks += 1
-            point = yield from self._descend(
-                _INITIAL_STEP_SIZE / _BACKTRACKING_FACTOR**n_backtracks
-            )
+        while True:
+            step_size = _INITIAL_STEP_SIZE / _BACKTRACKING_FACTOR**n_backtracks
+            point = yield from self._descend(step_size)
+            if point is not None:
+                break
+            n_backtracks += 1  # The steps were too large.
         objectives = self._exchange.objectives
         values = {
             "n_rounds": self._gossip.n_swaps,
@@ -179,7 +179,8 @@ class Leader:
             for _ in range(self._window):
                 previous_point = iterate.point
                 iterate = yield from advance(iterate, step_size)
-            own_error = self._expected_decrease((iterate.point - previous_point) / step_size)
+            last_direction = (iterate.point - previous_point) / step_size
+            own_error = self._expected_decrease(last_direction)
 
             if self._max_error <= self._fit.tol or self._gossip.n_swaps >= _MAX_ROUNDS:
                 return (yield from self._consensus(iterate.point))
@@ -278,11 +279,13 @@ class Leader:
         self._n_evaluations += 1
         # The group's other workers fetch this point, and send back the sums of their blocks.
         self._exchange.publish("point", number, point)
-        total = yield from self._fit.sum_blocks(point, self._gossip.this_peer)
-        total = yield from self._gossip.sum_group(total)
+        own_sums = yield from self._fit.sum_blocks(point, self._gossip.this_peer)
+        group_sums = yield from self._gossip.sum_group(own_sums)
+        loss_gradient = self._n_groups * group_sums[:-1]
+        loss = self._n_groups * group_sums[-1]
+
         convexity = self._fit.problem.convexity  # the L2 penalty's curvature
-        gradient = self._n_groups * total[:-1] + convexity * point
-        value = self._n_groups * total[-1] + 0.5 * float(convexity @ point**2)
-        return np.append(
-            scipy.linalg.cho_solve(self._cholesky, gradient, check_finite=False), value
-        )
+        gradient = loss_gradient + convexity * point
+        objective = loss + 0.5 * float(convexity @ point**2)
+        direction = scipy.linalg.cho_solve(self._cholesky, gradient, check_finite=False)
+        return np.append(direction, objective)

@@ -57,10 +57,12 @@ def check_folds(name: str, cv: Any) -> None:
         if cv < 2:
             raise ValueError(f"{name}(cv={cv!r}): there must be at least 2 folds")
         return
+    is_splitter = hasattr(cv, "split") and not isinstance(cv, str | bytes)
+    if cv is None or is_splitter or isinstance(cv, Iterator):
+        return
     is_list = isinstance(cv, list | tuple | np.ndarray) and len(cv) > 0
     has_pairs = is_list and all(hasattr(split, "__len__") and len(split) == 2 for split in cv)
-    is_splitter = hasattr(cv, "split") and not isinstance(cv, str | bytes)
-    if not (cv is None or is_splitter or isinstance(cv, Iterator) or has_pairs):
+    if not has_pairs:
         raise ValueError(
             f"{name}(cv=...) must be a number of folds, a scikit-learn splitter, pairs of training "
             f"and test rows, or None for {DEFAULT_FOLDS} folds; got {cv!r}"
@@ -183,6 +185,22 @@ def stratified_folds(summary: DataSummary, n_blocks: int, n_folds: int) -> list[
 
     `summary` must cover all blocks.
     """
+    block_counts, first_row_of_class = _locate_classes(summary, n_blocks)
+    class_sizes = block_counts.sum(axis=0)
+    if np.all(n_folds > class_sizes):
+        raise DataError(
+            f"cv={n_folds} cannot be greater than the number of members in each class: the classes "
+            f"have {class_sizes[:10].tolist()} rows; use fewer folds"
+        )
+
+    order_of_appearance = np.argsort(first_row_of_class, kind="stable")
+    fold_edges = _deal_to_folds(class_sizes, order_of_appearance, n_folds)
+    counts_before_block = np.cumsum(block_counts, axis=0) - block_counts
+    return [RunningFolds(fold_edges, counts) for counts in counts_before_block]
+
+
+def _locate_classes(summary: DataSummary, n_blocks: int) -> tuple[NDArray[np.intp], NDArray[Any]]:
+    """Return the row counts, shape (n_blocks, n_classes), and the first row of each class."""
     classes = summary.classes
     block_counts = np.zeros((n_blocks, len(classes)), dtype=np.intp)
     first_row_of_class = np.full(len(classes), np.iinfo(np.intp).max)
@@ -194,24 +212,23 @@ def stratified_folds(summary: DataSummary, n_blocks: int, n_folds: int) -> list[
             first_row_of_class[class_indices], block_start + in_block.first
         )
         block_start += int(in_block.rows.sum())
-    class_sizes = block_counts.sum(axis=0)
-    if np.all(n_folds > class_sizes):
-        raise DataError(
-            f"cv={n_folds} cannot be greater than the number of members in each class: the classes "
-            f"have {class_sizes[:10].tolist()} rows; use fewer folds"
-        )
+    return block_counts, first_row_of_class
 
-    # Compute the fold sizes as scikit-learn does. It sorts the rows by class, with the classes in
-    # order of first appearance, and then assigns them to the folds round-robin.
-    class_order = np.argsort(first_row_of_class, kind="stable")
+
+def _deal_to_folds(
+    class_sizes: NDArray[np.intp], class_order: NDArray[np.intp], n_folds: int
+) -> NDArray[np.intp]:
+    """Return `RunningFolds.edges`, with the fold sizes that scikit-learn chooses.
+
+    It sorts the rows by class, in `class_order`, and then deals them to the folds round-robin.
+    """
     class_edges = np.append(0, np.cumsum(class_sizes[class_order]))
     # Of the first e sorted rows, fold k gets ceil((e - k) / n_folds).
     n_dealt = (class_edges[:, None] - np.arange(n_folds) + n_folds - 1) // n_folds
     fold_sizes = np.diff(n_dealt, axis=0)
-    fold_edges = np.zeros((len(classes), n_folds + 1), dtype=np.intp)
+    fold_edges = np.zeros((len(class_sizes), n_folds + 1), dtype=np.intp)
     fold_edges[class_order, 1:] = np.cumsum(fold_sizes, axis=1)
-    counts_before_block = np.cumsum(block_counts, axis=0) - block_counts
-    return [RunningFolds(fold_edges, counts) for counts in counts_before_block]
+    return fold_edges
 
 
 @dataclass(frozen=True, slots=True)
@@ -652,10 +669,8 @@ class LeaveOneOutRequest(EncodedQuery[Array]):
                 rotated = multiply_rows(design, self.basis)
                 predicted = multiply_rows(rotated, self.coefficients.T) + self.intercepts
                 residual = target[rows, None] - predicted
-                rotated *= rotated  # The leverage needs the squares, and this saves a copy.
-                # This is the leverage of a row of weight 1. `least_leverage` is the intercept's
-                # part.
-                unit_leverage = multiply_rows(rotated, self.inverse.T) + self.least_leverage
+                squares = np.multiply(rotated, rotated, out=rotated)  # in place, to save a copy
+                unit_leverage = multiply_rows(squares, self.inverse.T) + self.least_leverage
                 leverage = weight[rows, None] * unit_leverage
                 yield rows, target[rows, None] - residual / (1.0 - leverage)
                 start = rows.stop

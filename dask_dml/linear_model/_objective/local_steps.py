@@ -80,13 +80,15 @@ class LinearSteps(LocalSteps):
             # Every block advances the global step count from `start` to `stop`.
             pace=(self.stop - self.start) / n_batches,
         )
+        n_measured = len(order)
         if self.has_validation:
-            order = np.flatnonzero(self.schedule.mark_validation_rows(n_rows))
+            held_out = np.flatnonzero(self.schedule.mark_validation_rows(n_rows))
+            n_measured = len(held_out)
             losses = _run_kernel(
-                rule.for_loss_only(), encoded, self.class_weight, order=order, state=state[:1]
+                rule.for_loss_only(), encoded, self.class_weight, order=held_out, state=state[:1]
             )
         # As in scikit-learn, the stopping rule ignores the weights.
-        mean_losses = losses[_UNWEIGHTED] / max(len(order), 1)
+        mean_losses = losses[_UNWEIGHTED] / max(n_measured, 1)
         return StepSums(n_rows, n_rows * state, n_rows * mean_losses)
 
 
@@ -198,9 +200,10 @@ class LinearObjective:
         mean = self.summary.mean
         center = mean if self.rule.has_intercept else np.zeros_like(mean)
         curvatures = self.summary.variance + (mean - center) ** 2 + self.rule.strength
-        centered_gradient = gradient[:, :-1] - gradient[:, -1:] * center
+        intercept_gradient = gradient[:, -1]
+        centered_gradient = gradient[:, :-1] - intercept_gradient[:, None] * center
         coef_step = centered_gradient / np.where(curvatures == 0.0, np.inf, curvatures)
-        intercept_step = gradient[:, -1] - (coef_step * center).sum(axis=1)
+        intercept_step = intercept_gradient - (coef_step * center).sum(axis=1)
         return np.column_stack([coef_step, intercept_step])
 
     def _compute_objective(self, loss_sum: float, point: Array) -> float:

@@ -153,7 +153,8 @@ def needs_preconditioner(name: str, problem: Problem) -> bool:
     # A weak penalty bounds the gap so loosely that a full Hessian takes fewer passes.
     n_nonzero = problem.summary.n_rows * _nonzero_fractions(problem)
     is_weakly_penalized = np.median(ratios[is_used] / n_nonzero[is_used]) > _MAX_ROW_RATIO
-    return not (is_weakly_penalized and problem.has_affordable_hessian)
+    prefers_full_hessian = is_weakly_penalized and problem.has_affordable_hessian
+    return not prefers_full_hessian
 
 
 def choose_preconditioned(
@@ -305,14 +306,7 @@ def _choose_staged(problem: Problem, subsampled: SubsampledNewton, why: str) -> 
     """Choose `subsampled`, but try L-BFGS first if gradients can bound the gap faster."""
     goal = subsampled.goal
     by_hessians = OptimizerChain(subsampled, Newton(goal), goal.tol)
-    # Compare the costs of the two ways to bound the gap, in units of rows read.
-    eigenvalue_cost = _EIGENVALUE_COST * problem.n_coordinates**2
-    gradient_cost = (_CERTIFYING_PASSES + len(problem.free_directions)) * subsampled.n_rows
-    is_dense = bool(np.all(_nonzero_fractions(problem) > _DENSE_FRACTION))
-    prefers_gradients = (
-        gradient_cost < eigenvalue_cost and is_dense and _is_certified_by_penalty(problem, goal)
-    )
-    if not prefers_gradients:
+    if not _gradients_certify_faster(problem, subsampled):
         return Choice(by_hessians, why)
 
     lbfgs = LBFGS(
@@ -331,6 +325,18 @@ def _choose_staged(problem: Problem, subsampled: SubsampledNewton, why: str) -> 
     )
     why = f"{why}; gradients suffice if the condition number is below {_WELL_CONDITIONED:g}"
     return Choice(chain, why)
+
+
+def _gradients_certify_faster(problem: Problem, subsampled: SubsampledNewton) -> bool:
+    # Compare the costs of the two ways to bound the gap, in units of rows read.
+    eigenvalue_cost = _EIGENVALUE_COST * problem.n_coordinates**2
+    gradient_cost = (_CERTIFYING_PASSES + len(problem.free_directions)) * subsampled.n_rows
+    is_dense = bool(np.all(_nonzero_fractions(problem) > _DENSE_FRACTION))
+    return (
+        gradient_cost < eigenvalue_cost
+        and is_dense
+        and _is_certified_by_penalty(problem, subsampled.goal)
+    )
 
 
 def has_short_rows(problem: Problem) -> bool:

@@ -21,14 +21,6 @@ _VANISHING_LOSS = 1e-14  # at this loss per row, a model predicts every row with
 
 def build_goal(problem: Problem, tol: float, max_iter: int) -> Goal:
     """Build the goal for a problem, with the given tolerance and iteration limit."""
-    # An objective below `vanishing` counts as zero.
-    vanishing = 0.0
-    if problem.may_lack_optimum:
-        typical_objective = problem.multiplier * problem.summary.weight
-        # If the targets are counts near zero, the losses are small too.
-        # The factor of 4 compares the hessian with the log loss's largest, 1/4.
-        typical_objective *= min(4.0 * problem.typical_hessian, 1.0)
-        vanishing = _VANISHING_LOSS * typical_objective
     return Goal(
         tol=tol,
         max_iter=max_iter,
@@ -36,13 +28,24 @@ def build_goal(problem: Problem, tol: float, max_iter: int) -> Goal:
         row_extent=problem.row_extent,
         convexity=problem.convexity,
         smoothness=problem.smoothness,
-        vanishing=vanishing,
+        vanishing=_compute_vanishing_objective(problem),
         norm_weights=problem.norm_weights,
         target_square=0.5 * problem.multiplier * problem.summary.target_moments.sum_of_squares(),
         n_stored=problem.max_values_per_row,
         implied_extent=problem.implied_extent,
         offsets=problem.offsets,
     )
+
+
+def _compute_vanishing_objective(problem: Problem) -> float:
+    """Return the value below which the objective counts as zero."""
+    if not problem.may_lack_optimum:
+        return 0.0
+    # If the targets are counts near zero, the losses are small too. The factor of 4 compares the
+    # hessian with the log loss's largest, 1/4.
+    typical_loss = min(4.0 * problem.typical_hessian, 1.0)
+    typical_objective = problem.multiplier * problem.summary.weight * typical_loss
+    return _VANISHING_LOSS * typical_objective
 
 
 def build_proximal_newton(problem: Problem, tol: float, max_iter: int) -> ProximalNewton:

@@ -263,18 +263,22 @@ class JointNewton(Solver[GridState]):
     def tell(self, state: GridState, query: Query[Any], answer: Any) -> GridState:
         """Move the models after a training round, or record the scores after the last round."""
         if isinstance(query, FoldRequest):
-            joint = self._move_models(state.joint, query, answer)
-            if not np.all(np.isfinite(joint.value[self.scored])):
-                raise FitError(
-                    "the objective is not finite at the starting point: rescale X, y or "
-                    "sample_weight, because their sums overflow"
-                )
-            # The history shows the objective of the middle penalty on all rows.
-            middle_model = self.whole[len(self.whole) // 2]
-            value = float(joint.value[middle_model])
-            return replace(state, joint=joint, value=value, n_iter=int(joint.n_iter.max()))
+            return self._advance(state, query, answer)
+        return self._record_scores(state, answer)
 
-        # This was the last round, which scores the models.
+    def _advance(self, state: GridState, query: FoldRequest, answer: FoldSums) -> GridState:
+        joint = self._move_models(state.joint, query, answer)
+        if not np.all(np.isfinite(joint.value[self.scored])):
+            raise FitError(
+                "the objective is not finite at the starting point: rescale X, y or "
+                "sample_weight, because their sums overflow"
+            )
+        # The history shows the objective of the middle penalty on all rows.
+        middle_model = self.whole[len(self.whole) // 2]
+        value = float(joint.value[middle_model])
+        return replace(state, joint=joint, value=value, n_iter=int(joint.n_iter.max()))
+
+    def _record_scores(self, state: GridState, answer: Any) -> GridState:
         joint = state.joint
         state = replace(state, scores=self.metric.value(answer))
         best_model = self.whole[state.best]
@@ -300,7 +304,9 @@ class JointNewton(Solver[GridState]):
             return fold_sums.answers[point].add_folds(self.training_sets[set_index].folds)
 
         n_sets = self.models.shape[1]
-        for model in np.flatnonzero(state.get_unsolved_mask(self.tol)).tolist():
+
+        def find_improvement(model: int) -> tuple[Array, _ModelStep] | None:
+            """Return the model's best point and the step from it, or None if it is no better."""
             # There is one model for each pair of a penalty and a training set.
             penalty_index, set_index = divmod(model, n_sets)
             _, problems, scale = self.training_sets[set_index]
@@ -311,26 +317,30 @@ class JointNewton(Solver[GridState]):
             )
             values = problem.multiplier * losses + _compute_penalties(problem, thetas, scale)
             best_point = int(np.argmin(np.where(np.isfinite(values), values, np.inf)))
-            if np.isfinite(values[best_point]):
-                step = self._step(
-                    problem,
-                    thetas[best_point],
-                    near=trial[model],
-                    sums=training_sums(best_point, set_index),
-                    fraction=gram_fraction,
-                    scale=scale,
-                )
-                # Near the optimum, the gap after a step is a better guide than the objective.
-                if step.value < state.value[model] or step.gap < state.gap[model]:
-                    moved.update_model(model, thetas[best_point], step)
-                    continue
-            # No point has improved this model. Its step has failed if its own trial point was among
-            # them. Otherwise, it needs that point evaluated next.
+            if not np.isfinite(values[best_point]):
+                return None
+            step = self._step(
+                problem,
+                thetas[best_point],
+                near=trial[model],
+                sums=training_sums(best_point, set_index),
+                fraction=gram_fraction,
+                scale=scale,
+            )
+            # Near the optimum, the gap after a step is a better guide than the objective.
+            is_better = step.value < state.value[model] or step.gap < state.gap[model]
+            return (thetas[best_point], step) if is_better else None
+
+        for model in np.flatnonzero(state.get_unsolved_mask(self.tol)).tolist():
+            if improvement := find_improvement(model):
+                theta, next_step = improvement
+                moved.update_model(model, theta, next_step)
+                continue
             was_trial_evaluated = (points == trial[model]).all(axis=(1, 2)).any()
             if was_trial_evaluated:
                 moved.reject_step(model)
             else:
-                moved.is_alone[model] = True
+                moved.is_alone[model] = True  # Its trial point must be evaluated next.
         # The last training set has all rows. Its Hessian measures distances between points.
         return replace(moved, gram=np.asarray(training_sums(0, n_sets - 1).gram))
 
@@ -449,8 +459,9 @@ class JointNewton(Solver[GridState]):
         # A diagonal entry over its feature's mean square estimates sum_i h_i of its output.
         diagonals = np.diagonal(gram).reshape(-1, len(self._mean_squares))
         is_used = self._mean_squares > 0.0
-        curvature = (diagonals[:, is_used] / self._mean_squares[is_used]).mean(axis=1).min()
-        return concordance**2 * kurtosis * decrement2 / max(float(curvature), _TINY)
+        curvature_by_output = (diagonals[:, is_used] / self._mean_squares[is_used]).mean(axis=1)
+        least_curvature = max(float(curvature_by_output.min()), _TINY)
+        return concordance**2 * kurtosis * decrement2 / least_curvature
 
     def _plan(self, state: JointState, models: NDArray[np.intp]) -> tuple[list[Array], float]:
         """Choose the points to evaluate next for the unsolved `models`.
@@ -492,30 +503,39 @@ class JointNewton(Solver[GridState]):
         # The models trained on all rows are also candidates for evaluation, because their solutions
         # lie in the middle of the per-fold solutions.
         candidates = np.unique([*models, *self.whole[penalty_indices]])
+        # These matrices have a row for each candidate, and a column for each model.
         covers = np.empty((len(candidates), len(models)), dtype=bool)
         distance2 = np.empty(covers.shape)
         # A model that did not improve at the others' points must have its own evaluated.
         may_share = ~state.is_alone[models]
         for row, candidate in enumerate(candidates):
-            length2 = self._squared_norms(state, trial[models] - trial[candidate])
-            converges = _gap_after(self._score_change2(length2, state.gram), length2) <= allowed_gap
-            distance2[row] = length2
-            is_close = converges | (length2 <= trial_error2)
+            distance2[row] = self._squared_norms(state, trial[models] - trial[candidate])
+            converges = self._predict_gaps(distance2[row], state.gram) <= allowed_gap
+            is_close = converges | (distance2[row] <= trial_error2)
             covers[row] = (is_close & may_share) | (models == candidate)
         point_nbytes = state.gram.nbytes * self.n_folds
         chosen = _cover_greedily(covers, max_rows=max(_LARGEST_ANSWER_BYTES // point_nbytes, 1))
-
-        # Each model's next step starts at about the nearest chosen point. Its length decides how
-        # many rows the Hessian needs.
-        next_length2 = distance2[chosen].min(axis=0) + trial_error2
-        tolerable_gap = np.maximum(
-            allowed_gap, _gap_after(self._score_change2(next_length2, state.gram), next_length2)
-        )
-        needed_fractions = (
-            0.5 * next_length2 * _sampling_error2(d, n_rows) / np.maximum(tolerable_gap, _TINY)
-        )
         points = [trial[candidates[row]] for row in chosen]
-        return points, _round_up_fraction(max(float(needed_fractions.max()), min_fraction))
+
+        # Each model's next step starts at about the nearest chosen point.
+        next_length2 = distance2[chosen].min(axis=0) + trial_error2
+        fraction = self._needed_gram_fraction(next_length2, allowed_gap, state.gram)
+        return points, _round_up_fraction(max(fraction, min_fraction))
+
+    def _predict_gaps(self, length2: Array, gram: Array) -> Array:
+        """Estimate the gaps that remain after Newton steps of these squared lengths."""
+        return _gap_after(self._score_change2(length2, gram), length2)
+
+    def _needed_gram_fraction(self, length2: Array, allowed_gap: Array, gram: Array) -> float:
+        """Return the fraction of rows that a Hessian needs for steps of these squared lengths.
+
+        Sampling may add `allowed_gap` to a model's gap, or as much as an exact step would leave.
+        """
+        tolerable_gap = np.maximum(allowed_gap, self._predict_gaps(length2, gram))
+        n_rows = self.problems[0].summary.n_rows
+        sampling_gap = 0.5 * length2 * _sampling_error2(len(gram), n_rows)  # at a fraction of 1
+        fractions = sampling_gap / np.maximum(tolerable_gap, _TINY)
+        return float(fractions.max())
 
     def _squared_norms(self, state: JointState, steps: Array) -> Array:
         """Return the squared Hessian norm of each of the m steps in `steps`, shape (m, K, q)."""

@@ -87,20 +87,22 @@ class PreconditionedSums(Executor):
                 is_lost_again = not self._has_factors(preconditioner.digest)
                 if is_lost_again and len(hessian_rounds) < max_hessian_rounds:
                     continue
-            phases = PreconditionedPhases(
-                request=query,
-                edges=self._edges,
-                n_rows=sum(self.source.row_chunks),
-                intercept_hessian=self._intercept_hessian,
-                factors=self._factors,
-            )
             try:
-                return join_results(
-                    [*hessian_rounds, self.inner.run_round(PhaseQuery(phases), round)]
-                )
+                gradient_round = self.inner.run_round(self._with_factors(query), round)
+                return join_results([*hessian_rounds, gradient_round])
             except PreconditionerLostError:
                 if len(hessian_rounds) >= max_hessian_rounds:
                     raise
+
+    def _with_factors(self, query: Request) -> Query[Any]:
+        phases = PreconditionedPhases(
+            request=query,
+            edges=self._edges,
+            n_rows=sum(self.source.row_chunks),
+            intercept_hessian=self._intercept_hessian,
+            factors=self._factors,
+        )
+        return PhaseQuery(phases)
 
     def _has_factors(self, digest: str) -> bool:
         is_available = self._parts is None or self._parts.has_values(digest)

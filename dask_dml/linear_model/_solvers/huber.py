@@ -99,9 +99,7 @@ class PerspectiveNewton(Optimizer[PerspectiveNewtonState]):
 
         newton = None
         solve_error = coef_gradient + coef_hessian @ at_fixed_scale
-        # Far from the optimum, the gradient norm is about the square root of the objective.
-        typical_norm = float(np.sqrt(max(abs(evaluation.value), np.finfo(np.float64).tiny)))
-        if curvature > 0.0 and np.linalg.norm(solve_error) <= 1e-9 * typical_norm:
+        if curvature > 0.0 and _is_system_solved(solve_error, evaluation.value):
             newton = best_step(-slope / curvature)
 
         # In terms of the ratio of the old scale to the new one, the local model is
@@ -124,6 +122,13 @@ class PerspectiveNewton(Optimizer[PerspectiveNewtonState]):
         loss_gap = 2.0 / scale * max_change * (1.0 + self.threshold) * value
         penalty_gap = np.sqrt(8.0 * value * (self.goal.convexity @ step[:-1] ** 2))
         return float(loss_gap + penalty_gap)
+
+
+def _is_system_solved(solve_error: Array, objective: float) -> bool:
+    """Whether the residual of a Newton system is negligible beside a typical gradient."""
+    # Far from the optimum, the gradient norm is about the square root of the objective.
+    typical_norm = float(np.sqrt(max(abs(objective), np.finfo(np.float64).tiny)))
+    return bool(np.linalg.norm(solve_error) <= 1e-9 * typical_norm)
 
 
 def _choose_scale_ratio(falling: float, rising: float) -> float:

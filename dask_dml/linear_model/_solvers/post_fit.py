@@ -43,6 +43,8 @@ _NOTABLE = 1e-14
 # To test whether the coefficients diverge, `recheck_certificate` takes one long step and checks
 # whether the objective rises. The step is up to this many times as long as the solution vector.
 _FAR = 100.0
+_FLAT_CURVATURE = 1e-7  # A flat direction has at most this fraction of the largest curvature.
+_MIN_FLAT_FRACTION = 1e-2  # A smaller part of the solution along flat directions is ignored.
 # Standard errors are computed for at most this many coefficients. At this size, the Fisher
 # information matrix takes 32 MB.
 _MAX_COORDINATES = 2000
@@ -79,19 +81,18 @@ def recheck_certificate(executor: Executor, solution: Solution, tol: float) -> S
         at_end = _evaluate(executor, problem, state.point, order=2)
         passes += 1.0
     # If the coefficients diverge, a long step further in their direction keeps the objective low.
-    diverging_step = _compute_flat_direction(state, cast("Array", at_end.hessian))
-    if diverging_step is not None:
-        far_value = _evaluate(executor, problem, state.point + diverging_step, order=1).value
+    far_step = _compute_flat_direction(state, cast("Array", at_end.hessian))
+    stays_low = False
+    if far_step is not None:
+        far_value = _evaluate(executor, problem, state.point + far_step, order=1).value
         passes += 1.0
         # Allow for rounding errors in the direction and in the sums, which may raise the objective.
         stays_low = far_value <= at_end.value + 1e-7 * abs(at_end.value) + 10.0 * goal.vanishing
-        if not stays_low:
-            diverging_step = None
     # Diverging coefficients also flatten the loss. At the start, only collinearity does.
     start_hessian = cast("Array", _evaluate(executor, problem, problem.start(), order=2).hessian)
     passes += 1.0
 
-    if diverging_step is not None and _changes_predictions(diverging_step, start_hessian):
+    if far_step is not None and stays_low and _changes_predictions(far_step, start_hessian):
         state = replace(state, gap=np.nan, reason=check_convergence(obstacle=NO_OPTIMUM))
     elif at_end.value <= goal.vanishing:
         state = replace(state, gap=np.nan, reason=check_convergence(obstacle=VANISHED))
@@ -169,11 +170,12 @@ def _compute_flat_direction(state: OptimizerState, hessian: Array) -> Array | No
     point = state.point
     with single_threaded_blas():
         eigenvalues, eigenvectors = scipy.linalg.eigh(hessian)
-        flat_basis = eigenvectors[:, eigenvalues <= 1e-7 * max(float(eigenvalues[-1]), 1.0)]
+        is_flat = eigenvalues <= _FLAT_CURVATURE * max(float(eigenvalues[-1]), 1.0)
+        flat_basis = eigenvectors[:, is_flat]
         flat_component = np.asarray(flat_basis @ (flat_basis.T @ point))
     # Collinear features also create flat directions, but a minimum-norm solution has no component
     # along them.
-    if np.linalg.norm(flat_component) > 1e-2 * np.linalg.norm(point):
+    if np.linalg.norm(flat_component) > _MIN_FLAT_FRACTION * np.linalg.norm(point):
         return _FAR * flat_component
     return None if state.reason == CONVERGED else _FAR * point
 
@@ -194,20 +196,7 @@ def bound_rounding(solution: Solution, names: Sequence[str]) -> tuple[OptimizerS
         return replace(state, gap=np.nan), advice
 
     coef, intercept = problem.coefficients(state.point)
-    # A raw prediction includes the intercept, and each coefficient times its feature's mean. If a
-    # feature or the target has a large mean, these terms are large and nearly cancel each other,
-    # which loses precision.
-    summands = np.abs(np.column_stack([coef * summary.mean, intercept]))
-    prediction_error = 2.0 * _EPS * float(np.linalg.norm(summands.sum(axis=1)))
-    loss_per_squared_error = 0.5 * problem.multiplier * problem.typical_hessian * summary.weight
-    # An exact fit has an objective of zero, so its gap is relative to a tiny floor instead.
-    explained_variance = float(np.sum(coef**2 * summary.variance))
-    reference_value = max(state.value, _EXACT * loss_per_squared_error * explained_variance)
-    rounding_gap = (
-        loss_per_squared_error * prediction_error**2 / reference_value
-        if reference_value > 0.0
-        else 0.0
-    )
+    rounding_gap = _estimate_rounding_gap(problem, coef, intercept, state.value)
     state = replace(state, gap=state.gap + rounding_gap)
 
     collinear = _name_collinear_columns(solution, names) if np.isnan(state.gap) else []
@@ -219,11 +208,31 @@ def bound_rounding(solution: Solution, names: Sequence[str]) -> tuple[OptimizerS
             "many for one. Use a stronger L2 penalty, as in Ridge, or fewer features"
         )
     if rounding_gap > _NOTABLE:
-        column = names[int(np.argmax(summands.max(axis=0)[:-1]))]
+        shift_by_feature = np.abs(coef * summary.mean).max(axis=0)
+        column = names[int(np.argmax(shift_by_feature))]
         return state, f"column {column!r} or the target is far from zero: subtract its mean"
     return state, (
         "rescale the columns to similar magnitudes, drop nearly collinear columns, or increase tol"
     )
+
+
+def _estimate_rounding_gap(
+    problem: Problem, coef: Array, intercept: Array, objective: float
+) -> float:
+    """Estimate how much the rounding errors of the raw predictions add to the relative gap."""
+    summary = problem.summary
+    # A raw prediction includes the intercept, and each coefficient times its feature's mean. If a
+    # feature or the target has a large mean, these terms are large and nearly cancel each other,
+    # which loses precision.
+    summands = np.abs(np.column_stack([coef * summary.mean, intercept]))
+    prediction_error = 2.0 * _EPS * float(np.linalg.norm(summands.sum(axis=1)))
+    loss_per_squared_error = 0.5 * problem.multiplier * problem.typical_hessian * summary.weight
+    # An exact fit has an objective of zero, so its gap is relative to a tiny floor instead.
+    explained_variance = float(np.sum(coef**2 * summary.variance))
+    reference_value = max(objective, _EXACT * loss_per_squared_error * explained_variance)
+    if reference_value > 0.0:
+        return loss_per_squared_error * prediction_error**2 / reference_value
+    return 0.0
 
 
 def _name_collinear_columns(solution: Solution, names: Sequence[str]) -> list[str]:

@@ -26,6 +26,11 @@ _RESIDUAL_TOL = 1e-9  # a linear system counts as solved up to this relative res
 # the smoothed loss equals the exact loss.
 _MIN_WIDTH = 1e-12
 _EXACT_WIDTH = 1e-15
+# A stage is solved, or roughly solved, once its objective can fall by only these fractions of the
+# bias that smoothing causes. It never needs to be more accurate than a fraction of `tol`.
+_SOLVED_BIAS_FRACTION = 1e-3
+_ROUGH_BIAS_FRACTION = 3e-3
+_STAGE_TOL_FRACTION = 0.1
 
 
 class _SmoothedStep(NamedTuple):
@@ -145,7 +150,7 @@ class SmoothingNewton(Optimizer[SmoothingState]):
         # To first order, the exact objective exceeds the smoothed one by `bias`.
         bias = -width * float(evaluation.gradient[-1])
         remaining = self._bound_remaining(current, _at_fixed_width(evaluation), width)
-        stage_tol = max(1e-3 * bias, 0.1 * self.goal.tol * value)
+        stage_tol = max(_SOLVED_BIAS_FRACTION * bias, _STAGE_TOL_FRACTION * self.goal.tol * value)
         is_solved = remaining <= stage_tol or self._is_only_rounding_left(state, step, value)
 
         direction = step.minimum - current
@@ -170,7 +175,7 @@ class SmoothingNewton(Optimizer[SmoothingState]):
 
         # If the vertex is not worth a pass, a roughly solved stage is enough to go on.
         skips_vertex = is_subsample or self._is_vertex_premature(value, bias, rows_in_kink)
-        is_roughly_solved = -step.slope <= 3e-3 * bias and not step.is_regularized
+        is_roughly_solved = -step.slope <= _ROUGH_BIAS_FRACTION * bias and not step.is_regularized
         if skips_vertex and (is_solved or is_roughly_solved):
             return self._narrow(replace(accepted, point=np.append(step.minimum, width)))
         return accepted
@@ -329,24 +334,30 @@ class SmoothingNewton(Optimizer[SmoothingState]):
         # weighted sum of absolute residuals.
         max_residuals = 2.0 * max_exact_value / min(self.quantile, 1.0 - self.quantile)
         subgradient = least_subgradient(current, evaluation.gradient, self.l1_weights)
-        if not self.l1_weights.any():
-            # Without a penalty, the bound comes from the Newton step, and is inf if there is none.
-            hessian = cast("Array", evaluation.hessian)
-            step = _least_norm_solution(hessian, subgradient)
-            solve_error = np.linalg.norm(subgradient - hessian @ step)
-            if solve_error > _RESIDUAL_TOL * np.sqrt(max_exact_value):
-                return np.inf
-            return float(self.goal.row_extent @ np.abs(step)) / width * max_residuals
+        if self.l1_weights.any():
+            return self._bound_by_penalty(subgradient, max_exact_value, max_residuals)
+        # Without a penalty, the bound comes from the Newton step, and is inf if there is none.
+        hessian = cast("Array", evaluation.hessian)
+        step = _least_norm_solution(hessian, subgradient)
+        solve_error = np.linalg.norm(subgradient - hessian @ step)
+        if solve_error > _RESIDUAL_TOL * np.sqrt(max_exact_value):
+            return np.inf
+        return float(self.goal.row_extent @ np.abs(step)) / width * max_residuals
+
+    def _bound_by_penalty(
+        self, subgradient: Array, max_exact_value: float, max_residuals: float
+    ) -> float:
+        """Bound the remaining decrease that is due to the coefficients, and add the intercept's."""
         # The L1 penalty is at most `max_exact_value`, both here and at the optimum, which limits
         # the distance.
         is_intercept = self.l1_weights == 0.0
         safe_l1_weights = np.where(is_intercept, 1.0, self.l1_weights)
-        max_distances = np.where(is_intercept, 0.0, 2.0 * max_exact_value / safe_l1_weights)
         relative_slope = float(
             np.max(np.abs(subgradient) / safe_l1_weights, where=~is_intercept, initial=0.0)
         )
         remaining = relative_slope * 2.0 * max_exact_value
         if is_intercept.any():
+            max_distances = np.where(is_intercept, 0.0, 2.0 * max_exact_value / safe_l1_weights)
             # `max_shift` bounds the intercept's distance from its optimum. It adds the mean
             # absolute residuals to the most that the other coefficients can shift the mean
             # prediction.

@@ -219,19 +219,7 @@ class SubsampledNewton(Optimizer[SubsampledState]):
 
     def _choose_direction(self, state: SubsampledState, evaluation: Evaluation) -> SubsampledState:
         """Choose the next search direction, or move on to more rows if the subsample is solved."""
-
-        def precondition(alpha: Array, vector: Array) -> Array:
-            vector = np.asarray(scipy.linalg.cho_solve((state.factor, True), vector))
-            if len(alpha):  # The history has at least one step.
-                # The preconditioner may be too small if it came from a linearly separable
-                # subsample. Rescale it to match the curvature observed along the first step.
-                first_step = state.steps[0]
-                gradient_change = state.changes[0]
-                solved = scipy.linalg.cho_solve((state.factor, True), gradient_change)
-                vector *= float(first_step @ gradient_change) / float(gradient_change @ solved)
-            return vector
-
-        direction = state.compute_direction(precondition)
+        direction = _compute_preconditioned_direction(state)
         slope = float(state.gradient @ direction)
         relative_decrease = -0.5 * slope / state.size
         is_rounding = is_negligible(state.size, -0.5 * slope)
@@ -242,13 +230,13 @@ class SubsampledNewton(Optimizer[SubsampledState]):
         state = state.with_direction(direction, slope, full_step(state.value, slope))
         if state.fraction == 1.0:
             state = self._certify(state, evaluation, is_rounding)
-        else:
-            state = self.goal.check(state)  # Only `max_iter` stops the fit on a subsample.
-            if state.reason:
-                return state
-            if relative_decrease <= self._stage_tolerance(state) or is_rounding:
-                return self._start_next_stage(state)
-        return state if state.reason else self._plan_hessian(state)
+            return state if state.reason else self._plan_hessian(state)
+
+        state = self.goal.check(state)  # Only `max_iter` stops the fit on a subsample.
+        if state.reason:
+            return state
+        is_stage_solved = relative_decrease <= self._stage_tolerance(state) or is_rounding
+        return self._start_next_stage(state) if is_stage_solved else self._plan_hessian(state)
 
     def _plan_hessian(self, state: SubsampledState) -> SubsampledState:
         """Decide whether the next round computes a Hessian, and on which rows.
@@ -282,9 +270,9 @@ class SubsampledNewton(Optimizer[SubsampledState]):
         combined = replace(evaluation, value=state.value, gradient=state.gradient)
         gap = float(np.fmin(state.gap, lower_bound_gap(combined, bound_factor, self.goal)))
         state = replace(state, gap=gap, reason=check_convergence(gap, self.goal.tol))
-        # If the bound on the optimality gap is still above `tol`, plan a Hessian on more rows,
-        # which gives a tighter bound.
-        return self._take_last_step(state, combined) if state.reason else self._plan_hessian(state)
+        if state.reason:
+            return self._take_last_step(state, combined)
+        return self._plan_hessian(state)  # A Hessian on more rows gives a tighter bound.
 
     def _certify(
         self, state: SubsampledState, evaluation: Evaluation, is_rounding: bool
@@ -453,15 +441,16 @@ class SubsampledNewton(Optimizer[SubsampledState]):
         """
         # Allow for a remaining decrease that is twice as large as predicted.
         next_decrease = 2.0 * state.relative_decrease * contraction
-        has_subsample = self.fractions[0] != 1.0
-        sample_fraction = self.fractions[0] if has_subsample else 0.0
+        needed = self._needed_fraction(state, next_decrease)
+        subsample_size = self.fractions[0]  # relative to all rows
+        has_subsample = subsample_size != 1.0
+        has_untried_rows = state.certified_fraction < subsample_size
+        if has_subsample and has_untried_rows and needed <= subsample_size:
+            return 0.0
+
         enough_rows = _CERTIFYING_ROWS_PER_TERM * self.n_terms / self.n_rows
         more_than_last_time = _MORE_ROWS * state.certified_fraction
         min_fraction = min(max(enough_rows, more_than_last_time), 1.0)
-        needed = self._needed_fraction(state, next_decrease)
-        has_untried_sample_rows = state.certified_fraction < sample_fraction
-        if needed <= sample_fraction and has_untried_sample_rows:
-            return 0.0
         now = max(needed, min_fraction)
         if is_negligible(state.value, state.relative_decrease * abs(state.value)):
             return min(now, 1.0)  # Further steps gain nothing, so there is no point in waiting.
@@ -472,6 +461,23 @@ class SubsampledNewton(Optimizer[SubsampledState]):
         # A Hessian of all rows also gives an exact Newton step, which improves the result. Use all
         # rows if the extra ones cost no more than the overhead of a round.
         return 1.0 if self._gram_cost * (1.0 - now) <= self._round_cost else now
+
+
+def _compute_preconditioned_direction(state: SubsampledState) -> Array:
+    """Return the L-BFGS direction, with the preconditioner as the initial Hessian."""
+
+    def precondition(alpha: Array, vector: Array) -> Array:
+        vector = np.asarray(scipy.linalg.cho_solve((state.factor, True), vector))
+        if len(alpha):  # The history has at least one step.
+            # The preconditioner may be too small if it came from a linearly separable
+            # subsample. Rescale it to match the curvature observed along the first step.
+            first_step = state.steps[0]
+            gradient_change = state.changes[0]
+            solved = scipy.linalg.cho_solve((state.factor, True), gradient_change)
+            vector *= float(first_step @ gradient_change) / float(gradient_change @ solved)
+        return vector
+
+    return state.compute_direction(precondition)
 
 
 def _factorize(hessian: Array) -> Array:

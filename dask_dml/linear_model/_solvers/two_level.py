@@ -165,32 +165,43 @@ def _select_coarse_features(problem: Problem, groups: NDArray[np.intp]) -> NDArr
     separate if it has much curvature. Otherwise it is merged with the rest of its group if that
     covers enough rows, or else left out.
     """
+    is_in_covering_group = np.isin(groups, _select_covering_groups(problem, groups))
+    is_separate = _mark_separate_features(problem)
+    merged_features = np.flatnonzero(is_in_covering_group & ~is_separate)
+
+    # The first of a group's merged features stands for all of them.
+    their_groups = groups[merged_features]
+    first_of_group = np.searchsorted(their_groups, their_groups)
+    representatives = merged_features[first_of_group]
+    is_numbered = is_separate.copy()
+    is_numbered[representatives] = True
+    destinations = np.where(is_numbered, np.cumsum(is_numbered) - 1, NO_COLUMN)
+    destinations[merged_features] = destinations[representatives]
+    return destinations
+
+
+def _select_covering_groups(problem: Problem, groups: NDArray[np.intp]) -> NDArray[np.intp]:
+    """Return the labels of the one-hot groups that are nonzero in enough rows to be merged."""
     summary = problem.summary
     # By the Cauchy-Schwarz inequality, a feature is nonzero in at least this fraction of the rows.
     mean_squares = summary.variance + summary.mean**2
     frequencies = summary.mean**2 / np.where(mean_squares > 0.0, mean_squares, 1.0)
     coverage = np.asarray(np.bincount(groups, frequencies), np.float64)
-    merged_groups = _select_largest(coverage, _MAX_GROUPS)
-    merged_groups = merged_groups[coverage[merged_groups] >= _MIN_COVERAGE]
+    largest = _select_largest(coverage, _MAX_GROUPS)
+    return np.asarray(largest[coverage[largest] >= _MIN_COVERAGE])
 
-    # The features of most curvature stay separate, as many as the Gram matrix has room for.
+
+def _mark_separate_features(problem: Problem) -> NDArray[np.bool_]:
+    """Mark the features of most curvature, as many as a block's Gram matrix has room for."""
+    summary = problem.summary
     block_values = summary.longest_row * summary.n_rows // len(summary.row_chunks)
     max_entries = min(_ENTRIES_PER_VALUE * block_values, _MAX_KEPT**2 // problem.loss.n_outputs)
-    is_kept = np.zeros(len(groups), dtype=bool)
+    max_features = max(math.isqrt(max_entries), 1)
     ratios = compute_curvature_ratios(problem)
-    is_kept[_select_largest(ratios, max(math.isqrt(max_entries), 1))] = True
-    is_kept &= ratios > MIN_CURVATURE_RATIO
-
-    # The first of a group's merged features stands for all of them.
-    merged_features = np.flatnonzero(np.isin(groups, merged_groups) & ~is_kept)
-    their_groups = groups[merged_features]
-    first_of_group = np.searchsorted(their_groups, their_groups)
-    representatives = merged_features[first_of_group]
-    is_kept[representatives] = True
-    # Number the kept features consecutively.
-    destinations = np.where(is_kept, np.cumsum(is_kept) - 1, NO_COLUMN)
-    destinations[merged_features] = destinations[representatives]
-    return destinations
+    largest = _select_largest(ratios, max_features)
+    is_separate = np.zeros(len(ratios), dtype=bool)
+    is_separate[largest] = ratios[largest] > MIN_CURVATURE_RATIO
+    return is_separate
 
 
 def _restore_outliers(gram: Array, problem: Problem, destinations: NDArray[np.intp]) -> Array:
