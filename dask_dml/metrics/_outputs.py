@@ -154,16 +154,21 @@ def _describe_regressor(model: BaseEstimator) -> Outputs:
     if loss in _MEDIAN_LOSSES:
         return Outputs(quantile=0.5)
     if loss in _QUANTILE_LOSSES:
-        names = ("quantile", "quantile_alpha", "alpha")
-        quantile = float(np.squeeze(_get_first(parameters, names, _LIGHTGBM_QUANTILE)))
-        # A decreasing transformation of the target turns the quantile q into 1 - q.
-        n_decreasing = sum(map(_is_decreasing, transformers))
-        is_reversed = n_decreasing % 2 == 1
-        return Outputs(quantile=1.0 - quantile if is_reversed else quantile)
+        return Outputs(quantile=_read_quantile(parameters, transformers))
     power = {"poisson": 1.0, "gamma": 2.0}.get(loss, 0.0)
     if loss == "tweedie":
         power = _get_first(parameters, ("power", "tweedie_variance_power"), _LIGHTGBM_POWER)
     return Outputs(variance_power=max(power, 0.0), target_transformers=transformers)
+
+
+def _read_quantile(parameters: dict[str, Any], transformers: tuple[BaseEstimator, ...]) -> float:
+    """Return which quantile of the untransformed target a quantile regressor predicts."""
+    names = ("quantile", "quantile_alpha", "alpha")
+    quantile = float(np.squeeze(_get_first(parameters, names, _LIGHTGBM_QUANTILE)))
+    # A decreasing transformation of the target turns the quantile q into 1 - q.
+    n_decreasing = sum(map(_is_decreasing, transformers))
+    is_reversed = n_decreasing % 2 == 1
+    return 1.0 - quantile if is_reversed else quantile
 
 
 def _get_loss_name(regressor: BaseEstimator, parameters: dict[str, Any]) -> str:

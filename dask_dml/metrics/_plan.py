@@ -225,17 +225,11 @@ class GraphPlan(Plan):
             if not is_paired:
                 unaligned.append(name)
 
-        # Get a task for each part of each column. Columns in memory are cut like the leader, or
-        # evenly if its chunk sizes are unknown.
         chunks = self.add_chunks(*lazy.values())
         parts = dict(zip(lazy, chunks, strict=True))
-        starts: list[Any] = [np.nan] * n_blocks
-        if block_lengths is not None:
-            starts = np.cumsum([0, *block_lengths[:-1]]).tolist()
         for name, values in columns.items():
             if isinstance(values, np.ndarray):
-                pieces = np.array_split(values, n_blocks if block_lengths is None else starts[1:])
-                parts[name] = [self.call(np.asarray, piece) for piece in pieces]
+                parts[name] = self._add_pieces(values, n_blocks, block_lengths)
 
         if unaligned:
             block_offsets = self._locate(parts[leader])
@@ -244,11 +238,24 @@ class GraphPlan(Plan):
                     parts[name], name, block_offsets=block_offsets, leader=leader, n_blocks=n_blocks
                 )
 
+        starts: list[Any] = [np.nan] * n_blocks
+        if block_lengths is not None:
+            starts = np.cumsum([0, *block_lengths[:-1]]).tolist()
         parts_by_column = [parts.get(name, [None] * n_blocks) for name in columns]
         return [
             self.call(_make_block, list(columns), number, starts[number], *parts_of_block)
             for number, parts_of_block in enumerate(zip(*parts_by_column, strict=True))
         ]
+
+    def _add_pieces(
+        self, values: NDArray[Any], n_blocks: int, block_lengths: Sequence[int] | None
+    ) -> list[TaskRef]:
+        """Cut a column in memory into blocks, evenly if their lengths are unknown."""
+        if block_lengths is None:
+            pieces = np.array_split(values, n_blocks)
+        else:
+            pieces = np.array_split(values, np.cumsum(block_lengths)[:-1].tolist())
+        return [self.call(np.asarray, piece) for piece in pieces]
 
     def _locate(self, parts: Sequence[TaskRef]) -> TaskRef:
         """Return the row at which each part starts, followed by the total number of rows."""
@@ -328,7 +335,9 @@ def _cut(
     ``values`` joins consecutive parts of a column, from ``first_part`` on. The offsets are the row
     numbers at which the column's parts, and the new blocks, begin.
     """
-    low, high = np.maximum(block_offsets[[start, stop]] - part_offsets[first_part], 0)
+    first_row = part_offsets[first_part]  # the row number of ``values[0]``
+    low = max(block_offsets[start] - first_row, 0)
+    high = max(block_offsets[stop] - first_row, 0)
     return values[low:high].copy()  # A view would keep all the values in memory.
 
 
@@ -343,10 +352,11 @@ def _make_block(names: list[str], number: int, start: float, *columns: Any) -> S
     """
     if len({len(column) for column in columns if column is not None}) > 1:
         raise _UnalignedError(f"the chunks of {names} differ in length, and need to be realigned")
-    rows = (start, start + len(columns[0]))
-    block_info = [{"chunk-location": [number], "array-location": [rows]}]  # as in `map_blocks`
-    if not len(columns[0]):
+    n_rows = len(columns[0])
+    if not n_rows:
         return None
+    rows = (start, start + n_rows)
+    block_info = [{"chunk-location": [number], "array-location": [rows]}]  # as in `map_blocks`
     checked = [
         refuse_missing(column, name, block_info)
         for name, column in zip(names, columns, strict=True)

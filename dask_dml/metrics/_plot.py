@@ -82,9 +82,9 @@ def plot_history(
         ax.plot(validated["round"], validated["validation_loss"], label=label, **validation_style)
         ax.legend()
     if not sampled.empty:
-        style |= {"linestyle": ":", "markerfacecolor": "white"}
+        sampled_style: dict[str, Any] = style | {"linestyle": ":", "markerfacecolor": "white"}
         label = "on a subsample"
-        ax.plot(sampled["round"], sampled["objective"], label=label, **style)
+        ax.plot(sampled["round"], sampled["objective"], label=label, **sampled_style)
         ax.legend()
     ax.set(xlabel="round", ylabel="objective")
     ax.xaxis.set_major_locator(MaxNLocator(integer=True))

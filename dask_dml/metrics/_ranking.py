@@ -77,6 +77,17 @@ def _measure_in_order(
     ``cumulative`` holds the weights up to and including each row of the range's table, counted from
     the smallest value of all blocks. ``total`` holds the weights of all blocks.
     """
+    ranges = _sort_into_ranges(plan, tables)
+    weights_by_range = plan.sum(plan.map(_weigh, ranges))
+    results = []
+    for number, range_tables in enumerate(ranges):
+        measure_range = partial(_measure_range, measure=measure, number=number)
+        results.append(plan.call(measure_range, range_tables, weights_by_range))
+    return plan.sum(results)
+
+
+def _sort_into_ranges(plan: Plan, tables: Sequence[Any]) -> list[Any]:
+    """Turn the `Tables` of each block into the `Tables` of each range of values, lowest first."""
     # Merge neighboring blocks, and choose the values that separate the ranges.
     groups = [plan.call(_merge, *tables[start:stop]) for start, stop in group_blocks(len(tables))]
     n_ranges = len(groups)
@@ -88,13 +99,7 @@ def _measure_in_order(
     for number in range(n_ranges):
         pieces = plan.map(_select_range, groups, splitters, number)
         ranges.append(plan.call(_merge, *pieces))
-
-    weights_by_range = plan.sum(plan.map(_weigh, ranges))
-    results = []
-    for number, range_tables in enumerate(ranges):
-        measure_range = partial(_measure_range, measure=measure, number=number)
-        results.append(plan.call(measure_range, range_tables, weights_by_range))
-    return plan.sum(results)
+    return ranges
 
 
 def _merge(*parts: Tables | None) -> Tables:
@@ -210,8 +215,10 @@ def _sum_areas(max_fpr: float | None, table: Table, cumulative: Array, total: Ar
         left_edge = false_positives - negative
         width = np.clip(max_fpr * total_negative - left_edge, 0.0, negative)
         rise = positive * divide(width, negative)
-    trapezoids = width * (true_positives - positive + rise / 2.0)
-    steps = positive * divide(true_positives, true_positives + false_positives)
+    left_height = true_positives - positive
+    trapezoids = width * (left_height + rise / 2.0)
+    precision = divide(true_positives, true_positives + false_positives)
+    steps = positive * precision
     return np.array([trapezoids.sum(), steps.sum(), positive.sum(), negative.sum()])
 
 
@@ -252,11 +259,14 @@ def _bracket_quantiles(
     The array of shape (len(fractions), 2) comes in a list that `Plan.sum` concatenates.
     """
     values = np.append(table.values, np.inf)
+    weight_so_far = cumulative[:, 0]
+    total_weight = total[0]
+    eps = np.finfo(float).eps
     brackets = []
     for fraction in fractions:
-        excess = cumulative[:, 0] / total[0] - fraction if total[0] else cumulative[:, 0]
-        eps = np.finfo(float).eps
-        brackets.append(values[np.searchsorted(excess, [-eps, eps])])
+        excess = weight_so_far / total_weight - fraction if total_weight else weight_so_far
+        first_reaching, first_exceeding = np.searchsorted(excess, [-eps, eps])
+        brackets.append(values[[first_reaching, first_exceeding]])
     return [np.array(brackets)]
 
 

@@ -224,8 +224,8 @@ def _compute_losses(scores: NDArray[Any], metric: Metric) -> NDArray[Any]:
     For the top-k accuracy, the "loss" is whether the class is among the best-scoring ones.
     """
     if metric.name == "top_k_accuracy_score":
-        # Order the classes from best to worst. The second sort gives each class's place in that.
-        ranks = np.argsort(scores, axis=1, kind="stable")[:, ::-1].argsort(axis=1)
+        best_first = np.argsort(scores, axis=1, kind="stable")[:, ::-1]
+        ranks = best_first.argsort(axis=1)  # each class's place in that order
         return np.asarray(ranks < metric.options.get("k", 2))
     if scores.shape[1] == 1:
         scores = np.hstack([1 - scores, scores])
@@ -234,7 +234,8 @@ def _compute_losses(scores: NDArray[Any], metric: Metric) -> NDArray[Any]:
         return np.asarray(-np.log(np.clip(scores, eps, 1 - eps), dtype=np.float64))
     # In the Brier score, the true class has the error 1 - p, and every other class the error p.
     squares = scores.astype(np.float64) ** 2
-    return np.asarray(squares.sum(axis=1, keepdims=True) - squares + (1.0 - scores) ** 2)
+    of_other_classes = squares.sum(axis=1, keepdims=True) - squares
+    return np.asarray(of_other_classes + (1.0 - scores) ** 2)
 
 
 def _average_losses(sums: dict[str, Any], examples: ScoredSamples, metric: Metric) -> float:
@@ -249,10 +250,7 @@ def _average_losses(sums: dict[str, Any], examples: ScoredSamples, metric: Metri
     is_brier = metric.name == "brier_score_loss"
     losses_by_label = sums["by_label"]
     if is_brier and n_columns == 1:
-        pos_label = options.get("pos_label")
-        if pos_label is None:
-            has_only_negatives = set(losses_by_label) in ({-1}, {0})
-            pos_label = 1 if has_only_negatives else max(losses_by_label)
+        pos_label = _choose_brier_pos_label(list(losses_by_label), options.get("pos_label"))
         column_of = {label: 1 if label == pos_label else 0 for label in losses_by_label}
     else:
         classes = _get_classes(examples, metric).tolist()
@@ -265,6 +263,14 @@ def _average_losses(sums: dict[str, Any], examples: ScoredSamples, metric: Metri
     if is_brier and scale_by_half:
         total /= 2.0
     return float(total / sums["weight"] if options.get("normalize", True) else total)
+
+
+def _choose_brier_pos_label(labels: list[Any], given: Any) -> Any:
+    """Return the class to which a single column of probabilities refers."""
+    if given is not None:
+        return given
+    has_only_negatives = set(labels) in ({-1}, {0})
+    return 1 if has_only_negatives else max(labels)
 
 
 def _reduce_areas(metric: Metric, plan: Plan, blocks: list[Any]) -> LastStep:
@@ -343,8 +349,9 @@ def _average_areas(examples: ScoredSamples, areas: dict[Any, Areas], metric: Met
         is_counted = (positive_weight > 0.0) & (negative_weight > 0.0)
         weights = positive_weight + negative_weight
     else:
-        # A weighted average skips the classes without samples, whose area may be NaN.
-        is_counted = (positive_weight != 0.0) | (average != "weighted")
+        is_counted = np.ones(len(values), bool)
+        if average == "weighted":  # Skip the classes without samples, whose area may be NaN.
+            is_counted = positive_weight != 0.0
         weights = positive_weight
     if not is_counted.any():  # The average is undefined, so scikit-learn decides what it is.
         return result_of_examples
@@ -467,9 +474,7 @@ def _average_outputs(
     """
     error_sums = sums.get("errors", sums.get("squares", 0))  # R2 calls them "squares".
     n_outputs = len(medians) if medians else np.size(error_sums)
-    # These rows let scikit-learn check the options, the number of samples and the total weight.
-    dummy_y = np.cumsum(np.ones((min(sums["n_rows"], 2), n_outputs)), axis=0)
-    dummy_result = metric(ScoredSamples(dummy_y, dummy_y, np.full(len(dummy_y), sums["weight"])))
+    dummy_result = metric(_make_dummy_rows(sums["n_rows"], n_outputs, sums["weight"]))
     is_r2 = metric.name == "r2_score"
     if is_r2 and sums["n_rows"] < 2:  # R2 is undefined.
         return dummy_result
@@ -489,6 +494,12 @@ def _average_outputs(
             values = np.sqrt(values)
     is_raw = output_weights is None and multioutput == "raw_values"
     return values if is_raw else float(np.average(values, weights=output_weights))
+
+
+def _make_dummy_rows(n_rows: int, n_outputs: int, weight: float) -> ScoredSamples:
+    """Return up to two rows, for scikit-learn to check the options, row count and total weight."""
+    y = np.cumsum(np.ones((min(n_rows, 2), n_outputs)), axis=0)  # a row of 1s, then one of 2s
+    return ScoredSamples(y, scores=y, sample_weight=np.full(len(y), weight))
 
 
 # -- metrics in one pass ------------------------------------------------------------------------
