@@ -146,19 +146,13 @@ class NumberSummary:
         is_counted = first.is_counted & second.is_counted & has_few
         # Columns with too many values lose their counts, unless the most frequent are wanted.
         keeps_counts = is_counted | limit.keeps_frequent
-
-        n_first = first.sample.shape[1]
-        n_kept_first = np.searchsorted(kept_rows, n_first)
-        sample = np.empty((len(columns), len(kept_rows)))
-        sample[:, :n_kept_first] = first.sample.take(kept_rows[:n_kept_first], axis=1)
-        sample[:, n_kept_first:] = second.sample.take(kept_rows[n_kept_first:] - n_first, axis=1)
         return NumberSummary(
             columns=columns,
             statistics=first.statistics + second.statistics,
             is_id_like=first.is_id_like & second.is_id_like,
             is_counted=is_counted,
             counts=counts.select(keeps_counts).keep_frequent(limit.n_values),
-            sample=sample,
+            sample=_merge_samples(first.sample, second.sample, kept_rows),
         )
 
     def _widen(self, all_columns: NDArray[np.intp]) -> NumberSummary:
@@ -190,6 +184,16 @@ class NumberSummary:
         values = self.counts.values[start:stop].tolist()
         counts = self.counts.counts[start:stop].tolist()
         return dict(zip(values, counts, strict=True))
+
+
+def _merge_samples(first: Array, second: Array, kept_rows: NDArray[np.intp]) -> Array:
+    """Return ``hstack([first, second])[:, kept_rows]`` for sorted indices, without the stack."""
+    n_first = first.shape[1]
+    n_kept_first = np.searchsorted(kept_rows, n_first)
+    sample = np.empty((len(first), len(kept_rows)))
+    sample[:, :n_kept_first] = first.take(kept_rows[:n_kept_first], axis=1)
+    sample[:, n_kept_first:] = second.take(kept_rows[n_kept_first:] - n_first, axis=1)
+    return sample
 
 
 def _classify(ordered: Array, limit: CountLimit) -> tuple[NDArray[np.bool_], NDArray[np.bool_]]:

@@ -220,13 +220,14 @@ def may_parse(text: pa.Array) -> NDArray[np.bool_]:
     """
     from pyarrow import compute
 
-    is_candidate: NDArray[np.bool_] = compute.binary_length(text).to_numpy() <= MAX_TEXT_BYTES
-    short = text if is_candidate.all() else text.filter(is_candidate)
+    is_short = compute.binary_length(text).to_numpy() <= MAX_TEXT_BYTES
+    short = text if is_short.all() else text.filter(is_short)
     if len(short) <= _FEW_STRINGS:  # For so few, Python is faster than Arrow.
         matches = [bool(_PARSABLE_BY_PYTHON.match(value)) for value in short.to_pylist()]
     else:
         matches = compute.match_substring_regex(short, _PARSABLE).to_numpy(zero_copy_only=False)
-    is_candidate[is_candidate] = matches
+    is_candidate = np.zeros(len(text), np.bool_)
+    is_candidate[is_short] = matches
     return is_candidate
 
 
@@ -241,11 +242,7 @@ def summarize_text(text: pa.Array, rows: NDArray[np.int64] | None = None) -> Tex
         codes = np.where(rows > 0, codes, -1)  # ignore unused categories
     summary = _count_patterns(text, codes, patterns, rows)
 
-    # Text is parsed only in those datetime formats that one of its patterns fits.
-    date_patterns = list(filter(_any_time_pattern().match, summary.patterns))
-    for form, regex in _time_patterns().items():
-        if not any(map(regex.fullmatch, date_patterns)):
-            continue
+    for form in _list_time_formats(summary.patterns):
         times = parse_times(text, form)
         parsed_indices = np.flatnonzero(~np.isnat(times) & (codes >= 0))
         summary.times[form] = (
@@ -258,6 +255,14 @@ def summarize_text(text: pa.Array, rows: NDArray[np.int64] | None = None) -> Tex
                 (int(times[i].astype(np.int64)), text[i].as_py()) for i in (earliest, latest)
             ]
     return summary
+
+
+def _list_time_formats(patterns: Collection[str]) -> list[str]:
+    """Return the datetime formats that at least one of the digit patterns fits."""
+    date_patterns = list(filter(_any_time_pattern().match, patterns))
+    return [
+        form for form, regex in _time_patterns().items() if any(map(regex.fullmatch, date_patterns))
+    ]
 
 
 def _count_patterns(
@@ -356,13 +361,11 @@ def guess_number_format(summary: TextSummary) -> NumberFormat | None:
     # In a pattern, a leading zero stays 0 and other digits become 9, so [09] is any digit.
     number_patterns = [pattern for pattern in summary.patterns if _decimals_of(pattern, form.unit)]
     marked = [pattern for pattern in number_patterns if "." in pattern or "," in pattern]
-    is_identifier = not marked and any(
-        re.match("0[09]{2}", pattern) for pattern in summary.patterns
-    )
-    # Single digits around a comma, as in "1,2".
-    is_list = form == NumberFormat(",") and not re.search("[09]{2}", " ".join(number_patterns))
-    if is_identifier or is_list:
-        return None
+    if not marked and any(re.match("0[09]{2}", pattern) for pattern in summary.patterns):
+        return None  # identifiers, such as "01067"
+    has_only_single_digits = not re.search("[09]{2}", " ".join(number_patterns))
+    if form == NumberFormat(",") and has_only_single_digits:
+        return None  # lists, such as "1,2"
     if form.decimal:
         return form
     unmarked = [pattern for pattern in number_patterns if pattern not in marked]
@@ -380,10 +383,10 @@ def _guess_decimal(marked: list[str], unmarked: list[str], unit: str) -> NumberF
     n_with_point = sum("." in pattern for pattern in marked)
     if not n_with_point:
         return NumberFormat(".", unit)  # The comma in "1,234" is taken to group thousands.
-    mixes_marks = n_with_point < len(marked)
-    # Nothing decides between "1.234" and "1,234", or among prices that are all like "$1.234".
-    if mixes_marks or (unit and not unmarked):
-        return None
+    if n_with_point < len(marked):
+        return None  # Nothing decides between "1.234" and "1,234".
+    if unit and not unmarked:
+        return None  # All values are like "$1.234".
     # "1.234" is a whole number next to "567", but a fraction next to "5678" or on its own.
     has_ungrouped_thousands = re.search("[09]{4}", " ".join(unmarked))
     points_group_thousands = unmarked and not has_ungrouped_thousands
@@ -511,9 +514,9 @@ def parse_times(text: pa.Array, form: str, zone: str | None = None) -> Times:
 
     regex = _time_patterns()[form]
     codes, patterns = _encode_patterns(text)
-    # The patterns of other formats are blanked, and their values become null.
-    valid_patterns = [pattern if regex.fullmatch(pattern.strip()) else "" for pattern in patterns]
-    is_valid = np.array([*map(bool, valid_patterns), False])[codes]  # Nulls have the code -1.
+    is_pattern_valid = [bool(regex.fullmatch(pattern.strip())) for pattern in patterns]
+    valid_patterns = compress(patterns, is_pattern_valid)
+    is_valid = np.array([*is_pattern_valid, False])[codes]  # Nulls have the code -1.
     if not is_valid.all():
         text = compute.if_else(pa.array(is_valid), text, None)
     if form == ISO and not any(map(has_offset, valid_patterns)):
@@ -661,9 +664,12 @@ def _decimal_of(pattern: str, form: NumberFormat, is_strict: bool = False) -> st
         return form.decimal
     if is_strict and form.decimal:
         return ""
-    # If both separators are possible, "1.234" gets the first, the point. "1,234" stays unparsed.
-    is_certain = len(possible) == 1 or "," not in pattern
-    return possible[0] if possible and is_certain else ""
+    if not possible:
+        return ""
+    if len(possible) == 1:
+        return possible[0]
+    # Both are possible: "1.234" is read with a decimal point, but "1,234" stays unparsed.
+    return "" if "," in pattern else "."
 
 
 def _decimals_of(pattern: str, unit: str) -> list[str]:

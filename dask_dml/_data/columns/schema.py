@@ -411,20 +411,20 @@ def _representatives(values: Column, include_patterns: bool = False) -> list[Any
     A Series of strings is an exception. The result is then its distinct digit patterns, such as
     "9999-99-99", if ``include_patterns`` is True, and otherwise an empty list.
     """
-    if not isinstance(values, list):
-        column = plain_column(values)
-        if column.dtype.kind in "biufmM":
-            is_known = column.notna().to_numpy()
-            if not is_known.any():
-                return []
-            first_known = is_known.argmax()  # All values have the same type, so one is enough.
-            return list(column.iloc[[first_known]])
-        if isinstance(column.dtype, pd.CategoricalDtype):
-            return _representatives(column.cat.categories.to_series(), include_patterns)
-        if pd.api.types.infer_dtype(column, skipna=True) == "string":
-            return parse_text.list_patterns(as_text(column)) if include_patterns else []
-        values = column.tolist()
-    return [value for value in values if not is_missing_value(value)]
+    if isinstance(values, list):
+        return [value for value in values if not is_missing_value(value)]
+    column = plain_column(values)
+    if column.dtype.kind in "biufmM":
+        is_known = column.notna().to_numpy()
+        if not is_known.any():
+            return []
+        first_known = is_known.argmax()  # All values have the same type, so one is enough.
+        return list(column.iloc[[first_known]])
+    if isinstance(column.dtype, pd.CategoricalDtype):
+        return _representatives(column.cat.categories.to_series(), include_patterns)
+    if pd.api.types.infer_dtype(column, skipna=True) == "string":
+        return parse_text.list_patterns(as_text(column)) if include_patterns else []
+    return _representatives(column.tolist())
 
 
 def _has_bare_numbers(values: Column) -> bool:
@@ -459,25 +459,28 @@ def reconcile(
             are_marks_swapped = {training_mark, notation.decimal} == set(_MARKS)
             if not are_marks_swapped:
                 continue
-            message = (
-                f"read with {_MARKS[notation.decimal]}, but training had {_MARKS[training_mark]}"
-            )
             # Different separators are suspect only if one was guessed, now or in training.
-            if notation.is_guess:
-                if notation.factor is not None:
-                    # The factor is 1000 or 0.001, so further decimals are rounding errors.
-                    corrected[name] = (table[name] * notation.factor).round(3)
-                    message += f", so the model multiplies the values by {notation.factor:g}"
-                remedy = (
-                    f"give the model the files, or use read_frame(..., decimal={training_mark!r})"
-                )
-                misread[name] = f"{message}; {remedy}"
-            elif check.schema[name].is_guess:
-                remedy = f"fit again on read_frame(..., decimal={notation.decimal!r})"
-                misread[name] = f"{message}, which was a guess; {remedy}"
+            if notation.is_guess or check.schema[name].is_guess:
+                misread[name] = _describe_swapped_marks(notation, training_mark)
+            if notation.is_guess and notation.factor is not None:
+                # The factor is 1000 or 0.001, so further decimals are rounding errors.
+                corrected[name] = (table[name] * notation.factor).round(3)
     if corrected:
         table = table.assign(**corrected)
     return table, replace(check, misread=misread)
+
+
+def _describe_swapped_marks(notation: Notation, training_mark: str) -> str:
+    """Say that the decimal separator differs from training, and how to correct the guessed one."""
+    message = f"read with {_MARKS[notation.decimal]}, but training had {_MARKS[training_mark]}"
+    if notation.is_guess:
+        if notation.factor is not None:
+            message += f", so the model multiplies the values by {notation.factor:g}"
+        remedy = f"give the model the files, or use read_frame(..., decimal={training_mark!r})"
+    else:
+        message += ", which was a guess"
+        remedy = f"fit again on read_frame(..., decimal={notation.decimal!r})"
+    return f"{message}; {remedy}"
 
 
 def encode_table(
@@ -593,9 +596,11 @@ def _describe_unusable_columns(
     messages = {}
     for name, column in schema.items():
         findings = by_column.get(name)
-        if findings and not _describe_unread(findings, n_rows):
-            messages[name] = _describe_unusable(findings, n_rows, column)
-    return {name: message for name, message in messages.items() if message}
+        if not findings or _describe_unread(findings, n_rows):
+            continue
+        if message := _describe_unusable(findings, n_rows, column):
+            messages[name] = message
+    return messages
 
 
 def _tag_with_position(part: pd.DataFrame, number: int, n_partitions: int) -> pd.DataFrame:

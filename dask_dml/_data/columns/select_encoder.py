@@ -327,9 +327,9 @@ def _describe_unparsed(
 
     # `categories` omits numbers if there are many distinct ones. So if it covers fewer rows
     # than were parsed, we assume that the other rows have `_FEW_TEXTS` distinct values.
-    n_distinct = (
-        len(given_values) if categories.n_counted >= n_read else _FEW_TEXTS + len(given_values)
-    )
+    n_distinct = len(given_values)
+    if categories.n_counted < n_read:
+        n_distinct += _FEW_TEXTS
     do_many_rows_fail = n_read < NEARLY_ALL * n_given
     do_many_values_fail = len(unread_values) > (1.0 - NEARLY_ALL) * n_distinct
     if do_many_rows_fail and do_many_values_fail:
@@ -370,7 +370,8 @@ def _choose_time(
     date_parts = times.varying_parts
     slopes = training.choose_slopes(date_parts, has_periods=bool(periods))
     # The day of the month is never one-hot encoded, so only trees get it as a date part.
-    if not (for_trees and training.repeats(DAY_OF_MONTH)):
+    keeps_day_of_month = for_trees and training.repeats(DAY_OF_MONTH)
+    if not keeps_day_of_month:
         date_parts.pop(DAY_OF_MONTH, None)
     encoder = TimeEncoder(
         column=name,
@@ -636,7 +637,8 @@ def _choose_categories(
     # Do its values repeat enough to learn from?
     do_rare_repeat = n_rare_values < _NEARLY_UNIQUE * n_rare_rows
     frequent_cover_enough = n_known - n_rare_rows >= _MIN_COVERAGE * n_known
-    if not (frequent_cover_enough or do_rare_repeat or column.is_categorical):
+    is_learnable = frequent_cover_enough or do_rare_repeat or column.is_categorical
+    if not is_learnable:
         if has_words:
             return _leave_out(name, "free text; text='hash' turns its words into features")
         return _leave_out(name, f"an id: nearly every row has its own value, such as {example!r}")
@@ -729,8 +731,10 @@ def _choose_high_cardinality(
     about = "about " if counts.n_uncounted else ""
     reason = f"{about}{counts.n_distinct:,} categories, encoded by their {encoder.kind}"
     warning = ""
-    if has_target and not len(lookup.keys):
-        if len(frequent) < n_frequent_before:
+    are_means_equal = has_target and len(lookup.keys) == 0
+    if are_means_equal:
+        has_dropped_categories = len(frequent) < n_frequent_before
+        if has_dropped_categories:
             warning = (
                 "its categories differ in their target by no more than chance, so trees cannot "
                 "tell them apart; set min_frequency if they matter together with other columns"
@@ -759,6 +763,7 @@ def _count_rare_words(counts: CategoryCounts, frequent: Sequence[str]) -> float:
     if len(frequent) == len(counts):
         return 0.0
     # The categories are in the order of their hashes, so the first ones are a random sample.
-    rare = np.delete(np.arange(len(counts)), counts.locate(frequent))[:_SAMPLED_NAMES]
-    n_words = [len(name.split()) for name in counts.names.take(rare).to_pylist()]
-    return float(np.average(n_words, weights=counts.counts[rare]))
+    rare = np.delete(np.arange(len(counts)), counts.locate(frequent))
+    sampled = rare[:_SAMPLED_NAMES]
+    n_words = [len(name.split()) for name in counts.names.take(sampled).to_pylist()]
+    return float(np.average(n_words, weights=counts.counts[sampled]))

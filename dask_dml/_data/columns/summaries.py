@@ -298,20 +298,23 @@ class TableSummary:
         statistics = self.numeric.statistics.split()
         columns = {}
         for j, name in enumerate(self.names):
+            numbers = _NO_ROWS
+            has_unique_numbers = True
+            number_counts: dict[float, int] = {}
+            if name in self._numeric_indices:
+                numeric_index = self._numeric_indices[name]
+                numbers = statistics[numeric_index]
+                has_unique_numbers = bool(self.numeric.is_id_like[numeric_index])
+                # The numbers of a `counted` column are already among its categories.
+                if name not in self.options.counted:
+                    number_counts = self.numeric.get_counts(numeric_index)
+
             non_numeric = self._get_non_numeric(name)
-            numeric_index = self._numeric_indices.get(name)
-            has_unique_numbers = numeric_index is None or bool(
-                self.numeric.is_id_like[numeric_index]
-            )
             has_unique_names = non_numeric.categories.n_counted == len(non_numeric.categories)
-            number_counts = {}
-            # The numbers of a `counted` column are already among its categories.
-            if numeric_index is not None and name not in self.options.counted:
-                number_counts = self.numeric.get_counts(numeric_index)
             columns[name] = ColumnSummary(
                 type=self.types[j],
                 n_missing=int(self.n_missing[j]),
-                numbers=_NO_ROWS if numeric_index is None else statistics[numeric_index],
+                numbers=numbers,
                 times=non_numeric.times,
                 zone=non_numeric.zone,
                 is_id_like=has_unique_numbers and has_unique_names,
@@ -371,11 +374,11 @@ class TableSummary:
         """Return a column's sampled times, whether stored as such or as text; all else is NaT."""
         non_numeric = self._get_non_numeric(name)
         times: Times = np.full(len(self.ranks), "NaT", "M8[us]")
-        rows, values = non_numeric.sampled_times
-        times[rows] = values.to_numpy(zero_copy_only=False)
-        rows, text = non_numeric.sampled_text
-        if len(rows):
-            times[rows] = read_times(text.to_pandas(), non_numeric.zone, form)
+        time_rows, values = non_numeric.sampled_times
+        times[time_rows] = values.to_numpy(zero_copy_only=False)
+        text_rows, text = non_numeric.sampled_text
+        if len(text_rows):
+            times[text_rows] = read_times(text.to_pandas(), non_numeric.zone, form)
         return times
 
 

@@ -377,10 +377,10 @@ def _summarize_formats(
 
 def _summarize_times(column: pd.Series[Any], sample_indices: NDArray[np.intp]) -> NonNumericSummary:
     """Summarize a datetime column. Objects may each have their own zone, so they go to UTC."""
-    zone = getattr(column.dtype, "tz", None)
+    dtype_zone = getattr(column.dtype, "tz", None)
+    zone = None if dtype_zone is None else str(dtype_zone)
     if column.dtype == object and any(getattr(value, "tzinfo", None) for value in column):
         zone = "UTC"
-    zone = None if zone is None else str(zone)
     times = read_times(column, zone)
     cells = SampledCells(np.arange(len(sample_indices)), pa.array(times[sample_indices]))
     return NonNumericSummary(times=Calendar.of_times(times), sampled_times=cells, zone=zone)

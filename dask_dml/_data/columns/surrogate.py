@@ -442,18 +442,23 @@ def _describe_numbers(
         if not is_in_part.any():
             continue
         values, counts = _pad_counts(value_counts.select(is_in_part), n_distinct[is_in_part])
-        with np.errstate(invalid="ignore", over="ignore"):
-            cast = values.astype(numpy_dtype)
-        # A partition may hold fractions although Dask expects integers.
-        is_castable = numpy_dtype.kind == "f" or np.array_equal(cast, values)
         yield _complete_columns(
             summary,
             numeric.columns[is_in_part],
-            values=cast if is_castable else values,
+            values=_cast_if_possible(values, numpy_dtype),
             counts=counts,
             is_counted=numeric.is_counted[is_in_part],
             n_infinite=numeric.statistics.infinite[is_in_part],
         )
+
+
+def _cast_if_possible(values: Array, dtype: np.dtype[Any]) -> NDArray[Any]:
+    """Cast floats back to their column's dtype, unless integers or Booleans cannot hold them."""
+    with np.errstate(invalid="ignore", over="ignore"):
+        cast = values.astype(dtype)
+    # A partition may hold fractions although Dask expects integers.
+    is_castable = dtype.kind == "f" or np.array_equal(cast, values)
+    return cast if is_castable else values
 
 
 def _pad_counts(entries: NumberCounts, sizes: NDArray[np.intp]) -> tuple[Array, Array]:
@@ -462,11 +467,14 @@ def _pad_counts(entries: NumberCounts, sizes: NDArray[np.intp]) -> tuple[Array, 
     ``sizes`` is each column's number of distinct values. Short rows are padded with their last
     value, or with NaN if they have none. The padding has a count of zero.
     """
-    is_filled = np.arange(max(sizes.max(), 1)) < sizes[:, None]
     has_values = sizes > 0
-    last_values = np.full(len(sizes), np.nan)
-    last_values[has_values] = entries.values[np.cumsum(sizes)[has_values] - 1]
-    values = np.repeat(last_values[:, None], is_filled.shape[1], axis=1)
+    last_entries = np.cumsum(sizes) - 1
+    padding = np.full(len(sizes), np.nan)
+    padding[has_values] = entries.values[last_entries[has_values]]
+
+    width = max(int(sizes.max()), 1)
+    is_filled = np.arange(width) < sizes[:, None]
+    values = np.repeat(padding[:, None], width, axis=1)
     values[is_filled] = entries.values
     counts = np.zeros(is_filled.shape)
     counts[is_filled] = entries.counts
@@ -585,8 +593,10 @@ def _follow_real_sample(
     if len(others):
         sample = sample.astype(np.float64, copy=False)
         sample[others] = real[others]
-        sample[others, np.nanargmin(sample[others], axis=1)] = np.nanmin(values[others], axis=1)
-        sample[others, np.nanargmax(sample[others], axis=1)] = np.nanmax(values[others], axis=1)
+        lowest_positions = np.nanargmin(sample[others], axis=1)
+        sample[others, lowest_positions] = np.nanmin(values[others], axis=1)
+        highest_positions = np.nanargmax(sample[others], axis=1)
+        sample[others, highest_positions] = np.nanmax(values[others], axis=1)
     return sample
 
 

@@ -109,10 +109,10 @@ class TargetSums:
 
         ``positions`` must be increasing. The result has ``n_sets`` rows.
         """
-        # The number of entries in each new row, after a leading 0 with which `indptr` starts.
-        lengths = np.zeros(n_sets + 1, np.int32)
-        lengths[1:][positions] = np.diff(self.matrix.indptr)
-        indptr = np.cumsum(lengths, dtype=np.int32)
+        n_entries_by_row = np.zeros(n_sets, np.int32)
+        n_entries_by_row[positions] = np.diff(self.matrix.indptr)
+        indptr = np.zeros(n_sets + 1, np.int32)
+        np.cumsum(n_entries_by_row, dtype=np.int32, out=indptr[1:])
         shape = (n_sets, self.matrix.shape[1])
         matrix = scipy.sparse.csr_array((self.matrix.data, self.matrix.indices, indptr), shape)
         return replace(self, matrix=matrix)
@@ -212,7 +212,12 @@ class TargetSums:
 
 def _are_classes(values: NDArray[Any], max_classes: int) -> bool:
     is_numeric = values.dtype.kind in "biuf"
-    return not is_numeric or (len(values) <= max_classes and not np.any(values % 1.0))
+    if not is_numeric:
+        return True
+    if len(values) > max_classes:
+        return False
+    has_fractions = np.any(values % 1.0)
+    return not has_fractions
 
 
 def _powers(values: NDArray[Any], shift: float) -> Array:
@@ -330,7 +335,8 @@ def group_rows(part: pd.DataFrame, y: Any, number: int) -> NDArray[np.int64]:
     random.shuffle(order)
     order = order[np.argsort(labels[order], kind="stable")]
     groups = np.empty(len(order), np.int64)
-    groups[order] = (np.arange(len(order)) + random.integers(N_GROUPS)) % N_GROUPS
+    first_group = random.integers(N_GROUPS)
+    groups[order] = (np.arange(len(order)) + first_group) % N_GROUPS
     return groups
 
 

@@ -145,14 +145,13 @@ def choose_trends(
             ]
             has_trend = bool(steady_targets) and period.n_days >= _MIN_DAYS
             if has_trend:
-                targets = steady_targets
                 choice = _with_trend(choice, encoder, period, table)
-            for target in targets:
-                # This is a generator, so each target needs a new one.
-                numeric_columns = _sample_numbers(choices, table)
-                if _is_unfollowed(target, period, numeric_columns, has_trend=has_trend):
-                    unfollowed.append(choice.column)
-                    break
+            checked_targets = steady_targets if has_trend else targets
+            if any(
+                _is_unfollowed(target, period, _sample_numbers(choices, table), has_trend=has_trend)
+                for target in checked_targets
+            ):
+                unfollowed.append(choice.column)
         adapted.append(choice)
     return adapted, unfollowed
 
@@ -189,29 +188,37 @@ def _is_unfollowed(
 
     ``has_trend`` says whether the datetime column extrapolates a steady trend.
     """
-
-    def is_missed(series: _TargetSeries) -> bool:
-        """Whether the features of the date fail to extrapolate the end of the series."""
-        if period.compares_years and _has_growth_changed(series):
-            return True
-        bins = _compute_bin_means(series, period)
-        if len(bins.means) < _MIN_BINS:
-            return False
-        if has_trend:
-            # In a longer period, the comparison of years above would have found a change of pace.
-            return period.n_days < _MIN_DAYS_FOR_PACE and bins.leaves_line()
-        # With neither a trend nor yearly growth to extrapolate, any drift or shift is missed.
-        return not period.compares_years and (bins.is_steady() or bins.has_shifted(period))
+    if not _is_missed_by_date(target, period, has_trend=has_trend):
+        return False
+    date_extrapolates = has_trend or period.compares_years
 
     def helps(numbers: Array) -> bool:
         """Whether a column supplies the lacking trend, or explains what the date misses."""
         if counts_time(numbers, target.days):
-            # A counter of time adds a trend, which helps only if the date has none.
-            return not (has_trend or period.compares_years)
+            return not date_extrapolates  # A counter of time adds nothing but a trend.
         residuals = target.without_effect_of(numbers)
-        return residuals.y.var() < _MAX_UNEXPLAINED * target.y.var() and not is_missed(residuals)
+        explains_enough = residuals.y.var() < _MAX_UNEXPLAINED * target.y.var()
+        if not explains_enough:
+            return False
+        return not _is_missed_by_date(residuals, period, has_trend=has_trend)
 
-    return is_missed(target) and not any(helps(column[target.rows]) for column in columns)
+    return not any(helps(column[target.rows]) for column in columns)
+
+
+def _is_missed_by_date(series: _TargetSeries, period: TrainingPeriod, *, has_trend: bool) -> bool:
+    """Whether the features of the date fail to extrapolate the end of the series."""
+    if period.compares_years and _has_growth_changed(series):
+        return True
+    bins = _compute_bin_means(series, period)
+    if len(bins.means) < _MIN_BINS:
+        return False
+    if has_trend:
+        # In a longer period, the comparison of years above would have found a change of pace.
+        return period.n_days < _MIN_DAYS_FOR_PACE and bins.leaves_line()
+    if period.compares_years:
+        return False
+    # With neither a trend nor yearly growth to extrapolate, any drift or shift is missed.
+    return bins.is_steady() or bins.has_shifted(period)
 
 
 def _has_growth_changed(target: _TargetSeries) -> bool:
@@ -228,15 +235,21 @@ def _has_growth_changed(target: _TargetSeries) -> bool:
     variances = 1.0 / n_rows[later] + 1.0 / n_rows[earlier]
     shifts = growth - np.average(growth, weights=1.0 / variances)
 
-    # Noise that lasts for weeks shows only in the changes from month to month.
-    changes = np.diff(growth)
-    noise = _STDS_PER_MAD * np.median(np.abs(changes - np.median(changes))) / math.sqrt(2.0)
+    noise = _estimate_lasting_noise(growth)
     # The few rows of a month may all have one class by chance. So a class gets its overall
     # deviation, which is 1 since the target is standardized.
     row_std = 1.0 if target.is_class else np.std(target.y - means[bins])
     errors = np.maximum(noise, row_std * np.sqrt(variances))
     limits = np.maximum(_MIN_YEARLY_SHIFT_STDS, _MIN_SHIFT_ERRORS * errors)
     return _exceeds(shifts[-_N_RECENT_BINS:], limits[-_N_RECENT_BINS:])
+
+
+def _estimate_lasting_noise(monthly: Array) -> float:
+    """Robustly estimate the deviation of noise that lasts for weeks, from monthly changes."""
+    changes = np.diff(monthly)
+    median_deviation = np.median(np.abs(changes - np.median(changes)))
+    # The difference of two months has twice the variance of one.
+    return float(_STDS_PER_MAD * median_deviation / math.sqrt(2.0))
 
 
 def _count_aligned_months(days: Days) -> NDArray[np.int64]:
