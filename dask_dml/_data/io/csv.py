@@ -168,9 +168,9 @@ def _name_columns(rows: list[list[str]], sep: str, url: str) -> list[str]:
                 f"column, or pass another sep=... than {sep!r}"
             )
         names.append("")  # the rows have a trailing separator, but the header does not
-    for j, name in enumerate(names):
-        is_after_trailing_separator = has_trailing_separator and j == len(names) - 1
-        if not name and not is_after_trailing_separator:
+    n_columns = len(names) - 1 if has_trailing_separator else len(names)
+    for j in range(n_columns):
+        if not names[j]:
             names[j] = f"Unnamed: {j}"  # as in pandas
     return unique_names(names, url)
 
@@ -192,9 +192,6 @@ def _first_rows(text: str, sep: str, is_cut: bool) -> tuple[int, list[list[str]]
     """Parse the start of a CSV file, and skip any preamble before the header.
 
     Returns the number of skipped rows, and a list of the header and the rows that follow it.
-
-    Preamble rows, such as a title or a blank line, fill only a few cells. They are skipped only
-    if the next row looks like a header: it fills every cell and has no numbers other than years.
     ``is_cut`` is True if ``text`` is only the start of the file, so its last row may be incomplete.
     """
     rows: list[list[str]] = []
@@ -202,19 +199,26 @@ def _first_rows(text: str, sep: str, is_cut: bool) -> tuple[int, list[list[str]]
         rows += islice(csv.reader(StringIO(text, newline=""), delimiter=sep), _HEAD_ROWS)
     if is_cut and 2 < len(rows) < _HEAD_ROWS:
         rows.pop()  # We reached the end of the text, which may be in the middle of this row.
+    n_skipped = _count_preamble_rows(rows)
+    return n_skipped, [row for row in rows[n_skipped:] if row]
+
+
+def _count_preamble_rows(rows: list[list[str]]) -> int:
+    """Count the rows before the header, such as a title or a blank line.
+
+    Such rows fill at most their first cell. They count only if the next row looks like a header: it
+    fills every cell and has no numbers other than years.
+    """
     width_counts = Counter(len(row) for row in rows if row)
     usual_width = max(width_counts, key=lambda width: (width_counts[width], width), default=0)
-    # Walk to the first row that cannot be preamble. Unless it is a header, nothing is skipped.
-    n_skipped = 0
-    for number, row in enumerate(rows):
+    for n_before, row in enumerate(rows):
         is_full = len(row) == usual_width and all(row)
-        is_header = is_full and not any(map(_NO_NAME.fullmatch, row))
-        if is_header:
-            n_skipped = number
-        may_be_preamble = not is_full and len(row) <= usual_width and not any(row[1:])
-        if not may_be_preamble:
-            break
-    return n_skipped, [row for row in rows[n_skipped:] if row]
+        if is_full:
+            holds_data = any(map(_NO_NAME.fullmatch, row))
+            return 0 if holds_data else n_before
+        if len(row) > usual_width or any(row[1:]):
+            return 0
+    return 0
 
 
 def _score_separator(n_skipped: int, rows: list[list[str]]) -> tuple[bool, bool, bool, int]:
@@ -246,22 +250,22 @@ def scan_file(
     summaries = {name: TextSummary() for name in whole.columns if name in columns}
     as_text = dict.fromkeys(summaries, VERBATIM)
     parts: list[CsvPart] = []
-    is_ascii_so_far = True
-    can_fall_back = options.encoding is None and whole.encoding == "utf-8"
+    encoding = whole.encoding
+    # We switch to the fallback encoding only if all earlier text was ASCII. Otherwise the file
+    # really is UTF-8, and an error means that it is corrupt.
+    can_fall_back = options.encoding is None and encoding == "utf-8"
     with whole.file.open("infer") as stream:
-        for part, content in _cut(whole, stream):
-            # A switch to the fallback encoding holds for all later parts.
-            part = replace(part, encoding=parts[-1].encoding if parts else whole.encoding)
+        for byte_range, content in _cut(whole, stream):
+            part = replace(byte_range, encoding=encoding)
             try:
                 text = _as_utf8(content, part)
             except UnicodeDecodeError as error:
-                # Switch to the fallback encoding only if all earlier text was ASCII. Otherwise the
-                # file really is UTF-8, and is corrupt at this point.
-                if not (can_fall_back and is_ascii_so_far and content[: error.start].isascii()):
+                if not (can_fall_back and content[: error.start].isascii()):
                     raise
-                part = replace(part, encoding=_FALLBACK_ENCODING)
+                encoding = _FALLBACK_ENCODING
+                part = replace(byte_range, encoding=encoding)
                 text = _as_utf8(content, part)
-            is_ascii_so_far = is_ascii_so_far and content.isascii()
+            can_fall_back = can_fall_back and content.isascii()
             table = _parse(text, part, as_text)
             for name in summaries:
                 summaries[name] += summarize_text(blank_missing(table[name], options.missing))
@@ -332,10 +336,18 @@ def _locate_quotes(content: bytes, sep: str) -> NDArray[np.intp]:
     # Usually, the quotes simply open and close fields in turn.
     if may_begin(quotes[::2]).all():
         return quotes
+    return _drop_literal_quotes(content, quotes, is_after_border=may_begin(quotes))
 
-    # Otherwise some quotes are literal, and we have to go through them one by one.
+
+def _drop_literal_quotes(
+    content: bytes, quotes: NDArray[np.intp], is_after_border: NDArray[np.bool_]
+) -> NDArray[np.intp]:
+    """Go through the positions of all quotes, and keep those that open or close a field.
+
+    ``is_after_border`` marks the quotes that start a line, or follow a separator or another quote.
+    """
     delimiting: list[int] = []
-    for position, may_open in zip(quotes.tolist(), may_begin(quotes).tolist(), strict=True):
+    for position, may_open in zip(quotes.tolist(), is_after_border.tolist(), strict=True):
         is_inside = len(delimiting) % 2 == 1
         # In an escaped quote, as in "say ""hi""", we treat the first quote as closing the field and
         # the second as reopening it. A quote that follows a literal quote does not open a field.

@@ -136,9 +136,14 @@ def list_files(
             files += _files_at(url, given, options)
     if not files:
         raise IngestError("source is an empty list of files")
+    return given or _infer_common_format(files), files
+
+
+def _infer_common_format(files: Sequence[File]) -> Format:
+    """Return the format that the suffixes of all files stand for, or raise IngestError."""
     first_url_by_format: dict[Format, str] = {}
     for file in files:
-        file_format = given or SUFFIXES.get(plain_suffix(file.path))
+        file_format = SUFFIXES.get(plain_suffix(file.path))
         if file_format is None:
             raise IngestError(
                 f"{file.url}: its format cannot be inferred from its name: {_PASS_FORMAT}; give "
@@ -150,7 +155,7 @@ def list_files(
         raise IngestError(
             f"{url} is {one_format} and {other_url} is {other_format}: ingest one format"
         )
-    return next(iter(first_url_by_format)), files
+    return next(iter(first_url_by_format))
 
 
 def plain_suffix(path: str) -> str:
@@ -195,19 +200,20 @@ def _files_at(
     except (ImportError, ValueError) as error:
         raise IngestError(f"{url} cannot be reached: {error}") from error
     protocol = url.split("://", maxsplit=1)[0] + "://" if "://" in url else ""
-    # Only directories below this root are treated as Hive partitions.
-    root = PurePosixPath(path)
+    given_path = PurePosixPath(path)
+    # Only directories below `root` are treated as Hive partitions.
     if is_glob(path):
         paths = sorted(filter(filesystem.isfile, filesystem.glob(path)))
-        root = next(parent for parent in root.parents if not is_glob(str(parent)))
+        root = next(parent for parent in given_path.parents if not is_glob(str(parent)))
     elif filesystem.isdir(path):
         paths = _select_tables(url, sorted(filesystem.find(path)), given_format)
+        root = given_path
     else:
         paths = []
         with suppress(FileNotFoundError):
             filesystem.info(path)  # unlike `exists`, raises PermissionError if access is denied
             paths = [path]
-        root = root.parent
+        root = given_path.parent
     if not paths:
         raise IngestError(f"no file matches {url}")
     return [
@@ -365,12 +371,9 @@ def choose_types(
     unlikely. Returns two dicts by column name: the types, and an explanation with a suggested fix
     for each column that stays text although it looks like numbers or timestamps.
     """
-    number_formats = {}
-    for name, summary in columns.items():
-        number_format = parse_text.infer_number_format(summary, decimals=options.decimals)
-        if number_format and not number_format.decimal:
-            number_format = replace(number_format, decimal=options.known_decimals.get(name, ""))
-        number_formats[name] = number_format
+    number_formats = {
+        name: _choose_number_format(name, summary, options) for name, summary in columns.items()
+    }
     has_decimal_commas = any(
         number_format and number_format.decimal == "," for number_format in number_formats.values()
     )
@@ -398,6 +401,16 @@ def choose_types(
             )
             types[name] = replace(type_or_reason, notation=notation)
     return types, doubts
+
+
+def _choose_number_format(
+    name: str, summary: TextSummary, options: CsvOptions
+) -> NumberFormat | None:
+    """Infer a column's number format. An ambiguous decimal mark is that of training, if known."""
+    form = parse_text.infer_number_format(summary, decimals=options.decimals)
+    if form is not None and form.decimal == "":
+        return replace(form, decimal=options.known_decimals.get(name, ""))
+    return form
 
 
 def _describe_notation(
@@ -450,8 +463,8 @@ def _choose_type(
     if form is None or form.unit:
         return _choose_time_type(summary, marks)
     with_comma = [pattern for pattern in patterns if "," in pattern]
-    # An empty `form.decimal` means that the values fit either decimal mark.
-    if not form.decimal and with_comma and not is_english:
+    fits_either_mark = form.decimal == ""
+    if fits_either_mark and with_comma and not is_english:
         return (
             f"the comma in {summary.examples[with_comma[0]]!r} may be a decimal comma or separate "
             "thousands: pass decimal=',' or thousands=','"
@@ -488,15 +501,14 @@ def _choose_number_type(
     n_digits = max(sum(map(str.isdigit, pattern)) for pattern in patterns)
     if n_digits > (_INTEGER_DIGITS if is_plain else _FLOAT_DIGITS):
         return f"its integers have {n_digits} digits, which numbers do not hold exactly"
-    # Integers with a leading zero, such as "07", are not left to Arrow.
-    is_plain = is_plain and not any(re.match("-?0.", pattern) for pattern in patterns)
+    has_leading_zeros = any(re.match("-?0.", pattern) for pattern in patterns)  # such as "07"
     if not has_missing:
         dtype = "int64"
     elif n_digits <= _FLOAT_DIGITS:
         dtype = "float64"
     else:
         dtype = "Int64"
-    return ColumnType(dtype, marks, form, is_plain=is_plain)
+    return ColumnType(dtype, marks, form, is_plain=is_plain and not has_leading_zeros)
 
 
 def _explain_text(summary: TextSummary) -> str:
@@ -506,28 +518,37 @@ def _explain_text(summary: TextSummary) -> str:
     """
     # One example stands for all values with the same digit pattern, such as "9,999.99".
     examples = [summary.examples[pattern] for pattern in summary.known]
-    example_array = arrow().array(examples, arrow().string())
     if parse_text.infer_time_format(summary, _MOSTLY) is not None:
-        time_format, n_read = summary.times.most_common(1)[0]
-        is_read = ~np.isnat(parse_text.parse_times(example_array, time_format))
-        if is_read.all() or not is_read.any():  # The examples do not show what is wrong.
-            return (
-                f"{summary.n_known - n_read:,} of {summary.n_known:,} dates do not exist, as 30 "
-                "February, or have another form than most"
-            )
-        is_read_in_any_form = [parse_text.parse_time(text, ISO) is not None for text in examples]
-        return _explain_unread(summary, "dates", is_read, is_read_in_any_form)
+        return _explain_odd_dates(summary, examples)
+    return _explain_odd_numbers(summary, examples)
 
+
+def _explain_odd_dates(summary: TextSummary, examples: list[str]) -> str:
+    """Describe the values that do not fit a column's most common date format."""
+    time_format, n_read = summary.times.most_common(1)[0]
+    example_array = arrow().array(examples, arrow().string())
+    is_read = ~np.isnat(parse_text.parse_times(example_array, time_format))
+    if is_read.all() or not is_read.any():  # The examples do not show what is wrong.
+        return (
+            f"{summary.n_known - n_read:,} of {summary.n_known:,} dates do not exist, as 30 "
+            "February, or have another form than most"
+        )
+    is_read_in_any_form = [parse_text.parse_time(text, ISO) is not None for text in examples]
+    return _explain_unread(summary, "dates", is_read, is_read_in_any_form)
+
+
+def _explain_odd_numbers(summary: TextSummary, examples: list[str]) -> str:
+    """Describe the values that are not numbers, or return "" unless most are unitless numbers."""
     number_format = parse_text.infer_number_format(summary, _MOSTLY)
     if number_format is None or number_format.unit:
         return ""
     number_format = NumberFormat(number_format.decimal or ".")
+    example_array = arrow().array(examples, arrow().string())
     is_read = ~np.isnan(parse_text.parse_numbers(example_array, number_format, is_strict=True))
     if is_read.all() or not is_read.any():
         return ""  # The column is text only because the user specified a different decimal mark.
-    is_read_in_any_form = (
-        ~np.isnan(parse_text.parse_numbers(example_array, number_format))
-    ).tolist()
+    lenient_numbers = parse_text.parse_numbers(example_array, number_format)
+    is_read_in_any_form = (~np.isnan(lenient_numbers)).tolist()
     return _explain_unread(summary, "numbers", is_read, is_read_in_any_form)
 
 
@@ -544,8 +565,9 @@ def _explain_unread(
     unread = np.flatnonzero(~is_read).tolist()
     if all(re.fullmatch(r"0\d+", examples[i]) for i in unread):
         return ""  # codes such as 01067 are meant to be text
-    # Prefer an example with more than just digits (False sorts first), as it shows the format.
-    usual = min((examples[i] for i in np.flatnonzero(is_read)), key=str.isdigit)
+    read_examples = [examples[i] for i in np.flatnonzero(is_read)]
+    # An example with more than just digits shows the format.
+    usual = next((text for text in read_examples if not text.isdigit()), read_examples[0])
     odd = examples[unread[0]]
     if is_read_in_any_form[unread[0]]:
         return f"some {kind} are like {usual!r} and others like {odd!r}: write them alike"

@@ -315,8 +315,9 @@ def _ingest_frame(
         lazy_frame = lazy_frame.map_partitions(drop_incomplete, meta=lazy_frame._meta)
         lengths = summary.complete  # each partition's number of rows without missing values
     for name in filter(None, (target, non_features.get("ids"))):
-        if summary.columns[name].type == "text" and summary.columns[name].numbers.n_finite:
-            # Some partitions hold numbers rather than strings, so convert all values to strings.
+        column = summary.columns[name]
+        mixes_text_and_numbers = column.type == "text" and column.numbers.n_finite > 0
+        if mixes_text_and_numbers:
             lazy_frame[name] = lazy_frame[name].map(category_name, meta=(name, object))
     stored_target = None if target is None else _choose_target(summary.columns[target], target)
     location = resolve_location(store, write_options.pop("storage_options"))
@@ -547,29 +548,30 @@ def _choose_encoder(
             encoders.append(NumberEncoder(column, 0.0, 1.0, is_plain=True))
             continue
         values = _list_categories(columns[column], column)
-        category_names = [category_name(value) for value in values]
+        observed_names = [category_name(value) for value in values]
         if column in roles.one_hot:
-            encoders.append(CategoryEncoder(column, category_names, is_dense=True))
-            continue
-        given_categories = roles.categorical[column]
-        if given_categories is not None:
-            values = list(given_categories)
-            observed = category_names
-            category_names = [category_name(value) for value in values]
-            _check_categories(observed, set(category_names), f"column {column!r} of {label}")
-        categories[column] = values
-        encoders.append(CategoryEncoder(column, category_names))
+            encoders.append(CategoryEncoder(column, observed_names, is_dense=True))
+        elif (given := roles.categorical[column]) is None:
+            categories[column] = values
+            encoders.append(CategoryEncoder(column, observed_names))
+        else:
+            categories[column] = list(given)
+            given_names = [category_name(value) for value in categories[column]]
+            _check_categories(observed_names, set(given_names), f"column {column!r} of {label}")
+            encoders.append(CategoryEncoder(column, given_names))
 
-    numeric_types = {
-        columns[column].type for column in roles.features if column not in roles.encoded
-    }
     if dtype is None:
-        # "single" means float32, and "" is the type of a column without values.
-        is_single = "single" in numeric_types and numeric_types <= {"single", "bool", ""}
-        dtype = "float32" if is_single else "float64"
+        dtype = _choose_default_dtype(columns, roles)
     if dtype not in ("float32", "float64"):
         raise IngestError(f"dtype must be 'float32' or 'float64', found {dtype!r}")
     return TableEncoder(encoders, np.dtype(dtype)), categories
+
+
+def _choose_default_dtype(columns: Mapping[str, ColumnSummary], roles: ColumnRoles) -> str:
+    """Return "float32" if the numeric features have that dtype, and otherwise "float64"."""
+    types = {columns[name].type for name in roles.features if name not in roles.encoded}
+    deciding_types = types - {"bool", ""}  # Booleans and columns without values fit either dtype.
+    return "float32" if deciding_types == {"single"} else "float64"
 
 
 def _check_categories(observed: Sequence[str], allowed: set[str], label: str) -> None:

@@ -52,6 +52,7 @@ from dask_dml.errors import IngestError, StoreExistsError
 if TYPE_CHECKING:
     import dask.dataframe as dd
     import pyarrow as pa
+    import pyarrow.parquet as pq
 
 Scan = TypeVar("Scan")
 
@@ -422,6 +423,20 @@ def scan_parquet(file: File) -> tuple[list[ParquetPart], _ParquetSchema]:
         schema = reader.schema_arrow
         metadata = reader.metadata
 
+    with_nulls = _find_columns_with_nulls(metadata)
+    pandas_metadata = json.loads((schema.metadata or {}).get(b"pandas", "{}"))
+    index = pandas_metadata.get("index_columns", ())
+    attrs = pandas_metadata.get("attributes", {})
+    return split_file(file, metadata, schema), _ParquetSchema(
+        types=schema.remove_metadata(),
+        with_nulls=with_nulls,
+        index=index[0] if len(index) == 1 else None,
+        attrs={ATTRIBUTE: attrs[ATTRIBUTE]} if ATTRIBUTE in attrs else {},
+    )
+
+
+def _find_columns_with_nulls(metadata: pq.FileMetaData) -> frozenset[str]:
+    """Return the columns in which the statistics of a file's footer do not rule out nulls."""
     with_nulls = set()
     for group in map(metadata.row_group, range(metadata.num_row_groups)):
         if group.num_rows == 0:
@@ -430,16 +445,7 @@ def scan_parquet(file: File) -> tuple[list[ParquetPart], _ParquetSchema]:
             if column.statistics is None or column.statistics.null_count != 0:
                 # A nested field, such as "address.city", counts for its top-level column.
                 with_nulls.add(column.path_in_schema.partition(".")[0])
-
-    pandas_metadata = json.loads((schema.metadata or {}).get(b"pandas", "{}"))
-    index = pandas_metadata.get("index_columns", ())
-    attrs = pandas_metadata.get("attributes", {})
-    return split_file(file, metadata, schema), _ParquetSchema(
-        types=schema.remove_metadata(),
-        with_nulls=frozenset(with_nulls),
-        index=index[0] if len(index) == 1 else None,
-        attrs={ATTRIBUTE: attrs[ATTRIBUTE]} if ATTRIBUTE in attrs else {},
-    )
+    return frozenset(with_nulls)
 
 
 def _read_parquet(

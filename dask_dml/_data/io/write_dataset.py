@@ -452,8 +452,6 @@ def describe_target(y: da.Array, is_local: bool) -> StoredTarget:
 
     Raises `DataError` if labels are missing, have mixed types or are too numerous.
     """
-    import pandas as pd
-
     kind = y.dtype.kind
     if kind == "f":
         return StoredTarget(block_dtype(y.dtype, "y"))
@@ -461,8 +459,13 @@ def describe_target(y: da.Array, is_local: bool) -> StoredTarget:
         return StoredTarget(y.dtype.newbyteorder("="))
     if kind == "b":
         return StoredTarget.of_labels(np.array([False, True]))
+    return _describe_labels(y, is_local)
 
-    # Strings and objects remain. Objects may still turn out to be booleans or numbers.
+
+def _describe_labels(y: da.Array, is_local: bool) -> StoredTarget:
+    """Decide how to store strings or objects, which may turn out to be booleans or numbers."""
+    import pandas as pd
+
     tasks = [delayed(_distinct_labels)(block, i) for i, block in enumerate(y.to_delayed())]
     labels = pd.unique(np.concatenate(compute_tasks(tasks, is_local)))
     if len(labels) > MAX_LABELS:
@@ -477,7 +480,7 @@ def describe_target(y: da.Array, is_local: bool) -> StoredTarget:
     if inferred != "string":
         types = ", ".join(sorted({type(label).__name__ for label in labels}))
         raise DataError(f"y mixes or holds values of type {types}: use only numbers, or only str")
-    return StoredTarget.of_labels(np.sort(labels).astype(str if kind == "U" else object))
+    return StoredTarget.of_labels(np.sort(labels).astype(str if y.dtype.kind == "U" else object))
 
 
 def _distinct_labels(block: ArrayLike, index: int) -> NDArray[Any]:
@@ -663,30 +666,38 @@ def _plan_features(
         grid = make_grid(n_rows, n_columns, itemsize=0.0, chunks=chunks, layout=layout)
         return NoFeatures(dtype), grid, 0.0
 
+    if issparse(rows.X._meta):
+        return _plan_sparse_features(rows, chunks, layout)
+
     # `n_columns` includes a one-hot column for each category.
     n_numbers = n_columns - sum(map(len, rows.categories.values()))
-    is_sparse = issparse(rows.X._meta)
-    if is_sparse:
-        if layout != "horizontal":
-            raise IncompatibleError(
-                f"X is sparse, and layout={layout!r} cuts rows: blocks of sparse rows hold whole "
-                "ones. Use layout='horizontal', or dense blocks (X.toarray(), or of a dask array "
-                "X.map_blocks(lambda block: block.toarray()))"
-            )
-        blocks = rows.X.rechunk({1: -1}).to_delayed().ravel()
-        tasks = [delayed(row_counts)(block) for block in blocks]
-        nonzeros_per_row = np.concatenate(compute_tasks(tasks, rows.is_local))
-        nbytes = sparse_nbytes(int(nonzeros_per_row.sum()), n_rows, dtype)
-    else:
-        nbytes = n_rows * coded_row_nbytes(working_type(dtype), n_numbers, len(rows.categories))
+    nbytes = n_rows * coded_row_nbytes(working_type(dtype), n_numbers, len(rows.categories))
     value_nbytes = nbytes / (n_rows * n_columns)
     grid = make_grid(n_rows, n_columns, value_nbytes, chunks=chunks, layout=layout)
-
-    if is_sparse:
-        return SparseFeatures.of_rows(dtype, nonzeros_per_row, grid), grid, value_nbytes
     if rows.categories:
         return CategoricalFeatures(dtype, n_numbers, dict(rows.categories)), grid, value_nbytes
     return FeatureFormat(dtype), grid, value_nbytes
+
+
+def _plan_sparse_features(
+    rows: InputRows, chunks: object, layout: Layout
+) -> tuple[FeatureFormat, BlockGrid, float]:
+    """Count the non-zeros of sparse features, and return what `_plan_features` does."""
+    if layout != "horizontal":
+        raise IncompatibleError(
+            f"X is sparse, and layout={layout!r} cuts rows: blocks of sparse rows hold whole "
+            "ones. Use layout='horizontal', or dense blocks (X.toarray(), or of a dask array "
+            "X.map_blocks(lambda block: block.toarray()))"
+        )
+    blocks = rows.X.rechunk({1: -1}).to_delayed().ravel()
+    tasks = [delayed(row_counts)(block) for block in blocks]
+    nonzeros_per_row = np.concatenate(compute_tasks(tasks, rows.is_local))
+
+    n_rows, n_columns = rows.X.shape
+    nbytes = sparse_nbytes(int(nonzeros_per_row.sum()), n_rows, rows.X.dtype)
+    value_nbytes = nbytes / (n_rows * n_columns)
+    grid = make_grid(n_rows, n_columns, value_nbytes, chunks=chunks, layout=layout)
+    return SparseFeatures.of_rows(rows.X.dtype, nonzeros_per_row, grid), grid, value_nbytes
 
 
 def _sample_size(sample_rows: object, n_rows: int, n_columns: int, itemsize: float) -> int:
@@ -710,23 +721,26 @@ def _cut_rows(rows: InputRows, features: FeatureFormat, grid: BlockGrid) -> list
             chunks = (rows.X.chunks[0], (width,))
             meta = np.empty((0, 0))
             arrays[name] = rows.X.map_blocks(attrgetter(name), chunks=chunks, meta=meta)
-    else:
-        arrays["X"] = rows.X.rechunk((grid.row_chunks, grid.column_chunks))
-    arrays = {name: array.rechunk({0: grid.row_chunks}) for name, array in arrays.items()}
-    delayed_grids = dict(zip(arrays, delayed_chunks(*arrays.values()), strict=True))
-    if isinstance(features, CategoricalFeatures):
+        pieces = _rechunk_to_delayed(arrays, grid.row_chunks)
         join = delayed(CategoricalBlock)
-        pairs = zip(
-            delayed_grids.pop("numbers")[:, 0], delayed_grids.pop("codes")[:, 0], strict=True
-        )
+        pairs = zip(pieces["numbers"][:, 0], pieces["codes"][:, 0], strict=True)
         feature_blocks = [[join(numbers, codes, features.sizes)] for numbers, codes in pairs]
     else:
-        feature_blocks = delayed_grids.pop("X").tolist()
-    # Only the vectors, such as y, are left in `delayed_grids`.
+        arrays["X"] = rows.X.rechunk((grid.row_chunks, grid.column_chunks))
+        pieces = _rechunk_to_delayed(arrays, grid.row_chunks)
+        feature_blocks = pieces["X"].tolist()
     return [
-        _RowChunk(i, blocks, columns={name: vector[i] for name, vector in delayed_grids.items()})
+        _RowChunk(i, blocks, columns={name: pieces[name][i] for name in rows.columns})
         for i, blocks in enumerate(feature_blocks)
     ]
+
+
+def _rechunk_to_delayed(
+    arrays: Mapping[str, da.Array], row_chunks: tuple[int, ...]
+) -> dict[str, NDArray[Any]]:
+    """Give all arrays the same row chunks, and return each one's grid of Delayed chunks."""
+    rechunked = [array.rechunk({0: row_chunks}) for array in arrays.values()]
+    return dict(zip(arrays, delayed_chunks(*rechunked), strict=True))
 
 
 def _plan_row_chunk(
