@@ -137,7 +137,8 @@ def warn_of_order(*given: object) -> None:
         for values in given
         if has_partitions(values)
     ]
-    if not frames or not any(map(_has_rows_in_memory, given)):
+    mixes_frames_and_memory = bool(frames) and any(map(_has_rows_in_memory, given))
+    if not mixes_frames_and_memory:
         return
     from dask_dml._compat.dask import has_arbitrary_order
 
@@ -380,15 +381,15 @@ def compute_columns(**given: object) -> dict[str, NDArray[Any]]:
     warn_of_order(*columns.values())
 
     lazy = {name: values for name, values in columns.items() if is_dask_collection(values)}
-    computed = {}
-    if lazy:
-        arrays = lazy_arrays(**lazy)
-        whole_rows = [
-            array if array.ndim == 1 else array.rechunk({1: -1}) for array in arrays.values()
-        ]
-        chunks = [grid.ravel().tolist() for grid in delayed_chunks(*whole_rows)]
-        computed = dict(zip(arrays, compute_tasks(chunks, is_local=False), strict=True))
+    chunks = _compute_row_chunks(lazy_arrays(**lazy)) if lazy else {}
     return {
-        name: np.concatenate(computed[name]) if name in computed else plain_values(values, name)
+        name: np.concatenate(chunks[name]) if name in chunks else plain_values(values, name)
         for name, values in columns.items()
     }
+
+
+def _compute_row_chunks(arrays: Mapping[str, da.Array]) -> dict[str, list[NDArray[Any]]]:
+    """Compute arrays together, and return each as a list of chunks of whole rows."""
+    whole_rows = [array if array.ndim == 1 else array.rechunk({1: -1}) for array in arrays.values()]
+    tasks = [grid.ravel().tolist() for grid in delayed_chunks(*whole_rows)]
+    return dict(zip(arrays, compute_tasks(tasks, is_local=False), strict=True))

@@ -34,17 +34,7 @@ def read_coordinates(X: Any, argument: str = "X") -> list[str] | None:
         return None
     dimension = X.dims[1]
     if dimension not in X.indexes:
-        # A stacked array can only be stored without its index, which leaves one coordinate per
-        # level. If such coordinates repeat, they describe the columns but do not identify them.
-        levels = {
-            name: coordinate.data
-            for name, coordinate in X.coords.items()
-            if coordinate.dims == (dimension,)
-        }
-        computed = dict(zip(levels, compute(*levels.values()), strict=True))
-        labels = _format_levels(computed)
-        are_unique = len(set(labels)) == len(labels)
-        return labels if labels and are_unique else None
+        return _label_unindexed_columns(X, dimension)
     index = X.indexes[dimension]
     labels = _format_levels({name: index.get_level_values(name) for name in index.names})
     if len(set(labels)) < len(labels):
@@ -55,6 +45,22 @@ def read_coordinates(X: Any, argument: str = "X") -> list[str] | None:
             f"{argument}.data to match columns by position"
         )
     return labels
+
+
+def _label_unindexed_columns(X: Any, dimension: Hashable) -> list[str] | None:
+    """Label the columns by their coordinates, or return None unless these identify them.
+
+    A stacked array can only be stored without its index, which leaves one coordinate per level.
+    """
+    levels = {
+        name: coordinate.data
+        for name, coordinate in X.coords.items()
+        if coordinate.dims == (dimension,)
+    }
+    computed = dict(zip(levels, compute(*levels.values()), strict=True))
+    labels = _format_levels(computed)
+    are_unique = len(set(labels)) == len(labels)
+    return labels if labels and are_unique else None
 
 
 def _format_levels(levels: Mapping[Hashable, ArrayLike]) -> list[str]:

@@ -301,20 +301,22 @@ def map_row_blocks(
         width = (width,) if width > 0 else ()
 
     # `blockwise` takes each argument followed by a letter for each of its axes; "i" is the rows.
-    arguments = [sent_once_if_large(function), None, X, "ijabcdefgh"[: X.ndim]]
+    input_axes = "ijabcdefgh"[: X.ndim]
+    new_axes = dict(zip("klm", width, strict=False))
+    output_axes = "i" + "".join(new_axes)
+    arguments = [sent_once_if_large(function), None, X, input_axes]
     if column is not None:
         arguments += [column, "i"]
-    new_axes = dict(zip("klm", width, strict=False))
     mapped: da.Array = da.blockwise(
         _apply_to_single_block,
-        "i" + "".join(new_axes),
+        output_axes,
         *arguments,
         align_arrays=False,
         new_axes=new_axes,
         concatenate=False,  # Concatenating would expand category codes to dense one-hot columns.
         token=funcname(function).strip("_"),  # The dashboard shows this name.
         dtype=dtype,
-        meta=np.empty((0,) * (1 + len(new_axes)), dtype=dtype),
+        meta=np.empty((0,) * len(output_axes), dtype=dtype),
     )
     return LazyRows(mapped.dask, mapped.name, mapped.chunks, meta=mapped._meta)
 

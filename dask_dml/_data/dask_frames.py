@@ -327,15 +327,20 @@ def as_predictions(rows: Any, model: object = None) -> Any:
         return rows
     from dask_dml._data.predictions import PredictedSeries
 
-    classes = getattr(model, "classes_", ()) if rows.dtype.kind == "O" else ()
-    has_text_classes = len(classes) > 0 and all(isinstance(label, str) for label in classes)
-    is_text = rows.dtype.kind == "U" or has_text_classes
     frame = rows.encoding.frame
-    dtype = "str" if is_text else rows.dtype
+    dtype = "str" if _predicts_text(model, rows.dtype) else rows.dtype
     meta = _as_series(frame._meta, lambda part: [], dtype)  # an empty Series
     converter = as_partition_argument(rows.encoding.converter)
     series = frame.map_partitions(_as_series, converter, dtype, meta=meta, token="predict")
     return PredictedSeries(series, rows)
+
+
+def _predicts_text(model: object, dtype: np.dtype[Any]) -> bool:
+    """Whether a model's predictions, which have this dtype, are strings."""
+    if dtype.kind == "O":
+        classes = getattr(model, "classes_", ())
+        return len(classes) > 0 and all(isinstance(label, str) for label in classes)
+    return dtype.kind == "U"
 
 
 def _as_series(part: pd.DataFrame, converter: Callable[[Any], Any], dtype: Any) -> Any:
@@ -364,12 +369,13 @@ def map_frame(
     columns of the result; if it is None, the result has shape (n,).
     """
     parts = partitions_of(X.encoding if isinstance(X, EncodedRows) else X, "X")
+    names = [0] if columns is None else columns
     encoding = FrameEncoding(
         frame=parts.frame,
         converter=compose_converters(parts.converter, sent_once_if_large(function)),
-        columns=[0] if columns is None else columns,
+        columns=names,
         dtype=np.dtype(dtype),
-        row_nbytes=np.dtype(dtype).itemsize * (1 if columns is None else len(columns)),
+        row_nbytes=np.dtype(dtype).itemsize * len(names),
         lengths=parts.lengths,
         dataset=X.dataset if isinstance(X, EncodedRows) else None,
         meta=np.empty(0, dtype) if columns is None else None,
@@ -483,12 +489,15 @@ def _group_by_partitioning(given: dict[str, FramePartitions]) -> list[dict[str, 
 
     frozen = freeze_partitions(*(parts.frame for parts in given.values()))
     check_partition_sizes(*frozen)
-    have_one_source = len(frozen) == 1 or share_source(frozen)
+    with_frozen = {
+        name: parts._replace(frame=frame)
+        for (name, parts), frame in zip(given.items(), frozen, strict=True)
+    }
+    if len(frozen) == 1 or share_source(frozen):
+        return [with_frozen]  # Frames of one source are partitioned alike, so we need not count.
     groups: dict[int, dict[str, FramePartitions]] = {}
-    for (name, parts), frame in zip(given.items(), frozen, strict=True):
-        # Frames of one source are partitioned alike, so we need not count.
-        n_partitions = 0 if have_one_source else count_partitions(frame)
-        groups.setdefault(n_partitions, {})[name] = parts._replace(frame=frame)
+    for name, parts in with_frozen.items():
+        groups.setdefault(count_partitions(parts.frame), {})[name] = parts
     return list(groups.values())
 
 

@@ -125,13 +125,7 @@ class Dataset(BaseDataset):
         self.categories: dict[str, list[Any]] = manifest["features"].get("categories", {})
         self.block_nbytes = self._features.block_nbytes(grid)
         self.url = location.url
-        self.classes: NDArray[Any] | None = None
-        if manifest["classes"] is not None:
-            dtype_of_kind = {"O": object, "U": str, "b": bool}
-            # "labels" is the dtype kind of a target that is stored as codes, and else None.
-            self.classes = np.array(
-                manifest["classes"], dtype=dtype_of_kind.get(manifest["labels"])
-            )
+        self.classes = _read_classes(manifest)
         self._labels = None if manifest["labels"] is None else self.classes
 
     @cached_property
@@ -357,6 +351,16 @@ def lock_dataset(dataset: Dataset, party: str) -> Dataset:
     """Return the same dataset, with chunks that only the workers of ``party`` can read."""
     arrays = {name: lock_array(array, party) for name, array in dataset._arrays.items()}
     return Dataset(dataset._location, dataset._manifest, dataset.grid, arrays, owner=party)
+
+
+def _read_classes(manifest: dict[str, Any]) -> NDArray[Any] | None:
+    """Return the classes of the target in the kind of dtype that it had, or None without any."""
+    if manifest["classes"] is None:
+        return None
+    label_kind = manifest["labels"]  # None for integers, whose dtype NumPy infers
+    dtype_of_kind = {"O": object, "U": str, "b": bool}
+    classes: NDArray[Any] = np.array(manifest["classes"], dtype=dtype_of_kind.get(label_kind))
+    return classes
 
 
 def _read_sample_shape(manifest: dict[str, Any], url: str) -> tuple[int, ...]:

@@ -95,13 +95,18 @@ class PartialCounts(SizedByAttributes):
         """Return the total counts, with the values in the order of Python's `sorted`."""
         values, order, run_starts = _group([part.values for part in self.parts])
         release_arrow_memory()
-        # A value may have several kinds of count. For each, `reduceat` adds up the runs of equal
-        # values, and `_narrow` picks the smallest dtype.
-        totals = [
-            _narrow(np.add.reduceat(np.concatenate(counts)[order], run_starts, dtype=np.int64))
-            for counts in zip(*(part.counts for part in self.parts), strict=True)
-        ]
+        counts_by_kind = zip(*(part.counts for part in self.parts), strict=True)
+        totals = [_narrow(_sum_runs(counts, order, run_starts)) for counts in counts_by_kind]
         return ValueCounts(values, np.stack(totals))
+
+
+def _sum_runs(
+    counts_by_part: Sequence[NDArray[Any]], order: NDArray[np.intp], run_starts: NDArray[np.intp]
+) -> NDArray[np.int64]:
+    """Add up the counts within each run of equal values that `_group` has found."""
+    ordered = np.concatenate(counts_by_part)[order]
+    sums: NDArray[np.int64] = np.add.reduceat(ordered, run_starts, dtype=np.int64)
+    return sums
 
 
 def _narrow(counts: NDArray[np.integer[Any]]) -> NDArray[np.integer[Any]]:

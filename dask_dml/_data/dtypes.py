@@ -167,8 +167,10 @@ def join_types(first: str, second: str) -> str:
     "" (no values) yields to the other type, and "mixed" prevails. Different types of numbers give
     "float", and any other disagreement gives "text".
     """
-    if not first or not second or first == second:
-        return first or second
+    if first == "":
+        return second
+    if second in ("", first):
+        return first
     if "mixed" in (first, second):
         return "mixed"
     return "float" if {first, second} <= {"integer", "single", "float"} else "text"
@@ -275,16 +277,8 @@ def frame_block(
 
     Raises a DataError that lists any non-numeric columns.
     """
-    # NumPy's numeric columns are converted all at once, and any others one by one.
     if not is_sparse and all(map(_is_numpy_number, frame.dtypes)):
-        block = np.ascontiguousarray(frame.to_numpy(dtype=dtype))
-        # R writes a missing integer as the smallest int32, which has to become NaN.
-        for j, column_dtype in enumerate(frame.dtypes):
-            if column_dtype.kind == "i" and (block[:, j] == R_MISSING_INTEGER).any():
-                # In float32, neighboring integers match too, so we go back to the column itself.
-                block = np.require(block, requirements="W")
-                block[:, j] = _mask_missing_integers(frame.iloc[:, j])
-        return block
+        return _convert_numpy_columns(frame, dtype)
     columns = [frame.iloc[:, j] for j in range(frame.shape[1])]
     types = ((column.name, type_of(column)) for column in columns)
     _refuse_columns(
@@ -295,6 +289,17 @@ def frame_block(
     block = np.empty(frame.shape, dtype)
     for j, column in enumerate(columns):
         block[:, j] = plain_values(_mask_missing_integers(column), "X")
+    return block
+
+
+def _convert_numpy_columns(frame: pd.DataFrame, dtype: DTypeLike) -> NDArray[Any]:
+    """Convert columns of NumPy's numbers to floats all at once. R's missing integer becomes NaN."""
+    block: NDArray[Any] = np.ascontiguousarray(frame.to_numpy(dtype=dtype))
+    for j, column_dtype in enumerate(frame.dtypes):
+        if column_dtype.kind == "i" and (block[:, j] == R_MISSING_INTEGER).any():
+            # In float32, neighboring integers match too, so we go back to the column itself.
+            block = np.require(block, requirements="W")
+            block[:, j] = _mask_missing_integers(frame.iloc[:, j])
     return block
 
 
@@ -341,25 +346,30 @@ def plain_values(values: Any, argument: str) -> NDArray[Any]:
             return column.to_numpy(dtype=cast(Any, dtype).numpy_dtype)
         return column.to_numpy(dtype=np.float64, na_value=np.nan)
     array = np.asarray(values)
-    # This is NumPy's letter for the dtype or, for objects, pandas' name for what they are.
-    kind: str = array.dtype.kind
-    if kind == "O":
-        kind = pd.api.types.infer_dtype(array.ravel(), skipna=True)
-        array = _plain_objects(array, kind)
-    if kind == "c":
+    if array.dtype.kind == "O":
+        inferred = pd.api.types.infer_dtype(array.ravel(), skipna=True)
+        array = _plain_objects(array, inferred)
+        if array.dtype == object and inferred not in _LABELS:
+            raise _unusable_values_error(argument, inferred)
+    elif array.dtype.kind == "c":
         raise DataError(f"Complex data not supported: {argument} holds {array.dtype} values")
-    if kind in ("S", "bytes"):
-        raise DataError(
+    elif array.dtype.kind == "S":
+        raise _unusable_values_error(argument, "bytes")
+    elif array.dtype.kind in "mMV":  # durations, dates and records
+        raise _unusable_values_error(argument, str(array.dtype))
+    return array
+
+
+def _unusable_values_error(argument: str, type_name: str) -> DataError:
+    """Return the error for values that are neither numbers, booleans nor strings."""
+    if type_name == "bytes":
+        return DataError(
             f"{argument} holds bytes, and numbers, booleans or strings are needed: decode them, "
             f"for example with np.char.decode({argument}.astype(bytes))"
         )
-    is_time_or_record = kind in ("m", "M", "V")
-    if is_time_or_record or (array.dtype == object and kind not in _LABELS):
-        type_name = kind if array.dtype == object else array.dtype
-        raise DataError(
-            f"{argument} holds {type_name} values: numbers, booleans or strings are needed"
-        )
-    return array
+    return DataError(
+        f"{argument} holds {type_name} values: numbers, booleans or strings are needed"
+    )
 
 
 def _plain_objects(values: NDArray[Any], kind: str) -> NDArray[Any]:
@@ -435,7 +445,6 @@ def as_text(values: Any) -> pa.Array:
     and whatever Arrow fails on, is converted value by value.
     """
     import pyarrow as pa
-    from pyarrow import compute
 
     values = getattr(values, "array", values)
     with suppress(pa.ArrowException, OverflowError):  # e.g. infinity mixed with durations
@@ -445,14 +454,21 @@ def as_text(values: Any) -> pa.Array:
         if pa.types.is_string(array.type) or pa.types.is_large_string(array.type):
             return array
         if getattr(values, "dtype", np.dtype(object)).kind in "iuf":
-            if pa.types.is_floating(array.type):
-                return array.cast(pa.int64()).cast(pa.large_string())  # raises on fractions
-            names = array.cast(pa.large_string())
-            # R writes a missing integer as the smallest int32.
-            is_missing = compute.equal(names, str(R_MISSING_INTEGER))
-            return compute.if_else(is_missing, None, names)
+            return _format_whole_numbers(array)
     names = [None if is_missing_value(value) else category_name(value) for value in values]
     return pa.array(names, pa.large_string())
+
+
+def _format_whole_numbers(numbers: pa.Array) -> pa.Array:
+    """Convert integers or floats to text without decimals. Fractions raise an ArrowException."""
+    import pyarrow as pa
+    from pyarrow import compute
+
+    if pa.types.is_floating(numbers.type):
+        return numbers.cast(pa.int64()).cast(pa.large_string())
+    text = numbers.cast(pa.large_string())
+    is_missing = compute.equal(text, str(R_MISSING_INTEGER))
+    return compute.if_else(is_missing, None, text)
 
 
 def read_floats(column: Column, form: NumberFormat = ANY_FORM) -> NDArray[np.float64]:
@@ -714,9 +730,10 @@ def is_missing_value(value: object) -> bool:
     """Whether a value is None, NaN, pandas' NA or NaT, or the missing integer of R."""
     import pandas as pd
 
+    if isinstance(value, np.timedelta64):  # NumPy counts it as an integer.
+        return False
     if isinstance(value, int | np.signedinteger):
-        # NumPy counts a timedelta as an integer.
-        return not isinstance(value, np.timedelta64) and bool(value == R_MISSING_INTEGER)
+        return bool(value == R_MISSING_INTEGER)
     is_nan = isinstance(value, float | np.floating | Decimal) and value != value
     return value is None or value is pd.NA or value is pd.NaT or is_nan
 
@@ -764,11 +781,14 @@ def _read_times_in_bulk(text: pa.Array, zone: str | None, form: str) -> tuple[Ti
     if is_all_parsed:
         return times, form
     if form == ISO:  # Other values in the column may disambiguate day and month.
-        form = parse_text.infer_time_format(parse_text.summarize_text(text), NEARLY_ALL) or ISO
-        second_try = parse_text.parse_times(text, form, zone)
+        inferred = parse_text.infer_time_format(parse_text.summarize_text(text), NEARLY_ALL)
+        column_form = inferred or ISO
+        second_form = column_form
     else:
-        second_try = parse_text.parse_times(text, ISO, zone)
-    return np.where(np.isnat(times), second_try, times), form
+        column_form = form
+        second_form = ISO
+    second_try = parse_text.parse_times(text, second_form, zone)
+    return np.where(np.isnat(times), second_try, times), column_form
 
 
 def _read_time(value: Any, zone: str | None, form: str) -> np.datetime64:

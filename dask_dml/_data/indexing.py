@@ -234,8 +234,6 @@ def take_partitions(
     ``lengths`` holds the partition lengths of ``frame``, as returned by `count_rows`.
     ``row_chunks`` holds the partition lengths that the result should have.
     """
-    import dask.dataframe as dd
-
     from dask_dml._compat.dask import per_partition
 
     (frame,) = freeze_frames(frame)
@@ -248,8 +246,15 @@ def take_partitions(
         if all(map(_are_in_bounds, positions, lengths)):
             # No row leaves its partition, so Dask can fuse the selection with the read.
             return frame.map_partitions(_take_positions, per_partition(positions), meta=frame._meta)
+    return _gather_across_partitions(frame, lengths, rows_by_partition)
 
-    # Otherwise, each new partition gathers its rows from all old ones that hold any.
+
+def _gather_across_partitions(
+    frame: DaskFrame, lengths: Sequence[int], rows_by_partition: Sequence[NDArray[np.int64]]
+) -> Any:
+    """Build each new partition from all partitions of a frozen frame that hold any of its rows."""
+    import dask.dataframe as dd
+
     parts = frame.to_delayed()
     take = delayed(_take_positions, pure=True)
     gather = delayed(_gather_parts, pure=True)

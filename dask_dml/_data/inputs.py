@@ -102,23 +102,7 @@ def open_rows(
         If X names a store that cannot be opened.
     """
     coordinates = read_coordinates(X, argument)
-    if reads_files:
-        from dask_dml._data.io.read_frame import are_table_files, read_frame
-
-        if are_table_files(X):
-            X = read_frame(X)
-    # We recognize zarr types by their module name, to avoid importing zarr for plain arrays. A zarr
-    # object with a shape is an array of features rather than a store.
-    is_store = type(X).__module__.startswith("zarr.") and not hasattr(X, "shape")
-    if isinstance(X, str | os.PathLike) or is_store:
-        from dask_dml._data.dataset import open_single_dataset
-
-        X = open_single_dataset(X)
-    elif isinstance(X, TransformedRows):
-        X = X.joined
-    elif not isinstance(X, BaseDataset):
-        refuse_party_results(X, argument)
-        X = unwrap_array(X, argument)
+    X = _resolve_input(X, argument, reads_files=reads_files)
     if y is not None and isinstance(X, np.memmap) and X.dtype not in _FLOATS:
         X = as_chunked_array(X)  # Otherwise fit or score would convert the whole array in memory.
     if isinstance(X, BaseDataset):
@@ -131,6 +115,28 @@ def open_rows(
         unwrap_array(sample_weight, "sample_weight"),
         coordinates=coordinates,
     )
+
+
+def _resolve_input(X: object, argument: str, *, reads_files: bool) -> object:
+    """Return the dataset, array or DataFrame that X names or wraps."""
+    if reads_files:
+        from dask_dml._data.io.read_frame import are_table_files, read_frame
+
+        if are_table_files(X):
+            X = read_frame(X)
+    # We recognize zarr types by their module name, to avoid importing zarr for plain arrays. A zarr
+    # object with a shape is an array of features rather than a store.
+    is_store = type(X).__module__.startswith("zarr.") and not hasattr(X, "shape")
+    if isinstance(X, str | os.PathLike) or is_store:
+        from dask_dml._data.dataset import open_single_dataset
+
+        return open_single_dataset(X)
+    if isinstance(X, TransformedRows):
+        return X.joined
+    if isinstance(X, BaseDataset):
+        return X
+    refuse_party_results(X, argument)
+    return unwrap_array(X, argument)
 
 
 def open_with_target(X: object, y: object) -> tuple[Any, Any]:

@@ -133,7 +133,7 @@ class _Findings:
         # `_parts[n_partitions][partition]` holds (n_rows, findings). The outer key is needed
         # because Dask may partition the same table differently in each computation.
         self._parts: dict[int, dict[int, tuple[int, Mapping[str, Any]]]] = {}
-        self._may_warn = True
+        self._has_warned = False
         self._lock = threading.Lock()
 
     def add(
@@ -152,13 +152,13 @@ class _Findings:
     def warn(self) -> None:
         """Warn of the problems in the latest computation, unless we have warned already."""
         with self._lock:
-            if not (self._may_warn and self._parts):
+            if self._has_warned or not self._parts:
                 return
             _, latest_parts = self._parts.popitem()
             problems = self.describe(list(latest_parts.values()))
             # If there are no problems so far, we keep collecting. A call such as `head` may have
             # read only one partition, and a later computation may find problems in the others.
-            self._may_warn = not problems
+            self._has_warned = bool(problems)
         _warn_of_columns(problems, "", self._caller, self._warned)
 
 

@@ -14,6 +14,10 @@ from dask_dml._data.block_source import GraphLoader, get_task_dependencies
 _LARGE_BYTES = 2**20
 # If every chunk needs more results than this, they are probably the data itself, as in a shuffle.
 _MAX_RESULTS = 16
+# Up to this many results, such as a mean and a scale, never count as the data itself.
+_FEW_RESULTS = 2
+# Up to this many tasks never count as a reduction.
+_FEW_TASKS = 16
 
 
 def select_shared_tasks(loaders: Sequence[GraphLoader]) -> GraphLoader:
@@ -24,19 +28,22 @@ def select_shared_tasks(loaders: Sequence[GraphLoader]) -> GraphLoader:
     """
     first, *others = loaders
     common_keys = set(first.graph).intersection(*(loader.graph for loader in others))
-    # The shared tasks that the other tasks use directly. The dict serves as an ordered set.
-    result_keys: dict[Key, None] = {}
-    for loader in loaders:
-        own_keys = loader.graph.keys() - common_keys  # the tasks that not every chunk has
-        for key in own_keys:
-            for dependency in get_task_dependencies(loader.graph, key):
-                if dependency in common_keys:
-                    result_keys[dependency] = None
+    result_keys = _list_used_results(loaders, common_keys)
     outputs = (key for loader in loaders for key in loader.keys)
     is_any_output_common = not common_keys.isdisjoint(outputs)
     if is_any_output_common or len(result_keys) > _MAX_RESULTS:
         return GraphLoader(graph={}, keys=())
-    return GraphLoader({key: first.graph[key] for key in common_keys}, keys=tuple(result_keys))
+    return GraphLoader({key: first.graph[key] for key in common_keys}, keys=result_keys)
+
+
+def _list_used_results(loaders: Sequence[GraphLoader], common_keys: set[Key]) -> tuple[Key, ...]:
+    """Return the keys of the common tasks that the chunks' other tasks use directly, each once."""
+    used: dict[Key, None] = {}  # an ordered set
+    for loader in loaders:
+        for own_key in loader.graph.keys() - common_keys:
+            dependencies = get_task_dependencies(loader.graph, own_key)
+            used |= {key: None for key in dependencies if key in common_keys}
+    return tuple(used)
 
 
 def is_worth_sharing(shared: GraphLoader, n_chunks: int) -> bool:
@@ -45,12 +52,15 @@ def is_worth_sharing(shared: GraphLoader, n_chunks: int) -> bool:
     That pays if they are large to send, or reduce all chunks to a few values such as their mean.
     """
     n_results = len(shared.keys)
-    has_result_per_chunk = n_results >= n_chunks
-    if has_result_per_chunk and n_results > 2:
-        return False  # So many results may hold all the data.
+    may_hold_all_data = n_results >= n_chunks and n_results > _FEW_RESULTS
+    if may_hold_all_data:
+        return False
     n_tasks = len(shared.graph)
-    if n_tasks > max(n_chunks, _MAX_RESULTS):
-        return True  # Many tasks with few results are probably a reduction.
+    resembles_reduction = n_tasks > n_chunks and n_tasks > _FEW_TASKS
+    return resembles_reduction or _count_pickled_bytes(shared) > _LARGE_BYTES
+
+
+def _count_pickled_bytes(shared: GraphLoader) -> int:
     buffers: list[PickleBuffer] = []  # Arrays go here, so that they are not copied.
     pickled = cloudpickle.dumps(shared, buffer_callback=buffers.append)
-    return len(pickled) + sum(memoryview(buffer).nbytes for buffer in buffers) > _LARGE_BYTES
+    return len(pickled) + sum(memoryview(buffer).nbytes for buffer in buffers)

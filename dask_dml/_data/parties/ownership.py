@@ -92,6 +92,19 @@ def join_slices(
     slices: Sequence[tuple[str, Encoded]], get_class: Callable[[str], Callable[..., Any]]
 ) -> dict[str, Any]:
     """Reassemble a model that was saved per party, given (URL, content) pairs in any order."""
+    ownership, by_party = _decode_slices(slices, get_class)
+    in_order = [by_party[owner] for owner in ownership.columns]
+    # Only the slice of the party with the target has the other entries, such as the intercept.
+    whole = by_party[ownership.target] | {"owner": None}
+    if whole["feature_names"] is not None:
+        whole["feature_names"] = [name for part in in_order for name in part["feature_names"]]
+    return whole | {"coef": np.concatenate([part["coef"] for part in in_order], axis=-1)}
+
+
+def _decode_slices(
+    slices: Sequence[tuple[str, Encoded]], get_class: Callable[[str], Callable[..., Any]]
+) -> tuple[Ownership, dict[str, dict[str, Any]]]:
+    """Decode the slices by party, and check that there is exactly one for each party of a fit."""
     by_party: dict[str, dict[str, Any]] = {}
     urls: dict[str, str] = {}
     ownership: Ownership | None = None
@@ -136,9 +149,4 @@ def join_slices(
             f"the slice of {', and that of '.join(missing)}, is missing: give load_model the "
             f"slices of {', '.join(map(repr, ownership.columns))}"
         )
-    in_order = [by_party[owner] for owner in ownership.columns]
-    # Only the slice of the party with the target has the other entries, such as the intercept.
-    whole = by_party[ownership.target] | {"owner": None}
-    if whole["feature_names"] is not None:
-        whole["feature_names"] = [name for part in in_order for name in part["feature_names"]]
-    return whole | {"coef": np.concatenate([part["coef"] for part in in_order], axis=-1)}
+    return ownership, by_party

@@ -113,16 +113,20 @@ class PartyArray(da.Array):
             return selected
         if 0 in selected.chunks[0]:  # An empty chunk has no row that would tell us its party.
             return selected
-        # Each chunk of a slice lies within one of ours, so any of its rows tells us its party.
-        positions = range(len(self))[row_index]
-        last_rows = [positions[end - 1] for end in np.cumsum(selected.chunks[0])]
-        source_chunks = np.searchsorted(np.cumsum(self.chunks[0]), last_rows, side="right")
-        parties = tuple(self.placement.chunk_parties[chunk] for chunk in source_chunks)
-        placement = Placement(self.placement.reader, parties)
+        placement = self._place_slice(row_index, selected.chunks[0])
         selected = with_whole_samples(selected)
         if is_held_by_parties(self):  # Otherwise any worker could fetch the chunks to slice them.
             return placement.pin(selected)
         return PartyArray.wrap(selected, placement)
+
+    def _place_slice(self, rows: slice, row_chunks: tuple[int, ...]) -> Placement:
+        """Find the party of each chunk of ``self[rows]``, whose lengths are ``row_chunks``."""
+        # Each chunk of a slice lies within one of ours, so any of its rows tells us its party.
+        positions = range(len(self))[rows]
+        last_rows = [positions[end - 1] for end in np.cumsum(row_chunks)]
+        source_chunks = np.searchsorted(np.cumsum(self.chunks[0]), last_rows, side="right")
+        parties = tuple(self.placement.chunk_parties[chunk] for chunk in source_chunks)
+        return Placement(self.placement.reader, parties)
 
     def copy(self) -> Self:
         """Return a copy whose chunks belong to the same parties."""

@@ -68,9 +68,7 @@ class _ShuffleGraph:
         if len(blocks) == 1:
             yield self.add("assemble", _assemble, self._plan, blocks[0], *map(TaskRef, inputs))
             return
-        n_stages = math.ceil(math.log(len(blocks), _MAX_PIECES))
-        # All stages divide by the same factor: 100 blocks in 2 stages give 10 ranges of 10.
-        blocks_per_range = math.ceil(len(blocks) ** (1.0 - 1.0 / n_stages))
+        blocks_per_range = _choose_range_length(len(blocks))
         for first in range(0, len(blocks), blocks_per_range):
             block_range = blocks[first : first + blocks_per_range]
             fraction = len(block_range) / len(blocks)
@@ -94,6 +92,15 @@ class _ShuffleGraph:
             key = self.add("merge", _merge, *map(TaskRef, keys[span]))
             merged[key] = sum(lengths[span])
         return merged
+
+
+def _choose_range_length(n_blocks: int) -> int:
+    """Return how many of ``n_blocks`` blocks go into each range of the next stage."""
+    n_stages = math.ceil(math.log(n_blocks, _MAX_PIECES))
+    # All stages divide by the same factor, n_blocks ** (1 / n_stages): 100 blocks in 2 stages give
+    # 10 ranges of 10.
+    length: int = math.ceil(n_blocks ** (1.0 - 1.0 / n_stages))
+    return length
 
 
 def _merge(*pieces: DealtRows) -> DealtRows:

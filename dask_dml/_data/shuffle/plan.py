@@ -106,11 +106,13 @@ class ShufflePlan:
         # Each batch of runs has its own generator, so that any range can be drawn by itself.
         batches = range(first_run // _RUNS_PER_DRAW, ceil_divide(stop_run, _RUNS_PER_DRAW))
         generators = [np.random.default_rng([self.seed, _SHIFT_STREAM, batch]) for batch in batches]
-        shifts = np.concatenate([rng.integers(2**31, size=_RUNS_PER_DRAW) for rng in generators])
+        drawn = np.concatenate([rng.integers(2**31, size=_RUNS_PER_DRAW) for rng in generators])
+        first_drawn_run = batches.start * _RUNS_PER_DRAW
         runs = np.arange(first_run, stop_run)
+        shifts = drawn[runs - first_drawn_run]
         # The last run may be incomplete, and then goes to the first blocks.
         is_incomplete = runs == self.n_rows // self.n_blocks
-        return np.where(is_incomplete, 0, shifts[runs - batches.start * _RUNS_PER_DRAW])
+        return np.where(is_incomplete, 0, shifts)
 
     def permute(self, block: int) -> NDArray[np.intp]:
         """Return the order in which a block holds the rows that it is dealt."""
