@@ -213,9 +213,10 @@ class Eigensolver(Solver[EigensolverState]):
         largest = squares[0] or 1.0
         wanted = slice(self.n_wanted)
         residuals = rotation[wanted] @ products - squares[wanted, None] * vectors[wanted]
+        relative_residual = np.linalg.norm(residuals, axis=1).max(initial=0.0) / largest
         new_directions = _extend_basis(new_products / largest, basis)
         ending = check_convergence(
-            left=np.linalg.norm(residuals, axis=1).max(initial=0.0) / largest,
+            left=relative_residual,
             enough=max(self.tol, _ROUNDING),
             n_iter=state.n_iter,
             max_iter=self.max_iter,
@@ -250,7 +251,8 @@ def _extend_basis(vectors: Array, basis: Array) -> Array:
 
     The result is empty if the vectors lie in the span of the basis, up to rounding error.
     """
-    if len(basis) == basis.shape[1]:
+    is_basis_complete = len(basis) == basis.shape[1]
+    if is_basis_complete:
         return np.empty((0, len(basis)))
     # We orthogonalize twice, because a single Gram-Schmidt pass is inaccurate for vectors that lie
     # almost in the span of the basis.

@@ -242,15 +242,7 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
         """
         self._check_arguments()
         estimator_name = type(self).__name__
-        is_federated = isinstance(rows.dataset, OwnedDataset)
-        shape: tuple[int, ...] = getattr(rows.X, "shape", ())
-        width = shape[1] if len(shape) > 1 else 0  # 0 if it is not known yet
-        # Computing the full scatter matrix needs all features of a sample on one worker. The
-        # iterative solver, used for wide data, also works on data that is partitioned by columns.
-        may_stay_split = width > MAX_GRAM_FEATURES and not is_federated
-        request = ColumnRequest(
-            Arrange.FASTEST if may_stay_split else Arrange.WHOLE_ROWS, estimator_name
-        )
+        request = ColumnRequest(_choose_arrangement(rows), estimator_name)
         with self._open_run(rows, request) as run:
             feature_names = run.source.feature_names
             if n_known:
@@ -352,6 +344,17 @@ def _compute_feature_moments(summary: LinearDataSummary) -> Moments:
         return Moments(n_rows, summary.mean, n_rows * summary.variance)
     # The last entries belong to a placeholder for the target.
     return Moments(n_rows, joint.mean[:-1], n_rows / summary.weight * joint.scatter.diagonal()[:-1])
+
+
+def _choose_arrangement(rows: Rows) -> Arrange:
+    """Decide whether data that is partitioned by columns may stay so."""
+    is_federated = isinstance(rows.dataset, OwnedDataset)
+    shape: tuple[int, ...] = getattr(rows.X, "shape", ())
+    width = shape[1] if len(shape) > 1 else 0  # 0 if it is not known yet
+    # Computing the full scatter matrix needs all features of a sample on one worker. The
+    # iterative solver, used for wide data, also works on data that is partitioned by columns.
+    may_stay_split = width > MAX_GRAM_FEATURES and not is_federated
+    return Arrange.FASTEST if may_stay_split else Arrange.WHOLE_ROWS
 
 
 def _select_used_columns(summary: DataSummary, min_columns: int) -> NDArray[np.intp] | None:
@@ -506,19 +509,9 @@ class PCA(_Decomposition):
         The result has shape (n,), and is lazy if X is lazy.
         """
         check_is_fitted(self)
-        # These variances describe the same Gaussian model as `get_covariance` does.
-        noise = self.noise_variance_
-        explained = self.explained_variance_.astype(np.float64)
-        variances = np.full(self.n_features_in_, noise)
-        n_components = len(explained)
-        factor = explained if self.whiten else 1.0
-        variances[:n_components] += factor * np.maximum(explained - noise, 0.0)
-        if variances.min() <= _NO_VARIANCE**2 * variances.max():
-            raise IncompatibleError(
-                "PCA has no likelihood, as the data has zero variance in some directions: fit it "
-                "with a smaller n_components, or remove linearly dependent features"
-            )
-        noise_precision = 1.0 / noise if n_components < len(variances) else 0.0
+        variances = self._compute_model_variances()
+        n_components = len(self.explained_variance_)
+        noise_precision = 1.0 / self.noise_variance_ if n_components < len(variances) else 0.0
         precisions = 1.0 / variances[:n_components]
         dtype = self._result_dtype(open_rows(X))
         log_normalizer = np.log(2.0 * np.pi * variances).sum()
@@ -532,6 +525,22 @@ class PCA(_Decomposition):
             ),
         )
         return self._map_rows(log_likelihood, X, dtype)
+
+    def _compute_model_variances(self) -> Array:
+        """Return the variance along each component, then along the other directions; shape (p,)."""
+        # These variances describe the same Gaussian model as `get_covariance` does.
+        noise = self.noise_variance_
+        explained = self.explained_variance_.astype(np.float64)
+        variances = np.full(self.n_features_in_, noise)
+        n_components = len(explained)
+        factor = explained if self.whiten else 1.0
+        variances[:n_components] += factor * np.maximum(explained - noise, 0.0)
+        if variances.min() <= _NO_VARIANCE**2 * variances.max():
+            raise IncompatibleError(
+                "PCA has no likelihood, as the data has zero variance in some directions: fit it "
+                "with a smaller n_components, or remove linearly dependent features"
+            )
+        return variances
 
     @supervised
     def score(self, X: Any, y: Any = None) -> float:
