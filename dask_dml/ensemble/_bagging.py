@@ -195,12 +195,13 @@ class ForestBlockState(TreeBlockState):
         bootstrapping, every weight is 1, because the number of draws already reflects it.
         """
         samples = self.samples
-        weight = samples.is_training.astype(np.float64)
         is_bootstrapped = not settings.has_rounded_weights
-        if not is_bootstrapped and samples.weight is not None:
-            weight = samples.weight
+        weight = samples.weight
+        if is_bootstrapped or weight is None:
+            weight = samples.is_training.astype(np.float64)
         target = samples.target
-        if not settings.n_classes:
+        is_regression = settings.n_classes == 0
+        if is_regression:
             shifted = np.where(weight > 0.0, target - settings.origin, 0.0)
             target = np.rint(weight * shifted / settings.target_unit)
         weight_in_units = np.maximum(np.rint(weight / settings.weight_unit), 1.0)
@@ -286,10 +287,7 @@ class BuildSparseHistograms(HistogramQuery[SparseHistograms]):
         pool = states[0].buffer_pool
         assert isinstance(objective, ForestObjective)
 
-        # Count each node's samples in these blocks: the sum of the stops of its spans, minus the
-        # sum of their starts.
-        spans = sum(state.spans[self.nodes[:, NODE_INDEX], IN_BAG] for state in states)
-        n_samples = np.diff(spans)[:, 0]
+        n_samples = self._count_node_samples(states)
         cells_per_feature = layout.max_bins << objective.cell_format.class_bits
         cell_capacity = _bound_cells(
             n_samples, self.nodes[:, NODE_FEATURES], cells_per_feature
@@ -313,10 +311,23 @@ class BuildSparseHistograms(HistogramQuery[SparseHistograms]):
         )
         return SparseHistograms(cells[: starts[-1]], starts, objective.cell_format.count_bits)
 
+    def _count_node_samples(self, states: Sequence[Any]) -> NDArray[Any]:
+        """Return how many in-bag samples each requested node has in these blocks together."""
+        # The spans' total length is the sum of their stops minus the sum of their starts.
+        spans = sum(state.spans[self.nodes[:, NODE_INDEX], IN_BAG] for state in states)
+        return np.asarray(np.diff(spans)[:, 0])
+
 
 def _bound_cells(n_samples: NDArray[Any], n_features: NDArray[Any], max_cells: int) -> Any:
     """Return the most cells that each node can have, given the most that one feature can have."""
     return np.minimum(n_samples, max_cells) * n_features
+
+
+def _divide_into_tasks(cell_starts: NDArray[np.int64], n_nodes: int) -> list[int]:
+    """Return the first node of each task of about `_TASK_CELLS` cells, and then ``n_nodes``."""
+    first_cells = np.arange(0, cell_starts[-1] + 1, _TASK_CELLS)
+    first_nodes = np.searchsorted(cell_starts[:-1], first_cells)
+    return sorted({*first_nodes.tolist(), n_nodes})
 
 
 class ForestSolver(EnsembleSolver):
@@ -398,7 +409,8 @@ class ForestSolver(EnsembleSolver):
             raise FitError(WRONG_HISTOGRAMS)
         examined = grower.pending[: len(result.starts) - 1]
         self._find_best_splits(grower, examined, result)
-        children = with_siblings(grower.split(len(examined)))
+        smaller_children = grower.split(len(examined))
+        children = with_siblings(smaller_children)
         # Examine the new children next. An examined node keeps `can_split`, and is examined again,
         # only if its drawn features were all constant.
         candidates = np.concatenate([examined, children])
@@ -439,11 +451,7 @@ class ForestSolver(EnsembleSolver):
         """Write the best split of each ``examined`` node, and its children, to the node table."""
         first_child = grower.reserve(2 * len(examined))
         cell_starts = histograms.starts
-        # Divide the nodes into tasks with about the same number of cells.
-        task_starts = np.searchsorted(
-            cell_starts[:-1], np.arange(0, cell_starts[-1] + 1, _TASK_CELLS)
-        )
-        task_bounds = sorted({*task_starts.tolist(), len(examined)})
+        task_bounds = _divide_into_tasks(cell_starts, len(examined))
 
         def search(task: int) -> None:
             first_node, stop_node = task_bounds[task : task + 2]

@@ -296,12 +296,12 @@ class TreeEstimator(RunParameters, Estimator):
                 rows.X, rows.names, self.categorical_features
             )
             self._categories = FrameCategories.learn(table, self.is_categorical_)
-        else:
-            self._feature_schema.check_names(table)
-            self._check_offset(rows.offset, "fit with warm_start=True")
+            return replace(rows, X=self._categories.encode(rows.X)).source(self)
+
+        self._feature_schema.check_names(table)
+        self._check_offset(rows.offset, "fit with warm_start=True")
         source = replace(rows, X=self._categories.encode(rows.X)).source(self)
-        if previous is not None:
-            self._feature_schema.check_width(len(source.feature_names))
+        self._feature_schema.check_width(len(source.feature_names))
         return source
 
     def _get_initial_ensemble(
@@ -320,12 +320,7 @@ class TreeEstimator(RunParameters, Estimator):
 
     def _warn_of_new_values(self, table: Any, old_binner: Binner, new_binner: Binner) -> None:
         """Warn if a warm start cannot learn from some features, because it keeps the old bins."""
-        columns = set(old_binner.find_new_values(new_binner).tolist())
-        old_categories = self._categories.names
-        new_categories = FrameCategories.learn(table, self.is_categorical_).names
-        for column, categories in new_categories.items():
-            if column in old_categories and set(categories) - set(old_categories[column]):
-                columns.add(column)
+        columns = self._find_columns_with_new_values(table, old_binner, new_binner)
         if columns:
             names = [self._feature_schema.display_names[column] for column in sorted(columns)]
             warn_at_call_site(
@@ -334,6 +329,18 @@ class TreeEstimator(RunParameters, Estimator):
                 "warm_start=False, and fit on the old and the new rows together",
                 UserWarning,
             )
+
+    def _find_columns_with_new_values(
+        self, table: Any, old_binner: Binner, new_binner: Binner
+    ) -> set[int]:
+        """Return the columns that have many values outside the old bins, or a new category."""
+        columns = set(old_binner.find_new_values(new_binner).tolist())
+        old_categories = self._categories.names
+        new_categories = FrameCategories.learn(table, self.is_categorical_).names
+        for column, categories in new_categories.items():
+            if column in old_categories and set(categories) - set(old_categories[column]):
+                columns.add(column)
+        return columns
 
     @property
     def _max_iter(self) -> int:
@@ -365,9 +372,11 @@ class TreeEstimator(RunParameters, Estimator):
                 "not be pooled: use a linear model"
             )
         is_category = self.is_categorical_
-        categories = () if is_category is None else tuple(np.flatnonzero(is_category).tolist())
+        categorical_columns = (
+            () if is_category is None else tuple(np.flatnonzero(is_category).tolist())
+        )
         n_rows = sum(source.row_chunks)
-        query = SampleRows(row_chunks=(n_rows,), categories=categories, seed=seed)
+        query = SampleRows(row_chunks=(n_rows,), categories=categorical_columns, seed=seed)
         sample: BinningSample
         if isinstance(source, ArraySource):  # Data in memory is sampled as a single block.
             sample = query(Block(0, source.X, y=None, sample_weight=source.sample_weight))
@@ -377,7 +386,7 @@ class TreeEstimator(RunParameters, Estimator):
                 sample = run.executor.run_round(query).total
         return Binner.learn(
             sample,
-            categories,
+            categorical_columns,
             max_bins=self.max_bins,
             names=source.feature_names,
             min_samples_leaf=self._count_min_samples_leaf(n_rows),

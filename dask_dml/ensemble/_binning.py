@@ -246,6 +246,13 @@ class Binner:
         if not thresholds:  # The kernels need at least one feature.
             thresholds = {0: np.empty(0)}
 
+        return cls._from_thresholds(thresholds, categories, n_features=len(names))
+
+    @classmethod
+    def _from_thresholds(
+        cls, thresholds: dict[int, Array], categories: Collection[int], n_features: int
+    ) -> Self:
+        """Lay out the thresholds of each column as the flat arrays that the kernels read."""
         columns = np.array(sorted(thresholds), np.int64)
         is_category = np.isin(columns, list(categories))
         # A numeric feature has one more bin than it has thresholds, and a categorical feature has
@@ -260,7 +267,7 @@ class Binner:
             is_category=is_category[order].astype(np.uint8),
             edges=np.concatenate([np.empty(0), *padded]),
             starts=np.cumsum([0, *map(len, padded)], dtype=np.int64),
-            n_features=len(names),
+            n_features=n_features,
         )
 
     def check(self) -> None:
@@ -283,7 +290,11 @@ class Binner:
         are_wide_features_last = (is_wide[1:] >= is_wide[:-1]).all()
         require(are_wide_features_last, "sizes")
 
-        # Each feature's thresholds must be padded with NaN to a length of the form 2^k - 1.
+        self._check_padding(n_thresholds)
+
+    def _check_padding(self, n_thresholds: NDArray[Any]) -> None:
+        """Require that each feature's thresholds are padded with NaN to a length of 2^k - 1."""
+        starts = self.starts
         _, bit_lengths = np.frexp(n_thresholds)
         n_padded = (1 << bit_lengths.astype(np.int64)) - 1
         require(np.array_equal(starts, np.append(0, n_padded.cumsum())), "starts")
@@ -322,6 +333,30 @@ class Binner:
         X = _check_sparse(X)
         if self.keeps_sparse(X):
             return self._bin_sparse(X)
+        return self._bin_dense(X, n_threads)
+
+    def _bin_sparse(self, X: Csr) -> Csr:
+        from dask_dml.ensemble._kernels.bins import map_stored_values_to_bins
+
+        X = X[:, self.columns]
+        stored = np.empty(X.nnz, np.uint8)
+        features = X.indices.astype(np.int64)
+        map_stored_values_to_bins(
+            X.data.astype(np.float64),
+            features=features,
+            bin_thresholds=self.edges,
+            starts=self.starts,
+            is_category=self.is_category,
+            bins=stored,
+        )
+        # After this XOR, the values in the zero bin are 0, and need not be stored.
+        stored ^= self.layout.zero_bins.astype(np.uint8)[features]
+        bins = scipy.sparse.csr_array((stored, X.indices, X.indptr), shape=X.shape)
+        bins.eliminate_zeros()
+        return bins
+
+    def _bin_dense(self, X: BlockMatrix, n_threads: int) -> NDArray[np.uint8]:
+        """Bin a block of any format into a dense matrix, one batch of rows at a time."""
         from dask_dml.ensemble._kernels.bins import map_to_bins
 
         bins = np.empty((X.shape[0], self.width), np.uint8)
@@ -349,26 +384,6 @@ class Binner:
                 fill(first_row)
         return bins
 
-    def _bin_sparse(self, X: Csr) -> Csr:
-        from dask_dml.ensemble._kernels.bins import map_stored_values_to_bins
-
-        X = X[:, self.columns]
-        stored = np.empty(X.nnz, np.uint8)
-        features = X.indices.astype(np.int64)
-        map_stored_values_to_bins(
-            X.data.astype(np.float64),
-            features=features,
-            bin_thresholds=self.edges,
-            starts=self.starts,
-            is_category=self.is_category,
-            bins=stored,
-        )
-        # After this XOR, the values in the zero bin are 0, and need not be stored.
-        stored ^= self.layout.zero_bins.astype(np.uint8)[features]
-        bins = scipy.sparse.csr_array((stored, X.indices, X.indptr), shape=X.shape)
-        bins.eliminate_zeros()
-        return bins
-
     def find_new_values(self, other: Binner) -> NDArray[np.intp]:
         """Return the columns of X in which many of ``other``'s bins lie outside all of ours."""
         # A threshold is new if it is outside the range of this binner's thresholds for its column.
@@ -383,7 +398,8 @@ class Binner:
         # A category is new if this binner lacks it.
         for j in np.flatnonzero(other.is_category):
             span = slice(other.starts[j], other.starts[j] + other.sizes[j] - 1)
-            is_new[span] = ~np.isin(other.edges[span], self.edges[our_columns == other.columns[j]])
+            our_categories = self.edges[our_columns == other.columns[j]]
+            is_new[span] = ~np.isin(other.edges[span], our_categories)
 
         n_new = np.bincount(other_columns, weights=is_new, minlength=self.n_features)
         n_all = np.bincount(
@@ -433,7 +449,6 @@ def _bin_lazily(source: DaskSource, binner: Binner, names: tuple[str, ...]) -> S
     if source.columns.n_parts > 1:
         source = merge_column_blocks(source, is_recut=False)
     (X,) = source.parts
-    lazy_weight = source.sample_weight
     row_chunks = X.chunks[0]
     meta = np.empty((0, 0), np.uint8)
     row_bytes = float(binner.width)
@@ -443,15 +458,7 @@ def _bin_lazily(source: DaskSource, binner: Binner, names: tuple[str, ...]) -> S
     to_bins = sent_once_if_large(partial(binner))
     chunks = (row_chunks, (binner.width,))
     bins = da.map_blocks(call, to_bins, X, token="bin", dtype=np.uint8, chunks=chunks, meta=meta)
-    if source.offset is not None:
-        lazy_weight = da.map_blocks(
-            _join_offset,
-            source.offset,
-            lazy_weight,
-            new_axis=1,
-            chunks=(row_chunks, (2,)),
-            meta=np.empty((0, 2)),
-        )
+    lazy_weight = _join_offset_lazily(source, row_chunks)
     # While a chunk is being binned, its raw values are also in memory, at up to 8 bytes each.
     raw_row_bytes = row_bytes if is_csr(meta) else 8.0 * X.shape[1]
     return replace(
@@ -463,6 +470,20 @@ def _bin_lazily(source: DaskSource, binner: Binner, names: tuple[str, ...]) -> S
         read_nbytes=max(source.read_nbytes, raw_row_bytes * max(row_chunks)),
         state_row_bytes=ROW_BYTES,
         min_parts=_MIN_BLOCKS,
+    )
+
+
+def _join_offset_lazily(source: DaskSource, row_chunks: tuple[int, ...]) -> Any:
+    """Return the source's weights, with its offset as a second column if it has one."""
+    if source.offset is None:
+        return source.sample_weight
+    return da.map_blocks(
+        _join_offset,
+        source.offset,
+        source.sample_weight,
+        new_axis=1,
+        chunks=(row_chunks, (2,)),
+        meta=np.empty((0, 2)),
     )
 
 
@@ -558,14 +579,18 @@ def _compute_bin_thresholds(
         last_of_bin = _divide_by_frequency(counts, max_bins - n_equal_width)
         if n_equal_width:
             last_of_bin = np.union1d(last_of_bin, _divide_by_width(distinct, n_equal_width))
-    # Each threshold is the midpoint of two adjacent values. If one of them is infinite, so is the
-    # midpoint, and `nan_to_num` replaces it with a finite number.
-    if len(distinct) and np.isinf(distinct[[0, -1]]).any():
-        with np.errstate(invalid="ignore"):
-            return np.unique(
-                np.nan_to_num(0.5 * distinct[last_of_bin] + 0.5 * distinct[last_of_bin + 1])
-            )
-    return np.asarray(0.5 * distinct[last_of_bin] + 0.5 * distinct[last_of_bin + 1])
+    return _compute_midpoints(distinct, last_of_bin)
+
+
+def _compute_midpoints(distinct: Array, last_of_bin: NDArray[np.intp]) -> Array:
+    """Return a finite threshold between each bin's last value and the next distinct value."""
+    below = distinct[last_of_bin]
+    above = distinct[last_of_bin + 1]
+    has_infinity = len(distinct) > 0 and np.isinf(distinct[[0, -1]]).any()
+    if has_infinity:
+        with np.errstate(invalid="ignore"):  # The midpoint of -inf and inf is NaN.
+            return np.unique(np.nan_to_num(0.5 * below + 0.5 * above))
+    return np.asarray(0.5 * below + 0.5 * above)
 
 
 def _count_distinct(

@@ -255,6 +255,23 @@ def partition_blocks(states: Sequence[TreeBlockState], splits: Splits) -> NDArra
     return addresses
 
 
+def _unpack_sparse_bins(bins: Any, layout: BinLayout) -> dict[str, NDArray[Any]]:
+    """Return the arrays of sparse binned data, named as the fields of `BlockAddresses`."""
+    # The kernels read sparse data by rows (CSR, with bins numbered across all features) and by
+    # columns (CSC). Each stored value is the bin XOR its feature's zero bin, which we undo.
+    csc = bins.tocsc()
+    zero_bins = layout.zero_bins
+    row_bins = layout.offsets[bins.indices] + (bins.data ^ zero_bins[bins.indices])
+    row_bins = row_bins.astype(np.uint32)
+    return {
+        "row_bins": row_bins,
+        "row_starts": bins.indptr.astype(np.int64),
+        "column_bins": csc.data ^ np.repeat(zero_bins.astype(np.uint8), np.diff(csc.indptr)),
+        "column_starts": csc.indptr.astype(np.int64),
+        "column_rows": csc.indices.astype(np.int32),
+    }
+
+
 class _BinnedData:
     """A block's binned data in the forms that the kernels read; see `BlockAddresses`."""
 
@@ -277,19 +294,7 @@ class _BinnedData:
             }
             return
 
-        # The kernels read sparse data by rows (CSR, with bins numbered across all features) and by
-        # columns (CSC). Each stored value is the bin XOR its feature's zero bin, which we undo.
-        csc = bins.tocsc()
-        zero_bins = layout.zero_bins
-        row_bins = layout.offsets[bins.indices] + (bins.data ^ zero_bins[bins.indices])
-        row_bins = row_bins.astype(np.uint32)
-        arrays = {
-            "row_bins": row_bins,
-            "row_starts": bins.indptr.astype(np.int64),
-            "column_bins": csc.data ^ np.repeat(zero_bins.astype(np.uint8), np.diff(csc.indptr)),
-            "column_starts": csc.indptr.astype(np.int64),
-            "column_rows": csc.indices.astype(np.int32),
-        }
+        arrays = _unpack_sparse_bins(bins, layout)
         self._arrays = list(arrays.values())
         self.address_fields = {name: array.ctypes.data for name, array in arrays.items()}
         self.address_fields.update(row_stride=1, column_stride=0)
@@ -369,6 +374,11 @@ class TreeBlockState:
             is_small = self.samples.n_total * bins.shape[1] <= _MAX_COPY_BYTES
             self.attach(_BinnedData(bins, self.layout, has_column_copy=is_small))
         loss_sums, is_drawn = self._begin_trees(query.objective, query.n_finished)
+        self._put_samples_in_roots(is_drawn)
+        return loss_sums
+
+    def _put_samples_in_roots(self, is_drawn: NDArray[np.bool_]) -> None:
+        """Begin one tree without splits for each row of ``_contributions``."""
         n_trees = len(self._contributions)
         shape = n_trees, len(self.samples.target)
         if self.sample_indices.shape != shape:
@@ -377,7 +387,6 @@ class TreeBlockState:
         init_sample_indices(is_drawn, self.sample_indices, self.spans)
         self.n_splits = 0
         self._addresses = None  # The arrays may have been replaced.
-        return loss_sums
 
     def _begin_trees(self, objective: Any, n_finished: int) -> tuple[Any, NDArray[np.bool_]]:
         """Fill ``_contributions``, with one row for each of the next trees.
@@ -408,18 +417,22 @@ class TreeBlockState:
             partition_blocks([self], last.splits)
             self._add_leaves(last)
         elif n_applied != query.n_finished:
-            if query.trees is None:  # The query was shortened for blocks that are up to date.
-                raise StaleBlockError
-            self._n_finished = _INVALID
-            is_ahead = n_applied > query.n_finished  # An old query has come late.
-            if n_applied == _INVALID or is_ahead:
-                self.raw_predictions = self._reset_raw_predictions(query.objective)
-                self._baseline = query.objective.baseline
-                n_applied = 0
-            if n_applied < query.n_finished:
-                self._add_trees(bins, query.trees, n_applied, query.objective)
+            self._walk_missing_trees(bins, query, n_applied)
         self._n_finished = query.n_finished
         self.n_splits = _NOT_GROWING
+
+    def _walk_missing_trees(self, bins: BlockMatrix, query: StartTrees, n_applied: int) -> None:
+        """Add the trees after the first ``n_applied``, or start over if those are unusable."""
+        if query.trees is None:  # The query was shortened for blocks that are up to date.
+            raise StaleBlockError
+        self._n_finished = _INVALID
+        is_ahead = n_applied > query.n_finished  # An old query has come late.
+        if n_applied == _INVALID or is_ahead:
+            self.raw_predictions = self._reset_raw_predictions(query.objective)
+            self._baseline = query.objective.baseline
+            n_applied = 0
+        if n_applied < query.n_finished:
+            self._add_trees(bins, query.trees, n_applied, query.objective)
 
     def _knows_leaves(self, last: GrownTrees, n_applied: int, n_finished: int) -> bool:
         """Whether the block can tell the leaves of its samples without walking the ``last`` trees.

@@ -219,7 +219,8 @@ class BoostingSolver(EnsembleSolver):
         """Evaluate the query on the blocks of ``X_val``, and add their answers to ``sums``."""
         for block in self._validation_blocks:
             # Validation samples must not influence the quantization of the gradients.
-            sums += replace(query(block), magnitudes=sums.magnitudes[:0])
+            no_magnitudes = sums.magnitudes[:0]
+            sums += replace(query(block), magnitudes=no_magnitudes)
         return sums
 
     def _start_trees(self, state: EnsembleState, sums: BoostingSums) -> EnsembleState:
@@ -228,7 +229,8 @@ class BoostingSolver(EnsembleSolver):
         Before the first tree, this may instead take one step in the search for the baseline.
         """
         self._scales, self._dtype = sums.choose_scales(self._packed_dtype)
-        if not self._objective.loss.has_value and sums.stats[0].total_hessian <= 0.0:
+        gives_only_derivatives = not self._objective.loss.has_value
+        if gives_only_derivatives and sums.stats[0].total_hessian <= 0.0:
             raise IncompatibleError(
                 "loss returned a hessian of 0 for every sample, so no tree can be grown: for a "
                 "loss without curvature, return a constant such as 1"
@@ -296,9 +298,14 @@ class BoostingSolver(EnsembleSolver):
         if self._has_baseline:
             grower.set_leaf_values(quantiles)
             return self._finish_trees(state, grower)
-        # The search was for the baseline, so no tree is grown yet. It has limited precision, so we
-        # keep correcting the baseline until the residuals' quantile is zero, or overflows.
-        self._grower = None
+        return self._correct_baseline(state, quantiles)
+
+    def _correct_baseline(self, state: EnsembleState, quantiles: Array) -> EnsembleState:
+        """Move the baseline by the quantile of all residuals.
+
+        That quantile has limited precision, so this is repeated until it is zero, or overflows.
+        """
+        self._grower = None  # No tree is grown until the baseline is final.
         self._has_baseline = quantiles[0] == 0.0 or math.isinf(quantiles[0])
         correction = 0.0 if self._has_baseline else quantiles
         return replace(state, baseline=state.baseline + correction)
@@ -340,18 +347,22 @@ class BoostingSolver(EnsembleSolver):
         old_pool = self._pool
         self._n_pooled += n
         if self._n_pooled > len(old_pool) or old_pool.dtype != self._dtype:
-            capacity = self._n_pooled * 3 // 2 + 8
-            shape = (capacity, 3, self._n_bins)
-            wanted_bytes = self._dtype.itemsize * math.prod(shape)
-            if wanted_bytes > _SMALL_POOL_BYTES and wanted_bytes > free_memory_bytes():
-                raise IncompatibleError(
-                    f"the trees need {wanted_bytes / 1e9:.3g} GB for their histograms, which "
-                    "exceeds the free memory: lower max_leaf_nodes or max_bins, or use fewer "
-                    "features"
-                )
-            self._pool = np.empty(shape, self._dtype)
+            capacity = self._n_pooled * 3 // 2 + 8  # with room to grow
+            self._pool = self._allocate_histograms(capacity)
             self._pool[:n_used] = old_pool[:n_used]
         return n_used
+
+    def _allocate_histograms(self, capacity: int) -> Integers:
+        """Return an uninitialized pool, or raise if it exceeds the free memory."""
+        shape = (capacity, 3, self._n_bins)
+        wanted_bytes = self._dtype.itemsize * math.prod(shape)
+        if wanted_bytes > _SMALL_POOL_BYTES and wanted_bytes > free_memory_bytes():
+            raise IncompatibleError(
+                f"the trees need {wanted_bytes / 1e9:.3g} GB for their histograms, which "
+                "exceeds the free memory: lower max_leaf_nodes or max_bins, or use fewer "
+                "features"
+            )
+        return np.empty(shape, self._dtype)
 
     def _select_features(self, grower: TreeGrower, built: NDArray[np.int64]) -> NDArray[np.bool_]:
         """Return which features each built node and its sibling may split on, shape (2 m, p).
@@ -369,7 +380,8 @@ class BoostingSolver(EnsembleSolver):
         is_allowed = np.ones((len(node_ids), n_columns), np.bool_)
         # Each node's "path" is a hash, which seeds its draw of features. The draw for a whole tree
         # uses the hash of its root (node t for tree t), inverted to get a different seed.
-        tree_seeds = ~nodes["path"][nodes["tree"][node_ids]]
+        root_ids = nodes["tree"][node_ids]
+        tree_seeds = ~nodes["path"][root_ids]
         is_allowed = _sample_features(is_allowed, tree_seeds, settings.tree_feature_fraction)
         if groups:
             for node_id, mask in zip(node_ids, is_allowed, strict=True):

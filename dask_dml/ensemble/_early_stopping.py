@@ -136,22 +136,24 @@ class BlockScorer:
         """
         summaries: dict[int, Any] = {}
         for part, indices in enumerate(select_scored_rows(samples)):
-            if not len(indices):
-                continue
-            y = samples.target[indices]
-            raw = raw_predictions[:, indices].T
-            if isinstance(self.model, _RawClassifier):
-                y = self.model.classes_[y]
-            weight = None if samples.weight is None else samples.weight[indices]
-            if self.reduction is None:
-                summaries[part] = [ScoredSamples(y, raw, weight)]
-            else:
-                # Let the scorer turn raw predictions into its metric's input, such as labels.
-                metric_input, _, _ = _capture_arguments(self.scorer, self.model, raw, y)
-                summaries[part] = self.reduction.summarize(
-                    metric_input._replace(sample_weight=weight)
-                )
+            if len(indices):
+                summaries[part] = self._summarize_rows(samples, raw_predictions, indices)
         return summaries
+
+    def _summarize_rows(
+        self, samples: BlockSamples, raw_predictions: Array, indices: NDArray[np.intp]
+    ) -> Any:
+        """Return the summary of the samples at ``indices``."""
+        y = samples.target[indices]
+        raw = raw_predictions[:, indices].T
+        if isinstance(self.model, _RawClassifier):
+            y = self.model.classes_[y]
+        weight = None if samples.weight is None else samples.weight[indices]
+        if self.reduction is None:
+            return [ScoredSamples(y, raw, weight)]
+        # Let the scorer turn raw predictions into its metric's input, such as labels.
+        metric_input, _, _ = _capture_arguments(self.scorer, self.model, raw, y)
+        return self.reduction.summarize(metric_input._replace(sample_weight=weight))
 
     def finish(self, summary: Any) -> float:
         """Return the score of the training or the validation set, from the sum of its summaries.
@@ -239,10 +241,11 @@ class EarlyStopping:
         """
         n_initial = len(self.initial_curve)
         scores = self._get_monitored(curve)
-        first = 0 if n_initial else 1  # Without a warm start, the first row has no trees.
-        if not self.patience or np.isneginf(scores[first:]).all():
+        n_skipped = 0 if n_initial else 1  # Without a warm start, the first row has no trees.
+        candidates = scores[n_skipped:]
+        if not self.patience or np.isneginf(candidates).all():
             return len(curve) - 1
-        return n_initial + first + int(scores[first:].argmax())
+        return n_initial + n_skipped + int(candidates.argmax())
 
     def describe_problem(self, curve: Array) -> str:
         """Say why the scores could not guide early stopping, or return "" if they could.

@@ -49,6 +49,7 @@ from dask_dml.ensemble._base import (
     TreeEstimator,
     TreeRegressor,
 )
+from dask_dml.ensemble._binning import Binner
 from dask_dml.ensemble._block_state import InitBlockState
 from dask_dml.ensemble._booster import round_mantissa
 from dask_dml.ensemble._grower import TreeParameters
@@ -196,10 +197,7 @@ class BaseForest(TreeEstimator):
         parameters = self._tree_parameters(setup, min_samples_split)
         objective = self._make_objective(setup, parameters, encoder, target_range)
         init_step = InitBlockState(ForestBlockState, encoder, binner.layout, summary.row_chunks)
-        # Constant features have been left out, so we draw the same fraction of the others. The
-        # small term keeps a product such as 7.000000000000001 from being rounded up.
-        fraction = self._count_features(binner.n_features) / binner.n_features
-        n_drawn_features = math.ceil(fraction * len(binner.columns) - 1e-9)
+        n_drawn_features = self._count_drawn_features(binner)
         # Of two classes, only the second has an output.
         prior = round_mantissa(mean[-n_outputs:])
         return ForestSolver(
@@ -211,6 +209,13 @@ class BaseForest(TreeEstimator):
             n_features=n_drawn_features,
             prior=prior,
         )
+
+    def _count_drawn_features(self, binner: Binner) -> int:
+        """Return how many of the binned features each node draws."""
+        # Constant features have been left out, so we draw the same fraction of the others. The
+        # small term keeps a product such as 7.000000000000001 from being rounded up.
+        fraction = self._count_features(binner.n_features) / binner.n_features
+        return math.ceil(fraction * len(binner.columns) - 1e-9)
 
     def _learn_target_range(self, setup: TrainingSetup) -> TargetRange:
         """Return the range of the target in this fit; a classifier gets a placeholder.
@@ -293,12 +298,16 @@ class BaseForest(TreeEstimator):
                 UserWarning,
             )
         if callable(self.oob_score):
-            assert isinstance(training.source, ArraySource | DaskSource)
-            y, y_pred = compute(training.source.y, predictions)
-            has_votes = ~np.isnan(y_pred.reshape(len(y), -1)[:, 0])
-            if is_classifier(self):
-                y_pred = self.classes_[y_pred.argmax(axis=1)]
-            self.oob_score_ = float(self.oob_score(y[has_votes], y_pred[has_votes]))
+            self.oob_score_ = self._call_oob_metric(training, predictions)
+
+    def _call_oob_metric(self, training: TrainedEnsemble, predictions: Any) -> float:
+        """Apply the function `oob_score` to the samples that have an out-of-bag prediction."""
+        assert isinstance(training.source, ArraySource | DaskSource)
+        y, y_pred = compute(training.source.y, predictions)
+        has_votes = ~np.isnan(y_pred.reshape(len(y), -1)[:, 0])
+        if is_classifier(self):
+            y_pred = self.classes_[y_pred.argmax(axis=1)]
+        return float(self.oob_score(y[has_votes], y_pred[has_votes]))
 
     def _check_warm_start_rows(self, training: TrainedEnsemble) -> None:
         """Warn if the earlier trees had other rows, which shows in their out-of-bag loss."""
@@ -316,13 +325,14 @@ class BaseForest(TreeEstimator):
 
     def _check_bootstrap(self, training: TrainedEnsemble) -> None:
         """Warn if a few samples have so much weight that the others are hardly ever drawn."""
+        has_weights = getattr(training.source, "sample_weight", None) is not None
+        draws_by_weight = self.bootstrap and has_weights
+        if not draws_by_weight or isinstance(self.max_samples, Integral):
+            return
         trees = training.state.trees
         n_rows = sum(training.source.row_chunks)
         last_root = trees.roots[-1, 0]
         n_distinct = float(trees.weights[last_root])  # A node's "weight" is its number of samples.
-        has_weights = getattr(training.source, "sample_weight", None) is not None
-        if not (self.bootstrap and has_weights) or isinstance(self.max_samples, Integral):
-            return
         n_expected = n_rows * min(self.max_samples or 1.0, 1.0)
         # The square root is a lenient limit: with equal weights, most draws would be distinct.
         if n_distinct < math.sqrt(n_expected) - _FEW_SAMPLES:

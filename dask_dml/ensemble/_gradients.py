@@ -222,7 +222,8 @@ class BoostingBlockState(TreeBlockState):
         samples: BlockSamples = self.samples
         # We take the samples whose index in the whole dataset is a multiple of an odd step.
         step = max(samples.n_total // _N_MAGNITUDES, 1) | 1
-        chosen = slice(-samples.first % step, None, step)
+        first_multiple = -samples.first % step  # as an index into this block
+        chosen = slice(first_multiple, None, step)
         if loss.link != "logit":
             pairs = self._contributions[0].view(np.float32).reshape(-1, 2)
             return np.asarray(np.abs(pairs[chosen]))
@@ -252,7 +253,8 @@ class BoostingBlockState(TreeBlockState):
         share them are binned by their lower 10 bits, and the rest go to bin 0, which is ignored.
         """
         ranks = rank_residuals(self.samples.target - self.raw_predictions[0])
-        if not len(upper):
+        is_first_pass = len(upper) == 0
+        if is_first_pass:
             return bin_digits(ranks)
         # Out-of-bag samples keep the -1, which matches no residual.
         upper_of_sample = np.full(len(ranks), -1)

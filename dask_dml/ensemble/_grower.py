@@ -47,18 +47,18 @@ class TreeParameters:
         layout = self.layout
         return FeatureInfo(layout.offsets, layout.zero_bins, layout.is_category, self.monotonic_cst)
 
-    def get_limits(self, typical_gain: float, final_fraction: float = 0.0) -> GrowthLimits:
+    def get_limits(self, expected_min_gain: float, final_fraction: float = 0.0) -> GrowthLimits:
         """Return the limits for one batch of trees.
 
-        Splits that gain less than ``typical_gain`` may be postponed. A full tree is finished in one
-        go once at most ``final_fraction`` of its splits remain to be made.
+        Splits that gain less than ``expected_min_gain`` may be postponed. A full tree is finished
+        in one go once at most ``final_fraction`` of its splits remain to be made.
         """
         min_samples = max(self.min_samples_split, 2 * self.min_samples_leaf)
         return GrowthLimits(
             max_splits=self.max_leaf_nodes - 1.0,
             max_depth=float(self.max_depth),
             min_samples_split=float(min_samples),
-            typical_gain=typical_gain,
+            expected_min_gain=expected_min_gain,
             final_fraction=final_fraction,
         )
 
@@ -155,8 +155,12 @@ class TreeGrower:
         self._selections = np.zeros(self.n_trees, np.int64)
         self.n_known = 0  # how many of the `splits` the blocks received in earlier steps
         self.pending = np.arange(self.n_trees, dtype=np.int64)
+        self._init_roots(paths, max_value)
+
+    def _init_roots(self, paths: NDArray[np.uint64], max_value: float) -> None:
+        """Fill the first rows of the table: node t is the root of tree t."""
         roots = self.table.nodes[: self.n_trees]
-        roots["tree"] = self.pending
+        roots["tree"] = np.arange(self.n_trees)
         roots["path"] = paths
         roots["can_split"] = True
         roots["lower"] = -max_value
@@ -175,9 +179,9 @@ class TreeGrower:
         first = self._n_nodes
         self._n_nodes += n
         if self._n_nodes > len(self.table.nodes):
-            n_rows = 2 * self._n_nodes
-            self.table = NodeTable._make(_enlarge(part, n_rows) for part in self.table)
-            n_splits = n_rows // 2  # Each split adds two nodes.
+            capacity = 2 * self._n_nodes
+            self.table = NodeTable._make(_enlarge(part, capacity) for part in self.table)
+            n_splits = capacity // 2  # Each split adds two nodes.
             self._splits = _enlarge(self._splits, n_splits)
             self._bitsets = _enlarge(self._bitsets, n_splits)
         return first
@@ -248,13 +252,14 @@ class TreeGrower:
 
         If two siblings violate a monotonic constraint, their values are clipped to their midpoint.
         """
-        nodes, values, _ = self.table
-        values[self.leaves, 0] = leaf_values
-        monotonic_cst = self._parameters.monotonic_cst
-        if not monotonic_cst.any():
-            return
+        self.table.values[self.leaves, 0] = leaf_values
+        if self._parameters.monotonic_cst.any():
+            self._enforce_monotonic_cst()
 
-        # Give each parent the mean of its children, then enforce the constraints from the top down.
+    def _enforce_monotonic_cst(self) -> None:
+        """Give each parent the mean of its children, then clip the values from the top down."""
+        nodes, values, _ = self.table
+        monotonic_cst = self._parameters.monotonic_cst
         flat = self._flatten()
         parents = flat.node_ids[~flat.is_leaf].tolist()
         for parent in reversed(parents):  # Reverse order visits children before their parents.

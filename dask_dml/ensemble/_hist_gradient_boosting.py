@@ -21,6 +21,7 @@ from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._base.supervision import supervised
 from dask_dml._compat.sklearn import get_metric, is_passthrough_scorer, safe_indexing
+from dask_dml._data.block_source import Source
 from dask_dml._data.conversion import unwrap_array
 from dask_dml._data.coordinates import check_same_coordinates
 from dask_dml._data.dask_frames import as_predictions
@@ -314,11 +315,7 @@ class BaseHistGradientBoosting(TreeEstimator):
         if validation is not None:
             validation_blocks = self._load_validation_set(validation, binner, encoder, summary)
 
-        has_weights = encoder.class_weight is not None
-        for data in (rows, validation):
-            if data is not None:
-                _, weight = data.target_and_weight(self)
-                has_weights |= weight is not None
+        has_weights = self._is_any_weighted(rows, validation, encoder)
         stopping = self._make_early_stopping(
             n_initial=len(initial.trees) // loss.n_outputs,
             has_validation_set=len(validation_blocks) > 0 or validation_fraction > 0.0,
@@ -347,6 +344,15 @@ class BaseHistGradientBoosting(TreeEstimator):
             stopping=stopping,
             validation_blocks=validation_blocks,
         )
+
+    def _is_any_weighted(self, rows: Rows, validation: Rows | None, encoder: EncodeTarget) -> bool:
+        """Whether the classes, the training samples or the validation samples have weights."""
+        has_weights = encoder.class_weight is not None
+        for data in (rows, validation):
+            if data is not None:
+                _, weight = data.target_and_weight(self)
+                has_weights |= weight is not None
+        return has_weights
 
     def _make_settings(self, loss: Loss, binner: Binner) -> BoostingSettings:
         splits = SplitSettings(
@@ -402,24 +408,26 @@ class BaseHistGradientBoosting(TreeEstimator):
         )
         if scorer is None:
             return stopping
-        name = self.scoring if isinstance(self.scoring, str) else "score"
-        block_scorer = None
         if self.do_early_stopping_:
             self._check_signature(scorer, has_weights)
         # A scorer that does not suit the model is refused even without early stopping.
-        if uses_only_predictions(scorer):
-            try:
-                classes = self.classes_ if is_classifier(self) else None
-                block_scorer = BlockScorer.create(scorer, self._get_loss(), classes)
-            except (AttributeError, ValueError) as error:
-                problem = str(error).replace("_RawRegressor", "a regressor").rstrip(".")
-                raise IncompatibleError(
-                    f"{type(self).__name__}(scoring={self.scoring!r}) cannot score this model: "
-                    f"{problem}. Choose a metric for this kind of target, or 'loss'"
-                ) from error
+        block_scorer = self._make_block_scorer(scorer) if uses_only_predictions(scorer) else None
         if not self.do_early_stopping_:
             return stopping
+        name = self.scoring if isinstance(self.scoring, str) else "score"
         return replace(stopping, score_name=name, block_scorer=block_scorer)
+
+    def _make_block_scorer(self, scorer: Any) -> BlockScorer:
+        """Wrap a scorer for use on the blocks, or raise if it does not suit the model."""
+        try:
+            classes = self.classes_ if is_classifier(self) else None
+            return BlockScorer.create(scorer, self._get_loss(), classes)
+        except (AttributeError, ValueError) as error:
+            problem = str(error).replace("_RawRegressor", "a regressor").rstrip(".")
+            raise IncompatibleError(
+                f"{type(self).__name__}(scoring={self.scoring!r}) cannot score this model: "
+                f"{problem}. Choose a metric for this kind of target, or 'loss'"
+            ) from error
 
     def _check_signature(self, scorer: Any, has_weights: bool) -> None:
         """Raise an error unless the scorer, or the metric in it, takes the arguments it gets."""
@@ -483,34 +491,13 @@ class BaseHistGradientBoosting(TreeEstimator):
     ) -> tuple[Block, ...]:
         """Load and check the validation set, keeping only the binned form of its features."""
         rows.require_poolable("X_val")
-        try:
-            opened = self._open_rows(rows.X, rows.y, rows.sample_weight)
-            unbinned = replace(opened, offset=rows.offset).source(self)
-            self._feature_schema.check_width(len(unbinned.feature_names))
-        except DataError as error:
-            # Make the error name the argument that the user passed, such as y_val and not y.
-            message, n_renamed = re.subn(
-                r"\b(y|sample_weight|offset)\b", r"\1_val", str(error), count=1
-            )
-            is_about_features = not n_renamed or "feature" in message
-            if not is_about_features:
-                raise DataError(message) from None
-            remedy = "Pipeline(transform_input=['X_val']) does this for X_val"
-            raise DataError(f"X_val does not match X: {error}. {remedy}") from error
+        unbinned = self._open_validation_source(rows)
 
         source = bin_source(unbinned, binner)
         blocks = [Block(number, *load()) for number, load in enumerate(source.loaders())]
         summarize = BinnedSummaryQuery(self._target_kind, source.feature_names)
         val_summary = reduce(add, map(summarize, blocks))
-        if val_summary.weight <= 0.0:
-            raise DataError("sample_weight_val is zero in every row: give some a positive weight")
-        unknown = sorted(set(val_summary.classes.tolist()) - set(training_summary.classes.tolist()))
-        if unknown:
-            raise DataError(
-                f"y_val has the classes {unknown}, which do not occur in y: add samples of these "
-                "classes to X and y, or remove them from X_val and y_val"
-            )
-        self._check_target(val_summary)
+        self._check_validation_summary(val_summary, training_summary)
         # As in scikit-learn, class weights are not applied to the validation set.
         encoder = replace(encoder, class_weight=None)
         step = InitBlockState(
@@ -522,30 +509,43 @@ class BaseHistGradientBoosting(TreeEstimator):
         )
         return tuple(block.after([step]) for block in blocks)
 
+    def _open_validation_source(self, rows: Rows) -> Source:
+        """Encode the validation set like the training data, and check that their features match."""
+        try:
+            opened = self._open_rows(rows.X, rows.y, rows.sample_weight)
+            unbinned = replace(opened, offset=rows.offset).source(self)
+            self._feature_schema.check_width(len(unbinned.feature_names))
+        except DataError as error:
+            # Make the error name the argument that the user passed, such as y_val and not y.
+            message, n_renamed = re.subn(
+                r"\b(y|sample_weight|offset)\b", r"\1_val", str(error), count=1
+            )
+            is_about_features = not n_renamed or "feature" in message
+            if is_about_features:
+                remedy = "Pipeline(transform_input=['X_val']) does this for X_val"
+                raise DataError(f"X_val does not match X: {error}. {remedy}") from error
+            raise DataError(message) from None
+        return unbinned
+
+    def _check_validation_summary(
+        self, val_summary: DataSummary, training_summary: DataSummary
+    ) -> None:
+        """Raise an error if the validation set has no weight, or a target that is not valid."""
+        if val_summary.weight <= 0.0:
+            raise DataError("sample_weight_val is zero in every row: give some a positive weight")
+        unknown = sorted(set(val_summary.classes.tolist()) - set(training_summary.classes.tolist()))
+        if unknown:
+            raise DataError(
+                f"y_val has the classes {unknown}, which do not occur in y: add samples of these "
+                "classes to X and y, or remove them from X_val and y_val"
+            )
+        self._check_target(val_summary)
+
     def _get_interaction_groups(self, binner: Binner) -> tuple[frozenset[int], ...]:
         """Return `interaction_cst` as sets of feature indices, numbered as in the binned data."""
-        given = self.interaction_cst
-        n_columns = binner.n_features
-        if given is None:
+        if self.interaction_cst is None:
             return ()
-        if isinstance(given, str):
-            given = combinations(range(n_columns), 2 if given == "pairwise" else 1)
-        try:
-            groups = [frozenset(group) for group in given]
-        except TypeError:
-            raise ValueError(
-                "Interaction constraints must be a sequence of tuples or lists, got "
-                f"interaction_cst={given!r}: give a list of groups of feature indices"
-            ) from None
-        listed = frozenset[int]().union(*groups)
-        if not all(isinstance(c, Integral) and 0 <= int(c) < n_columns for c in listed):
-            raise ValueError(
-                "Interaction constraints must consist of integer indices in [0, n_features - 1] = "
-                f"[0, {n_columns - 1}], specifying the position of features, got "
-                f"interaction_cst={given!r}: use feature indices from 0 to {n_columns - 1}"
-            )
-        # The features that are not listed form one more group.
-        groups.append(frozenset(range(n_columns)) - listed)
+        groups = _parse_interaction_cst(self.interaction_cst, binner.n_features)
 
         # The binner reorders the features, and drops those that cannot be split.
         positions = {int(column): position for position, column in enumerate(binner.columns)}
@@ -657,7 +657,31 @@ def _compute_exact_fraction(n_rows: int, wanted: float, seed: int) -> float:
     if n_hashed < n_rows and is_count:  # A small count cannot be scaled down to the hashed rows.
         return fraction
     hashes = np.sort(rank_rows(np.arange(n_hashed), seed)).astype(np.float64)
-    return float(hashes[n_validation - 1 : n_validation + 1].mean() / 2.0**64)
+    around_cutoff = hashes[n_validation - 1 : n_validation + 1]
+    return float(around_cutoff.mean() / 2.0**64)
+
+
+def _parse_interaction_cst(given: Any, n_columns: int) -> list[frozenset[int]]:
+    """Validate `interaction_cst`, and return it as groups of columns of X."""
+    if isinstance(given, str):
+        given = combinations(range(n_columns), 2 if given == "pairwise" else 1)
+    try:
+        groups = [frozenset(group) for group in given]
+    except TypeError:
+        raise ValueError(
+            "Interaction constraints must be a sequence of tuples or lists, got "
+            f"interaction_cst={given!r}: give a list of groups of feature indices"
+        ) from None
+    listed = frozenset[int]().union(*groups)
+    if not all(isinstance(c, Integral) and 0 <= int(c) < n_columns for c in listed):
+        raise ValueError(
+            "Interaction constraints must consist of integer indices in [0, n_features - 1] = "
+            f"[0, {n_columns - 1}], specifying the position of features, got "
+            f"interaction_cst={given!r}: use feature indices from 0 to {n_columns - 1}"
+        )
+    # The features that are not listed form one more group.
+    groups.append(frozenset(range(n_columns)) - listed)
+    return groups
 
 
 @constructor_explains_foreign_names

@@ -8,6 +8,8 @@ samples with that upper digit, gives the lower digit.
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 from numpy.typing import NDArray
 
@@ -33,6 +35,13 @@ def rank_residuals(residuals: Array) -> NDArray[np.int32]:
     return np.where(bits < 0, _ZERO - magnitude, _ZERO + magnitude)
 
 
+def _restore_residuals(ranks: NDArray[Any]) -> Array:
+    """Invert `rank_residuals`, up to its rounding."""
+    signed_ranks = ranks - _ZERO
+    magnitudes = (np.abs(signed_ranks) << _DROPPED_BITS).astype(np.int32).view(np.float32)
+    return np.asarray(np.sign(signed_ranks) * magnitudes.astype(np.float64))
+
+
 def bin_digits(
     ranks: NDArray[np.int32], upper: NDArray[np.int64] | None = None
 ) -> NDArray[np.uint8]:
@@ -42,11 +51,18 @@ def bin_digits(
     plus the lower 10 bits where the upper bits equal ``upper``, and 0 elsewhere. Each bin is stored
     as two bytes, as the histogram kernels expect, so the result has shape (n, 2).
     """
-    bins = 1 + (ranks >> _DIGIT_BITS)
-    if upper is not None:
-        lower_bins = 1 + (ranks & ((1 << _DIGIT_BITS) - 1))
-        bins = np.where(bins == 1 + upper, lower_bins, 0)
+    upper_digits = ranks >> _DIGIT_BITS
+    if upper is None:
+        bins = 1 + upper_digits
+    else:
+        lower_digits = ranks & ((1 << _DIGIT_BITS) - 1)
+        bins = np.where(upper_digits == upper, 1 + lower_digits, 0)
     return bins.astype("<u2").view(np.uint8).reshape(-1, 2)
+
+
+def _find_first_reaching(cumulative: NDArray[Any], targets: Array) -> NDArray[np.int64]:
+    """Return the first bin of each leaf at which the cumulative weight reaches its target."""
+    return np.asarray((cumulative >= targets[:, None]).argmax(axis=1))
 
 
 class QuantileSearch:
@@ -72,21 +88,15 @@ class QuantileSearch:
         weight = weight[:, 1:]  # Bin 0 holds the samples that are left out.
         cumulative = weight.cumsum(axis=1)
         if is_first_pass:
-            self._remaining_weight = np.maximum(self._level * cumulative[:, -1], 1.0)
-        # The quantile is in the first bin at which the cumulative weight reaches its target.
-        digits = (cumulative >= self._remaining_weight[:, None]).argmax(axis=1)
-        if is_first_pass:
-            self.upper = digits
-            weight_below = cumulative - weight
+            target_weight = np.maximum(self._level * cumulative[:, -1], 1.0)
+            self.upper = _find_first_reaching(cumulative, target_weight)
             # The second pass sees only the chosen bin, so discount the weight in the bins below.
-            self._remaining_weight -= weight_below[np.arange(len(digits)), digits]
+            weight_below = (cumulative - weight)[np.arange(len(self.upper)), self.upper]
+            self._remaining_weight = target_weight - weight_below
             return
 
-        # All 20 bits are known. Convert them back to a float, by inverting `rank_residuals`.
-        signed_ranks = (self.upper << _DIGIT_BITS) + digits - _ZERO
-        magnitudes = (np.abs(signed_ranks) << _DROPPED_BITS).astype(np.int32).view(np.float32)
+        lower = _find_first_reaching(cumulative, self._remaining_weight)
+        quantiles = _restore_residuals((self.upper << _DIGIT_BITS) + lower)
         # A leaf with zero weight, which can only be the root, gets the value 0.
         has_weight = cumulative[:, -1] > 0
-        self.values = np.where(
-            has_weight, np.sign(signed_ranks) * magnitudes.astype(np.float64), 0.0
-        )
+        self.values = np.where(has_weight, quantiles, 0.0)

@@ -254,18 +254,21 @@ class Trees:
         # The splits' bitsets are stored end to end, so each ends where the next one starts.
         # `rules` has the start of each node's bitset in `words`.
         boundaries = np.append(np.unique(self.rules), len(self.words))
-        ends = boundaries[np.searchsorted(boundaries, self.rules, side="right")]
-        # Count the moves to allocate: one for each run of consecutive set bits in a 64-bit word.
-        run_starts = self.words & ~(self.words << np.uint64(1))
-        n_runs_before = np.append(0, np.cumsum(np.bitwise_count(run_starts), dtype=np.int64))
-        n_runs = n_runs_before[ends] - n_runs_before[self.rules]
+        bitset_ends = boundaries[np.searchsorted(boundaries, self.rules, side="right")]
         table = MoveTable(
-            moves=np.empty(n_runs[self.is_split].sum(), MOVE),
+            moves=np.empty(self._count_bit_runs(bitset_ends), MOVE),
             starts=np.zeros(len(self) + 1, np.int64),
             nodes=np.zeros((len(self), MAX_SLOTS), np.int64),
         )
-        build_moves(self.kernel_arrays, ends, table)
+        build_moves(self.kernel_arrays, bitset_ends, table)
         return table
+
+    def _count_bit_runs(self, bitset_ends: NDArray[Any]) -> int:
+        """Count the runs of set bits in the splits' words, which bounds the number of moves."""
+        run_starts = self.words & ~(self.words << np.uint64(1))
+        n_runs_before = np.append(0, np.cumsum(np.bitwise_count(run_starts), dtype=np.int64))
+        n_runs = n_runs_before[bitset_ends] - n_runs_before[self.rules]
+        return int(n_runs[self.is_split].sum())
 
 
 @dataclass(frozen=True)

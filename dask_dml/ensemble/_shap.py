@@ -68,8 +68,7 @@ def compute_shap_values(ensemble: Ensemble, X: BlockMatrix) -> Array:
     max_features = int(paths.counts.max(initial=0))
     n_needed = max(max_features / 2, 1)
     n_points = math.ceil(n_needed / LANES) * LANES  # rounded up to whole SIMD vectors
-    abscissas, point_weights = np.polynomial.legendre.leggauss(n_points)
-    points = np.stack([0.5 + 0.5 * abscissas, 0.5 * point_weights])  # moved from [-1, 1] to [0, 1]
+    points = _make_quadrature(n_points)
 
     shap_values = np.zeros((X.shape[0], len(binner.columns), len(ensemble.baseline)))
     bins = binner.layout.densify(binner(X))
@@ -93,3 +92,9 @@ def compute_shap_values(ensemble: Ensemble, X: BlockMatrix) -> Array:
     by_column = np.zeros((X.shape[0], binner.n_features, len(ensemble.baseline)))
     by_column[:, binner.columns] = shap_values
     return by_column
+
+
+def _make_quadrature(n_points: int) -> Array:
+    """Return the abscissas and weights of Gauss-Legendre quadrature on [0, 1], shape (2, n)."""
+    abscissas, point_weights = np.polynomial.legendre.leggauss(n_points)
+    return np.stack([0.5 + 0.5 * abscissas, 0.5 * point_weights])  # moved from [-1, 1] to [0, 1]

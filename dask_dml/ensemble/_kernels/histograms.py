@@ -264,11 +264,11 @@ def build_packed_histograms(
     # bytes at a time, so it may also read bytes that belong to the two-byte features. It adds those
     # to spare entries of `scratch`, which are never read.
     n_unrolled = min(n_narrow + 3, width, _UNROLLED) // 4 * 4
-    starts = np.array([256 * c for c in range(n_columns + 1)])
-    starts[n_narrow] = 256 * max(n_narrow, n_unrolled)
+    scratch_starts = np.array([256 * c for c in range(n_columns + 1)])
+    scratch_starts[n_narrow] = 256 * max(n_narrow, n_unrolled)
     for c in range(n_narrow, n_columns):
-        starts[c + 1] = starts[c] + offsets[c + 1] - offsets[c]
-    scratch = np.zeros(starts[n_columns], np.int64)
+        scratch_starts[c + 1] = scratch_starts[c] + offsets[c + 1] - offsets[c]
+    scratch = np.zeros(scratch_starts[n_columns], np.int64)
     for s in range(len(nodes)):
         node = nodes[s, 0]
         tree = nodes[s, 1]
@@ -286,7 +286,7 @@ def build_packed_histograms(
             while first < stop:
                 # Empty `scratch` into the histogram before its packed fields can overflow.
                 if n_unflushed == _FLUSH_SAMPLES:
-                    _unpack(scratch, starts, offsets, hessian_bits, histogram=histograms[s])
+                    _unpack(scratch, scratch_starts, offsets, hessian_bits, histogram=histograms[s])
                     n_unflushed = 0
                 batch_stop = min(first + _FLUSH_SAMPLES - n_unflushed, stop)
                 _add_samples(
@@ -297,12 +297,12 @@ def build_packed_histograms(
                     packed=packed,
                     hessian_bits=hessian_bits,
                     rows=sample_indices[first:batch_stop],
-                    starts=starts,
+                    starts=scratch_starts,
                     scratch=scratch,
                 )
                 n_unflushed += batch_stop - first
                 first = batch_stop
-        _unpack(scratch, starts, offsets, hessian_bits, histogram=histograms[s])
+        _unpack(scratch, scratch_starts, offsets, hessian_bits, histogram=histograms[s])
 
 
 @inlined
@@ -441,12 +441,12 @@ def build_histograms(
         for block in blocks:
             is_sparse = block.row_starts != 0
             # A tree has 8 bytes for each sample, which are either `packed` or `floats`. Likewise,
-            # the bins are either `dense` or, in a sparse block, `stored`.
+            # the bins are either `dense_bins` or `sparse_bins`.
             address = block.contributions + 8 * tree * block.n_samples
             packed = carray(as_pointer(address), UNBOUNDED, np.int32)
             floats = carray(as_pointer(address), UNBOUNDED, np.float32)
-            dense = carray(as_pointer(block.row_bins), UNBOUNDED, np.uint8)
-            stored = carray(as_pointer(block.row_bins), UNBOUNDED, np.uint32)
+            dense_bins = carray(as_pointer(block.row_bins), UNBOUNDED, np.uint8)
+            sparse_bins = carray(as_pointer(block.row_bins), UNBOUNDED, np.uint32)
             row_starts = carray(as_pointer(block.row_starts), UNBOUNDED, np.uint64)
             sample_indices = carray(as_pointer(block.sample_indices), UNBOUNDED, np.int32)
             spans = carray(as_pointer(block.spans), (node + 1, 2, 2), np.int64)
@@ -463,20 +463,20 @@ def build_histograms(
                 total_n += 1
                 if is_sparse:
                     for j in range(row_starts[i], row_starts[i + 1]):
-                        gradients[stored[j]] += g
-                        hessians[stored[j]] += h
-                        counts[stored[j]] += 1
+                        gradients[sparse_bins[j]] += g
+                        hessians[sparse_bins[j]] += h
+                        counts[sparse_bins[j]] += 1
                     continue
-                at = np.uint64(i * width)
+                byte_index = np.uint64(i * width)
                 for c in range(n_columns):
-                    b = np.uint64(offsets[c]) + np.uint64(dense[at])
+                    b = np.uint64(offsets[c]) + np.uint64(dense_bins[byte_index])
                     if c >= n_narrow:  # The bin has a second byte.
-                        at += _ONE
-                        b += _BINS * np.uint64(dense[at])
+                        byte_index += _ONE
+                        b += _BINS * np.uint64(dense_bins[byte_index])
                     gradients[b] += g
                     hessians[b] += h
                     counts[b] += 1
-                    at += _ONE
+                    byte_index += _ONE
 
         # The samples that store no value for a feature belong to its zero bin.
         for c in range(n_columns):

@@ -115,25 +115,25 @@ def find_purest_splits(
     # first few of these bins to the left, in the sequence given by `order`.
     groups = np.empty(max_bins + 2, np.int64)
     order = np.empty(max_bins + 1, np.int64)
-    keys = np.empty(max_bins + 1)
+    category_scores = np.empty(max_bins + 1)
     # The start and stop of each bin's cells, in the order of the best split so far.
     best_cells = np.empty((max_bins + 1, 2), np.int64)
     class_totals = np.zeros(1 << cell_format.class_bits, np.int64)
     class_left = np.zeros(1 << cell_format.class_bits, np.int64)
 
-    for s, node_id in enumerate(examined):
+    for position, node_id in enumerate(examined):
         node = nodes[node_id]
         node.can_split = False
-        at = starts[s]
-        stop = starts[s + 1]
-        if at == stop:  # The tree's bootstrap sample is empty.
+        next_cell = starts[position]
+        stop = starts[position + 1]
+        if next_cell == stop:  # The tree's bootstrap sample is empty.
             continue
 
         # 1. Sum up the node. Every sample is in exactly one cell of the first feature.
-        first_feature = _get_feature(feature_of_bin, cells[at, KEY_AND_COUNT] >> bin_shift)
+        first_feature = _get_feature(feature_of_bin, cells[next_cell, KEY_AND_COUNT] >> bin_shift)
         totals = _sum_node(
             cells,
-            start=at,
+            start=next_cell,
             stop=stop,
             end_bin=offsets[first_feature + 1],
             class_totals=class_totals,
@@ -153,33 +153,33 @@ def find_purest_splits(
         # A plain 0 would make numba compile the helpers once more, for that constant.
         n_best_bins = np.int64(0)
         n_best_left = np.int64(0)
-        has_varied = False
-        while at < stop:
-            first_bin = cells[at, KEY_AND_COUNT] >> bin_shift
+        has_varying_feature = False
+        while next_cell < stop:
+            first_bin = cells[next_cell, KEY_AND_COUNT] >> bin_shift
             column = _get_feature(feature_of_bin, first_bin)
             n_groups = _group_by_bin(
                 cells,
-                start=at,
+                start=next_cell,
                 stop=stop,
                 end_bin=offsets[column + 1],
                 bin_shift=bin_shift,
                 groups=groups,
             )
-            at = groups[n_groups]
+            next_cell = groups[n_groups]
             if n_groups < 2:
                 continue
-            has_varied = True
+            has_varying_feature = True
             is_category = category_flags[column] > 0
             has_missing = first_bin == offsets[column]
-            for variant in range(_count_orders(n_groups, is_category, has_missing, settings)):
+            for order_number in range(_count_orders(n_groups, is_category, has_missing, settings)):
                 # In a numeric feature's first order, missing values come last and so go right.
-                is_missing_last = has_missing and variant == 0 and not is_category
+                is_missing_last = has_missing and order_number == 0 and not is_category
                 rotation = 1 if is_missing_last else 0  # 1 gives the order 1, 2, ..., 0.
                 for i in range(n_groups):
                     order[i] = i + rotation if i + rotation < n_groups else 0
                 if is_category and n_groups > 2:
                     # Sort the categories by their mean target, or by the frequency of one class.
-                    label = _rank_class(class_totals, variant) if settings.n_classes > 2 else 1
+                    label = _rank_class(class_totals, order_number) if settings.n_classes > 2 else 1
                     _score_categories(
                         cells,
                         groups=groups,
@@ -188,9 +188,9 @@ def find_purest_splits(
                         class_totals=class_totals,
                         label=np.int64(label),
                         cell_format=cell_format,
-                        keys=keys,
+                        keys=category_scores,
                     )
-                    _sort_by_keys(order, keys, n_groups)
+                    _sort_by_keys(order, category_scores, n_groups)
                 gain, n_left = _scan(
                     cells,
                     groups=groups,
@@ -208,7 +208,7 @@ def find_purest_splits(
                     gain /= 1.0 + _CATEGORY_DISCOUNT * (n_groups - 2) / np.sqrt(totals.n_samples)
                 # Ties are frequent in small nodes. Breaking them at random decorrelates the trees.
                 # The offsets 1 and 2 are taken by the hashes of the node's children.
-                tiebreak = mix_bits(node.path + np.uint64(3 + 2 * column + variant))
+                tiebreak = mix_bits(node.path + np.uint64(3 + 2 * column + order_number))
                 wins_tie = gain == best_gain and gain > 0.0 and tiebreak > best_tiebreak
                 if gain > best_gain or wins_tie:
                     best_gain = gain
@@ -220,7 +220,7 @@ def find_purest_splits(
                         best_cells[i, 0] = groups[order[i]]
                         best_cells[i, 1] = groups[order[i] + 1]
         # If all drawn features are constant in this node, try again with more of them.
-        if not has_varied and node.n_features < n_features:
+        if not has_varying_feature and node.n_features < n_features:
             node.can_split = True
             node.n_features = min(_REDRAW_FACTOR * node.n_features, n_features)
         if best_gain == 0.0 or best_gain < settings.min_gain:
@@ -228,7 +228,7 @@ def find_purest_splits(
 
         # 3. Add the children.
         node.gain = best_gain
-        node.children = first_child + 2 * s
+        node.children = first_child + 2 * position
         sums = _sum_bins(
             cells, best_cells, n_bins=n_best_left, class_weights=class_left, cell_format=cell_format
         )
@@ -609,16 +609,16 @@ def _rank_class(class_weights: NDArray[np.int64], rank: int) -> int:
     previous_weight = np.iinfo(np.int64).max
     # Each pass picks the heaviest class that is not yet picked. Ties go to the lower label.
     for _ in range(rank + 1):
-        previous = chosen
-        largest = -1
+        previous_label = chosen
+        chosen_weight = -1
         for label, weight in enumerate(class_weights):
             ranks_after_previous = weight < previous_weight or (
-                weight == previous_weight and label > previous
+                weight == previous_weight and label > previous_label
             )
-            if ranks_after_previous and weight > largest:
+            if ranks_after_previous and weight > chosen_weight:
                 chosen = label
-                largest = weight
-        previous_weight = largest
+                chosen_weight = weight
+        previous_weight = chosen_weight
     return chosen
 
 

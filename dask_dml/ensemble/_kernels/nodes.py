@@ -29,7 +29,7 @@ from dask_dml._utils.typing import Array
 # A split whose gain is below the smallest gain expected in the finished tree will probably be
 # discarded. Such splits are postponed if at least this fraction of the candidate splits reach the
 # expected gain.
-_TYPICAL_GAIN_FRACTION = 0.25
+_HIGH_GAIN_FRACTION = 0.25
 ALL_BITS = np.uint64(2**64 - 1)
 # The columns of a table of splits: the node that is split, its left child, and the feature.
 SPLIT_NODE, SPLIT_CHILD, SPLIT_COLUMN = range(3)
@@ -82,7 +82,7 @@ class GrowthLimits(NamedTuple):
     max_splits: float
     max_depth: float
     min_samples_split: float
-    typical_gain: float  # the smallest gain expected in a finished tree
+    expected_min_gain: float  # the smallest gain expected in a finished tree
     # Once enough splits are selected to reach `max_splits`, a tree is finished when at most this
     # fraction of them are still to be made. Those are then made, and their children become leaves.
     final_fraction: float
@@ -219,38 +219,41 @@ def split_best_nodes(
     nodes = table.nodes
     values = table.values
     bitsets = table.bitsets
-    is_active = np.zeros(len(selections), np.uint8)
+    was_examined = np.zeros(len(selections), np.uint8)
     candidates = np.empty(len(nodes), np.int64)
     for node_id in examined:
-        is_active[nodes[node_id].tree] = 1
-    for root in range(len(selections)):
+        was_examined[nodes[node_id].tree] = 1
+    for tree in range(len(selections)):
+        if was_examined[tree] == 0:
+            continue
+        root = tree  # The first rows of the table are the roots.
         n_pending_before = counts[_N_PENDING]
-        is_finished = is_active[root] == 0
-        # Go on until the tree has a new node to examine, or is finished.
-        while counts[_N_PENDING] == n_pending_before and not is_finished:
+        # Go on until the tree has a new node to examine, or has made its last splits.
+        while counts[_N_PENDING] == n_pending_before:
             # 1. Select the best splits, and keep in `candidates` those that are still to be made.
-            selections[root] += 1
+            selections[tree] += 1
             n_selected = _select_splits(nodes, root, limits.max_splits, candidates)
             n_unsplit = 0
             n_high_gain = 0
             for node_id in candidates[:n_selected]:
                 node = nodes[node_id]
-                node.selection = selections[root]
+                node.selection = selections[tree]
                 if not node.is_split:
                     candidates[n_unsplit] = node_id
                     n_unsplit += 1
-                    if node.gain >= limits.typical_gain:
+                    if node.gain >= limits.expected_min_gain:
                         n_high_gain += 1
             # A full tree with only a few splits left makes them without examining their children.
             is_full = n_selected >= limits.max_splits
             max_final_splits = limits.final_fraction * n_selected if is_full else 0.0
-            is_finished = n_unsplit <= max_final_splits
-            can_postpone = not is_finished and n_high_gain >= _TYPICAL_GAIN_FRACTION * n_unsplit
+            are_last_splits = n_unsplit <= max_final_splits
+            has_enough_high_gains = n_high_gain >= _HIGH_GAIN_FRACTION * n_unsplit
+            can_postpone = has_enough_high_gains and not are_last_splits
 
             # 2. Make these splits, and initialize their children.
             for node_id in candidates[:n_unsplit]:
                 node = nodes[node_id]
-                if can_postpone and node.gain < limits.typical_gain:
+                if can_postpone and node.gain < limits.expected_min_gain:
                     continue
                 left = node.children
                 split = counts[_N_SPLITS]
@@ -264,16 +267,18 @@ def split_best_nodes(
                 bound_children(nodes, values, node_id, monotonic_cst[node.column])
                 for side in range(2):
                     child = nodes[left + side]
-                    child.tree = root
+                    child.tree = tree
                     child.parent = node_id
                     child.depth = node.depth + 1
                     child.path = mix_bits(node.path + np.uint64(1 + side))
                     child.can_split &= child.depth < limits.max_depth
                     child.can_split &= child.n_samples >= limits.min_samples_split
-                if not is_finished and (nodes[left].can_split or nodes[left + 1].can_split):
+                if not are_last_splits and (nodes[left].can_split or nodes[left + 1].can_split):
                     is_left_larger = nodes[left].n_samples > nodes[left + 1].n_samples
                     pending[counts[_N_PENDING]] = left + 1 if is_left_larger else left
                     counts[_N_PENDING] += 1
+            if are_last_splits:
+                break
 
 
 @lazy_jit(

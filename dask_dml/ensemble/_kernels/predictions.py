@@ -101,45 +101,45 @@ def build_moves(trees: TreeArrays, bitset_ends: NDArray[np.int64], out: MoveTabl
     bitsets = trees.bitsets
     moves = out.moves
     starts = out.starts
-    nodes = out.nodes
-    slots = np.zeros(len(children), np.int64)
+    node_of_slot = out.nodes
+    slot_of_node = np.zeros(len(children), np.int64)
     n_moves = 0
     for t in range(len(trees.roots)):
-        node = trees.roots[t]
-        end = trees.ends[t]
+        root = trees.roots[t]
         n_slots = 1
-        nodes[t, 0] = node
-        while node < end and n_slots < MAX_SLOTS:
+        node_of_slot[t, 0] = root
+        for node in range(root, trees.ends[t]):
+            if n_slots >= MAX_SLOTS:
+                break
             left_child = children[node]
-            slot = slots[node]
-            is_split = left_child != node
-            if is_split:
-                # The left child gets a new slot, and the right one takes over its parent's.
-                slots[left_child] = n_slots
-                slots[left_child + 1] = slot
-                nodes[t, n_slots] = left_child
-                nodes[t, slot] = left_child + 1
-                # Each run of adjacent bins that go left becomes one move. Ranges cover only
-                # the low byte of a bin, so a run also ends at each multiple of 256.
-                previous_goes_left = False
-                for b in range(64 * (bitset_ends[node] - bitset_starts[node])):
-                    word = bitsets[bitset_starts[node] + (b >> 6)]
-                    goes_left = (word >> np.uint64(b & 63)) & np.uint64(1) != 0
-                    has_same_high_byte = (b & 255) != 0
-                    if goes_left and previous_goes_left and has_same_high_byte:
-                        moves[n_moves - 1].extent += 1
-                    elif goes_left:
-                        move = moves[n_moves]
-                        move.column = columns[node]
-                        move.old_slot = slot
-                        move.new_slot = n_slots
-                        move.low = b & 255
-                        move.extent = 0
-                        move.high = b >> 8
-                        n_moves += 1
-                    previous_goes_left = goes_left
-                n_slots += 1
-            node += 1
+            if left_child == node:  # a leaf
+                continue
+            slot = slot_of_node[node]
+            # The left child gets a new slot, and the right one takes over its parent's.
+            slot_of_node[left_child] = n_slots
+            slot_of_node[left_child + 1] = slot
+            node_of_slot[t, n_slots] = left_child
+            node_of_slot[t, slot] = left_child + 1
+            # Each run of adjacent bins that go left becomes one move. Ranges cover only
+            # the low byte of a bin, so a run also ends at each multiple of 256.
+            previous_goes_left = False
+            for b in range(64 * (bitset_ends[node] - bitset_starts[node])):
+                word = bitsets[bitset_starts[node] + (b >> 6)]
+                goes_left = (word >> np.uint64(b & 63)) & np.uint64(1) != 0
+                has_same_high_byte = (b & 255) != 0
+                if goes_left and previous_goes_left and has_same_high_byte:
+                    moves[n_moves - 1].extent += 1
+                elif goes_left:
+                    move = moves[n_moves]
+                    move.column = columns[node]
+                    move.old_slot = slot
+                    move.new_slot = n_slots
+                    move.low = b & 255
+                    move.extent = 0
+                    move.high = b >> 8
+                    n_moves += 1
+                previous_goes_left = goes_left
+            n_slots += 1
         starts[t + 1] = n_moves
 
 
@@ -169,8 +169,8 @@ def add_predictions(
     bitset_starts = trees.bitset_starts
     bitsets = trees.bitsets
     moves = translated.moves
-    starts = translated.starts
-    nodes = translated.nodes
+    move_starts = translated.starts
+    node_of_slot = translated.nodes
     n_rows, width = bins.shape
     batch = np.zeros((width, _BATCH_SIZE), np.uint8)
     slots = np.empty(_BATCH_SIZE, np.uint8)
@@ -184,34 +184,36 @@ def add_predictions(
         for t in range(len(trees.roots)):
             # 1. Apply the tree's moves to the whole batch, unless the batch is small.
             slots[:] = 0
-            stop = starts[t + 1] if uses_moves else starts[t]
-            for m in range(starts[t], stop):
+            stop = move_starts[t + 1] if uses_moves else move_starts[t]
+            for m in range(move_starts[t], stop):
                 move = moves[m]
                 # An unsigned index avoids numba's wraparound check for negative indices.
                 column = np.uint64(move.column)
-                old = np.uint8(move.old_slot)
+                old_slot = np.uint8(move.old_slot)
                 low = np.uint8(move.low)
                 extent = np.uint8(move.extent)
-                new = np.uint8(move.new_slot)
+                new_slot = np.uint8(move.new_slot)
                 high = np.uint8(move.high)
                 # In uint8, `bin - low` wraps around to a large value if the bin is below `low`. A
                 # single comparison with `extent` therefore checks both ends of the range.
                 if column < np.uint64(n_narrow):
                     for i in range(_BATCH_SIZE):
-                        is_moved = (slots[i] == old) & (np.uint8(batch[column, i] - low) <= extent)
-                        slots[i] = new if is_moved else slots[i]
+                        is_in_range = np.uint8(batch[column, i] - low) <= extent
+                        is_moved = (slots[i] == old_slot) & is_in_range
+                        slots[i] = new_slot if is_moved else slots[i]
                 else:  # The bin has two bytes, and the high one must match exactly.
                     byte = np.uint64(2) * column - np.uint64(n_narrow)
                     for i in range(_BATCH_SIZE):
-                        is_moved = (slots[i] == old) & (np.uint8(batch[byte, i] - low) <= extent)
+                        is_in_range = np.uint8(batch[byte, i] - low) <= extent
+                        is_moved = (slots[i] == old_slot) & is_in_range
                         is_moved &= batch[byte + np.uint64(1), i] == high
-                        slots[i] = new if is_moved else slots[i]
+                        slots[i] = new_slot if is_moved else slots[i]
 
             # 2. Walk each sample the rest of the way to its leaf, which is its own child.
             root = trees.roots[t]
             output = trees.outputs[t]
             for i in range(n):
-                node = nodes[t, slots[i]] if uses_moves else root
+                node = node_of_slot[t, slots[i]] if uses_moves else root
                 while children[node] != node:
                     b = get_bin(bins, first + i, columns[node], n_narrow)
                     word = bitsets[bitset_starts[node] + (b >> 6)]

@@ -76,14 +76,14 @@ def store_gradients(
         signed_g = 0.0
         for i in range(n_samples):
             abs_g = np.float64(abs(out[2 * i]))
-            size_h = np.float64(out[2 * i + 1])
+            stored_h = np.float64(out[2 * i + 1])
             # If no hessian has a fractional part, they may need no rounding later.
-            fraction = size_h - np.floor(size_h)
+            fraction = stored_h - np.floor(stored_h)
             max_g = abs_g if abs_g > max_g else max_g
-            max_h = size_h if size_h > max_h else max_h
+            max_h = stored_h if stored_h > max_h else max_h
             max_fraction = fraction if fraction > max_fraction else max_fraction
             total_abs_g += abs_g
-            total_h += size_h
+            total_h += stored_h
             signed_g += np.float64(out[2 * i])
         stats.max_gradient[t] = max(stats.max_gradient[t], max_g)
         stats.max_hessian[t] = max(stats.max_hessian[t], max_h)

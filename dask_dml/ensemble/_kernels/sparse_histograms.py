@@ -157,10 +157,10 @@ def build_sparse_histograms(
     # `rows` has the index in its block of each of the node's samples. For sparse blocks,
     # `positions` is the inverse: where each sample of a block is in `rows`.
     rows, weights, targets, positions = node_samples
-    bounds = np.zeros(len(blocks) + 1, np.int64)  # where each block starts in `rows`
-    block_starts = np.zeros(len(blocks) + 1, np.int64)  # and in `positions`
+    starts_in_rows = np.zeros(len(blocks) + 1, np.int64)  # where each block starts in `rows`
+    starts_in_positions = np.zeros(len(blocks) + 1, np.int64)  # and in `positions`
     for number, block in enumerate(blocks):
-        block_starts[number + 1] = block_starts[number] + block.n_samples
+        starts_in_positions[number + 1] = starts_in_positions[number] + block.n_samples
     sparse_totals = np.zeros((1 << class_bits, 3), np.int64)  # sums of the sparse blocks, by class
 
     starts[0] = 0
@@ -183,7 +183,7 @@ def build_sparse_histograms(
                 weights[n_rows] = draws[tree, i] * per_draw[i, 0]
                 targets[n_rows] = per_draw[i, 1] if class_bits else draws[tree, i] * per_draw[i, 1]
                 if is_sparse:
-                    positions[block_starts[number] + i] = n_rows
+                    positions[starts_in_positions[number] + i] = n_rows
                     has_sparse = True
                     label = targets[n_rows] if class_bits else 0
                     _add(
@@ -194,7 +194,7 @@ def build_sparse_histograms(
                         target=targets[n_rows],
                     )
                 n_rows += 1
-            bounds[number + 1] = n_rows
+            starts_in_rows[number + 1] = n_rows
 
         # 2. Draw its features, and build the cells of one after the other.
         n_features = nodes[s, NODE_FEATURES] if n_rows > 0 else 0
@@ -222,7 +222,7 @@ def build_sparse_histograms(
                         flip_bit(is_occupied, zero_cell + label)
             for number, block in enumerate(blocks):
                 bins = carray(as_pointer(block.column_bins), UNBOUNDED, np.uint8)
-                span = (bounds[number], bounds[number + 1])
+                span = (starts_in_rows[number], starts_in_rows[number + 1])
                 is_sparse = block.row_starts != 0
                 if is_sparse:
                     column_starts = carray(as_pointer(block.column_starts), UNBOUNDED, np.int64)
@@ -234,7 +234,7 @@ def build_sparse_histograms(
                         span=span,
                         bins=bins[stored],
                         column_rows=column_rows[stored],
-                        block_start=block_starts[number],
+                        block_start=starts_in_positions[number],
                         zero_cell=zero_cell,
                     )
                 else:

@@ -194,11 +194,11 @@ def find_best_splits(
         # 1. Put the node's histogram into the pool.
         slot = nodes[node.parent].pool_slot if is_sibling else first_slot + pair
         node.pool_slot = slot
-        stored = pool[slot].ravel()
-        new = histograms[pair].ravel()
+        pooled = pool[slot].ravel()
+        built_histogram = histograms[pair].ravel()
         # In numba, this loop is several times faster than the equivalent array expression.
-        for b in range(len(stored)):
-            stored[b] = stored[b] - new[b] if is_sibling else new[b]
+        for b in range(len(pooled)):
+            pooled[b] = pooled[b] - built_histogram[b] if is_sibling else built_histogram[b]
         gradients = pool[slot, GRADIENTS]
         hessians = pool[slot, HESSIANS]
         counts = pool[slot, COUNTS]
@@ -236,19 +236,19 @@ def find_best_splits(
             continue
 
         # 3. Try each feature. A split must gain more than rounding errors could (`loss` is normally
-        # negative). Until one does, `left` holds the whole node.
+        # negative). Until one does, `best_left` holds the whole node.
         noise = _MIN_GAIN_TO_NOISE * g_unit * g_unit * N / H - _ROUNDING * loss
         best_gain = max(noise, settings.min_gain)
-        left = search.sums
+        best_left = search.sums
         bitset = bitsets[node_id]
-        for c in range(len(offsets) - 1):
-            start = offsets[c]
-            size = offsets[c + 1] - offsets[c]
-            if counts[start + features.zero_bins[c]] > N - settings.min_samples_leaf:
+        for column in range(len(offsets) - 1):
+            start = offsets[column]
+            size = offsets[column + 1] - offsets[column]
+            if counts[start + features.zero_bins[column]] > N - settings.min_samples_leaf:
                 continue  # In sparse data, this rules out most features.
-            if len(is_allowed) > 0 and not is_allowed[s, c]:
+            if len(is_allowed) > 0 and not is_allowed[s, column]:
                 continue
-            if is_category[c]:
+            if is_category[column]:
                 bins = slice(start, start + size)
                 gain, sums = _split_categories(
                     gradients[bins],
@@ -266,7 +266,7 @@ def find_best_splits(
                     counts,
                     start=start,
                     size=size,
-                    monotonic_cst=features.monotonic_cst[c],
+                    monotonic_cst=features.monotonic_cst[column],
                     search=search,
                     settings=settings,
                     best_gain=best_gain,
@@ -275,15 +275,18 @@ def find_best_splits(
                 )
             if gain > best_gain:
                 best_gain = gain
-                left = sums
-                node.column = c
+                best_left = sums
+                node.column = column
 
         # 4. Add the children of the best split, if there is one.
-        if left.n_samples < N:
+        has_split = best_left.n_samples < N
+        if has_split:
             node.gain = best_gain
             node.children = first_child + 2 * s
-            right = NodeSums(G - left.sum_gradients, H - left.sum_hessians, N - left.n_samples)
-            for side, (sum_gradients, sum_hessians, n_samples) in enumerate((left, right)):
+            right = NodeSums(
+                G - best_left.sum_gradients, H - best_left.sum_hessians, N - best_left.n_samples
+            )
+            for side, (sum_gradients, sum_hessians, n_samples) in enumerate((best_left, right)):
                 child = node.children + side
                 nodes[child].n_samples = n_samples
                 nodes[child].can_split = True
@@ -460,10 +463,10 @@ def _split_categories(
     min_samples = settings.min_samples_leaf
     smoothing = _CATEGORY_SMOOTHING * H / N
     # Row 0 lists the categories with the lowest scores, and row 1 those with the highest.
-    chosen = np.empty((2, _MAX_LEFT_CATEGORIES), np.int64)
+    extreme_categories = np.empty((2, _MAX_LEFT_CATEGORIES), np.int64)
     scores = np.empty((2, _MAX_LEFT_CATEGORIES))
     n_eligible = 0
-    left = search.sums
+    best_left = search.sums
     # Against overfitting, rare categories always go right, and each candidate subset must have a
     # minimum number of samples more than the previous one.
     min_category_samples, min_added_samples = _limit_categories(N, min_samples)
@@ -475,8 +478,8 @@ def _split_categories(
                 / (hessians[b] * search.hessian_unit + smoothing)
             )
             n_listed = min(n_eligible, _MAX_LEFT_CATEGORIES)
-            _insert(score, b, n_listed, scores=scores[0], chosen=chosen[0])
-            _insert(-score, b, n_listed, scores=scores[1], chosen=chosen[1])
+            _insert(score, b, n_listed, scores=scores[0], chosen=extreme_categories[0])
+            _insert(-score, b, n_listed, scores=scores[1], chosen=extreme_categories[1])
             n_eligible += 1
     # Only a feature with many categories needs the extra protection against overfitting.
     if len(counts) > _FEW_BINS:
@@ -490,7 +493,7 @@ def _split_categories(
         n = 0.0
         n_last_tried = 0.0
         for k in range(min(_MAX_LEFT_CATEGORIES, (n_eligible + 1) // 2)):
-            b = chosen[end, k]
+            b = extreme_categories[end, k]
             g += gradients[b] * search.gradient_unit
             h += hessians[b] * search.hessian_unit
             n += counts[b]
@@ -510,11 +513,11 @@ def _split_categories(
             gain = search.loss - (g_left * left_value + g_right * right_value)
             if gain > best_gain:
                 best_gain = gain
-                left = NodeSums(g, h, n)
+                best_left = NodeSums(g, h, n)
                 bitset[:] = 0
                 for j in range(k + 1):
-                    flip_bit(bitset, chosen[end, j])
-    return best_gain, left
+                    flip_bit(bitset, extreme_categories[end, j])
+    return best_gain, best_left
 
 
 @inlined
