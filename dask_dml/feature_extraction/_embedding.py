@@ -200,13 +200,7 @@ class EmbeddingModel:
         tokens: list[list[int]] = [
             self._tokenizer.encode(text).ids if text.strip() else [] for text in decoded
         ]
-        lengths = np.array(list(map(len, tokens)), np.intp)
-        # Sorting by length minimizes the padding within each batch. Empty texts are skipped.
-        n_empty = np.count_nonzero(lengths == 0)
-        order = np.argsort(lengths, kind="stable")[n_empty:]
-        batches = [
-            order[start : start + _BATCH_SIZE] for start in range(0, len(order), _BATCH_SIZE)
-        ]
+        batches = _batch_by_length(tokens)
         vectors = np.zeros((len(texts), self.width), np.float32)
         with ThreadPoolExecutor(n_threads) as pool:
             results = pool.map(lambda batch: self._run([tokens[i] for i in batch]), batches)
@@ -239,6 +233,15 @@ class EmbeddingModel:
 
 def _read_settings(path: Path) -> dict[str, Any]:
     return json.loads(path.read_text("utf-8")) if path.exists() else {}
+
+
+def _batch_by_length(tokens: Sequence[Sequence[int]]) -> list[NDArray[np.intp]]:
+    """Return the indices of the texts in each batch, given each text's tokens."""
+    lengths = np.array(list(map(len, tokens)), np.intp)
+    # Sorting by length minimizes the padding within each batch. Empty texts are skipped.
+    n_empty = np.count_nonzero(lengths == 0)
+    order = np.argsort(lengths, kind="stable")[n_empty:]
+    return [order[start : start + _BATCH_SIZE] for start in range(0, len(order), _BATCH_SIZE)]
 
 
 _loading = Lock()

@@ -357,7 +357,8 @@ class TfidfTransformer(  # type: ignore[call-arg]
         validate_params(self)
         matrix = with_whole_samples(rows.features())
         count = delayed(count_columns, pure=False)
-        totals = compute_sum([count(chunk) for chunk in delayed_chunks(matrix)[0].ravel()]).finish()
+        chunks = delayed_chunks(matrix)[0].ravel()
+        totals = compute_sum([count(chunk) for chunk in chunks]).finish()
         frequencies = totals.get_documents_by_column(matrix.shape[1])
         self._fit_idf(frequencies, sum(totals.lengths), _float_type(matrix.dtype))
         return self
