@@ -70,11 +70,7 @@ def _draw_column(ax: Axes, name: str, profiles: Mapping[str, ProfiledTable]) -> 
         if name not in profile.features.names:
             continue
         profiles_by_color[color] = profile
-        missing_fraction = profile.columns["missing"][name] / profile.n_rows
-        missing = f"{missing_fraction:.1%} missing"
-        legend_entry = f"{label}, {missing}" if label else missing
-        # This draws nothing, but adds the entry to the legend.
-        ax.fill_between([], [], color=color, alpha=0.6, label=legend_entry)
+        _add_legend_entry(ax, label, color, profile.columns["missing"][name] / profile.n_rows)
     ax.legend(frameon=False, fontsize="small")
 
     # If the column has changed its type, only the first type is drawn.
@@ -91,6 +87,14 @@ def _draw_column(ax: Axes, name: str, profiles: Mapping[str, ProfiledTable]) -> 
             quantiles = profiles_by_color[color].features.select([name]).quantiles
             samples[color] = quantiles.values[2:-2, 0]  # from 1 % to 99 %
         _draw_histograms(ax, samples)
+
+
+def _add_legend_entry(ax: Axes, label: str, color: str, missing_fraction: float) -> None:
+    """List a profile in the legend, with its fraction of missing values."""
+    missing = f"{missing_fraction:.1%} missing"
+    legend_entry = f"{label}, {missing}" if label else missing
+    # This draws nothing, but adds the entry to the legend.
+    ax.fill_between([], [], color=color, alpha=0.6, label=legend_entry)
 
 
 def _draw_categories(ax: Axes, columns: Mapping[str, RawColumn]) -> None:

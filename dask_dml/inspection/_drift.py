@@ -217,8 +217,7 @@ def _column_drift(before: Profile, after: Profile) -> pd.DataFrame:
     incomparable = {name: "only in old" for name in old.names if name not in in_both}
     incomparable |= {name: "only in new" for name in new.names if name not in in_both}
     for name, pair in zip(names, raw_pairs, strict=True):
-        has_changed_type = len({column.family for column in pair} - {"empty"}) > 1
-        if has_changed_type and not all(column.has_numbers for column in pair):
+        if _has_changed_type(*pair):
             incomparable[name] = _TYPE_CHANGED
     if not incomparable:
         return table
@@ -227,6 +226,13 @@ def _column_drift(before: Profile, after: Profile) -> pd.DataFrame:
     )
     compared_rows = table.drop(list(incomparable), errors="ignore")
     return pd.concat([incomparable_rows, compared_rows])[table.columns].rename_axis("column")
+
+
+def _has_changed_type(old: RawColumn, new: RawColumn) -> bool:
+    """Whether two versions of a column differ so much in type that they cannot be compared."""
+    if old.family == new.family or "empty" in (old.family, new.family):
+        return False
+    return not (old.has_numbers and new.has_numbers)
 
 
 def _target_drift(old: Profile, new: Profile) -> pd.DataFrame | None:
@@ -290,13 +296,7 @@ def _drift(
 
     # Each column has three effects, and some have a fourth for their rare values.
     n_comparisons = 3 * len(old.names) + int(np.isfinite(rare.size).sum())
-    stability_severity = stability.severities(STABILITY, n_comparisons)
-    # The effect of rare values is reported as the stability index if it is the more severe.
-    is_rare_worse = rare.severities(STABILITY, n_comparisons) > stability_severity
-    stability = Effect(
-        size=np.where(is_rare_worse, rare.size, stability.size),
-        p_value=np.where(is_rare_worse, rare.p_value, stability.p_value),
-    )
+    stability = _prefer_rare_if_worse(stability, rare, n_comparisons)
     severities = [
         mean.severities(COHEN, n_comparisons),
         missing.severities(COHEN, n_comparisons),
@@ -321,6 +321,16 @@ def _drift(
     largest_size = np.abs(sizes).max(axis=0)
     # Sort by severity, and then by size.
     return table.iloc[np.lexsort((-largest_size, -worst_severity))]
+
+
+def _prefer_rare_if_worse(stability: Effect, rare: Effect, n_comparisons: int) -> Effect:
+    """Return each column's stability index, or that of its rare values if it is more severe."""
+    stability_severity = stability.severities(STABILITY, n_comparisons)
+    is_rare_worse = rare.severities(STABILITY, n_comparisons) > stability_severity
+    return Effect(
+        size=np.where(is_rare_worse, rare.size, stability.size),
+        p_value=np.where(is_rare_worse, rare.p_value, stability.p_value),
+    )
 
 
 def _are_measurements(old: RawColumn, new: RawColumn) -> bool:
@@ -392,18 +402,25 @@ def _measure_stability(old: Quantiles, new: Quantiles) -> Effect:
         old = old._replace(values=old.values.astype(np.float32))
         new = new._replace(values=new.values.astype(np.float32))
     results = []
-    for j, deciles in enumerate(old.values[_DECILES].T):
-        edges = np.append(np.unique(deciles), np.inf)
-        # If the deciles up to the median are all equal, smaller values get a bin of their own.
-        has_tied_lower_half = deciles[0] == old.values[MEDIAN_RANK, j]
-        lowest_quantile = min(old.values[1, j], new.values[1, j])  # Row 0 is the minimum.
-        if has_tied_lower_half and lowest_quantile < deciles[0]:
-            edges = np.insert(edges, 0, np.nextafter(edges[0], -np.inf))
+    for j in range(old.values.shape[1]):
+        edges = _choose_decile_edges(old.values[:, j], new.values[:, j])
         results.append(
             stability_index(_estimate_histogram(old, j, edges), _estimate_histogram(new, j, edges))
         )
     size, p_value = np.transpose(results)
     return Effect(size, p_value)
+
+
+def _choose_decile_edges(old_quantiles: Array, new_quantiles: Array) -> Array:
+    """Return the upper edges of one column's bins."""
+    deciles = old_quantiles[_DECILES]
+    edges: Array = np.append(np.unique(deciles), np.inf)
+    # If the deciles up to the median are all equal, smaller values get a bin of their own.
+    has_tied_lower_half = deciles[0] == old_quantiles[MEDIAN_RANK]
+    lowest_quantile = min(old_quantiles[1], new_quantiles[1])  # Entry 0 is the minimum.
+    if has_tied_lower_half and lowest_quantile < deciles[0]:
+        edges = np.insert(edges, 0, np.nextafter(edges[0], -np.inf))
+    return edges
 
 
 def _estimate_histogram(quantiles: Quantiles, column: int, upper_edges: Array) -> Array:

@@ -368,18 +368,28 @@ def _choose_bins(samples: list[Array], totals: dict[Any, Any], outputs: Outputs)
     """
     predicted, actual = np.concatenate(samples, axis=1)
     if outputs.classes is None:
-        errors = actual - predicted
-        low, high = np.quantile(errors, [0.005, 0.995])
-        edges = np.histogram_bin_edges(errors[(errors >= low) & (errors <= high)], _N_RESIDUAL_BINS)
-        n_points = min(_N_CURVE_POINTS, len(errors))
-        parts = np.array_split(np.argsort(predicted, kind="stable"), n_points)
-        curve = [_describe_bin(predicted[part], actual[part], outputs) for part in parts]
-        return {"edges": edges, "curve": np.array(curve)}
+        return _choose_regression_bins(predicted, actual, outputs)
     if len(outputs.classes) > 2:
         _, support, n_predicted = totals["by_class"]
         counts = np.maximum(support, n_predicted)
         n_kept = min(_MAX_CLASSES, np.count_nonzero(counts))
         return {"kept": np.argsort(-counts, kind="stable")[:n_kept]}
+    return _choose_binary_bins(predicted, outputs)
+
+
+def _choose_regression_bins(predicted: Array, actual: Array, outputs: Outputs) -> dict[str, Any]:
+    """Return the "edges" for the central 99 % of the residuals, and the calibration "curve"."""
+    errors = actual - predicted
+    low, high = np.quantile(errors, [0.005, 0.995])
+    edges = np.histogram_bin_edges(errors[(errors >= low) & (errors <= high)], _N_RESIDUAL_BINS)
+    n_points = min(_N_CURVE_POINTS, len(errors))
+    parts = np.array_split(np.argsort(predicted, kind="stable"), n_points)
+    curve = [_describe_bin(predicted[part], actual[part], outputs) for part in parts]
+    return {"edges": edges, "curve": np.array(curve)}
+
+
+def _choose_binary_bins(predicted: Array, outputs: Outputs) -> dict[str, Any]:
+    """Return the decision "thresholds" to try, and the "deciles" of the calibration curve."""
     percentiles = np.quantile(predicted, np.linspace(0.0, 1.0, 101))
     round_values = np.linspace(0.01, 0.99, 99) if outputs.has_probabilities else 0.0
     candidates = np.append(percentiles, round_values)
@@ -507,7 +517,8 @@ def _describe_binary_plots(
     positives.
     """
     # The first entry counts all rows, and the others those at or above each threshold.
-    flagged, hits = counts["by_threshold"][:, ::-1].cumsum(axis=1)[:, ::-1]
+    highest_first = counts["by_threshold"][:, ::-1]
+    flagged, hits = highest_first.cumsum(axis=1)[:, ::-1]
     model_hits, _, model_flagged = totals["by_class"][:, outputs.positive_index]
     plots: dict[str, Any] = {
         "thresholds": {

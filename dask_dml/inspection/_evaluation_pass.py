@@ -113,8 +113,9 @@ class FittedSteps:
         ``columns`` are returned.
         """
         columns = list(columns)
-        fitted_columns = columns if self._fitted_columns is None else list(self._fitted_columns)
-        return fitted_columns if set(fitted_columns) <= set(columns) else columns
+        if self._fitted_columns is not None and set(self._fitted_columns) <= set(columns):
+            return list(self._fitted_columns)
+        return columns
 
     def encode(self, X: Any) -> Any:
         """Apply the transformers, and return the input of the last step."""
@@ -351,20 +352,26 @@ def _test_part(
     summary["uncompared"] = len(y) - int(terms["rows"].sum())
     summary |= _sum_by_columns(steps, table, terms)
 
-    # Each row gets a random key, and the rows with the smallest keys across all chunks form a
-    # uniform sample. The seed is deliberately unusual. Example data is often generated with a seed
-    # such as 0, and with the same seed the keys could equal the data's first column.
-    keys = np.random.default_rng([_SAMPLE_SEED, number]).random(len(y))
-    # A chunk offers far more than its average contribution, since it may be larger than others.
-    n_kept = min(_SAMPLE_ROWS, 20 * _SAMPLE_ROWS // n_parts + 50)
-    kept = np.argsort(keys)[:n_kept]
+    kept, ranks = _draw_sample_rows(len(y), number, n_parts)
     summary["sample"] = _RankedRows(
-        ranks=keys[kept],
+        ranks=ranks,
         table=table[steps.select_columns(table.columns)].iloc[kept],
         y=y[kept],
         like=safe_indexing(X, slice(1)),
     )
     return scored, summary
+
+
+def _draw_sample_rows(n_rows: int, number: int, n_parts: int) -> tuple[NDArray[np.intp], Array]:
+    """Return the rows that chunk ``number`` offers for the sample, and their random keys."""
+    # Each row gets a random key, and the rows with the smallest keys across all chunks form a
+    # uniform sample. The seed is deliberately unusual. Example data is often generated with a seed
+    # such as 0, and with the same seed the keys could equal the data's first column.
+    keys = np.random.default_rng([_SAMPLE_SEED, number]).random(n_rows)
+    # A chunk offers far more than its average contribution, since it may be larger than others.
+    n_kept = min(_SAMPLE_ROWS, 20 * _SAMPLE_ROWS // n_parts + 50)
+    kept = np.argsort(keys)[:n_kept]
+    return kept, keys[kept]
 
 
 def _screen_targets(

@@ -82,6 +82,14 @@ def compute_terms(scored: ScoredSamples, outputs: Outputs) -> dict[str, Array]:
         terms["most_actual"] = np.where(is_covered | is_tied, weight, 0.0)
         predicted = np.full(len(actual), outputs.quantile)
         actual = is_covered.astype(np.float64)
+    return terms | _compute_moment_terms(predicted, actual, weight, outputs)
+
+
+def _compute_moment_terms(
+    predicted: Array, actual: Array, weight: Array, outputs: Outputs
+) -> dict[str, Array]:
+    """Return the terms from which the tests estimate a group's means and variances."""
+    terms: dict[str, Array] = {}
     residuals = actual - predicted
     if _predicts_rates(outputs):
         variance = predicted * (1.0 - predicted)
@@ -265,6 +273,23 @@ def _test_amounts(sums: _Sums) -> Array:
     actual = sums["actual"]
     # For a group without events, a linear model may predict slightly less than nothing.
     expected = np.where(actual == 0.0, np.abs(sums["predicted"]), sums["predicted"])
+    variance = _estimate_variance_of_total(sums, expected)
+
+    # A Poisson number of events of size s has a total whose variance is s times its mean.
+    event_size = variance / expected
+    n_events = actual / event_size
+    n_expected = expected / event_size
+    p_values = np.where(
+        actual > expected,
+        gammainc(n_events, n_expected),
+        gammaincc(n_events + 1.0, n_expected),
+    )
+    return np.where((actual >= 0.0) & (expected > 0.0), p_values, np.nan)
+
+
+def _estimate_variance_of_total(sums: _Sums, expected: Array) -> Array:
+    """Estimate the variance of each group's total, if its mean is ``expected``."""
+    actual = sums["actual"]
     ratio = actual / expected
     has_events = (actual > 0.0) & (expected > 0.0)
     # `scatter` is the sum of (weight * (actual - ratio * predicted))^2, expanded into the sums that
@@ -284,15 +309,7 @@ def _test_amounts(sums: _Sums) -> Array:
     # groups. We do not know what the weights mean, and take the most cautious of the estimates.
     variance_if_exposures = scale_by_pooled_dispersion(sums["variance"])
     variance_if_sampling_weights = scale_by_pooled_dispersion(sums["variance_w2"])
-    variance = np.max([group_variance, variance_if_exposures, variance_if_sampling_weights], axis=0)
-
-    # A Poisson number of events of size s has a total whose variance is s times its mean.
-    event_size = variance / expected
-    n_events = actual / event_size
-    n_expected = expected / event_size
-    p_values = np.where(
-        actual > expected,
-        gammainc(n_events, n_expected),
-        gammaincc(n_events + 1.0, n_expected),
+    variance: Array = np.max(
+        [group_variance, variance_if_exposures, variance_if_sampling_weights], axis=0
     )
-    return np.where((actual >= 0.0) & (expected > 0.0), p_values, np.nan)
+    return variance

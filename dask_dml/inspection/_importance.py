@@ -64,6 +64,7 @@ _UNITS = {
     "vote": "fraction of the votes",
 }
 _WEEKDAYS = ("Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun")
+_MIN_DATE_SPAN_DAYS = 14  # The date gets a plot only if the times span more than this.
 _DAY = np.timedelta64(1, "D")
 
 
@@ -125,12 +126,7 @@ def _compute_permutation_importance(
     """
     table = sample.table[:_SHUFFLED_ROWS]
     y = sample.y[:_SHUFFLED_ROWS]
-    if table.shape[1] > _MAX_SHUFFLED:
-        predicted = steps.outputs.convert(_score(steps, sample, table))[:, 0]
-        strengths = [_measure_association(table[name], predicted) for name in table]
-        positions = np.argsort(strengths)[::-1][:_MAX_SHUFFLED]
-    else:
-        positions = np.arange(table.shape[1])
+    positions = _select_shuffled_columns(steps, sample, table)
     chosen = table.iloc[:, positions]
     others = table.drop(columns=table.columns[positions])
 
@@ -144,6 +140,17 @@ def _compute_permutation_importance(
     means = result.importances_mean
     deviations = result.importances_std
     return [_Importance(chosen.columns[j], means[j], deviations[j]) for j in np.argsort(-means)]
+
+
+def _select_shuffled_columns(
+    steps: FittedSteps, sample: EvaluationSample, table: pd.DataFrame
+) -> NDArray[np.intp]:
+    """Return the positions of up to `_MAX_SHUFFLED` columns that the predictions depend on most."""
+    if table.shape[1] <= _MAX_SHUFFLED:
+        return np.arange(table.shape[1])
+    predicted = steps.outputs.convert(_score(steps, sample, table))[:, 0]
+    strengths = [_measure_association(table[name], predicted) for name in table]
+    return np.argsort(strengths)[::-1][:_MAX_SHUFFLED]
 
 
 def _score(steps: FittedSteps, sample: EvaluationSample, table: pd.DataFrame) -> Array:
@@ -333,7 +340,7 @@ def _build_time_grids(column: pd.Series[Any], times: NDArray[Any]) -> Iterator[_
     ascending = np.sort(days[is_present])
     first_day = ascending[int(0.02 * len(ascending))]
     last_day = ascending[int(0.98 * (len(ascending) - 1))]
-    if last_day - first_day > 14:
+    if last_day - first_day > _MIN_DATE_SPAN_DAYS:
         points = np.linspace(first_day, last_day, _MAX_POINTS).astype(int).tolist()
         # Each row moves to the first date from `day` onwards that has its own weekday.
         new_days = [day + (days - day) % 7 for day in points]
@@ -398,7 +405,6 @@ def _bootstrap(steps: FittedSteps, sample: EvaluationSample, n_fitted: int | Non
     """Refit the final estimator on resamples of the sample, as often as time allows."""
     last = steps.last
     encoded = steps.encode(sample.rebuild(sample.table))
-    y = sample.y
     n_rows = len(sample.y)
     weight_argument = {}
     error_factor = 1.0
@@ -409,6 +415,24 @@ def _bootstrap(steps: FittedSteps, sample: EvaluationSample, n_fitted: int | Non
         # Standard errors shrink with the square root of the number of rows.
         error_factor = min(n_rows / n_fitted, 1.0) ** 0.5
 
+    replicates = _refit_on_resamples(steps, encoded, sample.y, weight_argument)
+    if len(replicates) < _MIN_FITS:
+        return _Replicates()
+    caption = (
+        f"twice the standard deviation of {len(replicates)} bootstrap fits on a sample of "
+        f"{n_rows:,} rows"
+    )
+    if weight_argument:
+        caption += f", scaled to the {n_fitted:,} training rows"
+    return _Replicates(replicates, error_factor, caption)
+
+
+def _refit_on_resamples(
+    steps: FittedSteps, encoded: Any, y: NDArray[Any], weight_argument: dict[str, Any]
+) -> list[BaseEstimator]:
+    """Return the bootstrap fits that start within `_FITS_S`, succeed, and have all classes."""
+    last = steps.last
+    n_rows = len(y)
     replicates = []
     template = _copy_for_refit(last)
     deadline_s = time.monotonic() + _FITS_S
@@ -428,15 +452,7 @@ def _bootstrap(steps: FittedSteps, sample: EvaluationSample, n_fitted: int | Non
         lacks_class = steps.is_classifier and len(replicate.classes_) != len(last.classes_)
         if not lacks_class:
             replicates.append(replicate)
-    if len(replicates) < _MIN_FITS:
-        return _Replicates()
-    caption = (
-        f"twice the standard deviation of {len(replicates)} bootstrap fits on a sample of "
-        f"{n_rows:,} rows"
-    )
-    if weight_argument:
-        caption += f", scaled to the {n_fitted:,} training rows"
-    return _Replicates(replicates, error_factor, caption)
+    return replicates
 
 
 def _copy_for_refit(last: BaseEstimator) -> BaseEstimator:
@@ -501,14 +517,7 @@ def _explain_trees(
         return None
     table = sample.table[:_SHAP_ROWS]
     shap_values = np.asarray(last.shap_values(steps.encode(sample.rebuild(table))))
-    label = ""
-    if shap_values.ndim == 3:
-        classes, counts = np.unique(sample.y, return_counts=True)
-        label = classes[counts.argmax()]
-        shap_values = shap_values[:, :, np.flatnonzero(last.classes_ == label)[0]]
-    elif steps.outputs.pos_label is not None:
-        label = str(steps.outputs.pos_label)
-        shap_values = steps.outputs.orient(shap_values)
+    shap_values, label = _select_explained_class(steps, sample, shap_values)
     features = getattr(last, "feature_names_in_", default_names(shap_values.shape[1]))
     column_names = [str(name) for name in table.columns]
     # A column may be encoded as several features, whose SHAP values are added up.
@@ -522,7 +531,21 @@ def _explain_trees(
         for name in columns
     ]
     unit = _UNITS.get(getattr(last, "_link", ""), "score")
-    return {"rows": len(table), "class": str(label), "unit": unit, "columns": explanations}
+    return {"rows": len(table), "class": label, "unit": unit, "columns": explanations}
+
+
+def _select_explained_class(
+    steps: FittedSteps, sample: EvaluationSample, shap_values: Array
+) -> tuple[Array, str]:
+    """Return the SHAP values of one class, shape (n, p), and its label; "" for a regressor."""
+    if shap_values.ndim == 3:
+        classes, counts = np.unique(sample.y, return_counts=True)
+        most_frequent = classes[counts.argmax()]
+        class_index = int(np.flatnonzero(steps.last.classes_ == most_frequent)[0])
+        return shap_values[:, :, class_index], str(most_frequent)
+    if steps.outputs.pos_label is not None:
+        return steps.outputs.orient(shap_values), str(steps.outputs.pos_label)
+    return shap_values, ""
 
 
 def _rank_values(steps: FittedSteps, column: pd.Series[Any]) -> NDArray[np.floating] | None:

@@ -145,19 +145,22 @@ class Profile(Printed):
         self.outliers = _detect_outliers(features, response, class_counts)
         self.categories = self._list_categories()
         self.times = self._list_times()
-        # Categories and times were summarized as zeros, so only their counts mean anything.
         if raw_columns:
-            non_numeric = [
-                name for name, column in raw_columns.items() if column.family != "number"
-            ]
-            for table in (self.columns, self.blocks):
-                is_non_numeric = table.index.get_level_values("column").isin(non_numeric)
-                table.loc[is_non_numeric, "mean":] = np.nan
+            self._blank_non_numeric_statistics()
             self.columns.insert(0, "kind", [column.kind for column in raw_columns.values()])
 
     def get_raw_column(self, name: str) -> RawColumn:
         """Return the kind, categories or times of a column, for use by `compare`."""
         return self._raw_columns.get(name) or _NUMBER
+
+    def _blank_non_numeric_statistics(self) -> None:
+        """Keep only the counts of categories and times, which were summarized as zeros."""
+        non_numeric = [
+            name for name, column in self._raw_columns.items() if column.family != "number"
+        ]
+        for table in (self.columns, self.blocks):
+            is_non_numeric = table.index.get_level_values("column").isin(non_numeric)
+            table.loc[is_non_numeric, "mean":] = np.nan
 
     def _list_categories(self) -> pd.DataFrame | None:
         tables = {}
@@ -360,7 +363,8 @@ def _detect_outliers(
     if class_counts is not None and class_counts.shape[1] == 2:
         # The proportions of two classes sum to 1, so only the second class is reported.
         first_class = class_counts.columns[0]
-        outliers = outliers[(outliers["what"] != "class") | (outliers["name"] != first_class)]
+        is_first_class = (outliers["what"] == "class") & (outliers["name"] == first_class)
+        outliers = outliers[~is_first_class]
     return outliers.sort_values(
         "effect", key=np.abs, ascending=False, kind="stable", ignore_index=True
     )
