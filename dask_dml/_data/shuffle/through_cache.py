@@ -81,21 +81,25 @@ class _ShuffleReader:
         n_groups = len(self.groups)
         # Workers that share a disk start at different groups, and so share the reading.
         first_group = block * n_groups // self.plan.n_blocks
-        pieces: dict[int, RawBlock] = {}
-        for group in (*range(first_group, n_groups), *range(first_group)):
-            with store.get_lock(f"group-{group}"):
-                cached = store.peek(_name_piece(group, block))
-                if cached is not None:
-                    # The values would otherwise tie up one of the store's large buffers each.
-                    pieces[group] = RawBlock(*deepcopy(cached))
-                else:
-                    pieces[group] = self._cut_group(group, block, store, inputs)
+        reading_order = [*range(first_group, n_groups), *range(first_group)]
+        pieces = {group: self._get_piece(group, block, store, inputs) for group in reading_order}
         rows = stack_blocks([pieces.pop(group) for group in range(n_groups)])
         shuffled = take_block_rows(rows, self.plan.permute(block))
         # We release the pieces last, since a duplicate of this task on a neighbor may use them too.
         for group in range(n_groups):
             store.release(_name_piece(group, block))
         return shuffled
+
+    def _get_piece(
+        self, group: int, block: int, store: BlockStore, inputs: Sequence[object]
+    ) -> RawBlock:
+        """Return the rows of a group that go to ``block``, from the cache if they are there."""
+        with store.get_lock(f"group-{group}"):
+            cached = store.peek(_name_piece(group, block))
+            if cached is None:
+                return self._cut_group(group, block, store, inputs)
+            # Without a copy, each piece would tie up one of the store's large buffers.
+            return RawBlock(*deepcopy(cached))
 
     def _cut_group(
         self, group_index: int, block: int, store: BlockStore, inputs: Sequence[object]

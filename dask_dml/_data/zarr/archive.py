@@ -94,12 +94,7 @@ def _unpack_model(content: bytes, url: str) -> dict[str, bytes]:
     Returns the content of all members by name. Those that were not unpacked are empty.
     """
     unpacker = Unpacker(content)
-    unpacker.unpack(lambda name: name == METADATA_FILE)
-    root = ""
-    if METADATA_FILE not in unpacker.files:  # This may be the folder of a job.
-        root = f"{MODEL_FOLDER}/"
-        unpacker.unpack(lambda name: name in (STATUS_FILE, root + METADATA_FILE))
-    manifest = read_manifest(_as_location(unpacker.files, url).at(root))
+    root, manifest = _unpack_manifest(unpacker, url)
     version = manifest.get("version")
     prefix = root if version is None else f"{root}{version}/"
     arrays = manifest.get("arrays", {})
@@ -113,6 +108,17 @@ def _unpack_model(content: bytes, url: str) -> dict[str, bytes]:
     elif manifest.get("kind") == "model" and isinstance(arrays, dict):
         unpacker.unpack(is_of_listed_array)
     return unpacker.files
+
+
+def _unpack_manifest(unpacker: Unpacker, url: str) -> tuple[str, dict[str, Any]]:
+    """Return the model's folder within the archive, and its manifest or {} if there is none."""
+    unpacker.unpack(lambda name: name == METADATA_FILE)
+    if METADATA_FILE in unpacker.files:
+        root = ""
+    else:  # This may be the folder of a job.
+        root = f"{MODEL_FOLDER}/"
+        unpacker.unpack(lambda name: name in (STATUS_FILE, root + METADATA_FILE))
+    return root, read_manifest(_as_location(unpacker.files, url).at(root))
 
 
 def _unpack_metadata(content: bytes) -> dict[str, bytes]:
@@ -136,12 +142,14 @@ def _read_file(url: str, storage_options: Options) -> bytes | None:
 def check_model_free(store: Any, overwrite: bool, storage_options: Options = None) -> None:
     """Raise StoreExistsError unless a model may be saved to a store or an archive."""
     check_options(storage_options, store, "store")
-    if not is_archive(store):
+    if is_archive(store):
+        _check_archive_free(os.fspath(store), overwrite, storage_options)
+    else:
         check_free(resolve_location(store, storage_options), overwrite, "model")
-        return
 
-    # An existing archive is judged like a store, by the metadata that it holds.
-    url = os.fspath(store)
+
+def _check_archive_free(url: str, overwrite: bool, storage_options: Options) -> None:
+    """Raise StoreExistsError unless there is nothing at ``url``, or a model that we may replace."""
     location = resolve_location(url, storage_options)
     content = _read_file(str(location.folder or url), storage_options)
     check_outside_stores(location)

@@ -201,13 +201,7 @@ def staged_write(
             check_replaceable(location, kind)  # Someone may have written there meanwhile.
             written = _move_into_place(location, staging.location, overwrite)
         except BaseException:
-            # Errors during clean-up are suppressed, because they would mask the original error.
-            # The next writer of this store removes anything that is left behind.
-            with suppress(Exception):
-                if job is None:
-                    remove(staging.location)
-                else:
-                    _mark_abandoned(staging.location)
+            _give_up(staging.location, is_resumable=job is not None)
             raise
         is_subgroup = written != location  # Otherwise the renaming has committed the store.
         replaced_version = _commit_version(location, written) if is_subgroup else None
@@ -224,6 +218,16 @@ def staged_write(
         )
 
 
+def _give_up(staging: StoreLocation, is_resumable: bool) -> None:
+    """After a failed write, remove its staging copy, or leave it for a later call to resume."""
+    # An error here would mask the original one. The next writer removes what is left behind.
+    with suppress(Exception):
+        if is_resumable:
+            _mark_abandoned(staging)
+        else:
+            remove(staging)
+
+
 def _prepare_staging_copy(
     location: StoreLocation, overwrite: bool, kind: str, job: dict[str, Any] | None
 ) -> StagingCopy:
@@ -236,7 +240,13 @@ def _prepare_staging_copy(
             check_free(location, overwrite, kind, ignored=[resumable.location.name])
             return resumable
     check_free(location, overwrite, kind)
+    return _plan_staging_copy(location, kind, job)
 
+
+def _plan_staging_copy(
+    location: StoreLocation, kind: str, job: dict[str, Any] | None
+) -> StagingCopy:
+    """Choose the place and the manifest of a new staging copy, without writing anything."""
     uid = uuid.uuid4().hex
     if location.folder is None:
         staging_location = location.at(f"version-{uid}")
@@ -435,9 +445,13 @@ def _clean_up(location: StoreLocation, written: StoreLocation, replaced: str | N
     for staging in _list_staging_copies(location):
         if staging.location.name == replaced or not staging.is_being_written:
             remove(staging.location)
-    if written == location:
-        return
-    # The new arrays are in a subgroup, so any arrays in the root group are outdated.
+    is_subgroup = written != location
+    if is_subgroup:
+        _remove_root_arrays(location)
+
+
+def _remove_root_arrays(location: StoreLocation) -> None:
+    """Remove the arrays and links in a store's root group, which a subgroup has superseded."""
     unrelated = list_unrelated_names(location)
     for name in list_names(location):
         if name == METADATA_FILE or is_version(name):

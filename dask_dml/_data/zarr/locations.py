@@ -168,8 +168,10 @@ def list_secrets(url: str, options: Mapping[str, Any]) -> list[str]:
 def _iter_secrets(options: object) -> Iterator[str]:
     """Recursively yield every string in ``options`` that might be a secret."""
     if isinstance(options, Mapping):
-        options = [value for name, value in options.items() if name not in _PUBLIC_OPTIONS]
-    if isinstance(options, str) and len(options) >= _MIN_SECRET_LENGTH:
+        for name, value in options.items():
+            if name not in _PUBLIC_OPTIONS:
+                yield from _iter_secrets(value)
+    elif isinstance(options, str) and len(options) >= _MIN_SECRET_LENGTH:
         yield options
     elif isinstance(options, list | tuple | set):
         for value in options:
@@ -190,7 +192,9 @@ def explain_access_errors(url: str, storage_options: Mapping[str, Any]) -> Itera
 def is_transient(error: BaseException) -> bool:
     """Whether an error is worth retrying: a broken connection, timeout, HTTP 5xx or throttling."""
     status = _get_http_status(error)
-    return status in _TRANSIENT_STATUSES if status else _matches(error, _TRANSIENT_NAMES)
+    if status:
+        return status in _TRANSIENT_STATUSES
+    return _matches(error, _TRANSIENT_NAMES)
 
 
 def is_refused(error: BaseException) -> bool:
@@ -446,10 +450,8 @@ def resolve_location(store: Any, storage_options: Mapping[str, Any] | None = Non
     check_options(storage_options, store, "store")
     if isinstance(store, StoreLocation):
         return store
-    inner_path = ""
     if isinstance(store, StorePath):
-        inner_path = store.path
-        store = store.store
+        return _locate_zarr_store(store.store, store.path)
     if is_remote_url(store):
         access = RetryingAccess(_normalize(store), storage_options)
 
@@ -460,10 +462,15 @@ def resolve_location(store: Any, storage_options: Mapping[str, Any] | None = Non
     if isinstance(store, str | Path):
         folder = as_local_path(store) or Path(store)
         return _locate_folder(folder)
-    if isinstance(store, LocalStore):
-        return _locate_folder(store.root / inner_path)
     if not isinstance(store, Store):
         raise StoreError(f"a store is a path, a URL or a zarr store, found {type(store).__name__}")
+    return _locate_zarr_store(store, inner_path="")
+
+
+def _locate_zarr_store(store: Store, inner_path: str) -> StoreLocation:
+    """Return the location of the group at ``inner_path`` within a store."""
+    if isinstance(store, LocalStore):
+        return _locate_folder(store.root / inner_path)
     url = str(store)
     if isinstance(store, FsspecStore):
         filesystem = _filesystem(store)

@@ -160,7 +160,9 @@ def _has_our_files(location: StoreLocation) -> bool:
             return False
         keys.append(key)
     metadata = {key: _parse(_read(location, key)) for key in filter(_is_metadata, keys)}
-    if _collect_array_names(keys) == CHECKPOINT_NAMES and not any(metadata.values()):
+    is_checkpoint = _collect_array_names(keys) == CHECKPOINT_NAMES
+    has_intact_metadata = any(metadata.values())
+    if is_checkpoint and not has_intact_metadata:
         return True  # An interrupted removal can leave nothing but the chunk.
     return any(_is_own_array(key, node) for key, node in metadata.items())
 
@@ -209,18 +211,25 @@ def _iter_added_keys(location: StoreLocation, keys: Collection[str], kind: str) 
     manifest = _read(location, METADATA_FILE)
     zarr_children = _collect_store_names(keys)
     for key in keys:
-        if _get_top_name(key) not in zarr_children:
-            continue  # Unrelated files are kept when the store is replaced.
-        node_path = _get_node_path(key)  # "" for a file of the root group
-        has_foreign_name = (
-            kind == "dataset" and node_path and _get_top_name(node_path) not in _DATASET_NAMES
-        )
-        if has_foreign_name or not _OWN_KEY.fullmatch(key):
+        # Files outside of the Zarr children are kept when the store is replaced.
+        would_be_lost = _get_top_name(key) in zarr_children
+        if would_be_lost and _is_foreign_file(location, key, kind, manifest):
             yield key
-        elif node_path and _is_metadata(key):
-            metadata = _parse(_read(location, key))
-            if _is_foreign_node(key, metadata, manifest):
-                yield key
+
+
+def _is_foreign_file(location: StoreLocation, key: str, kind: str, manifest: bytes) -> bool:
+    """Whether someone else has written the file ``key`` into our store of this ``kind``."""
+    if not _OWN_KEY.fullmatch(key):
+        return True
+    node_path = _get_node_path(key)
+    is_in_root_group = node_path == ""
+    if is_in_root_group:
+        return False
+    if kind == "dataset" and _get_top_name(node_path) not in _DATASET_NAMES:
+        return True
+    if not _is_metadata(key):
+        return False
+    return _is_foreign_node(key, _parse(_read(location, key)), manifest)
 
 
 def _is_foreign_node(key: str, metadata: dict[str, Any], manifest: bytes) -> bool:
@@ -230,12 +239,12 @@ def _is_foreign_node(key: str, metadata: dict[str, Any], manifest: bytes) -> boo
         return bool(metadata.get("attributes"))  # Our subgroups have none.
     if node_type != "array" or _is_own_array(key, metadata):
         return False
-    # The manifest maps the paths of its arrays to checksums.
+    if metadata.get("dimension_names"):  # We never name dimensions, whereas xarray does.
+        return True
+    # An array that the manifest lists with a checksum is ours, though its metadata is damaged.
     quoted_path = json.dumps(_get_node_path(key)).encode()
-    is_listed = re.search(re.escape(quoted_path) + rb": \d+", manifest)
-    # We never name dimensions, whereas xarray does.
-    is_ours_but_damaged = is_listed and not metadata.get("dimension_names")
-    return not is_ours_but_damaged
+    manifest_entry = re.search(re.escape(quoted_path) + rb": \d+", manifest)
+    return manifest_entry is None
 
 
 def _get_node_path(key: str) -> str:

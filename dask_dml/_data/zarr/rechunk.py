@@ -120,7 +120,7 @@ def repartition(
 
         try:
             with staged_write(location, overwrite, job=resume_key) as group:
-                _create_target_arrays(group, source, target)
+                target.arrays.update(_create_target_arrays(group, source, target))
                 tasks = _plan_tasks(source, target, n_at_once, window_bytes)
                 _run(tasks, batch_size, is_local, callbacks)
                 check_all_chunks_arrived(target.arrays, location)
@@ -139,15 +139,16 @@ def repartition(
             ) from error
 
 
-def _create_target_arrays(group: Group, source: Stored, target: Stored) -> None:
-    """Create all arrays but those of the sample, and add them to ``target``."""
-    target.arrays.update(target.features.create(group, target.grid))
+def _create_target_arrays(group: Group, source: Stored, target: Stored) -> dict[str, ZarrArray]:
+    """Create and return all arrays of the target but those of the sample."""
+    arrays = target.features.create(group, target.grid)
     chunks = target.grid.row_chunks[:1]
     for name, array in source.arrays.items():
         if name in ("y", "sample_weight", "ids"):
-            target.arrays[name] = create_array(
+            arrays[name] = create_array(
                 group, name, shape=array.shape, dtype=array.dtype, chunks=chunks
             )
+    return arrays
 
 
 def _plan_sparse_format(source: Stored, grid: BlockGrid) -> SparseFeatures:
@@ -349,14 +350,10 @@ def plan_windows(
     source chunks, so we choose the smallest shape whose number of reads is close to the minimum.
     The windows are returned in row-major order.
     """
-    candidates_by_axis = []
-    for axis_length, chunk_length in zip(shape, target_chunks, strict=True):
-        n_chunks = ceil_divide(axis_length, chunk_length)
-        # List the window lengths that split this axis into 1, 2, 3, ... nearly equal parts. Each
-        # length is a whole number of chunks.
-        candidates_by_axis.append(
-            sorted({ceil_divide(n_chunks, n) * chunk_length for n in range(1, n_chunks + 1)})
-        )
+    candidates_by_axis = [
+        _list_window_lengths(axis_length, chunk_length)
+        for axis_length, chunk_length in zip(shape, target_chunks, strict=True)
+    ]
     n_reads = {}  # how many source chunks are read in all, by window shape
     for candidate in product(*candidates_by_axis):
         fits = math.prod(candidate) * itemsize <= window_bytes
@@ -372,6 +369,13 @@ def plan_windows(
         chunk_region(shape, window_shape, index)
         for index in chunks_overlapping(window_shape, whole)
     ]
+
+
+def _list_window_lengths(axis_length: int, chunk_length: int) -> list[int]:
+    """List the multiples of ``chunk_length`` that cut an axis into 1, 2, 3, ... similar parts."""
+    n_chunks = ceil_divide(axis_length, chunk_length)
+    chunks_per_window = {ceil_divide(n_chunks, n_windows) for n_windows in range(1, n_chunks + 1)}
+    return [count * chunk_length for count in sorted(chunks_per_window)]
 
 
 def _count_reads(length: int, chunk: int, window: int) -> int:

@@ -132,7 +132,8 @@ def _open_arrays(location: StoreLocation, manifest: dict[str, Any]) -> dict[str,
     arrays = {}
     for name, checksum in manifest["arrays"].items():
         is_inside = {"", ".", ".."}.isdisjoint(name.split("/")) and "\\" not in name
-        if not is_inside or not (version is None or is_version(version)):
+        is_safe = is_inside and (version is None or is_version(version))
+        if not is_safe:
             raise StoreFormatError(f"{location.url} names an array outside of itself, {name!r}")
         path = name if version is None else f"{version}/{name}"
         damaged = f"{location.url} is damaged: array {name!r}"
@@ -317,45 +318,35 @@ def read_chunk(array: ZarrArray, block_id: tuple[int, ...]) -> NDArray[Any]:
     """
     key = array.metadata.encode_chunk_key(block_id)
     store = array.store.unlock() if isinstance(array.store, OwnedStore) else array.store
+
+    def explain(problem: str) -> CorruptChunkError:
+        top_group, _, inner = array.path.partition("/")
+        name = inner if is_version(top_group) else array.path
+        return CorruptChunkError(
+            f"{StoreLocation(store).url}: chunk {key} of array {name!r} {problem}"
+        )
+
     try:
         values = _decode(array, read_file(store, f"{array.path}/{key}"))
     except FileNotFoundError as error:
-        cause: Exception = error
-        problem = "is missing"
-        remedy = "Open the store again if it was overwritten since it was opened. Otherwise restore"
+        raise explain(
+            "is missing. Open the store again if it was overwritten since it was opened. "
+            "Otherwise restore it from a copy, or write the store again"
+        ) from error
     except (LookupError, ValueError, TypeError, RuntimeError, MemoryError) as error:
-        cause = error
-        problem = f"is corrupt ({error})"
-        remedy = "Restore"
-    else:
-        # Zarr pads edge chunks to the full chunk shape, so we trim the padding.
-        region = chunk_region(array.shape, array.chunks, block_id)
-        return values[tuple(slice(stop - start) for start, stop in region)]
-    top_group, _, inner = array.path.partition("/")
-    name = inner if is_version(top_group) else array.path
-    raise CorruptChunkError(
-        f"{StoreLocation(store).url}: chunk {key} of array {name!r} {problem}. {remedy} "
-        "it from a copy, or write the store again"
-    ) from cause
+        raise explain(
+            f"is corrupt ({error}). Restore it from a copy, or write the store again"
+        ) from error
+    # Zarr pads edge chunks to the full chunk shape, so we trim the padding.
+    region = chunk_region(array.shape, array.chunks, block_id)
+    return values[tuple(slice(stop - start) for start, stop in region)]
 
 
 def _decode(array: ZarrArray, encoded: memoryview) -> NDArray[Any]:
     """Verify and decompress one chunk. For numeric data, this is five times as fast as zarr."""
-    content = encoded[:-_UINT32_BYTES]
-    stored_crc = _read_uint32(encoded, offset=len(content))
-    # Before version 1.9, google_crc32c does not accept a memoryview.
-    crc = google_crc32c.value(np.frombuffer(content, np.uint8))
-    if crc != stored_crc:
-        raise ValueError(f"its checksum is {crc:#010x}, and {stored_crc:#010x} was written")
-
+    content = _strip_checksum(encoded)
     is_compressed = len(array.compressors) > 1  # Zarr counts the checksum as a compressor.
-    decoded_bytes = len(content)
-    if is_compressed:
-        # The Blosc header holds the uncompressed size and the compressed size.
-        decoded_bytes = _read_uint32(content, offset=4)
-        compressed_bytes = _read_uint32(content, offset=12)
-        if compressed_bytes != len(content):
-            raise ValueError(f"it has {len(content)} bytes, and {compressed_bytes} were compressed")
+    decoded_bytes = _read_decompressed_size(content) if is_compressed else len(content)
 
     if array.dtype.kind == "T":
         texts = blosc.decompress(content) if is_compressed else content
@@ -376,6 +367,26 @@ def _decode(array: ZarrArray, encoded: memoryview) -> NDArray[Any]:
     values = np.empty(array.chunks, dtype)
     blosc.decompress(content, values)
     return values
+
+
+def _strip_checksum(encoded: memoryview) -> memoryview:
+    """Return a chunk without the checksum at its end. Raises ValueError if that is wrong."""
+    content = encoded[:-_UINT32_BYTES]
+    stored_crc = _read_uint32(encoded, offset=len(content))
+    # Before version 1.9, google_crc32c does not accept a memoryview.
+    crc = google_crc32c.value(np.frombuffer(content, np.uint8))
+    if crc != stored_crc:
+        raise ValueError(f"its checksum is {crc:#010x}, and {stored_crc:#010x} was written")
+    return content
+
+
+def _read_decompressed_size(content: memoryview) -> int:
+    """Return the size that a Blosc header declares. Raises ValueError if the header is wrong."""
+    decompressed_bytes = _read_uint32(content, offset=4)
+    compressed_bytes = _read_uint32(content, offset=12)
+    if compressed_bytes != len(content):
+        raise ValueError(f"it has {len(content)} bytes, and {compressed_bytes} were compressed")
+    return decompressed_bytes
 
 
 def _read_uint32(content: bytes | memoryview, offset: int) -> int:
