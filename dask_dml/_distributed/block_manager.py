@@ -205,9 +205,11 @@ class BlockManager:
         if not party:
             return worker
         party_workers = self._workers_of(party)
-        unavoided = [other for other in party_workers if other not in avoided]
-        candidates = unavoided or party_workers
-        if worker in candidates or not candidates:
+        if not party_workers:
+            return worker
+        preferred = [other for other in party_workers if other not in avoided]
+        candidates = preferred or party_workers
+        if worker in candidates:
             return worker
         n_blocks = Counter(self.placed.values())
         return min(candidates, key=lambda candidate: n_blocks[candidate])
@@ -247,9 +249,11 @@ class BlockManager:
         self._data = [_BlockData(X=None)] * len(self._slices)  # placeholders for `_set_data`
         if self._columns.is_owned:
             self._load_sealed(self.placed)
-            return
+        else:
+            self._load_and_spread()
 
-        # Each chunk is loaded on one worker, from which its blocks then move to their own.
+    def _load_and_spread(self) -> None:
+        """Load each chunk on one worker, and move its column blocks from there to their own."""
         column_blocks = range(len(self._slices))
         chunk_workers = self._choose_chunk_workers(self.placed)
         futures = self._inputs | self._persist_chunks(chunk_workers)
@@ -301,16 +305,22 @@ class BlockManager:
         chunks = [self._chunks[self._chunk_of(number)] for number in column_blocks]
         graph = PartyGraph(part for chunk in chunks for part in chunk)
         for worker, assigned in by_worker.items():
-            keys_by_block: dict[int, list[Key]] = {}
-            for column_block in assigned:
-                for part in self._list_parts_to_load(self._chunk_of(column_block)):
-                    keys_by_block.setdefault(self._columns.block(column_block), []).append(part.key)
+            keys_by_block = self._list_keys_to_load(assigned)
             futures = self._tasks.persist_sealed(graph, keys_by_block, worker)
             self._run_futures.update(futures.values())
             self._set_data(assigned, self._inputs | futures)
             self._trim_chunks(assigned)
         for column_block in column_blocks:
             self._repeat_steps(column_block)
+
+    def _list_keys_to_load(self, column_blocks: Iterable[int]) -> dict[int, list[Key]]:
+        """Return the Dask keys that these column blocks need in memory, by block of rows."""
+        keys_by_block: dict[int, list[Key]] = {}
+        for column_block in column_blocks:
+            block = self._columns.block(column_block)
+            for part in self._list_parts_to_load(self._chunk_of(column_block)):
+                keys_by_block.setdefault(block, []).append(part.key)
+        return keys_by_block
 
     def _trim_chunks(self, loaded: Sequence[int]) -> None:
         """Keep only the rows of the ``loaded`` column blocks, if their chunks hold others too."""
@@ -368,15 +378,22 @@ class BlockManager:
             max(largest_read_nbytes, source.read_nbytes)
         )
         # Prefetching is disabled if any worker is so short of memory that it can keep no blocks.
-        self._n_ahead = READ_AHEAD if min(streaming_room_bytes.values(), default=0.0) > 0.0 else 0
-        # The state that the model keeps for each row takes its room first.
-        room_bytes = dict(streaming_room_bytes)
-        for block, n_rows in enumerate(source.row_chunks):
-            worker = self.placed[self.layout.get_target_column_block(block)]
-            if worker in room_bytes:
-                room_bytes[worker] -= source.state_row_bytes * n_rows
+        smallest_room_bytes = min(streaming_room_bytes.values(), default=0.0)
+        self._n_ahead = READ_AHEAD if smallest_room_bytes > 0.0 else 0
+        room_bytes = self._subtract_row_states(streaming_room_bytes, source)
         resident = choose_resident(nbytes, self.placed, room_bytes, together)
         return set(range(len(nbytes))) - resident
+
+    def _subtract_row_states(
+        self, room_bytes: Mapping[str, float], source: DaskSource
+    ) -> dict[str, float]:
+        """Return the room that each worker has left beside the model's state for its rows."""
+        left_bytes = dict(room_bytes)
+        for block, n_rows in enumerate(source.row_chunks):
+            worker = self.placed[self.layout.get_target_column_block(block)]
+            if worker in left_bytes:
+                left_bytes[worker] -= source.state_row_bytes * n_rows
+        return left_bytes
 
     def _choose_chunk_workers(self, column_blocks: Iterable[int]) -> dict[int, str]:
         """Map each chunk to the worker that is assigned the most column blocks from that chunk."""
@@ -567,14 +584,7 @@ class BlockManager:
         """
         stranded = set(filter(self._is_stranded, column_blocks))
         unstranded = [number for number in column_blocks if number not in stranded]
-        holders: Holders
-        if self._columns.is_owned:
-            # Sealed data cannot be copied, so only its assigned worker can hold it.
-            holders = {number: (self.placed[number],) for number in unstranded}
-        else:
-            X_by_block = {number: self._data[number].X for number in unstranded}
-            resident = {number: X for number, X in X_by_block.items() if isinstance(X, Future)}
-            holders = self._get_holders(resident, avoided)
+        holders = self._find_block_holders(unstranded, avoided)
 
         def is_missing(column_block: int) -> bool:
             futures = self._data[column_block].futures
@@ -585,6 +595,17 @@ class BlockManager:
             return all(worker in avoided for worker in self._locate(column_block, holders))
 
         return list(filter(is_missing, column_blocks)), holders
+
+    def _find_block_holders(
+        self, column_blocks: Iterable[int], avoided: Collection[str]
+    ) -> Holders:
+        """Return the workers that hold each column block; see `_get_holders` for ``avoided``."""
+        if self._columns.is_owned:
+            # Sealed data cannot be copied, so only its assigned worker can hold it.
+            return {number: (self.placed[number],) for number in column_blocks}
+        X_by_block = {number: self._data[number].X for number in column_blocks}
+        resident = {number: X for number, X in X_by_block.items() if isinstance(X, Future)}
+        return self._get_holders(resident, avoided)
 
     def _recompute_column_blocks(self, column_blocks: Sequence[int]) -> set[int]:
         """Recompute column blocks where possible, and return the ones that were recomputed.

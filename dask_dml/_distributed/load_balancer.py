@@ -15,7 +15,7 @@ from __future__ import annotations
 import math
 import statistics
 from bisect import bisect_left
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import accumulate
 
@@ -207,12 +207,13 @@ def limit_capacity(
     while True:
         left_bytes = total_bytes - sum(bytes_of_full.values())
         bytes_per_capacity = left_bytes / sum(capacity[worker] for worker in unfilled)
-        tightest = unfilled.pop(0)
+        tightest = unfilled[0]
         max_bytes = overfill_factor * room_bytes[tightest]
         fits = bytes_per_capacity * capacity[tightest] <= max_bytes
-        if fits or not unfilled:
+        if fits or len(unfilled) == 1:
             break
         bytes_of_full[tightest] = max_bytes
+        unfilled.remove(tightest)
     # A full worker gets the speed at which its proportional share just fills its room.
     lowered = {worker: nbytes / bytes_per_capacity for worker, nbytes in bytes_of_full.items()}
     return {**capacity, **lowered}
@@ -226,14 +227,16 @@ def _split_by_quota(nbytes: Mapping[int, float], quota: Mapping[str, float]) -> 
     """
     workers = list(quota)
     boundaries = list(accumulate(quota.values()))
-    quota_per_byte = boundaries[-1] / max(sum(nbytes.values()), 1e-300)
+    total_bytes = max(sum(nbytes.values()), 1e-300)  # avoids a division by zero
+    quota_per_byte = boundaries[-1] / total_bytes
     placed = {}
     done_bytes = 0.0
     for block, size in nbytes.items():
         # Picture the blocks laid end to end, and that line divided into one interval per worker.
         # Each block goes to the worker whose interval contains the block's midpoint.
         middle = quota_per_byte * (done_bytes + size / 2)
-        placed[block] = workers[min(bisect_left(boundaries, middle), len(workers) - 1)]
+        interval = bisect_left(boundaries, middle)
+        placed[block] = workers[min(interval, len(workers) - 1)]
         done_bytes += size
     return placed
 
@@ -256,24 +259,30 @@ def cut_shards(
     by_worker: dict[str, list[int]] = {}
     for block in sorted(placed):
         by_worker.setdefault(placed[block], []).append(block)
-    shards = []
+    shards: list[tuple[str, tuple[int, ...]]] = []
     for worker, blocks in by_worker.items():
         target_bytes = sum(block_nbytes[block] for block in blocks) / per_worker[worker]
-        shard: list[int] = []
-        done_bytes = 0.0
-        n_cut = 0
-        for group in group_reads(blocks, read_with_previous):
-            group_bytes = sum(block_nbytes[block] for block in group)
-            # A group belongs to the shard in which its midpoint lies.
-            midpoint = done_bytes + group_bytes / 2
-            shard_end = target_bytes * (n_cut + 1)
-            if shard and midpoint > shard_end:
-                shards.append((worker, tuple(shard)))
-                shard = []
-                n_cut += 1
-            shard.extend(group)
-            done_bytes += group_bytes
-        shards.append((worker, tuple(shard)))
+        groups = group_reads(blocks, read_with_previous)
+        worker_shards = _join_groups(groups, block_nbytes, target_bytes)
+        shards += [(worker, tuple(shard)) for shard in worker_shards]
+    return shards
+
+
+def _join_groups(
+    groups: Iterable[Sequence[int]], block_nbytes: Sequence[float], target_bytes: float
+) -> list[list[int]]:
+    """Join consecutive groups of blocks into shards of about ``target_bytes`` each."""
+    shards: list[list[int]] = [[]]
+    done_bytes = 0.0
+    for group in groups:
+        group_bytes = sum(block_nbytes[block] for block in group)
+        # A group belongs to the shard in which its midpoint lies.
+        midpoint = done_bytes + group_bytes / 2
+        last_shard_end = target_bytes * len(shards)
+        if shards[-1] and midpoint > last_shard_end:
+            shards.append([])
+        shards[-1].extend(group)
+        done_bytes += group_bytes
     return shards
 
 
@@ -311,26 +320,30 @@ class WorkerSpeeds:
         - ``workers``: all current workers.
         """
         median_speed = self._median_speed(workers, default=0.0)
-        late = {worker for worker, _ in overtaken}
-        # An idle worker's estimate creeps up to the median, so that it gets another chance.
-        idle = self._speed.keys() - measured.keys() - late
-        for worker in idle:
-            speed = self._speed[worker]
-            if speed < median_speed:
-                self._speed[worker] = min(speed * _IDLE_SPEED_GROWTH, median_speed)
+        active = measured.keys() | {worker for worker, _ in overtaken}
+        self._raise_idle_speeds(self._speed.keys() - active, median_speed)
+
         # A worker's first task includes imports and data loading, so its first measured speed is
         # raised to at least the median.
-        first_timers = (measured.keys() | late) - self._warmed_up
+        first_timers = active - self._warmed_up
         for worker, speed in measured.items():
             self._speed[worker] = max(speed, median_speed) if worker in first_timers else speed
         for worker, speed in overtaken:
             if worker not in first_timers:
                 self._speed[worker] = min(self._speed.get(worker, math.inf), speed)
         self._warmed_up |= first_timers
+
         self._has_mean_speeds = False
         is_review_pending = self._review_in_s < math.inf
         if is_review_pending and busy_s < UNEVEN_S:
             self._review(measured, busy_s)
+
+    def _raise_idle_speeds(self, idle: Iterable[str], median_speed: float) -> None:
+        """Let idle workers' estimates creep up to the median, so that they get another chance."""
+        for worker in idle:
+            speed = self._speed[worker]
+            if speed < median_speed:
+                self._speed[worker] = min(speed * _IDLE_SPEED_GROWTH, median_speed)
 
     def note_move(self) -> None:
         """Record that blocks were moved, so that the load balance is checked again shortly."""

@@ -196,9 +196,13 @@ def arrange(source: DaskSource, fleet: Fleet, needs_rows: str) -> Arrangement:
     if can_stream and n_row_chunks >= fleet.n_workers:
         why = f"{grid} is read row by row, which moves nothing"
         return Arrangement(is_together=True, is_recut=False, why=why)
+    return _arrange_by_traffic(source, fleet, is_recut=has_few_chunks)
 
-    # Both ways are open, so the one with less traffic wins: moving the columns once, or leaving
-    # them and exchanging scores in every round.
+
+def _arrange_by_traffic(source: DaskSource, fleet: Fleet, is_recut: bool) -> Arrangement:
+    """Choose what sends less: moving the columns once, or exchanging scores in every round."""
+    grid = describe_grid(source)
+    nbytes = sum(source.block_nbytes)
     # Of the columns, only the fraction 1 / n_workers is on the right worker already.
     joining_bytes = nbytes * (1.0 - 1.0 / fleet.n_workers)
     n_workers_per_row = min(source.columns.n_parts, fleet.n_workers)
@@ -209,7 +213,7 @@ def arrange(source: DaskSource, fleet: Fleet, needs_rows: str) -> Arrangement:
         f"{grid}: moving it sends {joining_bytes / 1e9:.2g} GB and {_ROUNDS} rounds of scores "
         f"{staying_bytes / 1e9:.2g} GB, so {decision}"
     )
-    return Arrangement(is_together=is_together, is_recut=has_few_chunks, why=why)
+    return Arrangement(is_together=is_together, is_recut=is_recut, why=why)
 
 
 def describe_fleet(client: Client | None, patience_s: float = WORKER_WAIT_S) -> Fleet:

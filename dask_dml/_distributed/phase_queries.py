@@ -43,13 +43,20 @@ class TargetQuery(Query[TargetResult]):
     what = "loss, on the column block with the target"
 
     def __call__(self, block: Block) -> TargetResult:
-        row_block_number = block.number // self.n_parts
         # `block` is numbered as a column block, but steps and scores go by blocks of rows.
-        row_block = block._replace(number=row_block_number, X=None).after(self.steps)
-        total_scores: TreeSum[Array] = TreeSum(self.n_parts)
+        row_block_number = block.number // self.n_parts
+        row_block = block._replace(number=row_block_number, X=None)
+        prepared = row_block.after(self.steps)
+        return self.phase(prepared, self._add_scores(row_block_number))
+
+    def _add_scores(self, row_block_number: int) -> Array | None:
+        """Sum the scores of a block of rows over all column parts. Returns None without scores."""
+        total: TreeSum[Array] = TreeSum(self.n_parts)
         for worker_scores in self.scored:
-            total_scores.update(worker_scores.nodes.get(row_block.number, ()))
-        return self.phase(row_block, total_scores.value if total_scores.nodes else None)
+            partial_sums_by_block = worker_scores.nodes
+            total.update(partial_sums_by_block.get(row_block_number, ()))
+        has_scores = bool(total.nodes)
+        return total.value if has_scores else None
 
 
 @dataclass(frozen=True)

@@ -147,12 +147,13 @@ class BlockPlacement:
         assignment = assign_blocks(nbytes, capacity, holders_by_index, worth)
 
         # If that overfills a worker, we assign again within the memory, whatever the moves cost.
-        room_bytes = self.memory.compute_resident_room() if self.memory.is_resident else {}
-        is_room_known = all(worker in room_bytes for worker in capacity)
-        loads = count_loads(assignment, nbytes)
-        if is_room_known and any(load > room_bytes[worker] for worker, load in loads.items()):
-            limited = limit_capacity(capacity, room_bytes, sum(nbytes))
-            assignment = assign_blocks(nbytes, limited, holders_by_index)
+        if self.memory.is_resident:
+            room_bytes = self.memory.compute_resident_room()
+            is_room_known = all(worker in room_bytes for worker in capacity)
+            loads = count_loads(assignment, nbytes)
+            if is_room_known and any(load > room_bytes[worker] for worker, load in loads.items()):
+                limited = limit_capacity(capacity, room_bytes, sum(nbytes))
+                assignment = assign_blocks(nbytes, limited, holders_by_index)
         return {blocks[i]: worker for i, worker in assignment.items()}
 
     # -- shards -----------------------------------------------------------------------------
@@ -164,10 +165,15 @@ class BlockPlacement:
         as belonging to the worker that holds its target values.
         """
         shard_counts = self._count_shards(max_per_thread)
-        is_unchanged = (self.placed, shard_counts) == self._cut_from
-        if is_unchanged:
-            return self._shards
+        is_outdated = (self.placed, shard_counts) != self._cut_from
+        if is_outdated:
+            self._shards = self._make_shards(shard_counts, read_with_previous)
+            self._cut_from = (dict(self.placed), shard_counts)
+        return self._shards
 
+    def _make_shards(
+        self, shard_counts: Mapping[str, int], read_with_previous: Collection[int]
+    ) -> list[Shard]:
         layout = self.layout
         groups: Iterable[Sequence[int]]
         if layout.has_column_parts:
@@ -184,8 +190,6 @@ class BlockPlacement:
             shards += cut_shards(
                 target_workers, layout.block_nbytes, shard_counts, read_with_previous
             )
-        self._shards = shards
-        self._cut_from = (dict(self.placed), shard_counts)
         return shards
 
     def _count_shards(self, max_per_thread: int) -> dict[str, int]:

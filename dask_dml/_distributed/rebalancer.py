@@ -48,8 +48,8 @@ class Rebalancer:
         has_same_workers = (
             current_threads == previous_threads and unusable == self._placement.unusable
         )
-        needs_moves = not (has_same_workers and self._placement.is_balanced())
-        is_undisturbed = log.is_empty and not needs_moves
+        is_well_placed = has_same_workers and self._placement.is_balanced()
+        is_undisturbed = log.is_empty and is_well_placed
         if is_undisturbed or not current_threads:
             timings.undisturbed_s.append(seconds)
             return log.take_events(extra_s=0.0, newcomers=registry.newcomers)
@@ -64,17 +64,13 @@ class Rebalancer:
 
         # A worker that is merely paused can still send its blocks to others.
         avoided = unavailable.intersection(current_threads)
-        n_moved = self._blocks.rebalance(avoided) if needs_moves else 0
+        n_moved = 0 if is_well_placed else self._blocks.rebalance(avoided)
         if n_moved and not gone and not arrived:
             self._report_moves(n_moved, unusable)
         for worker in sorted(arrived):
             self._report_arrival(worker, n_moved, incompatible)
 
-        # The events are charged with the time by which the round exceeded a usual one.
-        if timings.undisturbed_s:
-            extra_s = max(seconds - statistics.median(timings.undisturbed_s), 0.0)
-        else:  # Without earlier timings, the delay is estimated from the fraction of workers lost.
-            extra_s = seconds * len(gone) / max(len(previous_threads), 1)
+        extra_s = _estimate_delay_s(seconds, timings, len(gone), len(previous_threads))
         return log.take_events(extra_s, registry.newcomers)
 
     def compare_blas(self, records: Iterable[TaskRecord]) -> None:
@@ -143,3 +139,11 @@ class Rebalancer:
         action = f"its {n_blocks} blocks were reassigned" if n_blocks else "it had no blocks left"
         action += f"; workers now: {len(self._placement.get_usable_threads())}"
         self._context.log.report_worker(kind, worker, evidence, action, recomputed_blocks=n_lost)
+
+
+def _estimate_delay_s(round_s: float, timings: RoundTimings, n_gone: int, n_workers: int) -> float:
+    """Estimate by how much a round exceeded a usual one, in seconds."""
+    if timings.undisturbed_s:
+        return max(round_s - statistics.median(timings.undisturbed_s), 0.0)
+    # Without earlier timings, we go by the fraction of the workers that are gone.
+    return round_s * n_gone / max(n_workers, 1)

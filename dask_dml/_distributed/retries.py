@@ -42,7 +42,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import combinations, count
 
-from dask_dml._distributed.deaths import DeathLog
+from dask_dml._distributed.deaths import Death, DeathLog
 from dask_dml._supervision.policy import FaultPolicy
 from dask_dml._utils.worker_memory import TINY_WORKER_BYTES, explain_small_workers
 
@@ -247,8 +247,10 @@ class RoundRecovery:
             block for attempt in suspect_attempts for block in attempt.blocks
         )
         self._deaths.record_death(worker, suspect_blocks, now_s)
+        self._blame_isolated(worker, suspect_attempts)
 
-        # An isolated block is blamed only if the worker had no other shard.
+    def _blame_isolated(self, worker: str, suspect_attempts: list[Attempt]) -> None:
+        """Blame a death on an isolated block, or put it in doubt if the worker had other shards."""
         assigned = [attempt for attempt in self.live.values() if attempt.worker == worker]
         shards_on_worker = {attempt.shard for attempt in suspect_attempts + assigned}
         for attempt in suspect_attempts:
@@ -323,27 +325,39 @@ class RoundRecovery:
             return [self._blame_workers()]
         if len(self._frozen_replacements) > self._policy.retries:
             return [self._blame_freezes()]
+        return self._plan_retries_and_copies(now_s, threads, healthy, unavailable, computed)
 
+    def _plan_retries_and_copies(
+        self,
+        now_s: float,
+        threads: Mapping[str, int],
+        healthy: Mapping[str, int],
+        unavailable: Collection[str],
+        computed: Collection[AttemptKey],
+    ) -> list[Action]:
+        """Retry the shards that have no live attempt, and duplicate those that are stuck or late.
+
+        ``healthy`` is ``threads`` without the ``unavailable`` workers; see `plan_attempts`.
+        """
         loads = self._count_loads(healthy or threads)
         s_per_byte = self._median_s_per_byte(threads)
         missing_bytes = self._count_bytes(self.missing)
         is_mostly_done = missing_bytes <= (1.0 - _QUORUM) * sum(self._block_nbytes)
-        # A shard without a live attempt is retried. One that is stuck or late gets a duplicate.
         actions: list[Action] = []
         for shard_number, shard in list(self._open_shards.items()):
             if not shard.live:
                 actions += self._retry(shard_number, now_s, loads)
                 continue
+            if not healthy:
+                continue
             if all(worker in unavailable for worker in shard.workers):
                 names = ", ".join(sorted(shard.workers))
                 reason = f"{names} is suspect, paused or about to be lost"
-            else:
-                reason = self._explain_straggling(shard, now_s, s_per_byte, computed)
-                should_speculate = bool(reason) and (is_mostly_done or loads.has_idle)
-                if not should_speculate:
-                    continue
-            if healthy:
                 actions += self._duplicate(shard_number, now_s, loads, reason)
+            else:
+                lateness = self._explain_straggling(shard, now_s, s_per_byte, computed)
+                if lateness and (is_mostly_done or loads.has_idle):
+                    actions += self._duplicate(shard_number, now_s, loads, reason=lateness)
         return actions
 
     def _count_loads(self, threads: Mapping[str, int]) -> _WorkerLoads:
@@ -396,10 +410,12 @@ class RoundRecovery:
         have died on the shard, it is split into single blocks to find the one responsible.
         """
         shard = self._open_shards[shard_number]
+        if now_s < shard.not_before_s:
+            return []
         # An isolated block is held back while workers are dying, but not forever.
-        is_held_too_long = now_s >= self._held_since_s + MAX_HOLD_S
-        is_too_soon_after_death = shard.is_isolated and now_s < self._deaths.last_death_s + REST_S
-        if now_s < shard.not_before_s or (is_too_soon_after_death and not is_held_too_long):
+        may_hold = shard.is_isolated and now_s < self._held_since_s + MAX_HOLD_S
+        is_death_recent = now_s < self._deaths.last_death_s + REST_S
+        if may_hold and is_death_recent:
             return []
 
         self._weigh_last_death(shard)
@@ -414,8 +430,9 @@ class RoundRecovery:
         if shard.is_isolated:
             # A death is conclusive only on an idle worker of a calm cluster.
             is_calm = now_s >= self._deaths.calm_since_s + CALM_S
-            is_held = self._needs_calm and not (is_calm or is_held_too_long)
-            if is_held or not loads.has_idle or self._must_take_turns(shard):
+            if may_hold and self._needs_calm and not is_calm:
+                return []
+            if not loads.has_idle or self._must_take_turns(shard):
                 return []
             shard.calm_start_s = now_s if is_calm else None
 
@@ -517,7 +534,10 @@ class RoundRecovery:
             self._out_of_memory[death.worker] <= TINY_WORKER_BYTES for death in replacement_deaths
         ):
             return True
-        # Larger workers are blamed if they die on different blocks, without finishing any.
+        return self._is_every_block_deadly(replacement_deaths)
+
+    def _is_every_block_deadly(self, replacement_deaths: Sequence[Death]) -> bool:
+        """Whether most blocks are missing, and workers die on different ones with no result."""
         futile_deaths = [
             death for death in replacement_deaths if death.worker not in self._finished_by_worker
         ]

@@ -182,14 +182,19 @@ class ClusterRound(Generic[A]):
 
         # Column parts are sent their `Phases` instead.
         if not self._block_manager.has_column_parts:
-            # The delta is a short form of the query, which works only on blocks that have seen the
-            # earlier ones. That may be why the RPC missed a shard, so after an RPC we send the full
-            # query, unless it is large.
-            is_delta_worth_trying = rpc is None or self._query.nbytes > _LARGE_QUERY_BYTES
-            query = self._query.delta if is_repeated and is_delta_worth_trying else self._query
+            query = self._choose_form(is_repeated, follows_rpc=rpc is not None)
             self._set_payload(query, remaining[0].worker)
         self._execute(remaining)
         self._wait_for_tasks(poll)
+
+    def _choose_form(self, is_repeated: bool, follows_rpc: bool) -> Query[A]:
+        """Return the query, or its delta: a short form for blocks that have seen earlier ones."""
+        if not is_repeated:
+            return self._query
+        # The delta may be why the RPC missed a shard, so only a large query is worth another try.
+        if follows_rpc and self._query.nbytes <= _LARGE_QUERY_BYTES:
+            return self._query
+        return self._query.delta
 
     def _set_payload(self, query: Query[A], worker: str) -> None:
         """Let first attempts evaluate ``query``. If it is large, they fetch it from ``worker``."""
@@ -277,18 +282,21 @@ class ClusterRound(Generic[A]):
             tasks = self._attempt_tasks.get(key)
             if tasks is None or tasks.fetch is not fetch:
                 continue  # another attempt at this shard finished first
-            outcome = fetch.result()
-            if isinstance(outcome, BaseException):
-                self._handle_failure(key, outcome)
-            elif key == _SUM:
-                (shard_results,) = outcome  # see `add_shards`
-                summed_keys = self._stop_adding()
-                for stored_key, result in zip(summed_keys, shard_results, strict=True):
-                    self._record_result(stored_key, [result])
-            elif self._sums_on_workers:
-                self._add_on_workers(key)
-            else:
-                self._record_result(key, outcome)
+            self._handle_outcome(key, fetch.result())
+
+    def _handle_outcome(self, key: AttemptKey, outcome: Outcome) -> None:
+        """Process the error or the results of an attempt, or of the sum on the workers."""
+        if isinstance(outcome, BaseException):
+            self._handle_failure(key, outcome)
+        elif key == _SUM:
+            (shard_results,) = outcome  # see `add_shards`
+            summed_keys = self._stop_adding()
+            for summed_key, result in zip(summed_keys, shard_results, strict=True):
+                self._record_result(summed_key, [result])
+        elif self._sums_on_workers:
+            self._add_on_workers(key)
+        else:
+            self._record_result(key, outcome)
 
     def _record_result(self, key: AttemptKey, results: Sequence[Any]) -> None:
         """Add an attempt's result to the total, and cancel other attempts at the same blocks.
@@ -352,13 +360,14 @@ class ClusterRound(Generic[A]):
             attempts_by_worker.setdefault(attempt.worker, []).append(attempt)
 
         # `_left_on_workers` is rebuilt in the order in which the sum will list the shards.
-        self._left_on_workers = {}
-        futures_by_worker = []
-        for worker, attempts in attempts_by_worker.items():
-            self._left_on_workers |= {attempt.blocks: attempt.key for attempt in attempts}
-            futures = [self._attempt_tasks[attempt.key].futures[0] for attempt in attempts]
-            if futures:
-                futures_by_worker.append((worker, futures))
+        ordered = chain.from_iterable(attempts_by_worker.values())
+        self._left_on_workers = {attempt.blocks: attempt.key for attempt in ordered}
+
+        futures_by_worker = [
+            (worker, [self._attempt_tasks[attempt.key].futures[0] for attempt in attempts])
+            for worker, attempts in attempts_by_worker.items()
+            if attempts
+        ]
         add = partial(add_shards, self._block_manager.layout.n_blocks)
         self._release([_SUM])
         self._attempt_tasks[_SUM] = self._start_fetch(
@@ -399,7 +408,6 @@ class ClusterRound(Generic[A]):
             return
         self._release([key])
         self._last_task_error = error
-        reason = "its worker ran out of memory"
         if isinstance(error, KilledWorker):
             reason = "its worker died"
             self._record_deaths()
@@ -407,6 +415,8 @@ class ClusterRound(Generic[A]):
             # blocks.
             worker = str(error.last_worker.address)
             self._recovery.record_death(worker, [key], time.monotonic())
+        else:
+            reason = "its worker ran out of memory"
         self._recovery.record_failure(key, time.monotonic(), reason)
 
     # -- workers ----------------------------------------------------------------------------
@@ -502,7 +512,6 @@ class ClusterRound(Generic[A]):
         only unavailable workers can provide its blocks. A second try sends the full query to blocks
         that could not use its delta.
         """
-        manager = self._block_manager
         if self._context.workers.absent_parties:
             self._recovery.withdraw(attempt)
             return
@@ -519,7 +528,11 @@ class ClusterRound(Generic[A]):
                 action=f"blocks {list_blocks(attempt.blocks)} given to {attempt.worker}",
                 recomputed_blocks=len(recomputed or ()),
             )
+        self._start_tasks(attempt, is_second_try)
 
+    def _start_tasks(self, attempt: Attempt, is_second_try: bool) -> None:
+        """Submit the tasks of an attempt, and start fetching their results."""
+        manager = self._block_manager
         # A retry carries its own copy of the query, because the worker that holds the shared copy
         # may be the unresponsive one.
         sends_full_query = attempt.is_retry_or_copy or is_second_try

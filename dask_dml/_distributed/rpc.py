@@ -145,20 +145,23 @@ class RPCClient:
             subtree=shards_by_worker,
             receipt_request=receipt_request,
         )
-        # The driver's worker is made the root of the tree, so that its machine gets each sum once.
-        is_driver_on_worker = self._host in shards_by_worker
-        fan_out = 1 if is_driver_on_worker else None
-        replies = in_loop(
-            self._client, forward_rpc(connection_pool(self._client), request, fan_out)
-        )
-        try:
-            result = merge_rpc_results(replies.result(), self._n_blocks)
-        finally:
-            replies.cancel()  # ends the request after Ctrl-C
+        result = self._broadcast(request)
         if len(result.done) < len(shards):
             logger.info("run %s: an RPC was incomplete: %s", self._run_id, list(result.undone))
             self._backoff_until_s = time.monotonic() + _BACKOFF_S
         return result
+
+    def _broadcast(self, request: RoundRequest) -> RPCResult:
+        """Send a request down the tree of workers, and wait for the sum of their results."""
+        # The driver talks to the first worker of each branch, and `_pickle_shards` lists its host
+        # first. With a single branch, that machine gets each sum once, as the root of the tree.
+        n_branches = 1 if self._host in request.subtree else None
+        pool = connection_pool(self._client)
+        future = in_loop(self._client, forward_rpc(pool, request, n_branches))
+        try:
+            return merge_rpc_results(future.result(), self._n_blocks)
+        finally:
+            future.cancel()  # ends the request after Ctrl-C
 
     def close(self) -> None:
         """Undo `serve_rpcs` on all workers, without waiting for any that are unresponsive."""

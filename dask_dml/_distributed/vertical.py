@@ -111,12 +111,9 @@ class VerticalBlockManager(BlockManager):
 
         # 1. Every worker computes its columns' part of the scores.
         if phases.has_scores:
-            for index, (worker, column_blocks) in enumerate(by_worker.items()):
-                task, options = self._prepare(worker, column_blocks, phases.scores_phase)
-                inputs.scores_phases |= task.phases
-                name = (_SCORES_TASK, index)
-                scores = submit(evaluate_scores, task, receipt_request, name=name, **options)
-                inputs.scored.append(scores)
+            inputs.scored, inputs.scores_phases = self._submit_scores(
+                by_worker, phases, submit, receipt_request
+            )
 
         # 2. The worker with the targets evaluates the loss.
         inputs.target_phase = phases.target_phase()
@@ -142,28 +139,61 @@ class VerticalBlockManager(BlockManager):
             self._run_futures.update([*inputs.scored, inputs.target_result])
 
         # 3. Every worker computes its columns' sums.
+        futures, inputs.sums_phases = self._submit_sums(
+            by_worker, phases, inputs.target_result, submit, receipt_request, query.keeps_parts
+        )
+        return futures
+
+    def _submit_scores(
+        self,
+        by_worker: Mapping[str, Sequence[ColumnBlock]],
+        phases: Phases[Any],
+        submit: SubmitTask,
+        receipt_request: ReceiptRequest | None,
+    ) -> tuple[list[Future[Any]], dict[int, Any]]:
+        """Return the future of each worker's scores, and the phase sent for each column part."""
         futures = []
+        sent_phases: dict[int, Any] = {}
+        for index, (worker, column_blocks) in enumerate(by_worker.items()):
+            task, options = self._prepare(worker, column_blocks, phases.scores_phase)
+            sent_phases |= task.phases
+            name = (_SCORES_TASK, index)
+            futures.append(submit(evaluate_scores, task, receipt_request, name=name, **options))
+        return futures, sent_phases
+
+    def _submit_sums(
+        self,
+        by_worker: Mapping[str, Sequence[ColumnBlock]],
+        phases: Phases[Any],
+        target_result: Future[PhaseResult],
+        submit: SubmitTask,
+        receipt_request: ReceiptRequest | None,
+        keeps_parts: bool,
+    ) -> tuple[list[Future[Any]], dict[int, Any]]:
+        """Return the future of each worker's sums, and the phase sent for each column part."""
+        futures = []
+        sent_phases: dict[int, Any] = {}
         for index, (worker, column_blocks) in enumerate(by_worker.items()):
             task, options = self._prepare(worker, column_blocks, phases.sums_phase)
-            inputs.sums_phases |= task.phases
+            sent_phases |= task.phases
             with_target = index == 0  # Just one task passes on the loss.
             name = (_SUMS_TASK, index)
             sums = submit(
                 evaluate_sums,
                 task,
-                inputs.target_result,
+                target_result,
                 with_target,
                 receipt_request,
                 name=name,
                 **options,
             )
-            if query.keeps_parts:  # The columns' sums stay on the worker, for `reduce_parts`.
+            if keeps_parts:  # The columns' sums stay on the worker, for `reduce_parts`.
                 self._submitted_sums[sums.key] = sums
                 self._run_futures.add(sums)
                 options["nbytes"] = 0  # This task is sent no phases.
                 sums = submit(drop_part_sums, sums, sums.key, name=(_DROP_TASK, index), **options)
             futures.append(sums)
-        return futures
+        return futures, sent_phases
 
     def _group_by_worker(self, blocks: Sequence[int]) -> dict[str, list[ColumnBlock]]:
         by_worker: dict[str, list[ColumnBlock]] = {}

@@ -222,16 +222,22 @@ class FailureDetector:
         time_s = self._clock.time_s(now_s)
         if is_answered and through is None:
             return self._record_alive(health, time_s)
-        # A failed probe is ignored if the worker has responded since the probe was sent, or if the
-        # scheduler was blocked in the meantime and may have left the reply unread.
-        counts_as_failure = time_s >= max(health.last_sign_s, self._clock.resumed_s) + PROBE_S
         if is_answered:  # An answer through another worker is not enough to clear a suspect.
             health.n_failed_indirect = 0
-        elif counts_as_failure and through is None:
-            health.n_failed_direct += 1
-        elif counts_as_failure:
-            health.n_failed_indirect += 1
+        else:
+            self._count_failed_probe(health, time_s, is_direct=through is None)
         return self._check_silence(health, time_s)
+
+    def _count_failed_probe(self, health: _WorkerHealth, time_s: float, is_direct: bool) -> None:
+        # A failure means nothing if the worker has responded since the probe was sent, or if the
+        # scheduler was blocked in the meantime and may have left the reply unread.
+        watched_since_s = max(health.last_sign_s, self._clock.resumed_s)
+        if time_s < watched_since_s + PROBE_S:
+            return
+        if is_direct:
+            health.n_failed_direct += 1
+        else:
+            health.n_failed_indirect += 1
 
     def record_process(self, worker: str, state: str, now_s: float) -> list[Action]:
         """Record the process state reported by the nanny, or "unknown" if it did not reply."""
@@ -268,13 +274,22 @@ class FailureDetector:
     def tick(self, now_s: float) -> list[Action]:
         """Reassess all workers. Call this every `TICK_S`, after recording new observations."""
         time_s = self._clock.tick(now_s)
-        last_sign_s = max(
-            (health.last_sign_s for health in self._workers.values()), default=-math.inf
-        )
-        are_all_silent = last_sign_s < time_s - self._interval_s - self.policy.pause_s - PROBE_S
-        if are_all_silent:
+        if self._are_all_silent(time_s):
             self._all_silent_at_s = time_s
+        actions = self._check_late_workers(time_s)
+        if time_s >= self._last_prediction_s + max(_PREDICT_S, self._interval_s):
+            actions += self._drain_predicted()
+            self._last_prediction_s = time_s
+        return actions
 
+    def _are_all_silent(self, time_s: float) -> bool:
+        """Whether nobody was heard for the time of a heartbeat, a tolerated pause and a probe."""
+        signs_s = [health.last_sign_s for health in self._workers.values()]
+        cutoff_s = time_s - self._interval_s - self.policy.pause_s - PROBE_S
+        return max(signs_s, default=-math.inf) < cutoff_s
+
+    def _check_late_workers(self, time_s: float) -> list[Action]:
+        """Inquire about, suspect or evict the workers whose heartbeats are overdue."""
         late = [health for health in self._workers.values() if health.overdue_at_s <= time_s]
         # Only a few inquiries start per tick, so the late workers take turns.
         late.sort(key=lambda health: health.inquired_at_s)
@@ -288,10 +303,6 @@ class FailureDetector:
                 actions += new_suspicion
             else:
                 actions += self._check_unreachable(health, time_s)
-
-        if time_s >= self._last_prediction_s + max(_PREDICT_S, self._interval_s):
-            actions += self._drain_predicted()
-            self._last_prediction_s = time_s
         return actions
 
     # -- verdicts -------------------------------------------------------------------------------
@@ -323,14 +334,7 @@ class FailureDetector:
     def _check_silence(self, health: _WorkerHealth, time_s: float) -> list[Action]:
         """Mark the worker as suspect if its probes have failed or it has been silent too long."""
         silence_s = time_s - health.last_sign_s
-        # A worker that is importing modules or compiling may be silent for seconds, so we do not
-        # suspect it as long as its nanny reports that the process is running. Without a report
-        # from a nanny, we tolerate the silence for up to `policy.unreachable_s`.
-        if health.process:
-            may_be_busy = health.process in ("running", "swapping")
-        else:
-            may_be_busy = silence_s < self.policy.unreachable_s
-        if self._is_starting(health.address) and may_be_busy:
+        if self._may_be_busy_starting(health, silence_s):
             return []
 
         tolerated_s = health.heartbeats.silence_s(_DEVIATIONS)
@@ -350,6 +354,15 @@ class FailureDetector:
         if health.process:
             evidence += f", process {health.process}"
         return self._suspect(health, time_s, evidence)
+
+    def _may_be_busy_starting(self, health: _WorkerHealth, silence_s: float) -> bool:
+        """Whether importing modules or compiling, which takes seconds, may explain a silence."""
+        if not self._is_starting(health.address):
+            return False
+        has_nanny_report = bool(health.process)
+        if has_nanny_report:
+            return health.process in ("running", "swapping")
+        return silence_s < self.policy.unreachable_s
 
     def _suspect(self, health: _WorkerHealth, time_s: float, evidence: str) -> list[Action]:
         if health.is_suspect:

@@ -82,12 +82,12 @@ class Quarantine:
 
         ``out_of_memory`` holds the workers that died at their memory limit, so were not preempted.
         """
-        # Once a worker has died in a trial, we wait for the deaths to stop, since preemptions could
-        # be the cause. A long wave of deaths is not waited out: the tasks may be causing it.
         has_trial_killed = any(record.evidence > 0.0 for record in self._records.values())
-        needs_calm = has_trial_killed and len(self._wave) <= _LONG_WAVE
-        if not needs_calm:
+        if not has_trial_killed:
             return True
+        if len(self._wave) > _LONG_WAVE:
+            return True  # We do not wait for its end, since the tasks may be causing it.
+        # The death in the trial may have been one of several preemptions, so we wait for calm.
         return self._is_calm(now_s, explained=out_of_memory)
 
     def _is_calm(self, now_s: float, explained: Collection[str]) -> bool:

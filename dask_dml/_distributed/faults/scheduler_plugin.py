@@ -407,18 +407,17 @@ class FaultMonitor(SchedulerPlugin):
         remove it.
         """
         worker = watched.state.address
-        is_lost = not (is_expected or watched.is_closing)
-        if is_lost:
-            after_notice = ", after a preemption notice" if watched.has_notice else ""
-            kind = "worker-lost"
-            evidence = _explain_loss(stimulus_id) + after_notice
-        elif not is_expected:
+        if is_expected:
+            kind, evidence = watched.reason
+        elif watched.is_closing:
             kind = "worker-left"
             evidence = "it reported that it was closing"
         else:
-            kind, evidence = watched.reason
+            after_notice = ", after a preemption notice" if watched.has_notice else ""
+            kind = "worker-lost"
+            evidence = _explain_loss(stimulus_id) + after_notice
 
-        is_unexplained = is_lost and not watched.has_notice
+        is_unexplained = kind == "worker-lost" and not watched.has_notice
         if is_unexplained and watched.memory_fraction >= _FULL_FRACTION:
             self._report_out_of_memory(worker, "it was last seen close to")
         self.publish(
@@ -527,9 +526,11 @@ class FaultMonitor(SchedulerPlugin):
         """Correct Dask's view of a removal: a preemption is planned, and an eviction is not."""
         if (watched := self._workers.get(worker)) is None:
             return is_expected
-        is_preempted = watched.has_notice
-        is_removed_by_us = watched.is_condemned  # Dask may regard such a removal as expected.
-        return is_preempted or (is_expected and not is_removed_by_us)
+        if watched.has_notice:
+            return True
+        if watched.is_condemned:  # It was failing, even if Dask expected our removal of it.
+            return False
+        return is_expected
 
     # -- watching ---------------------------------------------------------------------------
 
@@ -604,18 +605,24 @@ class FaultMonitor(SchedulerPlugin):
                 continue
             if worker_state.executing:
                 watched.last_active_s = now_s
+            self._relieve(
+                worker_state,
+                halted_s=now_s - watched.last_running_s,
+                idle_s=now_s - watched.last_active_s,
+            )
 
-            halted_s = now_s - watched.last_running_s
-            evidence = f"it has been {_HALTED[worker_state.status]} for {halted_s:.1f} s"
-            if halted_s >= self._policy.confirm_s:
-                self._graphs.move_queued(worker_state, evidence)
+    def _relieve(self, worker_state: WorkerState, halted_s: float, idle_s: float) -> None:
+        """Relieve a worker that has taken no task for ``halted_s``, and run none for ``idle_s``."""
+        evidence = f"it has been {_HALTED[worker_state.status]} for {halted_s:.1f} s"
+        if halted_s >= self._policy.confirm_s:
+            self._graphs.move_queued(worker_state, evidence)
 
-            idle_s = now_s - watched.last_active_s
-            is_stuck = worker_state.status == Status.paused and idle_s >= self._policy.unreachable_s
-            # If all workers are paused, they are too small, and new ones would be paused too.
-            may_evict = is_stuck and bool(self._scheduler.running)
-            if may_evict and self._graphs.is_blocking_shuffle(worker_state, self._clients):
-                self._execute([Evict(worker, f"{evidence}, and a shuffle is waiting for it")])
+        if not self._scheduler.running:
+            return  # If all workers are paused, they are too small, and so would new ones be.
+        is_stuck = worker_state.status == Status.paused and idle_s >= self._policy.unreachable_s
+        if is_stuck and self._graphs.is_blocking_shuffle(worker_state, self._clients):
+            eviction = Evict(worker_state.address, f"{evidence}, and a shuffle is waiting for it")
+            self._execute([eviction])
 
     def _is_starting(self, worker: str) -> bool:
         """Whether a worker may be busy importing modules and compiling kernels.
@@ -894,19 +901,20 @@ class KeepReplicas(ActiveMemoryManagerPolicy):
     def run(self) -> SuggestionGenerator:
         """Suggest to the active memory manager what to replicate and what to drop."""
         kept: set[Key] = set()
-        for keys, n_replicas, is_allowed in self._requests.values():
-            kept.update(keys)
-            allowed = {
-                worker_state for worker_state in self._scheduler.running if is_allowed(worker_state)
-            }
-            for key in keys:
-                task = self._scheduler.tasks.get(key)
-                if task is None or not task.who_has:
-                    continue  # There is nothing to copy.
-                for _ in range(n_replicas - len(task.who_has)):
-                    yield Suggestion("replicate", task, allowed)
+        for request in self._requests.values():
+            kept.update(request.keys)
+            yield from self._suggest_missing_replicas(request)
         # Dask's own policies may still drop the replicas of all other keys.
         for policy in self._replaced_policies:
             for suggestion in policy.run():
                 if suggestion.ts.key not in kept:
                     yield suggestion
+
+    def _suggest_missing_replicas(self, request: _ReplicaRequest) -> SuggestionGenerator:
+        allowed = {worker for worker in self._scheduler.running if request.is_allowed(worker)}
+        for key in request.keys:
+            task = self._scheduler.tasks.get(key)
+            if task is None or not task.who_has:
+                continue  # There is nothing to copy.
+            for _ in range(request.n_replicas - len(task.who_has)):
+                yield Suggestion("replicate", task, allowed)
