@@ -197,9 +197,7 @@ class Auditor:
             for batch_index, batch in enumerate(wave):
                 if reruns_by_batch[batch_index]:
                     continue
-                if self._sees_every_answer:
-                    self._workers.await_workers(batch[0].receipt.block, _WORKER_AND_AUDITOR)
-                auditors = self._list_auditors(batch[0].receipt) or self._last_resort
+                auditors = self._await_auditors(batch[0].receipt)
                 if auditors != last_auditors[batch_index]:
                     last_auditors[batch_index] = auditors
                     computations = [entry.computation for entry in batch]
@@ -212,6 +210,12 @@ class Auditor:
             for batch_index, result in zip(requests, results, strict=True):
                 reruns_by_batch[batch_index] = result
         return reruns_by_batch
+
+    def _await_auditors(self, receipt: Receipt) -> list[str]:
+        """Return who could audit a receipt. If all answers are audited, wait for lost workers."""
+        if self._sees_every_answer:
+            self._workers.await_workers(receipt.block, _WORKER_AND_AUDITOR)
+        return self._list_auditors(receipt) or self._last_resort
 
     def _drop_rounding_errors(self, mismatches: Sequence[_Mismatch]) -> Iterator[_Mismatch]:
         """Yield the mismatches that rounding does not explain.
@@ -304,17 +308,21 @@ class Auditor:
             proven = [worker for worker, tally in faulty.items() if tally.is_proven]
             if proven:
                 accusation = self._accuse(dict.fromkeys(proven, _Case(entry, verdict)))
-                accusation.doubted |= self._select_doubted({*unproven, *faulty}.difference(proven))
+                other_suspects = {*unproven, *faulty}.difference(proven)
+                accusation.doubted |= self._select_doubted(other_suspects)
                 raise accusation
             unproven |= dict.fromkeys(faulty, _Case(entry, verdict))
-            n_voters = min(len(self._workers.list_workers(entry.receipt.block)), _MAX_VOTERS)
-            are_most_suspected = len(unproven) > 1 and len(unproven) > n_voters // 2
-            if are_most_suspected:
+            if self._are_most_voters(len(unproven), entry.receipt.block):
                 raise NotDeterministicError(
                     f"most workers now give other answers than they did, as on {_describe(entry)}"
                 )
         if unproven:
             raise self._accuse(unproven)
+
+    def _are_most_voters(self, n_workers: int, block: int) -> bool:
+        """Whether ``n_workers`` are several, and more than half of those who vote on a block."""
+        n_voters = min(len(self._workers.list_workers(block)), _MAX_VOTERS)
+        return n_workers > 1 and n_workers > n_voters // 2
 
     def _put_to_vote(self, mismatch: _Mismatch) -> Verdict:
         """Return the verdict of a majority, or raise an error if there is none."""
@@ -339,9 +347,9 @@ class Auditor:
         repeatable_workers = {vote.receipt.worker for vote in votes if vote.is_repeatable}
 
         def is_vouched_for(worker: str) -> bool:
-            return worker not in self.unaudited and (
-                self._sees_every_answer or worker in repeatable_workers
-            )
+            if worker in self.unaudited:
+                return False
+            return self._sees_every_answer or worker in repeatable_workers
 
         return frozenset(worker for worker in suspects if not is_vouched_for(worker))
 

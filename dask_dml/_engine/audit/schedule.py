@@ -219,8 +219,10 @@ def _select_entries(entries: Sequence[Entry], requested: set[int]) -> list[Entry
     such answer is added. At least one is always kept.
     """
     kept = [entry for entry in entries if entry.receipt.block in requested]
-    if all(entry.receipt.is_weightless for entry in kept):
-        kept += [entry for entry in entries if not entry.receipt.is_weightless][:1]
-    if all(entry.receipt.is_finite for entry in kept):
-        kept += [entry for entry in entries if not entry.receipt.is_finite][:1]
+    weighted = [entry for entry in entries if not entry.receipt.is_weightless]
+    if weighted and all(entry.receipt.is_weightless for entry in kept):
+        kept.append(weighted[0])
+    not_finite = [entry for entry in entries if not entry.receipt.is_finite]
+    if not_finite and all(entry.receipt.is_finite for entry in kept):
+        kept.append(not_finite[0])
     return kept or [entries[0]]

@@ -65,15 +65,7 @@ def reach_verdict(
     ]
 
     # A worker is faulty if its disputed answer was wrong, or if its reruns are.
-    n_reruns = {rerun.receipt.worker: len(rerun.receipts) for rerun in reruns}
-    faulty = {}
-    for receipt in disputed:
-        if _is_refuted(receipt, majority, kernels):
-            faulty[receipt.worker] = Errors(
-                n_wrong=0,  # This counts only reruns. A dissenter's entry is replaced below.
-                n_reruns=n_reruns.get(receipt.worker, 0),
-                is_not_finite=_is_wrongly_not_finite(receipt, majority),
-            )
+    faulty = _judge_disputed(disputed, reruns, majority, kernels)
     for rerun in dissenters:
         faulty[rerun.receipt.worker] = _count_errors(rerun, majority)
     if not faulty:
@@ -89,6 +81,22 @@ def reach_verdict(
     if len(dissenters) == len(majority) and are_dissenters_united:
         return NoVerdict.TIED
     return Verdict([worker for worker in majority_workers if worker not in faulty], faulty)
+
+
+def _judge_disputed(
+    disputed: Sequence[Receipt], reruns: Sequence[Rerun], right: Sequence[Rerun], kernels: Set[int]
+) -> dict[str, Errors]:
+    """Return the workers whose disputed answers were wrong. Their reruns are not judged here."""
+    n_reruns = {rerun.receipt.worker: len(rerun.receipts) for rerun in reruns}
+    return {
+        receipt.worker: Errors(
+            n_wrong=0,
+            n_reruns=n_reruns.get(receipt.worker, 0),
+            is_not_finite=_is_wrongly_not_finite(receipt, right),
+        )
+        for receipt in disputed
+        if _is_refuted(receipt, right, kernels)
+    }
 
 
 def _select_majority(reruns: Sequence[Rerun]) -> list[Rerun]:
@@ -122,12 +130,11 @@ def _agree(one: Rerun, other: Rerun) -> bool:
 
 def _varies_within_rounding(rerun: Rerun, right: Sequence[Rerun]) -> bool:
     """Whether a worker is right although its answers vary, as multithreaded sums may."""
-    rounds_differently = not any(rerun.receipt.rounds_like(vote.receipt) for vote in right)
-    return (
-        rounds_differently
-        and all(_agree(rerun, vote) for vote in right)
-        and not any(_is_refuted(receipt, right, kernels=set()) for receipt in rerun.receipts)
-    )
+    if any(rerun.receipt.rounds_like(vote.receipt) for vote in right):
+        return False
+    if not all(_agree(rerun, vote) for vote in right):
+        return False
+    return not any(_is_refuted(receipt, right, kernels=set()) for receipt in rerun.receipts)
 
 
 def _is_refuted(receipt: Receipt, right: Sequence[Rerun], kernels: Set[int]) -> bool:
@@ -139,18 +146,24 @@ def _is_refuted(receipt: Receipt, right: Sequence[Rerun], kernels: Set[int]) -> 
     """
     if any(receipt.checksum == vote.receipt.checksum for vote in right):
         return False
-    # Another worker may have prepared the block, so the checksum is proof only if the answer is
-    # identical under all kernels.
+    if _is_checksum_decisive(receipt, right, kernels):
+        return True
+    return not any(_has_similar_magnitude(receipt, vote) for vote in right)
+
+
+def _is_checksum_decisive(receipt: Receipt, right: Sequence[Rerun], kernels: Set[int]) -> bool:
+    """Whether the ``right`` reruns tell exactly which checksum a receipt should have.
+
+    That takes a rerun that rounds like the receipt's worker. Another worker may have prepared the
+    block, so reruns with all other ``kernels`` must have given an identical answer.
+    """
     expected_checksums = {
         vote.receipt.checksum for vote in right if receipt.rounds_like(vote.receipt)
     }
     agreeing_kernels = {
         vote.receipt.kernels for vote in right if vote.receipt.checksum in expected_checksums
     }
-    do_all_kernels_agree = kernels <= agreeing_kernels
-    if expected_checksums and do_all_kernels_agree:
-        return True
-    return not any(_has_similar_magnitude(receipt, vote) for vote in right)
+    return bool(expected_checksums) and kernels <= agreeing_kernels
 
 
 def _has_similar_magnitude(receipt: Receipt, rerun: Rerun) -> bool:
