@@ -642,7 +642,18 @@ def _parse_column(text: pa.Array, wanted: ColumnType) -> pa.Array:
     if wanted.kind == "M":
         return pa.array(parse_text.parse_times(text, wanted.time))
     if wanted.kind in "iu":
-        with suppress(pa.ArrowInvalid):  # cast directly, since floats keep only 15 digits
-            return text.cast(pa.int64())
+        return _parse_integers(text, wanted)
     floats = parse_text.parse_numbers(text, wanted.number, is_strict=True)
     return pa.array(floats, from_pandas=True)
+
+
+def _parse_integers(text: pa.Array, wanted: ColumnType) -> pa.Array:
+    """Parse text as integers. Values that cannot be parsed without rounding become null."""
+    pa = arrow()
+    without_plus = arrow("compute").replace_substring_regex(text, r"^\+(\d)", r"\1")
+    with suppress(pa.ArrowInvalid):
+        return without_plus.cast(pa.uint64() if wanted.kind == "u" else pa.int64())
+    # Other notations, such as "1,000", are parsed as floats.
+    floats = parse_text.parse_numbers(text, wanted.number, is_strict=True)
+    may_be_rounded = np.abs(floats) >= 2.0**53
+    return pa.array(np.where(may_be_rounded, np.nan, floats), from_pandas=True)

@@ -338,4 +338,14 @@ def test_columns_can_be_read_as_unsigned_integers(tmp_path, dtype, largest):
     assert ids.dtype == dtype
     assert ids.tolist() == [1, largest]
     with pytest.raises(IngestError, match=f"column 'change' of .* cannot be {dtype}"):
-        read_frame(path, dtype={"change": dtype}).compute()
+        read_frame(path, dtype={"id": dtype, "change": dtype}).compute()
+
+
+@pytest.mark.parametrize(("dtype", "long_id"), [("int64", 2**53 + 1), ("uint64", 2**63 + 1)])
+def test_long_integers_are_never_rounded(tmp_path, dtype, long_id):
+    path = tmp_path / "a.csv"
+    path.write_text(f"id\n+1\n{long_id}\n")
+    assert read_frame(path, dtype=dtype).compute()["id"].tolist() == [1, long_id]
+    path.write_text(f"id\n1.0\n{long_id}\n")
+    with pytest.raises(IngestError, match=f"cannot be {dtype}, since it has '{long_id}'"):
+        read_frame(path, dtype=dtype).compute()
