@@ -90,8 +90,8 @@ def _bound_by_concordance(
     where c is that of the loss. The bounds need ``M * decrement < 1``.
     """
     concordance = goal.self_concordance
-    # The Hessian is divided by `extent`. Raising tiny extents keeps the scaled eigenvalues above
-    # rounding error, and a raised extent is still an upper bound on its feature.
+    # Eigenvalues are those of `hessian / outer(extent, extent)`. Raising tiny extents keeps them
+    # above rounding error, and a raised extent is still an upper bound on its feature.
     extent = goal.tile_extent(len(hessian))
     extent = np.maximum(extent, 1e-4 * (extent.max() or 1.0))
     row_square = bound_row_square(goal)
@@ -100,16 +100,8 @@ def _bound_by_concordance(
         direction, goal.row_extent, goal.n_stored, goal.implied_extent
     )
 
-    # This is `M * decrement < 1`, solved for the smallest eigenvalue.
-    needed_eigenvalue = concordance**2 * row_square * decrement2
-    has_sparse_rows = row_square < len(goal.row_extent)
-    if has_sparse_rows:
-        # After a short step, `contracted_gap` can work with a smaller eigenvalue. Steps on dense
-        # rows are rarely short enough.
-        needed_eigenvalue *= min(hessian_change, 1.0) ** 2
-    # The smallest eigenvalue is costly to compute, and is at most the smallest diagonal entry.
-    may_suffice = (np.diagonal(hessian) / extent**2).min() > needed_eigenvalue
-    if not may_suffice and goal.null is None:
+    scaled_diagonal = np.diagonal(hessian) / extent**2
+    if not _is_eigenvalue_worth_computing(scaled_diagonal, decrement2, hessian_change, goal):
         return np.inf, np.inf
     least_eigenvalue = bound_least_eigenvalue(hessian, extent, goal.null)
     if least_eigenvalue <= 0.0:
@@ -121,6 +113,27 @@ def _bound_by_concordance(
     gap = scaled_gap / M**2
     gap_after = min(scaled_gap_after / M**2, contracted_gap(M, decrement, hessian_change))
     return gap, gap_after
+
+
+def _is_eigenvalue_worth_computing(
+    diagonal: Array, decrement2: float, hessian_change: float, goal: Goal
+) -> bool:
+    """Whether a Hessian's smallest eigenvalue may be large enough for `_bound_by_concordance`.
+
+    This only saves time, and is no part of the proof. The eigenvalue is costly to compute, and is
+    at most the smallest entry of the ``diagonal``.
+    """
+    if goal.null is not None:
+        return True  # Outside a null space, the eigenvalues may exceed a diagonal entry.
+    row_square = bound_row_square(goal)
+    # This is `M * decrement < 1`, solved for the smallest eigenvalue.
+    needed_eigenvalue = goal.self_concordance**2 * row_square * decrement2
+    has_sparse_rows = row_square < len(goal.row_extent)
+    if has_sparse_rows:
+        # `contracted_gap` needs only about `M * decrement * hessian_change < 1`. That helps after a
+        # short step, and steps on dense rows are rarely short enough.
+        needed_eigenvalue *= min(hessian_change, 1.0) ** 2
+    return bool(diagonal.min() > needed_eigenvalue)
 
 
 def certify_newton_step(point: Array, evaluation: Evaluation, goal: Goal) -> NewtonStep:
@@ -173,16 +186,14 @@ def newton_direction(
     solution = curved_basis @ ((curved_basis.T @ gradient) / eigenvalues[is_curved])
 
     flat_slope = flat_basis.T @ gradient
-    # Rounding errors alone can give the flat directions a slope of up to `noise`.
-    magnitude = np.linalg.norm(solution) + np.sqrt(2.0 * abs(evaluation.value))
-    noise = 4.0 * _NOISE * hessian_norm * magnitude
+    noise = _bound_slope_noise(hessian_norm, solution, evaluation.value)
     if np.linalg.norm(flat_slope) > noise:
         if not is_quadratic:
             solution = _add_polyak_step(solution, flat_basis, flat_slope, evaluation.value)
         return -solution / diagonal_root, np.inf
 
     # The objective is constant in the flat directions, so it has many minimizers.
-    null = np.where(np.abs(flat_basis) > tolerance, flat_basis, 0.0) / diagonal_root[:, None]
+    null = _unscale_basis(flat_basis, diagonal_root, rounding_error=tolerance)
     direction = _minimize_norm(-solution / diagonal_root, null, point, norm_weights)
     least_curvature = float(eigenvalues[is_curved].min(initial=np.inf))
     gap = _rounding_gap(hessian_norm, solution, least_curvature)
@@ -191,6 +202,26 @@ def newton_direction(
         # collinear. Add the decrease that it could give.
         gap += noise**2 / (2.0 * _MIN_CURVATURE)
     return direction, gap
+
+
+def _bound_slope_noise(hessian_norm: float, solution: Array, value: float) -> float:
+    """Return the slope that rounding errors alone can give the directions without curvature.
+
+    The Hessian's errors contribute in proportion to the step ``solution``. The gradient's errors
+    contribute in proportion to the residuals, whose norm follows from the objective ``value``.
+    """
+    residual_norm = np.sqrt(2.0 * abs(value))
+    safety_factor = 4.0
+    return float(safety_factor * _NOISE * hessian_norm * (np.linalg.norm(solution) + residual_norm))
+
+
+def _unscale_basis(basis: Array, diagonal_root: Array, rounding_error: float) -> Array:
+    """Convert eigenvectors of the Hessian with a unit diagonal to the original coordinates.
+
+    Entries up to ``rounding_error`` become zero first, since a tiny diagonal would magnify them.
+    """
+    significant = np.where(np.abs(basis) > rounding_error, basis, 0.0)
+    return np.asarray(significant / diagonal_root[:, None])
 
 
 def _add_polyak_step(solution: Array, flat_basis: Array, flat_slope: Array, value: float) -> Array:
@@ -344,8 +375,9 @@ def penalized_gap(evaluation: Evaluation, goal: Goal) -> float:
     finite. The bound is inf if other coordinates are unpenalized too, or if the intercepts are far
     from their optimum.
 
-    It adds what the intercepts alone can gain, bounded by self-concordance, and what the other
-    coefficients can gain after that, bounded by strong convexity. `docs/solvers.md` derives it.
+    It has three terms: what the intercepts can gain without curvature and with it, and what the
+    other coefficients can gain after that. `docs/solvers.md` derives the last under "With free
+    intercepts", in the symbols used here.
     """
     hessian = cast("Array", evaluation.hessian)
     gradient = evaluation.gradient
@@ -359,7 +391,9 @@ def penalized_gap(evaluation: Evaluation, goal: Goal) -> float:
     if not np.array_equal(np.flatnonzero(is_unpenalized), intercepts):
         return np.inf
 
-    # 1. The intercept of a class with zero weight diverges, in a direction without curvature.
+    # 1. The intercept of a class with zero weight diverges, in a direction almost without
+    # curvature. The loss decays exponentially there, so its slope and its curvature, in units of
+    # the raw prediction, each equal what is left to gain. We add both, to be on the safe side.
     eigenvalues, eigenvectors = scipy.linalg.eigh(hessian[np.ix_(is_unpenalized, is_unpenalized)])
     is_flat = eigenvalues <= 1e-11 * eigenvalues[-1]
     if is_flat.all():
@@ -374,20 +408,22 @@ def penalized_gap(evaluation: Evaluation, goal: Goal) -> float:
     curvatures = eigenvalues[~is_flat]
     whitening = eigenvectors[:, ~is_flat] / np.sqrt(curvatures)
     intercept_slope = whitening.T @ gradient[is_unpenalized]
-    M = goal.self_concordance * intercept_extent / float(np.sqrt(curvatures[0]))
-    scaled_decrement = M * float(np.linalg.norm(intercept_slope))
+    M = goal.self_concordance
+    M_b = M * intercept_extent / float(np.sqrt(curvatures[0]))  # M for the intercepts alone
+    scaled_decrement = M_b * float(np.linalg.norm(intercept_slope))
     if not scaled_decrement < 1.0:
         return np.inf
-    intercept_gap = self_concordant_gaps(scaled_decrement)[0] / M**2
+    intercept_gap = self_concordant_gaps(scaled_decrement)[0] / M_b**2
 
-    # 3. The coefficients' gradient at the best intercepts is a linear prediction plus its error.
+    # 3. Strong convexity bounds the rest by the coefficients' gradient at the best intercepts. We
+    # predict that gradient linearly, with an error of at most (C / M_b + M R / M_b^2)(e^r - 1 - r).
     penalty_root = np.sqrt(convexity[is_penalized])
     coupling = (hessian[np.ix_(is_penalized, is_unpenalized)] @ whitening) / penalty_root[:, None]
     predicted_gradient = gradient[is_penalized] / penalty_root - coupling @ intercept_slope
-    row_norm = float(np.linalg.norm(goal.row_extent[:-1] / penalty_root[: n_terms - 1]))
-    sensitivity = float(np.linalg.norm(coupling)) / M + goal.self_concordance * row_norm / M**2
-    distance = -float(np.log1p(-scaled_decrement))
-    prediction_error = sensitivity * _bound_exp_remainder(distance)
+    C = float(np.linalg.norm(coupling))
+    R = float(np.linalg.norm(goal.row_extent[:-1] / penalty_root[: n_terms - 1]))  # the longest row
+    r = -float(np.log1p(-scaled_decrement))  # M_b times the distance to the best intercepts
+    prediction_error = (C / M_b + M * R / M_b**2) * _bound_exp_remainder(r)
     gradient_norm = float(np.linalg.norm(predicted_gradient)) + prediction_error
     return intercept_gap + 0.5 * gradient_norm**2 + flat_gap
 

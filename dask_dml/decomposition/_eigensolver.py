@@ -129,7 +129,7 @@ class EigensolverState(State):
 
 @dataclass(frozen=True, eq=False)
 class Eigensolver(Solver[EigensolverState]):
-    """Computes the ``n_wanted`` leading eigenvectors of the scatter matrix, plus a few extra."""
+    """Computes the leading eigenvectors of the scatter matrix."""
 
     mean: Array  # mean of each feature, shape (p,)
     total: float  # total sum of squares, which is the trace of the matrix
@@ -137,7 +137,7 @@ class Eigensolver(Solver[EigensolverState]):
     # An extra row, shape (p,), that is appended to the centered data. It is zero for PCA. For an
     # uncentered SVD it is ``sqrt(n) * mean``, which turns the scatter matrix into ``X.T @ X``.
     offset: Array
-    n_wanted: int
+    n_accurate: int  # The solver goes on until this many leading eigenvalues are accurate.
     # Number of vectors to project onto in each pass. If it equals the number of features, the first
     # pass yields the whole scatter matrix.
     n_vectors: int
@@ -186,7 +186,9 @@ class Eigensolver(Solver[EigensolverState]):
         state = self._iterate(state, products)
         if not state.ending:
             return state
-        is_accurate = state.squares[: self.n_wanted] >= _MIN_ACCURATE_EIGENVALUE * state.squares[0]
+        is_accurate = (
+            state.squares[: self.n_accurate] >= _MIN_ACCURATE_EIGENVALUE * state.squares[0]
+        )
         if is_accurate.all():
             return replace(state, reason=state.ending)
 
@@ -211,7 +213,7 @@ class Eigensolver(Solver[EigensolverState]):
         vectors = rotation @ basis
 
         largest = squares[0] or 1.0
-        wanted = slice(self.n_wanted)
+        wanted = slice(self.n_accurate)
         residuals = rotation[wanted] @ products - squares[wanted, None] * vectors[wanted]
         relative_residual = np.linalg.norm(residuals, axis=1).max(initial=0.0) / largest
         new_directions = _extend_basis(new_products / largest, basis)

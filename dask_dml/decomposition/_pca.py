@@ -273,25 +273,25 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
         return Decomposed(feature_moments, vectors, state.squares)
 
     def _build_solver(
-        self, summary: LinearDataSummary, moments: Moments, n_known: int
+        self, summary: LinearDataSummary, feature_moments: Moments, n_known: int
     ) -> Eigensolver:
         """Decide how many eigenvectors to compute, and on which features.
 
         ``n_known`` is the number of components from earlier calls of `partial_fit`, or 0.
         """
         n_rows = summary.n_rows
-        n_columns = len(moments.mean)
+        mean = feature_moments.mean
+        n_columns = len(mean)
         n_wanted = (
             min(n_known, n_rows) if n_known else self._resolve_n_components(n_rows, n_columns)
         )
-        has_scatter_matrix = summary.moments is not None  # `moments` has only its diagonal.
+        has_scatter_matrix = summary.moments is not None
         if has_scatter_matrix:
             n_vectors = n_columns
             columns = None
-            # A float `n_components` keeps only the leading components, which are already
-            # accurate. Setting `n_wanted` to 0 skips the extra pass for small eigenvalues.
-            if isinstance(self.n_components, float):
-                n_wanted = 0
+            # A fraction of the variance keeps only leading components, which need no refinement.
+            keeps_fraction = isinstance(self.n_components, float)
+            n_accurate = 0 if keeps_fraction else n_wanted
         else:  # The data is too wide for that matrix, so the solver iterates on a few vectors.
             n_vectors = min(n_wanted + int(self.n_oversamples), n_rows, n_columns)
             if n_vectors > MAX_GRAM_FEATURES:
@@ -301,16 +301,17 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
                     "lower number"
                 )
             columns = _select_used_columns(summary, n_vectors)
+            n_accurate = n_wanted
 
         # The solver centers the data. Appending `offset` as an extra row undoes that.
-        offset = np.zeros(n_columns) if self._is_centered else np.sqrt(n_rows) * moments.mean
+        offset = np.zeros(n_columns) if self._is_centered else np.sqrt(n_rows) * mean
         used = slice(None) if columns is None else columns
         return Eigensolver(
-            mean=moments.mean[used],
-            total=float(moments.scatter.sum() + offset @ offset),
+            mean=mean[used],
+            total=float(feature_moments.scatter.sum() + offset @ offset),
             scale=n_rows / summary.weight,
             offset=offset[used],
-            n_wanted=n_wanted,
+            n_accurate=n_accurate,
             n_vectors=n_vectors,
             max_iter=self._max_iter,
             tol=self.tol,

@@ -158,27 +158,28 @@ class SmoothingNewton(Optimizer[SmoothingState]):
         vertex = self._extrapolate(current + direction, width, step.hessian, cross_terms)
         is_subsample = self._row_fraction(state.narrowing) < 1.0
         rows_in_kink = self._rows_in_kink(state, step.hessian, step.minimum)
+        # `value + bias` is also a value of the dual problem, up to `remaining`. On all rows, that
+        # gives a lower bound on the optimum.
+        lower = state.lower if is_subsample else max(state.lower, value + bias - remaining)
         accepted = state.accept(
             state.trial,
             value,
             vertex=np.append(vertex, _EXACT_WIDTH * state.first_width),
-            is_at_vertex=is_solved,
-            # Only an evaluation on all rows gives a lower bound on the optimum.
-            lower=state.lower if is_subsample else max(state.lower, value + bias - remaining),
+            lower=lower,
             regularizer=_update_regularizer(state.regularizer, step, is_solved),
             width_ratio=self._choose_width_ratio(rows_in_kink),
         )
-        accepted = accepted.with_direction(np.append(direction, 0.0), step.slope)
+        taking_step = accepted.with_direction(np.append(direction, 0.0), step.slope)
+        checking_vertex = replace(taking_step, is_at_vertex=True)
         if accepted.n_iter >= self.goal.max_iter:
-            # The fit can stop only after it has evaluated a vertex.
-            return replace(accepted, is_at_vertex=True)
+            return checking_vertex  # The fit can stop only after it has evaluated a vertex.
 
         # If the vertex is not worth a pass, a roughly solved stage is enough to go on.
         skips_vertex = is_subsample or self._is_vertex_premature(value, bias, rows_in_kink)
         is_roughly_solved = -step.slope <= _ROUGH_BIAS_FRACTION * bias and not step.is_regularized
         if skips_vertex and (is_solved or is_roughly_solved):
-            return self._narrow(replace(accepted, point=np.append(step.minimum, width)))
-        return accepted
+            return self._narrow(replace(taking_step, point=np.append(step.minimum, width)))
+        return checking_vertex if is_solved else taking_step
 
     def _is_only_rounding_left(
         self, state: SmoothingState, step: _SmoothedStep, value: float

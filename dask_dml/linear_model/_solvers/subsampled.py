@@ -141,30 +141,31 @@ class SubsampledNewton(Optimizer[SubsampledState]):
 
         If a Hessian of the first subsample is due, ask for that instead, at the current point.
         """
-        # Only a Hessian that may have to prove convergence needs double precision.
         if state.sample_gram_fraction:
-            dtype = np.float64 if state.is_evaluated else self._preconditioner_dtype
+            # A new stage has not evaluated its point yet, and wants only a preconditioner.
+            begins_stage = not state.is_evaluated
             return EvaluationSpec(
                 state.point,
                 order=2,
                 fraction=self.fractions[0],
                 gram_fraction=state.sample_gram_fraction,
-                gram_dtype=dtype,
+                gram_dtype=self._choose_gram_dtype(may_prove_convergence=not begins_stage),
             )
         if not state.gram_fraction:
             return EvaluationSpec(state.trial, order=1, fraction=state.fraction)
-        dtype = np.float64 if state.fraction == 1.0 else self._preconditioner_dtype
+        is_last_stage = state.fraction == 1.0
         return EvaluationSpec(
             state.trial,
             order=2,
             fraction=state.fraction,
             gram_fraction=state.gram_fraction,
-            gram_dtype=dtype,
+            gram_dtype=self._choose_gram_dtype(may_prove_convergence=is_last_stage),
         )
 
-    @property
-    def _preconditioner_dtype(self) -> GramDtype:
-        """The dtype for preconditioners: float32, unless squares of X would over- or underflow."""
+    def _choose_gram_dtype(self, *, may_prove_convergence: bool) -> GramDtype:
+        """Choose float32 for a mere preconditioner, unless squares of X over- or underflow it."""
+        if may_prove_convergence:
+            return np.float64
         extent = self.goal.row_extent[self.goal.row_extent > 0.0]
         is_usual = bool(np.all((extent > 1e-12) & (extent < 1.0 / 1e-12)))
         return np.float32 if is_usual else np.float64
