@@ -246,43 +246,49 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         return table
 
     def _fit_transform_table(self, table: FrameEncoding, y: Any) -> Any:
+        """Fit the branches, which share a pass over the data, and return their joined features."""
         branches = self._open_branches(table)
-        target = self._get_target(table, y)
-        # `target` is None unless the pass below reads it. Later steps may still use y.
-        if target is not None:
-            y = target
-
-        # One pass serves all branches. If an enclosing ColumnTransformer has made it already, its
-        # summary arrives in place of the surrogate sample.
-        summary = table.surrogate if isinstance(table.surrogate, _SharedSummary) else None
-        summarize = _shared_summarizer(branches) if summary is None else None
-        if summarize is not None:
-            with track_call(self) as call:
-                call.begin("learning the columns")
-                summary = sum_partitions(summarize, branches[0].shared, target)
+        target = self._get_target(table, y)  # None unless the shared pass reads the target
+        summary = self._get_shared_summary(table, branches, target)
+        if summary is not None:
             table = replace(table, lengths=summary.lengths)
             branches = self._open_branches(table)  # again, now with the partitions' lengths
 
         branch_summaries = {} if summary is None else summary.branches
+        branch_target = y if target is None else target
         outputs = [
-            branch.fit_transform(branch_summaries.get(branch.name), y) for branch in branches
+            branch.fit_transform(branch_summaries.get(branch.name), branch_target)
+            for branch in branches
         ]
         metas = [output.meta for output in outputs]
         self._update_fitted_transformers([branch.transformer for branch in branches])
         self._record_output_indices(metas)
 
-        # The density of sparse outputs is estimated from a sample of the rows.
         if any(map(issparse, metas)):
+            # The density is estimated from a sample of the rows, so a pass is needed after all.
             if summary is None:
-                only_sample = partial(_summarize, {})
-                summary = sum_partitions(only_sample, branches[0].shared)
-            table = replace(table, lengths=summary.lengths)
+                summary = sum_partitions(partial(_summarize, {}), branches[0].shared)
+                table = replace(table, lengths=summary.lengths)
             blocks = [
                 branch.transform_rows(summary.sample) if issparse(meta) else meta
                 for branch, meta in zip(branches, metas, strict=True)
             ]
             self._choose_sparsity(blocks)
         return self._join(outputs, table)
+
+    def _get_shared_summary(
+        self, table: FrameEncoding, branches: Sequence[_Branch], target: Any
+    ) -> _SharedSummary | None:
+        """Summarize the columns for all branches in one pass; None if no branch needs that."""
+        if isinstance(table.surrogate, _SharedSummary):
+            return table.surrogate  # An enclosing ColumnTransformer has made the pass already.
+        summarizer = _shared_summarizer(branches)
+        if summarizer is None:
+            return None
+        with track_call(self) as call:
+            call.begin("learning the columns")
+            summary: _SharedSummary = sum_partitions(summarizer, branches[0].shared, target)
+        return summary
 
     def _transform_table(self, before: FrameEncoding) -> Any:
         branches = self._branches(before, fitted=True)

@@ -332,12 +332,15 @@ def infer_number_format(
     best_mark = max(rows_by_mark, key=lambda mark: rows_by_mark[mark])
     if rows_by_mark[best_mark] < max(1, min_fraction * summary.n_known):
         return None
-    is_tie = len(set(rows_by_mark.values())) < len(rows_by_mark)
+    is_tie = rows_by_mark.get(".") == rows_by_mark.get(",")
     if not is_tie:
         return NumberFormat(best_mark, unit)
-    # Both separators fit equally many rows.
-    if len(number_patterns) == 1 and re.search(r"\d[\s']\d", number_patterns[0]):
-        return None  # this is a two-part identifier, such as the postcode "110 001"
+
+    # No value settles the decimal separator, as with "12", "1,234" or "110 001". If all values have
+    # the last form, they are more likely identifiers, such as postcodes.
+    has_one_pattern = len(number_patterns) == 1
+    if has_one_pattern and re.search(r"\d[\s']\d", number_patterns[0]):
+        return None
     is_doubtful = any(re.search(r"\d[.,]\d", pattern) for pattern in number_patterns)
     return NumberFormat("" if is_doubtful else ".", unit)
 

@@ -362,6 +362,14 @@ def keep_verbatim(chosen: ColumnType) -> ColumnType:
     return chosen if chosen.is_plain and chosen.dtype == "int64" else VERBATIM
 
 
+@dataclass(frozen=True)
+class _StaysText:
+    """The decision not to parse a column."""
+
+    # Why a column that looks like numbers or dates cannot be parsed; "" for ordinary text.
+    doubt: str
+
+
 def choose_types(
     columns: Mapping[str, TextSummary], options: CsvOptions, are_commas_separators: bool
 ) -> tuple[dict[str, ColumnType], dict[str, str]]:
@@ -387,19 +395,17 @@ def choose_types(
     types: dict[str, ColumnType] = {}
     doubts: dict[str, str] = {}
     for name, summary in columns.items():
-        type_or_reason = _choose_type(summary, number_formats[name], missing_marks, is_english)
+        chosen = _choose_type(summary, number_formats[name], missing_marks, is_english)
         is_categorical = name in options.categorical
-        if isinstance(type_or_reason, str):  # The column stays text.
+        if isinstance(chosen, _StaysText):
             types[name] = text_type
-            if type_or_reason and not is_categorical:
-                doubts[name] = type_or_reason
-        elif is_categorical and type_or_reason.kind == "M":
-            types[name] = text_type
+            if chosen.doubt and not is_categorical:
+                doubts[name] = chosen.doubt
+        elif is_categorical and chosen.kind == "M":
+            types[name] = text_type  # Categories that look like dates keep their names as written.
         else:
-            notation = _describe_notation(
-                summary, type_or_reason, number_formats[name], usual_decimal
-            )
-            types[name] = replace(type_or_reason, notation=notation)
+            notation = _describe_notation(summary, chosen, number_formats[name], usual_decimal)
+            types[name] = replace(chosen, notation=notation)
     return types, doubts
 
 
@@ -445,11 +451,8 @@ def _describe_notation(
 
 def _choose_type(
     summary: TextSummary, form: NumberFormat | None, marks: frozenset[str], is_english: bool
-) -> ColumnType | str:
-    """Return the type of a column, or a string if the column stays text.
-
-    The string explains why a column that looks like numbers or dates cannot be parsed. It is empty
-    for ordinary text.
+) -> ColumnType | _StaysText:
+    """Return the type of a column, unless it stays text.
 
     ``form`` is the format of its numbers, if any, and ``marks`` are the strings for missing values.
     With ``is_english``, an ambiguous comma separates thousands.
@@ -465,21 +468,21 @@ def _choose_type(
     with_comma = [pattern for pattern in patterns if "," in pattern]
     fits_either_mark = form.decimal == ""
     if fits_either_mark and with_comma and not is_english:
-        return (
+        return _StaysText(
             f"the comma in {summary.examples[with_comma[0]]!r} may be a decimal comma or separate "
             "thousands: pass decimal=',' or thousands=','"
         )
     return _choose_number_type(patterns, NumberFormat(form.decimal or "."), marks, has_missing)
 
 
-def _choose_time_type(summary: TextSummary, marks: frozenset[str]) -> ColumnType | str:
-    """Return the datetime type of a column, or the reason why it stays text ("" if plain text)."""
+def _choose_time_type(summary: TextSummary, marks: frozenset[str]) -> ColumnType | _StaysText:
+    """Return the datetime type of a column, unless it stays text."""
     time_format = parse_text.infer_time_format(summary)
     if time_format is None:
-        return _explain_text(summary)
+        return _StaysText(_explain_text(summary))
     if time_format == "":
         example = summary.examples[next(iter(summary.known))]
-        return (
+        return _StaysText(
             f"day and month may be either way round, as in {example!r}: pass the column to "
             "dask.dataframe.to_datetime with format='%d/%m/%Y' or '%m/%d/%Y'"
         )
@@ -488,8 +491,8 @@ def _choose_time_type(summary: TextSummary, marks: frozenset[str]) -> ColumnType
 
 def _choose_number_type(
     patterns: Collection[str], form: NumberFormat, marks: frozenset[str], has_missing: bool
-) -> ColumnType | str:
-    """Return the type of a numeric column, or the reason why it has to stay text.
+) -> ColumnType | _StaysText:
+    """Return the type of a numeric column, unless it has to stay text.
 
     ``patterns`` are its values with the digits masked, and ``marks`` stand for missing values.
     """
@@ -500,7 +503,7 @@ def _choose_number_type(
         return ColumnType("float64", marks, form, is_plain=is_plain)
     n_digits = max(sum(map(str.isdigit, pattern)) for pattern in patterns)
     if n_digits > (_INTEGER_DIGITS if is_plain else _FLOAT_DIGITS):
-        return f"its integers have {n_digits} digits, which numbers do not hold exactly"
+        return _StaysText(f"its integers have {n_digits} digits, which numbers do not hold exactly")
     has_leading_zeros = any(re.match("-?0.", pattern) for pattern in patterns)  # such as "07"
     if not has_missing:
         dtype = "int64"

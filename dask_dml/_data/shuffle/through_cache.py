@@ -1,9 +1,9 @@
 """Shuffles data that may be larger than memory, by way of the disk cache.
 
 The task that loads a block collects one *piece* from each group of chunks. If a piece is not in
-the cache, it reads the group, and leaves the pieces of other blocks in the cache. No task depends
-on another's result, so a lost worker or a damaged file costs only one more pass over the data.
-The price is that each machine reads all of the data once.
+the cache, it reads the group, and leaves the pieces of other blocks in the cache. No block's task
+depends on another block's, so a lost worker or a damaged file costs only one more pass over the
+data. The price is that each machine reads all of the data once.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ def shuffle_through_cache(
     ``source`` must not depend on data that is persisted on a cluster.
     """
     loaders = make_graph_loaders(source.chunks())
+    # What every chunk needs, such as a fitted encoder, is computed once and passed to `load`.
     shared = select_shared_tasks(loaders)
     reader = _ShuffleReader(
         plan=plan,
@@ -51,12 +52,17 @@ def shuffle_through_cache(
         tasks[key] = Task(
             key, _ShuffleReader.load, TaskRef(reader_key), block, get_store, *shared_results
         )
-    row_nbytes = sum(source.block_nbytes) / plan.n_rows
-    largest_group_nbytes = row_nbytes * max(sum(group.lengths) for group in reader.groups)
     shuffled = make_shuffled_source(source, plan, tasks, block_keys)
     # A task holds the pieces of its block while it reads a group.
-    read_nbytes = max(source.read_nbytes, largest_group_nbytes) + max(shuffled.block_nbytes)
-    return replace(shuffled, read_nbytes=read_nbytes)
+    group_nbytes = _estimate_group_nbytes(source, reader)
+    return replace(shuffled, read_nbytes=max(shuffled.block_nbytes) + group_nbytes)
+
+
+def _estimate_group_nbytes(source: DaskSource, reader: _ShuffleReader) -> float:
+    """Estimate the memory that reading a group takes: for its rows, or to decode one chunk."""
+    row_nbytes = sum(source.block_nbytes) / reader.plan.n_rows
+    n_rows_of_largest_group = max(sum(group.lengths) for group in reader.groups)
+    return max(row_nbytes * n_rows_of_largest_group, source.read_nbytes)
 
 
 def _identity(reader: _ShuffleReader) -> _ShuffleReader:
