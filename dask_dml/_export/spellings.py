@@ -55,7 +55,7 @@ def list_strict_spellings(categories: Collection[str]) -> dict[Spelling, str]:
     If all categories look like numbers, times or booleans, the column may have had such a type, so
     their values and other spellings are listed too. Otherwise, only the names match.
     """
-    may_be_typed = all(_read_values(name) or _respell(name) for name in categories)
+    may_be_typed = all(_read_values(name) or _spell_as_databases(name) for name in categories)
     if not may_be_typed:
         return {name: name for name in categories}
     spellings = _list_unpadded(categories)
@@ -65,14 +65,19 @@ def list_strict_spellings(categories: Collection[str]) -> dict[Spelling, str]:
 
 
 def _list_unpadded(categories: Collection[str]) -> dict[Spelling, str]:
-    """Map each category's name, values and other spellings to it, without adding spaces."""
+    """Map each category's name, values and other spellings to it, without adding spaces.
+
+    If a text stands for several categories, a category's own name comes first, then a database's
+    spelling, and then Python's.
+    """
     spellings: dict[Spelling, str] = {name: name for name in categories}
     for name in categories:
-        for text in _respell(name):
+        for text in _spell_as_databases(name):
             spellings.setdefault(text, name)
-    for value, name in _list_values(categories).items():
-        spellings[value] = name
-        for text in _spell(value, name):
+    names_by_value = _list_values(categories)
+    for value, name in names_by_value.items():
+        spellings[value] = name  # A value is no text, so it replaces nothing.
+        for text in _spell_as_python(value, name):
             spellings.setdefault(text, name)
     return spellings
 
@@ -89,7 +94,7 @@ def _list_with_leading_zeros(categories: Collection[str]) -> dict[Spelling, str]
     return {text: text for text in zero_padded}
 
 
-def _respell(name: str) -> list[str]:
+def _spell_as_databases(name: str) -> list[str]:
     """Return how databases write a boolean, infinity, a huge float or a time of day.
 
     The list is empty for any other name.
@@ -159,7 +164,7 @@ def _read_values(name: str) -> list[CategoryValue]:
     return []
 
 
-def _spell(value: CategoryValue, name: str) -> Iterator[str]:
+def _spell_as_python(value: CategoryValue, name: str) -> Iterator[str]:
     """Yield what `str` and pandas' `astype(str)` may make of a value."""
     if value.kind == "number":
         yield repr(value.value)

@@ -167,6 +167,7 @@ def _drop_arguments(function: Callable[P, T], namesake: str) -> Callable[P, T]:
 
 def refuse_dask_ml_name(module: str, name: str) -> None:
     """Raise an error that says what to use instead, if ``name`` exists only in dask-ml."""
-    # An AttributeError would not do, because `from ... import` discards its message.
+    # An AttributeError would not do, because `from ... import` discards its message. The price is
+    # that `hasattr` raises for these few names too.
     if name in _ALTERNATIVES:
         raise ModuleNotFoundError(f"{module} has no {name}: use {_ALTERNATIVES[name]}")

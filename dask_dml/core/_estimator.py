@@ -52,7 +52,7 @@ from dask_dml._data.dask_arrays import (
 from dask_dml._data.dask_frames import has_partitions, is_of_frame, map_frame
 from dask_dml._data.inputs import Rows, get_parties, open_rows
 from dask_dml._data.integer_features import widen_integers
-from dask_dml._data.parties.federated_dataset import JoinedRows, OwnedDataset
+from dask_dml._data.parties.federated_dataset import JoinedRows, OwnedDataset, TransformedRows
 from dask_dml._data.shuffle.plan import ShufflePlan
 from dask_dml._data.targets import TargetKind
 from dask_dml._distributed.load_balancer import USUAL_ROUNDS
@@ -428,9 +428,12 @@ class Estimator(FitsNearWorkers, Storable):
         The result has the given ``dtype``. ``width`` is the length or the shape of one row's
         result, or 0 for a scalar. If X is chunked by columns, the chunks are joined into whole rows
         first, unless the function is a `ColumnSum`.
+
+        The result is a NumPy array for X in memory, and otherwise lazy: a Series or a DataFrame for
+        a Dask DataFrame, federated rows if a transformer is given those, or else a dask array.
         """
         rows = self._open_rows(X)
-        if isinstance(rows.dataset, OwnedDataset):
+        if isinstance(rows.dataset, OwnedDataset):  # Each party holds some of the columns.
             raise IncompatibleError(
                 f"{type(self).__name__} needs all columns of a row, and those of "
                 f"{rows.dataset.url} may not be brought together: use a linear model"
@@ -450,12 +453,23 @@ class Estimator(FitsNearWorkers, Storable):
 
         returns_features = isinstance(self, RowTransformer) and len(row_shape) > 0
         if rows.parties is not None and returns_features:
-            # The result is federated data too, on which the next step of a pipeline can be fitted.
-            placement = self._runtime().place(rows.parties)
-            assert isinstance(rows.dataset, JoinedRows)
-            mapped = map_blocks(widen_integers(rows.dataset.X))
-            return rows.dataset.with_features(mapped, placement)
+            return self._transform_at_parties(map_blocks, rows)
         return self._apply_to_features(map_blocks, rows)
+
+    def _transform_at_parties(
+        self, transform: Callable[[da.Array], da.Array], rows: Rows
+    ) -> TransformedRows:
+        """Transform data of which each party holds some rows, and keep the result at the parties.
+
+        The next step of a pipeline can be fitted on it.
+        """
+        dataset = rows.dataset
+        assert isinstance(dataset, JoinedRows)
+        assert rows.parties is not None
+        placement = self._runtime().place(rows.parties)
+        # `rows.features` refuses such data. Here it is safe, since the result is placed too.
+        features = widen_integers(dataset.X)
+        return dataset.with_features(transform(features), placement)
 
     def _map_partitions(
         self, function: Callable[[Any], Any], X: Any, dtype: DTypeLike, width: int = 0

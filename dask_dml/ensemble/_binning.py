@@ -64,7 +64,7 @@ _MIN_BLOCKS = 4
 _MIN_BLOCK_VALUES = 500_000
 # Memory that training needs per sample, in bytes, not counting the binned features. This covers the
 # original target, the encoded target, and one output's raw prediction, gradients and sample index.
-ROW_BYTES = 33
+STATE_ROW_BYTES = 33
 
 
 @dataclass(frozen=True, slots=True)
@@ -451,24 +451,26 @@ def _bin_lazily(source: DaskSource, binner: Binner, names: tuple[str, ...]) -> S
     (X,) = source.parts
     row_chunks = X.chunks[0]
     meta = np.empty((0, 0), np.uint8)
-    row_bytes = float(binner.width)
+    binned_row_bytes = float(binner.width)
     if binner.keeps_sparse(X._meta):  # Its CSR and CSC copies together are about as large as X.
         meta = empty_csr(0, meta.dtype)
-        row_bytes = sum(source.block_nbytes) / X.shape[0]
+        binned_row_bytes = sum(source.block_nbytes) / X.shape[0]
+    # `partial` hides the binner's fields from Dask, which would take a dataclass apart. The result
+    # may be a task, and so is an argument of `call` instead of the function that is mapped.
     to_bins = sent_once_if_large(partial(binner))
     chunks = (row_chunks, (binner.width,))
     bins = da.map_blocks(call, to_bins, X, token="bin", dtype=np.uint8, chunks=chunks, meta=meta)
     lazy_weight = _join_offset_lazily(source, row_chunks)
     # While a chunk is being binned, its raw values are also in memory, at up to 8 bytes each.
-    raw_row_bytes = row_bytes if is_csr(meta) else 8.0 * X.shape[1]
+    raw_row_bytes = binned_row_bytes if is_csr(meta) else 8.0 * X.shape[1]
     return replace(
         source,
         parts=(bins,),
         sample_weight=lazy_weight,
         feature_names=names,
-        known_nbytes=tuple(n * (row_bytes + ROW_BYTES) for n in row_chunks),
+        known_nbytes=tuple(n * (binned_row_bytes + STATE_ROW_BYTES) for n in row_chunks),
         read_nbytes=max(source.read_nbytes, raw_row_bytes * max(row_chunks)),
-        state_row_bytes=ROW_BYTES,
+        state_row_bytes=STATE_ROW_BYTES,
         min_parts=_MIN_BLOCKS,
     )
 

@@ -28,7 +28,7 @@ from dask_dml._matrix.operations import BlockMatrix
 from dask_dml._matrix.sampling import is_sampled
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.typing import Array
-from dask_dml.ensemble._binning import ROW_BYTES, BinLayout, split_offset
+from dask_dml.ensemble._binning import STATE_ROW_BYTES, BinLayout, split_offset
 from dask_dml.ensemble._grower import GrownTrees, Splits
 from dask_dml.ensemble._kernels.partition import (
     BLOCK_ADDRESSES,
@@ -345,7 +345,7 @@ class TreeBlockState:
 
     def __sizeof__(self) -> int:
         """Report the eventual size, because Dask measures it only once, before training starts."""
-        return ROW_BYTES * len(self.samples.target)
+        return STATE_ROW_BYTES * len(self.samples.target)
 
     def attach(self, data: _BinnedData) -> None:
         """Let the kernels read the block's binned features from ``data``."""

@@ -35,7 +35,7 @@ class ReceiptRequest(NamedTuple):
         if block.number in self.blocks:
             return True
         # A block whose weights are all 0 proves nothing. Its receipt tells the driver to avoid it,
-        # and further blocks get receipts until one has weight.
+        # and further blocks that are evaluated alone get receipts until one has weight.
         lacks_proof = bool(earlier) and all(receipt.is_weightless for receipt in earlier)
         if lacks_proof or _is_weightless(block):
             return True

@@ -252,6 +252,7 @@ def build_packed_histograms(
     """Build the histograms of gradients, hessians and sample counts for dense, packed blocks.
 
     - ``blocks``: the `BlockAddresses` of each block. Only in-bag samples are counted.
+    - ``n_narrow``: how many features take one byte. They come first, and the others take two.
     - ``offsets``: the index of each feature's first bin, followed by the total number of bins.
     - ``scales``: the `GradientScale` of each tree.
     - ``nodes``: the index of each node and the number of its tree, shape (m, 2).
@@ -278,6 +279,7 @@ def build_packed_histograms(
         for block in blocks:
             row_bins = carray(as_pointer(block.row_bins), UNBOUNDED, np.uint8)
             packed = carray(as_pointer(block.contributions), UNBOUNDED, np.int32)
+            # Each tree has two slots for each sample. The packed values fill the first half.
             packed = packed[2 * tree * block.n_samples :]
             sample_indices = carray(as_pointer(block.sample_indices), UNBOUNDED, np.int32)
             spans = carray(as_pointer(block.spans), (node + 1, 2, 2), np.int64)
