@@ -325,9 +325,9 @@ class ClusterExecutor(Executor):
         return partial(
             self._rpc.call,
             delta_query,
-            is_bulky,
-            limit_s,
-            shards,
-            self.blocks.keys(),
-            receipt_request,
+            is_bulky=is_bulky,
+            limit_s=limit_s,
+            shards=shards,
+            keys=self.blocks.keys(),
+            receipt_request=receipt_request,
         )

@@ -56,7 +56,7 @@ class EncodedTarget(NamedTuple):
 class EncodedBlock(NamedTuple):
     """A block of rows with encoded targets."""
 
-    X: Any
+    X: BlockMatrix
     target: NDArray[np.generic]
     weight: Array | None
     held_out: FoldAssignment | None = None

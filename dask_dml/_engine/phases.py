@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from dask_dml._engine.sums import Payload, Summable
+from dask_dml._matrix.operations import BlockMatrix
 from dask_dml._utils.typing import Array
 
 S_co = TypeVar("S_co", bound=Summable, covariant=True)
@@ -33,6 +34,10 @@ class Phase(Payload):
 
     own_field = ""
 
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """Compute the phase for one block; `Phases` describes the arguments of each kind."""
+        raise NotImplementedError
+
 
 class Phases(Protocol[S_co]):
     """A three-phase computation on data whose features are split across column blocks.
@@ -51,16 +56,16 @@ class Phases(Protocol[S_co]):
     @property
     def has_scores(self) -> bool: ...
 
-    def scores_phase(self, column_block: int) -> Any:
+    def scores_phase(self, column_block: int) -> Callable[[BlockMatrix], Array]:
         """Return a function that computes a column block's part of the raw predictions, (n, K)."""
 
-    def target_phase(self) -> Any:
+    def target_phase(self) -> Callable[..., TargetResult]:
         """Return a function that takes a block (without X) and its raw predictions.
 
         The function returns a `TargetResult`.
         """
 
-    def sums_phase(self, column_block: int) -> Any:
+    def sums_phase(self, column_block: int) -> Callable[..., Any]:
         """Return a function that computes sums over the rows for one column block.
 
         Its arguments are the block's index, the column block's matrix and the ``row_values`` of the

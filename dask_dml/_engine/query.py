@@ -316,9 +316,9 @@ def _assign_skipped(needed: Sequence[int] | None, n_blocks: int) -> dict[int, li
 
 def cut_block(
     number: int,
-    X: Any,
-    y: Any,
-    sample_weight: Any,
+    X: object,
+    y: object,
+    sample_weight: object,
     rows: RowRange,
     kept: Mapping[str, object] | None,
 ) -> Block:

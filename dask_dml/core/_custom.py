@@ -27,7 +27,7 @@ from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.query import A, Block, Query, Step
 from dask_dml._engine.solver import S, Solver
 from dask_dml._engine.sums import rebuild_sequence
-from dask_dml._matrix.operations import as_csr, is_csr
+from dask_dml._matrix.operations import BlockMatrix, as_csr, is_csr
 from dask_dml.core._estimator import Estimator
 from dask_dml.errors import DataError, IncompatibleError
 
@@ -203,11 +203,11 @@ def map_rows(
 
 
 def _apply(
-    function: Callable[[Any], Any],
+    function: Callable[[BlockMatrix], ArrayLike],
     block_format: BlockFormat,
     empty_result: NDArray[np.generic],
-    X: Any,
-) -> Any:
+    X: BlockMatrix,
+) -> ArrayLike:
     """Call the user's function on a block, unless the block has no rows."""
     return function(block_format.features(X)) if X.shape[0] else empty_result
 
@@ -219,7 +219,7 @@ class BlockFormat:
     shape: tuple[int, ...]  # the shape of a sample if it has several dimensions, and otherwise ()
     has_target: bool
 
-    def features(self, X: Any) -> Any:
+    def features(self, X: BlockMatrix) -> BlockMatrix:
         """Return a block's samples as read-only floats of their original shape."""
         if is_csr(X):
             X = as_csr(X)
@@ -239,7 +239,7 @@ class BlockFormat:
 
 
 def open_samples(
-    estimator: Estimator, X: Any, y: object = None, sample_weight: object = None
+    estimator: Estimator, X: object, y: object = None, sample_weight: object = None
 ) -> tuple[Rows, BlockFormat]:
     """Like `open_rows`, but also for samples of several dimensions, which are stored flat."""
     rows = open_rows(X, y, sample_weight)

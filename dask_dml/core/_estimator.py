@@ -547,7 +547,7 @@ class WeightedClasses(Estimator):
         weight.
     """
 
-    class_weight: Any
+    class_weight: dict[Any, float] | str | None
 
     # The minimum number of classes that must have samples with a positive weight.
     _min_classes: ClassVar[int] = 2

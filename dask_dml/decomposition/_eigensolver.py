@@ -186,9 +186,8 @@ class Eigensolver(Solver[EigensolverState]):
         state = self._iterate(state, products)
         if not state.ending:
             return state
-        is_accurate = (
-            state.squares[: self.n_accurate] >= _MIN_ACCURATE_EIGENVALUE * state.squares[0]
-        )
+        smallest_accurate = _MIN_ACCURATE_EIGENVALUE * state.squares[0]
+        is_accurate = state.squares[: self.n_accurate] >= smallest_accurate
         if is_accurate.all():
             return replace(state, reason=state.ending)
 

@@ -105,7 +105,7 @@ def tee_source(source: Source, cache: FitCache) -> tuple[Source, Source]:
         with dask.annotate(**annotations):
             # Each task returns (X, y, ...) for one chunk, from which each array picks its item.
             new_arrays = [
-                select_item(tasks, name, chunk_keys, index, array.chunks, array._meta)
+                select_item(tasks, name, chunk_keys, index, chunks=array.chunks, meta=array._meta)
                 for index, array in enumerate(arrays)
             ]
         offset = None if source.offset is None else new_arrays.pop()

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, replace
+from typing import cast
 
 import numpy as np
 import scipy.linalg
@@ -65,10 +66,11 @@ class CoarseQuery(EncodedQuery[Statistics]):
         """Sum the Gram matrix of a block whose columns are merged into the coarse features."""
         merged = merge_columns(block.X, self.destinations)
         request = self.request
-        if is_csr(block.X) and block.X.nnz:
+        n_stored = cast("Csr", block.X).nnz if is_csr(block.X) else 0
+        if n_stored:
             # A row's cost grows with the square of its length, so long rows are subsampled.
             n_products = 0.5 * float(np.sum((row_counts(merged) + 1) ** 2))
-            affordable_fraction = _PRODUCTS_PER_VALUE * block.X.nnz / n_products
+            affordable_fraction = _PRODUCTS_PER_VALUE * n_stored / n_products
             request = replace(request, share=min(max(affordable_fraction, self.min_fraction), 1.0))
         return sum_block(request, block._replace(X=merged))
 
