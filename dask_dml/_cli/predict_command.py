@@ -12,7 +12,7 @@ from typing import Any
 import click
 import dask
 import numpy as np
-from sklearn.base import BaseEstimator, is_classifier
+from sklearn.base import BaseEstimator
 from sklearn.pipeline import Pipeline
 
 from dask_dml._base.persistence import load_model
@@ -81,10 +81,17 @@ def predict_command(
     --proba, proba_CLASS for each class. NPY output has the predictions, shape (n,), or with --proba
     the probabilities, shape (n, K), in the order of the model's classes.
     """
-    fitted = load_model(model)
-    if proba and not is_classifier(fitted):
+    holds_single_array = Path(out).suffix.lower() == ".npy"
+    if keep and holds_single_array:
         raise click.UsageError(
-            f"--proba needs a classifier, but {model} holds a {type(fitted).__name__}"
+            f"--keep needs a table, but {out} would hold only the predictions: write .csv or "
+            ".parquet"
+        )
+    fitted = load_model(model)
+    if proba and not hasattr(fitted, "predict_proba"):
+        raise click.UsageError(
+            f"--proba needs a classifier with probabilities, but the {type(fitted).__name__} in "
+            f"{model} has none: leave it out, or fit another model"
         )
     if on_mismatch is not None:
         _set_on_mismatch(fitted, on_mismatch, path=model)
@@ -107,7 +114,7 @@ def predict_command(
     if proba:
         outputs["proba"] = predictor.predict_proba(features)
 
-    if Path(out).suffix.lower() == ".npy":  # This format holds a single array.
+    if holds_single_array:
         only = "proba" if proba else "prediction"
         outputs = {only: outputs[only]}
     proba_names = [f"proba_{label}" for label in predictor.classes_] if proba else []

@@ -281,6 +281,12 @@ class TestPredict:
     def test_a_regressor_has_no_probabilities(self, stores, tmp_path):
         call(*self.arguments(stores, tmp_path / "p.csv", "number"), "--proba", status=2)
 
+    def test_a_support_vector_machine_has_no_probabilities(self, stores, data, tmp_path):
+        dml.save(dml.linear_model.LinearSVC().fit(data[0], data[1]), tmp_path / "svm.zarr")
+        arguments = "predict", tmp_path / "svm.zarr", stores / "two.zarr"
+        failed = call(*arguments, "--proba", "--out", tmp_path / "p.csv", status=2)
+        assert "the LinearSVC in" in failed.stderr
+
     def test_columns_in_another_order_are_refused(self, stores, data, tmp_path):
         dml.write_dataset(tmp_path / "a.zarr", data[0][list("abdc")], data[1])
         arguments = [stores / "two-model.zarr", tmp_path / "a.zarr", "--out", tmp_path / "p.csv"]

@@ -147,6 +147,11 @@ def test_later_files_are_read_like_those_of_the_fit(freight, tmp_path):
     assert call_json("evaluate", freight, path, "--target", "cost")["r2"] > 0.999
 
 
+def test_keeping_columns_in_an_array_is_refused(freight, tmp_path):
+    done = call("predict", freight, "a.csv", "--keep", "km", "--out", tmp_path / "p.npy", status=2)
+    assert "--keep needs a table" in done.stderr
+
+
 def test_keeping_columns_of_a_dataset_is_refused(freight, tmp_path):
     done = call("predict", freight, "a.zarr", "--keep", "km", "--out", tmp_path / "p.csv", status=2)
     assert "--keep copies columns of CSV or Parquet files" in done.stderr
