@@ -231,10 +231,11 @@ class BaseHistGradientBoosting(TreeEstimator):
         self.n_trees_per_iteration_ = len(state.baseline)
         self._curve = state.curve
         self._ensemble = self._truncate(self.n_iter_)
-        scores = state.curve[:, SCORES] if self.do_early_stopping_ else np.empty((0, 2))
-        self.train_score_, self.validation_score_ = scores.T.copy()
-        if not solver.stopping.has_validation_set:
-            self.validation_score_ = np.empty(0)
+        # As in scikit-learn, only early stopping records scores. `_make_solver` has decided on it.
+        train_score, validation_score = state.curve[:, SCORES].T.copy()
+        has_validation_score = self.do_early_stopping_ and solver.stopping.has_validation_set
+        self.train_score_ = train_score if self.do_early_stopping_ else np.empty(0)
+        self.validation_score_ = validation_score if has_validation_score else np.empty(0)
         if problem := solver.stopping.describe_problem(state.curve):
             message = f"{type(self).__name__}(scoring={self.scoring!r}): the score {problem}"
             warn_at_call_site(message, UserWarning)

@@ -160,13 +160,15 @@ def _can_transform_all_folds(steps: CandidateSteps) -> bool:
     """Whether one transformed X can serve all folds.
 
     It can without transformers, or with a lone `StandardScaler` if the model has an intercept,
-    which absorbs the differences between the folds' means.
+    which absorbs the differences between the folds' means. `fit_together` makes up for the
+    differences between their scales by rescaling the penalties.
     """
     if not steps.transformers:
         return True
     (_, first), *others = steps.transformers
     is_lone_scaler = type(first) is preprocessing.StandardScaler and not others
-    return is_lone_scaler and _is_row_wise(first) and bool(steps.last.fit_intercept)
+    leaves_input_intact = is_lone_scaler and bool(first.copy)
+    return leaves_input_intact and bool(steps.last.fit_intercept)
 
 
 def _apply_scaler(steps: CandidateSteps, X: Any) -> tuple[Any, Array | None]:

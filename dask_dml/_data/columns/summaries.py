@@ -360,11 +360,12 @@ class TableSummary:
         end_texts = pd.Series([text for _, text in ends])
         extremes = Calendar.of_times(read_times(end_texts, column.zone, form))
         sampled = Calendar.of_times(self._read_sampled_times(name, form))
-        whole = sampled + extremes + column.times
+        # These three overlap, so only the range and the `parts` of their sum are valid.
+        coverage = sampled + extremes + column.times
         # The mean and variance come from the sample, but the count and range from all rows.
         days = sampled.days.with_weight(column.times.days.n_finite + n_in_text)
-        days = replace(days, minimum=whole.days.minimum, maximum=whole.days.maximum)
-        return Calendar(days, whole.parts)
+        days = replace(days, minimum=coverage.days.minimum, maximum=coverage.days.maximum)
+        return Calendar(days, coverage.parts)
 
     def sampled_days(self, name: str, form: str) -> NDArray[np.float64]:
         """Return a column's sampled values as days since 1970, with NaN for non-datetimes."""

@@ -260,12 +260,13 @@ def with_likelihood(executor: Executor, solution: Solution) -> Solution:
     """Add the sums needed for standard errors to the solution of a converged, unpenalized fit.
 
     This takes one more pass over the data for log losses, two for GLM deviances, and usually none
-    for least squares.
+    for least squares. Other solutions, and those with too many coefficients, are returned as is.
     """
     problem = solution.problem
     point = solution.state.point
     loss = problem.loss
-    is_unpenalized = problem.penalty.is_zero and not problem.penalty.is_positive
+    is_constrained = problem.penalty.is_positive  # Coefficients may not be negative.
+    is_unpenalized = problem.penalty.is_zero and not is_constrained
     is_maximum_likelihood = (
         is_unpenalized and loss.family is not None and solution.state.reason == CONVERGED
     )

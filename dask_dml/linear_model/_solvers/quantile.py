@@ -157,7 +157,7 @@ class SmoothingNewton(Optimizer[SmoothingState]):
         cross_terms = cast("Array", evaluation.hessian)[-1, :-1]
         vertex = self._extrapolate(current + direction, width, step.hessian, cross_terms)
         is_subsample = self._row_fraction(state.narrowing) < 1.0
-        rows_in_kink = self._rows_in_kink(state, step.hessian, step.minimum)
+        kink_ratio = self._estimate_kink_ratio(state, step)
         # `value + bias` is also a value of the dual problem, up to `remaining`. On all rows, that
         # gives a lower bound on the optimum.
         lower = state.lower if is_subsample else max(state.lower, value + bias - remaining)
@@ -167,7 +167,7 @@ class SmoothingNewton(Optimizer[SmoothingState]):
             vertex=np.append(vertex, _EXACT_WIDTH * state.first_width),
             lower=lower,
             regularizer=_update_regularizer(state.regularizer, step, is_solved),
-            width_ratio=self._choose_width_ratio(rows_in_kink),
+            width_ratio=self._choose_width_ratio(kink_ratio),
         )
         taking_step = accepted.with_direction(np.append(direction, 0.0), step.slope)
         checking_vertex = replace(taking_step, is_at_vertex=True)
@@ -175,7 +175,7 @@ class SmoothingNewton(Optimizer[SmoothingState]):
             return checking_vertex  # The fit can stop only after it has evaluated a vertex.
 
         # If the vertex is not worth a pass, a roughly solved stage is enough to go on.
-        skips_vertex = is_subsample or self._is_vertex_premature(value, bias, rows_in_kink)
+        skips_vertex = is_subsample or self._is_vertex_premature(value, bias, kink_ratio)
         is_roughly_solved = -step.slope <= _ROUGH_BIAS_FRACTION * bias and not step.is_regularized
         if skips_vertex and (is_solved or is_roughly_solved):
             return self._narrow(replace(taking_step, point=np.append(step.minimum, width)))
@@ -191,16 +191,16 @@ class SmoothingNewton(Optimizer[SmoothingState]):
             return False
         return is_negligible(value, -state.slope) and is_negligible(value, -step.slope)
 
-    def _is_vertex_premature(self, value: float, bias: float, rows_in_kink: float) -> bool:
+    def _is_vertex_premature(self, value: float, bias: float, kink_ratio: float) -> bool:
         """Whether the vertex is costly to evaluate, and is predicted to miss the tolerance.
 
         `value` is the smoothed objective, and ``value + bias`` estimates the exact one.
-        `rows_in_kink` counts the residuals in the smoothed region, per nonzero coordinate.
+        `kink_ratio` counts the residuals in the smoothed region, per nonzero coordinate.
         """
         misses_tol = 0.6 * bias**2 > 2.0 * self.goal.tol * (value + bias) ** 2
-        return misses_tol and self._has_many_rows and rows_in_kink >= 4.0
+        return misses_tol and self._has_many_rows and kink_ratio >= 4.0
 
-    def _choose_width_ratio(self, rows_in_kink: float) -> float:
+    def _choose_width_ratio(self, kink_ratio: float) -> float:
         """Choose the factor by which the smoothing width shrinks next.
 
         On small data a pass is cheap, so the smallest factor is always used. On large data, the
@@ -208,7 +208,7 @@ class SmoothingNewton(Optimizer[SmoothingState]):
         determine the minimizer.
         """
         max_ratio = _MAX_WIDTH_RATIO if self._has_many_rows else _MIN_WIDTH_RATIO
-        return float(np.clip(2.0 / rows_in_kink, _MIN_WIDTH_RATIO, max_ratio))
+        return float(np.clip(2.0 / kink_ratio, _MIN_WIDTH_RATIO, max_ratio))
 
     @property
     def _has_many_rows(self) -> bool:
@@ -226,20 +226,20 @@ class SmoothingNewton(Optimizer[SmoothingState]):
         fraction = 300 * len(self.l1_weights) * narrowing / self.n_rows
         return fraction if fraction <= 0.5 else 1.0
 
-    def _rows_in_kink(self, state: SmoothingState, hessian: Array, minimum: Array) -> float:
+    def _estimate_kink_ratio(self, state: SmoothingState, step: _SmoothedStep) -> float:
         """Estimate the number of residuals in the loss's smoothed region, per moving coordinate.
 
-        A coordinate is moving if it is nonzero or unpenalized. The result is inf if the Hessian
-        is zero.
+        A coordinate is moving if it is unpenalized, or nonzero at the end of the step. The result
+        is inf if the Hessian is zero.
         """
-        diagonal = np.diagonal(hessian)
+        diagonal = np.diagonal(step.hessian)
         is_curved = diagonal > 0.0
         if not is_curved.any():
             return np.inf
-        # Coordinates are scaled so that the Hessian's diagonal is about 1 at the initial smoothing
-        # width. The diagonal is proportional to the number of smoothed residuals over the width.
+        # At the initial width, about all residuals are in the smoothed region, and the diagonal is
+        # about 1. In general, it is about the fraction in that region times `narrowing`.
         in_kink = self.n_rows * float(diagonal[is_curved].mean()) / state.narrowing
-        n_moving = int(np.count_nonzero((minimum != 0.0) | (self.l1_weights == 0.0)))
+        n_moving = int(np.count_nonzero((step.minimum != 0.0) | (self.l1_weights == 0.0)))
         return in_kink / max(n_moving, 1)
 
     def _check_vertex(self, state: SmoothingState, evaluation: Evaluation) -> SmoothingState:

@@ -174,11 +174,14 @@ def _select_coarse_features(problem: Problem, groups: NDArray[np.intp]) -> NDArr
     # The first of a group's merged features stands for all of them.
     their_groups = groups[merged_features]
     first_of_group = np.searchsorted(their_groups, their_groups)
-    representatives = merged_features[first_of_group]
-    is_numbered = is_separate.copy()
-    is_numbered[representatives] = True
-    destinations = np.where(is_numbered, np.cumsum(is_numbered) - 1, NO_COLUMN)
-    destinations[merged_features] = destinations[representatives]
+    representative_of_each = merged_features[first_of_group]
+
+    # Separate features and representatives get consecutive columns.
+    has_own_column = is_separate.copy()
+    has_own_column[representative_of_each] = True
+    destinations = np.full(len(groups), NO_COLUMN, np.intp)
+    destinations[has_own_column] = np.arange(np.count_nonzero(has_own_column))
+    destinations[merged_features] = destinations[representative_of_each]
     return destinations
 
 
