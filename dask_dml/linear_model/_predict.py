@@ -189,14 +189,14 @@ class FittedLinearModel(Estimator):
         if y.ndim < predicted.ndim:
             y = y[:, None]
         weighted_mean = self._choose_mean(X)
-        # Adding zeros gives the baseline the shape and chunks of `predicted`.
-        baseline = weighted_mean(y, weight) + 0.0 * predicted
+        # Adding zeros gives the baseline the shape and chunks of `y`.
+        baseline = weighted_mean(y, weight) + 0.0 * y
         model_deviance = weighted_mean(deviance(y, predicted), weight)
         null_deviance = weighted_mean(deviance(y, baseline), weight)
 
         target_varies = null_deviance > 0.0
         safe_divisor = da.where(target_varies, null_deviance, 1.0)
-        score_if_constant = da.where(model_deviance > 0.0, 0.0, 1.0)
+        score_if_constant = da.where(model_deviance <= 0.0, 1.0, 0.0)
         explained = da.where(target_varies, 1.0 - model_deviance / safe_divisor, score_if_constant)
         return compute_number(explained.mean())
 

@@ -238,3 +238,13 @@ def test_rows_of_unknown_number_are_predicted(fitted):
     np.testing.assert_allclose(
         model.predict(some).compute(), model.predict(X[X[:, 0] > 0.0]), rtol=1e-12
     )
+
+
+@pytest.mark.parametrize("chunks", [None, (40, P)])
+def test_a_prediction_that_overflows_does_not_score_well(fitted, chunks):
+    model, _ = fitted["counts"]
+    with_outlier = X.copy()
+    with_outlier[0] = 1e5 * model.coef_
+    rows = with_outlier if chunks is None else da.from_array(with_outlier, chunks)
+    with np.errstate(all="ignore"), dask.config.set(scheduler="sync"):
+        assert np.isnan(model.score(rows, COUNT))

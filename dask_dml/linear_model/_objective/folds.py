@@ -506,7 +506,7 @@ class R2Score(FoldMetric):
         with np.errstate(divide="ignore", invalid="ignore"):
             r2 = 1.0 - squared_error / scatter
         # For a constant target, scikit-learn returns 1 if all errors are 0, and otherwise 0.
-        if_constant = np.where(squared_error > 0.0, 0.0, 1.0)
+        if_constant = np.where(squared_error <= 0.0, 1.0, 0.0)
         return np.where(scatter > 0.0, r2, if_constant)
 
 
