@@ -150,7 +150,7 @@ class BlockStore:
         """Keep a chunk until `take` is called: in memory if there is room, and else on disk."""
         nbytes = sum(matrix_nbytes(value) if is_csr(value) else sizeof(value) for value in values)
         with self._lock:
-            if nbytes < self._spare_memory_bytes:
+            if nbytes < self._spare_memory_bytes and not self._is_closed:
                 self._spare_memory_bytes -= nbytes
                 self._held[name] = values
                 return

@@ -97,6 +97,13 @@ def test_a_closed_store_writes_nothing(store, tmp_path):
     assert not list(tmp_path.iterdir())
 
 
+def test_a_closed_store_holds_nothing_in_memory(tmp_path):
+    store = BlockStore(SETTINGS, tmp_path, memory_bytes=10_000)
+    store.close()
+    store.hold("a", [X])
+    assert store.take("a") is None
+
+
 def test_only_a_shared_store_of_the_same_fit_reads_its_neighbors(store, tmp_path):
     store.write("a", [X])
     assert BlockStore(SETTINGS, tmp_path).read("a") is not None
