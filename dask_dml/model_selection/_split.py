@@ -468,8 +468,9 @@ def _plan_by_groups(
 def _hash_groups(column: pd.Series[Any], seed: int) -> NDArray[Any]:
     """Hash each row's group label to a number that is consistent across partitions."""
     codes, categories = factorize(column)
-    names = pd.Series([*map(category_name, categories.tolist()), None], dtype=object)
-    # Missing labels have the code -1, which selects the hash of the None appended to `names`.
+    names = pd.Series([*map(category_name, categories.tolist()), "<missing>"], dtype=object)
+    # Missing labels have the code -1, which selects the last name. It cannot be None, for which
+    # pandas returns the highest hash, whatever the seed.
     hashes = pd.util.hash_pandas_object(names, index=False, hash_key=f"{seed:016}")
     return hashes.to_numpy()[codes]
 

@@ -102,6 +102,16 @@ def test_a_group_is_the_same_whatever_the_types_of_its_partitions():
     assert set(test["g"].value_counts()) == {2}
 
 
+def test_rows_without_a_group_are_a_group_that_the_seed_places():
+    groups = pd.DataFrame({"g": [*np.arange(90.0), *np.full(10, np.nan)]})
+    frame = dd.from_pandas(groups, npartitions=2)
+    n_missing_in_test = set()
+    for seed in range(8):
+        _, test = train_test_split(frame, test_size=0.5, groups="g", random_state=seed)
+        n_missing_in_test.add(test["g"].isna().sum().compute())
+    assert n_missing_in_test == {0, 10}
+
+
 def test_the_test_set_is_later_than_the_training_set(frame):
     train, test = computed(*train_test_split(frame, test_size=0.1, time="at"))
     assert train["at"].max() < test["at"].min()
