@@ -25,7 +25,7 @@ from dask_dml._data.conversion import check_finite, unwrap_if_array
 from dask_dml._data.coordinates import read_coordinates
 from dask_dml._data.dask_arrays import refuse_extra_dimensions
 from dask_dml._data.dask_frames import as_predictions
-from dask_dml._data.inputs import get_parties, open_rows
+from dask_dml._data.inputs import open_rows
 from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import DataSummary, aligned_weight, compute_block_summary
 from dask_dml._engine.query import MIN_GROUP_ROWS, Block, Query
@@ -37,7 +37,7 @@ from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import NotNegative, with_parameters
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import Estimator, rollback_on_error
-from dask_dml.core._scoring import compute_lazy_accuracy, score_predictions
+from dask_dml.core._scoring import compute_score
 from dask_dml.errors import DataError, IncompatibleError
 
 __all__ = ["GaussianNB", "MultinomialNB"]
@@ -246,10 +246,7 @@ class _NaiveBayes(Estimator):
     @supervised
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
         """Return the accuracy of the predictions; see `fit` for the arguments."""
-        X, y, weight = self._open_rows(X, y, sample_weight).to_score(self)
-        if get_parties(X) is not None:  # Only sums may leave a party, not its predictions.
-            return compute_lazy_accuracy(self, X, y, weight)
-        return score_predictions(self, y, self.predict(X), weight)
+        return compute_score(self, X, y, sample_weight)
 
 
 def _convert_sums(

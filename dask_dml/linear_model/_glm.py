@@ -29,6 +29,7 @@ from dask_dml._utils.param_validation import (
     no_effect,
     with_parameters,
 )
+from dask_dml.core._scoring import compute_explained_deviance
 from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._base import (
     LinearClassifier,
@@ -143,7 +144,9 @@ class _GeneralizedLinear(SolverParameters, LinearRegressor):
         return self._deviance().inverse_link, np.float64
 
     def _score(self, X: Any, y: Any, weight: Any) -> float:
-        return self._explained_deviance(X, y, weight, self._deviance().half_deviance)
+        return compute_explained_deviance(
+            self, X, y, weight, deviance=self._deviance().half_deviance
+        )
 
     def get_deviance(self, X: Any, y: Any) -> float:
         """Compute the sum of the unit deviances, as dask-ml's PoissonRegression does.

@@ -21,7 +21,6 @@ from sklearn.utils.validation import check_is_fitted
 from dask_dml._base.supervision import supervised
 from dask_dml._data.base_dataset import Parties
 from dask_dml._data.column_sums import ColumnSum
-from dask_dml._data.compute import compute_number
 from dask_dml._data.conversion import check_finite
 from dask_dml._data.dask_arrays import (
     has_column_chunks,
@@ -32,6 +31,7 @@ from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._data.targets import TargetKind
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import Estimator
+from dask_dml.core._scoring import compute_explained_deviance
 from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._inference import Summary, compute_inference_summary
 
@@ -160,7 +160,7 @@ class FittedLinearModel(Estimator):
     def _score(self, X: Any, y: Any, weight: Any) -> float:
         """Return R2, which is the explained deviance of the squared error."""
         if is_dask_collection(y):
-            return self._explained_deviance(X, y, weight, lambda y, mean: (y - mean) ** 2)
+            return compute_explained_deviance(self, X, y, weight)
         return float(RegressorMixin.score(self, X, y, weight))
 
     def _rows_to_score(self, X: Any, y: Any, sample_weight: Any) -> tuple[Any, Any, Any]:
@@ -176,29 +176,6 @@ class FittedLinearModel(Estimator):
         if self._target_kind is TargetKind.NUMBERS:
             y = y.astype(np.float64)  # the target may have an object or string dtype
         return X, y, weight
-
-    def _explained_deviance(
-        self, X: Any, y: Any, weight: Any, deviance: Callable[[Any, Any], Any]
-    ) -> float:
-        """Compute 1 - (deviance of the model) / (deviance of a constant), averaged over targets.
-
-        As in scikit-learn, a constant target scores 1 if the model predicts it exactly, and 0
-        otherwise.
-        """
-        predicted = self.predict(X)
-        if y.ndim < predicted.ndim:
-            y = y[:, None]
-        weighted_mean = self._choose_mean(X)
-        # Adding zeros gives the baseline the shape and chunks of `y`.
-        baseline = weighted_mean(y, weight) + 0.0 * y
-        model_deviance = weighted_mean(deviance(y, predicted), weight)
-        null_deviance = weighted_mean(deviance(y, baseline), weight)
-
-        target_varies = null_deviance > 0.0
-        safe_divisor = da.where(target_varies, null_deviance, 1.0)
-        score_if_constant = da.where(model_deviance <= 0.0, 1.0, 0.0)
-        explained = da.where(target_varies, 1.0 - model_deviance / safe_divisor, score_if_constant)
-        return compute_number(explained.mean())
 
     def summary(self, level: float = 0.95) -> Summary:
         """Compute standard errors, p-values and confidence intervals for the coefficients.

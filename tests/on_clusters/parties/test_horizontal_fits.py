@@ -12,12 +12,14 @@ import numpy as np
 import pytest
 from distributed import Client, SpecCluster
 from sklearn.base import clone
+from sklearn.metrics import r2_score
 from sklearn.pipeline import make_pipeline
 from support.clusters import start_cluster, workers_of
 
 import dask_dml as dml
 from dask_dml._compat.distributed import fetch_workers
 from dask_dml.cluster import KMeans
+from dask_dml.core._scoring import compute_score
 from dask_dml.decomposition import PCA
 from dask_dml.errors import IncompatibleError, NoWorkersError
 from dask_dml.linear_model import LogisticRegression, LogisticRegressionCV, PoissonRegressor, Ridge
@@ -131,6 +133,14 @@ def test_other_models_fit_and_score_on_aggregates(client, stores, received, mode
     values = np.setdiff1d(np.stack(secrets)[:, ::50], [-1.0, 3.0])
     assert sum(value.tobytes() in here for value in values) <= 2  # the range of a component
     assert TARGETS["two"][:50].tobytes() not in here
+
+
+@pytest.mark.slow
+def test_the_score_for_new_regressors_is_the_r2_of_all_parties(client, stores):
+    dataset = dml.open_dataset(stores["count"], join="rows", owners=[*ROWS])
+    model = Ridge().fit(dataset)
+    expected = r2_score(TARGETS["count"], model.predict(X))
+    assert compute_score(model, dataset, y=None, sample_weight=None) == pytest.approx(expected)
 
 
 @pytest.mark.slow
