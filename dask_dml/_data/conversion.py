@@ -202,8 +202,8 @@ def read_local_features(X: Any) -> Any:
 def check_finite(scores: Array, X: Any = None, names: Sequence[str] = ()) -> None:
     """Raise DataError if the raw predictions ``scores`` contain NaN or infinity.
 
-    ``scores`` has shape (n_samples, n_outputs). The message names the columns of X that are not
-    finite in the first affected row.
+    ``scores`` has shape (n_samples, n_outputs). Given both X and the ``names`` of its columns, the
+    message names those that are not finite in the first affected row.
     """
     if np.all(np.isfinite(scores)):
         return

@@ -17,7 +17,8 @@ To add a transformer (`MinMaxScaler` is a short example):
    on how often values occur, such as ``n_samples_seen_ = X.n_rows``.
 
    - Minimum and maximum: fit on ``X.counted``.
-   - Mean and variance: fit on ``X.counted``, and take them from ``X.moments()``.
+   - Mean and variance: fit on ``X.counted``, and take them from ``X.moments()``, which returns
+     the count, mean and variance of each column.
    - Quantiles: set ``_needs_quantiles = True``, and fit on ``X.sampled_rows``.
    - Distinct values: set ``_needs_counts = True``, and fit on ``X.counted``. ``X.totals(j)`` has
      their counts.
