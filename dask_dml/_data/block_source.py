@@ -397,6 +397,7 @@ class DaskSource:
         chunk_slices = []
         for chunk, lengths in enumerate(self._block_lengths):
             cuts = list(accumulate(lengths[:-1]))
+            # The last range is open, so that the only block of a chunk equals `WHOLE`.
             for start, stop in zip([0, *cuts], [*cuts, None], strict=True):
                 chunk_slices.append(ChunkSlice(chunk, RowRange(start, stop)))
         return chunk_slices
@@ -582,9 +583,10 @@ def dask_source(
         if values.ndim != 1 and not is_multi_output:
             raise DataError(f"{name} must have 1 dimension, found {values.ndim}: {values.shape}")
 
+    n_parts = len(parts)
     sized = with_known_chunks(*map(_as_numeric_matrix, parts), *per_row.values())
-    parts = tuple(sized[: len(parts)])
-    per_row = dict(zip(per_row, sized[len(parts) :], strict=True))
+    parts = tuple(sized[:n_parts])
+    per_row = dict(zip(per_row, sized[n_parts:], strict=True))
     aligned = align_row_chunks(parts[0], **per_row)
 
     n_rows = parts[0].shape[0]

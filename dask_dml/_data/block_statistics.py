@@ -144,6 +144,7 @@ def _summarize_sample(X: BlockMatrix) -> tuple[Quantiles, Quantiles]:
         rare = _sort_rare_values(nonzeros, medians[column], quantiles.n_values[column])
         if len(rare):
             n_rare[column] = len(rare)
+            # Level q is the ceil(q * n)-th smallest value, and level 0 is the smallest.
             quantile_indices = np.ceil(_RARE_RANKS * len(rare)).astype(np.intp) - 1
             rare_quantiles[:, column] = rare[np.maximum(quantile_indices, 0)]
     return quantiles, Quantiles(n_rare, rare_quantiles)

@@ -196,8 +196,9 @@ def choose_grid(
     A block holds at most 32 MB and at most 1/32 of ``memory_bytes``, but always at least one row.
     ``memory_bytes`` is the memory of the machine that will hold the blocks. For data of 32 MB or
     more, the number of row chunks is rounded up to a multiple of 8, so that they divide evenly
-    among 2, 4 or 8 workers. This rounding is skipped if it would make blocks smaller than 4 MB.
-    Vertical and hybrid grids have up to four column chunks.
+    among 2, 4 or 8 workers. This rounding is skipped for a vertical grid, or if it would make
+    blocks smaller than 4 MB. Vertical and hybrid grids have up to four column chunks, and a hybrid
+    grid splits the rows even if the data is small.
 
     ``itemsize`` is the size of one element in bytes. For sparse data, pass the total size divided
     by ``n_rows * n_columns``.

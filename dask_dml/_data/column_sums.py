@@ -79,7 +79,7 @@ class ColumnSum:
         # The contribution of a long and narrow chunk can be far larger than the chunk. So the
         # rows are split further here, and get their original chunks back at the end.
         nbytes = [n_rows * self.n_sums * _FLOAT_BYTES for n_rows in lengths]
-        heights_by_chunk = split_rows(lengths, nbytes, min_parts=1)
+        heights_by_chunk = split_rows(lengths, nbytes, min_parts=1)  # only splits those over 32 MiB
         shorter_chunks = tuple(n_rows for heights in heights_by_chunk for n_rows in heights)
         contributions = self._map_contributions(X.rechunk({0: shorter_chunks}, method="tasks"))
         result = self.add([contributions], dtype, across)

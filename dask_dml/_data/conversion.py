@@ -356,7 +356,8 @@ def refuse_missing(values: Any, argument: str, block_info: Any = None) -> Any:
         info = block_info[0]
         of_block = f" of block {info['chunk-location'][0]}"
         start, _ = info["array-location"][0]
-        first_row = f"{bad_rows[0]} of the block" if np.isnan(start) else f"{start + bad_rows[0]}"
+        is_start_unknown = np.isnan(start)
+        first_row = f"{bad_rows[0]} of the block" if is_start_unknown else f"{start + bad_rows[0]}"
     raise DataError(
         f"Input {argument} contains {'NaN' if is_float else 'missing labels'} in "
         f"{len(bad_rows):,} of {len(values):,} rows{of_block}, first at row {first_row}: leave out "

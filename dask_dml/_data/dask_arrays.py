@@ -301,6 +301,7 @@ def map_row_blocks(
         width = (width,) if width > 0 else ()
 
     # `blockwise` takes each argument followed by a letter for each of its axes; "i" is the rows.
+    # The function is no array, so it is followed by None.
     input_axes = "ijabcdefgh"[: X.ndim]
     new_axes = dict(zip("klm", width, strict=False))
     output_axes = "i" + "".join(new_axes)

@@ -578,7 +578,7 @@ def open_blocks(X: Any) -> da.Array:
     If X is a dask frame, the blocks are its unconverted pandas partitions, although the array
     declares float64. The blocks of a 1-D array become pandas Series.
     """
-    lengths = known_lengths(X)
+    lengths = known_lengths(X)  # These would be lost when an array becomes a Series below.
     if isinstance(X, da.Array) and X.ndim == 1:  # A 1-D array holds text documents.
         import dask.dataframe as dd
 

@@ -126,7 +126,8 @@ class Dataset(BaseDataset):
         self.block_nbytes = self._features.block_nbytes(grid)
         self.url = location.url
         self.classes = _read_classes(manifest)
-        self._labels = None if manifest["labels"] is None else self.classes
+        stores_label_indices = manifest["labels"] is not None  # Integers are stored as they are.
+        self._labels = self.classes if stores_label_indices else None
 
     @cached_property
     def X(self) -> da.Array:  # noqa: N802
@@ -240,10 +241,10 @@ class Dataset(BaseDataset):
 
         if self.owner is not None:
             raise access_error(self.owner)  # now, before an unfinished copy is left behind
-        is_same_store = storage_options is None and self._location.has_url(store)
-        location = self._location if is_same_store else resolve_location(store, storage_options)
-        itemsize = sum(self.block_nbytes) / max(self.n_rows * self.n_columns, 1)
-        grid = make_grid(self.n_rows, self.n_columns, itemsize, chunks, layout)
+        reuses_options = storage_options is None and self._location.has_url(store)
+        location = self._location if reuses_options else resolve_location(store, storage_options)
+        value_nbytes = sum(self.block_nbytes) / max(self.n_rows * self.n_columns, 1)
+        grid = make_grid(self.n_rows, self.n_columns, value_nbytes, chunks, layout)
         if self.storage != "dense" and layout != "horizontal":
             raise IncompatibleError(
                 f"the rows of {self.url} are {self.storage} and stay whole, and layout={layout!r} "

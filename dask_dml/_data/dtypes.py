@@ -460,7 +460,10 @@ def as_text(values: Any) -> pa.Array:
 
 
 def _format_whole_numbers(numbers: pa.Array) -> pa.Array:
-    """Convert integers or floats to text without decimals. Fractions raise an ArrowException."""
+    """Convert integers or floats to text without decimals. Fractions raise an ArrowException.
+
+    Among integers, R's missing integer becomes null.
+    """
     import pyarrow as pa
     from pyarrow import compute
 

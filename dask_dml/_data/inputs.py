@@ -398,7 +398,7 @@ def _with_sizes_and_parties(source: DaskSource, X: Any) -> DaskSource:
     row_chunks = source.parts[0].chunks[0]
     if isinstance(X, EncodedRows):
         # The array's shape does not reveal how many bytes a row takes before or after encoding,
-        # so we take both sizes from `X.encoding`.
+        # so we take both sizes from `X.encoding`. A persisted array reads no raw rows.
         encoding = X.encoding
         raw_row_nbytes = 0.0 if X.is_persisted else encoding.raw_row_nbytes
         encoded_nbytes = tuple(n_rows * encoding.row_nbytes for n_rows in row_chunks)
@@ -414,12 +414,14 @@ def _with_sizes_and_parties(source: DaskSource, X: Any) -> DaskSource:
     if isinstance(X, OwnedDataset):
         return replace(
             source,
+            # Any worker may read a part whose party is "".
             parties=tuple(party.name if party.is_pinned else "" for party in X.owners),
             target_part=X.owners.index(X.target_party),
             # To estimate the size of a sparse part, an arbitrary worker would have to read it.
             known_nbytes=X.column_block_nbytes,
         )
     if isinstance(X, BaseDataset):
+        # `block_nbytes` has the size of each row chunk, but `known_nbytes` that of each block.
         has_whole_rows = len(X.grid.column_chunks) == 1
         return replace(
             source,

@@ -83,6 +83,7 @@ def unfilled_if_persisted(array: da.Array) -> da.Array:
     Any other array is returned unchanged.
     """
     graph = array.dask
+    # If the filled array was itself persisted, it keeps its name but has no dependencies.
     if not (array.name.startswith(_FILLED_PREFIX) and graph.dependencies[array.name]):
         return array
     (unfilled_name,) = graph.dependencies[array.name]

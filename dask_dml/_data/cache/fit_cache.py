@@ -103,6 +103,7 @@ def _create_store(settings: CacheSettings) -> BlockStore:
     """
     memory_bytes = 0 if is_in_task() else int(HELD_FRACTION * free_memory_bytes())
     if settings.directory is None and is_in_task():
+        # The local directories of a machine's workers are siblings.
         return BlockStore(settings, Path(get_worker().local_directory), neighbors="../*")
     directory = settings.directory or dask.config.get("temporary-directory", None)
     if not directory:

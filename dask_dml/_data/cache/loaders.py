@@ -88,7 +88,9 @@ def tee_source(source: Source, cache: FitCache) -> tuple[Source, Source]:
     shared, loaders = _make_chunk_loaders(arrays)
     task_keys = [key for loader in loaders for key in loader.graph]
     # Each loader runs all of its tasks, even those that others run too, as after a shuffle.
-    are_two_passes_cheaper = 2 * len(set(task_keys)) < len(task_keys)
+    n_tasks_of_loaders = len(task_keys)
+    n_tasks_per_pass = len(set(task_keys))
+    are_two_passes_cheaper = 2 * n_tasks_per_pass < n_tasks_of_loaders
     if are_two_passes_cheaper:
         return source, source
     get_store = cache.open()

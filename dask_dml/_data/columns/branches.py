@@ -69,7 +69,7 @@ class BranchOutput:
             if isinstance(converter, Delayed):
                 local_converter = converter.compute(scheduler="sync")
             meta = local_converter(encoding.frame._meta)
-        elif is_sparse or encoding.meta is not None:
+        elif is_sparse or encoding.meta is not None:  # Dense blocks have no `meta`.
             meta = csr_matrix(meta)
         return cls(encoding.frame, converter, meta, encoding.surrogate)
 

@@ -274,7 +274,8 @@ class FrameCategories:
         if not has_numbers:
             return
         categories = pd.Series(self.names[column], dtype=object)
-        if len(categories) and pd.to_numeric(categories, errors="coerce").isna().all():
+        had_only_text = len(categories) and pd.to_numeric(categories, errors="coerce").isna().all()
+        if had_only_text:
             raise DataError(
                 f"column {values.name!r} is numeric, but had categories such as {categories[0]!r} "
                 "during fit: pass the categories themselves, not their codes"

@@ -122,6 +122,7 @@ class CategoryCounts:
         if len(smallest) < _SKETCH_KEYS:  # No key was cut off, so the count is exact.
             return len(smallest)
         # Keys are uniform below 2**64, so the k-th smallest of n is near k / n of that range.
+        # Using k - 1 in place of k makes the estimate of n unbiased.
         estimate = round((_SKETCH_KEYS - 1) * 2.0**64 / float(smallest[-1]))
         at_least = len(self)
         at_most = len(self) + self.n_uncounted  # if each uncounted row has a value of its own

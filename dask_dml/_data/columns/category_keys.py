@@ -36,7 +36,10 @@ class StringBuffers(NamedTuple):
 
 
 def hash_name(name: str) -> int:
-    """Return the key of one name: a sum over its words of 8 bytes, each salted by its position."""
+    """Return the key of one name: a sum over its words of 8 bytes, each salted by its position.
+
+    Positions count from the end of the name. An empty name has one word, which is 0.
+    """
     data = name.encode(errors="replace")
     key = 0
     for start in range(0, max(len(data), 1), _WORD_BYTES):

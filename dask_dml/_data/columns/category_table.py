@@ -80,7 +80,9 @@ class CategoryTable:
     ) -> NDArray[np.float32]:
         """Return the features at some positions, each from the fold of its row's group.
 
-        ``groups`` holds each row's group for cross fitting. A table with one fold ignores it.
+        The positions `MISSING_POSITION` and `ABSENT` are negative, and so select the last two.
+        ``groups`` holds each row's group for cross fitting. It may be None only for a table with
+        one fold, which ignores it.
         """
         n_folds = len(self.values)
         if n_folds == 1:

@@ -48,10 +48,10 @@ def _add_value_groups(
     # The partition may hold other rows than it did, as after random sampling, which does no harm.
     # But if the same rows have other values now, they would land in other folds.
     category_checksum, value_checksum = hashes.checksum()
-    expected = [
+    earlier_value_checksums = [
         of_values for of_categories, of_values in checksums if of_categories == category_checksum
     ]
-    if expected and value_checksum not in expected:
+    if earlier_value_checksums and value_checksum not in earlier_value_checksums:
         raise DataError(
             "a partition of X has the same categories as when it was first read, but other numbers "
             "or times, so its target means would leak the target: seed any random columns, or "

@@ -302,7 +302,8 @@ class CategoryEncoder:
             values, self._codes_by_spelling, self._other_code, self._missing_code
         )
         if self.is_dense:
-            numbers[:] = row_codes[:, None] == np.arange(len(self.categories))
+            one_hot = row_codes[:, None] == np.arange(len(self.categories))
+            numbers[:] = one_hot
             numbers[row_codes == NO_CATEGORY] = np.nan
         else:
             codes[:, 0] = row_codes
@@ -475,7 +476,7 @@ class TimeEncoder:
         if self.is_plain:
             for j, part in enumerate(self.parts):
                 numbers[:, j] = part_values[part]
-            numbers[:, -1] = days - self.center
+            numbers[:, -1] = days - self.center  # The day count follows the date parts.
             numbers[is_missing] = np.nan
             return is_missing
 
@@ -542,7 +543,7 @@ class TimeEncoder:
             self.parts if self.training is None else self.training.choose_cycles(self.parts)
         )
         has_short_trend = self.training is not None and self.training.has_short_trend
-        lacks_counterpart = np.isnan(counterparts)
+        lacks_counterpart = np.isnan(counterparts)  # also true for missing times
         for group, (part, training_values) in enumerate(self.parts.items()):
             # A new year has no feature, so the counterpart's is used. The same goes for the month
             # after less than a year of training with a steady trend.

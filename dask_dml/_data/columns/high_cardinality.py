@@ -186,7 +186,9 @@ def _select_worth_keeping(
 
     The means of the rarest would hardly differ from the prior. ``smoothing`` is given by feature.
     """
-    n_with_enough_rows = np.count_nonzero(counts.counts >= _MIN_WEIGHT * min(smoothing))
+    # A category's own mean has the weight n / (n + smoothing), or about n / smoothing if it is low.
+    min_rows = _MIN_WEIGHT * min(smoothing)
+    n_with_enough_rows = np.count_nonzero(counts.counts >= min_rows)
     max_categories = _MAX_VALUES // len(smoothing)
     n_kept = int(np.clip(n_with_enough_rows, _ALWAYS_KEPT, max_categories))
     is_frequent = counts.select_frequent(n_kept)

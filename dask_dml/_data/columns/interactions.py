@@ -201,7 +201,10 @@ class _Group(NamedTuple):
 
 
 def _coarsen(group: _Group, n_bins: int) -> CoarseColumn:
-    """Merge ordered categories into bins, or keep only the most frequent of unordered ones."""
+    """Merge ordered categories into bins, or keep only the most frequent of unordered ones.
+
+    Ordered categories count as unordered if they are too few to merge, or would fill a single bin.
+    """
     n_ordered = len(group.lower_edges)
     if n_ordered > n_bins:
         bins = assign_to_bins(group.counts[:n_ordered], n_bins)

@@ -341,13 +341,14 @@ def infer_number_format(
     has_one_pattern = len(number_patterns) == 1
     if has_one_pattern and re.search(r"\d[\s']\d", number_patterns[0]):
         return None
-    is_doubtful = any(re.search(r"\d[.,]\d", pattern) for pattern in number_patterns)
-    return NumberFormat("" if is_doubtful else ".", unit)
+    has_point_or_comma = any(re.search(r"\d[.,]\d", pattern) for pattern in number_patterns)
+    return NumberFormat("" if has_point_or_comma else ".", unit)
 
 
 def guess_number_format(summary: TextSummary) -> NumberFormat | None:
     """Guess the number format of a column, or return None unless most values are numbers.
 
+    - If most values are durations, such as "2 days", the result is `DURATION`.
     - Identifiers such as "01067" are not numbers.
     - If every comma is followed by three digits, commas are thousands separators.
     - If every point is followed by three digits, points are thousands separators, but only if the
@@ -367,9 +368,10 @@ def guess_number_format(summary: TextSummary) -> NumberFormat | None:
     if not marked and any(re.match("0[09]{2}", pattern) for pattern in summary.patterns):
         return None  # identifiers, such as "01067"
     has_only_single_digits = not re.search("[09]{2}", " ".join(number_patterns))
-    if form == NumberFormat(",") and has_only_single_digits:
+    if form == NumberFormat(decimal=",") and has_only_single_digits:
         return None  # lists, such as "1,2"
-    if form.decimal:
+    is_decimal_settled = form.decimal != ""
+    if is_decimal_settled:
         return form
     unmarked = [pattern for pattern in number_patterns if pattern not in marked]
     return _guess_decimal(marked, unmarked, form.unit)
@@ -478,7 +480,10 @@ def _parse(text: pa.Array, patterns: list[str], decimal: str, unit: str) -> NDAr
 
 
 def parse_number(text: str, form: NumberFormat) -> float:
-    """Parse one string by the rules of `parse_numbers`, avoiding the overhead of Arrow."""
+    """Parse one string by the rules of `parse_numbers`, avoiding the overhead of Arrow.
+
+    In the format `DURATION`, the result is in seconds, and a bare number is accepted too.
+    """
     text = text.strip()
     if form == DURATION and _is_duration(text):
         import pandas as pd
@@ -615,10 +620,10 @@ def _replace_digits(text: pa.Array) -> pa.Array:
     if compute.any(is_long).as_py():
         text = compute.if_else(is_long, _LONG, text)
     null_bitmap, offset_buffer, data_buffer = text.buffers()
-    starts = np.frombuffer(offset_buffer, np.int64)[text.offset : text.offset + len(text) + 1]
+    bounds = np.frombuffer(offset_buffer, np.int64)[text.offset : text.offset + len(text) + 1]
     characters = np.frombuffer(data_buffer or b"", np.uint8)
     patterns = _PATTERN_OF.take(characters)
-    _keep_leading_zeros(patterns, characters, starts)
+    _keep_leading_zeros(patterns, characters, bounds)
     return pa.LargeStringArray.from_buffers(
         len(text),
         offset_buffer,
@@ -630,16 +635,16 @@ def _replace_digits(text: pa.Array) -> pa.Array:
 
 
 def _keep_leading_zeros(
-    patterns: NDArray[np.uint8], characters: NDArray[np.uint8], starts: NDArray[np.int64]
+    patterns: NDArray[np.uint8], characters: NDArray[np.uint8], bounds: NDArray[np.int64]
 ) -> None:
     """Write leading zeros back into ``patterns``, in which every digit has been replaced by 9.
 
     For example, the pattern of "01067" changes from "99999" to "09999". ``characters`` holds the
-    original bytes of all strings, and ``starts`` holds the offset of each string.
+    original bytes of all strings, and string i runs from ``bounds[i]`` to ``bounds[i + 1]``.
     """
     # A cursor in each string moves past any sign and unit, and is dropped at the first digit.
-    cursors = starts[:-1]
-    ends = starts[1:]
+    cursors = bounds[:-1]
+    ends = bounds[1:]
     for _ in range(_BYTES_BEFORE_DIGITS + 1):
         has_next = cursors + 1 < ends
         cursors = cursors[has_next]

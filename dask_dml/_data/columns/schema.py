@@ -236,7 +236,7 @@ class BatchCheck:
         is_error = bool(self.misread)
         for name, findings in _group_by_column(parts).items():
             schema = self.schema[name]
-            unparsed_message = _describe_unread(findings, n_rows)
+            unparsed_message = _describe_unparsed_values(findings, n_rows)
             unusable_message = _describe_unusable(findings, n_rows, schema)
             # `max` picks a non-empty message, and the same one for any order of the partitions.
             hint = max(finding.hint for finding in findings)
@@ -244,7 +244,8 @@ class BatchCheck:
             is_newly_unparsed = unparsed_message and not schema.has_unread
             if hint or unusable_message or is_newly_unparsed:
                 is_error = True
-            problems = [messages.get(name), hint, unparsed_message or unusable_message, caveat]
+            values_message = unparsed_message or unusable_message
+            problems = [self.misread.get(name), hint, values_message, caveat]
             if message := "; ".join(filter(None, problems)):
                 messages[name] = message
         if self.raises and is_error:
@@ -296,7 +297,7 @@ def _most_frequent(findings: Sequence[_ColumnFinding]) -> tuple[str, int]:
     return most_frequent, len(counts) if is_complete else 0
 
 
-def _describe_unread(findings: Sequence[_ColumnFinding], n_rows: int) -> str:
+def _describe_unparsed_values(findings: Sequence[_ColumnFinding], n_rows: int) -> str:
     """Return a message about a column's unparsable numbers or times, or "" if it has none."""
     n_unparsed = sum(finding.n_odd for finding in findings)
     expected = findings[0].expected  # such as "numbers like 4.50"; empty for categories
@@ -319,8 +320,8 @@ def _describe_unusable(
     is_categorical = not findings[0].expected  # Only numbers and times have an expected format.
     n_unseen = sum(finding.n_odd for finding in findings) if is_categorical else 0
     # If nearly all training rows were rare or missing, any mix of the two is plausible.
-    is_as_in_training = min(schema.missing + schema.rare, 1.0) ** n_rows > _UNLIKELY
-    if n_unseen and is_as_in_training:
+    chance_of_any_mix = min(schema.missing + schema.rare, 1.0) ** n_rows
+    if n_unseen and chance_of_any_mix > _UNLIKELY:
         return ""
     # The floor on the frequencies keeps a batch of very few rows from being reported.
     chance_of_missing = max(schema.missing, _RAREST) ** (n_rows - n_unseen)
@@ -439,8 +440,9 @@ def reconcile(
 ) -> tuple[Any, BatchCheck]:
     """Correct the columns that `read_frame` parsed in a different format than in training.
 
-    Returns the corrected table and a copy of ``check``. The copy's ``misread`` field has a message
-    for each column whose decimal separator is in doubt.
+    Numbers are rescaled if the reader guessed another decimal separator, and times that had a UTC
+    offset get their zone back. Returns the corrected table and a copy of ``check``. The copy's
+    ``misread`` field has a message for each column whose decimal separator is in doubt.
     """
     corrected = {}
     misread = {}
@@ -456,7 +458,7 @@ def reconcile(
                 corrected[name] = table[name].dt.tz_localize("UTC")
         elif isinstance(column_encoder, NumberEncoder) and dtype.kind in "iuf":
             training_mark = column_encoder.form.decimal
-            are_marks_swapped = {training_mark, notation.decimal} == set(_MARKS)
+            are_marks_swapped = {training_mark, notation.decimal} == {".", ","}
             if not are_marks_swapped:
                 continue
             # Different separators are suspect only if one was guessed, now or in training.
@@ -526,6 +528,7 @@ def _encode_lazily(
     encode = partial(_encode_partition, encoder)
     if check is not None and check.raises:
         inspect = sent_once_if_large(partial(_inspect_partition, encoder, check))
+        # `inspect` may be Delayed itself, so it is passed as an argument.
         tasks = [delayed(call, pure=False)(inspect, part) for part in delayed_partitions(table)]
         warn_of_columns(check.judge(compute_tasks(tasks, is_local=False)))
     elif check is not None:
@@ -596,7 +599,7 @@ def _describe_unusable_columns(
     messages = {}
     for name, column in schema.items():
         findings = by_column.get(name)
-        if not findings or _describe_unread(findings, n_rows):
+        if not findings or _describe_unparsed_values(findings, n_rows):
             continue
         if message := _describe_unusable(findings, n_rows, column):
             messages[name] = message

@@ -50,6 +50,7 @@ _BIN_ROWS_FACTOR = 10
 # Two datetime columns count as related, like order and delivery dates, if their Spearman
 # correlation exceeds this. One of them is then encoded as its difference from the other.
 _MIN_CORRELATION = 0.5
+_MIN_ROWS_FOR_CORRELATION = 10
 # At most this many numeric columns get a missing-value indicator. Without the limit, wide tables
 # would take twice the memory.
 _MAX_MISSING_INDICATORS = 100
@@ -169,7 +170,7 @@ def _choose(name: str, table: TableSummary, options: EncoderOptions) -> EncoderC
 
     time_form = _select_time_format(column)
     times = table.times(name, time_form)
-    # This is None if too few values parse, and otherwise a warning, which may be empty.
+    # Here and for numbers, `unread` is None if too few values parse, and else a warning or "".
     unread = _describe_unparsed(
         column, time_form, n_rows=table.n_rows, n_given=n_given, n_read=times.days.n_finite
     )
@@ -188,7 +189,8 @@ def _choose(name: str, table: TableSummary, options: EncoderOptions) -> EncoderC
     unread = _describe_unparsed(
         column, number_form, n_rows=table.n_rows, n_given=n_given, n_read=numbers.n_finite
     )
-    if unread is not None and numbers.minimum < numbers.maximum and not _has_long_digits(column):
+    do_numbers_vary = numbers.minimum < numbers.maximum
+    if unread is not None and do_numbers_vary and not _has_long_digits(column):
         return _choose_number(
             name, table, options, numbers=numbers, form=number_form, unread=unread
         )
@@ -410,6 +412,8 @@ def _relate_times(choices: list[EncoderChoice], table: TableSummary) -> list[Enc
     Otherwise the calendar features of both columns would be nearly collinear, yet cover different
     date ranges. The column with the fewest missing values serves as the reference, and keeps all
     its calendar features. In a tie, the column with the shortest date range is the reference.
+
+    Encoders for trees, which have no ``training``, are left as they are.
     """
     time_columns = [
         _TimeColumn(choice.encoder, choice.encoder.training, table.columns[choice.column].n_missing)
@@ -441,14 +445,15 @@ def _relate_times(choices: list[EncoderChoice], table: TableSummary) -> list[Enc
 def _as_interval(choice: EncoderChoice, time: _TimeColumn, start: str, gaps: Days) -> EncoderChoice:
     """Encode a column by the days since the column ``start``, of which ``gaps`` is a sample."""
     center = float(np.nanmean(gaps))
-    scale = float(np.nanstd(gaps))
+    deviation = float(np.nanstd(gaps))
+    do_gaps_vary = deviation > _SECOND
     # The column `start` already has the features for long-term change, so only cycles stay.
     encoder = replace(
         time.encoder,
         parts=time.training.choose_cycles(time.encoder.parts),
         periods=(),
         slopes=(),
-        interval=encoders.Interval(start, center, scale if scale > _SECOND else 1.0),
+        interval=encoders.Interval(start, center, scale=deviation if do_gaps_vary else 1.0),
     )
     reason = f"times that advance with {start!r}, {center:.3g} days after it on average"
     return replace(choice, encoder=encoder, reason=reason)
@@ -460,7 +465,7 @@ def _advance_together(first: NDArray[np.float64], second: NDArray[np.float64]) -
     We use the rank correlation because it is robust to placeholder dates such as 9999-12-31.
     """
     both = pd.DataFrame({"first": first, "second": second}).dropna()
-    correlation = both.corr("spearman", min_periods=_FEW_NUMBERS).to_numpy()[0, 1]
+    correlation = both.corr("spearman", min_periods=_MIN_ROWS_FOR_CORRELATION).to_numpy()[0, 1]
     return bool(correlation > _MIN_CORRELATION)
 
 
@@ -489,13 +494,13 @@ def _choose_number(
     """Choose the features of a numeric column; see `NumberEncoder`."""
     column = table.columns[name]
     n_not_finite = table.n_rows - numbers.n_finite
-    n_text = n_not_finite - column.n_missing - column.n_infinite
+    n_non_numeric = n_not_finite - column.n_missing - column.n_infinite
     reason = f"numbers from {numbers.minimum:g} to {numbers.maximum:g}"
     infinite_label = "infinite" if options.for_trees else "infinite count as missing"
     special_counts = {
         "missing": column.n_missing,
         infinite_label: column.n_infinite,
-        "non-numeric values count as missing": n_text,
+        "non-numeric values count as missing": n_non_numeric,
     }
     if options.for_trees:
         plain = NumberEncoder(name, numbers.mean, numbers.deviation, form=form, is_plain=True)
@@ -511,8 +516,9 @@ def _choose_number(
     sample = table.sampled(name, form)
     sample = sample[np.isfinite(sample)]
     edges = _compute_quantile_edges(sample, options) if options.splines and not categories else []
-    is_skewed = not value_counts and abs(_skewness(sample)) > _SKEWNESS
-    logarithm = _logarithm(sample) if is_skewed else None
+    has_many_values = not value_counts
+    needs_logarithm = has_many_values and abs(_skewness(sample)) > _SKEWNESS
+    logarithm = _logarithm(sample) if needs_logarithm else None
     encoder = NumberEncoder(
         column=name,
         center=numbers.mean,
@@ -551,6 +557,7 @@ def _compute_quantile_edges(sample: NDArray[np.float64], options: EncoderOptions
     if len(edges) > 1:
         n_decimals = 2 - math.floor(math.log10(edges[-1] - edges[0]))
         edges = np.unique(np.round(edges, n_decimals))
+    # An edge that was rounded down to the minimum would leave the first bin empty.
     return [float(edge) for edge in edges if edge > values[0]]
 
 
@@ -623,7 +630,8 @@ def _choose_categories(
         if count >= options.min_frequency and category not in (OTHER, MISSING)
     }
     n_rare_values = counts.n_distinct - len(frequent)
-    n_rare_rows = n_known - sum(frequent.values())
+    n_frequent_rows = sum(frequent.values())
+    n_rare_rows = n_known - n_frequent_rows
 
     # Is it free text?
     has_words = _count_rare_words(counts, list(frequent)) >= _FREE_TEXT_WORDS
@@ -636,7 +644,7 @@ def _choose_categories(
 
     # Do its values repeat enough to learn from?
     do_rare_repeat = n_rare_values < _NEARLY_UNIQUE * n_rare_rows
-    frequent_cover_enough = n_known - n_rare_rows >= _MIN_COVERAGE * n_known
+    frequent_cover_enough = n_frequent_rows >= _MIN_COVERAGE * n_known
     is_learnable = frequent_cover_enough or do_rare_repeat or column.is_categorical
     if not is_learnable:
         if has_words:
@@ -731,6 +739,7 @@ def _choose_high_cardinality(
     about = "about " if counts.n_uncounted else ""
     reason = f"{about}{counts.n_distinct:,} categories, encoded by their {encoder.kind}"
     warning = ""
+    # `fit_target_means` leaves the table for trees empty if the means differ only by chance.
     are_means_equal = has_target and len(lookup.keys) == 0
     if are_means_equal:
         has_dropped_categories = len(frequent) < n_frequent_before

@@ -152,12 +152,13 @@ class NonNumericSummary:
 
         ``new_positions`` tells where the sampled rows of each are in the merged sample.
         """
+        other_has_times = bool(other.times.parts)
         return NonNumericSummary(
             categories=self.categories + other.categories,
             is_categorical=self.is_categorical or other.is_categorical,
             text=self.text + other.text,
             sampled_text=self.sampled_text.merge(other.sampled_text, new_positions),
-            times=self.times + other.times if other.times.parts else self.times,
+            times=(self.times + other.times) if other_has_times else self.times,
             sampled_times=self.sampled_times.merge(other.sampled_times, new_positions),
             zone=self.zone or other.zone,
         )
@@ -339,6 +340,7 @@ class TableSummary:
         """Return a column's numeric statistics, including numbers stored as text in ``form``.
 
         If there is such text, only the count is exact, and the rest is estimated from the sample.
+        `ANY_FORM` means that no format was found for the text, which is then ignored.
         """
         column = self.columns[name]
         n_in_text = 0 if form == ANY_FORM else parse_text.count_numeric_rows(column.text, form)

@@ -173,7 +173,8 @@ class PartialSummary:
             elif type(dtype) is np.dtypes.ObjectDType:
                 types[j] = f"objects of {type_of(part.frame.iloc[:, j])}"
             elif type(dtype) is np.dtypes.Int64DType and not self.options.counted:
-                # Match the partitions in which a missing value has made this column float.
+                # Match the partitions in which a missing value has made this column float. With
+                # `counted` columns we do not, since floats would round long integers.
                 types[j] = np.dtype(np.float64)
         # Comparing the classes first keeps NumPy from reading a string as the name of a dtype.
         return [(type(dtype), dtype) for dtype in types]
@@ -329,13 +330,14 @@ def _summarize_batch(batch: Sequence[_WaitingPartition], options: SummaryOptions
             reader.release(j)
     evict_rare_categories(non_numeric, options)
 
+    is_column_empty = n_missing == len(frame)
     return TableSummary(
         options=options,
         partitions=lengths,
         complete=tuple(int(np.count_nonzero(is_complete[rows])) for rows in partition_slices),
         checksums=checksums,
         names=names,
-        types=np.where(n_missing == len(frame), "", reader.types),
+        types=np.where(is_column_empty, "", reader.types),
         n_missing=n_missing,
         numeric=NumberSummary.side_by_side(tiles),
         non_numeric=non_numeric,

@@ -274,6 +274,7 @@ class SurrogateSample(pd.DataFrame):
     @property
     def counted(self) -> SurrogateSample:
         """The rows that list each column's representative values; `counts` holds their weights."""
+        # We count from the end, since this may be a result of `counted`, which has no sampled rows.
         return self.iloc[len(self) - len(self.counts) :]
 
     def totals(self, column: int) -> pd.Series[float]:
@@ -430,12 +431,13 @@ def _describe_numbers(
     is_selected = np.isin(numeric.columns, positions)
     value_counts = numeric.counts.select(is_selected)
     n_distinct = np.bincount(value_counts.columns, minlength=len(is_selected))
-    needs_moments = is_selected & (n_distinct == 0) & ~numeric.is_counted
+    has_lost_counts = (n_distinct == 0) & ~numeric.is_counted  # It had too many distinct values.
+    needs_moments = is_selected & has_lost_counts
     if needs_moments.any():
         yield _describe_moments(summary, numeric.columns[needs_moments])
 
     has_non_finite = numeric.statistics.n_finite < summary.n_rows
-    numpy_dtype = cast_categories([], dtype).dtype
+    numpy_dtype = cast_categories([], dtype).dtype  # such as int64 for pandas' Int64
     has_counts = is_selected & ~needs_moments
     # Columns without missing or infinite values form a part of their own, which keeps its dtype.
     for is_in_part in (has_counts & has_non_finite, has_counts & ~has_non_finite):
@@ -512,7 +514,8 @@ def _describe_column(summary: TableSummary, j: int, dtype: Any, was_counted: boo
     if is_numeric and not (has_all_values or keeps_frequent):
         return _describe_moments(summary, np.array([j]))
 
-    if column.times.days.n_finite and not categories:
+    has_only_times = column.times.days.n_finite > 0 and not categories
+    if has_only_times:
         # A single date string stands in for a datetime column. That is enough to make scikit-learn
         # reject the column as non-numeric.
         values = np.array([str(np.datetime64(int(column.times.days.minimum), "D"))], object)
@@ -619,10 +622,12 @@ def _match_moments(numbers: ColumnStatistics) -> tuple[Array, Array]:
     """
     varies = (numbers.minimum < numbers.mean) & (numbers.mean < numbers.maximum)
     has_variance = (numbers.scatter > 0.0) & np.isfinite(numbers.scatter)
-    half_range = 0.5 * numbers.maximum - 0.5 * numbers.minimum
+    half_range = 0.5 * numbers.maximum - 0.5 * numbers.minimum  # Halving first avoids overflow.
     with np.errstate(all="ignore"):
+        # If the variance has underflowed or overflowed, half the range stands in for its root.
         deviation = np.where(has_variance, np.sqrt(numbers.variance), half_range)
         z = np.where(varies, (numbers.maximum - numbers.mean) / deviation, 0.0)
+        # A constant column has z = 0, so the maximum gets all the weight, and `fmax` drops the NaN.
         n_highest = numbers.n_finite / (1.0 + z**2)
         second = np.fmax(numbers.mean - deviation / z, numbers.minimum)
     values = np.column_stack([numbers.maximum, second, numbers.minimum])
@@ -639,6 +644,6 @@ def _repeat_by_counts(values: NDArray[Any], counts: Array, n_sampled: int) -> ND
     totals = np.maximum(cumulative[:, -1:], 1.0)
     # Where each value's run ends in the sample, rounded half down.
     ends = np.ceil(cumulative * n_sampled / totals - 0.5).astype(np.intp)
-    ends[:, -1] = n_sampled
+    ends[:, -1] = n_sampled  # This fills the sample even if all counts are zero.
     n_repeats = np.diff(ends, prepend=0)
     return np.repeat(values, n_repeats.ravel()).reshape(len(values), n_sampled)

@@ -207,7 +207,8 @@ class TargetSums:
         # Kronecker product applies it to the selected groups, and adds them up.
         n_rows, sums, squares = (self.matrix @ np.kron(conversion, groups[:, None])).T
         means = sums / np.maximum(n_rows, 1.0)
-        return Moments(n_rows, means + shift, np.maximum(squares - sums * means, 0.0))
+        scatter = np.maximum(squares - sums * means, 0.0)
+        return Moments(n_rows, means + shift, scatter)
 
 
 def _are_classes(values: NDArray[Any], max_classes: int) -> bool:
@@ -250,6 +251,7 @@ def shrink_means(moments: Moments, smooth: float | Literal["auto"]) -> tuple[Arr
         prior_weight = moments.variance / overall.variance if smooth == "auto" else smooth
         own_share = n_rows / (n_rows + prior_weight)
         shrunk = own_share * moments.mean + (1.0 - own_share) * overall.mean
+    # NaN comes from 0 / 0, as for a constant target, or an empty category without smoothing.
     return np.where(np.isnan(shrunk), overall.mean, shrunk), overall.mean
 
 
@@ -262,7 +264,9 @@ def estimate_smoothing(moments: Moments) -> float:
     correlation, _ = _estimate_correlation(moments, _TYPICAL_SMOOTHING)
     if correlation <= 0.0:
         return _MAX_SMOOTHING
-    return float(np.clip(1.0 / correlation - 1.0, _MIN_SMOOTHING, _MAX_SMOOTHING))
+    # The correlation is between / (between + within).
+    within_over_between = 1.0 / correlation - 1.0
+    return float(np.clip(within_over_between, _MIN_SMOOTHING, _MAX_SMOOTHING))
 
 
 def differ_significantly(moments: Moments) -> bool:
@@ -294,6 +298,7 @@ def _estimate_correlation(moments: Moments, smooth: float) -> tuple[float, float
     between = np.average(covariances, weights=weights)
     within = moments.scatter[has_pairs].sum() / (n_rows - 1).sum()
     correlation = between / (between + within) if between > 0.0 else 0.0
+    # Without correlation, each of `covariances / within` has the variance 2 / n_pairs.
     error = np.sqrt(2.0 * np.sum(weights**2 / n_pairs)) / weights.sum()
     return float(correlation), float(error)
 

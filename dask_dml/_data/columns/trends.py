@@ -131,7 +131,8 @@ def choose_trends(
     """Give a trend feature to each datetime column along which the target changes steadily.
 
     Returns the updated choices, and the names of the datetime columns along which the target moves
-    in a way that no feature extrapolates.
+    in a way that no feature extrapolates. Encoders for trees (no ``training``) are skipped, as are
+    those that measure an ``interval`` from another column.
     """
     adapted = []
     unfollowed = []
@@ -216,7 +217,7 @@ def _is_missed_by_date(series: _TargetSeries, period: TrainingPeriod, *, has_tre
         # In a longer period, the comparison of years above would have found a change of pace.
         return period.n_days < _MIN_DAYS_FOR_PACE and bins.leaves_line()
     if period.compares_years:
-        return False
+        return False  # The yearly growth is extrapolated, and we found above that it still holds.
     # With neither a trend nor yearly growth to extrapolate, any drift or shift is missed.
     return bins.is_steady() or bins.has_shifted(period)
 
@@ -224,8 +225,8 @@ def _is_missed_by_date(series: _TargetSeries, period: TrainingPeriod, *, has_tre
 def _has_growth_changed(target: _TargetSeries) -> bool:
     """Whether the year-on-year growth of the last months is far from its average."""
     row_months = _count_aligned_months(target.days)
-    months, bins, n_rows = np.unique(row_months, return_inverse=True, return_counts=True)
-    means = np.bincount(bins, target.y) / n_rows
+    months, month_codes, n_rows = np.unique(row_months, return_inverse=True, return_counts=True)
+    means = np.bincount(month_codes, target.y) / n_rows
 
     # Compare each month with the same month of the year before.
     _, later, earlier = np.intersect1d(months, months + 12, return_indices=True)
@@ -238,7 +239,7 @@ def _has_growth_changed(target: _TargetSeries) -> bool:
     noise = _estimate_lasting_noise(growth)
     # The few rows of a month may all have one class by chance. So a class gets its overall
     # deviation, which is 1 since the target is standardized.
-    row_std = 1.0 if target.is_class else np.std(target.y - means[bins])
+    row_std = 1.0 if target.is_class else np.std(target.y - means[month_codes])
     errors = np.maximum(noise, row_std * np.sqrt(variances))
     limits = np.maximum(_MIN_YEARLY_SHIFT_STDS, _MIN_SHIFT_ERRORS * errors)
     return _exceeds(shifts[-_N_RECENT_BINS:], limits[-_N_RECENT_BINS:])

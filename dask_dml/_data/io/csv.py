@@ -197,8 +197,9 @@ def _first_rows(text: str, sep: str, is_cut: bool) -> tuple[int, list[list[str]]
     rows: list[list[str]] = []
     with suppress(csv.Error):  # a field may exceed the csv module's size limit
         rows += islice(csv.reader(StringIO(text, newline=""), delimiter=sep), _HEAD_ROWS)
-    if is_cut and 2 < len(rows) < _HEAD_ROWS:
-        rows.pop()  # We reached the end of the text, which may be in the middle of this row.
+    may_end_mid_row = is_cut and len(rows) < _HEAD_ROWS
+    if may_end_mid_row and len(rows) > 2:  # A header and one row are kept in any case.
+        rows.pop()
     n_skipped = _count_preamble_rows(rows)
     return n_skipped, [row for row in rows[n_skipped:] if row]
 

@@ -459,11 +459,12 @@ def _choose_type(
     """
     patterns = summary.known  # those of the values that are not missing
     has_missing = patterns.total() < summary.patterns.total()
-    if not patterns and not summary.n_uncounted:
+    is_all_missing = not patterns and not summary.n_uncounted
+    if is_all_missing:
         return ColumnType("float64", marks, is_plain=True)
     if all(pattern in BOOLEANS for pattern in patterns):
         return ColumnType("boolean" if has_missing else "bool", marks, is_plain=True)
-    if form is None or form.unit:
+    if form is None or form.unit:  # Numbers with a unit are no times either, and so stay text.
         return _choose_time_type(summary, marks)
     with_comma = [pattern for pattern in patterns if "," in pattern]
     fits_either_mark = form.decimal == ""
@@ -504,13 +505,14 @@ def _choose_number_type(
     n_digits = max(sum(map(str.isdigit, pattern)) for pattern in patterns)
     if n_digits > (_INTEGER_DIGITS if is_plain else _FLOAT_DIGITS):
         return _StaysText(f"its integers have {n_digits} digits, which numbers do not hold exactly")
-    has_leading_zeros = any(re.match("-?0.", pattern) for pattern in patterns)  # such as "07"
     if not has_missing:
         dtype = "int64"
     elif n_digits <= _FLOAT_DIGITS:
         dtype = "float64"
     else:
         dtype = "Int64"
+    # A column with values such as "07" is not plain, so that `keep_verbatim` keeps its zeros.
+    has_leading_zeros = any(re.match("-?0.", pattern) for pattern in patterns)
     return ColumnType(dtype, marks, form, is_plain=is_plain and not has_leading_zeros)
 
 

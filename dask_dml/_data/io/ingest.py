@@ -284,11 +284,10 @@ def _ingest_frame(
         )
     frame, names, index_names = _move_index_to_columns(frame, label)
     roles = _assign_roles(names, index_names, column_arguments)
-    non_features = {
-        "y" if key == "target" else key: name for key, name in roles.non_features.items()
-    }
+    # These columns are stored as the arrays "y", "ids" and "sample_weight".
+    vectors = {"y" if key == "target" else key: name for key, name in roles.non_features.items()}
     frame = frame.rename(columns={name: str(name) for name in frame.columns})
-    frame = frame[[*roles.features, *non_features.values()]]
+    frame = frame[[*roles.features, *vectors.values()]]
 
     # The first pass summarizes the columns.
     is_local = not is_dask_frame(frame)
@@ -307,14 +306,14 @@ def _ingest_frame(
             frame = frame.dropna()
         sparse_dtype = pd.SparseDtype(encoder.dtype, 0)  # type: ignore[arg-type]
         features = frame[roles.features].astype(sparse_dtype)
-        given = {key: frame[name] for key, name in non_features.items()}
+        given = {key: frame[name] for key, name in vectors.items()}
         y = given.pop("y", None)
         return write_dataset(store, features, y, **given, **write_options)
     lengths = summary.partitions
     if missing == "drop":
         lazy_frame = lazy_frame.map_partitions(drop_incomplete, meta=lazy_frame._meta)
         lengths = summary.complete  # each partition's number of rows without missing values
-    for name in filter(None, (target, non_features.get("ids"))):
+    for name in filter(None, (target, roles.non_features.get("ids"))):
         column = summary.columns[name]
         mixes_text_and_numbers = column.type == "text" and column.numbers.n_finite > 0
         if mixes_text_and_numbers:
@@ -322,8 +321,8 @@ def _ingest_frame(
     stored_target = None if target is None else _choose_target(summary.columns[target], target)
     location = resolve_location(store, write_options.pop("storage_options"))
     try:
-        X = encode_table(encoder, lazy_frame, None, lengths)
-        arrays = lazy_arrays(X=X, **{key: lazy_frame[name] for key, name in non_features.items()})
+        X = encode_table(encoder, lazy_frame, check=None, lengths=lengths)
+        arrays = lazy_arrays(X=X, **{key: lazy_frame[name] for key, name in vectors.items()})
         arrays = dict(zip(arrays, with_known_chunks(*arrays.values()), strict=True))
         features = arrays.pop("X")
         rows = InputRows(
@@ -545,7 +544,7 @@ def _choose_encoder(
     categories = {}
     for column in roles.features:
         if column not in roles.encoded:
-            encoders.append(NumberEncoder(column, 0.0, 1.0, is_plain=True))
+            encoders.append(NumberEncoder(column, center=0.0, scale=1.0, is_plain=True))
             continue
         values = _list_categories(columns[column], column)
         observed_names = [category_name(value) for value in values]

@@ -669,7 +669,7 @@ def _plan_features(
     if issparse(rows.X._meta):
         return _plan_sparse_features(rows, chunks, layout)
 
-    # `n_columns` includes a one-hot column for each category.
+    # The rest is dense, with or without categories. `n_columns` has a column for each category.
     n_numbers = n_columns - sum(map(len, rows.categories.values()))
     nbytes = n_rows * coded_row_nbytes(working_type(dtype), n_numbers, len(rows.categories))
     value_nbytes = nbytes / (n_rows * n_columns)
@@ -700,10 +700,10 @@ def _plan_sparse_features(
     return SparseFeatures.of_rows(rows.X.dtype, nonzeros_per_row, grid), grid, value_nbytes
 
 
-def _sample_size(sample_rows: object, n_rows: int, n_columns: int, itemsize: float) -> int:
+def _sample_size(sample_rows: object, n_rows: int, n_columns: int, value_nbytes: float) -> int:
     """Return the number of rows in a dataset's stored sample."""
     if sample_rows == "auto":
-        row_nbytes = max(n_columns * itemsize, 1)
+        row_nbytes = max(n_columns * value_nbytes, 1)
         n_fitting = max(1, int(_SAMPLE_BYTES / row_nbytes))
         n_wanted = max(_SAMPLE_ROWS, _SAMPLE_ROWS_PER_COLUMN * n_columns)
         return min(n_rows, n_wanted, n_fitting)

@@ -164,9 +164,9 @@ def join_stores(
     # Match the rows, in the order of the party `leader`.
     id_values = {name: reader.run(name, read_ids, values, secret) for name, values in ids.items()}
     row_indices = align(id_values, leader)
-    chunk_size = min(max(dataset.grid.row_chunks) for dataset in datasets.values())
+    chunk_size_by_party = [max(dataset.grid.row_chunks) for dataset in datasets.values()]
     row_chunks = choose_row_chunks(
-        row_indices[leader], datasets[leader].grid.row_chunks, chunk_size
+        row_indices[leader], datasets[leader].grid.row_chunks, target_size=min(chunk_size_by_party)
     )
     if len(parties_with_target) > 1:
         digests = {

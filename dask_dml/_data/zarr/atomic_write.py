@@ -298,7 +298,10 @@ class StagingCopy:
 
     @property
     def _is_being_renamed(self) -> bool:
-        """Whether a local copy was completed so recently that its writer may yet rename it."""
+        """Whether a local copy was completed so recently that its writer may yet rename it.
+
+        This is never true of a ``version-...`` subgroup, which is committed without renaming.
+        """
         folder = self.location.folder
         if folder is None or is_version(folder.name) or self.manifest.get("state") != "complete":
             return False
@@ -451,7 +454,10 @@ def _clean_up(location: StoreLocation, written: StoreLocation, replaced: str | N
 
 
 def _remove_root_arrays(location: StoreLocation) -> None:
-    """Remove the arrays and links in a store's root group, which a subgroup has superseded."""
+    """Remove the arrays and links in a store's root group, which a subgroup has superseded.
+
+    The manifest and the versions stay, and so do the user's own files, such as notes.
+    """
     unrelated = list_unrelated_names(location)
     for name in list_names(location):
         if name == METADATA_FILE or is_version(name):

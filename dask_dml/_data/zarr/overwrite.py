@@ -151,6 +151,7 @@ def _has_our_files(location: StoreLocation) -> bool:
     """Whether a folder that has lost its manifest holds files like those that we write.
 
     That is a version's subgroup, or nothing but Zarr files with at least one array in our format.
+    Of a checkpoint, the chunk alone is enough.
     """
     if any(map(is_version, list_names(location))):
         return True

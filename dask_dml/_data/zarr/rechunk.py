@@ -111,7 +111,7 @@ def repartition(
         features = source.features
         if isinstance(features, SparseFeatures):
             features = _plan_sparse_format(source, grid)
-        target = Stored(features, grid, arrays={})
+        target = Stored(features, grid, arrays={})  # They are added once the new store exists.
         workers = current_workers()
         is_local = has_store_in_memory or not is_cluster(workers)
         chunk_bytes = max(source.chunk_bytes, target.chunk_bytes)
