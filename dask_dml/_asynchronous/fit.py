@@ -101,7 +101,7 @@ class _SweepReporter:
         self._busy_fractions: dict[str, float] = {}
         self._bytes_per_s = 0.0
         self._n_fetched = 0
-        self._next_number = 0  # follows the sweep that was reported last
+        self._next_to_report = 0  # the number of a sweep
         # These are the totals of the sweeps that have been reported.
         self._reported_s = 0.0
         self._reported_passes = 0.0
@@ -161,7 +161,7 @@ class _SweepReporter:
             if sweep.number < last_number:
                 report(sweep)
         # What remains is the last sweep, and any that no heartbeat has brought.
-        first_remaining = min(self._next_number, last_number)
+        first_remaining = min(self._next_to_report, last_number)
         for number in range(first_remaining, n_sweeps):
             report(self._estimate_sweep(number, result, total_s))
 
@@ -191,7 +191,7 @@ class _SweepReporter:
             unreported_s = busy_fraction * sweep.ended_s - self._reported_busy_s[worker]
             busy_s[worker] = min(max(unreported_s, 0.0), seconds)
             self._reported_busy_s[worker] += busy_s[worker]
-        self._next_number = sweep.number + 1
+        self._next_to_report = sweep.number + 1
         self._reported_s += seconds
         self._reported_passes += passes
         self._reported_bytes += nbytes

@@ -56,10 +56,15 @@ class ServerState(ABC):
         self._n_reports = np.zeros(n_blocks, int)  # how many times each block has been evaluated
 
     def update(self, message: Message) -> bool:
-        """Apply an update. Return False if it is a duplicate or its sender has been replaced."""
+        """Apply an update, which is a report or a peer's announcement of the blocks that it holds.
+
+        Returns False if it is a duplicate, its sender has been replaced, or it is a report that
+        comes after the end of the run.
+        """
         values = message.values
         peer = values["member"]
-        if "blocks" in values:
+        is_announcement = "blocks" in values
+        if is_announcement:
             return self._take_over_blocks(peer, values["blocks"])
         is_from_holder = self._holders[values["block"]] == peer
         if self.result is not None or not is_from_holder:

@@ -110,6 +110,7 @@ class ProgressBoard:
         has_reporter = self._reporter in self._latest  # Lost peers are removed from `_latest`.
         if sweeps and not has_reporter:
             # If the previous reporter was lost, training may have resumed from an earlier sweep.
+            # The board then goes back, to wait for the sweep after the new reporter's latest.
             self._next_number = min(self._next_number, sweeps[-1].number + 1)
             self._reporter = heartbeat.address
         for sweep in sweeps:

@@ -97,7 +97,8 @@ class AsynchronousDescent:
 
     def count_steps(self, number: int) -> float:
         """Return the SGD steps that go into a block's n-th update, summed over all blocks."""
-        return self.descent.schedule.n_steps / self.get_part(number).stride
+        steps_per_epoch = self.descent.schedule.n_steps
+        return steps_per_epoch / self.get_part(number).stride  # A part has 1 / stride of the rows.
 
     def is_stale(self, report: Mapping[str, Any], clock: float) -> bool:
         """Whether a report's update is too stale to apply at the global step count `clock`."""
@@ -205,7 +206,7 @@ class _DescendingWorker:
         self._prepare_update(task, change=sums.state / n_rows - parameters)
         arrays = {
             "losses": sums.losses / n_rows,
-            "penalties": query.penalty(parameters[0]),
+            "penalties": query.penalty(parameters[0]),  # The other entries are optimizer state.
             **self._slice_update(self._fit.key_ranges[0]),
         }
         if self._should_use_datagram(part.epoch, has_previous_arrived=task["has_arrived"]):
@@ -217,6 +218,7 @@ class _DescendingWorker:
         values = self._report | {"worker": worker}
         reply = yield from self._leading_server.call("update", values, arrays)
         if reply.kind != "finished":
+            # The reply does not say whether the update was applied, so we repeat the server's test.
             self._is_update_accepted = not self._fit.is_stale(self._report, reply.values["clock"])
         return reply
 
@@ -340,8 +342,8 @@ class LeadingRangeState(KeyRangeState):
             return True
 
         self._apply_report(block, message)
-        has_every_block_reported = self._n_reports.all()
-        if self._clock >= self._epoch_end and has_every_block_reported:
+        has_loss_of_every_block = self._n_reports.all()
+        if self._clock >= self._epoch_end and has_loss_of_every_block:
             self._end_epoch()
         return True
 

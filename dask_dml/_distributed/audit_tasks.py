@@ -223,6 +223,7 @@ class AuditTasks:
         """Ask another worker to rerun a request, if all that were asked are late or lost.
 
         Once nobody is left to ask, late tasks get `_PATIENCE_S` more before the request is closed.
+        One without tasks is closed at once, as after the driver has done the reruns itself.
         """
         while request.untried and self._are_all_late(request, late_after_s):
             worker = request.untried.pop(0)

@@ -724,7 +724,10 @@ class BlockManager:
         return {number: who_has.get(future.key, ()) for number, future in future_by_block.items()}
 
     def _move(self, holders: Holders) -> int:
-        """Copy column blocks to their assigned workers if needed, and return how many moved."""
+        """Copy column blocks to their assigned workers if needed, and return how many moved.
+
+        A column block that has no holders is skipped, since there is nothing to copy yet.
+        """
         misplaced = [
             number
             for number, workers in holders.items()
@@ -739,7 +742,8 @@ class BlockManager:
     def _copy(self, column_block: int, holder: str) -> None:
         """Copy a column block from the ``holder`` of its chunk to its assigned worker.
 
-        Only X and the cached values are moved. A streamed block needs no copy.
+        Only X and the cached values are moved. Dask transfers y and the weights when a task needs
+        them. A streamed block needs no copy.
         """
         data = self._data[column_block]
         if not isinstance(data.X, Future):
@@ -818,7 +822,8 @@ class BlockManager:
             if self._data[number].is_in_memory:
                 inputs[number] = self._select_parts(number, query.reads)
             else:
-                inputs[number] = self._choose_reader(number, may_miss=not query.is_collective)
+                can_repeat_alone = not query.is_collective
+                inputs[number] = self._choose_reader(number, may_miss=can_repeat_alone)
                 steps_after_read[number] = [step.for_block(number) for step in self._steps]
         stream_context = self._describe_stream(self.placed[numbers[0]])
         future = submit(
@@ -965,7 +970,7 @@ def _evaluate_shard(
     may_have_read_files = context.get_store is not None or any(map(callable, inputs.values()))
     if may_have_read_files:
         release_arrow_memory()
-    if query.is_kept_on_worker:  # The driver will not fetch this result.
+    if query.is_kept_on_worker:  # The result is the state of a chain, and not a `ShardResult`.
         return result
     return replace(result, cache_problem=get_problem(context.get_store))
 

@@ -261,6 +261,8 @@ class ClusterExecutor(Executor):
         # Tasks on cached blocks must not queue. Dask would let idle workers steal them, as it
         # cannot see who has cached the blocks.
         is_cached = self.blocks.cache is not None and not self.is_resident
+        # The shards of a collective query must all run at once, and each shard of a bulky one has a
+        # large result of its own.
         is_one_per_thread = query.is_collective or query.is_bulky or is_cached
         max_per_thread = 1 if is_one_per_thread else MAX_SHARDS
         shards = self.placement.get_shards(max_per_thread, self.blocks.read_with_previous)

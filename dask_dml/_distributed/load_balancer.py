@@ -127,8 +127,9 @@ class _BlockAssigner:
         A single move may save nothing, for example if two workers are equally busy. We therefore
         simulate a sequence of moves, and keep the step that saves most, net of its transfers.
 
-        ``holders`` lists the workers that already have each block. ``worth`` is how many bytes can
-        be transferred for the cost of one unit of `_time`.
+        ``holders`` lists the workers that already have each block. A block that is not listed has
+        to be loaded in any case, so moving it is free. ``worth`` is how many bytes can be
+        transferred for the cost of one unit of `_time`.
         """
         busiest = max(self._capacity, key=self._time)
         initial_time = self._time(busiest)
@@ -319,6 +320,7 @@ class WorkerSpeeds:
           first, each with an upper bound on its speed.
         - ``workers``: all current workers.
         """
+        # The median is that of the earlier rounds. Without any, it is 0 and raises no speed below.
         median_speed = self._median_speed(workers, default=0.0)
         active = measured.keys() | {worker for worker, _ in overtaken}
         self._raise_idle_speeds(self._speed.keys() - active, median_speed)
@@ -438,9 +440,9 @@ class WorkerSpeeds:
         """Whether there are blocks for all workers, yet one that is not known as slow has none."""
         if len(threads) > len(self._block_nbytes):
             return False
-        min_speed = self._median_speed(self._speed, default=1.0) / _MAX_RATIO_SHORT
+        slow_speed = self._median_speed(self._speed, default=1.0) / _MAX_RATIO_SHORT
         idle = threads.keys() - set(placed.values())
-        return any(self._speed.get(worker, math.inf) > min_speed for worker in idle)
+        return any(self._speed.get(worker, math.inf) > slow_speed for worker in idle)
 
     def _median_speed(self, workers: Collection[str], default: float) -> float:
         """Return the median speed of the given workers, or ``default`` if none is known."""

@@ -89,7 +89,7 @@ def load_into_this_process(source: Source) -> Source | None:
 
     Returns None, so that the fit runs as usual, in any of these cases:
 
-    - there is no cluster;
+    - there is no cluster, its client is asynchronous, or this call runs in one of its tasks;
     - the data is large, belongs to parties or is partitioned vertically;
     - `dask.annotate` restricts the fit or the data to certain workers;
     - fetching the data fails.
@@ -169,7 +169,7 @@ def arrange(source: DaskSource, fleet: Fleet, needs_rows: str) -> Arrangement:
     """Decide whether to join vertically partitioned, non-federated data into whole rows.
 
     ``needs_rows`` names the method that requires whole rows, for use in messages. It is empty if
-    whole rows are optional.
+    whole rows are optional. Raises IncompatibleError if they are required but too large.
     """
     grid = describe_grid(source)
     n_row_chunks = len(source.row_chunks)
@@ -206,7 +206,8 @@ def _arrange_by_traffic(source: DaskSource, fleet: Fleet, is_recut: bool) -> Arr
     # Of the columns, only the fraction 1 / n_workers is on the right worker already.
     joining_bytes = nbytes * (1.0 - 1.0 / fleet.n_workers)
     n_workers_per_row = min(source.columns.n_parts, fleet.n_workers)
-    staying_bytes = _ROUNDS * _ROW_BYTES * sum(source.row_chunks) * (n_workers_per_row - 1)
+    n_senders_per_row = n_workers_per_row - 1  # One of them has the target, and receives.
+    staying_bytes = _ROUNDS * _ROW_BYTES * sum(source.row_chunks) * n_senders_per_row
     is_together = joining_bytes <= staying_bytes
     decision = "rows are brought together" if is_together else "columns stay where they are"
     why = (

@@ -154,6 +154,7 @@ class PartyWorkers(PartyReader):
         futures = []
         for party, output_keys in output_keys_by_party.items():
             sealed_keys = {key: _rename_for(party, key) for key in graph.list_needed(output_keys)}
+            # The chunks themselves are among the needed tasks, but take their output keys instead.
             tasks = graph.seal(sealed_keys | output_keys, revealed=output_keys.keys())
             workers = self._registry.workers_of(party)
             with dask.annotate(workers=workers, allow_other_workers=False, **{_ANNOTATION: party}):

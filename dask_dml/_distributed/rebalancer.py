@@ -34,7 +34,8 @@ class Rebalancer:
     ) -> tuple[FaultEvent, ...]:
         """Adapt after a round that took ``seconds``, and return the events since the previous one.
 
-        If nothing has disturbed the round, its duration is added to ``timings``.
+        If nothing has disturbed the round, its duration is added to ``timings``. The same happens
+        if no worker is left, since the blocks then have nowhere to move.
         """
         registry = self._context.workers
         log = self._context.log

@@ -371,7 +371,8 @@ class RoundRecovery:
         self, shard: _Shard, now_s: float, s_per_byte: float, computed: Collection[AttemptKey]
     ) -> str:
         """Say how late a running shard is if it deserves a speculative copy, or else return ""."""
-        if len(shard.live) > 1 or shard.is_isolated:
+        has_copy = len(shard.live) > 1
+        if has_copy or shard.is_isolated:
             return ""
         (attempt,) = shard.live.values()
         if attempt.key in computed:
@@ -384,7 +385,7 @@ class RoundRecovery:
         taken_s = now_s - started_s
 
         nbytes = self._count_bytes(shard.blocks)
-        usual_s = s_per_byte * nbytes
+        usual_s = s_per_byte * nbytes  # This is inf until some shard has finished.
         # We allow for two transfers: one to the first worker and one to the second.
         travel_s = 2.0 * nbytes / self._bandwidth
         limit_s = straggler_limit_s(usual_s, self._policy.speculation_factor) + travel_s
@@ -530,10 +531,11 @@ class RoundRecovery:
             return False
         if any(self._deaths.has_outlived(worker, deaths[0]) for worker in healthy):
             return False  # That worker may be large enough to finish the round.
-        if all(
+        are_replacements_tiny = all(
             self._out_of_memory[death.worker] <= TINY_WORKER_BYTES for death in replacement_deaths
-        ):
-            return True
+        )
+        if are_replacements_tiny:
+            return True  # The libraries alone can fill them.
         return self._is_every_block_deadly(replacement_deaths)
 
     def _is_every_block_deadly(self, replacement_deaths: Sequence[Death]) -> bool:

@@ -270,6 +270,7 @@ class ClusterRound(Generic[A]):
 
     def _collect_results(self) -> None:
         """Wait briefly for a result, and process all results that have arrived."""
+        # An attempt whose result was left on its worker keeps its tasks, but has been handled.
         key_by_fetch = {
             tasks.fetch: key
             for key, tasks in self._attempt_tasks.items()
@@ -280,8 +281,10 @@ class ClusterRound(Generic[A]):
         for fetch in wait(key_by_fetch, _TASKS_S, "FIRST_COMPLETED").done:
             key = key_by_fetch[fetch]
             tasks = self._attempt_tasks.get(key)
+            # An earlier outcome of this loop may have released the attempt, as when a copy finished
+            # first, or have replaced its fetch; see `_stop_adding`.
             if tasks is None or tasks.fetch is not fetch:
-                continue  # another attempt at this shard finished first
+                continue
             self._handle_outcome(key, fetch.result())
 
     def _handle_outcome(self, key: AttemptKey, outcome: Outcome) -> None:
@@ -348,6 +351,7 @@ class ClusterRound(Generic[A]):
         self._left_on_workers[self._recovery.attempts[key].blocks] = key
         self._ever_left_on_workers.add(key)
         n_stored_blocks = sum(len(blocks) for blocks in self._left_on_workers)
+        # Stored blocks count as missing until their sum has arrived.
         if n_stored_blocks >= len(self._recovery.missing):
             self._submit_sum()
 

@@ -36,7 +36,8 @@ def open_shuffled(
 ) -> AbstractContextManager[Source]:
     """Shuffle the rows for a fit that runs on ``cache.client``, or else in this process.
 
-    The ``faulty`` workers take no part in the shuffle.
+    Persisted data is shuffled on the cluster that holds it, wherever the fit runs. The ``faulty``
+    workers take no part in the shuffle.
     """
     client = cache.client
     exceeds_local_memory = sum(source.block_nbytes) > HELD_FRACTION * free_memory_bytes()

@@ -66,7 +66,8 @@ def _set_threads(libraries: Sequence[LibController], thread_counts: Iterable[int
     before = [int(lib.num_threads or 1) for lib in libraries]
     for lib, n_threads in zip(libraries, thread_counts, strict=False):
         # Since threadpoolctl 3.7, the first Python thread that sets OpenBLAS's thread count keeps
-        # control of it permanently, and calls from other threads are silently ignored.
+        # control of it permanently, and calls from other threads are silently ignored. So we
+        # end its control before our call, and our own afterward.
         give_up_control = getattr(lib, "clear_controlling_thread", None)
         if give_up_control is not None:
             give_up_control(force=True)

@@ -289,6 +289,7 @@ class StateKeeper:
             failed_audits = [row for row in self._log.faults if row["kind"] == FAULTY]
             self._log.faults[:] = saved_faults + failed_audits
         try:
+            # The solver gets a copy, since a rollback may need the record again.
             state = solver.restore(Encoded(*deepcopy(record["state"])))
         except MALFORMED_CONTENT_ERRORS as error:
             raise self._reject_state(
@@ -435,7 +436,7 @@ class Replicator(StateKeeper):
         super().__init__(identity, run_id, log)
         self._store = store
         self._clock = clock
-        self._key = ""
+        self._key = ""  # until `identify_data` has completed the identity
         self._due_s = clock() + _REPLICA_S
 
     def identify_data(self, summary: DataSummary) -> None:
@@ -476,6 +477,7 @@ class Replicator(StateKeeper):
         return StaleReplica(f"the state of the lost driver does not match the data: {difference}")
 
     def _describe_resumption(self, action: str, cost_s: float) -> FaultEvent:
+        # The store hands out only the records of an earlier driver, so the job has restarted.
         assert self._store.restart is not None
         return describe_restart(self._store.restart, action, cost_s)
 
@@ -528,6 +530,7 @@ class CheckpointManager(StateKeeper):
     def _list_checkpoints(self) -> list[str]:
         """Return the names of the existing checkpoints, oldest first."""
         names = list_names(self._folder)
+        # Sorting by length first keeps the order from round 1,000,000 on.
         return sorted(filter(_NAME.fullmatch, names), key=lambda name: (len(name), name))
 
     def _read_newest(self) -> Record | None:
@@ -599,7 +602,11 @@ class CheckpointManager(StateKeeper):
         )
 
     def _check_same_fit(self, identity: Mapping[str, object]) -> None:
-        """Raise `IncompatibleError` if the loaded checkpoint describes another fit."""
+        """Raise `IncompatibleError` if the loaded checkpoint describes another fit.
+
+        Only the entries of ``identity`` are compared. Those about the data, such as "sums of the
+        columns", are there only after `identify_data`.
+        """
         if self._loaded is None:
             return
         saved_identity = self._loaded["identity"]
@@ -641,6 +648,7 @@ class CheckpointManager(StateKeeper):
         """Whether `every_rounds` or `every_s` has passed since the last attempt to write.
 
         If neither is set, checkpoints are spaced so as to take `_MAX_COST_FRACTION` of the time.
+        The first is then due at once, since `_cost_s` starts at 0.
         """
         since_s = self._clock() - self._last_try_s
         if self._every_rounds is None and self._every_s is None:

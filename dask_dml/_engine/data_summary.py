@@ -216,7 +216,8 @@ class DataSummary:
     def check_mean_target(self, name: str, power: float) -> None:
         """Raise a `DataError` if y is invalid for a Tweedie distribution with this power.
 
-        ``name`` identifies the model in the error message.
+        The mean of y must always be positive. From the power 1 on, no value may be negative, and
+        from 2 on, none may be 0. ``name`` identifies the model in the error message.
         """
         lowest, block, row = self.lowest_target
         must_be_positive = power >= 2.0
@@ -457,7 +458,7 @@ class TargetSummaryPhase(Phase):
 
     def __call__(self, block: Block, scores: None, /) -> TargetResult:
         block_number, X, y, sample_weight, _ = block
-        n_rows = len(y) if X is None else X.shape[0]
+        n_rows = len(y) if X is None else X.shape[0]  # X is None if the data is split by columns.
         for name, values in (("y", y), ("sample_weight", sample_weight)):
             if values is not None and len(values) != n_rows:
                 raise DataError(

@@ -141,6 +141,7 @@ class LocalExecutor(Executor):
         if needed is not None:
             needed_parts = [sorted(set(group).intersection(needed)) for group in groups]
             groups = [group for group in needed_parts if group]
+        # Collective shards must all run at once, and each bulky shard has a large result.
         shards_per_thread = 1 if query.is_collective or query.is_bulky else _SHARDS_PER_THREAD
         n_shards = min(len(groups), shards_per_thread * self._n_threads)
         edges = [shard * len(groups) // n_shards for shard in range(n_shards + 1)]

@@ -216,6 +216,8 @@ def run_solver(
 
         # 4. Report the round, and save its state.
         round_result = join_results(query_results)
+        was_only_query = len(query_results) == 1
+        was_precomputed = not round_result.passes  # see `PrecomputedSums`
         query_results = []
         n_rounds += 1
         passes += round_result.passes
@@ -226,13 +228,13 @@ def run_solver(
                 run=spec,
                 round=n_rounds - 1,
                 order=query.order,
-                what=query.what if round_result.passes else f"{query.what}, from the data summary",
+                what=f"{query.what}, from the data summary" if was_precomputed else query.what,
                 objective=state.value,
                 gap=state.gap,
                 n_iter=state.n_iter,
                 passes=passes,
                 result=round_result,
-                share=query.share if is_first_query else 1.0,
+                share=query.share if was_only_query else 1.0,
                 validation_loss=state.validation_loss,
             )
         )

@@ -52,7 +52,8 @@ class ZarrRecords:
         """Return all valid records, by their keys, and log a warning for each of the others."""
         records = {}
         for key in list_names(self._location):
-            if key.startswith("."):
+            is_staging_copy = key.startswith(".")  # of a write that has not finished
+            if is_staging_copy:
                 continue
             if (record := self.get(key)) is None:
                 logger.warning("%s is damaged, so its work is repeated", self._location.at(key).url)

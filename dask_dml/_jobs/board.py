@@ -649,7 +649,8 @@ class JobBoard(SchedulerPlugin):
         await scheduler.register_scheduler_plugin(DashboardPlugin(), idempotent=True)
         if job.settings.policy.monitor and not job.is_cancelled:
             # The driver's own fits also start the monitor. But the driver's worker may hang between
-            # two fits, and the monitor must evict it then too.
+            # two fits, and the monitor must evict it then too. This watch lasts until `_end`
+            # removes the pseudo client.
             await scheduler.register_scheduler_plugin(FaultMonitor(), idempotent=True)
             scheduler.handlers["dml_watch"](
                 run=job.pseudo_client,
@@ -742,7 +743,7 @@ class JobBoard(SchedulerPlugin):
         """Release the tasks of a replaced driver, whose process may be stopped but connected."""
         client = self._scheduler.clients.get(job.client)
         if client is not None:
-            self._abandoned[job.client] = client.wants_what
+            self._abandoned[job.client] = client.wants_what  # for `add_client`
         stream = self._scheduler.client_comms.get(job.client)
         if stream is not None:
             # Dask releases a client's tasks when its connection closes.
@@ -778,9 +779,9 @@ class JobBoard(SchedulerPlugin):
     async def _stop_driver(self, job: _JobState) -> str:
         """End a cancelled job, even if its driver is silent. Return the driver's client ID."""
         await job.wait_until(lambda: job.has_ended or not job.worker, _STOP_S)
-        client_id = job.client
+        client_id = job.client  # `_disconnect_driver` clears it.
         if not job.has_ended:
-            job.stuck_workers.add(job.worker)
+            job.stuck_workers.add(job.worker)  # If that is "", `_restart` skips it.
             self._disconnect_driver(job)
             self._end(job, JobOutcome(CANCELLED))
         return client_id

@@ -243,7 +243,7 @@ class Driver:
         """Call a function in a thread of its own, until it returns or the job should stop."""
         future_outcome: Future[JobOutcome] = Future()
 
-        def call() -> None:
+        def call(client: Client) -> None:
             try:
                 future_outcome.set_result(function(client))
             except BaseException as error:  # noqa: BLE001 - the client raises it
@@ -254,7 +254,7 @@ class Driver:
         with self._outbox.capturing():
             with connect_from_worker(self._worker) as client, using_client(client):
                 self._client_id = client.id
-                thread = start_thread(call, "dml-driver-call")
+                thread = start_thread(partial(call, client), "dml-driver-call")
                 while not self._should_stop:
                     if wait([future_outcome], _REPORT_S).done:
                         return future_outcome.result()
@@ -270,7 +270,7 @@ class Driver:
             supervisor = start_thread(self._work, "dml-driver")
         for number in count(1):
             self._wait_until_report_is_due(supervisor)
-            with driven_by(self):
+            with driven_by(self):  # A warning about the size of the state belongs in the job's log.
                 report = self._make_report(number)
             reply = self._send(report)
             if reply is None or report.outcome is not None:
@@ -278,7 +278,7 @@ class Driver:
             self._is_cancelled = reply.is_cancelled
             if self._writer is None:
                 self._standby_copy.update(reply.standby, self.replicas)
-        self._is_dismissed = True
+        self._is_dismissed = True  # This stops the call if it is still running.
         supervisor.join()
         self._release()
 

@@ -163,7 +163,8 @@ def _get_identity(value: Any) -> Mapping[str, object]:
     has_own_text = repr(value) != object.__repr__(value)
     text = repr(value if has_own_text else getattr(value, "__dict__", None))
     without_addresses = re.sub(r" at 0x[0-9a-fA-F]+", "", text)
-    digests = [SavedFunction.of("", part).digest for part in (value, *_list_constants(value))]
+    parts = [value, *_list_constants(value)]
+    digests = [SavedFunction.of(parameter="", function=part).digest for part in parts]
     return {"text": without_addresses, "digests": digests}
 
 

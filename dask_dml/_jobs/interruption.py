@@ -69,6 +69,7 @@ def _stop(list_threads: Callable[[], AbstractContextManager[list[int]]]) -> bool
     """
     due_s = time.monotonic() + _GRACE_S
     n_interruptions = 0
+    # Needing one more interruption shows that a thread has outlasted all the earlier ones.
     while n_interruptions <= _MAX_INTERRUPTIONS:
         with list_threads() as thread_ids:
             if not thread_ids:

@@ -325,10 +325,13 @@ class OutputWriter:
                 f"holds job {stored.name!r} on other data (the values, their order or their "
                 "chunks differ)"
             )
-        self._check_unchanged(stored)
+        self._check_unchanged(stored)  # Another driver may have begun while the data was hashed.
 
     def _wait_out_lease(self, stored: StoredJob) -> None:
-        """Watch the status file for one lease period, in which a live driver would rewrite it."""
+        """Watch the status file for one lease period, in which a live driver would rewrite it.
+
+        The wait ends early if the driver's process is known to be gone.
+        """
         deadline_s = time.monotonic() + _LEASE_S
         while time.monotonic() < deadline_s and is_running(stored.writer, time.time()):
             time.sleep(_POLL_S)

@@ -271,7 +271,8 @@ class ReceivedCall:
         # Only the second part may refer to the input, which no other client has.
         for index, input_object in enumerate(self._inputs):
             pickler.references[id(input_object)] = "input", index
-        pickler.dump((private, random_states, self._list_lazy_attributes(pickler.estimators)))
+        shared_estimators = pickler.estimators  # The first dump has collected them.
+        pickler.dump((private, random_states, self._list_lazy_attributes(shared_estimators)))
         return pickler.file.getvalue()
 
     def _list_lazy_attributes(

@@ -183,7 +183,7 @@ def _run_as_job(client: Client, call: Call, max_queue_s: float) -> ResultParts:
             result = job._collect(math.inf)
         with suppress(DisconnectedError):
             job._ask("dml_job_forget")
-    assert job._call is not None
+    assert job._call is not None  # Only a handle from `attach` lacks it.
     # The caller's generators advance, as if the call had run in this process.
     for generator, state in zip(job._call.generators, result.random_states, strict=True):
         generator.set_state(state)

@@ -100,7 +100,7 @@ def _submit_to_board(client: Client, job: Job, pickled_call: bytes, settings: Jo
                 if has_reached_board:
                     break
         except (OSError, DisconnectedError, NoWorkersError, SilentSchedulerError):
-            raise
+            raise  # These are among the `SCHEDULER_ERRORS`, but are no refusal of jobs.
         except SCHEDULER_ERRORS as error:
             raise CannotDriveError(
                 f"the scheduler at {address_of(client)} does not accept jobs ({error!r}): install "
@@ -127,7 +127,7 @@ def _pickle(call: Call) -> PickledCall:
     try:
         pickled = pickle_call(call, [*call.args[1:], *call.kwargs.values()])
     except IncompatibleError:
-        raise
+        raise  # The pickler has refused a party's data.
     except Exception as error:  # Objects that cannot be pickled raise all kinds of errors.
         culprit = _name_unpicklable_parameter(call.args[0] if call.args else None)
         raise CannotDriveError(
@@ -171,16 +171,16 @@ def _check_shared_folder(
     if path is None:
         return ""
     folder = path.absolute()
-    workers = [
+    allowed_workers = [
         address
         for address, info in fetch_workers(client).items()
-        if restriction.threads(address, info)
+        if restriction.threads(address, info) > 0
     ]
     try:
-        if not workers:
+        if not allowed_workers:
             folder.mkdir(parents=True, exist_ok=True)
             return str(folder)
-        blind = _list_blind_workers(client, workers, folder)
+        blind = _list_blind_workers(client, allowed_workers, folder)
     except OSError:
         return ""  # The driver will report it if it cannot write there either.
     if blind:

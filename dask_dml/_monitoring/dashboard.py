@@ -161,6 +161,7 @@ class Board:
         last_reported_s = max(
             (fault["time_s"] for fault in fit["faults"]), default=fit["started_s"]
         )
+        # An event with an empty run ID concerns the whole cluster.
         unreported = [
             event
             for event in self._events
@@ -197,6 +198,7 @@ def _describe_workers(
 
     is_running_on_cluster = fit["ended_s"] is None and fit["is_on_cluster"]
     if is_running_on_cluster:
+        # "local" is the name under which `LocalExecutor` reports its work.
         for address in workers.keys() - {*present, "local"}:
             workers[address]["state"] = "lost"
     return workers

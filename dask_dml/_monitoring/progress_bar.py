@@ -181,7 +181,8 @@ class _ProgressEstimator:
         """Estimate the relative distance to the optimum, and remember the round's objective.
 
         The estimate is the objective's relative change, or the optimality gap if that is smaller.
-        An unknown change, as in the first round, counts as 1, and so does a gap of 0.
+        An unknown change, as in the first round, counts as 1, and so does a gap of 0. An unknown
+        gap is NaN, which `min` ignores as its second argument.
         """
         change = abs(event.objective - self._objective) / max(abs(event.objective), 1e-300)
         self._objective = event.objective

@@ -158,7 +158,7 @@ class GraphKeeper:
         """Keep Dask from giving up on a lost worker's tasks ``keys``, so that we can judge them.
 
         This applies to the tasks that ``clients`` need outside the rounds of a fit, since rounds
-        manage their own retries. Returns those tasks.
+        manage their own retries. Returns those tasks, and forgets the others.
         """
         if not keys:
             return []
@@ -213,7 +213,8 @@ class GraphKeeper:
     def judge_held(self) -> None:
         """Fail the held tasks that have proved to be poison, and start trials of the others."""
         for key in list(self._held):
-            # Failing one task makes Dask release the others of its graph.
+            # Failing one task makes Dask release the others of its graph, which we then forget.
+            # `_has_inputs` comes first because it is False for them.
             if self._has_inputs(key) and self.quarantine.is_poison(key):
                 self._fail(self._scheduler.tasks[key])
         now_s = monotonic()
@@ -226,7 +227,10 @@ class GraphKeeper:
                     self._start_trial(self._scheduler.tasks[key])
 
     def _has_inputs(self, key: Key) -> bool:
-        """Whether a held task has its inputs, which may have been lost with its worker."""
+        """Whether a held task has its inputs, which may have been lost with its worker.
+
+        Dask lists a task as unrunnable only while it lacks nothing but a worker.
+        """
         return self._scheduler.tasks.get(key) in self._scheduler.unrunnable
 
     def _restore(self, key: Key) -> None:
@@ -264,7 +268,8 @@ class GraphKeeper:
         message = _explain_poison(describe_task(task), victims, self.out_of_memory)
         self._publish("poison-block", victims[-1], message, "the computation was stopped")
         last_worker = self._held[task.key].last_worker
-        error = PoisonTaskError(task.key, last_worker, len(victims) - 1, message)
+        n_retries = len(victims) - 1
+        error = PoisonTaskError(task.key, last_worker, n_retries, message)
         follow_up_transitions = self._scheduler.transition(
             task.key, "erred", exception=pickle.dumps(error), cause=task.key, stimulus_id=_STIMULUS
         )

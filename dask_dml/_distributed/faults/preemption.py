@@ -44,7 +44,7 @@ DMI_EVIDENCE = (
 )
 ENVIRONMENT_EVIDENCE = (
     ("aws", "AWS_EXECUTION_ENV", "EC2"),
-    ("azure", "AZ_BATCH_NODE_ID", ""),
+    ("azure", "AZ_BATCH_NODE_ID", ""),  # any value
 )
 _MAX_BODY_BYTES = 65_536
 WORD = re.compile(r"[\w.=+/-]{1,1024}")

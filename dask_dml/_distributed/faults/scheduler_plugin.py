@@ -230,7 +230,7 @@ class FaultMonitor(SchedulerPlugin):
         # The client is subscribed here, before we reply, so that it cannot miss any later event.
         self._scheduler.subscribe_topic(FEED, client)
         self._update_thresholds()
-        for suspect in self._detector.suspects:
+        for suspect in self._detector.suspects:  # `_drop` resumes them when the last fit ends.
             self._pause(suspect)
         failures = [event for watched in self._workers.values() for event in watched.failures]
         return self._unavailable, bool(self._scheduler.running), failures
@@ -464,6 +464,8 @@ class FaultMonitor(SchedulerPlugin):
 
         Fits manage their own retries. Dask may therefore retry an original task only once, and may
         not retry a task that is itself a retry or a speculative copy.
+
+        Any task that has ended, even outside a fit, is no longer suspected of killing workers.
         """
         if finish in ("memory", "erred", "forgotten"):
             self._graphs.forget(key)
@@ -493,6 +495,7 @@ class FaultMonitor(SchedulerPlugin):
         """Record why a worker is leaving, and publish failures of our worker and nanny plugins.
 
         We take the reason from Dask's event log, because Dask does not pass it to `remove_worker`.
+        A removal is also counted against the worker's tasks here, before Dask reschedules them.
         """
         if not isinstance(msg, dict):
             return
@@ -847,6 +850,7 @@ class FaultMonitor(SchedulerPlugin):
 
 def _explain_loss(stimulus_id: str) -> str:
     """Translate Dask's stimulus ID into the reason why it removed a worker."""
+    # Our own eviction counts as a loss only if the worker had died at its memory limit.
     if stimulus_id.startswith(("nanny-close", "dml-evict")):
         return "its nanny reports that the process has ended"
     if stimulus_id.startswith("check-worker-ttl"):

@@ -292,7 +292,10 @@ class WorkerHelper(WorkerPlugin):
         self.name = name
 
     def setup(self, worker: Worker) -> None:
-        """Register the handlers and start polling for preemption notices."""
+        """Register the handlers and start polling for preemption notices.
+
+        The worker then also ignores Ctrl-C, and forwards messages about compiling to the client.
+        """
         self._worker = worker
         self._handlers: dict[str, Callable[..., Any]] = {
             "dml_probe": self.probe,

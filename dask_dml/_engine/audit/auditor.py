@@ -243,6 +243,8 @@ class Auditor:
         # Each mismatch has two requests in a row: for its worker, and for the auditor.
         pairs = zip(reruns[::2], reruns[1::2], strict=True)
         for mismatch, (by_worker, by_auditor) in zip(mismatches, pairs, strict=True):
+            # Without kernels, the test is strictest. Only the vote in `_settle` allows for a block
+            # that was prepared by a worker that rounds differently.
             verdict = reach_verdict(mismatch.receipts, [*by_worker, *by_auditor], kernels=set())
             if isinstance(verdict, NoVerdict) or verdict.faulty:
                 yield mismatch
@@ -296,7 +298,8 @@ class Auditor:
         """Put the mismatches to the vote, and raise an error unless all are rounding errors.
 
         A worker whose reruns are right may only have inherited a corrupt block. It is accused only
-        if no other worker is proven faulty.
+        if no other worker is proven faulty. If most voters are such workers, the computation is
+        taken to be random instead.
         """
         unproven: dict[str, _Case] = {}  # the workers that were wrong, but not in their reruns
         for mismatch in mismatches:
@@ -304,8 +307,8 @@ class Auditor:
             if entry.receipt.worker in unproven:
                 continue
             verdict = self._put_to_vote(mismatch)
-            faulty = {worker: tally for worker, tally in verdict.faulty.items() if worker != DRIVER}
-            proven = [worker for worker, tally in faulty.items() if tally.is_proven]
+            faulty = [worker for worker in verdict.faulty if worker != DRIVER]
+            proven = [worker for worker in faulty if verdict.faulty[worker].is_proven]
             if proven:
                 accusation = self._accuse(dict.fromkeys(proven, _Case(entry, verdict)))
                 other_suspects = {*unproven, *faulty}.difference(proven)

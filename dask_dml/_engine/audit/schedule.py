@@ -116,6 +116,7 @@ class AuditSchedule:
 
     def _reserve_traffic(self, blocks_of: Mapping[str, Sequence[int]]) -> bool:
         """Spend the credit for copying one block of each worker; return False if it is too low."""
+        # The blocks are not chosen yet, so each worker's first one serves as an estimate.
         needed_bytes = sum(self._count_copied_bytes(blocks[0]) for blocks in blocks_of.values())
         if needed_bytes > self._credit_bytes:
             return False

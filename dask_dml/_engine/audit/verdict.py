@@ -131,7 +131,7 @@ def _agree(one: Rerun, other: Rerun) -> bool:
 def _varies_within_rounding(rerun: Rerun, right: Sequence[Rerun]) -> bool:
     """Whether a worker is right although its answers vary, as multithreaded sums may."""
     if any(rerun.receipt.rounds_like(vote.receipt) for vote in right):
-        return False
+        return False  # Its answers would then have to be identical to that one's.
     if not all(_agree(rerun, vote) for vote in right):
         return False
     return not any(_is_refuted(receipt, right, kernels=set()) for receipt in rerun.receipts)
@@ -142,7 +142,7 @@ def _is_refuted(receipt: Receipt, right: Sequence[Rerun], kernels: Set[int]) -> 
 
     A different checksum is proof if rounding cannot explain it. Otherwise, only the magnitudes can
     be compared. ``kernels`` identifies the ways of rounding of all workers that may have read or
-    prepared the block.
+    prepared the block. It is empty for the receipt of a rerun, whose worker did that itself.
     """
     if any(receipt.checksum == vote.receipt.checksum for vote in right):
         return False

@@ -75,10 +75,9 @@ class CompareBlocks(Query[BlockScatter]):
         moments = compute_moments(block.X, sample_weight)
         is_classification = len(self.target_means) == 0
         if is_classification:
-            block_target_means = self.target_means
+            block_target_means = np.empty(0)
         else:
             block_target_means = compute_moments(block.y.reshape(n_rows, -1), sample_weight).mean
-        # A short block counts less, since one rare value would make it look different.
         discount = _compute_discount(n_rows, self.mean_block_rows)
         return BlockScatter(
             features=discount * moments.weight * (moments.mean - self.feature_means) ** 2,
@@ -96,7 +95,8 @@ def list_differences(
     """Name what the blocks differ in: y, sample_weight and the feature that differs most.
 
     They differ if the scatter between blocks is a larger fraction of the total scatter than
-    `_MAX_FRACTION` plus what chance could explain.
+    `_MAX_FRACTION` plus what chance could explain. For the weights, the total is their sum of
+    squares around 0. For classes, the fraction is the chi-squared statistic per row.
     """
     n_blocks = int(np.count_nonzero(summary.row_chunks))
     degrees_of_freedom = n_blocks - 1
@@ -133,6 +133,8 @@ def list_differences(
 
 def _compute_chi_squared(summary: DataSummary) -> float:
     """Return Pearson's statistic for the counts of the classes in the blocks.
+
+    Short blocks count less; see `_compute_discount`.
 
     It uses ``sum((observed - expected)^2 / expected) = sum(observed^2 / expected) - n_rows``, in
     which the classes that a block lacks have no term.

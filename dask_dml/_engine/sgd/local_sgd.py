@@ -129,6 +129,7 @@ class DescentProgress:
 
     def _count_stalled_epochs(self, monitored: Array) -> None:
         """Update `n_stalled` and `best` with each output's latest loss or objective."""
+        # The condition avoids 0 * inf, which is NaN.
         relative_part = self.relative_tol * np.abs(monitored) if self.relative_tol else 0.0
         tol = self.tol + relative_part
         with np.errstate(invalid="ignore"):  # an infinite objective is reported by `end_epoch`

@@ -27,7 +27,7 @@ _NEGLIGIBLE_FRACTION = 1e-4
 _ROUNDING = 1e-6  # the relative error of a loss that is computed in float32
 # With up to this many parameters, `whiten` finds the valleys that correlated features make.
 MAX_WHITENED = 100
-_DAMPING = 1e-4
+_DAMPING = 1e-4  # keeps the correlation matrix in `whiten` invertible
 # A loss has no lower bound if it keeps falling at these multiples of the way that the fit went.
 _FAR_MULTIPLES = (0.0, 1.0, 1e3, 1e6, 1e9)
 
@@ -77,8 +77,9 @@ def measure_outcome(
 ) -> ObjectiveCheck:
     """Check whether ``end`` is worse than ``start``, and whether it is short of the minimum.
 
-    It is short if one of a few trial points has a clearly lower objective. Differences up to
-    ``tol`` do not count. This takes two passes.
+    It is short if one of a few trial points has a clearly lower objective, or if the fit
+    `has_barely_begun`, but never if the objective is as good as zero. Differences up to ``tol`` do
+    not count. This takes two passes.
     """
     value, gradient = objective.differentiate(end)
     # Fitting d parameters to the noise in n rows gains about d / n, which is not worth having.
