@@ -145,6 +145,8 @@ class LossPhase(Phase):
     preconditioned gradient of the intercepts is returned too.
 
     - `intercepts`: shape (K, 1), or (K, 0) if the model has no intercept.
+    - `fraction`: the fraction of the rows to evaluate. Their sums are scaled up to all rows.
+    - `multiplier`: the factor of the summed loss in the objective.
     - `slope`: the penalty's gradient for the intercepts, divided by the total number of rows.
     - `hessian`: the objective's second derivative for each intercept, shape (K, 1).
     """
@@ -393,6 +395,7 @@ def factor_hessian(gram: Array, multiplier: float, strength: Array) -> Array:
     hessian[:, indices, indices] += strength
     # Constant or duplicate features make the Hessian singular, so raise its diagonal slightly.
     mean_diagonal = hessian[:, indices, indices].mean(axis=1)
+    # A Hessian of zeros becomes the identity.
     ridge = np.where(mean_diagonal > 0.0, _RIDGE * mean_diagonal, 1.0)
     hessian[:, indices, indices] += ridge[:, None]
     with single_threaded_blas():
@@ -421,6 +424,7 @@ class PreconditionedPhases(StatisticsPhases):
     def target_phase(self) -> Phase:
         preconditioner = _get_preconditioner(self.request)
         intercepts = self._intercepts(self.request.theta)
+        # Without intercepts, this entry is a feature's, but it then applies to an empty array.
         intercept_strength = preconditioner.strength[-1]
         hessian = preconditioner.multiplier * self.intercept_hessian + intercept_strength
         # `LossPhase` multiplies `slope` by its own number of rows, and divides by `hessian`.

@@ -306,6 +306,7 @@ def _add_sums(
             _score_rows(X, start, m, theta, center, panels, scores)
         else:
             if has_width:
+                # The previous sub-block's `width_column` must not enter the scores.
                 panels[width_panel, :, width_lane] = 0.0
             _fill_and_score(X, start, m, center, tail_padding, theta, panels, scores)
 
@@ -340,11 +341,12 @@ def _add_sums(
         # 4. Add up the Gram matrices.
         n_in_gram = min(plan.gram_rows, m)
         # The Gram matrix uses `n_in_gram` consecutive rows of this sub-block. The first of them is
-        # chosen pseudo-randomly, by a multiplicative hash of the sub-block's index.
+        # chosen pseudo-randomly, by the upper 16 bits of a 32-bit hash of the sub-block's index.
         subblock = rows.first_subblock + start // max_rows
         draw = subblock * _KNUTH_MULTIPLIER % 2**32 // 2**16
         first = draw % (m - n_in_gram + 1)
-        # Each pair of outputs (k, j) has its own Gram matrix.
+        # Each pair of outputs (k, j) has its own Gram matrix. The rows' weights in it are those of
+        # `iterate_pairs`: only a coupled loss has k != j, and its `curvatures` are probabilities.
         for pair in range(n_grams):
             k, j = pairs[pair]
             for i in range(m):
@@ -405,9 +407,9 @@ def _fill_and_score(
     n_outputs = len(theta)
     n_feature_panels = (n_columns + LANES - 1) // LANES
     n_simd_rows = _count_simd_rows(X, start, m)
-    n_ahead = _ROWS_AHEAD * n_columns
+    n_values_ahead = _ROWS_AHEAD * n_columns
     values_per_line = LINE_BYTES // X.itemsize
-    n_lines = LANES * n_columns // values_per_line + 1
+    n_prefetched_lines = LANES * n_columns // values_per_line + 1
     padding = load(tail_padding, 0)
     for i in range(0, m, LANES):
         row_offset = (start + i) * n_columns
@@ -423,8 +425,8 @@ def _fill_and_score(
         if i < n_simd_rows:
             n_scored_panels = n_feature_panels
             # Prefetch the cache lines of eight later rows.
-            offset = row_offset + n_ahead
-            for _ in range(n_lines):
+            offset = row_offset + n_values_ahead
+            for _ in range(n_prefetched_lines):
                 prefetch(X, offset)
                 offset += values_per_line
             for panel in range(n_feature_panels):

@@ -109,7 +109,8 @@ def block_moments(
         pilot_rows = np.arange(min(len(values), _PILOT_ROWS))
     else:
         pilot_rows = np.flatnonzero(weight > 0.0)[:_PILOT_ROWS]
-    if not len(pilot_rows):
+    is_weightless = len(pilot_rows) == 0
+    if is_weightless:
         return JointMoments(
             weight=0.0,
             mean=np.zeros(size),
@@ -236,7 +237,7 @@ class LinearDataSummaryQuery(DataSummaryQuery):
 
     def __call__(self, block: Block) -> LinearDataSummary:
         """Summarize a block, adding a subsample, moments or column predecessors if asked to."""
-        summary = self.finish(super().__call__(block))
+        summary = self.finish(super().__call__(block))  # This makes it a `LinearDataSummary`.
         weight = aligned_weight(block.sample_weight)
         if self.sample_fraction > 0.0:
             seed = _SAMPLE_SEED, block.number

@@ -226,6 +226,7 @@ class DevianceLoss(Loss):
 
     @property
     def self_concordance(self) -> float:  # type: ignore[override]
+        # These are the rates of the two exponentials in the loss; see `TweedieLoss`.
         return max(2.0 - self.power, self.power - 1.0)
 
     @property
@@ -318,7 +319,6 @@ class GeneralTweedieLoss(DevianceLoss):
     self_concordance = np.inf
 
     def evaluate(self, raw_prediction: Array, target: NDArray[np.generic], order: int) -> LossTerms:
-        # The loss is infinite where the predicted mean is outside the distribution's valid range.
         p = self.power
         y = target.astype(np.float64, copy=False)[:, None]
         mean = raw_prediction
@@ -332,6 +332,7 @@ class GeneralTweedieLoss(DevianceLoss):
             # The chain rule turns derivatives by the mean into derivatives by its logarithm.
             hessian = (hessian * mean + slope) * mean
             slope = slope * mean
+        # The loss is infinite unless the mean is positive, or the distribution is normal (p = 0).
         is_valid = np.isfinite(loss) & ((mean[:, 0] > 0.0) | (p == 0.0))
         loss = np.where(is_valid, loss, np.inf)
         return LossTerms(loss, slope, hessian=hessian if order == 2 else None, coupling=None)

@@ -23,8 +23,9 @@ def compute_predecessors(X: BlockMatrix) -> NDArray[np.intp]:
     """
     if isinstance(X, CategoricalBlock):
         # The predecessor is the column just before the first column of the same feature.
-        group_starts = np.append(np.arange(X.numbers.shape[1]), np.repeat(X.offsets, X.sizes))
-        return group_starts.astype(np.intp) - 1
+        numeric_starts = np.arange(X.numbers.shape[1])
+        one_hot_starts = np.repeat(X.offsets, X.sizes)
+        return np.append(numeric_starts, one_hot_starts).astype(np.intp) - 1
     rows = as_csr(X)
     # For each stored value, the column of the value before it in its row.
     previous = np.roll(rows.indices, 1)

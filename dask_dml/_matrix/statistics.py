@@ -78,9 +78,8 @@ class Moments:
                 self.mean + other_fraction * delta,
                 other.mean - self_fraction * delta,
             )
-            scatter = (
-                self.scatter + other.scatter + self._square(delta, self.weight * other_fraction)
-            )
+            scatter_between_means = self._square(delta, self.weight * other_fraction)
+            scatter = self.scatter + other.scatter + scatter_between_means
         # Indexing with () turns an array without dimensions into a scalar.
         return replace(self, weight=weight, mean=mean[()], scatter=scatter)
 
@@ -234,10 +233,11 @@ def compute_moments(X: BlockMatrix, weight: Array | None) -> ColumnStatistics:
     # Where the subtraction cancelled too many digits, a second pass sums about the mean.
     imprecise = np.flatnonzero(is_valid & ~is_constant & (scatter < _CANCELLATION * squares))
     if len(imprecise):
-        sums, squares = _sum_deviations(X, weight, imprecise, mean[imprecise])
-        mean[imprecise] += sums / total_weight
-        corrected = squares - sums * (sums / total_weight)
-        scatter[imprecise] = np.where(corrected > _ROUNDING * squares, corrected, 0.0)
+        centered_sums, centered_squares = _sum_deviations(X, weight, imprecise, mean[imprecise])
+        mean_correction = centered_sums / total_weight
+        mean[imprecise] += mean_correction
+        corrected = centered_squares - centered_sums * mean_correction
+        scatter[imprecise] = np.where(corrected > _ROUNDING * centered_squares, corrected, 0.0)
     # `minimum` and `maximum` are views of a larger array. Copying them lets that array be freed.
     return ColumnStatistics(
         weight=total_weight,

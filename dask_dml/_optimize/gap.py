@@ -290,13 +290,15 @@ def quadratic_gap(
     - ``value_after``: the predicted objective after the step.
     - ``gap``: the absolute bound on the gap after the step.
 
-    Returns nan if `gap` is not finite, or if `value_after` is below the rounding error of
-    `evaluation.value`. In the latter case, another evaluation after the step provides the bound.
+    A perfect fit gets the smallest possible bound, which is the rounding error of the sums.
+    Otherwise, the result is nan if `gap` is not finite, or if `value_after` is below the rounding
+    error of `evaluation.value`. In the latter case, another evaluation provides the bound.
     """
     prediction_square = 0.5 * float(np.diagonal(cast("Array", evaluation.hessian)) @ point**2)
-    rounding_loss = len(point) * (4.0 * _EPS) ** 2 * (goal.target_square + prediction_square)
-    if evaluation.value <= rounding_loss:
-        # In a perfect fit all residuals are rounding errors.
+    # In a perfect fit, the residuals are only the rounding errors of targets and predictions.
+    squared_relative_error = len(point) * (4.0 * _EPS) ** 2
+    perfect_fit_loss = squared_relative_error * (goal.target_square + prediction_square)
+    if evaluation.value <= perfect_fit_loss:
         return 2.0 * ROUNDING
     if not np.isfinite(gap) or is_unresolved(value_after, evaluation.value):
         return np.nan
@@ -364,7 +366,8 @@ def is_gap_certified(value: float, gradient: Array, expected: float, goal: Goal)
     is_penalized = goal.convexity > 0.0
     gap = _convexity_gap(gradient[is_penalized], goal.convexity[is_penalized])
     gap += goal.intercept_coupling * float(np.sum(gradient[~is_penalized] ** 2))
-    return gap + 10.0 * expected <= goal.tol_by_penalty * value
+    intercept_allowance = 10.0 * expected
+    return gap + intercept_allowance <= goal.tol_by_penalty * value
 
 
 @np.errstate(over="ignore")  # an overflow gives inf, which is still a valid bound
@@ -393,7 +396,7 @@ def penalized_gap(evaluation: Evaluation, goal: Goal) -> float:
 
     # 1. The intercept of a class with zero weight diverges, in a direction almost without
     # curvature. The loss decays exponentially there, so its slope and its curvature, in units of
-    # the raw prediction, each equal what is left to gain. We add both, to be on the safe side.
+    # the raw prediction, each equal what is left to gain. We add both, with a margin.
     eigenvalues, eigenvectors = scipy.linalg.eigh(hessian[np.ix_(is_unpenalized, is_unpenalized)])
     is_flat = eigenvalues <= 1e-11 * eigenvalues[-1]
     if is_flat.all():
@@ -542,10 +545,10 @@ def _bound_by_convexity(
     point: Array, gradient: Array, l1_weights: Array, convexity: Array
 ) -> float:
     """Return how far the objective could fall if its Hessian were only ``diag(convexity)``."""
-    minimum = soft_threshold(point - gradient / convexity, l1_weights / convexity)
-    step = minimum - point
+    minimizer = soft_threshold(point - gradient / convexity, l1_weights / convexity)
+    step = minimizer - point
     smooth_change = gradient * step + 0.5 * convexity * step**2
-    penalty_change = l1_weights * (np.abs(minimum) - np.abs(point))
+    penalty_change = l1_weights * (np.abs(minimizer) - np.abs(point))
     return -float(np.sum(smooth_change + penalty_change))
 
 
@@ -561,8 +564,9 @@ def _bound_by_scaling(point: Array, gradient: Array, l1_weights: Array, ceiling:
     if np.any(gradient[~has_l1] != 0.0):
         return np.inf
     relative_excess = np.max(np.abs(gradient[has_l1]) / l1_weights[has_l1] - 1.0, initial=0.0)
-    slack = float(np.sum(l1_weights * np.abs(point) + gradient * point))
-    return slack + (float(relative_excess) + GRADIENT_RTOL) * ceiling
+    gap_if_within_weights = float(np.sum(l1_weights * np.abs(point) + gradient * point))
+    cost_of_scaling = (float(relative_excess) + GRADIENT_RTOL) * ceiling
+    return gap_if_within_weights + cost_of_scaling
 
 
 def null_directions(hessian: Array) -> Array:
@@ -588,8 +592,9 @@ def nearly_collinear(evaluation: Evaluation) -> NDArray[np.intp]:
     flat_basis = eigenvectors[:, eigenvalues <= _COLLINEAR * eigenvalues[-1]]
     scaled_gradient = evaluation.gradient / diagonal_root
     slope = np.abs(flat_basis @ (flat_basis.T @ scaled_gradient))
-    noise = 2e-14 * np.sqrt(2.0 * abs(evaluation.value))
-    return np.flatnonzero(slope > max(0.2 * slope.max(), noise))
+    residual_norm = np.sqrt(2.0 * abs(evaluation.value))
+    rounding_slope = 2e-14 * residual_norm
+    return np.flatnonzero(slope > max(0.2 * slope.max(), rounding_slope))
 
 
 def _with_unit_diagonal(hessian: Array) -> tuple[Array, Array]:

@@ -107,6 +107,7 @@ def minimize_model(
     model = _L1Quadratic(hessian, linear, l1_weights, negative_weights)
     has_curvature = np.diagonal(hessian) > 0.0
     point = np.where(has_curvature, start, 0.0)
+    # A zero in `l1_weights` is not enough, since that coordinate may be constrained to be >= 0.
     is_unpenalized = negative_weights == 0.0
     is_working = has_curvature & ((point != 0.0) | is_unpenalized)
     gradient = model.gradient(point)

@@ -300,8 +300,11 @@ class BlockNewton(Optimizer[BlockNewtonState]):
     ) -> bool:
         """Whether a new preconditioner is worth the loss of the L-BFGS history.
 
-        It is if the old one is outdated, or if a single step with it converged as fast as Newton's
-        method does, which shows that the diagonal blocks are nearly the whole Hessian.
+        It is if the old one is outdated. But if that one predicted its first step badly, the
+        history is worth more, and is kept until it is full.
+
+        It also is if a single step with the old one converged as fast as Newton's method does,
+        which shows that the diagonal blocks are nearly the whole Hessian.
 
         `expected_without_pairs` is the decrease that was predicted for that single step, or 0 if
         the last step also used the history.

@@ -98,6 +98,7 @@ class Newton(Optimizer[LineState]):
     ) -> bool:
         """Whether steps have stopped helping, because rounding errors determine them."""
         previous_decrement2 = -previous.slope
+        # Progress has slowed down if the last step has not even halved the Newton decrement.
         has_slowed_down = previous.is_evaluated and newton.decrement2 > 0.25 * previous_decrement2
         if not has_slowed_down:
             return False

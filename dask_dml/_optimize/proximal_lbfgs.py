@@ -67,11 +67,11 @@ class ProximalLBFGS(Optimizer[QuasiNewtonState]):
         if not has_unpenalized:
             state = replace(state, gap=bound)
 
-        minimum = minimize_compact_model(
+        step_end = minimize_compact_model(
             self._build_hessian(state), gradient, self.l1_weights, point
         )
-        direction = minimum - point
-        slope = float(gradient @ direction) + l1_change(self.l1_weights, point, minimum)
+        direction = step_end - point
+        slope = float(gradient @ direction) + l1_change(self.l1_weights, point, step_end)
         state = state.with_direction(direction, slope, full_step(value, slope))
         state = state.count_idle_steps(bound, is_negligible(value, -slope))
 

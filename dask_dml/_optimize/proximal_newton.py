@@ -153,21 +153,21 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
         # `state.slope` is still that of the previous step.
         was_stationary = is_negligible(state.value, -state.slope)
 
-        minimum = self._minimize_on_active_set(state, evaluation)
-        direction = minimum - state.point
+        step_end = self._minimize_on_active_set(state, evaluation)
+        direction = step_end - state.point
         slope = float(evaluation.gradient @ direction)
-        slope += l1_change(self._l1_with_margin(state), state.point, minimum)
+        slope += l1_change(self._l1_with_margin(state), state.point, step_end)
         state = state.with_direction(direction, slope)
-        are_all_active = len(active) == len(minimum)
+        are_all_active = len(active) == len(step_end)
         if self.goal.is_quadratic and has_all_rows and are_all_active:
-            # The quadratic model is then the objective itself, so `minimum` is the solution.
-            return self._finish(state, evaluation, minimum)
+            # The quadratic model is then the objective itself, so `step_end` is the solution.
+            return self._finish(state, evaluation, step_end)
 
-        state, is_growing = self._update_active_set(state, evaluation, minimum, uncertified)
+        state, is_growing = self._update_active_set(state, evaluation, step_end, uncertified)
         if is_growing:
             return self.goal.check(state)  # Only `max_iter` can stop the fit here.
         if not has_all_rows:
-            return self._end_stage_if_solved(state, minimum)
+            return self._end_stage_if_solved(state, step_end)
         # If a coordinate's gradient equals its L1 weight, its optimality can only be proven very
         # close to the optimum. So take one more step even if the objective has stopped changing.
         needs_step = bool(uncertified[active].any()) and not was_stationary
@@ -178,37 +178,36 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
         """Return the minimizer of the quadratic approximation plus the L1 penalty, shape (d,)."""
         hessian = cast("Array", evaluation.hessian)
         active = self._coordinates(state.terms)
-        minimum = state.point.copy()
-        minimum[active] = minimize_model(
+        step_end = state.point.copy()
+        step_end[active] = minimize_model(
             hessian,
             linear=evaluation.gradient[active] - hessian @ state.point[active],
             l1_weights=self._l1_with_margin(state)[active],
             start=state.point[active],
             negative_weights=self._negative_l1_with_margin(state)[active],
         )
-        return minimum
+        return step_end
 
     def _update_active_set(
         self,
         state: ProximalNewtonState,
         evaluation: Evaluation,
-        minimum: Array,
+        step_end: Array,
         uncertified: NDArray[np.bool_],
     ) -> tuple[ProximalNewtonState, bool]:
         """Return the state with its next active set, and whether the last one was too small.
 
-        `minimum` is where the next step ends. A quadratic objective keeps an active set that is
-        large enough, so that its Hessian can be cached. Unless `is_screened` is set, all
-        coordinates are always active.
+        A quadratic objective keeps an active set that is large enough, so that its Hessian can be
+        cached. Unless `is_screened` is set, all coordinates are always active.
         """
         l1_weights = self._l1_with_margin(state)
         excess = excess_over_weights(
             evaluation.gradient, l1_weights, self._negative_l1_with_margin(state)
         )
-        # A coordinate is a candidate for the active set if its gradient exceeds its L1 weight. Once
-        # the point is optimal on the active set, coordinates not yet proven optimal qualify too.
+        # A coordinate is a candidate for the active set if its gradient exceeds its L1 weight.
         is_candidate = excess > self._allowed_excess(l1_weights, state.value)
-        if is_negligible(state.value, -state.slope):
+        is_optimal_on_active_set = is_negligible(state.value, -state.slope)
+        if is_optimal_on_active_set:
             is_candidate |= uncertified
         is_candidate[self._coordinates(state.terms)] = False
         is_growing = self.is_screened and bool(is_candidate.any())
@@ -219,30 +218,31 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
             if state.fraction == 1.0:
                 # The next step may also move coordinates whose gradient is close to their weight.
                 is_candidate |= excess > -0.25 * l1_weights
-            terms = self._choose_terms(minimum, excess, is_candidate)
+            terms = self._choose_terms(step_end, excess, is_candidate)
             state = replace(state, terms=terms, cached_hessian=None)
         return state, is_growing
 
     def _end_stage_if_solved(
-        self, state: ProximalNewtonState, minimum: Array
+        self, state: ProximalNewtonState, step_end: Array
     ) -> ProximalNewtonState:
-        """Restart from the point `minimum` with more rows, once this subsample is solved."""
+        """Restart from `step_end` with more rows, once this subsample is solved."""
         state = self.goal.check(state)
         if state.reason:
             return state
-        n_nonzero = max(int(np.count_nonzero(minimum)), 1)
+        n_nonzero = max(int(np.count_nonzero(step_end)), 1)
         tol = subsample_tolerance(n_nonzero, self._n_sampled(state))
         can_still_improve = -state.slope > tol * abs(state.value)
         if can_still_improve:
             return state
         fraction = state.next_fraction(self.fractions)
-        return replace(self.start(minimum), n_iter=state.n_iter + 1, fraction=fraction)
+        return replace(self.start(step_end), n_iter=state.n_iter + 1, fraction=fraction)
 
     def _n_sampled(self, state: ProximalNewtonState) -> float:
         return max(state.fraction * self.n_rows, 1.0)
 
     @property
     def _negative_weights(self) -> Array:
+        """The L1 weights of negative values; 0 only where there is no penalty and no constraint."""
         return self.l1_weights if self.negative_weights is None else self.negative_weights
 
     def _allowed_excess(self, l1_weights: Array, value: float) -> Array:
@@ -267,14 +267,14 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
         return (starts[:, None] + terms).ravel()
 
     def _finish(
-        self, state: ProximalNewtonState, evaluation: Evaluation, minimum: Array
+        self, state: ProximalNewtonState, evaluation: Evaluation, step_end: Array
     ) -> ProximalNewtonState:
         """Stop at the minimizer of a quadratic objective, or refine it once if it is inaccurate."""
         hessian = cast("Array", evaluation.hessian)
         gradient_change = hessian @ state.direction
         value = evaluation.value + state.slope + 0.5 * float(state.direction @ gradient_change)
-        at_minimum = Evaluation(value, evaluation.gradient + gradient_change, hessian)
-        duality_gap, _ = self._bound_gap(minimum, at_minimum, self._coordinates(state.terms))
+        at_step_end = Evaluation(value, evaluation.gradient + gradient_change, hessian)
+        duality_gap, _ = self._bound_gap(step_end, at_step_end, self._coordinates(state.terms))
         gap = relative_gap(value, duality_gap, duality_gap)
         is_certified = gap <= self.goal.tol  # False for NaN
         if not is_certified and state.n_iter == 0:
@@ -283,7 +283,7 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
             return replace(state, cached_hessian=hessian)
         n_iter = state.n_iter + 1
         reason = check_convergence(gap, self.goal.tol, is_exact=True)
-        return replace(state, point=minimum, value=value, gap=gap, n_iter=n_iter, reason=reason)
+        return replace(state, point=step_end, value=value, gap=gap, n_iter=n_iter, reason=reason)
 
     def _bound_gap(
         self, point: Array, evaluation: Evaluation, active: NDArray[np.intp]
@@ -346,16 +346,15 @@ class ProximalNewton(Optimizer[ProximalNewtonState]):
         return _PredictedStep(is_moving, gradient_after, squared_decrement, gap)
 
     def _choose_terms(
-        self, minimum: Array, excess: Array, is_candidate: NDArray[np.bool_]
+        self, step_end: Array, excess: Array, is_candidate: NDArray[np.bool_]
     ) -> NDArray[np.intp]:
         """Return the next active set: the nonzero and unpenalized coefficients, plus new ones.
 
         `is_candidate` marks the candidates for the set. `excess` is the amount by which each
         gradient entry exceeds its L1 weight. Candidates with the largest excess are added first.
-        `minimum` holds the coefficients at the end of the next step.
         """
         is_unpenalized = self._negative_weights == 0.0
-        is_active = (minimum != 0.0) | is_unpenalized
+        is_active = (step_end != 0.0) | is_unpenalized
         candidates = np.flatnonzero(is_candidate & ~is_active)
         max_joining = max(_MIN_JOINING, 2 * int(np.count_nonzero(is_active)))
         is_active[select_worst(candidates, excess, max_joining)] = True

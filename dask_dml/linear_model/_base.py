@@ -172,7 +172,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         ]
         worst_state, advice = max(states_with_advice, key=_uncertainty)
         self.gap_ = float(worst_state.gap)
-        self.n_passes_ = float(solutions[-1].passes)
+        self.n_passes_ = float(solutions[-1].passes)  # This includes the earlier targets' passes.
         self.solver_ = run.history.solver if self.solver == "auto" else self.solver
         self._likelihood = solutions[0].likelihood if len(solutions) == 1 else None
         self._set_ownership(X, run.run_id)

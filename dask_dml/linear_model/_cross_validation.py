@@ -77,7 +77,10 @@ class CrossValidated(LinearEstimator):
         summary: RoundResult[LinearDataSummary],
         passes: float = 1.0,
     ) -> tuple[list[Any], float]:
-        """Run a chain of solvers; return their final states and the number of passes over X."""
+        """Run a chain of solvers; return their final states and the number of passes over X.
+
+        `name` and the loss of `problem` only label the run in the history.
+        """
         spec = run.describe(name, type(problem.loss).__name__)
         state, passes = run.train(solver, spec, summary, passes)
         # The states are nested like a linked list: (first, (second, (third, ...))).
@@ -126,7 +129,7 @@ class JointlySolved(CrossValidated):
             )
             grid_solvers.append(solver)
 
-        # These can be created only during the search, once the best penalties are known.
+        # The search calls `start_refits` once the best penalties are known, which fills this list.
         refits: list[Solver[Any]] = []
 
         def start_refits(finished_grids: Sequence[GridState]) -> Solver[Any]:
@@ -134,6 +137,7 @@ class JointlySolved(CrossValidated):
             return _chain_solvers(refits[:-1], follow=lambda _: refits[-1])
 
         search = _chain_solvers(grid_solvers, follow=start_refits)
+        # `middle_problem` and `passes` are those of the last target, which stands for all.
         states, passes = self._search(
             run, "joint-newton", middle_problem, search, summary=summary, passes=passes
         )

@@ -90,14 +90,15 @@ def choose_sample_fraction(n_rows: int, n_columns: int, row_nbytes: float) -> fl
 def is_worth_solving(problem: Problem, fraction: float) -> bool:
     """Whether it saves time to start by fitting a subsample with this fraction of the rows.
 
-    This is always False for the squared loss, whose optimum is known after a single round.
+    This is always False for the squared loss, whose optimum is known after a single round, and for
+    a penalty that is not smooth, whose proximal solver draws its own subsample.
     """
     if problem.loss.is_quadratic or not problem.penalty.is_smooth:
         return False
-    n_rows = fraction * problem.summary.n_rows
-    if round(n_rows) < _MIN_ROWS_PER_TERM * problem.n_terms:
+    n_drawn = fraction * problem.summary.n_rows
+    if round(n_drawn) < _MIN_ROWS_PER_TERM * problem.n_terms:
         return False
-    dense_hessian_cost = n_rows * problem.n_terms * problem.n_coordinates
+    dense_hessian_cost = n_drawn * problem.n_terms * problem.n_coordinates
     return dense_hessian_cost <= _MAX_HESSIAN_COST or has_short_rows(problem)
 
 
@@ -141,7 +142,7 @@ def solve_sample(
     """Solve the problem on the subsample drawn during the first pass, to within its sampling error.
 
     Returns the subsample's optimum, in the coordinates of the full-data ``problem``, and the number
-    of passes over the full data used so far.
+    of passes over the full data used so far, including the data summary's one.
 
     If the subsample has no weight, the problem's usual starting point is returned instead.
     """

@@ -388,7 +388,7 @@ class QuantileRegressor(SolverParameters, LinearRegressor):
         Strength of the L1 penalty. Must be non-negative.
     solver : {"auto", "newton"}
         Both use Newton's method on a smoothed loss. The smoothing is reduced until the solution is
-        a vertex of the equivalent linear programme.
+        a vertex of the equivalent linear program.
 
     References
     ----------

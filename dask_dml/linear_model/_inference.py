@@ -455,6 +455,7 @@ def _log_likelihood(likelihood: Likelihood, rank: int) -> tuple[float, int]:
     if loss.family == "gaussian":
         if half_deviance <= 0.0:
             return np.inf, rank + 1
+        # The variance is its maximum likelihood estimate, ``2 * half_deviance / n``.
         return -0.5 * n * float(np.log(2.0 * np.pi * 2.0 * half_deviance / n) + 1.0), rank + 1
     if loss.family == "gamma":
         # R estimates the shape of the gamma distribution from the deviance.

@@ -251,8 +251,9 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
     class_weight : dict, "balanced" or None
         Class weights used in training. "balanced" uses the class frequencies of the whole dataset.
     refit : bool
-        Whether to refit on all samples. If False, the coefficients, `l1_ratio_` and `alpha_` (or
-        `C_`, if `Cs` is given) are averaged over the best model of each fold, and `gap_` is NaN.
+        Whether to refit on all samples. If False, the coefficients, `l1_ratio_` and `C_` (or
+        `alpha_`, if `alphas` is given) are averaged over the best model of each fold, and `gap_` is
+        NaN.
     penalty : {"l1", "l2", "elasticnet"} or None
         Deprecated: use `l1_ratios`.
     use_legacy_attributes : bool
@@ -396,8 +397,9 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
     def _set_mean_penalty(self, best_of_each_fold: NDArray[np.intp]) -> None:
         """Average the folds' best penalties, as alphas or as values of C, like scikit-learn."""
         C_indices, ratio_indices = np.divmod(best_of_each_fold, len(self.l1_ratios_))
-        by_alpha = is_unset(self.Cs) or not _is_default_grid(self.alphas)
-        if by_alpha:
+        # If both grids have their default size, the values of C are averaged.
+        averages_alphas = is_unset(self.Cs) or not _is_default_grid(self.alphas)
+        if averages_alphas:
             self.alpha_ = float(np.mean(self.alphas_[C_indices]))
             self.C_ = float(_reciprocal(self.alpha_))
         else:

@@ -390,7 +390,7 @@ class _StochasticDescent(LinearEstimator):
             power=float(self.power_t),
             momentum=float(self.momentum),
             has_intercept=bool(self.fit_intercept),
-            average_from=float(self.average),
+            average_from=float(self.average),  # True is step 1, and False is 0 for no averaging.
             batch_size=schedule.batch_size,
         )
 
@@ -525,7 +525,8 @@ class SGDClassifier(_StochasticDescent, LinearClassifier):
         factors = (
             np.ones(len(classes)) if weighting.class_weight is None else weighting.class_weight
         )
-        # Each output has a weight for its negative samples, and one for its positive samples.
+        # Each output has a weight for its negative samples, and one for its positive samples. With
+        # more than two classes, the negative ones are all other classes, and have a weight of 1.
         if len(classes) == 2:
             return factors[None], EncodeTarget(classes)
         return np.column_stack([np.ones(len(classes)), factors]), EncodeTarget(classes)

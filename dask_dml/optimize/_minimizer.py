@@ -209,6 +209,7 @@ class Minimizer(RunParameters, Estimator):
             else:
                 minimum = self._run_sgd(run, summary, objective, start=flat_start, seed=seed)
 
+            # If the loss has no lower bound, the first line search may fail without taking a step.
             may_be_unbounded = (
                 bool(minimum.warning) or minimum.n_iter == 0 or minimum.value < _SUSPICIOUS_LOSS
             )

@@ -286,7 +286,7 @@ def _put_scores(
                 s7 = splat(0.0)
                 for j in range(0, n_padded, LANES):
                     panel_coef = load(padded_coef, k * n_padded + j)
-                    at = j * _PANEL_ROWS + i * LANES
+                    at = j * _PANEL_ROWS + i * LANES  # row i of the panel that starts at column j
                     s0 += load(panels, at) * panel_coef
                     s1 += load(panels, at + LANES) * panel_coef
                     s2 += load(panels, at + 2 * LANES) * panel_coef
@@ -412,6 +412,7 @@ def _add_gram(
                 )
         for i in range(n_batch):
             # Locate the strip of each of the row's categories, and its slot in other strips.
+            # Smaller features come first there, so a feature's slots start at its own strip width.
             n_present = zero
             for rank in range(len(order)):
                 code = codes[first + i, order[rank]]

@@ -69,8 +69,9 @@ def column_moments(X: NDArray[np.generic], weight: Array | None) -> Array:
     moments = np.zeros((4, n_padded))
     moments[MINIMUM] = np.inf
     moments[MAXIMUM] = -np.inf
-    n_rows_in_cache = _SUBBLOCK_VALUES // max(n_padded, 1) // LANES * LANES
-    batch_rows = min(max(n_rows_in_cache, LANES), _MAX_SUBBLOCK_ROWS)
+    n_rows_in_cache = _SUBBLOCK_VALUES // max(n_padded, 1)
+    rounded_down = n_rows_in_cache // LANES * LANES
+    batch_rows = min(max(rounded_down, LANES), _MAX_SUBBLOCK_ROWS)
     for rows, piece in dense_pieces(X, batch_rows):
         piece_weight = np.empty(0) if weight is None else weight[rows]
         _kernel(piece.dtype)(piece, piece_weight, batch_rows, moments)

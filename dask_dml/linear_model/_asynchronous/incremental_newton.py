@@ -154,7 +154,7 @@ class AsynchronousState(ServerState):
         self._fit = fit
         hessian = fit.hessian + choose_ridge(fit.hessian) * np.eye(d)
         self._model = ObjectiveModel(
-            hessian, penalty=fit.problem.convexity * fit.point, linear=-fit.gradients
+            hessian, penalty_gradient=fit.problem.convexity * fit.point, linear=-fit.gradients
         )
         # The version number of the current point, which is the number of gradients applied so far.
         self._version = 0
@@ -260,11 +260,11 @@ class AsynchronousState(ServerState):
         return minimizer
 
     def _end_sweep(self, minimizer: Array) -> None:
-        """Adapt the step size, and check for convergence.
+        """Record the sweep's objective, adapt the step size, and check for convergence.
 
         If the quadratic model suddenly predicts a much larger decrease, the steps have overshot.
-        The next sweep then evaluates all blocks at `_start`, the last good point, again. This is
-        called backtracking.
+        Then, or if a block's loss has diverged, the next sweep evaluates all blocks at `_start`,
+        the last good point, again. This is called backtracking.
         """
         decrease = self._expected_decrease(minimizer)
         loss = float(self._losses.sum())
@@ -396,15 +396,15 @@ class ObjectiveModel:
     server applies the same update to the total Hessian, so no matrix is ever sent.
 
     - ``hessian``, shape (d, d): sum of the Hessians; updated in place.
-    - ``penalty``, shape (d,): gradient of the penalty at the starting point.
+    - ``penalty_gradient``, shape (d,): gradient of the penalty at the starting point.
     - ``linear``, shape (n_blocks, d): linear terms of the blocks' models, defined so that a model's
       gradient is ``hessian @ x - linear``.
     """
 
-    def __init__(self, hessian: Array, penalty: Array, linear: Array) -> None:
+    def __init__(self, hessian: Array, penalty_gradient: Array, linear: Array) -> None:
         self.hessian = hessian
         self.linear = linear
-        self._penalty = penalty
+        self._penalty = penalty_gradient
         self._total_linear = np.empty(0)
         self._inverse = np.empty(0)
         self._n_corrections = 0

@@ -237,7 +237,8 @@ class Leader:
     def _mix_evaluations(self, point: Array) -> Program[Array]:
         """Have each neighbor run `_evaluate` at this peer's point; return the weighted mean.
 
-        That is a preconditioned gradient with the objective appended.
+        That is a preconditioned gradient with the objective appended. A peer counts as one of its
+        own neighbors.
         """
         neighbor_points = yield from self._exchange_arrays(point)
         swap_number = self._gossip.n_swaps

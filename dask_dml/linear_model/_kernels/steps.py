@@ -267,8 +267,9 @@ def _run_steps(
     theta = state[0]
     n_outputs = state.shape[1]
     n_columns = state.shape[2] - 1
-    # `theta` is followed by 0 or 1 array for the average, and 0 or 1 for the L1 penalty. Without
-    # them, `missed` and `l1_applied` have no rows.
+    # `theta` is followed by 0 or 1 array each for the average, the L1 penalty and the momentum.
+    # Without their arrays, `missed` and `l1_applied` have no rows, while `theta_sum` and `velocity`
+    # are views of other arrays and stay unused.
     n_averages = 1 if rule.average_from > 0.0 else 0
     n_l1_tables = 1 if rule.absolute > 0.0 else 0
     theta_sum = state[n_averages]
@@ -287,12 +288,14 @@ def _run_steps(
     for start in range(0, len(order), rule.batch_size):
         stop = min(start + rule.batch_size, len(order))
         if rule.schedule == OPTIMAL:
+            # This is scikit-learn's ``1 / (alpha * (t0 + t - 1))``, with ``t0 = alpha**-0.75``.
             eta = rule.eta_factor / (rule.alpha**0.25 + rule.alpha * (clock - 1.0))
         elif rule.schedule == INVERSE:
             eta = rule.eta_factor * rule.eta * exp(-rule.power * log(clock))
         if rule.schedule < PASSIVE:  # not one of the passive-aggressive schedules
             # Blocks that run in parallel need larger steps to make as much progress as they would
-            # one after another. Averaging over the blocks cancels the extra noise.
+            # one after another. Averaging over the blocks cancels the extra noise. The raised rate
+            # is limited to ``1 / (curvature * t)``, for the block's own ``t = clock / pace`` steps.
             sequential_eta = pace * eta / rule.eta_factor
             eta = max(eta, min(sequential_eta, pace / (rule.curvature * clock), rule.safe_eta))
 
@@ -377,6 +380,7 @@ def _run_steps(
         # 4. Record what the L1 penalty and the average are due.
         if len(l1_applied):
             l1_applied[:, n_columns] += rule.absolute * eta
+        # This step stands for `pace` global steps, of which those from `average_from` on count.
         n_averaged = min(pace, clock + pace - rule.average_from)
         if len(missed) and n_averaged > 0.0:
             scale_sum += n_averaged * scale

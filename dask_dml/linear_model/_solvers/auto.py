@@ -188,6 +188,8 @@ def _estimate_intercept_coupling(problem: Problem) -> float:
     """
     summary = problem.summary
     mean_square = np.sum((summary.mean - problem.center) ** 2) + summary.variance.max()
+    # The bound is half the squared gradient over the penalty's strength. ``scale[-1]`` converts the
+    # intercept's gradient from the solver's coordinates.
     return float(0.5 * mean_square * problem.scale[-1] ** 2 / problem.penalty.strength)
 
 

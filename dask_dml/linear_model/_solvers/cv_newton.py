@@ -299,9 +299,9 @@ class JointNewton(Solver[GridState]):
         moved = deepcopy(state)
 
         @cache
-        def training_sums(point: int, set_index: int) -> Statistics:
+        def training_sums(point_index: int, set_index: int) -> Statistics:
             """Return the loss and derivatives of training set `set_index` at one point."""
-            return fold_sums.answers[point].add_folds(self.training_sets[set_index].folds)
+            return fold_sums.answers[point_index].add_folds(self.training_sets[set_index].folds)
 
         n_sets = self.models.shape[1]
 
@@ -313,23 +313,23 @@ class JointNewton(Solver[GridState]):
             problem = problems[penalty_index]
             thetas = problem.remove_shifts(points)
             losses = np.array(
-                [training_sums(point, set_index).loss for point in range(len(points))]
+                [training_sums(index, set_index).loss for index in range(len(points))]
             )
             values = problem.multiplier * losses + _compute_penalties(problem, thetas, scale)
-            best_point = int(np.argmin(np.where(np.isfinite(values), values, np.inf)))
-            if not np.isfinite(values[best_point]):
+            best_index = int(np.argmin(np.where(np.isfinite(values), values, np.inf)))
+            if not np.isfinite(values[best_index]):
                 return None
             step = self._step(
                 problem,
-                thetas[best_point],
+                thetas[best_index],
                 near=trial[model],
-                sums=training_sums(best_point, set_index),
+                sums=training_sums(best_index, set_index),
                 fraction=gram_fraction,
                 scale=scale,
             )
             # Near the optimum, the gap after a step is a better guide than the objective.
             is_better = step.value < state.value[model] or step.gap < state.gap[model]
-            return (thetas[best_point], step) if is_better else None
+            return (thetas[best_index], step) if is_better else None
 
         for model in np.flatnonzero(state.get_unsolved_mask(self.tol)).tolist():
             if improvement := find_improvement(model):
@@ -347,7 +347,8 @@ class JointNewton(Solver[GridState]):
     def leave_one_out(self, state: JointState) -> LeaveOneOutRequest:
         """Build the query that computes every penalty's leave-one-out score in closed form."""
         first_problem = self.problems[0]
-        theta = state.trial[:, 0]  # one row per penalty, as there is a single output
+        # With a single training set, each model belongs to one penalty. It has a single output.
+        theta = state.trial[:, 0]
         gram = state.gram
         center = first_problem.center
         intercept_leverage = 0.0
@@ -364,10 +365,10 @@ class JointNewton(Solver[GridState]):
             intercept_leverage = 1.0 / total_weight
             intercepts = theta[:, -1] + coef @ remaining_mean
         eigenvalues, basis = scipy.linalg.eigh(gram)
-        strengths = np.array(
+        alphas = np.array(
             [problem.penalty.strength / problem.multiplier for problem in self.problems]
         )
-        inverse_eigenvalues = 1.0 / (np.maximum(eigenvalues, 0.0) + strengths[:, None])
+        inverse_eigenvalues = 1.0 / (np.maximum(eigenvalues, 0.0) + alphas[:, None])
         return LeaveOneOutRequest(
             metric=self.metric,
             center=center,
@@ -412,8 +413,10 @@ class JointNewton(Solver[GridState]):
         if minimum.decrease > value:
             # The objective is never negative, so a step that predicts a negative value is too long.
             return full_step._replace(step=value / minimum.decrease, decrease=0.0)
-        gap = self._estimate_gap(minimum, sums, problem.multiplier, fraction)
-        return full_step._replace(gap=relative_gap(value, minimum.decrease, gap))
+        gap_after = self._estimate_gap(minimum, sums, problem.multiplier, fraction)
+        return full_step._replace(
+            gap=relative_gap(value, gap=minimum.decrease, gap_after=gap_after)
+        )
 
     def _estimate_gap(
         self, minimum: _QuadraticMinimum, sums: Statistics, multiplier: float, fraction: float
@@ -496,9 +499,9 @@ class JointNewton(Solver[GridState]):
         step_length2 = self._squared_norms(
             state, state.step[models, None, None] * state.direction[models]
         )
-        trial_error2 = (
-            0.25 * np.minimum(self._score_change2(step_length2, state.gram), 1.0) * step_length2
-        )
+        # `_gap_after` explains the error of a step. Here it is capped at half the step's length.
+        capped_change2 = np.minimum(self._score_change2(step_length2, state.gram), 1.0)
+        trial_error2 = 0.25 * capped_change2 * step_length2
 
         # The models trained on all rows are also candidates for evaluation, because their solutions
         # lie in the middle of the per-fold solutions.

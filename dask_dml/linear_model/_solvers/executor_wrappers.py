@@ -72,7 +72,8 @@ class PreconditionedSums(Executor):
     def run_round(self, query: Query[Any], round: int = -1) -> RoundResult[Any]:
         """Run the query, first factorizing the Hessians if it needs a new or lost preconditioner.
 
-        The result also accounts for the rounds that computed those Hessians.
+        The result also accounts for the rounds that computed those Hessians. Once the retries are
+        used up, the query is run even without its factors, and raises `PreconditionerLostError`.
         """
         if not isinstance(query, Request) or query.preconditioner is None:
             return self.inner.run_round(query, round)

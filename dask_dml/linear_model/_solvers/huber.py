@@ -107,6 +107,7 @@ class PerspectiveNewton(Optimizer[PerspectiveNewtonState]):
         rising = 0.5 * scale**2 * curvature
         falling = scale * slope + rising + 0.5 * float(coef_gradient @ at_fixed_scale)
         ratio = _choose_scale_ratio(falling, rising)
+        # The model is quadratic in the step times `ratio`. The new scale is ``scale / ratio``.
         return best_step(scale * (1.0 - ratio)) / ratio, newton
 
     def _bound_gap(self, scale: float, evaluation: Evaluation, newton: Array | None) -> float:
@@ -119,7 +120,11 @@ class PerspectiveNewton(Optimizer[PerspectiveNewtonState]):
         value = evaluation.value
         step = np.abs(newton)
         max_change = float(self.goal.row_extent @ step[:-1]) + self.threshold * step[-1]
-        loss_gap = 2.0 / scale * max_change * (1.0 + self.threshold) * value
+        row_curvature = 2.0 / scale  # of a row within the threshold
+        # Summed over the rows, the predictions and the scale are each within `value` of those at
+        # the optimum. As in `max_change`, the scale counts `threshold` times.
+        loss_gap = row_curvature * max_change * (1.0 + self.threshold) * value
+        # In the penalty's norm, this point and the optimum are each at most sqrt(2 * value) long.
         penalty_gap = np.sqrt(8.0 * value * (self.goal.convexity @ step[:-1] ** 2))
         return float(loss_gap + penalty_gap)
 

@@ -34,6 +34,7 @@ class MeanProducts(NamedTuple):
         assert sums.gram is not None
         n_features = len(sums.gram) if intercept is None else len(sums.gram) - 1
         products = sums.gram[:n_features, :n_features] / weight
+        # The gradient sums each feature times ``intercept - y``. Centering removes the intercept.
         with_target = -sums.gradient[0, :n_features] / weight
         mean = np.zeros(n_features)
         target_mean = 0.0

@@ -81,7 +81,7 @@ def recheck_certificate(executor: Executor, solution: Solution, tol: float) -> S
         at_end = _evaluate(executor, problem, state.point, order=2)
         passes += 1.0
     # If the coefficients diverge, a long step further in their direction keeps the objective low.
-    far_step = _compute_flat_direction(state, cast("Array", at_end.hessian))
+    far_step = _choose_far_step(state, cast("Array", at_end.hessian))
     stays_low = False
     if far_step is not None:
         far_value = _evaluate(executor, problem, state.point + far_step, order=1).value
@@ -157,7 +157,7 @@ def _evaluate(executor: Executor, problem: Problem, point: Array, order: int) ->
         return problem.evaluation(point, total)
 
 
-def _compute_flat_direction(state: OptimizerState, hessian: Array) -> Array | None:
+def _choose_far_step(state: OptimizerState, hessian: Array) -> Array | None:
     """Return a long step in the direction in which the coefficients may be diverging.
 
     The step is `_FAR` times the solution's component along the directions with almost no

@@ -21,7 +21,9 @@ _MAX_WIDTH_RATIO = 0.6
 # If shrinking the smoothing width makes a step fail, the optimizer retries with a width closer to
 # the previous one. It stops retrying once the ratio of new to previous width reaches this value.
 _MAX_RETRY_RATIO = 0.9
-_RESIDUAL_TOL = 1e-9  # a linear system counts as solved up to this relative residual norm
+# A linear system counts as solved if its residual norm is at most this fraction of a typical
+# gradient's norm, which is the square root of the objective.
+_RESIDUAL_TOL = 1e-9
 # These widths are relative to the initial one. At the first, the optimizer gives up. At the second,
 # the smoothed loss equals the exact loss.
 _MIN_WIDTH = 1e-12
@@ -47,7 +49,7 @@ class SmoothingState(LineState):
     """State of `SmoothingNewton`. The last coordinate of each point is the smoothing width.
 
     As the width shrinks, the minimizer moves along a line. Extrapolating this line to width zero
-    gives a *vertex*: a candidate for the exact solution of the linear programme.
+    gives a *vertex*: a candidate for the exact solution of the linear program.
     """
 
     anchor: Array  # minimizer of the objective at the previous smoothing width
@@ -197,7 +199,9 @@ class SmoothingNewton(Optimizer[SmoothingState]):
         `value` is the smoothed objective, and ``value + bias`` estimates the exact one.
         `kink_ratio` counts the residuals in the smoothed region, per nonzero coordinate.
         """
-        misses_tol = 0.6 * bias**2 > 2.0 * self.goal.tol * (value + bias) ** 2
+        exact_value = value + bias
+        # The vertex is predicted to have a relative gap of ``0.6 * (bias / exact_value)**2``.
+        misses_tol = 0.6 * bias**2 > 2.0 * self.goal.tol * exact_value**2
         return misses_tol and self._has_many_rows and kink_ratio >= 4.0
 
     def _choose_width_ratio(self, kink_ratio: float) -> float:
@@ -281,6 +285,7 @@ class SmoothingNewton(Optimizer[SmoothingState]):
         in the smoothed region of the loss, and `tell` retries with a larger ratio.
         """
         point = state.end + ratio * (state.anchor - state.end)
+        # An infinite value marks the point as not evaluated, so the line search will accept it.
         state = replace(state, point=point, value=np.inf, is_at_vertex=False)
         return state.with_direction(np.zeros_like(point), slope=0.0)
 
@@ -343,7 +348,9 @@ class SmoothingNewton(Optimizer[SmoothingState]):
         solve_error = np.linalg.norm(subgradient - hessian @ step)
         if solve_error > _RESIDUAL_TOL * np.sqrt(max_exact_value):
             return np.inf
-        return float(self.goal.row_extent @ np.abs(step)) / width * max_residuals
+        max_prediction_change = float(self.goal.row_extent @ np.abs(step))
+        # A row in the kink has a curvature of ``1 / width``.
+        return max_prediction_change / width * max_residuals
 
     def _bound_by_penalty(
         self, subgradient: Array, max_exact_value: float, max_residuals: float
@@ -365,8 +372,9 @@ class SmoothingNewton(Optimizer[SmoothingState]):
             abs_means = np.abs(self.mean_row)
             by_coefficients = float(np.max(abs_means * max_distances, initial=0.0))
             max_shift = max_residuals / self.weight + by_coefficients
+            shift_per_unit = abs_means[is_intercept]  # The optimizer's intercept is scaled.
             remaining += float(
-                np.sum(np.abs(subgradient[is_intercept]) * max_shift / abs_means[is_intercept])
+                np.sum(np.abs(subgradient[is_intercept]) * max_shift / shift_per_unit)
             )
         return remaining
 

@@ -355,6 +355,7 @@ class SubsampledNewton(Optimizer[SubsampledState]):
     @property
     def _gram_cost(self) -> float:
         """Cost of a full Hessian, in gradient passes."""
+        # K outputs count K - 1 times, and a single output once.
         return GRAM_COST * max(self.n_terms, len(self.goal.convexity) - self.n_terms)
 
     def _stage_tolerance(self, state: SubsampledState) -> float:
@@ -384,8 +385,9 @@ class SubsampledNewton(Optimizer[SubsampledState]):
         enough_rows = _CERTIFYING_ROWS_PER_TERM * self.n_terms / (subsample_size * self.n_rows)
         as_cheap_as_gradient = 1.0 / self._gram_cost
         more_than_last_time = _MORE_ROWS * state.certified_fraction / subsample_size
-        min_fraction = min(max(enough_rows, as_cheap_as_gradient), 1.0)
-        min_fraction = max(min_fraction, more_than_last_time)
+        min_useful = min(max(enough_rows, as_cheap_as_gradient), 1.0)
+        # This may exceed 1 after a failed attempt, which rules out the subsample.
+        min_fraction = max(min_useful, more_than_last_time)
 
         def fraction_for(relative_decrease: float) -> float:
             needed = self._needed_fraction(state, relative_decrease) / subsample_size
@@ -395,10 +397,11 @@ class SubsampledNewton(Optimizer[SubsampledState]):
             # over 0.5, use the whole subsample, whose rows count in full.
             return doubled if doubled <= 0.5 else max(needed, min_fraction, 1.0)
 
-        now = fraction_for(state.relative_decrease)
-        later = fraction_for(state.relative_decrease * contraction)
-        saved_by_waiting = self._gram_cost * subsample_size * (now - later)
-        return now if now <= 1.0 and saved_by_waiting <= self._step_cost else 0.0
+        fraction_now = fraction_for(state.relative_decrease)
+        fraction_after_step = fraction_for(state.relative_decrease * contraction)
+        saved_by_waiting = self._gram_cost * subsample_size * (fraction_now - fraction_after_step)
+        is_due = fraction_now <= 1.0 and saved_by_waiting <= self._step_cost
+        return fraction_now if is_due else 0.0
 
     def _needed_fraction(self, state: SubsampledState, relative_decrease: float) -> float:
         """Estimate the fraction of all rows that a Hessian needs to prove convergence to `tol`.

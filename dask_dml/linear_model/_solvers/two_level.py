@@ -69,7 +69,8 @@ class CoarseQuery(EncodedQuery[Statistics]):
         n_stored = cast("Csr", block.X).nnz if is_csr(block.X) else 0
         if n_stored:
             # A row's cost grows with the square of its length, so long rows are subsampled.
-            n_products = 0.5 * float(np.sum((row_counts(merged) + 1) ** 2))
+            row_lengths = row_counts(merged) + 1  # with the intercept
+            n_products = 0.5 * float(np.sum(row_lengths**2))  # The Gram matrix is symmetric.
             affordable_fraction = _PRODUCTS_PER_VALUE * n_stored / n_products
             request = replace(request, share=min(max(affordable_fraction, self.min_fraction), 1.0))
         return sum_block(request, block._replace(X=merged))
