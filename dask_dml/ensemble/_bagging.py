@@ -313,14 +313,14 @@ class BuildSparseHistograms(HistogramQuery[SparseHistograms]):
 
     def _count_node_samples(self, states: Sequence[Any]) -> NDArray[Any]:
         """Return how many in-bag samples each requested node has in these blocks together."""
-        # The spans' total length is the sum of their stops minus the sum of their starts.
-        spans = sum(state.spans[self.nodes[:, NODE_INDEX], IN_BAG] for state in states)
-        return np.asarray(np.diff(spans)[:, 0])
+        # A span is a (start, stop) pair, so the length of a sum of spans is their total length.
+        summed_spans = sum(state.spans[self.nodes[:, NODE_INDEX], IN_BAG] for state in states)
+        return np.asarray(np.diff(summed_spans)[:, 0])
 
 
-def _bound_cells(n_samples: NDArray[Any], n_features: NDArray[Any], max_cells: int) -> Any:
+def _bound_cells(n_samples: NDArray[Any], n_features: NDArray[Any], cells_per_feature: int) -> Any:
     """Return the most cells that each node can have, given the most that one feature can have."""
-    return np.minimum(n_samples, max_cells) * n_features
+    return np.minimum(n_samples, cells_per_feature) * n_features
 
 
 def _divide_into_tasks(cell_starts: NDArray[np.int64], n_nodes: int) -> list[int]:
@@ -356,7 +356,7 @@ class ForestSolver(EnsembleSolver):
         layout = parameters.layout
         sizes = np.diff(layout.offsets)
         self._feature_of_bin = np.repeat(np.arange(len(sizes), dtype=np.int32), sizes)
-        self._max_cells = layout.max_bins << objective.cell_format.class_bits
+        self._cells_per_feature = layout.max_bins << objective.cell_format.class_bits
         self._batch_size = self._choose_batch_size(setup.summary.n_rows)
 
     def _choose_batch_size(self, n_rows: int) -> int:
@@ -366,9 +366,10 @@ class ForestSolver(EnsembleSolver):
         # Each leaf takes about four rows of the node table: itself, one inner node, and the two
         # children of its best split, which is not made.
         n_nodes = min(4 * n_leaves, n_rows)
-        node_bytes = _NODE_BYTES + 8 * (len(self._prior) + parameters.layout.max_words)
+        n_values_and_words = len(self._prior) + parameters.layout.max_words
+        node_bytes = _NODE_BYTES + 8 * n_values_and_words
         tree_bytes = max(_TREE_ROW_BYTES * n_rows, n_nodes * node_bytes)
-        tree_cells = self._n_features * min(n_rows, n_leaves * self._max_cells)
+        tree_cells = self._n_features * min(n_rows, n_leaves * self._cells_per_feature)
         n_trees = min(_GROWING_BYTES / tree_bytes, _BATCH_CELLS / tree_cells)
         return max(int(n_trees), 1)
 
@@ -390,11 +391,12 @@ class ForestSolver(EnsembleSolver):
         # A node that is examined again has asked for more than the usual number of features.
         n_features = np.maximum(nodes["n_features"][pending], self._n_features)
         nodes["n_features"][pending] = n_features
-        n_cells = _bound_cells(nodes["n_samples"][pending], n_features, self._max_cells)
+        n_cells = _bound_cells(nodes["n_samples"][pending], n_features, self._cells_per_feature)
         n_within_limit = np.searchsorted(
             _CELL_BYTES * n_cells.cumsum(), _solver.MAX_HISTOGRAM_BYTES
         )
         n_requested = max(int(n_within_limit), 1)
+        # Stacking uint64 with int64 would give floats, which cannot hold the hashes.
         paths = nodes["path"][pending].view(np.int64)
         request = np.column_stack([pending, nodes["tree"][pending], paths, n_features])
         return BuildSparseHistograms(start, grower.splits, grower.n_known, request[:n_requested])

@@ -255,6 +255,7 @@ class TreeEstimator(RunParameters, Estimator):
             self._has_offset = rows.offset is not None
             binned = bin_source(to_bin, initial.binner)
 
+            # When the run ends, it records the names of the features from these rows.
             schema_rows = Rows(table_meta, coordinates=self._coordinates)
             with (
                 self._open_run(schema_rows, source=binned, cache=cache) as run,
@@ -276,6 +277,7 @@ class TreeEstimator(RunParameters, Estimator):
                 state: EnsembleState
                 state, self.n_passes_ = run.train(solver, spec, summary)
 
+        # The run has recorded the width of the binned data, which is not that of X.
         self.n_features_in_ = initial.binner.n_features
         self.n_iter_ = state.n_iter
         self._ensemble = replace(initial, trees=state.trees, baseline=state.baseline)

@@ -295,7 +295,7 @@ class Binner:
     def _check_padding(self, n_thresholds: NDArray[Any]) -> None:
         """Require that each feature's thresholds are padded with NaN to a length of 2^k - 1."""
         starts = self.starts
-        _, bit_lengths = np.frexp(n_thresholds)
+        _, bit_lengths = np.frexp(n_thresholds)  # NumPy has no `bit_length`.
         n_padded = (1 << bit_lengths.astype(np.int64)) - 1
         require(np.array_equal(starts, np.append(0, n_padded.cumsum())), "starts")
         check_arrays(np.float64, (starts[-1],), edges=self.edges)
@@ -387,6 +387,7 @@ class Binner:
     def find_new_values(self, other: Binner) -> NDArray[np.intp]:
         """Return the columns of X in which many of ``other``'s bins lie outside all of ours."""
         # A threshold is new if it is outside the range of this binner's thresholds for its column.
+        # `edges` is padded with NaN, which `fmin` and `fmax` ignore, and which is never new.
         lowest = np.full(self.n_features, np.inf)
         highest = np.full(self.n_features, -np.inf)
         our_columns = np.repeat(self.columns, np.diff(self.starts))
@@ -397,7 +398,8 @@ class Binner:
 
         # A category is new if this binner lacks it.
         for j in np.flatnonzero(other.is_category):
-            span = slice(other.starts[j], other.starts[j] + other.sizes[j] - 1)
+            n_categories = other.sizes[j] - 1  # One bin is for missing values.
+            span = slice(other.starts[j], other.starts[j] + n_categories)
             our_categories = self.edges[our_columns == other.columns[j]]
             is_new[span] = ~np.isin(other.edges[span], our_categories)
 
@@ -590,6 +592,7 @@ def _compute_midpoints(distinct: Array, last_of_bin: NDArray[np.intp]) -> Array:
     above = distinct[last_of_bin + 1]
     has_infinity = len(distinct) > 0 and np.isinf(distinct[[0, -1]]).any()
     if has_infinity:
+        # `nan_to_num` also turns infinite midpoints into the most extreme finite floats.
         with np.errstate(invalid="ignore"):  # The midpoint of -inf and inf is NaN.
             return np.unique(np.nan_to_num(0.5 * below + 0.5 * above))
     return np.asarray(0.5 * below + 0.5 * above)
@@ -633,14 +636,14 @@ def _divide_by_frequency(counts: NDArray[np.intp], n_bins: int) -> NDArray[np.in
     Returns the indices of the values after which a new bin begins.
     """
     top_counts = np.sort(counts)[::-1][:n_bins]
+    # Entry k of these three arrays assumes that the k most frequent values get a bin each.
     n_samples_left = counts.sum() - np.cumsum(top_counts) + top_counts
     n_bins_left = np.arange(n_bins, 0, -1)
-    # `sizes[k]` is the mean number of samples in the remaining bins, if each of the k most frequent
-    # values gets a bin to itself.
-    sizes = n_samples_left / n_bins_left
-    n_frequent = np.argmax(top_counts <= sizes)  # how many values would overfill a bin
+    samples_per_bin = n_samples_left / n_bins_left
+    # The first value that fits into a bin comes after all those that would overfill one.
+    n_frequent = np.argmax(top_counts <= samples_per_bin)
     # Each value takes up a fraction of a bin, and belongs to the bin that its middle falls into.
-    fractions = np.minimum(counts / sizes[n_frequent], 1.0)
+    fractions = np.minimum(counts / samples_per_bin[n_frequent], 1.0)
     bin_of_value = np.floor(np.cumsum(fractions) - 0.5 * fractions)
     return np.flatnonzero(np.diff(bin_of_value))
 

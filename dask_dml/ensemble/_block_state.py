@@ -285,7 +285,7 @@ class _BinnedData:
             row_stride, column_stride = by_columns.strides
             self.address_fields = {
                 "row_bins": by_rows.ctypes.data,
-                "row_starts": 0,
+                "row_starts": 0,  # This null address marks the block as dense.
                 "column_bins": by_columns.ctypes.data,
                 "row_stride": row_stride,
                 "column_stride": column_stride,
@@ -297,6 +297,7 @@ class _BinnedData:
         arrays = _unpack_sparse_bins(bins, layout)
         self._arrays = list(arrays.values())
         self.address_fields = {name: array.ctypes.data for name, array in arrays.items()}
+        # `partition_samples` expands one column at a time, and reads it with these strides.
         self.address_fields.update(row_stride=1, column_stride=0)
 
 

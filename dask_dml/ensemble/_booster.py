@@ -279,12 +279,13 @@ class BoostingSolver(EnsembleSolver):
         if n_iter > state.n_iter:
             self.stopping.log(curve, self._max_iter)
         progress = self.stopping.measure_progress(curve)
+        losses = row[LOSSES]
         return replace(
             state,
             sums=sums.gradient_stats,
             curve=curve,
-            value=float(row[TRAINING]),
-            validation_loss=float(row[VALIDATION]),
+            value=float(losses[TRAINING]),
+            validation_loss=float(losses[VALIDATION]),
             n_iter=n_iter,
             reason=check_convergence(progress, self.stopping.tol, n_iter, self._max_iter),
             is_between=n_iter == state.n_iter,  # Without new trees, there is no round to report.
@@ -346,6 +347,7 @@ class BoostingSolver(EnsembleSolver):
         n_used = self._n_pooled
         old_pool = self._pool
         self._n_pooled += n
+        # The dtype changes only between batches, when there are no histograms to keep.
         if self._n_pooled > len(old_pool) or old_pool.dtype != self._dtype:
             capacity = self._n_pooled * 3 // 2 + 8  # with room to grow
             self._pool = self._allocate_histograms(capacity)
@@ -384,9 +386,10 @@ class BoostingSolver(EnsembleSolver):
         tree_seeds = ~nodes["path"][root_ids]
         is_allowed = _sample_features(is_allowed, tree_seeds, settings.tree_feature_fraction)
         if groups:
-            for node_id, mask in zip(node_ids, is_allowed, strict=True):
+            for node_id, is_allowed_in_node in zip(node_ids, is_allowed, strict=True):
                 reachable = _list_interacting_features(nodes, node_id, groups)
-                mask &= np.bincount(reachable, minlength=n_columns) > 0
+                is_reachable = np.bincount(reachable, minlength=n_columns) > 0
+                is_allowed_in_node &= is_reachable
         return _sample_features(is_allowed, nodes["path"][node_ids], settings.node_feature_fraction)
 
     def describe_difference(self, state: EnsembleState, result: BoostingSums) -> str:

@@ -135,7 +135,7 @@ class BlockScorer:
         that holds the samples themselves. Use `add_summaries` to combine the results of blocks.
         """
         summaries: dict[int, Any] = {}
-        for part, indices in enumerate(select_scored_rows(samples)):
+        for part, indices in zip((TRAINING, VALIDATION), select_scored_rows(samples), strict=True):
             if len(indices):
                 summaries[part] = self._summarize_rows(samples, raw_predictions, indices)
         return summaries

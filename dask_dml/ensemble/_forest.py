@@ -270,8 +270,9 @@ class BaseForest(TreeEstimator):
             origin=target_range.lowest,
             has_rounded_weights=not self.bootstrap,
         )
+        highest_class = max(n_classes - 1, 0)
         cell_format = CellFormat(
-            class_bits=max(n_classes - 1, 0).bit_length(), count_bits=summary.n_rows.bit_length()
+            class_bits=highest_class.bit_length(), count_bits=summary.n_rows.bit_length()
         )
         return ForestObjective(
             baseline=np.zeros(self._get_loss().n_outputs),
@@ -315,6 +316,7 @@ class BaseForest(TreeEstimator):
         sums = training.solver.initial_sums
         if not (self.warm_start and self.oob_score) or sums is None:
             return
+        # `_oob_loss` is still that of the previous fit. In a first fit it is NaN, and never warns.
         if abs(sums.mean_loss - self._oob_loss) > _LOSS_RTOL * self._oob_loss:
             warn_at_call_site(
                 f"{type(self).__name__}(warm_start=True) got other rows than before, or another "

@@ -155,8 +155,9 @@ class BoostingBlockState(TreeBlockState):
         subsample_seed = objective.seed + 1 + iteration
         is_in_subsample = is_sampled(samples.first, n_rows, objective.subsample, subsample_seed)
         is_drawn = samples.is_training & is_in_subsample
-        if self._contributions.shape != (n_trees, 2 * n_rows):
-            self._contributions = np.empty((n_trees, 2 * n_rows), np.int32)
+        shape = n_trees, 2 * n_rows  # Each sample has a gradient and a hessian.
+        if self._contributions.shape != shape:
+            self._contributions = np.empty(shape, np.int32)
         self._is_quantized = False
         self._seed = objective.seed + n_finished  # for the random rounding of the gradients
         # The mask has a single row, because all trees of an iteration share the subsample.
@@ -225,6 +226,7 @@ class BoostingBlockState(TreeBlockState):
         first_multiple = -samples.first % step  # as an index into this block
         chosen = slice(first_multiple, None, step)
         if loss.link != "logit":
+            # The array holds the floats of `store_gradients` until `quantize` is called.
             pairs = self._contributions[0].view(np.float32).reshape(-1, 2)
             return np.asarray(np.abs(pairs[chosen]))
         # A classifier's small gradients belong to samples that it already predicts well, and may be

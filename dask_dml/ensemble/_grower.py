@@ -138,7 +138,8 @@ class TreeGrower:
         self._limits = limits
         self.n_trees = len(paths)
         n_rows = parameters.n_rows
-        # Memory that is never written to costs nothing, whereas enlarging the table takes time.
+        # This is only a generous guess. Memory that is never written to costs nothing, whereas
+        # enlarging the table in `reserve` takes time.
         n_per_tree = int(
             min(8 * parameters.max_leaf_nodes, _MAX_INITIAL_NODES_PER_TREE, 2 * n_rows)
         )

@@ -322,7 +322,8 @@ class BaseHistGradientBoosting(TreeEstimator):
             has_validation_set=len(validation_blocks) > 0 or validation_fraction > 0.0,
             has_weights=has_weights,
         )
-        scorer_needs_model = stopping.score_name != "" and stopping.block_scorer is None
+        has_scorer = stopping.score_name != ""
+        scorer_needs_model = has_scorer and stopping.block_scorer is None
         if self.do_early_stopping_ and scorer_needs_model:
             parts = self._select_scored_parts(rows, validation, init_step)
             stopping = replace(stopping, score_model=partial(self._score_trees, binner, parts))
@@ -435,7 +436,7 @@ class BaseHistGradientBoosting(TreeEstimator):
         metric = get_metric(scorer)
         weights = {"sample_weight": None} if has_weights else {}
         arguments = ["estimator", "X", "y"] if metric is None else ["y_true", "y_pred"]
-        try:
+        try:  # Nothing is called, so the names of the arguments can stand in for their values.
             inspect.signature(metric or scorer).bind_partial(*arguments, **weights)
         except TypeError as error:
             raise IncompatibleError(

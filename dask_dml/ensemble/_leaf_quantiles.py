@@ -88,6 +88,7 @@ class QuantileSearch:
         weight = weight[:, 1:]  # Bin 0 holds the samples that are left out.
         cumulative = weight.cumsum(axis=1)
         if is_first_pass:
+            # Weights are integers, so a target of at least 1 skips the empty bins at the start.
             target_weight = np.maximum(self._level * cumulative[:, -1], 1.0)
             self.upper = _find_first_reaching(cumulative, target_weight)
             # The second pass sees only the chosen bin, so discount the weight in the bins below.

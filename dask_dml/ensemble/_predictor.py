@@ -208,7 +208,7 @@ class Trees:
             contiguous = raw_predictions[:, batch].copy()
             add_predictions(
                 dense,
-                n_narrow=len(used_features),
+                n_narrow=len(used_features),  # Sparse data has only one-byte features.
                 trees=trees.kernel_arrays,
                 translated=trees._moves,
                 raw_predictions=contiguous,
@@ -265,6 +265,7 @@ class Trees:
 
     def _count_bit_runs(self, bitset_ends: NDArray[Any]) -> int:
         """Count the runs of set bits in the splits' words, which bounds the number of moves."""
+        # A run starts at each set bit whose lower neighbor is not set.
         run_starts = self.words & ~(self.words << np.uint64(1))
         n_runs_before = np.append(0, np.cumsum(np.bitwise_count(run_starts), dtype=np.int64))
         n_runs = n_runs_before[bitset_ends] - n_runs_before[self.rules]

@@ -187,9 +187,12 @@ def _scale_gradients(hessian_bits: int, sum_bits: int, largest: float, total: fl
     enough after scaling. The bound based on ``total`` lets a few samples have very large gradients.
     Finally, the sum over all samples must fit in the ``sum_bits`` bits of a histogram.
     """
-    row_bits = 30 - hessian_bits
+    # The gradient's sign takes one bit, and the hessian has a spare one. In a packed sum, the count
+    # takes `_COUNT_BITS`, and the hessians need as many more.
+    sample_bits = 30 - hessian_bits
     packed_bits = 62 - 2 * _COUNT_BITS - hessian_bits
-    unit_for_sample = largest / (2.0**row_bits - 1.0)
+    # The limits leave room for stochastic rounding, which may add 1 to each sample.
+    unit_for_sample = largest / (2.0**sample_bits - 1.0)
     unit_for_packed_sum = min(
         largest / (2.0 ** (packed_bits - _COUNT_BITS) - 1.0),
         total / (2.0**packed_bits - 2.0**_COUNT_BITS),
@@ -480,7 +483,8 @@ def build_histograms(
                     counts[b] += 1
                     byte_index += _ONE
 
-        # The samples that store no value for a feature belong to its zero bin.
+        # The samples that store no value for a feature belong to its zero bin. Dense blocks have no
+        # such samples, so for them this adds 0.
         for c in range(n_columns):
             g = total_g
             h = total_h

@@ -417,7 +417,8 @@ def _fill_bitset(
 ) -> None:
     """Fill the bitset of a split that sends the first ``n_left`` of the ``occupied`` bins left.
 
-    Categories and missing values (bin 0) that the node has not seen go to the larger child.
+    Categories and missing values (bin 0) that the node has not seen go to the larger child. The
+    ``occupied`` bins of a numeric feature ascend, except that bin 0 may come last.
     """
     if is_category:
         bitset[:] = ALL_BITS if is_left_larger else np.uint64(0)
@@ -535,6 +536,7 @@ def _scan(
             # Skip the split if rounding errors could explain the difference of the means.
             noise = _ROUNDING * t_left * w_right
             if settings.has_rounded_weights:
+                # Each sample's weight and weighted target may be off by one unit.
                 noise += totals.n_samples * (w_total + totals.target)
             if abs(difference) <= noise:
                 continue

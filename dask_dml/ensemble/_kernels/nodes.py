@@ -244,6 +244,7 @@ def split_best_nodes(
                     if node.gain >= limits.expected_min_gain:
                         n_high_gain += 1
             # A full tree with only a few splits left makes them without examining their children.
+            # Any other tree goes on until no split is left.
             is_full = n_selected >= limits.max_splits
             max_final_splits = limits.final_fraction * n_selected if is_full else 0.0
             are_last_splits = n_unsplit <= max_final_splits

@@ -98,8 +98,10 @@ def _fill_factors(
       result is added to the feature's SHAP value.
 
     At the point t, a feature whose splits let a fraction f of the training samples through has the
-    factor ``f + t (1 - f)`` if the sample stays on the path, and ``f (1 - t)`` if not. The
-    multipliers also cancel what the previous split on the same feature has applied.
+    factor ``f + t (1 - f)`` if the sample stays on the path, and ``f (1 - t)`` if not. `_PRODUCT`
+    is that factor, in a leaf times its value. `_CONTRIBUTION` is the derivative of the factor's
+    logarithm with respect to t, times the weight of the point. Both also cancel what the previous
+    split on the same feature has applied.
     """
     children = trees.children
     values = trees.values

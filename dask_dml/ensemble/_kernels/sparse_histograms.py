@@ -95,7 +95,7 @@ def draw_bootstrap(rates: Array, first: int, seed: int, draws: NDArray[np.int32]
                 draws[t, i] = min(rate + np.sqrt(rate) * normal + 0.5, _MAX_DRAWS)
                 continue
             # Invert the distribution function: subtract P(0), P(1), ... from a uniform number.
-            remainder = np.int64(bits >> np.uint64(24)) * 2.0**-40
+            remainder = np.int64(bits >> np.uint64(24)) * 2.0**-40  # from the upper 40 bits
             probability = probability_of_zero
             n = 0
             # The test for 0 ends the loop if the probabilities underflow.
@@ -204,7 +204,8 @@ def build_sparse_histograms(
             column = features[d]
             n_bins = offsets[column + 1] - offsets[column]
             n_words = ((n_bins << class_bits) + 63) >> 6
-            # With many samples, it is faster to look at all cells than to mark the occupied ones.
+            # Sparse blocks always mark the occupied cells. Dense ones do so only if there are fewer
+            # than half as many samples as cells, since it is otherwise faster to look at all cells.
             is_marking = has_sparse or n_rows < 32 * n_words
             zero_cell = zero_bins[column] << class_bits
             if has_sparse:  # All samples of sparse blocks start in the zero bin.

@@ -95,7 +95,7 @@ class _SearchedNode(NamedTuple):
     gradient_unit: float
     hessian_unit: float
     min_hessian_leaf: float
-    loss: float
+    loss: float  # twice the change in the objective if the node stays a leaf; normally negative
 
 
 class _ThresholdScratch(NamedTuple):
@@ -235,8 +235,9 @@ def find_best_splits(
         if not H > 0.0:
             continue
 
-        # 3. Try each feature. A split must gain more than rounding errors could (`loss` is normally
-        # negative). Until one does, `best_left` holds the whole node.
+        # 3. Try each feature. A split must gain more than two kinds of error could: quantization,
+        # which gives G^2 an error of about `N * g_unit^2`, and floating-point rounding of `loss`,
+        # which is normally negative. Until a split does, `best_left` holds the whole node.
         noise = _MIN_GAIN_TO_NOISE * g_unit * g_unit * N / H - _ROUNDING * loss
         best_gain = max(noise, settings.min_gain)
         best_left = search.sums
@@ -454,8 +455,8 @@ def _split_categories(
 
     Categories are sorted by their sum of gradients divided by their sum of hessians. Each candidate
     subset is the first k or the last k categories in that order. ``bitset`` is overwritten only if
-    a candidate has a higher gain than ``best_gain``. If none has,
-    ``best_gain`` and the sums of the whole node are returned.
+    a candidate has a higher gain than ``best_gain``. If none has, ``best_gain`` and the sums of the
+    whole node are returned.
     """
     G, H, N = search.sums  # the node's gradients, hessians and samples
     l1 = settings.l1_regularization
@@ -486,7 +487,7 @@ def _split_categories(
         l2 += _CATEGORY_L2 * H / N
     else:
         min_added_samples = 0.0
-    # From either end of the order, send one more category to the left at a time.
+    # From either end of the order up to its middle, send one more category to the left at a time.
     for end in range(2):
         g = 0.0
         h = 0.0
