@@ -358,8 +358,8 @@ def _sum_standardized_squares(X: Any, means: Array, variances: Array) -> Array:
         ]
         return np.stack(by_class, axis=1)
     # For sparse X, use (x - m)^2 = x^2 - 2xm + m^2, which keeps X sparse.
-    squares = X.power(2) @ (1.0 / variances).T - X @ (2.0 * means / variances).T
-    return np.asarray(squares + (means**2 / variances).sum(axis=1))
+    terms_with_x = X.power(2) @ (1.0 / variances).T - X @ (2.0 * means / variances).T
+    return np.asarray(terms_with_x + (means**2 / variances).sum(axis=1))
 
 
 def _compute_gaussian_joint(priors: Array, log_normalizers: Array, squares: Array) -> Array:

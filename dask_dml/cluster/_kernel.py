@@ -156,6 +156,7 @@ def _assign(
     scores = np.zeros((3, TILE_ROWS), np.float32)
     best = np.zeros(TILE_ROWS, np.int32)
     largest_square = center_squares.max()
+    # A lead is the difference of two scores, each of which is rounded about p times.
     tolerance = 2.0 * (p + 8) * _FLOAT32_EPS
     for start in range(0, n_rows, TILE_ROWS):
         n_tile_rows = min(TILE_ROWS, n_rows - start)
@@ -179,7 +180,8 @@ def _assign(
             i = start + r
             row_square = np.float64(scores[_ROW_SQUARE, r])
             # The rounding error of a score grows with |x|**2 + |c|**2. `rival_square` bounds
-            # |c|**2 for any center c that could be nearer than the best one.
+            # |c|**2 for any center c that could be nearer than the best one, b. By the triangle
+            # inequality, |c| <= 2 |x| + |b|, and so |c|**2 <= 8 |x|**2 + 2 |b|**2.
             rival_square = min(largest_square, 8.0 * row_square + 2.0 * center_squares[nearest])
             error_scale = row_square + rival_square
             lead = scores[_SECOND_LOWEST, r] - scores[_LOWEST, r]

@@ -435,8 +435,10 @@ class Splitting(Solver[SplittingState]):
         random = np.random.default_rng([self._starts.seed, n_rounds])
         offset = self._spread * random.normal(size=(len(chosen), len(self._spread)))
         # Scale each random direction to a small fraction of its cluster's radius.
-        length2 = np.maximum((offset**2).sum(axis=1), np.finfo(np.float64).eps ** 4)
-        offset *= _SPLIT_OFFSET * np.sqrt(scatter[chosen] / weight[chosen] / length2)[:, None]
+        min_length2 = np.finfo(np.float64).eps ** 4  # avoids a division by zero
+        length2 = np.maximum((offset**2).sum(axis=1), min_length2)
+        radius2 = scatter[chosen] / weight[chosen]
+        offset *= _SPLIT_OFFSET * np.sqrt(radius2 / length2)[:, None]
         centers = np.concatenate([means, means[chosen] + offset])
         centers[chosen] -= offset
         return centers

@@ -464,7 +464,7 @@ class Estimator(FitsNearWorkers, Storable):
         The next step of a pipeline can be fitted on it.
         """
         dataset = rows.dataset
-        assert isinstance(dataset, JoinedRows)
+        assert isinstance(dataset, JoinedRows)  # `_map_rows` has refused an `OwnedDataset`.
         assert rows.parties is not None
         placement = self._runtime().place(rows.parties)
         # `rows.features` refuses such data. Here it is safe, since the result is placed too.

@@ -64,7 +64,8 @@ class Run:
     def run_query(self, query: Query[A]) -> A:
         """Return the total of a query that is no part of any round, and record its faults."""
         result = self.executor.run_round(query)
-        self.history.add_faults(result.faults, len(self.history.rows) - 1)
+        latest_round = len(self.history.rows) - 1
+        self.history.add_faults(result.faults, latest_round)
         return result.total
 
     def summarize(self, query: DataSummaryQuery) -> RoundResult[Any]:

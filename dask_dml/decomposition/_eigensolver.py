@@ -215,6 +215,7 @@ class Eigensolver(Solver[EigensolverState]):
         wanted = slice(self.n_accurate)
         residuals = rotation[wanted] @ products - squares[wanted, None] * vectors[wanted]
         relative_residual = np.linalg.norm(residuals, axis=1).max(initial=0.0) / largest
+        # The division makes the threshold for rounding errors independent of the data's scale.
         new_directions = _extend_basis(new_products / largest, basis)
         ending = check_convergence(
             left=relative_residual,
@@ -223,9 +224,10 @@ class Eigensolver(Solver[EigensolverState]):
             max_iter=self.max_iter,
             is_exact=not len(new_directions),
         )
+        unexplained_scatter = max(self.total - float(squares[wanted].sum()), 0.0)
         return replace(
             state,
-            value=max(self.total - float(squares[wanted].sum()), 0.0),
+            value=unexplained_scatter,
             basis=basis,
             products=products,
             asked=new_directions,

@@ -529,13 +529,14 @@ class PCA(_Decomposition):
 
     def _compute_model_variances(self) -> Array:
         """Return the variance along each component, then along the other directions; shape (p,)."""
-        # These variances describe the same Gaussian model as `get_covariance` does.
         noise = self.noise_variance_
         explained = self.explained_variance_.astype(np.float64)
         variances = np.full(self.n_features_in_, noise)
         n_components = len(explained)
-        factor = explained if self.whiten else 1.0
-        variances[:n_components] += factor * np.maximum(explained - noise, 0.0)
+        # This matches scikit-learn's `get_covariance`, which with `whiten` multiplies each
+        # component by its standard deviation.
+        squared_lengths = explained if self.whiten else 1.0
+        variances[:n_components] += squared_lengths * np.maximum(explained - noise, 0.0)
         if variances.min() <= _NO_VARIANCE**2 * variances.max():
             raise IncompatibleError(
                 "PCA has no likelihood, as the data has zero variance in some directions: fit it "

@@ -61,7 +61,10 @@ class Criterion:
         return np.searchsorted(self.classes, y).astype(np.int64)
 
     def sum_losses(self, outputs: Tensor, y: NDArray[Any], weight: NDArray[Any] | None) -> Tensor:
-        """Return the total loss, given outputs of shape (n, n_outputs) and encoded targets."""
+        """Return the total loss, given outputs of shape (n, n_outputs) and encoded targets.
+
+        If there is a loss for each output, a sample's loss is their mean.
+        """
         torch = import_torch()
         targets = torch.from_numpy(y)
         # A regression or a single logit needs outputs and targets of the same dtype and shape.
@@ -143,12 +146,16 @@ class Criterion:
         functional = import_torch().nn.functional
         if self.classes is None:
             return (outputs - targets).square()
-        if outputs.ndim == 2:
+        has_logit_per_class = outputs.ndim == 2  # `sum_losses` has flattened a single logit.
+        if has_logit_per_class:
             return functional.cross_entropy(outputs, targets, reduction="none")
         return functional.binary_cross_entropy_with_logits(outputs, targets, reduction="none")
 
     def check_logits(self, ending: str) -> None:
-        """Raise an error unless a classifier's outputs are what the loss and `predict` expect."""
+        """Raise an error unless a classifier's outputs are what the loss and `predict` expect.
+
+        ``ending`` names the module's last operation, as in `Probe.ending`.
+        """
         if ending in ("sigmoid", "softmax"):
             raise IncompatibleError(
                 f"make_module returns a module that ends in a {ending}, but a classifier must "

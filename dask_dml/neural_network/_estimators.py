@@ -251,8 +251,9 @@ class _TorchEstimator(RunParameters, Estimator):
             ) as validating_run:
                 run.executor.derive(AddRecipeSlot())
                 measure_loss = partial(_measure_training_loss, run, recipe, schedule)
+                initial_vector = solver.descent.query.state.ravel()
                 # This also sends the recipe to the workers, so that no round has to.
-                first_loss = measure_loss(solver.descent.query.state.ravel())
+                first_loss = measure_loss(initial_vector)
                 spec = run.describe("local SGD with AdamW", why=explain_schedule(run, schedule))
                 state, passes = validating_run.train(solver, spec, summary)
             loss = measure_loss(state.vector)
@@ -352,7 +353,8 @@ class _TorchEstimator(RunParameters, Estimator):
         n_rows = sum(source.row_chunks)
         n_replicas = self._count_replicas(n_rows)
         # Small data may come as one block, which only one worker could train on.
-        has_batch_per_replica = n_rows >= n_replicas * max(self.batch_size, 2)
+        min_batch_rows = max(self.batch_size, 2)  # `TrainReplica` skips a single row.
+        has_batch_per_replica = n_rows >= n_replicas * min_batch_rows
         must_split = self._is_costly(source, initial) and has_batch_per_replica
         return plan_shuffle(
             source,
@@ -435,8 +437,8 @@ class _TorchEstimator(RunParameters, Estimator):
     ) -> NetworkSolver:
         replica = Replica(module)
         vector = replica.flatten()
-        last_step = 1.0 + self.epochs * schedule.n_steps
-        decay_interval = (1.0 - _DECAY_FRACTION) * last_step, last_step
+        end_of_fit = 1.0 + self.epochs * schedule.n_steps  # Steps are counted from 1.
+        decay_interval = (1.0 - _DECAY_FRACTION) * end_of_fit, end_of_fit
         query = TrainReplica(
             schedule=schedule,
             state=vector[None, None],
@@ -449,6 +451,7 @@ class _TorchEstimator(RunParameters, Estimator):
         if query.decay is not None and not self.early_stopping:
             # Keep the mean rate at `learning_rate`. Early stopping seldom reaches the decay.
             eta /= 1.0 - _DECAY_FRACTION / 2.0
+        # With this `tol`, every epoch counts as progress. Early stopping is up to `NetworkSolver`.
         progress = DescentProgress(tol=-math.inf, max_iter=int(self.epochs), eta=eta)
         return NetworkSolver(
             descent=LocalSGD(query=query, progress=progress, outer_momentum=momentum),

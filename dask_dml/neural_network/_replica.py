@@ -145,8 +145,10 @@ def _list_frozen_layers(module: Module) -> list[Module]:
         if not isinstance(sequence, import_torch().nn.Sequential):
             continue
         children = list(sequence)
-        with_parameters = [at for at, child in enumerate(children) if list(child.parameters())]
-        for before, after in pairwise(with_parameters):
+        indices_with_parameters = [
+            index for index, child in enumerate(children) if list(child.parameters())
+        ]
+        for before, after in pairwise(indices_with_parameters):
             if _is_frozen(children[before]) and _is_frozen(children[after]):
                 layers += children[before + 1 : after]
     return layers
@@ -184,6 +186,7 @@ def _recall_recipe(block: Block, sent: Recipe | None) -> Recipe:
     ``sent`` is the query's recipe, if it has one. If the block has none either, `StaleBlockError`
     asks for the query again, with its recipe.
     """
+    # The blocks of a separate validation set have no slot, and get a temporary one.
     slot: _RecipeSlot = block.kept.get(AddRecipeSlot.name, _RecipeSlot())
     if slot.recipe is None:
         if sent is None:

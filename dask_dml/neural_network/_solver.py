@@ -141,7 +141,7 @@ def replay_scheduler(
             raise TypeError(f"it returns {type(scheduler).__name__}")
         follows_loss = isinstance(scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau)
         for loss in losses:
-            optimizer.step()
+            optimizer.step()  # PyTorch warns if a scheduler steps before its optimizer.
             if follows_loss:
                 scheduler.step(loss)
             else:

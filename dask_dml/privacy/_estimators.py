@@ -315,6 +315,7 @@ class PrivateModel(Storable):
         self, table: PrivateTable, state: PrivateState, rho: float, n_columns: int
     ) -> None:
         """Warn if there are too few people, in all or in the rarer class, for the budget."""
+        # The noise in a count is proportional to 1 / sqrt(rho), and so are both minimums.
         min_people = max(25.0, 12.0 * math.sqrt(n_columns)) / math.sqrt(rho)
         n_rare = state.n_people * state.minority_rate
         min_rare = _MIN_RARE_SIGNAL / math.sqrt(rho)

@@ -96,7 +96,8 @@ class Ledger:
         with self._transaction() as database:
             fits = self._verify(database)
             fit = self._resume_or_allocate(fits, description, rho)
-            if fit not in fits:
+            is_new = fit not in fits
+            if is_new:
                 _append(database, "fits", (fit.number, json.dumps(description), rho))
             return fit
 
@@ -146,7 +147,8 @@ class Ledger:
     ) -> FitRecord:
         """Return the unfinished fit with this description, or a new one if the budget allows.
 
-        Nothing is written to the ledger.
+        Descriptions are compared as JSON text, since the order of the schema's columns must match
+        too; see `match_description`. Nothing is written to the ledger.
         """
         for fit in fits:
             if json.dumps(fit.description) == json.dumps(description) and not fit.is_finished:

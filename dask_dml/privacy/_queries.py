@@ -107,7 +107,7 @@ class ColumnHistograms(BoundedQuery):
 
     @property
     def scale(self) -> int:
-        """What one person adds to each histogram."""
+        """What one person adds to each histogram, so that the norm is at most `SENSITIVITY`."""
         return math.isqrt(SENSITIVITY**2 // len(self.columns))
 
     def _sum(self, block: Block, rows: slice) -> Array:
@@ -238,6 +238,7 @@ class GradientNorms(BoundedQuery):
     def _sum(self, block: Block, rows: slice) -> Array:
         """Return a histogram of the norms of the rows' gradients."""
         _, row_norms, shrink_factors, residuals = self.iterate.evaluate(block, rows)
+        # The loss weights a row by its squared shrink factor. `row_norms` already has one factor.
         gradient_norms = np.abs(shrink_factors * residuals) * row_norms / _FEATURE_SCALE
         return _count(gradient_norms, NORM_EDGES, block.X[rows, _WEIGHT], SENSITIVITY)
 
@@ -254,7 +255,10 @@ class Gradient(BoundedQuery):
         return 1
 
     def _sum(self, block: Block, rows: slice) -> Array:
-        """Sum the rows' clipped negative gradients, in units where `clip_norm` is `SENSITIVITY`."""
+        """Sum the rows' clipped negative gradients, in units where `clip_norm` is `SENSITIVITY`.
+
+        Before clipping, each is the whitened row times its residual and its shrink factor.
+        """
         whitened, row_norms, shrink_factors, residuals = self.iterate.evaluate(block, rows)
         if self.iterate.is_logistic:
             # Clipping alone would shrink the rows of a rare class and spare the others, which

@@ -174,6 +174,7 @@ class PrivateSolver(Solver[PrivateState]):
         # In a skewed table, a few extreme rows decide the squared error. Extrapolating to them pays
         # only if the predictions vary far more than the residuals, so we otherwise clip the
         # features. The median norm of the rows' gradients stands in for the size of the residuals.
+        # A classifier's features are already clipped at least this much.
         prediction_variance = iterate.coef @ state.moments @ iterate.coef
         if prediction_variance < 10.0 * state.median_norm**2:
             features = features.limit(_SHORT_REACH)
@@ -288,7 +289,9 @@ class PrivateSolver(Solver[PrivateState]):
         """
         n_people = state.n_people
         noisy_eigenvalues, eigenvectors = np.linalg.eigh(query.read(answer) / n_people)
-        noise_level = query.noise_std / query.scale / n_people * math.sqrt(len(noisy_eigenvalues))
+        entry_noise_std = query.noise_std / query.scale / n_people
+        # The eigenvalues of a d x d matrix of noise are about sqrt(d) times its entries.
+        noise_level = entry_noise_std * math.sqrt(len(noisy_eigenvalues))
         eigenvalues = _denoise_eigenvalues(
             noisy_eigenvalues, noise_level, trace=state.mean_squared_norm
         )
@@ -386,7 +389,7 @@ def _estimate_logistic_hessian(state: PrivateState, query: Gradient) -> Array:
     squared_changes, directions = np.linalg.eigh(np.asarray(state.gradient_changes))
     damping = np.sqrt(np.maximum(squared_changes, 0.0) / state.n_effective) / _MAX_LOGIT_STEP
     curvatures = curvature_at_mean_rate + _NOISE_DAMPING * noise_std + damping
-    # The second derivative of the log loss is at most 1 / 4, so this much is always enough.
+    # The second derivative of the log loss is at most 1 / 4, so 1 / 3 is always enough.
     return _compose_matrix(directions, np.minimum(curvatures, n_per_direction / 3.0))
 
 

@@ -170,6 +170,7 @@ class ALS(RunParameters, Estimator):
         self.__dict__.pop("_user_cache", None)  # It would keep the previous factors in memory.
         self.user_ids_ = ids.users
         self.item_ids_ = ids.items
+        # The last round has solved for the users, and has also set `state.items`.
         self.user_factors_, self.user_biases_ = _split_biases(state.solved, n_factors)
         assert state.items is not None
         self.item_factors_, self.item_biases_ = _split_biases(state.items, n_factors)
@@ -239,16 +240,16 @@ class ALS(RunParameters, Estimator):
         k = check_k(k)
         ids = fitted_users.ids if users is None else _as_ids(users, "users")
         vectors = fitted_users.get_vectors(ids.to_series(name="users"))
-        schema = replace(self._table_schema, value=None)
+        ids_only_schema = replace(self._table_schema, value=None)
         if exclude is None:
             exclude = pd.DataFrame({self.user: [], self.item: []})
-        excluded_pairs = open_interactions(exclude, schema.columns, "exclude")
+        excluded_pairs = open_interactions(exclude, ids_only_schema.columns, "exclude")
         if users is not None and not is_dask_frame(excluded_pairs):
             # The pairs of other users need not go to the cluster.
             excluded_pairs = filter_by_ids(excluded_pairs, self.user, ids)
 
         # One task ranks the items for each range of users.
-        edges, excluded_by_range = scorer.shuffle(schema, excluded_pairs, ids, k)
+        edges, excluded_by_range = scorer.shuffle(ids_only_schema, excluded_pairs, ids, k)
         shared = as_delayed(scorer)
         rank = delayed(_Scorer.rank, pure=False)
         parts = [
@@ -633,4 +634,5 @@ def _as_ids(given: object, argument: str) -> pd.Index:
 
 
 def _call(part: Any, function: Any) -> Any:
+    """Apply a function that `map_partitions` gets as an argument, so that it may be lazy."""
     return function(part)

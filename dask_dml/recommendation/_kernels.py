@@ -83,10 +83,10 @@ def solve_rows(
         for entry in range(first, stop):
             # Have the CPU load the row of `other` that a later entry will need.
             ahead = indices[min(entry + _PREFETCH_DISTANCE, len(indices) - 1)] * k
-            for j in range(0, k, 2 * LANES):
+            for j in range(0, k, 2 * LANES):  # These float32 values fill a 64-byte cache line.
                 prefetch(other, ahead + j)
             _add_scaled(residual, targets[entry], other, indices[entry] * k)
-            total_weight += max(weights[entry], 0.0)
+            total_weight += max(weights[entry], 0.0)  # A confidence below 1 gives w < 0.
         for j in range(k):
             preconditioner[j] = 1.0 / (diagonal[j] + total_weight * mean_square[j])
             direction[j] = residual[j] * preconditioner[j]

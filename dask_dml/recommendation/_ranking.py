@@ -183,7 +183,8 @@ def _average_metrics(hit_counts: pd.Series[int], n_users: int, k: int) -> dict[s
     n_hits = hits["n"]
     ranks = hits["rank"]
     max_hits = hits["n_relevant"].clip(upper=k)
-    discounts = 1.0 / np.log2(np.arange(k) + 2.0)
+    all_ranks = np.arange(1, k + 1)
+    discounts = 1.0 / np.log2(all_ranks + 1.0)
     # The gain of a perfect ranking, which has hits in its first `max_hits` places.
     ideal_gain = np.cumsum(discounts)[max_hits.to_numpy(int) - 1]
     terms = {

@@ -109,12 +109,14 @@ class FixedSide:
         diagonal = np.ones(len(self.squares))  # The padding keeps a 1, to avoid dividing by 0.
         diagonal[:width] = objective.penalties(width)
         if objective.is_implicit:
+            # An interaction adds confidence * (1 - score)^2 to the loss.
+            confidences = objective.confidence * matrix.data
+            targets = confidences  # The kernel takes the weight times the target, which is 1.
+            loss_at_zero = confidences
             # Every pair counts with a weight of 1, even without an interaction. That adds the Gram
             # matrix, which the rotation has made diagonal. An interaction adds its remaining
             # weight.
-            targets = objective.confidence * matrix.data
-            loss_at_zero = targets
-            weights = targets - 1.0
+            weights = confidences - 1.0
             diagonal = diagonal + self.squares
         else:
             targets = matrix.data - objective.mean - self.biases[indices]
@@ -196,7 +198,7 @@ class SolveSide(SideQuery):
 
     @property
     def label(self) -> str:
-        return "items" if self.numbers.start else "users"
+        return "items" if self.numbers.start else "users"  # The users are numbered first, from 0.
 
     def evaluate(self, matrix: csr_array) -> tuple[NDArray[Any], ...]:
         return self.fixed.solve(matrix)
