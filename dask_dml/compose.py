@@ -239,6 +239,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
     def _with_summary(
         self, table: FrameEncoding, summary: Any, later: Sequence[BaseEstimator] = ()
     ) -> FrameEncoding:
+        """Attach an enclosing transformer's summary, where `_get_shared_summary` will find it."""
         return replace(table, lengths=summary.lengths, surrogate=summary)
 
     def _fit_table(self, table: FrameEncoding, y: Any) -> FrameEncoding:
@@ -267,7 +268,8 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         if any(map(issparse, metas)):
             # The density is estimated from a sample of the rows, so a pass is needed after all.
             if summary is None:
-                summary = sum_partitions(partial(_summarize, {}), branches[0].shared)
+                draw_sample_only = partial(_summarize, {})
+                summary = sum_partitions(draw_sample_only, branches[0].shared)
                 table = replace(table, lengths=summary.lengths)
             blocks = [
                 branch.transform_rows(summary.sample) if issparse(meta) else meta
@@ -331,7 +333,10 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
             self.sparse_output_ = bool(density < self.sparse_threshold)
 
     def _record_output_indices(self, Xs: Sequence[Any]) -> None:
-        """Record each transformer's output indices, with numeric features before one-hot ones."""
+        """Record each transformer's output indices, with numeric features before one-hot ones.
+
+        This also sets ``_order`` and ``sparse_output_``.
+        """
         super()._record_output_indices(Xs)
         self._choose_sparsity(Xs)
         self._order = None

@@ -92,6 +92,7 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
         self.statistics_[non_empty] = X.compute_modes(non_empty)
 
     def _is_affine(self, X: SurrogateSample) -> bool:
+        """Whether only NaN is replaced, so that all other values stay as they are."""
         return bool(pd.isna(self.missing_values))
 
     def _check_types(self, source: pd.DataFrame) -> None:

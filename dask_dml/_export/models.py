@@ -171,7 +171,8 @@ def _translate_private(model: PrivateModel, features: StepFeatures) -> GraphOutp
         else:  # NaN bounds: the indicator of a missing value
             terms.append(if_missing(x, then=1.0, otherwise=0.0))
     coef = np.ravel(model.coef_).tolist()
-    if not terms:  # The noise has hidden all columns. A term with no effect keeps the sum valid.
+    if not terms:
+        # The noise has hidden all columns. `dot` needs a term, so it gets one with the weight 0.
         terms = [if_missing(inputs[0], then=0.0, otherwise=0.0)]
     score = dot(terms, coef or [0.0]) + float(np.ravel(model.intercept_)[0])
 
@@ -262,7 +263,8 @@ def _read_tree_features(model: TreeEstimator, features: StepFeatures) -> list[Ex
             bins = {category: index for index, category in enumerate(edges.tolist(), start=1)}
             tree_features.append(lookup(numbers[input_index], bins, other=0, missing=0))
         else:
-            check_precision(numbers[input_index], edges[:-1])
+            thresholds = edges[:-1]  # The highest bin has no upper edge.
+            check_precision(numbers[input_index], thresholds)
             tree_features.append(numbers[input_index])
     return tree_features
 

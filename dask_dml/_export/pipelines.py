@@ -164,7 +164,7 @@ def _calibrate(calibrator: BaseEstimator, response: Expression) -> Expression:
         return sigmoid((response * calibrator.a_ + calibrator.b_) * -1.0)
     knots = calibrator.X_thresholds_
     heights = calibrator.y_thresholds_
-    slopes = [*(np.diff(heights) / np.diff(knots)), 0.0]
+    slopes = [*(np.diff(heights) / np.diff(knots)), 0.0]  # The 0 is for x at the last knot.
     x = clip(response, knots[0], knots[-1])
     # Each step function looks up a value of the segment that x lies in.
     segment_slope = step_function(x, knots[1:], slopes)

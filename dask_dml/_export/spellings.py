@@ -43,6 +43,7 @@ def list_spellings(categories: Collection[str]) -> dict[Spelling, str]:
     after it.
     """
     spellings = _list_with_leading_zeros(categories) | _list_unpadded(categories)
+    # A padded text stands for the same category as the stripped one, or else for itself.
     padded: dict[Spelling, str] = {
         text: spellings.get(text.strip(), text) for text in _pad(spellings)
     }
@@ -85,7 +86,8 @@ def _list_unpadded(categories: Collection[str]) -> dict[Spelling, str]:
 def _list_with_leading_zeros(categories: Collection[str]) -> dict[Spelling, str]:
     """Pad the integer categories with zeros, to each width that a zero-padded category has.
 
-    For example, "007" and "12" give "007" and "012". Each of these maps to itself.
+    For example, "007" and "12" give "007" and "012". Each of these maps to itself, so that the
+    encoder is asked about that very text, and SQL does not match it by its value.
     """
     integers = [name for name in categories if name.isascii() and name.isdecimal()]
     # `plain_name` strips leading zeros.

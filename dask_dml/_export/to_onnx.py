@@ -214,6 +214,7 @@ class _OnnxWriter:
         results = dict(table.known)
         tensor = self.tensors[x]
         if x.is_text:
+            # ONNX cannot parse text, so the keys that are a `CategoryValue` are left out.
             results = {key: value for key, value in results.items() if isinstance(key, str)}
             empty_string_result = results.setdefault("", table.missing)
             if not np.array_equal(empty_string_result, table.missing, equal_nan=True):

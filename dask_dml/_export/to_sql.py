@@ -135,6 +135,7 @@ def _write_label_lookup(index: str, labels: Sequence[object], dialect: Dialect) 
 
 
 def _write_label(label: object, dialect: Dialect) -> str:
+    """Write a class label as quoted text, a number, TRUE or FALSE."""
     return dialect.quote_text(label) if isinstance(label, str) else str(label).upper()
 
 
@@ -217,7 +218,7 @@ class _SqlWriter:
         n_uses = _count_uses(expressions, roots)
         for expression in expressions:
             if not n_uses[expression]:
-                continue
+                continue  # This is an input on which no output depends.
             sql = self._translate(expression)
             # What is used repeatedly or nested too deeply becomes a column. The rest is inlined.
             is_trivial = expression.operation in ("constant", "input")
@@ -331,8 +332,8 @@ class _SqlWriter:
                 overflow = f"WHEN {x[0]} > 709.782 THEN {self._dialect.infinity}"
                 return f"CASE {underflow} {overflow} ELSE EXP({x[0]}) END"
             case "float32":
-                # Veltkamp's splitting rounds to 24 bits. A cast would fail on overflow, and SQLite
-                # has no float32.
+                # Veltkamp's splitting drops 29 of the 53 bits, which leaves the 24 of float32. A
+                # cast would fail on overflow, and SQLite has no float32.
                 shifted = f"{x[0]} * {2**29 + 1}"
                 rounded = f"THEN {shifted} - ({shifted} - {x[0]})"
                 overflowed = f"ELSE {x[0]} * {self._dialect.infinity}"

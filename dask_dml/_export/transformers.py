@@ -185,6 +185,7 @@ def check_precision(x: Expression, thresholds: NDArray[np.float64]) -> None:
 
 
 def _fits_in_bits(values: ArrayLike, n_bits: int) -> NDArray[np.bool_]:
+    """Return whether each value has at most ``n_bits`` significant bits."""
     mantissas, _ = np.frexp(values)
     return np.asarray(np.ldexp(mantissas, n_bits) % 1.0 == 0.0)
 
@@ -235,7 +236,8 @@ def _translate_imputer(step: SimpleImputer, features: StepFeatures) -> StepFeatu
 
     outputs: list[Feature] = []
     for feature, statistic in zip(features.columns, step.statistics_, strict=True):
-        if isinstance(statistic, str | None):
+        is_text = isinstance(statistic, str | None)
+        if is_text:
             outputs.append(_impute_text(feature, marker, statistic))
             continue
         x = as_number(feature)
@@ -317,7 +319,10 @@ def _translate_encoder(step: BaseEstimator, features: StepFeatures) -> StepFeatu
 
 
 def _look_up_row(table: NDArray[Any] | Csr, index: Expression) -> list[Expression]:
-    """Return ``table[index]``. A sparse table is one-hot, so one lookup serves all its columns."""
+    """Return ``table[index]``. A sparse table is one-hot, so one lookup serves all its columns.
+
+    An index beyond the table gives its last row if it is dense, and zeros if it is sparse.
+    """
     if isinstance(table, np.ndarray):
         return [
             lookup(index, dict(enumerate(column)), other=column[-1], missing=column[-1])
@@ -375,7 +380,7 @@ def _encode_all_categories(step: BaseEstimator, accepts_unseen: bool) -> NDArray
     n_rows = max(map(len, step.categories_)) + 1
     columns = []
     for categories in step.categories_:
-        unseen = _invent_unseen(categories)
+        unseen = _invent_unseen(categories)  # This also refuses types that cannot be exported.
         padding = unseen if accepts_unseen else categories[0]
         values = np.append(categories, [padding] * (n_rows - len(categories)))
         dtype = object if values.dtype.kind == "U" else values.dtype

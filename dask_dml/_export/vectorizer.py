@@ -182,7 +182,8 @@ def _encode_high_cardinality(
 
 def _get_values(table: CategoryTable, feature_index: int, categories: list[Any]) -> list[float]:
     positions = [table.locate_value(value) for value in categories]
-    return [float(value) for value in table.values[0, positions, feature_index]]
+    values = table.values[0]  # Only the table for the training rows has more than this one fold.
+    return [float(value) for value in values[positions, feature_index]]
 
 
 def _get_codes(encoder: CategoryEncoder, values: list[Any]) -> list[float]:
@@ -204,8 +205,8 @@ def _encode_pair(pair: Pair, codes: Sequence[Expression]) -> Expression:
 def _coarsen(side: CoarseColumn, codes: Sequence[Expression]) -> Expression:
     """Map the codes of one column of a pair to the coarser codes that the pair uses."""
     coarse_codes = dict(enumerate(side.coarse_codes))
-    no_category = side.coarse_codes[-1]
-    return lookup(codes[side.column], coarse_codes, other=no_category, missing=no_category)
+    fallback = side.coarse_codes[-1]  # The last entry is for rows with `NO_CATEGORY`.
+    return lookup(codes[side.column], coarse_codes, other=fallback, missing=fallback)
 
 
 def _locate(x: Expression, values: Sequence[float]) -> Expression:
@@ -407,6 +408,7 @@ def _encode_time(encoder: TimeEncoder, microseconds: Expression) -> _EncodedColu
         period_index = (days_in_period - first_day) // period_days
         codes.append(_locate(period_index, range(len(encoder.periods))))
     if encoder.has_missing:
+        # The missing indicator is a group with one category, whose code is 0.
         codes.append(if_missing(days, then=0.0, otherwise=NO_CATEGORY))
     return _EncodedColumn(numbers, codes)
 

@@ -142,8 +142,8 @@ def encode_blocks(rows: FrameEncoding | da.Array, converter: Converter, empty: A
     step: Any = partial(_encode_block, converter, empty)
     is_sparse = not isinstance(empty, np.ndarray)
     if is_sparse:
-        # The converter may hold a large vocabulary. Make it a task that all blocks depend on, so
-        # that the graph contains it only once.
+        # A converter with sparse output may hold a large vocabulary. Make it the result of a task
+        # that all blocks depend on, so that the graph contains it only once.
         step = delayed(pickle.loads, pure=True)(cloudpickle.dumps(step))
     if isinstance(rows, da.Array):
         chunks = rows.chunks[0], (empty.shape[1],)

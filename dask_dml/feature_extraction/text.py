@@ -128,7 +128,7 @@ class _Vectorizer(FitsNearWorkers, SavedWhole, BaseEstimator):
 
         Subclasses that read the documents also record each partition's length in the result.
         """
-        super().fit([])
+        super().fit([])  # `HashingVectorizer` learns nothing, so this only validates.
         self.build_analyzer()  # warns about stop words that can never match
         return documents
 
@@ -190,6 +190,7 @@ class _WordCounter(_Vectorizer):
         open_documents(documents.frame, self._kinds)  # raises on numeric or multi-column input
         # The parameters are validated here so that scikit-learn's warnings appear on the client.
         if self.vocabulary is not None:
+            # With a fixed vocabulary, a fit needs no documents. It also sets `vocabulary_`.
             sklearn_text.CountVectorizer.fit_transform(self, [])
         else:
             prepare_vectorizer(self)
@@ -215,7 +216,10 @@ class _WordCounter(_Vectorizer):
     def _count_partition(
         self, vocabulary: CodeLookup | None, part: pd.DataFrame, number: int, y: object
     ) -> PartialTermCounts:
-        """Count a partition's terms; only those of ``vocabulary``, if there is one."""
+        """Count a partition's terms; only those of ``vocabulary``, if there is one.
+
+        ``number`` and ``y`` are unused, but every `Summarizer` is called with them.
+        """
         if vocabulary is None:
             return count_terms(self._tokenize(part))
         return count_columns(encode_terms(self._tokenize(part), vocabulary))

@@ -377,6 +377,7 @@ def _map(function: Callable[[Any], Any], y: Any) -> Any:
     if not isinstance(y, da.Array):
         return function(y)
     meta = function(np.empty(0, y.dtype))
+    # The function is passed as an argument of `call`, because a large one becomes a Delayed.
     return da.map_blocks(call, sent_once_if_large(function), y, dtype=meta.dtype, meta=meta)
 
 

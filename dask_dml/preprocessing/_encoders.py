@@ -38,16 +38,16 @@ class BaseEncoder(LazyTransformer):
     def _fit_surrogate(self, X: SurrogateSample) -> None:
         """Fit, but raise if a column has too many categories and rare ones are not grouped."""
         uncounted = [name for name, is_counted in X.selected_is_counted.items() if not is_counted]
-        # In these columns, rare values were not counted, so `transform` will find them unknown.
         is_grouped = self.min_frequency is not None or self.max_categories is not None
+        # `transform` will find the rare values of uncounted columns unknown, and must accept them.
         may_lack_rare_values = is_grouped and self.handle_unknown != "error"
         if uncounted and not may_lack_rare_values:
             encoder = type(self).__name__
-            unknown = "infrequent_if_exist" if encoder == "OneHotEncoder" else "use_encoded_value"
+            advised = "infrequent_if_exist" if encoder == "OneHotEncoder" else "use_encoded_value"
             raise DataError(
                 f"column {uncounted[0]!r} has more than {MAX_COUNTED_CATEGORIES:,} distinct "
                 f"values, too many for {encoder}: drop it if it is an id, or keep only frequent "
-                f"values, with {encoder}(min_frequency=..., handle_unknown={unknown!r}) or "
+                f"values, with {encoder}(min_frequency=..., handle_unknown={advised!r}) or "
                 "TableVectorizer()"
             )
         super()._fit_surrogate(X.counted)
@@ -368,7 +368,7 @@ def _look_up(locator: CategoryLocator, tables: Sequence[NDArray[Any]], rows: Any
     """Replace each cell by its entry in its column's table; unknown values get the last entry."""
     encoded = np.empty((len(rows), len(tables)), tables[0].dtype)
     for j, positions in enumerate(locator.locate(rows)):
-        encoded[:, j] = tables[j].take(positions)
+        encoded[:, j] = tables[j].take(positions)  # `ABSENT` is -1.
     return encoded
 
 

@@ -124,10 +124,10 @@ class QuantileTransformer(NumberTransformer, sklearn.preprocessing.QuantileTrans
         # scikit-learn's `fit` may have used only part of our random sample. Recompute the
         # quantiles from all of it.
         sample = X.sampled_rows.to_numpy(np.float64)
-        whole = sklearn.preprocessing.QuantileTransformer(
+        without_subsampling = sklearn.preprocessing.QuantileTransformer(
             n_quantiles=self.n_quantiles_, subsample=None
         )
-        self.quantiles_ = whole.fit(sample).quantiles_
+        self.quantiles_ = without_subsampling.fit(sample).quantiles_
 
 
 class BlockTransformer(TransformerMixin, BaseEstimator):

@@ -449,6 +449,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         self, choices: Sequence[EncoderChoice], summary: TableSummary, min_frequency: int
     ) -> None:
         """Combine the columns' encoders, and add interactions if rows were sampled for them."""
+        # Only cross fitting needs the `target_means`, so the fitted vectorizer does not keep them.
         self._set_choices([replace(choice, target_means=None) for choice in choices])
         if not self._encoder.encoders:
             reasons = "; ".join(f"{choice.column!r}: {choice.reason}" for choice in choices)

@@ -264,8 +264,8 @@ class TargetEncoder(BaseEncoder, sklearn.preprocessing.TargetEncoder):
 
     @property
     def _sources(self) -> list[int]:
-        n_outputs = len(self.encodings_) // self.n_features_in_  # one per class if multiclass
-        return [j for j in range(self.n_features_in_) for _ in range(n_outputs)]
+        outputs_per_column = len(self.encodings_) // self.n_features_in_  # one for each label
+        return [j for j in range(self.n_features_in_) for _ in range(outputs_per_column)]
 
 
 def _warn_of_small_class(surrogate: SurrogateSample, n_folds: int) -> None:
@@ -302,7 +302,8 @@ def _encode(
 ) -> Array:
     """Replace each category in X by its target mean, ``tables[output][fold, category]``.
 
-    ``folds`` has each sample's fold, or one fold for all.
+    ``folds`` has each sample's fold, or one fold for all. An unknown category has the position -1,
+    which selects the fold's overall mean.
     """
     positions = locator.locate(X)
     outputs_per_column = len(tables) // len(positions)
@@ -325,7 +326,7 @@ def _cross_fit(
     ``before`` applies the pipeline's earlier steps, and ``columns`` names their output.
     """
     n_folds = len(tables[0])
-    folds = part[GROUP_COLUMN].to_numpy() % n_folds
+    folds = part[GROUP_COLUMN].to_numpy() % n_folds  # as in `select_training_groups`
     X = part.drop(columns=GROUP_COLUMN)
     X = X if before is unchanged else as_frame(X, before, columns)
     return _encode(locator, tables, folds, X)
