@@ -419,7 +419,8 @@ def _choose_decile_edges(old_quantiles: Array, new_quantiles: Array) -> Array:
     has_tied_lower_half = deciles[0] == old_quantiles[MEDIAN_RANK]
     lowest_quantile = min(old_quantiles[1], new_quantiles[1])  # Entry 0 is the minimum.
     if has_tied_lower_half and lowest_quantile < deciles[0]:
-        edges = np.insert(edges, 0, np.nextafter(edges[0], -np.inf))
+        just_below_tie = np.nextafter(edges[0], -np.inf)
+        edges = np.insert(edges, 0, just_below_tie)
     return edges
 
 

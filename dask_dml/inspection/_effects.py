@@ -48,6 +48,7 @@ def mean_difference(one: ColumnStatistics, other: ColumnStatistics) -> Effect:
     """Return each column's standardized mean difference, ``other`` minus ``one``, and its p-value.
 
     The difference is divided by the square root of the average of the two variances (Austin 2009).
+    If one of them is NaN, the other is used alone.
     """
     difference, p_value = _compare_means(one, other)
     variances = np.array([one.sample_variance, other.sample_variance])

@@ -391,8 +391,9 @@ def _choose_regression_bins(predicted: Array, actual: Array, outputs: Outputs) -
 def _choose_binary_bins(predicted: Array, outputs: Outputs) -> dict[str, Any]:
     """Return the decision "thresholds" to try, and the "deciles" of the calibration curve."""
     percentiles = np.quantile(predicted, np.linspace(0.0, 1.0, 101))
-    round_values = np.linspace(0.01, 0.99, 99) if outputs.has_probabilities else 0.0
-    candidates = np.append(percentiles, round_values)
+    # Probabilities are also cut at each whole percent, and other scores at 0.
+    fixed_thresholds = np.linspace(0.01, 0.99, 99) if outputs.has_probabilities else 0.0
+    candidates = np.append(percentiles, fixed_thresholds)
     thresholds = np.unique([float(f"{candidate:.3g}") for candidate in candidates])
     model_threshold = _convert_threshold(outputs)
     if model_threshold is not None:
@@ -450,11 +451,11 @@ def _count_in_bins(
         np.bincount(n_reached, weight, minlength=n_bins),
         np.bincount(n_reached, weight * actual, minlength=n_bins),
     ]
-    deciles = np.searchsorted(bins["deciles"], predicted)
+    decile_of_row = np.searchsorted(bins["deciles"], predicted)
     by_decile = [
-        np.bincount(deciles, minlength=10),
-        np.bincount(deciles, predicted, minlength=10),
-        np.bincount(deciles, actual, minlength=10),
+        np.bincount(decile_of_row, minlength=10),
+        np.bincount(decile_of_row, predicted, minlength=10),
+        np.bincount(decile_of_row, actual, minlength=10),
     ]
     return {"by_threshold": np.array(by_threshold), "by_decile": np.array(by_decile)}
 
@@ -492,7 +493,8 @@ def _add_plots(
         column, by_hour = next(iter(overview["times"].items()))
         plots["times"] = {"column": column, **_average_by_period(by_hour, outputs)}
     if outputs.classes is None:
-        plots["errors"] = bins | {"counts": counts["residuals"], "within": error_quantiles[0]}
+        median_and_p90 = error_quantiles[0]  # of the only target
+        plots["errors"] = bins | {"counts": counts["residuals"], "within": median_and_p90}
     elif len(outputs.classes) > 2:
         true_positives, support, n_predicted = totals["by_class"]
         plots["classes"] = {
@@ -516,7 +518,8 @@ def _describe_binary_plots(
     "flagged" counts the predicted positives, "hits" the true positives, and "cases" the actual
     positives.
     """
-    # The first entry counts all rows, and the others those at or above each threshold.
+    # "by_threshold" groups the rows by how many thresholds they reach. After summing from the top,
+    # the first entry counts all rows, and the others those at or above each threshold.
     highest_first = counts["by_threshold"][:, ::-1]
     flagged, hits = highest_first.cumsum(axis=1)[:, ::-1]
     model_hits, _, model_flagged = totals["by_class"][:, outputs.positive_index]
@@ -536,8 +539,8 @@ def _describe_binary_plots(
         },
     }
     rows_by_decile, _, _ = counts["by_decile"]
-    n_rows, predicted, actual = counts["by_decile"][:, rows_by_decile > 0]
-    has_both_classes = 0.0 < actual.sum() < n_rows.sum()
+    n_rows, n_expected, n_positive = counts["by_decile"][:, rows_by_decile > 0]
+    has_both_classes = 0.0 < n_positive.sum() < n_rows.sum()
     if outputs.has_probabilities and has_both_classes:
-        plots["calibration"] = np.column_stack([predicted / n_rows, actual / n_rows])
+        plots["calibration"] = np.column_stack([n_expected / n_rows, n_positive / n_rows])
     return plots

@@ -391,7 +391,10 @@ def _screen_targets(
 def _sum_by_columns(
     steps: FittedSteps, table: pd.DataFrame, terms: dict[str, Array]
 ) -> dict[str, dict[str, _GroupSums]]:
-    """Sum the terms by the categories of each column, and by the hours of the first time column."""
+    """Sum the terms by the categories of each column, and by the hours of the first time column.
+
+    The time column may be any of the table's. The others count only if the model uses them.
+    """
     by_category: dict[str, _GroupSums] = {}
     by_hour: dict[str, _GroupSums] = {}
     fitted_columns = steps.select_columns(table.columns)

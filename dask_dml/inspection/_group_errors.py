@@ -95,6 +95,7 @@ def _compute_moment_terms(
         variance = predicted * (1.0 - predicted)
         terms["squares"] = weight * residuals**2
     else:
+        # With a power of 0, the variance is needed only for the Poisson test, whose power is 1.
         variance = np.abs(predicted) ** (outputs.variance_power or 1.0)
         terms["zeros"] = np.where(actual == 0.0, weight, 0.0)
         terms["predicted_squares_w2"] = (weight * predicted) ** 2
@@ -279,6 +280,7 @@ def _test_amounts(sums: _Sums) -> Array:
     event_size = variance / expected
     n_events = actual / event_size
     n_expected = expected / event_size
+    # These are the Poisson probabilities of at least, and of at most, this many events.
     p_values = np.where(
         actual > expected,
         gammainc(n_events, n_expected),
@@ -297,6 +299,8 @@ def _estimate_variance_of_total(sums: _Sums, expected: Array) -> Array:
     excess = ratio - 1.0
     correction = excess**2 * sums["predicted_squares_w2"] - 2.0 * excess * sums["products_w2"]
     scatter = np.maximum(sums["squares_w2"] + correction, 0.0)
+    # The scatter belongs to a mean of `ratio * expected`, and a Poisson variance is proportional to
+    # its mean.
     group_variance = np.where(has_events, scatter / ratio, 0.0)
 
     def scale_by_pooled_dispersion(predicted_variance: Array) -> Array:

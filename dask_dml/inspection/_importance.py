@@ -273,8 +273,9 @@ def _select_grid_rows(numbers: Array) -> NDArray[np.intp]:
     low, high = ascending[quantile_ranks[[0, -1]]]
     even_ranks = np.searchsorted(ascending, np.linspace(low, high, n_points))
     ranks = np.minimum(np.concatenate([quantile_ranks, even_ranks]), n_finite - 1)
-    _, first = np.unique(ascending[ranks], return_index=True)
-    return np.asarray(order[ranks[first]])
+    _, first_of_each_value = np.unique(ascending[ranks], return_index=True)
+    distinct_ranks = ranks[first_of_each_value]
+    return np.asarray(order[distinct_ranks])
 
 
 def _select_strongest(
@@ -394,7 +395,7 @@ def _make_replicates(
     last = steps.last
     # A meta-estimator may hold a frozen model, or cross-validate, which duplicate rows would spoil.
     is_meta_estimator = len(list(iter_layers(last))) > 1
-    if is_meta_estimator or hasattr(last, "feature_importances_"):
+    if is_meta_estimator or hasattr(last, "feature_importances_"):  # Trees have this attribute.
         return _Replicates()
     if drawn := _draw_coefficients(last):
         return _Replicates(drawn, caption="two standard errors")
@@ -486,7 +487,8 @@ def _draw_coefficients(last: BaseEstimator) -> list[BaseEstimator]:
             np.zeros(len(covariance)), covariance, _N_DRAWS, method="eigh"
         ).reshape(_N_DRAWS, -1, width)
         # Multiclass coefficients are relative to the first class, which therefore stays fixed.
-        if len(shape) == 2 and shape[0] > 1:
+        is_multiclass = len(shape) == 2 and shape[0] > 1
+        if is_multiclass:
             draws = np.concatenate([np.zeros((_N_DRAWS, 1, width)), draws], axis=1)
         replicates = []
         for draw in draws:

@@ -345,7 +345,7 @@ def _detect_outliers(
     # Outliers are detected against the typical blocks, and then measured against all non-outliers.
     is_typical = _select_typical_blocks(blocks)
     typical = _merge_selected(blocks, is_typical)
-    severity = compare_blocks_with(typical).severities(COHEN, is_typical.size)
+    severity = compare_blocks_with(typical).severities(COHEN, n_comparisons=is_typical.size)
     is_outlier = (severity > 0) & ~is_typical
     rest = _merge_selected(blocks, ~is_outlier)
     effect = compare_blocks_with(rest)

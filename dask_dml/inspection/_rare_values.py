@@ -48,10 +48,12 @@ def _compare_quantiles(old: Quantiles, new: Quantiles, column: int) -> tuple[flo
     The old and the new quantiles are pooled, and divided into bins of about equal size. Each
     quantile stands for an equal share of its table's values.
     """
+    # A quantile stands for the values since the previous one, so the first, the minimum, has none.
     points = _round(np.array([old.values[1:, column], new.values[1:, column]]))
-    values, n_points = np.unique(points, return_counts=True)
+    distinct_values, n_points = np.unique(points, return_counts=True)
     bin_of_value = assign_to_bins(n_points, _N_BINS)
-    old_bins, new_bins = bin_of_value[np.searchsorted(values, points)]
+    value_of_point = np.searchsorted(distinct_values, points)
+    old_bins, new_bins = bin_of_value[value_of_point]
     n_bins = bin_of_value.max() + 1
     old_fractions = np.bincount(old_bins, minlength=n_bins) / len(old_bins)
     new_fractions = np.bincount(new_bins, minlength=n_bins) / len(new_bins)

@@ -135,7 +135,7 @@ def _open_scores(model: BaseEstimator, rows: Rows) -> dict[str, Any]:
     if rows.parties is not None:
         # Everything comes straight to this process, so that no other party gets to see it.
         placement = (get_runtime(model) or default_runtime()).place(rows.parties)
-        assert isinstance(rows.dataset, OwnedDataset)
+        assert isinstance(rows.dataset, OwnedDataset)  # `require_poolable` refused other parties.
         read = partial(placement.reader.read, rows.dataset.target_party.name)
         if isinstance(y, da.Array):
             y = read(y)

@@ -52,6 +52,7 @@ def split_model(model: BaseEstimator) -> SplitModel:
     *transformers, last = flatten_pipeline(model) or [model]
     is_thresholded = isinstance(last, _THRESHOLD_CLASSIFIERS)
     if is_thresholded or is_parallel_post_fit(last) or isinstance(last, FrozenEstimator):
+        # With `getattr`, a `FrozenEstimator` would give the `estimator_` of the model inside it.
         inner = split_model(vars(last).get("estimator_", last.estimator))
     elif hasattr(last, "best_estimator_"):
         inner = split_model(last.best_estimator_)

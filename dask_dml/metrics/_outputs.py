@@ -147,6 +147,7 @@ def _describe_regressor(model: BaseEstimator) -> Outputs:
     """Infer from a regressor's loss whether it predicts a quantile or the mean."""
     if is_wrapper(model):
         check_is_fitted(model)
+    # The only wrapper of a regressor that `split_model` leaves is `TransformedTargetRegressor`.
     *wrappers, regressor = (layer.predictor for layer in iter_layers(model))
     transformers = tuple(wrapper.transformer_ for wrapper in wrappers)
     parameters = regressor.get_params(deep=False) if hasattr(regressor, "get_params") else {}

@@ -255,6 +255,7 @@ class GraphPlan(Plan):
             pieces = np.array_split(values, n_blocks)
         else:
             pieces = np.array_split(values, np.cumsum(block_lengths)[:-1].tolist())
+        # These tasks change nothing. They give each piece a key, like a chunk of a lazy column.
         return [self.call(np.asarray, piece) for piece in pieces]
 
     def _locate(self, parts: Sequence[TaskRef]) -> TaskRef:

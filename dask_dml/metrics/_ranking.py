@@ -265,6 +265,7 @@ def _bracket_quantiles(
     brackets = []
     for fraction in fractions:
         excess = weight_so_far / total_weight - fraction if total_weight else weight_so_far
+        # A share within `eps` of the fraction reaches it, but does not exceed it.
         first_reaching, first_exceeding = np.searchsorted(excess, [-eps, eps])
         brackets.append(values[[first_reaching, first_exceeding]])
     return [np.array(brackets)]

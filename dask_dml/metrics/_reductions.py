@@ -460,7 +460,7 @@ def _sum_regression(rows: ScoredSamples, metric: Metric) -> dict[Any, Any]:
     # Any square root, and the average over the outputs, are taken after adding up the blocks.
     function = getattr(sklearn.metrics, metric.name.removeprefix("root_"))
     options = metric.options
-    if not metric.name.endswith("_deviance"):
+    if not metric.name.endswith("_deviance"):  # The deviances have no such option.
         options = options | {"multioutput": "raw_values"}
     return sums | {"errors": sum_errors(rows, partial(function, **options))}
 
@@ -474,25 +474,27 @@ def _average_outputs(
     """
     error_sums = sums.get("errors", sums.get("squares", 0))  # R2 calls them "squares".
     n_outputs = len(medians) if medians else np.size(error_sums)
+    # This call gives scikit-learn's errors and warnings.
     dummy_result = metric(_make_dummy_rows(sums["n_rows"], n_outputs, sums["weight"]))
     is_r2 = metric.name == "r2_score"
     if is_r2 and sums["n_rows"] < 2:  # R2 is undefined.
         return dummy_result
 
     multioutput = metric.options.get("multioutput", "uniform_average")
-    output_weights = None if isinstance(multioutput, str) else multioutput
+    is_named = isinstance(multioutput, str)  # Otherwise it holds a weight for each output.
+    output_weights = None if is_named else multioutput
     if medians:
         values = np.ravel(list(medians.values()))
     elif is_r2:
         values = compute_r2(sums, metric.options.get("force_finite", True))
         _, scatter = compute_target_moments(sums)
-        if output_weights is None and multioutput == "variance_weighted" and scatter.any():
+        if is_named and multioutput == "variance_weighted" and scatter.any():
             output_weights = scatter
     else:
         values = np.atleast_1d(sums["errors"] / sums["weight"])
         if metric.name.startswith("root_"):
             values = np.sqrt(values)
-    is_raw = output_weights is None and multioutput == "raw_values"
+    is_raw = is_named and multioutput == "raw_values"
     return values if is_raw else float(np.average(values, weights=output_weights))
 
 

@@ -212,7 +212,8 @@ def adapt_to_lazy_data(scorer: Any) -> Any:
 
 def _call_metric(metric: Callable[..., Any], y_true: Any, y_pred: Any, **metadata: Any) -> Any:
     """Call a user's metric, after loading its arguments into memory."""
-    return _call_in_memory(metric, y_true, compute_columns(y=y_pred)["y"], **metadata)
+    predictions = compute_columns(y=y_pred)["y"]  # a NumPy array, even for a Dask Series
+    return _call_in_memory(metric, y_true, predictions, **metadata)
 
 
 def _call_in_memory(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

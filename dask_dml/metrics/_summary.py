@@ -23,7 +23,10 @@ _MAX_NAMED = 5
 
 
 def sum_metrics(plan: Plan, blocks: list[Any], outputs: Outputs) -> Any:
-    """Reduce blocks of `ScoredSamples` to the totals that `finish_metrics` needs."""
+    """Reduce blocks of `ScoredSamples` to the totals that `finish_metrics` needs.
+
+    For a binary classifier, they include the "areas" under the ROC and precision-recall curves.
+    """
     classes = outputs.classes
     if classes is None:
         return plan.sum(plan.map(_sum_regression, blocks, outputs.quantile))
@@ -155,8 +158,9 @@ def _finish_classification(totals: dict[str, Any], positive_index: int) -> dict[
         "f1": f1[averaged_classes].mean(),
     }
     if areas is not None:
+        has_both_classes = support.all()
         values["roc_auc"] = areas.roc_auc
-        values["average_precision"] = areas.average_precision if support.all() else np.nan
+        values["average_precision"] = areas.average_precision if has_both_classes else np.nan
     return values
 
 

@@ -279,8 +279,9 @@ class _PartFile:
 def _write(name: Path, part: object) -> None:
     """Pickle a part to its temporary file, if possible. Without the file, it is recomputed."""
     path = worker_folder() / name
-    # There is no directory to write to on the client, or after the search has ended.
-    if not (path.is_absolute() and path.parent.is_dir()):
+    is_on_cluster_client = not path.is_absolute()  # Only the workers have a folder for the files.
+    # A temporary directory is gone once the search has ended.
+    if is_on_cluster_client or not path.parent.is_dir():
         return
     temporary = Path(f"{path}-{uuid4().hex}")
     try:

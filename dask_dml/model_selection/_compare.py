@@ -158,6 +158,7 @@ def _compare(
     )
     by_fold = pd.concat(scores, names=["model", "fold"]).drop(columns="quantile", errors="ignore")
     main_metric = next(name for name in ("log_loss", "rmse", "pinball_loss") if name in by_fold)
+    # Reindexing restores the order of the models, and adds an empty row for each that has failed.
     return _summarize(by_fold, splits, main_metric).reindex(list(models))
 
 

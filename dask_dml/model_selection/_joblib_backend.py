@@ -98,7 +98,7 @@ class SharedPasses(ParallelBackendBase):
         Returns a huge number of workers, so that joblib submits all fits before it waits for one.
         """
         self.parallel = parallel
-        self._n_jobs = n_jobs or None
+        self._n_jobs = n_jobs or None  # 0 is `default_n_jobs`: the user has not set it.
         return _N_JOBS
 
     def submit(self, func: Any, callback: Any = None) -> _Batch:
@@ -130,7 +130,8 @@ class SharedPasses(ParallelBackendBase):
         """Run the batches, sharing as much work between them as possible.
 
         Linear models that can be fitted jointly go first, then candidates that can reuse the same
-        transformed data. The remaining fits run separately.
+        transformed data. The remaining fits run separately, unless their results are stored. Each
+        stage skips the batches to which an earlier one has given results.
         """
         fits = {batch: fit for batch in batches if (fit := batch.fit) is not None}
         self._stored = self._read_stored(fits)
@@ -192,6 +193,7 @@ class SharedPasses(ParallelBackendBase):
 
         Fits of other libraries' estimators become tasks if there is a cluster. This package's own
         estimators are driven from this process, and spread their work over the cluster themselves.
+        A fit whose task has raised an error is repeated in this process.
         """
         self._adopt_stored(fits)
         may_use_tasks = self._n_jobs != 1 and not is_in_task() and cluster_client() is not None

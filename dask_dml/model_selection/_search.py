@@ -180,6 +180,7 @@ class _SearchMixin(FitsNearWorkers):
         X = widen_and_fill(X)
         y = unwrap_if_array(y, "y")
         rows = open_rows(X)
+        # Without a refitted model, scikit-learn raises the error.
         if not (rows.is_lazy and hasattr(self, "best_estimator_")):
             return BaseSearchCV.score(self, X, y, **params)
         if rows.dataset is not None:
@@ -424,7 +425,10 @@ class HyperbandSearchCV(_SearchParameters, _SearchMixin, BaseSearchCV):
         return super().fit(X, y, **params)
 
     def _check_input_parameters(self, X: Any, y: Any, split_params: Mapping[str, Any]) -> None:
-        """Split the data once, so that all models are scored on the same validation samples."""
+        """Split the data once, so that all models are scored on the same validation samples.
+
+        scikit-learn's `fit` sets ``_checked_cv_orig``, and calls this hook before `_run_search`.
+        """
         cv = self._checked_cv_orig
         if self.cv is None:
             cv = ShuffleSplit(1, test_size=self.test_size, random_state=self.random_state)
@@ -578,7 +582,9 @@ def _predict_lazy_folds(
     """Fit a model on each training set; return the test predictions in the order of X's rows."""
     results = _fit_folds(estimator, X, y, options)
     test_sets = list(map(as_indices, results["indices"]["test"]))
-    if not np.array_equal(np.sort(np.concatenate(test_sets)), np.arange(num_samples(X))):
+    tested_rows = np.concatenate(test_sets)
+    is_each_row_tested_once = np.array_equal(np.sort(tested_rows), np.arange(num_samples(X)))
+    if not is_each_row_tested_once:
         raise ValueError(_NO_PARTITION)
     is_by_class = method in ("predict_proba", "predict_log_proba", "decision_function")
     classes = np.unique(compute_columns(y=y)["y"]) if is_by_class and y is not None else None
@@ -590,7 +596,7 @@ def _predict_lazy_folds(
             columns = np.searchsorted(classes, fitted.classes_)
             part = pad_missing_classes(columns, part, len(classes), method)
         parts.append(part)
-    original_order = np.argsort(np.concatenate(test_sets))
+    original_order = np.argsort(tested_rows)
     return stack_rows(parts)[original_order]
 
 

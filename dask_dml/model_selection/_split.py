@@ -308,7 +308,8 @@ def _get_column(first: Any, column: Any, argument: str) -> Any:
     # A dataset has no `columns`. Only its target can be selected by name.
     target_name = getattr(first, "target", None)
     names = getattr(first, "columns", [target_name])
-    if list(names) == [column]:
+    is_dataset_target = list(names) == [column]
+    if is_dataset_target:
         return first.y
     raise DataError(
         f"train_test_split({argument}={column!r}): there is no such column in the first input; it "
@@ -403,15 +404,16 @@ def _split_frames(
     frames_and_key = _with_key(frames, key)
     is_aligned = have_same_rows(frames_and_key)
     frames_and_key = freeze_frames(*frames_and_key)
+    key_or_last_frame = frames_and_key[-1]
     # Only a split by position needs real starts. The others take the partition's number as a seed.
     starts: Any = range(count_partitions(frames_and_key[0]))
     if rule == "position":
-        *starts, n_rows = accumulate(count_rows(frames_and_key[-1]), initial=0)
+        *starts, n_rows = accumulate(count_rows(key_or_last_frame), initial=0)
         split = _plan_by_position(n_rows, fractions, seed)
     elif rule == "time":
-        split = _plan_by_time(frames_and_key[-1], key.name, fractions, seed)
+        split = _plan_by_time(key_or_last_frame, key.name, fractions, seed)
     elif rule == "groups":
-        split = _plan_by_groups(frames_and_key[-1], key.name, fractions, seed)
+        split = _plan_by_groups(key_or_last_frame, key.name, fractions, seed)
     else:
         # Each row draws a number in [0, 1). The highest are for training, the lowest for testing.
         test_fraction, train_fraction = fractions
