@@ -224,7 +224,8 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
             is_learned = name.endswith("_") and not name.startswith("_") and name != "estimator_"
             if is_learned or name == "get_feature_names_out":
                 return getattr(model, name)
-            if hasattr(type(self), name):
+            is_hidden_by_available_if = hasattr(type(self), name)
+            if is_hidden_by_available_if:
                 raise AttributeError(
                     f"The wrapped estimator {model} does not have a {name!r} method: use another"
                 )
@@ -448,15 +449,15 @@ class Incremental(FitsNearWorkers, ParallelPostFit):
         # A source always has a target, so an unsupervised model gets a placeholder.
         y = Rows(blocks).without_target().y if rows.y is None else rows.y
         arrays = lazy_arrays(X=blocks, y=y, sample_weight=rows.sample_weight)
-        lengths = known_lengths(arrays["y"])
+        y_lengths = known_lengths(arrays["y"])
         # If y's chunk lengths are unknown, y came from a Series and is assumed to be partitioned
         # like X. If they are known, y is an array, whose chunks may differ from those of X.
-        shares_partitions = lengths is None
+        shares_partitions = y_lengths is None
         classes = None
-        if needs_classes or lengths is None:
-            lengths, classes = _scan_target(y, needs_classes)
+        if needs_classes or y_lengths is None:
+            y_lengths, classes = _scan_target(y, needs_classes)
         if shares_partitions:
-            arrays = {name: _assume_lengths(array, lengths) for name, array in arrays.items()}
+            arrays = {name: _assume_lengths(array, y_lengths) for name, array in arrays.items()}
 
         arrays = align_row_chunks(**arrays)
         selected = self._order_blocks(arrays["X"].chunks[0])

@@ -62,7 +62,7 @@ def _get_names(X: object) -> list[str] | None:
     if isinstance(X, str | PathLike) and not are_table_files(X):
         X = open_rows(X).X
     names = list(getattr(X, "columns", getattr(X, "feature_names", ())))
-    are_positions = names == list(range(len(names)))
+    are_positions = names == list(range(len(names)))  # also true if there are no names
     if are_positions or names == default_names(len(names)):
         return None
     # The levels of a MultiIndex may lack the names that stacked coordinates have.

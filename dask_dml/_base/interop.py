@@ -30,7 +30,7 @@ def takes_lazy_data(value: Any) -> bool:
     """Return whether every estimator in ``value`` (a pipeline or grid, say) accepts Dask data.
 
     Classes from this package and from modules such as ``xgboost.dask`` accept it, and so do their
-    subclasses.
+    subclasses. Values that are not estimators, such as plain parameters, give True.
     """
     if isinstance(value, Mapping):
         return takes_lazy_data(list(value.values()))
@@ -38,13 +38,14 @@ def takes_lazy_data(value: Any) -> bool:
         return all(map(takes_lazy_data, value))
     if type(value) is Pipeline:
         return takes_lazy_data(value.steps)
-    if not hasattr(value, "fit"):  # a plain parameter
+    if not hasattr(value, "fit"):
         return True
     if not hasattr(value, "get_params"):
         return False
     if not _is_made_for_dask(type(value)):
         return False
-    if isinstance(value, MetaEstimatorMixin) and not isinstance(value, ColumnTransformer):
+    is_wrapper = isinstance(value, MetaEstimatorMixin) and not isinstance(value, ColumnTransformer)
+    if is_wrapper:
         return True  # Wrappers and searches convert the data for their inner estimators themselves.
     return takes_lazy_data(value.get_params(deep=False))
 
@@ -103,7 +104,7 @@ def route_weights(
     """Add a dataset's sample weights to the fit parameters, unless they already include weights.
 
     Without metadata routing, they go to the last step of a pipeline. If that step takes no weights,
-    they are left out.
+    they are left out, with a warning unless the step accepts Dask data.
     """
     keyword = "sample_weight"
     if weights is None or any(key.endswith(keyword) for key in params):

@@ -423,10 +423,11 @@ def _decode_model(encoded: Encoded, get_class: Callable[[str], Any]) -> BaseEsti
             for name, array in encoded.arrays.items()
             if name.startswith(prefix)
         }
+        is_passthrough = not step_data
         estimator = (
-            _decode_model(Encoded(step_data, step_arrays), get_class)
-            if step_data
-            else "passthrough"
+            "passthrough"
+            if is_passthrough
+            else _decode_model(Encoded(step_data, step_arrays), get_class)
         )
         steps.append((step["name"], estimator))
     return Pipeline(steps)
@@ -602,6 +603,7 @@ class Storable(BaseEstimator):
 
         def __getattr__(self, name: str) -> Any:
             """Raise a helpful error when a loaded model lacks a fitted attribute."""
+            # A fit sets both of these attributes, but `_history` is not saved.
             is_loaded = "n_features_in_" in vars(self) and "_history" not in vars(self)
             if is_loaded and name.endswith("_") and not hasattr(type(self), name):
                 raise AttributeError(
@@ -791,6 +793,7 @@ def _check_shape(
     Each letter stands for the length of an axis, as given in ``axis_lengths``. A new letter matches
     any length, which is recorded there so that later arrays must agree with it.
     """
+    # If no pattern has the right length, the expected shape is (), which only a scalar matches.
     letters = next((pattern for pattern in patterns if len(pattern) == array.ndim), "")
     for letter, length in zip(letters, array.shape, strict=False):
         axis_lengths.setdefault(letter, length)

@@ -280,7 +280,7 @@ class Runtime:
             why = f"{describe_grid(source)} stays as it is, which {request.requester} supports"
             return source, why
         fleet = describe_fleet(_unless_local(self._client()), self.faults.wait_for_workers_s)
-        who_needs_rows = request.requester if needs_whole_rows else ""
+        who_needs_rows = request.requester if needs_whole_rows else ""  # "" makes merging optional.
         arrangement = arrange(source, fleet, who_needs_rows)
         if not arrangement.is_together:
             return source, arrangement.why

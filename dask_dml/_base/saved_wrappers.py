@@ -68,11 +68,11 @@ def get_wrapper_state(wrapper: BaseEstimator) -> dict[str, Any]:
         if not isinstance(state.get(name), str | int | float | np.number | None):
             state[name] = SavedFunction.of(name, state[name])
     if is_wrapper(wrapper):
-        attribute_names = WRAPPERS[cls.__name__]
-        if attribute_names.fitted in state:
+        inner_model_attributes = WRAPPERS[cls.__name__]
+        if inner_model_attributes.fitted in state:
             # Only the fitted model is saved. The given one may hold column selectors, which cannot
             # be saved, or be frozen, and so be the same model again.
-            del state[attribute_names.parameter]
+            del state[inner_model_attributes.parameter]
     if "best_threshold_" in state:  # a fitted TunedThresholdClassifierCV
         state["pos_label"] = compat.get_tuned_pos_label(wrapper)
     # What calibrators take as input depends on the version of scikit-learn, so we record it.

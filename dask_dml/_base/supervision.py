@@ -115,7 +115,10 @@ def open_scope(estimator: object) -> Scope:
 
 
 def supervised(function: Callable[P, T]) -> Callable[P, T]:
-    """Run a method, or a function whose first argument is an estimator, in `open_scope`."""
+    """Run a method, or a function whose first argument is an estimator, in `open_scope`.
+
+    A function must call that argument ``model``, so that it is also found as a keyword.
+    """
 
     @wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> T:

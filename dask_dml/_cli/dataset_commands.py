@@ -122,7 +122,8 @@ def ingest_command(sources: tuple[str, ...], store: str, sep: str | None, **opti
     print_status(f"reading {', '.join(sources)}")
     started_s = time.perf_counter()
     source = sources[0] if len(sources) == 1 else list(sources)
-    dataset = ingest(source, store, sep="\t" if sep == r"\t" else sep, **options)
+    is_escaped_tab = sep == r"\t"
+    dataset = ingest(source, store, sep="\t" if is_escaped_tab else sep, **options)
     print_status(f"wrote {dataset.url} in {time.perf_counter() - started_s:.1f} s")
     _print_dataset(dataset)
 
@@ -203,7 +204,8 @@ def _print_dataset(dataset: Dataset) -> None:
     }
     if wants_json():
         sizes = asdict(overview)
-        fields |= {"bytes": sizes.pop("total_bytes"), **sizes}
+        total_bytes = sizes.pop("total_bytes")
+        fields |= {"bytes": total_bytes, **sizes}
         print_result({**fields, "row_chunks": grid.row_chunks, "column_chunks": grid.column_chunks})
         return
     print_result({**fields, **overview.lines()})
@@ -268,7 +270,7 @@ def profile_command(store: str, plot: str | None) -> None:
 @click.argument("new")
 @click.option(
     "--fail-on",
-    type=click.Choice(SEVERITIES[1:].tolist()),
+    type=click.Choice(SEVERITIES[1:].tolist()),  # all except "none"
     help="Exit with status 1 if a column or the target has drifted at least this much.",
 )
 @drop_option

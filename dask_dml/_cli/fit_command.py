@@ -235,6 +235,7 @@ def fit_command(
     elif model is None or name is not None:
         raise click.UsageError("give --model to save the model, or --detach to --name the fit")
 
+    # Options that were not given are None, or False for a vectorizer's flag, and are left out.
     vectorizer_options = {key: parameters[key] for key in VECTORIZER_OPTIONS if parameters[key]}
     estimator_options = {
         key: value

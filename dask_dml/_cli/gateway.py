@@ -50,7 +50,8 @@ def choose_api_url(proxy: str) -> str | None:
     if proxy.endswith(":443"):
         return f"https://{proxy}"
     auth = dask.config.get("gateway.auth", {})
-    has_credentials = auth.get("type", "basic") != "basic" or "password" in auth.get("kwargs", {})
+    is_basic_auth = auth.get("type", "basic") == "basic"
+    has_credentials = not is_basic_auth or "password" in auth.get("kwargs", {})
     if has_credentials:
         raise ClusterError(
             "Dask's configuration has gateway.auth but no gateway.address, and credentials are not "

@@ -55,7 +55,8 @@ def list_reads(frame: dd.DataFrame | dd.Series) -> Iterator[ParquetRead | CsvRea
             if read.pieces:
                 yield read
         elif isinstance(node, FromMapProjectable) and node.frame_meta.ndim == 2:
-            parts = [node.iterables[0][index] for index in node._partitions]
+            first_arguments = node.iterables[0]
+            parts = [first_arguments[index] for index in node._partitions]
             is_csv = node.operand("label") == "read-csv" and parts and isinstance(parts[0], Task)
             yield _describe_csv(node, parts) if is_csv else MappedRead(parts, node.columns)
 

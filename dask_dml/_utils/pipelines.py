@@ -52,7 +52,8 @@ def is_parallel_post_fit(model: object) -> bool:
     """Whether a model is a `ParallelPostFit`, or of a subclass such as `Incremental`."""
     # No instance can exist before its module has been imported.
     module = sys.modules.get(WRAPPER_MODULES["ParallelPostFit"])
-    return isinstance(model, getattr(module, "ParallelPostFit", ()))
+    no_classes = ()
+    return isinstance(model, getattr(module, "ParallelPostFit", no_classes))
 
 
 def get_wrapped(model: BaseEstimator) -> list[BaseEstimator]:
