@@ -177,10 +177,10 @@ def _read_once(rows: Any) -> Any:
         return EncodedRows.of_frame(replace(rows.encoding, frame=_read_once(rows.encoding.frame)))
     if not is_dask_frame(rows):
         return rows
-    import dask.dataframe as dd
+    from dask_dml._compat.dask import join_partitions
 
     # `to_delayed` optimizes the graph, and Dask cannot rewrite what is behind a Delayed.
-    return dd.from_delayed(rows.to_delayed(), rows._meta, verify_meta=False)
+    return join_partitions(rows.to_delayed(), rows._meta)
 
 
 def _compute(columns: dict[str, Any]) -> Iterator[dict[str, Any]]:

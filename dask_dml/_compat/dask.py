@@ -22,7 +22,14 @@ import numpy as np
 from dask._collections import new_collection
 from dask._task_spec import GraphNode, convert_legacy_graph, fuse_linear_task_spec
 from dask.dataframe.dask_expr._categorical import Categorize
-from dask.dataframe.dask_expr._expr import Blockwise, Elemwise, Expr, Projection, are_co_aligned
+from dask.dataframe.dask_expr._expr import (
+    ArrowStringConversion,
+    Blockwise,
+    Elemwise,
+    Expr,
+    Projection,
+    are_co_aligned,
+)
 from dask.dataframe.dask_expr._merge import Merge
 from dask.dataframe.dask_expr._reductions import DropDuplicates
 from dask.dataframe.dask_expr._repartition import Repartition
@@ -262,6 +269,19 @@ class _PerPartition(Expr):
 
     def _task(self, key: Key, index: int) -> Any:
         return DataNode(key, self.operand("values")[index])
+
+
+def join_partitions(
+    parts: Sequence[Delayed], meta: object, divisions: tuple[object, ...] | None = None
+) -> Any:
+    """Join Delayed partitions into a frame like ``meta``, whose columns of objects stay so.
+
+    Dask would turn them into strings. Its setting for that is shared by all threads, so we remove
+    the conversion instead.
+    """
+    frame = dd.from_delayed(list(parts), meta, divisions, verify_meta=False)
+    converts_objects = isinstance(frame.expr, ArrowStringConversion)
+    return new_collection(frame.expr.frame) if converts_objects else frame
 
 
 def per_partition(values: Sequence[object]) -> Expr:

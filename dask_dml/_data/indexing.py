@@ -253,7 +253,7 @@ def _gather_across_partitions(
     frame: DaskFrame, lengths: Sequence[int], rows_by_partition: Sequence[NDArray[np.int64]]
 ) -> Any:
     """Build each new partition from all partitions of a frozen frame that hold any of its rows."""
-    import dask.dataframe as dd
+    from dask_dml._compat.dask import join_partitions
 
     parts = frame.to_delayed()
     take = delayed(_take_positions, pure=True)
@@ -267,7 +267,7 @@ def _gather_across_partitions(
             take(parts[i], selection) for i, selection in zip(sources, selections, strict=True)
         ]
         gathered.append(gather(taken, order))
-    return dd.from_delayed(gathered, meta=frame._meta, verify_meta=False)
+    return join_partitions(gathered, frame._meta)
 
 
 def _are_in_bounds(positions: NDArray[np.int64], length: int) -> bool:

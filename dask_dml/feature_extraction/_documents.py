@@ -15,7 +15,6 @@ from operator import call
 from typing import TYPE_CHECKING, Any
 
 import cloudpickle
-import dask
 import dask.array as da
 import numpy as np
 import pandas as pd
@@ -83,11 +82,10 @@ def _open_series(documents: dd.Series) -> FrameEncoding:
 
 def _open_parts(parts: Iterable[Delayed], lengths: tuple[int, ...] | None) -> FrameEncoding:
     """Open the partitions of a Dask Bag, or the chunks of an array."""
-    import dask.dataframe as dd
+    from dask_dml._compat.dask import join_partitions
 
     frames = [delayed(_as_frame, pure=True)(part) for part in parts]
-    with dask.config.set({"dataframe.convert-string": False}):  # documents may be bytes
-        documents = dd.from_delayed(frames, meta=_as_frame([]), verify_meta=False)[0]
+    documents = join_partitions(frames, meta=_as_frame([]))[0]
     return replace(_open_series(documents), lengths=lengths, is_of_frame=False)
 
 

@@ -196,12 +196,15 @@ def _measure_nbytes(part: object, n_parts: int) -> int:
 
 
 def _assemble(like: Any, parts: NDArray[Any]) -> Any:
-    """Join cached chunks or partitions into a dask collection with the same layout as ``like``."""
+    """Join cached chunks or partitions into a dask collection with the same layout as ``like``.
+
+    An array gets its masked values filled, and unknown chunk lengths computed.
+    """
     if is_dask_frame(like):
-        import dask.dataframe as dd
+        from dask_dml._compat.dask import join_partitions
 
         loaded = [delayed(unchanged)(part) for part in parts]
-        return dd.from_delayed(loaded, like._meta, like.divisions, verify_meta=False)
+        return join_partitions(loaded, like._meta, like.divisions)
     array = join_chunks(parts.ravel().tolist(), fill_masked, like.chunks, like._meta)
     return with_known_chunks(array)[0]
 

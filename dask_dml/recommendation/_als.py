@@ -570,14 +570,11 @@ class _Scorer:
 
     def to_frame(self, parts: list[Any], users: pd.Index) -> Any:
         """Join Delayed results of `rank` or `fold_in` into a Dask DataFrame."""
-        import dask.dataframe as dd
+        from dask_dml._compat.dask import join_partitions
 
         no_results = pd.DataFrame(dict.fromkeys(("query", "item", "rank"), np.empty(0, np.int64)))
         ids = {self.schema.user: users, self.schema.item: self.items}
-        # Dask would otherwise convert ids of any other Python type to strings.
-        with dask.config.set({"dataframe.convert-string": False}):
-            meta = _label(no_results.assign(score=0.0), ids)
-            return dd.from_delayed(parts, meta, verify_meta=False)
+        return join_partitions(parts, meta=_label(no_results.assign(score=0.0), ids))
 
 
 def _label(best: pd.DataFrame, ids: dict[str, pd.Index]) -> pd.DataFrame:

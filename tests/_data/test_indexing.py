@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from itertools import pairwise
 
+import dask.dataframe as dd
 import numpy as np
+import pandas as pd
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dask_dml._data.indexing import choose_row_chunks, locate_rows
+from dask_dml._data.indexing import choose_row_chunks, locate_rows, register_accessors
 
 
 @given(
@@ -45,3 +47,9 @@ def test_rows_are_found_in_blocks(chunks, data):
     np.testing.assert_array_equal(found, values[rows])
     kept = [order, *parts]
     assert {part.dtype for part in kept if isinstance(part, np.ndarray)} <= {np.dtype(np.int32)}
+
+
+def test_rows_from_other_partitions_keep_their_objects():
+    register_accessors()
+    numbers = dd.from_pandas(pd.Series(range(6)), npartitions=2).astype(object)
+    assert numbers.take([5, 0]).compute().tolist() == [5, 0]

@@ -313,3 +313,11 @@ def test_a_search_without_refit_says_why_it_cannot_predict():
     with pytest.raises(AttributeError) as raised:
         _ = GridSearchCV(Ridge(), {}, refit=False).predict
     assert "refit=False" in str(raised.value.__cause__)
+
+
+def test_labels_that_are_objects_do_not_become_text(rows):
+    X, y = rows
+    frame = dd.from_pandas(pd.DataFrame({"x": X[:, 0], "y": y == y[0]}), npartitions=2)
+    search = GridSearchCV(LogisticRegression(), {"C": [1.0, 2.0]}, cv=2)
+    search.fit(frame[["x"]], frame["y"].astype(object))
+    assert search.classes_.tolist() == [False, True]

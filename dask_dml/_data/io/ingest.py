@@ -15,7 +15,6 @@ from dataclasses import dataclass, replace
 from io import BytesIO
 from typing import Any, Literal, get_args
 
-import dask
 import numpy as np
 import pandas as pd
 import scipy.sparse
@@ -340,12 +339,11 @@ def _ingest_frame(
 
 def _as_dask_frame(frame: pd.DataFrame) -> Any:
     """Wrap an in-memory DataFrame as a Dask DataFrame, without copying it."""
-    import dask.dataframe as dd
+    from dask_dml._compat.dask import join_partitions
 
     starts = range(0, max(len(frame), 1), _PART_ROWS)
     parts = [delayed(frame.iloc[start : start + _PART_ROWS], pure=False) for start in starts]
-    with dask.config.set({"dataframe.convert-string": False}):  # keep mixed types detectable
-        return dd.from_delayed(parts, meta=frame.iloc[:0], verify_meta=False)
+    return join_partitions(parts, meta=frame.iloc[:0])
 
 
 @dataclass(frozen=True)
