@@ -210,8 +210,12 @@ class PositionalIndexer:
         """Select rows by position, in the given order."""
         if axis != 0:
             raise ValueError(f"take(axis={axis}) is for rows, axis=0: use frame[[...]] for columns")
-        rows = np.asarray(indices)
         lengths = self._lengths
+        positions = np.asarray(indices)
+        n_rows = sum(lengths)
+        rows = np.where(positions < 0, positions + n_rows, positions)
+        if not _are_in_bounds(rows, n_rows):
+            raise IndexError(f"take needs positions from {-n_rows} to {n_rows - 1}")
         partition_of_row = np.searchsorted(np.cumsum(lengths), rows, side="right")
         # Partition i of the result gets as many rows as are selected from the frame's partition i.
         row_chunks = np.bincount(partition_of_row, minlength=len(lengths))

@@ -7,6 +7,7 @@ from itertools import pairwise
 import dask.dataframe as dd
 import numpy as np
 import pandas as pd
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -53,3 +54,12 @@ def test_rows_from_other_partitions_keep_their_objects():
     register_accessors()
     numbers = dd.from_pandas(pd.Series(range(6)), npartitions=2).astype(object)
     assert numbers.take([5, 0]).compute().tolist() == [5, 0]
+
+
+def test_negative_positions_count_from_the_end():
+    register_accessors()
+    numbers = dd.from_pandas(pd.Series(range(6)), npartitions=2)
+    assert numbers.take([0, -1]).compute().tolist() == [0, 5]
+    assert numbers.take([-1]).compute().tolist() == [5]
+    with pytest.raises(IndexError, match="from -6 to 5"):
+        numbers.take([-7])
