@@ -465,7 +465,8 @@ class HyperbandSearchCV(_SearchParameters, _SearchMixin, BaseSearchCV):
 
     def _keep_best(self, candidates: list[Any], all_results: dict[str, Any]) -> list[Any]:
         """Return those of the latest step's candidates that go on to the next step."""
-        metric = self.refit if isinstance(self.refit, str) else "score"
+        is_named_by_refit = f"mean_test_{self.refit}" in all_results  # only among several metrics
+        metric = self.refit if is_named_by_refit else "score"
         # The results cover the whole search so far, and end with those of this step.
         scores = all_results[f"mean_test_{metric}"][-len(candidates) :]
         best_first = np.argsort(-scores, kind="stable")

@@ -321,3 +321,10 @@ def test_labels_that_are_objects_do_not_become_text(rows):
     search = GridSearchCV(LogisticRegression(), {"C": [1.0, 2.0]}, cv=2)
     search.fit(frame[["x"]], frame["y"].astype(object))
     assert search.classes_.tolist() == [False, True]
+
+
+def test_hyperband_takes_the_name_of_its_only_metric_for_refit(rows):
+    search = HyperbandSearchCV(LogisticRegression(), {"C": [1e-4, 0.1, 1.0]}, max_iter=3)
+    search.set_params(scoring="accuracy", random_state=0)
+    expected = search.fit(*rows).best_params_
+    assert search.set_params(refit="accuracy").fit(*rows).best_params_ == expected
