@@ -193,7 +193,8 @@ class CandidateFit:
         settings = [
             (name, value) for name, value in parameters if name.rpartition("__")[2] not in ignored
         ]
-        return [type(estimator), settings, get_scorers(scorer) or scorer, *self.split]
+        scoring = [get_scorers(scorer) or scorer, self.options["return_train_score"]]
+        return [type(estimator), settings, *scoring, *self.split]
 
     def _configure(self, parameters: Mapping[str, Any]) -> BaseEstimator:
         estimator = clone(self.estimator)

@@ -328,3 +328,9 @@ def test_hyperband_takes_the_name_of_its_only_metric_for_refit(rows):
     search.set_params(scoring="accuracy", random_state=0)
     expected = search.fit(*rows).best_params_
     assert search.set_params(refit="accuracy").fit(*rows).best_params_ == expected
+
+
+def test_stored_results_without_training_scores_are_not_used_for_them(rows, tmp_path):
+    search = GridSearchCV(sk.Ridge(), {"alpha": [1.0, 2.0]}, cv=2, checkpoint=tmp_path).fit(*rows)
+    search.set_params(return_train_score=True).fit(*rows)
+    assert np.isfinite(search.cv_results_["mean_train_score"]).all()
