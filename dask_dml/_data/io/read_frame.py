@@ -443,8 +443,9 @@ def _find_columns_with_nulls(metadata: pq.FileMetaData) -> frozenset[str]:
             continue
         for column in map(group.column, range(group.num_columns)):
             if column.statistics is None or column.statistics.null_count != 0:
-                # A nested field, such as "address.city", counts for its top-level column.
-                with_nulls.add(column.path_in_schema.partition(".")[0])
+                # "address.city" is a column of that name, or a field of the column "address".
+                path = column.path_in_schema
+                with_nulls.update([path, path.partition(".")[0]])
     return frozenset(with_nulls)
 
 

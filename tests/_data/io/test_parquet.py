@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import pandas as pd
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 import dask_dml as dml
@@ -31,3 +33,8 @@ def test_integers_and_booleans_with_nulls_keep_their_values(tmp_path, columns):
     frame = dml.read_frame(tmp_path)[columns]
     assert frame.dtypes.tolist() == table[columns].dtypes.tolist()
     pd.testing.assert_frame_equal(frame.compute(), table[columns])
+
+
+def test_a_column_with_a_dot_in_its_name_may_have_nulls(tmp_path):
+    pq.write_table(pa.table({"n.kids": [1, None, 3]}), tmp_path / "a.parquet")
+    assert dml.read_frame(tmp_path)["n.kids"].mean().compute() == 2.0
