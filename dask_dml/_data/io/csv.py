@@ -353,7 +353,8 @@ def _drop_literal_quotes(
         # In an escaped quote, as in "say ""hi""", we treat the first quote as closing the field and
         # the second as reopening it. A quote that follows a literal quote does not open a field.
         follows_delimiting = bool(delimiting) and delimiting[-1] == position - 1
-        follows_literal = content[position - 1] == ord('"') and not follows_delimiting
+        follows_quote = position > 0 and content[position - 1] == ord('"')
+        follows_literal = follows_quote and not follows_delimiting
         if is_inside or (may_open and not follows_literal):
             delimiting.append(position)
     return np.array(delimiting, np.intp)

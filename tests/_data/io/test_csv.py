@@ -349,3 +349,9 @@ def test_long_integers_are_never_rounded(tmp_path, dtype, long_id):
     path.write_text(f"id\n1.0\n{long_id}\n")
     with pytest.raises(IngestError, match=f"cannot be {dtype}, since it has '{long_id}'"):
         read_frame(path, dtype=dtype).compute()
+
+
+def test_a_file_may_begin_and_end_with_a_quote(tmp_path):
+    path = tmp_path / "a.csv"
+    path.write_text('"item\nname",size\nbolt,12" x\nnut,"small"')
+    assert read_frame(path).compute().to_numpy().tolist() == pd.read_csv(path).to_numpy().tolist()
