@@ -227,7 +227,7 @@ class _StochasticDescent(LinearEstimator):
         step_number = self.t_ if is_partial and hasattr(self, "t_") else 1.0
         state = rule.initial_state(theta, step_number)
         if is_partial:
-            state = self._resume_state(rule, default=state)
+            state = self._resume_state(rule, theta, default=state)
         # Each round's query starts at the step where the previous one stopped, hence `stop`.
         query = LinearSteps(
             schedule=schedule, state=state, stop=step_number, rule=rule, class_weight=class_weight
@@ -241,10 +241,13 @@ class _StochasticDescent(LinearEstimator):
         )
         return LocalSGD(query=query, progress=progress, block_steps=(encoder,))
 
-    def _resume_state(self, rule: StepRule, default: Array) -> Array:
+    def _resume_state(self, rule: StepRule, theta: Array, default: Array) -> Array:
         """Return the last call's state, with its momentum and averages, if ``rule`` can use it."""
         last_query: LinearSteps | None = getattr(self, "_last", None)
         if last_query is None or last_query.rule.average_from != rule.average_from:
+            return default
+        was_assigned = not np.array_equal(theta, last_query.theta)  # to `coef_` or `intercept_`
+        if was_assigned:
             return default
         return last_query.state if last_query.state.shape == default.shape else default
 

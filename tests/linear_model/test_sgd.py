@@ -313,3 +313,15 @@ def test_chunks_in_an_undeclared_sparse_format_are_converted(shuffle):
     sparse = dense.map_blocks(scipy.sparse.coo_matrix, meta=X[:0])
     model = SGDRegressor(shuffle=shuffle)
     np.testing.assert_allclose(model.fit(sparse, y).coef_, model.fit(dense, y).coef_)
+
+
+@pytest.mark.parametrize("attribute", ["coef_", "intercept_"])
+def test_partial_fit_continues_from_assigned_parameters(attribute):
+    X = np.array([[1.0], [2.0], [-1.0]])
+    settings = {"learning_rate": "constant", "eta0": 1e-3, "shuffle": False}
+    models = SGDRegressor(**settings, runtime=LOCAL), sk.SGDRegressor(**settings)
+    for model in models:
+        model.partial_fit(X, X[:, 0])
+        setattr(model, attribute, np.array([5.0]))
+        model.partial_fit(X, X[:, 0])
+    np.testing.assert_allclose(*(getattr(model, attribute) for model in models))
