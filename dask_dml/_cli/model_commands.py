@@ -104,6 +104,7 @@ def _write_rows(location: str, rows: DatasetRows, overwrite: bool) -> int:
         rows.y,
         feature_names=rows.feature_names,
         sample_weight=rows.sample_weight,
+        ids=rows.ids,
         target=rows.dataset.target,
         overwrite=overwrite,
     )

@@ -116,6 +116,15 @@ def test_split_keeps_the_shape_and_dtype_of_images(tmp_path):
     assert (test.sample_shape, test.X.dtype) == ((1, 2, 3), np.uint8)
 
 
+@pytest.mark.parametrize("ids", [np.arange(20) + 100, np.array(list("abcdefghijklmnopqrst"))])
+def test_split_keeps_the_ids_of_a_dataset(tmp_path, ids):
+    positions = np.arange(20)
+    dml.write_dataset(tmp_path / "all.zarr", positions[:, None], positions % 2, ids=ids)
+    call("split", tmp_path / "all.zarr", "--train", tmp_path / "train", "--test", tmp_path / "test")
+    test = dml.open_dataset(tmp_path / "test")
+    assert test.ids.compute().tolist() == ids[test.X[:, 0].compute()].tolist()
+
+
 def test_columns_that_are_not_there_are_bad_usage(files):
     train = files / "parquet"
     model = ["--model", files / "m.zarr"]
