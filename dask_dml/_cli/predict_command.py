@@ -118,6 +118,11 @@ def predict_command(
         only = "proba" if proba else "prediction"
         outputs = {only: outputs[only]}
     proba_names = [f"proba_{label}" for label in predictor.classes_] if proba else []
+    for name in keep:
+        if name in ("prediction", *proba_names):
+            raise click.UsageError(
+                f"--keep {name}: the output has a column of that name; rename it in the input"
+            )
     frames = (prediction_frame(block, proba_names) for block in _compute(outputs))
     n_rows = write_frames(out, frames)
     print_result({"predictions": without_secrets(out), "n_rows": n_rows})

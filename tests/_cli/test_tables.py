@@ -156,6 +156,13 @@ def test_later_files_are_read_like_those_of_the_fit(freight, tmp_path):
     assert call_json("evaluate", freight, path, "--target", "cost")["r2"] > 0.999
 
 
+def test_keeping_a_column_with_the_name_of_an_output_is_refused(freight, tmp_path):
+    (path := tmp_path / "new.csv").write_text("km;kind;prediction\n950;b;1\n")
+    out = tmp_path / "p.csv"
+    done = call("predict", freight, path, "--keep", "prediction", "--out", out, status=2)
+    assert "--keep prediction: the output has a column of that name" in done.stderr
+
+
 def test_keeping_columns_in_an_array_is_refused(freight, tmp_path):
     done = call("predict", freight, "a.csv", "--keep", "km", "--out", tmp_path / "p.npy", status=2)
     assert "--keep needs a table" in done.stderr
