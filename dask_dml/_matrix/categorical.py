@@ -184,7 +184,7 @@ class CodedMatrix(scipy.sparse.csr_matrix):  # XGBoost and LightGBM do not accep
     def __getitem__(self, key: Any) -> Any:
         """Index the matrix. Selecting whole rows returns a `CodedMatrix` that keeps the codes."""
         rows, *columns = key if isinstance(key, tuple) else (key,)
-        takes_all_columns = columns in ([], [slice(None)])
+        takes_all_columns = all(isinstance(part, slice) and part == slice(None) for part in columns)
         is_single_row = isinstance(rows, int | np.integer)
         has_codes = "block" in vars(self)  # not if SciPy built this matrix from CSR arrays
         if has_codes and takes_all_columns and not is_single_row:

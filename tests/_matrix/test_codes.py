@@ -20,7 +20,7 @@ from dask_dml._loss.losses import (
     SquaredHingeLoss,
     SquaredLoss,
 )
-from dask_dml._matrix.categorical import CategoricalBlock
+from dask_dml._matrix.categorical import CategoricalBlock, CodedMatrix
 from dask_dml._matrix.operations import stack_rows, take_columns
 
 LOSSES = [
@@ -120,3 +120,10 @@ def test_blocks_add_up_a_small_form_of_the_gram_matrix(loss):
     expected = reference_statistics(asked, whole.toarray(), y, None)
     np.testing.assert_allclose(found.gram, expected.gram, atol=1e-9)
     assert found.coded is None
+
+
+@pytest.mark.parametrize("columns", [np.array([0, 2]), [0, 2], slice(1, 3), slice(None)])
+def test_columns_of_a_coded_matrix_can_be_selected(columns):
+    block = CategoricalBlock(np.ones((2, 1)), np.array([[0], [1]], np.int32), (2,))
+    expected = block.to_csr().toarray()[:, columns]
+    np.testing.assert_array_equal(CodedMatrix(block)[:, columns].toarray(), expected)
