@@ -324,6 +324,10 @@ class ALS(RunParameters, Estimator):
             If an item was not in the training data.
         """
         check_is_fitted(self)
+        if self.item == "similar_item":
+            raise IncompatibleError(
+                "the result has a column 'similar_item' of its own: give ALS(item=...) another name"
+            )
         all_items = _as_index(self.item_ids_)
         given = _as_ids(items, "items")
         positions = find_positions(all_items, given.to_series(name="items"))
@@ -338,7 +342,7 @@ class ALS(RunParameters, Estimator):
             (np.ones(len(given)), (queries, positions)), shape=(len(given), len(all_items))
         )
         best = find_best(unit_vectors[positions], unit_vectors, excluded=itself, k=check_k(k))
-        return _label(best, {self.item: given, "similar_item": all_items})
+        return _insert_ids(best, given, all_items, names=(self.item, "similar_item"))
 
     def __getstate__(self) -> dict[str, Any]:
         state = super().__getstate__()
@@ -551,7 +555,7 @@ class _Scorer:
         # The user's bias and the mean do not affect the order, so they are added afterwards.
         offsets = vectors[best["query"], -1] + np.float64(self.objective.mean)
         best = best.assign(score=best["score"].astype(np.float64) + offsets)
-        return _label(best, {self.schema.user: users, self.schema.item: self.items})
+        return _insert_ids(best, users, self.items, names=(self.schema.user, self.schema.item))
 
     def fold_in(self, users: pd.Index, interactions: csr_array, k: int) -> pd.DataFrame:
         """Solve for the vectors of new users, and return their best items."""
@@ -573,19 +577,24 @@ class _Scorer:
         from dask_dml._compat.dask import join_partitions
 
         no_results = pd.DataFrame(dict.fromkeys(("query", "item", "rank"), np.empty(0, np.int64)))
-        ids = {self.schema.user: users, self.schema.item: self.items}
-        return join_partitions(parts, meta=_label(no_results.assign(score=0.0), ids))
+        names = self.schema.user, self.schema.item
+        meta = _insert_ids(no_results.assign(score=0.0), users, self.items, names)
+        return join_partitions(parts, meta)
 
 
-def _label(best: pd.DataFrame, ids: dict[str, pd.Index]) -> pd.DataFrame:
-    """Replace the row numbers in a result of `find_best` by two named columns of ids.
-
-    ``ids`` maps the name of each new column to its ids: first for "query", and then for "item".
-    """
-    columns = {}
-    for name, numbered_column in zip(ids, ("query", "item"), strict=True):
-        columns[name] = ids[name].take(best[numbered_column].to_numpy())
-    return pd.DataFrame(columns | {"rank": best["rank"], "score": best["score"]})
+def _insert_ids(
+    best: pd.DataFrame, query_ids: pd.Index, item_ids: pd.Index, names: tuple[str, str]
+) -> pd.DataFrame:
+    """Replace the numbers in a result of `find_best` by two columns of ids with these ``names``."""
+    query_name, item_name = names
+    return pd.DataFrame(
+        {
+            query_name: query_ids.take(best["query"].to_numpy()),
+            item_name: item_ids.take(best["item"].to_numpy()),
+            "rank": best["rank"],
+            "score": best["score"],
+        }
+    )
 
 
 def _encode_both_sides(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from uuid import UUID
 
 import dask.dataframe as dd
@@ -191,6 +192,8 @@ def test_similar_items_are_the_nearest_others(model):
     assert (similar["similar_item"] != similar["item"]).all()
     with pytest.raises(DataError, match=r"\[-1\] are unknown"):
         model.similar_items([-1])
+    with pytest.raises(IncompatibleError, match="'similar_item' of its own"):
+        copy.copy(model).set_params(item="similar_item").similar_items([4])
 
 
 @pytest.mark.parametrize(
