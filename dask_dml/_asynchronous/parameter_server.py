@@ -189,16 +189,19 @@ class ServerHost:
             yield from self._registration.renew()
 
     def _answer_when_ready(self, message: Message) -> Program[Message]:
-        """Reply with the sender's next task, or with "wait" if it stays too far ahead of others."""
+        """Reply with the sender's next task, or with "wait", which makes it repeat its request.
+
+        It has to wait if it stays too far ahead of the others, or if the fit finishes meanwhile.
+        """
         registration = self._registration
         peer = message.values["member"]
         is_ready = yield Until(lambda: self.state.is_ready(peer), HOLD_S)
-        # If the fit finished during the wait, the replica does not have the result yet. The sender
-        # may be this very process, which would exit on getting it. So it has to ask again too.
+        # Only `handle` may give out the result, after replicating it. Otherwise this process, which
+        # may be the sender, could exit with the only copy.
         has_just_finished = self.state.result is not None
         if not is_ready or has_just_finished:
             if peer == registration.number:
-                # This process may have been marked as inactive, and can only find out by asking.
+                # This process may have been marked as inactive, which only a renewal reveals.
                 yield from registration.renew()
             return _WAIT
         return self.state.answer(message)

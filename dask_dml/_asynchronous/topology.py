@@ -124,7 +124,10 @@ class TrainingPlan:
 
     @property
     def is_synchronous(self) -> bool:
-        """Whether all workers finish each round before the next one starts."""
+        """Whether a driver runs the rounds, and waits for all workers in each.
+
+        Peers wait only for their neighbors, so this is False for them even with "sync".
+        """
         return self.topology == "master-worker" and self.consistency == "sync"
 
 

@@ -25,10 +25,12 @@ class Commands(click.Group):
 
     def invoke(self, ctx: click.Context) -> Any:
         """Run a command, and print its warnings and the errors that a user can fix as one line."""
-        from dask_dml._cli.common import USER_ERRORS, one_line, print_error, print_status
+        from dask_dml._cli.common import USER_ERRORS, format_for_command, print_error, print_status
 
-        def shorten(message: object) -> str:
-            return one_line(message, self.get_command(ctx, ctx.invoked_subcommand or ""))
+        def reword(message: object) -> str:
+            """Return one line, in which Python arguments are spelled as the command's options."""
+            command = self.get_command(ctx, ctx.invoked_subcommand or "")
+            return format_for_command(message, command)
 
         if isinstance(sys.stdout, io.TextIOWrapper):
             # On Windows, a redirected stream cannot encode all the names that columns may have.
@@ -36,7 +38,7 @@ class Commands(click.Group):
         as_json = "--json" in ctx.args  # A usage error can occur before the option is parsed.
         with warnings.catch_warnings():
             warnings.showwarning = lambda message, *_, **__: print_status(
-                f"Warning: {shorten(message)}"
+                f"Warning: {reword(message)}"
             )
             try:
                 return super().invoke(ctx)
@@ -48,8 +50,8 @@ class Commands(click.Group):
                 raise
             except USER_ERRORS as error:
                 if as_json:
-                    print_error(error, shorten(error))
-                print_status(f"Error: {shorten(error)}")
+                    print_error(error, reword(error))
+                print_status(f"Error: {reword(error)}")
                 ctx.exit(1)
 
 

@@ -142,7 +142,7 @@ def print_error(error: BaseException, message: str) -> None:
     click.echo(json.dumps({"error": message, "type": type(error).__name__}, indent=2))
 
 
-def one_line(message: object, command: click.Command | None) -> str:
+def format_for_command(message: object, command: click.Command | None) -> str:
     """Format a message as one line, replacing Python arguments with the command's options.
 
     For example, ``missing='drop'`` becomes ``--missing drop`` if the command has that option.

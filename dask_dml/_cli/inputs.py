@@ -108,7 +108,7 @@ def require_columns(frame: Any, option: str, names: Sequence[str]) -> None:
 def _refuse_missing(y: pd.Series[Any]) -> pd.Series[Any]:
     """Raise an error if any target is missing.
 
-    Before the message is printed, `one_line` replaces ``missing='drop'`` with ``--missing drop``.
+    In the message, `format_for_command` replaces ``missing='drop'`` with ``--missing drop``.
     """
     if n_missing := int(y.isna().sum()):
         raise DataError(

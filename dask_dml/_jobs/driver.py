@@ -177,8 +177,10 @@ class Driver:
 
         Normally that is ``received``. If a saved state proves stale, all states are dropped, and
         the call is unpickled and run again, since the first try may have changed its estimator.
+        That happens at most once, since no saved state is left.
         """
-        if self._writer is not None:
+        may_be_resubmitted = self._writer is not None  # It then continues from its output.
+        if may_be_resubmitted:
             received.keep_random_state(self.replicas)
         try:
             received.run()

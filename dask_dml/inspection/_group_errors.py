@@ -209,21 +209,29 @@ def _compute_p_values(table: pd.DataFrame, outputs: Outputs) -> Array:
     """Test for each category whether the model is biased on it, and return one-sided p-values.
 
     ``table`` has each category's sums of `compute_terms`. If all residuals are 0, p may be NaN.
+    Classifiers and quantile models get a binomial test, and regressors one of two others.
     """
     sums = {name: table[name].to_numpy() for name in table.columns}
     with np.errstate(divide="ignore", invalid="ignore"):
         if _predicts_rates(outputs):
             return _test_rates(sums)
-        predicts_counts = outputs.variance_power == 1.0  # a Poisson model
-        if not predicts_counts and not sums["actual"].any():
-            # All targets are 0. Unless they are counts, we cannot tell how large an event would be.
-            return np.ones(len(table))
-        poisson_p = _test_amounts(sums)
-        normal_p = ndtr(-np.abs(sums["actual"] - sums["predicted"]) / np.sqrt(sums["squares_w2"]))
-    if outputs.variance_power > 0.0:
+        return _test_means(sums, outputs.variance_power)
+
+
+def _test_means(sums: _Sums, variance_power: float) -> Array:
+    """Return each group's p-value for a regressor whose variance is ``mean**variance_power``."""
+    predicts_counts = variance_power == 1.0
+    if not predicts_counts and not sums["actual"].any():
+        # All targets are 0. Unless they are counts, we cannot tell how large an event would be.
+        return np.ones(len(sums["actual"]))
+
+    poisson_p = _test_as_poisson_counts(sums)  # NaN where a total is negative
+    standard_error = np.sqrt(sums["squares_w2"])
+    normal_p = ndtr(-np.abs(sums["actual"] - sums["predicted"]) / standard_error)
+    grows_with_mean = variance_power > 0.0  # as in Poisson, Gamma and Tweedie models
+    if grows_with_mean:
         return np.where(np.isnan(poisson_p), normal_p, poisson_p)
-    # The model assumes no relation between mean and variance, so we use the normal test. That is
-    # unreliable for a target that is mostly 0, where we take the more cautious of the two.
+    # The normal test is unreliable for a target that is mostly 0. We then take the more cautious.
     is_mostly_zero = sums["zeros"] > 0.5 * sums["weight"]
     return np.asarray(np.where(is_mostly_zero, np.fmax(poisson_p, normal_p), normal_p))
 
@@ -265,7 +273,7 @@ def _estimate_event_weight(sums: _Sums) -> Array:
     return np.asarray(squares_times_weight / squares)
 
 
-def _test_amounts(sums: _Sums) -> Array:
+def _test_as_poisson_counts(sums: _Sums) -> Array:
     """Return each group's p-value for its total of counts or amounts; NaN if that is negative.
 
     The total is modeled as a Poisson number of events of equal size (Bohm & Zech 2014). That size
