@@ -109,6 +109,7 @@ class Exchange:
             have_peers_changed = registration.view.generation != self._training_generation
             if have_peers_changed or registration.result is not None:
                 raise GenerationEndedError
+            # This gives None if the peer is silent or has moved on, and then refreshes the view.
             reply = yield from registration.call(peer, message, HOLD_S, _TRIES)
         return reply.arrays["array"]
 

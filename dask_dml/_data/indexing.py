@@ -62,16 +62,16 @@ def select_rows(
 ) -> DatasetRows:
     """Select rows of a dataset by position, in any order.
 
-    ``row_chunks`` gives the number of rows in each resulting block. By default, the block
-    boundaries follow the dataset's own.
+    ``row_chunks`` gives the number of rows in each resulting block. By default, the blocks have the
+    sizes that they would have if the rows were sorted and cut at the dataset's own boundaries.
     """
     if row_chunks is None:
         stored_chunks = dataset.grid.row_chunks
         row_chunks = choose_row_chunks(np.sort(rows), stored_chunks, max(stored_chunks))
     row_nbytes = sum(dataset.block_nbytes) / dataset.n_rows
-    take = partial(_take, rows, row_chunks)  # returns None only for None
+    take = partial(_take, rows, row_chunks)
     return DatasetRows(
-        X=cast(da.Array, take(with_whole_samples(dataset.X))),
+        X=cast(da.Array, take(with_whole_samples(dataset.X))),  # Unlike y, X is never None.
         y=take(dataset.y),
         sample_weight=take(dataset.sample_weight),
         ids=take(dataset.ids),

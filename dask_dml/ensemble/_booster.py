@@ -135,16 +135,18 @@ class BoostingSolver(EnsembleSolver):
         self.stopping = stopping
         self._validation_blocks = validation_blocks
         self._quantile = objective.loss.quantile
-        self._n_trees = len(objective.baseline)
+        self._trees_per_iteration = len(objective.baseline)
         self._n_bins = int(parameters.layout.offsets[-1])
         self._max_step = math.inf if objective.loss.link == "identity" else _MAX_STEP
-        # The raw predictions of a user's loss may be logarithms, even with the identity link.
-        is_custom = not objective.loss.has_value
-        self._baseline_search = _BaselineSearch(_MAX_STEP if is_custom else self._max_step)
+        # A user's function for the derivatives declares no link, but may work on logarithms. The
+        # search for the baseline can afford to be careful, since it doubles its limit at each step.
+        gives_only_derivatives = not objective.loss.has_value
+        first_max_step = _MAX_STEP if gives_only_derivatives else self._max_step
+        self._baseline_search = _BaselineSearch(first_max_step)
         self._packed_dtype = choose_histogram_dtype(setup.summary.n_rows)
         self._dtype = self._packed_dtype  # of the current trees' histograms
         self._split_settings = settings.splits
-        self._scales: NDArray[Any] = np.empty(0)
+        self._scales: NDArray[Any] = np.empty(0)  # each current tree's `GradientScale`
         # The histograms of the current trees' nodes. Their memory is reused for later trees.
         self._pool: Integers = np.empty((0, 3, self._n_bins), self._dtype)
         self._n_pooled = 0
@@ -157,7 +159,7 @@ class BoostingSolver(EnsembleSolver):
         trees = self._initial.trees
         baseline = self._objective.baseline
         curve = self.stopping.initial_curve
-        n_iter = len(trees) // self._n_trees
+        n_iter = len(trees) // self._trees_per_iteration
         return EnsembleState(
             trees=trees, baseline=baseline, sums=np.empty(0), curve=curve, n_iter=n_iter
         )
@@ -264,7 +266,7 @@ class BoostingSolver(EnsembleSolver):
         self._n_pooled = 0
         return self._make_grower(
             state.trees,
-            self._n_trees,
+            self._trees_per_iteration,
             final_fraction=_FINAL_SPLITS_FRACTION,
             n_values=1,
             max_value=max_value,
@@ -272,7 +274,7 @@ class BoostingSolver(EnsembleSolver):
 
     def _record_iteration(self, state: EnsembleState, sums: BoostingSums) -> EnsembleState:
         """Add the latest losses and scores to the curve, and decide whether to stop."""
-        n_iter = len(state.trees) // self._n_trees
+        n_iter = len(state.trees) // self._trees_per_iteration
         # After a warm start or resuming from a checkpoint, the last row of `curve` is recomputed.
         row = self.stopping.evaluate(sums.means, sums.scores, state.trees, state.baseline)
         curve = np.vstack([state.curve[:n_iter], row])
@@ -312,7 +314,7 @@ class BoostingSolver(EnsembleSolver):
         return replace(state, baseline=state.baseline + correction)
 
     def _finish_trees(self, state: EnsembleState, grower: TreeGrower) -> EnsembleState:
-        outputs = np.arange(self._n_trees, dtype=np.int64)
+        outputs = np.arange(self._trees_per_iteration, dtype=np.int64)
         trees, grown = grower.finish(outputs, shrinkage=self._settings.learning_rate)
         return self._add_batch(state, trees, grown)
 

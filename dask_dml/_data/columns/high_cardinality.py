@@ -219,20 +219,26 @@ def fit_frequencies(
 ) -> tuple[CategoryTable, PackedNames | None]:
     """Tabulate the number of rows per category; unless ``for_trees``, as a scaled logarithm.
 
-    An unseen category counts as having one row, so categories with one row need no entry.
+    An unseen category counts as having one row, so categories with one row need no entry. The
+    ``excluded`` categories get none either.
 
     Also returns the names of the table's categories, or None if they are too many to export.
     """
     included = np.delete(np.arange(len(counts)), counts.locate(excluded))
     kept, keys = _sort_by_key(counts, _select_repeated(counts, included))
     n_rows = counts.counts[kept]
-    # The two appended values are for missing values and for unseen categories.
     if for_trees:
-        values = np.append(n_rows, [np.nan, 1.0])
+        frequencies = n_rows.astype(np.float64)
+        if_missing = np.nan
+        if_unseen = 1.0
     else:
-        values = np.append(np.log(n_rows) / _compute_scale(np.log(n_rows), n_rows), [0.0, 0.0])
+        log_rows = np.log(n_rows)
+        frequencies = log_rows / _compute_scale(log_rows, n_rows)
+        if_missing = 0.0  # has no effect on a linear model
+        if_unseen = 0.0  # the logarithm of one row
+    values = np.append(frequencies, [if_missing, if_unseen]).astype(np.float32)
     features = _name_features(column, ["frequency"], for_trees)
-    table = CategoryTable(features, keys, values.astype(np.float32).reshape(1, -1, 1))
+    table = CategoryTable(features, keys, values.reshape(1, -1, 1))  # one fold and one feature
     return table, _pack_names(counts, kept)
 
 

@@ -132,9 +132,9 @@ class BlockSchedule:
         """
         sizes = np.sort(self.row_chunks)
         fractions = sizes / sizes.sum()
-        # With the limit L, a block loses ``fraction * (1 - size / L)`` if that is positive. The
-        # total loss is the largest such sum over the k smallest blocks, so each k bounds L:
-        # sum(fraction) - sum(fraction * size) / L <= _MAX_LOST_WEIGHT.
+        # With the limit L, a shorter block gives up the weight ``fraction * (1 - size / L)``. For
+        # every k, the k smallest blocks may together give up at most `_MAX_LOST_WEIGHT`. Solved for
+        # L, that is ``L <= weighted_sizes[k] / excess[k]`` wherever the excess is positive.
         excess = fractions.cumsum() - _MAX_LOST_WEIGHT
         weighted_sizes = (fractions * sizes).cumsum()
         is_binding = excess > 0.0
