@@ -37,8 +37,8 @@ def called(monkeypatch):
     answers = []
     call = calls.RPCClient.call
 
-    def record(*arguments):
-        answer = call(*arguments)
+    def record(*arguments, **keywords):
+        answer = call(*arguments, **keywords)
         answers.append(answer)
         return answer
 
