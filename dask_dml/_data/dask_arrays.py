@@ -25,7 +25,7 @@ from scipy.sparse import hstack, vstack
 from dask_dml._data.chunking import BLOCK_BYTES
 from dask_dml._data.compute import compute_tasks, current_workers, sent_once_if_large
 from dask_dml._data.parse_warnings import warn_at_call_site
-from dask_dml._matrix.categorical import CodedMatrix
+from dask_dml._matrix.categorical import CodedMatrix, codes_of
 from dask_dml._matrix.operations import stack_rows
 from dask_dml._supervision.scope import using_cluster
 from dask_dml.errors import DataError, IncompatibleError
@@ -181,8 +181,7 @@ def _concatenate(matrices: Sequence[Any], axis: int = 0) -> Any:
     When blocks are stacked vertically, the result keeps their integer category codes, because
     models use the codes instead of the one-hot values.
     """
-    # A matrix without codes, such as an ordinary CSR matrix, has no attribute `block`.
-    blocks = [vars(X).get("block") for X in matrices]
+    blocks = [codes_of(X) for X in matrices]
     if axis == 0 and None not in blocks:
         return CodedMatrix(stack_rows(blocks))
     stack = vstack if axis == 0 else hstack

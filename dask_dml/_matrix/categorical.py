@@ -14,6 +14,7 @@ from dask_dml._utils.typing import Array
 NO_CATEGORY = -1
 # For speed, `_reduce_codes` reshapes this many rows into one before taking minima or maxima.
 _BUNDLE = 64
+_CSR_ARRAYS = ("data", "indices", "indptr")
 
 
 @dataclass(frozen=True, eq=False)
@@ -159,7 +160,7 @@ class CodedMatrix(scipy.sparse.csr_matrix):  # XGBoost and LightGBM do not accep
     """A `CategoricalBlock` presented as a CSR matrix, for use by other libraries.
 
     The CSR arrays are built lazily, on first access. Estimators in this package never trigger that,
-    because they read the codes from ``block`` directly.
+    because they read the codes with `codes_of`.
     """
 
     def __init__(self, values: Any, *args: Any, **options: Any) -> None:
@@ -172,13 +173,12 @@ class CodedMatrix(scipy.sparse.csr_matrix):  # XGBoost and LightGBM do not accep
         self.block = values
 
     def __getattr__(self, name: str) -> Any:
-        """Build the three CSR arrays from ``block`` when one of them is first read."""
-        if name not in ("data", "indices", "indptr") or "block" not in vars(self):
+        """Build the three CSR arrays from the codes when one of them is first read."""
+        if name not in _CSR_ARRAYS or "block" not in vars(self):
             raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
         rows = self.block.to_csr()
-        self.data = rows.data
-        self.indices = rows.indices
-        self.indptr = rows.indptr
+        for array in _CSR_ARRAYS:
+            vars(self).setdefault(array, getattr(rows, array))  # One may have been assigned.
         return vars(self)[name]
 
     def __getitem__(self, key: Any) -> Any:
@@ -186,10 +186,29 @@ class CodedMatrix(scipy.sparse.csr_matrix):  # XGBoost and LightGBM do not accep
         rows, *columns = key if isinstance(key, tuple) else (key,)
         takes_all_columns = all(isinstance(part, slice) and part == slice(None) for part in columns)
         is_single_row = isinstance(rows, int | np.integer)
-        has_codes = "block" in vars(self)  # not if SciPy built this matrix from CSR arrays
-        if has_codes and takes_all_columns and not is_single_row:
-            return CodedMatrix(self.block[rows])
-        return super().__getitem__(key)
+        block = codes_of(self) if takes_all_columns and not is_single_row else None
+        return super().__getitem__(key) if block is None else CodedMatrix(block[rows])
+
+
+def codes_of(X: object) -> CategoricalBlock | None:
+    """Return the `CategoricalBlock` that a `CodedMatrix` stands for, or None if there is none.
+
+    There is none if SciPy has built the matrix from CSR arrays, or if it was changed in place.
+    """
+    if not isinstance(X, CodedMatrix) or "block" not in vars(X):
+        return None
+    block = X.block
+    if X.shape != block.shape:
+        return None
+    if vars(X).keys().isdisjoint(_CSR_ARRAYS):
+        return block
+    # Whoever has read the arrays may have written to them, which only a comparison can tell.
+    original = block.to_csr()
+    is_unchanged = all(
+        np.array_equal(getattr(X, array), getattr(original, array), equal_nan=True)
+        for array in _CSR_ARRAYS
+    )
+    return block if is_unchanged else None
 
 
 def expand_codes(X: Any) -> Any:
@@ -207,4 +226,5 @@ def coded_row_nbytes(dtype: DTypeLike, n_numbers: int, n_groups: int) -> int:
 
 def unwrap_coded_matrix(X: Any) -> Any:
     """Return the `CategoricalBlock` inside a `CodedMatrix`, or any other input unchanged."""
-    return getattr(X, "block", X)
+    block = codes_of(X)
+    return X if block is None else block

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
+import scipy.sparse
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.losses import reference_statistics
@@ -20,7 +21,7 @@ from dask_dml._loss.losses import (
     SquaredHingeLoss,
     SquaredLoss,
 )
-from dask_dml._matrix.categorical import CategoricalBlock, CodedMatrix
+from dask_dml._matrix.categorical import CategoricalBlock, CodedMatrix, codes_of
 from dask_dml._matrix.operations import stack_rows, take_columns
 
 LOSSES = [
@@ -127,3 +128,30 @@ def test_columns_of_a_coded_matrix_can_be_selected(columns):
     block = CategoricalBlock(np.ones((2, 1)), np.array([[0], [1]], np.int32), (2,))
     expected = block.to_csr().toarray()[:, columns]
     np.testing.assert_array_equal(CodedMatrix(block)[:, columns].toarray(), expected)
+
+
+def test_a_coded_matrix_keeps_its_codes_when_it_is_read():
+    block = CategoricalBlock(np.array([[np.nan], [3.0]]), np.array([[0], [1]], np.int32), (2,))
+    matrix = CodedMatrix(block)
+    matrix.toarray()
+    assert codes_of(matrix) is block
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        pytest.param(lambda X: X.__imul__(2), id="multiplied"),
+        pytest.param(lambda X: X.data.clip(max=4, out=X.data), id="clipped"),
+        pytest.param(lambda X: X.__setitem__((0, 0), 7.0), id="item"),
+        pytest.param(lambda X: setattr(X, "data", np.arange(4.0)), id="data"),
+        pytest.param(lambda X: X.resize(2, 4), id="resized"),
+    ],
+)
+def test_a_coded_matrix_that_is_changed_in_place_forgets_its_codes(change):
+    block = CategoricalBlock(np.array([[9.0], [3.0]]), np.array([[0], [1]], np.int32), (2,))
+    matrix = CodedMatrix(block)
+    expected = scipy.sparse.csr_matrix(block.to_csr())
+    change(matrix)
+    change(expected)
+    assert codes_of(matrix) is None
+    np.testing.assert_array_equal(matrix[[1, 0]].toarray(), expected[[1, 0]].toarray())

@@ -19,7 +19,7 @@ import scipy.sparse
 from numpy.typing import NDArray
 
 from dask_dml._matrix.buffer_pool import BufferPool
-from dask_dml._matrix.categorical import CategoricalBlock, CodedMatrix
+from dask_dml._matrix.categorical import CategoricalBlock, CodedMatrix, codes_of
 from dask_dml._matrix.operations import ColumnBlocks, is_csr
 from dask_dml._utils.serialization import LENGTH, Encoded, decode, encode
 
@@ -84,9 +84,8 @@ def _describe(value: Any, arrays: list[NDArray[Any]]) -> list[object]:
     if isinstance(value, CategoricalBlock):
         sizes = [int(size) for size in value.sizes]
         return ["categorical", *describe_all(value.numbers, value.codes), sizes]
-    # A `CodedMatrix` that SciPy has built has no `block`, and is stored as plain CSR.
-    if isinstance(value, CodedMatrix) and "block" in vars(value):
-        return ["coded", _describe(value.block, arrays)]
+    if (block := codes_of(value)) is not None:
+        return ["coded", _describe(block, arrays)]
     if is_csr(value):
         kind = "csr_array" if isinstance(value, scipy.sparse.csr_array) else "csr_matrix"
         parts = describe_all(value.data, value.indices, value.indptr)
