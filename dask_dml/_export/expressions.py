@@ -100,7 +100,8 @@ class GraphOutputs:
 
     If there are ``labels``, the only prediction is an index into them. ``is_matrix`` says whether
     the predictions have the shape (n, k) in Python, rather than (n,). ``scores`` are those of
-    `decision_function`, which meta-estimators use but no format outputs.
+    `decision_function`, which meta-estimators use but no format outputs. ``is_exact`` says
+    whether every runtime computes the probabilities and scores as Python does, to the last bit.
     """
 
     predictions: Sequence[Expression]
@@ -108,6 +109,7 @@ class GraphOutputs:
     labels: NDArray[Any] | None = None
     probabilities: Sequence[Expression] = ()
     scores: Sequence[Expression] = ()
+    is_exact: bool = False
 
 
 @dataclass(frozen=True)

@@ -218,6 +218,7 @@ def _finish_trees(model: BaseEstimator, scores: Sequence[Expression]) -> GraphOu
         labels=model.classes_,
         probabilities=probabilities,
         scores=scores if hasattr(model, "decision_function") else (),
+        is_exact=model._link != "logit",  # Runtimes differ in the last bit of `exp`.
     )
 
 

@@ -187,12 +187,13 @@ def _scale_temperature(
 def _translate_threshold(model: BaseEstimator, features: StepFeatures) -> GraphOutputs:
     """Translate a binary classifier, and replace its prediction by a test against the threshold."""
     threshold, pos_label = get_threshold_and_label(model)
-    if threshold is not None and isinstance(model, TunedThresholdClassifierCV):
+    (classifier,) = get_wrapped(model)
+    outputs = _translate(classifier, features)
+    is_tuned = isinstance(model, TunedThresholdClassifierCV)
+    if threshold is not None and is_tuned and not outputs.is_exact:
         # A tuned threshold may equal the score of many rows. Lowering it slightly keeps them
         # positive, even if a runtime rounds their score differently.
         threshold = threshold - _TIE_TOLERANCE * abs(threshold)
-    (classifier,) = get_wrapped(model)
-    outputs = _translate(classifier, features)
     classes = classifier.classes_.tolist()
     if len(classes) != 2 or pos_label not in (None, *classes):
         raise CannotExportError(

@@ -78,6 +78,17 @@ def test_rows_that_score_exactly_the_tuned_threshold_are_positive(tmp_path):
         assert_exports_agree(model, table, tmp_path)
 
 
+@pytest.mark.parametrize("toward", [0.0, 1.0], ids=["just below", "just above"])
+def test_a_tuned_threshold_next_to_the_votes_of_a_forest(tmp_path, toward):
+    table = TABLE[["debt"]]
+    forest = RandomForestClassifier(3, max_leaf_nodes=6, random_state=0)
+    model = TunedThresholdClassifierCV(forest, cv=2, thresholds=3).fit(table, LOANS)
+    votes = model.predict_proba(table)[:, 1].min()
+    for threshold in (votes, np.nextafter(votes, toward)):
+        model.best_threshold_ = threshold
+        assert_exports_agree(model, table, tmp_path)
+
+
 def test_nested_wrappers_around_a_fitted_pipeline(tmp_path):
     frozen = FrozenEstimator(clone(LOGISTIC).fit(TABLE, LOANS))
     calibrated = CalibratedClassifierCV(frozen, method="isotonic").fit(TABLE, LOANS)
