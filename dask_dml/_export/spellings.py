@@ -169,8 +169,10 @@ def _read_values(name: str) -> list[CategoryValue]:
 def _spell_as_python(value: CategoryValue, name: str) -> Iterator[str]:
     """Yield what `str` and pandas' `astype(str)` may make of a value."""
     if value.kind == "number":
-        yield repr(value.value)
-        yield repr(value.value).removesuffix(".0")
+        # Both zeros are one category, but they print differently.
+        for number in (0.0, -0.0) if value.value == 0.0 else (value.value,):
+            yield repr(number)
+            yield repr(number).removesuffix(".0")
         return
     yield _MIDNIGHT.sub("", name)
     if value.kind == "duration":

@@ -227,3 +227,14 @@ def test_only_a_fitted_model_is_exported(tmp_path):
         dml.export(make_pipeline(TableVectorizer(), Ridge()), tmp_path / "m.onnx")
     with pytest.raises(TypeError, match="load_model"):
         dml.export("model.zarr", tmp_path / "m.onnx")
+
+
+@pytest.mark.parametrize("zero", [0.0, -0.0])
+def test_both_zeros_are_one_category(tmp_path, zero):
+    table = pd.DataFrame({"change": pd.Categorical([zero, 1.5, -2.0] * 20)})
+    y = np.tile([5.0, 1.0, 2.0], 20)
+    new_rows = pd.DataFrame({"change": pd.Categorical([-zero, 1.5, -2.0])})
+    for encoder in (TableVectorizer(), OneHotEncoder(handle_unknown="ignore")):
+        model = make_pipeline(encoder, Ridge()).fit(table, y)
+        assert_exports_agree(model, new_rows, tmp_path)
+        assert_exports_agree(model, table, tmp_path)
