@@ -33,10 +33,10 @@ from ._data.parties.federated_dataset import JoinedRows as JoinedRows
 from ._data.parties.federated_dataset import OwnedDataset as OwnedDataset
 from ._engine.checkpoint import Checkpoint as Checkpoint
 from ._export.files import export as export
-from ._jobs.api import attach as attach
-from ._jobs.api import jobs as jobs
 from ._jobs.api import submit as submit
 from ._jobs.handle import Job as Job
+from ._jobs.lookup import attach as attach
+from ._jobs.lookup import jobs as jobs
 from ._monitoring.progress_bar import ProgressBar as ProgressBar
 from ._supervision.policy import FaultPolicy as FaultPolicy
 from ._utils.version import __version__ as __version__

@@ -1,7 +1,8 @@
 """The command-line interface, `dask dml ...`.
 
-Every `dask` command imports this module, so it must import quickly. The subcommands are imported
-only when one of them is used.
+Every `dask` command imports this module, so it must import quickly. A subcommand's module is
+imported only when that subcommand is run, so commands that need no models must not share a module
+with commands that do.
 """
 
 from __future__ import annotations
@@ -9,36 +10,130 @@ from __future__ import annotations
 import io
 import sys
 import warnings
+from importlib import import_module
 from typing import Any
 
 import click
+
+from dask_dml._cli.error_text import format_for_command, list_user_errors, print_error
+
+
+class LazyCommand(click.Command):
+    """Stands in for ``<name>_command`` of a module, in the help and in shell completion.
+
+    ``summary`` is the first sentence of that command's docstring, which a test checks.
+    """
+
+    def __init__(self, name: str, module: str, summary: str) -> None:
+        super().__init__(name, help=summary)
+        self.module = f"{__name__}.{module}"
+
+    def load(self) -> click.Command:
+        """Import the real command."""
+        command: click.Command = getattr(import_module(self.module), f"{self.name}_command")
+        return command
+
+
+_COMMANDS = (
+    LazyCommand("fit", "fit_command", "Fit a model on a dataset or on files, and save it."),
+    LazyCommand(
+        "predict",
+        "predict_command",
+        "Write a prediction for each row of a dataset or of files, in input order.",
+    ),
+    LazyCommand(
+        "split", "model_commands", "Split files or a dataset into a training set and a test set."
+    ),
+    LazyCommand(
+        "demo",
+        "model_commands",
+        "Train on the New York flights of 2013, and kill a worker during the fit.",
+    ),
+    LazyCommand(
+        "evaluate",
+        "model_commands",
+        "Evaluate a model on a dataset or on files with a known target.",
+    ),
+    LazyCommand("jobs", "job_commands", "List the jobs of all users of a cluster, oldest first."),
+    LazyCommand(
+        "logs", "job_commands", "Print a job's log so far, with the traceback if it has failed."
+    ),
+    LazyCommand("cancel", "job_commands", "Stop a job, and print its status."),
+    LazyCommand(
+        "attach",
+        "attach_command",
+        "Wait for a job, such as one of `dask dml fit --detach`, and save its model.",
+    ),
+    LazyCommand(
+        "export",
+        "deploy_commands",
+        "Write a saved MODEL, from raw columns to predictions, as ONNX or as an SQL query.",
+    ),
+    LazyCommand(
+        "report",
+        "deploy_commands",
+        "Write a report on a saved MODEL, with its metrics, important columns and errors.",
+    ),
+    LazyCommand(
+        "ingest", "dataset_commands", "Convert CSV, Parquet or svmlight files to a dataset."
+    ),
+    LazyCommand("info", "dataset_commands", "Describe a dataset or a model."),
+    LazyCommand(
+        "repartition",
+        "dataset_commands",
+        "Copy the dataset at STORE to TARGET with a different layout or block size.",
+    ),
+    LazyCommand(
+        "profile",
+        "dataset_commands",
+        "Summarize the columns and blocks of a dataset, or of CSV or Parquet files.",
+    ),
+    LazyCommand("compare", "dataset_commands", "Measure how NEW data has drifted from OLD data."),
+    LazyCommand(
+        "doctor",
+        "doctor_command",
+        "Check whether a cluster, and optionally a DATASET, are ready for training.",
+    ),
+    LazyCommand(
+        "chaos",
+        "chaos_command",
+        "Fit a model while workers are killed, stopped, slowed down or corrupted.",
+    ),
+    LazyCommand(
+        "faults",
+        "faults_command",
+        "Print the worker fault events that a cluster recorded during fits.",
+    ),
+)
 
 
 class Commands(click.Group):
     """A click group that imports its commands lazily, and prints their errors as a single line."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return [*super().list_commands(ctx), *_commands()]
+        return list(self.commands)  # Click would sort them.
 
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        return _commands().get(cmd_name) or super().get_command(ctx, cmd_name)
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        name, command, remaining = super().resolve_command(ctx, args)
+        return name, _load(command), remaining
 
     def invoke(self, ctx: click.Context) -> Any:
         """Run a command, and print its warnings and the errors that a user can fix as one line."""
-        from dask_dml._cli.common import USER_ERRORS, format_for_command, print_error, print_status
 
         def reword(message: object) -> str:
             """Return one line, in which Python arguments are spelled as the command's options."""
             command = self.get_command(ctx, ctx.invoked_subcommand or "")
-            return format_for_command(message, command)
+            return format_for_command(message, _load(command))
 
         if isinstance(sys.stdout, io.TextIOWrapper):
             # On Windows, a redirected stream cannot encode all the names that columns may have.
             sys.stdout.reconfigure(errors="backslashreplace")
         as_json = "--json" in ctx.args  # A usage error can occur before the option is parsed.
         with warnings.catch_warnings():
-            warnings.showwarning = lambda message, *_, **__: print_status(
-                f"Warning: {reword(message)}"
+            warnings.showwarning = lambda message, *_, **__: click.echo(
+                f"Warning: {reword(message)}", err=True
             )
             try:
                 return super().invoke(ctx)
@@ -48,43 +143,21 @@ class Commands(click.Group):
                 if as_json:
                     print_error(error, error.format_message())
                 raise
-            except USER_ERRORS as error:
+            except list_user_errors() as error:
                 if as_json:
                     print_error(error, reword(error))
-                print_status(f"Error: {reword(error)}")
+                click.echo(f"Error: {reword(error)}", err=True)
                 ctx.exit(1)
 
 
-def _commands() -> dict[str, click.Command]:
-    from dask_dml._cli import (
-        cluster_commands,
-        dataset_commands,
-        deploy_commands,
-        doctor_command,
-        fit_command,
-        job_commands,
-        model_commands,
-        predict_command,
-    )
-
-    modules = (
-        fit_command,
-        predict_command,
-        model_commands,
-        job_commands,
-        deploy_commands,
-        dataset_commands,
-        doctor_command,
-        cluster_commands,
-    )
-    members = (value for module in modules for value in vars(module).values())
-    return {str(value.name): value for value in members if isinstance(value, click.Command)}
+def _load(command: click.Command | None) -> click.Command | None:
+    return command.load() if isinstance(command, LazyCommand) else command
 
 
 _SETTINGS = {"help_option_names": ["-h", "--help"], "show_default": True}
 
 
-@click.group(name="dml", cls=Commands, context_settings=_SETTINGS)
+@click.group(name="dml", cls=Commands, commands=_COMMANDS, context_settings=_SETTINGS)
 def main() -> None:
     """Train machine learning models on Zarr data of any size.
 

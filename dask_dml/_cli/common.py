@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from functools import partial
 from importlib.util import find_spec
 from itertools import islice
 from typing import Any, TypeVar
 
 import click
 import fsspec
-from distributed import CancelledError, Client, KilledWorker, LocalCluster, Security
+from distributed import Client, LocalCluster, Security
 
 from dask_dml._cli.gateway import connect_to_gateway
 from dask_dml._data.zarr.locations import explain_access_errors
@@ -22,21 +20,10 @@ from dask_dml._engine.blas import blas_environment
 from dask_dml._supervision.scope import Scope
 from dask_dml._utils.display import plain_json
 from dask_dml._utils.paths import without_secrets
-from dask_dml.errors import ClusterError, DaskDMLError, StoreExistsError
+from dask_dml.errors import ClusterError, StoreExistsError
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
-# Users can fix these errors themselves, so they are printed as one line. Any other error is a bug,
-# and keeps its traceback.
-USER_ERRORS = (
-    DaskDMLError,
-    OSError,
-    ImportError,
-    ValueError,
-    MemoryError,
-    KilledWorker,
-    CancelledError,
-)
 _NAMES_SHOWN = 10
 
 
@@ -56,6 +43,9 @@ def get_option(name: str) -> Any:
 
 json_option = shared_option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 overwrite_option = click.option("--overwrite", is_flag=True, help="Overwrite existing output.")
+scheduler_option = click.option(
+    "--scheduler", metavar="ADDRESS", required=True, help="Scheduler of the cluster."
+)
 
 
 def columns_option(name: str, help: str) -> Callable[[Command], Command]:
@@ -88,6 +78,11 @@ def use_cluster(default_workers: int | None = None) -> Client | None:
     if scheduler is None and workers is None:
         return None
     return click.get_current_context().with_resource(open_cluster(scheduler, workers))
+
+
+def use_scheduler(scheduler: str) -> Client:
+    """Return a client that stays open until the command ends."""
+    return click.get_current_context().with_resource(open_cluster(scheduler, None))
 
 
 @contextmanager
@@ -135,41 +130,6 @@ def check_output_free(path: str, overwrite: bool) -> None:
 def print_status(line: str) -> None:
     """Print a progress or diagnostic line to stderr."""
     click.echo(line, err=True)
-
-
-def print_error(error: BaseException, message: str) -> None:
-    """Print an error to stdout as JSON."""
-    click.echo(json.dumps({"error": message, "type": type(error).__name__}, indent=2))
-
-
-def format_for_command(message: object, command: click.Command | None) -> str:
-    """Format a message as one line, replacing Python arguments with the command's options.
-
-    For example, ``missing='drop'`` becomes ``--missing drop`` if the command has that option.
-    """
-    text = " ".join(str(message).split()) or type(message).__name__
-    text = text.replace("output=...", "--model")  # `fit --detach` gives that option to `submit`.
-    options = [] if command is None else command.params
-    for option in options:
-        if isinstance(option, click.Option):
-            # The value is True, a quoted string or a list.
-            argument_pattern = rf"\b{option.name}=(True|'[^']*'|\[[^\]]*\])"
-            text = re.sub(argument_pattern, partial(_as_option, option.opts[0]), text)
-    text = re.sub(r"\w+\((--[^()]*)\)", r"\1", text)  # "Class(--x y)" becomes "--x y".
-    return text.replace("pass --", "use --")
-
-
-def _as_option(option: str, argument: re.Match[str]) -> str:
-    """Rewrite a matched argument: ``drop=['a', 'b c']`` becomes ``--drop a --drop 'b c'``."""
-    literal = argument[1]
-    if literal == "True":
-        return option
-    values = re.findall(r"'([^']*)'", literal) or ["..."]
-    words = []
-    for value in values:
-        needs_quotes = re.fullmatch(r"[\w.-]+", value) is None
-        words += [option, repr(value) if needs_quotes else value]
-    return " ".join(words)
 
 
 def wants_json() -> bool:

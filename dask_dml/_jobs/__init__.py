@@ -1,7 +1,8 @@
 """Jobs: calls, such as fits, that a worker drives for a client that is far away or gone.
 
-- In the client, `api` has the public functions, and `placement` decides whether a blocking call
-  becomes a job. Both start it with `submission`, and follow it with the `Job` of `handle`.
+- In the client, `api` has `submit`, and `placement` decides whether a blocking call becomes a job.
+  Both start it with `submission`, and follow it with the `Job` of `handle`. `lookup` finds the
+  jobs that a cluster already has.
 - On the scheduler, `board` queues the jobs, restarts lost drivers and keeps the results.
 - On a worker, `driver` makes the call, and `replicas` keeps the state for its successor. If the
   job has an `output`, the state goes to storage, and so do the status, the log and the model.

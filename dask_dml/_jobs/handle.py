@@ -18,7 +18,6 @@ from typing import Any
 
 from distributed import Client, SpecCluster
 
-from dask_dml._base.persistence import load_model
 from dask_dml._compat.distributed import (
     address_of,
     call_scheduler,
@@ -29,7 +28,7 @@ from dask_dml._compat.distributed import (
     reconnecting_for,
 )
 from dask_dml._data.parse_warnings import warn_at_call_site
-from dask_dml._data.zarr.job_folder import read_stored_job
+from dask_dml._data.zarr.job_folder import read_log, read_stored_job
 from dask_dml._data.zarr.locations import StoreLocation, resolve_location
 from dask_dml._jobs.messages import (
     ClientMessage,
@@ -39,7 +38,6 @@ from dask_dml._jobs.messages import (
     OutputMessage,
     WarningMessage,
 )
-from dask_dml._jobs.output import read_log
 from dask_dml._jobs.pickling import CallResult, PickledCall, unpickle_result
 from dask_dml._monitoring.progress_bar import ProgressBar
 from dask_dml._supervision.client import SCHEDULER_ERRORS, SilentSchedulerError, wait_for_reply
@@ -174,6 +172,9 @@ class Job:
             return self._collect(math.inf if timeout is None else timeout).shared
         except _GONE_ERRORS as error:
             self._adopt_stored_end(error)
+        # This imports scikit-learn, for which `dask dml logs` and `cancel` should not wait.
+        from dask_dml._base.persistence import load_model
+
         return load_model(self._store, **self._functions)
 
     def logs(self) -> str:

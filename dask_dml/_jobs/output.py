@@ -37,6 +37,7 @@ from dask_dml._data.zarr.job_folder import (
     STATUS_FILE,
     StoredJob,
     has_model,
+    read_log,
     read_stored_job,
 )
 from dask_dml._data.zarr.locations import (
@@ -49,7 +50,6 @@ from dask_dml._data.zarr.locations import (
     resolve_location,
 )
 from dask_dml._data.zarr.overwrite import SYSTEM_FILE, check_outside_stores
-from dask_dml._data.zarr.store import read_file
 from dask_dml._engine.records import ZarrRecords
 from dask_dml._jobs.estimators import (
     check_saved_part,
@@ -215,14 +215,6 @@ class Output:
 
 def _write_file(location: StoreLocation, name: str, text: str) -> None:
     sync(location.store.set(name, Buffer.from_bytes(text.encode(errors="replace"))))
-
-
-def read_log(location: StoreLocation) -> str:
-    """Return the log in a job's output."""
-    try:
-        return bytes(read_file(location.store, LOG_FILE)).decode(errors="replace")
-    except FileNotFoundError:
-        return ""
 
 
 class OutputWriter:

@@ -38,12 +38,13 @@ from dask_dml._jobs.handle import DisconnectedError
 from dask_dml._jobs.messages import (
     CannotDriveError,
 )
-from dask_dml._jobs.submission import refuse_parties, require_client, start_job
+from dask_dml._jobs.submission import refuse_parties, start_job
 from dask_dml._supervision.claim import claim_cluster
 from dask_dml._supervision.client import (
     cluster_client,
     current_client,
     is_in_task,
+    require_client,
 )
 from dask_dml._supervision.scope import current_policy
 from dask_dml._supervision.shortage import fetch_shortage, wait_for_workers

@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from tempfile import NamedTemporaryFile
-from typing import Any
 
 import cloudpickle
 from dask.typing import Key
@@ -30,7 +29,6 @@ from dask_dml._jobs.pickling import PickledCall, pickle_call
 from dask_dml._supervision.client import (
     SCHEDULER_ERRORS,
     SilentSchedulerError,
-    current_client,
     import_on_scheduler,
 )
 from dask_dml._supervision.policy import Restriction
@@ -197,14 +195,6 @@ def _list_blind_workers(client: Client, workers: list[str], folder: Path) -> lis
     with NamedTemporaryFile(prefix=".dml-", dir=existing) as marker:
         seen = client.run(os.path.exists, marker.name, workers=workers, on_error="ignore")
     return [worker for worker, exists in seen.items() if not exists]
-
-
-def require_client(client: Any, caller: str) -> Client:
-    """Return the given client or the current one, and raise ClusterError if there is neither."""
-    chosen: Client | None = client or current_client()
-    if chosen is None:
-        raise ClusterError(f"{caller} needs a cluster: create a distributed.Client first")
-    return chosen
 
 
 def refuse_parties(data: Sequence[object], what: str) -> None:

@@ -122,6 +122,14 @@ def import_on_scheduler(client: Client, module: str) -> Any:
     return client.run_on_scheduler(asyncio.to_thread, import_module, module)
 
 
+def require_client(client: Any, caller: str) -> Client:
+    """Return the given client or the current one, and raise ClusterError if there is neither."""
+    chosen: Client | None = client or current_client()
+    if chosen is None:
+        raise ClusterError(f"{caller} needs a cluster: create a distributed.Client first")
+    return chosen
+
+
 def require_synchronous(client: Client) -> None:
     """Raise ClusterError if the client is asynchronous, since its event loop would be blocked."""
     if client.asynchronous:

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from importlib import import_module
 from pathlib import Path
+from pkgutil import iter_modules
 
 import click
 import dask
 import pytest
-from support.commands import assert_one_line, call, call_json
+from support.commands import MODEL_LIBRARIES, assert_one_line, call, call_json, trace_imports
 
 import dask_dml as dml
+from dask_dml import _cli
 from dask_dml._cli import main
 
 COMMANDS = (
@@ -37,6 +40,35 @@ def test_every_command_has_help():
         text = call(command, "-h").stdout
         assert text.startswith("Usage:")
         assert "--json" in text
+
+
+def test_the_help_lists_every_command_with_the_first_sentence_of_its_docstring():
+    modules = [import_module(f"dask_dml._cli.{info.name}") for info in iter_modules(_cli.__path__)]
+    summaries = {
+        member.name: member.get_short_help_str(limit=1_000)
+        for module in modules
+        for member in vars(module).values()
+        if isinstance(member, click.Command)
+    }
+    assert {name: command.help for name, command in main.commands.items()} == summaries
+
+
+@pytest.mark.parametrize(
+    ("line", "status"), [("--help", 0), ("", 2), ("--hlep", 2), ("jbos --json", 2)]
+)
+def test_the_help_and_typos_import_no_command_and_no_large_library(line, status):
+    _, modules = trace_imports(*line.split(), status=status)
+    assert not modules & {command.module for command in main.commands.values()}
+    assert not modules & {"dask.array", "pandas", "zarr", *MODEL_LIBRARIES}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["jobs", "logs", "cancel", "faults", "doctor"])
+def test_a_usage_error_of_a_light_command_imports_no_models_and_no_other_command(name):
+    _, modules = trace_imports(name, "--hlep", status=2)
+    command_modules = {command.module for command in main.commands.values()}
+    assert modules & command_modules == {main.commands[name].module}
+    assert not modules & MODEL_LIBRARIES
 
 
 @pytest.mark.slow

@@ -46,6 +46,14 @@ def read_stored_job(location: StoreLocation) -> StoredJob | None:
         return None
 
 
+def read_log(location: StoreLocation) -> str:
+    """Return the log in a job's output."""
+    try:
+        return bytes(read_file(location.store, LOG_FILE)).decode(errors="replace")
+    except FileNotFoundError:
+        return ""
+
+
 def has_model(location: StoreLocation) -> bool:
     """Whether a job has written all of its model."""
     return read_manifest(location.at(MODEL_FOLDER)).get("state") == "complete"

@@ -13,6 +13,7 @@ from pathlib import Path
 import dask
 import pytest
 from click.testing import CliRunner
+from support.commands import MODEL_LIBRARIES, trace_imports
 
 import dask_dml as dml
 from dask_dml._cli import main
@@ -84,7 +85,7 @@ def test_chaos_corrupts_a_worker_which_the_fits_catch(client, store, until, opti
 
 def test_chaos_ends_with_status_1_if_models_differ(client, store, monkeypatch):
     numbers = itertools.count()
-    monkeypatch.setattr("dask_dml._cli.cluster_commands._fit", lambda *arguments: next(numbers))
+    monkeypatch.setattr("dask_dml._cli.chaos_command._fit", lambda *arguments: next(numbers))
     result = call(
         "chaos", "--scheduler", client.scheduler.address, "--store", store,
         "--seeds", "1", "--seconds", "0.5", "--kinds", "slow", "--json", status=1,
@@ -108,6 +109,13 @@ def test_faults_prints_a_table(client, event):
     (row,) = (row for row in rows if event.evidence in row)
     assert row.split()[1:5] == ["worker-lost", "tcp://192.0.2.7:1", "1.5", "4"]
     assert row.endswith("; told")
+
+
+@pytest.mark.slow
+def test_faults_imports_no_models(client, event):
+    output, modules = trace_imports("faults", "--scheduler", client.scheduler.address)
+    assert event.evidence in output
+    assert not modules & MODEL_LIBRARIES
 
 
 @pytest.mark.slow

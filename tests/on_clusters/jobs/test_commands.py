@@ -11,7 +11,7 @@ import numpy as np
 import pandas as pd
 import pytest
 from distributed import LocalCluster
-from support.commands import call, call_json
+from support.commands import MODEL_LIBRARIES, call, call_json, trace_imports
 from support.jobs import check_nothing_stays, make_waiter, submit_function, wait_for_line
 
 import dask_dml as dml
@@ -82,6 +82,17 @@ def test_a_job_is_listed_read_and_cancelled(scheduler, tmp_path):
     assert "was cancelled" in read_error("attach", "nightly", "--model=out", scheduler)
     for command in ("logs", "cancel", "attach"):
         assert "no job 'daily'. It has 'nightly'" in read_error(command, "daily", scheduler)
+
+
+@pytest.mark.slow
+def test_listing_reading_and_cancelling_a_job_import_no_models(scheduler, tmp_path):
+    job = submit_function(make_waiter(tmp_path / "never"), name="nightly")
+    wait_for_line(job, "waiting")
+    expected = {"jobs": "running", "logs nightly": "waiting", "cancel nightly": "cancelled"}
+    for line, word in expected.items():
+        output, modules = trace_imports(*line.split(), scheduler)
+        assert word in output
+        assert not modules & MODEL_LIBRARIES, line
 
 
 @pytest.mark.slow

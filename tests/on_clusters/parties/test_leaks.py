@@ -554,7 +554,7 @@ def list_store_arguments(federation, folder):
 
 
 def test_only_the_commands_that_are_tested_here_take_parties():
-    commands = [main.get_command(None, name) for name in main.list_commands(None)]
+    commands = [main.get_command(None, name).load() for name in main.list_commands(None)]
     names = {each.name for each in commands if any("--owner" in p.opts for p in each.params)}
     assert names == {"fit", "predict", "evaluate"}
 

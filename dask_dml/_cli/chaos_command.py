@@ -1,13 +1,10 @@
-"""The `dask dml` commands about faults on clusters: chaos and faults."""
+"""The `dask dml chaos` command."""
 
 from __future__ import annotations
 
 import json
 import sys
-import time
 from collections import Counter
-from collections.abc import Iterator, Mapping
-from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
@@ -22,23 +19,17 @@ from dask_dml._base.runtime import Runtime
 from dask_dml._cli.common import (
     cluster_options,
     json_option,
-    open_cluster,
     use_cluster,
     wants_json,
 )
-from dask_dml._compat.distributed import is_connected
 from dask_dml._data.dataset import open_single_dataset
 from dask_dml._data.io.write_dataset import write_dataset
-from dask_dml._supervision.fault_events import TOPIC, FaultEvent
 from dask_dml._supervision.policy import FaultPolicy
 from dask_dml.chaos import DEFAULT_KINDS, KINDS, compare
 from dask_dml.linear_model import LinearRegression, LogisticRegression
 
-# `faults --follow` polls for new events at this interval.
-_FOLLOW_S = 0.5
-# These are the row formats of the tables that `chaos` and `faults` print.
+# This is the format of a row of the table.
 _TRIAL = "{:<6}{:<32}{:>8}{:>6}  {}"
-_EVENT = "{:<8}  {:<18} {:<27} {:>6} {:>6}  {}"
 
 
 def _parse_seeds(value: str) -> range:
@@ -148,47 +139,3 @@ def _fit(path: str, policy: FaultPolicy, client: Client) -> tuple[Any, ...]:
     model = estimator_class(solver="lbfgs", tol=1e-10, runtime=Runtime(client, faults=policy))
     model.fit(dataset)
     return model.coef_, model.intercept_, model.history_["objective"].to_numpy()
-
-
-@click.command("faults")
-@click.option("--scheduler", metavar="ADDRESS", required=True, help="Scheduler of the cluster.")
-@click.option("--follow", is_flag=True, help="Keep printing new events until Ctrl-C.")
-@json_option
-def faults_command(scheduler: str, follow: bool) -> None:
-    """Print the worker fault events that a cluster recorded during fits.
-
-    Each event shows its time, kind and worker, the delay it caused in seconds, the number of
-    recomputed blocks, the evidence and the action taken. --json prints one object per line.
-    """
-    with open_cluster(scheduler, None) as client, suppress(KeyboardInterrupt):
-        for number, message in enumerate(_read_events(client, follow)):
-            if wants_json():
-                click.echo(json.dumps(message, default=str))
-                continue
-            if number == 0:
-                click.echo(_EVENT.format("when", "kind", "worker", "cost s", "blocks", "what"))
-            event = FaultEvent.from_message(message)
-            when = time.strftime("%H:%M:%S", time.localtime(event.time_s))
-            cost = f"{event.cost_s:.1f}" if event.cost_s else "-"
-            blocks = event.recomputed_blocks or "-"
-            what = f"{event.evidence}; {event.action}"
-            click.echo(_EVENT.format(when, event.kind, event.worker or "-", cost, blocks, what))
-
-
-def _read_events(client: Client, follow: bool) -> Iterator[Mapping[str, Any]]:
-    """Yield past events and, with ``follow``, new ones until the scheduler shuts down.
-
-    We poll instead of using `Client.subscribe_topic`, because a subscription starts after a delay
-    and would miss the events in between.
-    """
-    last_s = 0.0
-    while is_connected(client):
-        try:
-            events = client.get_events(TOPIC)
-        except OSError:
-            return
-        yield from (message for time_s, message in events if time_s > last_s)
-        if not follow:
-            return
-        last_s = max((time_s for time_s, _ in events), default=last_s)
-        time.sleep(_FOLLOW_S)
