@@ -55,8 +55,7 @@ def compare(
         audited.cpu_s / plain.cpu_s,
         "x",
         1.05 + N_WORKERS / n_blocks,
-        f"{audited.cpu_s:.3g} s and {plain.cpu_s:.3g} s; {model.history_.attrs['audits']}; the "
-        f"target is 5 % plus {N_WORKERS} of {n_blocks} blocks",
+        f"{audited.cpu_s:.3g} s and {plain.cpu_s:.3g} s; {model.history_.attrs['audits']}",
     )
     yield Figure(
         f"{what}, bytes with audits over without",

@@ -1,4 +1,4 @@
-"""Measured figures, their targets, and the page that shows them."""
+"""Measured figures, their targets, and the file that stores them."""
 
 from __future__ import annotations
 
@@ -7,13 +7,14 @@ import math
 import os
 import platform
 import sys
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
+from itertools import groupby
 from pathlib import Path
 
 DOCS = Path(__file__).resolve().parent.parent.parent / "docs"
-KEPT = DOCS / "performance_figures.json"
-PAGE = DOCS / "performance_figures.md"
+KEPT = Path(__file__).with_name("figures.json")
 
 
 @dataclass(frozen=True)
@@ -30,15 +31,18 @@ class Figure:
     def reached(self) -> bool:
         return self.value <= self.target
 
-    def row(self) -> str:
+    def format(self, number: float) -> str:
+        """Format the value or the target, with its unit."""
         digits = 4 if abs(self.value - 1.0) < 0.02 else 3  # ratios of losses differ little from 1
-        value = f"{self.value:.{digits}g} {self.unit}"
+        return f"{number:.{digits}g} {self.unit}".rstrip()
+
+    def row_with_target(self) -> tuple[str, ...]:
         target = "none"
         mark = ""
         if math.isfinite(self.target):
-            target = f"at most {self.target:.{digits}g} {self.unit}"
+            target = f"at most {self.format(self.target)}"
             mark = "yes" if self.reached else "**no**"
-        return f"| {self.what} | {value} | {target} | {mark} | {self.detail} |"
+        return self.what, self.format(self.value), target, mark, self.detail
 
 
 @dataclass(frozen=True)
@@ -51,10 +55,10 @@ class Contender:
     gap: float | None
     remark: str
 
-    def row(self) -> str:
+    def row(self) -> tuple[str, ...]:
         seconds = "" if self.seconds is None else f"{self.seconds:.3g} s"
         gap = "" if self.gap is None else f"{self.gap:.0e}"
-        return f"| {self.work} | {self.program} | {seconds} | {gap} | {self.remark} |"
+        return self.program, seconds, gap, self.remark
 
 
 @dataclass(frozen=True)
@@ -85,26 +89,42 @@ def _processor() -> str:
     return names[0] if names else platform.machine()
 
 
-def page(parts: dict[str, Part]) -> str:
-    """Format parts as tables in Markdown."""
-    figures = [figure for part in parts.values() for figure in part.figures]
-    contenders = [contender for part in parts.values() for contender in part.contenders]
-    text = "| what | measured | target | reached | how |\n|---|---|---|---|---|\n"
-    text += "".join(f"{figure.row()}\n" for figure in figures)
-    if contenders:
-        text += "\n| work | program | time | relative gap | |\n|---|---|---|---|---|\n"
-        text += "".join(f"{contender.row()}\n" for contender in contenders)
-    text += "\nMeasured by:\n\n"
-    return text + "".join(f"- {part.measured}\n" for part in parts.values())
+def format_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """Format a table in Markdown."""
+    rule = ["---"] * len(header)
+    return "\n".join(f"| {' | '.join(row)} |" for row in (header, rule, *rows))
+
+
+def format_contenders(contenders: list[Contender]) -> list[str]:
+    """Return a titled table for each task."""
+    header = ("Program", "Time", "Relative gap", "Notes")
+    return [
+        f"**{work}**\n\n{format_table(header, map(Contender.row, group))}"
+        for work, group in groupby(contenders, key=lambda contender: contender.work)
+    ]
+
+
+def format_with_targets(parts: dict[str, Part]) -> str:
+    """Format parts for developers, who also see the targets."""
+    rows = [figure.row_with_target() for part in parts.values() for figure in part.figures]
+    blocks = [format_table(("what", "measured", "target", "reached", "how"), rows)]
+    for part in parts.values():
+        blocks += format_contenders(part.contenders)
+    blocks += ["Measured by:", "\n".join(f"- {part.measured}" for part in parts.values())]
+    return "\n\n".join(blocks)
+
+
+def load_parts() -> dict[str, Part]:
+    """Return the kept parts, by the names of their benchmarks."""
+    kept = json.loads(KEPT.read_text(encoding="utf-8"))
+    return {name: _part(plain) for name, plain in kept.items()}
 
 
 def keep(parts: dict[str, Part], order: list[str]) -> None:
-    """Add parts to the kept ones or replace them, and write the page again."""
-    kept = json.loads(KEPT.read_text(encoding="utf-8")) if KEPT.exists() else {}
-    kept |= {name: asdict(part) for name, part in parts.items()}
-    kept = {name: kept[name] for name in order if name in kept}
+    """Add parts to the kept ones or replace them, and drop those that are not in ``order``."""
+    merged = load_parts() | parts
+    kept = {name: asdict(merged[name]) for name in order if name in merged}
     KEPT.write_text(f"{json.dumps(kept, indent=1)}\n", encoding="utf-8")
-    PAGE.write_text(page({name: _part(plain) for name, plain in kept.items()}), encoding="utf-8")
 
 
 def _part(plain: dict) -> Part:

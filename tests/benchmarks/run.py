@@ -4,8 +4,9 @@
 
 Without names everything is measured; names choose, and figures of other names stay on the page.
 Prints tables on stdout, progress on stderr, and ends with status 1 when a target is missed.
-``--write`` puts the figures into docs/performance_figures.{json,md}. The other programs run under
-the interpreter PYTHON, which `make bench` makes.
+``--write`` stores the figures in figures.json, and shows them without their targets in
+docs/performance_figures.md. The other programs run under the interpreter PYTHON, which `make bench`
+makes.
 """
 
 from __future__ import annotations
@@ -42,8 +43,9 @@ import tree_workers
 import trees
 import waiting
 from comparison import Comparison
-from figures import PAGE, Part, keep, page, say
+from figures import Part, format_with_targets, keep, say
 from months import bench_months
+from page import NAMES, PAGE, write_page
 from reading import bench_codecs
 from tables import bench_tables
 from tree_tables import bench_tree_tables
@@ -91,6 +93,10 @@ def main() -> int:
     beside["trees-tables"] = bench_tree_tables
     beside |= parquet.BESIDE
     names = [*beside, *own]
+    if unmatched := set(names) ^ set(NAMES):
+        parser.error(
+            f"list {sorted(unmatched)} both here and in SECTIONS of page.py, or in neither"
+        )
     parser.add_argument(
         "names", nargs="*", choices=[[], *names], metavar="NAME", help=", ".join(names)
     )
@@ -114,10 +120,11 @@ def main() -> int:
         if arguments.write:
             # As soon as it is there, so that a bench that fails later takes nothing away.
             keep({name: parts[name]}, names)
+            write_page()
     if arguments.json:
         print(json.dumps({name: asdict(part) for name, part in parts.items()}, indent=1))
     else:
-        print(page(parts))
+        print(format_with_targets(parts))
     return 0 if all(f.reached for part in parts.values() for f in part.figures) else 1
 
 

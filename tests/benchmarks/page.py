@@ -1,0 +1,96 @@
+"""The public page of the stored figures. It shows results, and never our targets.
+
+`python tests/benchmarks/page.py` writes it again, without measuring anything.
+"""
+
+from __future__ import annotations
+
+from figures import DOCS, Contender, Part, format_contenders, format_table, load_parts
+
+PAGE = DOCS / "performance_figures.md"
+
+LINEAR = "Linear models, library by library"
+# The headings of the page, each with the names of its benchmarks.
+SECTIONS = {
+    LINEAR: (
+        "logistic", "logistic-independent", "wide", "wide-independent", "separable", "small",
+        "multinomial", "multinomial-independent", "poisson", "poisson-independent", "ridge",
+        "lasso", "l1-logistic", "orders", "orders-poisson", "orders-gamma", "orders-ridge",
+        "sparse-1", "sparse-10", "sparse-100",
+    ),
+    "SGD, kernels and cross-validation": ("steps", "kernel", "folds"),
+    "Boosted trees": (
+        "boosting-large", "boosting-dask", "boosting-small", "boosting-sparse", "trees",
+        "trees-categories", "trees-orders", "trees-predictions", "trees-waiting", "trees-memory",
+    ),
+    "Random forests": ("forests", "forests-classes"),
+    "Accuracy on real tables": ("trees-defaults", "trees-tables", "tables"),
+    "Clustering": ("kmeans-lloyd", "kmeans-defaults", "groups"),
+    "Dimensionality reduction": ("pca", "pca-float32", "svd"),
+    "Neural networks": ("networks", "networks-cost", "networks-fine-tuning"),
+    "Recommenders": ("als-movielens", "als-large", "als-request"),
+    "Differential privacy": ("private-models", "private-rare-outcomes"),
+    "Reading and encoding files": (
+        "clicks", "months", "clicks-decoding", "clicks-files", "wide-table", "codecs",
+    ),
+    "Date features": ("dates",),
+    "Memory and large data": (
+        "memory", "streaming", "wide-columns", "clicks-large-linear", "clicks-large-trees",
+        "clicks-identical-linear", "clicks-identical-trees",
+    ),
+    "Scaling and communication": (
+        "rows", "workers", "round", "rounds", "layouts", "bytes", "wires",
+    ),
+    "Synchronous and asynchronous training": ("asynchronous", "combinations"),
+    "Fault tolerance": ("recovery", "server", "watching", "supervision", "scheduler", "audits"),
+    "Reports and monitoring": ("report", "drift", "dashboard"),
+    "Serving and exports": ("single-rows", "exports"),
+    "Startup": ("import",),
+}  # fmt: skip
+NAMES = [name for names in SECTIONS.values() for name in names]
+
+
+def format_page(parts: dict[str, Part]) -> str:
+    """Format the sections that have results in Markdown."""
+    blocks = ["<!-- Written by tests/benchmarks/page.py. Do not edit. -->"]
+    for heading, names in SECTIONS.items():
+        measured = [parts[name] for name in names if name in parts]
+        if measured:
+            blocks += _format_section(heading, measured)
+    return "\n\n".join(blocks) + "\n"
+
+
+def _format_section(heading: str, parts: list[Part]) -> list[str]:
+    blocks = [f"### {heading}"]
+    if heading == LINEAR:
+        # Their figures only repeat the contenders' times, once for each target.
+        header = ("Task", "dask_dml", "Fastest other", "Its gap", "Our time over its")
+        rows = [_compare_with_fastest(*part.contenders) for part in parts]
+    else:
+        header = ("Measurement", "Result", "Details")
+        figures = [figure for part in parts for figure in part.figures]
+        rows = [(figure.what, figure.format(figure.value), figure.detail) for figure in figures]
+    blocks.append(format_table(header, rows))
+    for part in parts:
+        blocks += format_contenders(part.contenders)
+    return [*blocks, "Measured by:", "\n".join(f"- {part.measured}" for part in parts)]
+
+
+def _compare_with_fastest(ours: Contender, *peers: Contender) -> tuple[str, ...]:
+    """Return a row with the fastest peer, however far from the optimum it stopped."""
+    our_time = f"{ours.seconds:.3g} s"
+    finished = [peer for peer in peers if peer.seconds is not None]
+    if not finished:
+        return ours.work, our_time, "", "", ""
+    fastest = min(finished, key=lambda peer: peer.seconds)
+    their_time = f"{fastest.seconds:.3g} s, {fastest.program}"
+    ratio = ours.seconds / fastest.seconds
+    return ours.work, our_time, their_time, f"{fastest.gap:.0e}", f"{ratio:.2f} x"
+
+
+def write_page() -> None:
+    PAGE.write_text(format_page(load_parts()), encoding="utf-8")
+
+
+if __name__ == "__main__":
+    write_page()

@@ -1,0 +1,24 @@
+"""The generated page of benchmarks."""
+
+from __future__ import annotations
+
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+
+
+@pytest.fixture
+def page(monkeypatch):
+    monkeypatch.syspath_prepend(Path(__file__).with_name("benchmarks"))
+    return import_module("page")
+
+
+def test_the_page_shows_every_stored_benchmark(page):
+    parts = page.load_parts()
+    assert set(parts) <= set(page.NAMES)
+    assert page.PAGE.read_text(encoding="utf-8") == page.format_page(parts)
+
+
+def test_the_page_mentions_no_targets(page):
+    assert "target" not in page.format_page(page.load_parts()).lower()
