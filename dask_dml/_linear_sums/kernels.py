@@ -26,10 +26,9 @@ each sub-block, because those rows are already in the CPU cache.
 
 from __future__ import annotations
 
-import functools
 import math
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from numba import types
@@ -37,7 +36,16 @@ from numpy.typing import DTypeLike, NDArray
 
 from dask_dml._linear_sums.output_pairs import join_outputs, output_pairs
 from dask_dml._loss.kernels import SIGNATURE, CompiledLoss, TermArrays
-from dask_dml._matrix.kernels.jit import compiled, inlined, read_only, record, writable
+from dask_dml._matrix.kernels.arrays import zeros
+from dask_dml._matrix.kernels.jit import (
+    FLOATS,
+    borrowing,
+    inlined,
+    lazy_jit_variants,
+    read_only,
+    record,
+    writable,
+)
 from dask_dml._matrix.kernels.moments import dense_pieces
 from dask_dml._matrix.kernels.products import add_tile
 from dask_dml._matrix.kernels.simd import (
@@ -66,11 +74,12 @@ _KNUTH_MULTIPLIER = 2654435761  # a prime near 2**32 divided by the golden ratio
 
 
 class _DenseRows(NamedTuple):
-    """A run of consecutive rows from a dense block, with their targets and sample weights."""
+    """A run of consecutive rows from a dense block, with their targets."""
 
     X: NDArray[np.generic]
-    target: NDArray[np.generic]
-    weight: Array  # empty if the rows are not weighted
+    # The targets are either class indices or numbers, and the other array is empty.
+    classes: NDArray[np.int32]
+    numbers: Array
     # The kernel splits the whole block into cache-sized sub-blocks. This is the index of the
     # sub-block at which these rows start.
     first_subblock: int
@@ -133,15 +142,19 @@ def sum_dense_rows(
         grams=np.zeros((n_grams, n_padded_terms, n_padded_terms)),
     )
 
-    target_dtype = np.int32 if target.dtype == np.int32 else np.float64
-    target = np.require(target, target_dtype, ["C", "A"])
+    has_classes = target.dtype == np.int32
+    classes = np.ascontiguousarray(target) if has_classes else np.empty(0, np.int32)
+    numbers = np.empty(0) if has_classes else np.ascontiguousarray(target, np.float64)
+    is_weighted = weight is not None
+    n_tiled = n_outputs // LANES * LANES or None
     for span, piece in dense_pieces(X, plan.max_rows):
-        # To the kernel, an empty array of weights means that all are 1.
-        piece_weight = np.empty(0) if weight is None else weight[span]
-        first_subblock = span.start // plan.max_rows
-        rows = _DenseRows(piece, target[span], piece_weight, first_subblock)
-        kernel = _summing_kernel(piece.dtype, target.dtype)
-        kernel(loss.evaluate, loss.parameters, rows, theta, center, plan, sums)
+        rows = _DenseRows(piece, classes[span], numbers[span], span.start // plan.max_rows)
+        piece_weight = None if weight is None else weight[span]
+        arguments = loss.evaluate, loss.parameters, rows, piece_weight, theta, center, plan, sums
+        if plan.is_wide:
+            _add_wide_sums.variant(piece.dtype, is_weighted)(*arguments)
+        else:
+            _add_sums.variant(piece.dtype, is_weighted, n_tiled is not None)(*arguments, n_tiled)
 
     gram = _assemble_gram(sums, plan, n_rows=len(X)) if gram_fraction else None
     return sums.loss.item(), np.ascontiguousarray(sums.gradient[:, :n_terms]), gram
@@ -189,7 +202,7 @@ def compute_dense_scores(X: NDArray[np.generic], theta: Array, center: Array) ->
     theta = _pad(theta)
     center = _pad(center)
     for rows, piece in dense_pieces(X, _MAX_ROWS):
-        _column_kernel(_write_scores, piece.dtype)(piece, center, theta, scores[rows])
+        _write_scores.variant(piece.dtype)(piece, center, theta, scores[rows])
     return scores
 
 
@@ -198,7 +211,7 @@ def compute_dense_gradient(X: NDArray[np.generic], center: Array, residual: Arra
     center = _pad(center)
     gradient = np.zeros((residual.shape[1], len(center)))
     for rows, piece in dense_pieces(X, _MAX_ROWS):
-        _column_kernel(_sum_columns, piece.dtype)(piece, center, residual[rows], gradient)
+        _sum_columns.variant(piece.dtype)(piece, center, residual[rows], gradient)
     return gradient[:, : X.shape[1]]
 
 
@@ -214,55 +227,54 @@ def _pad_length(length: int) -> int:
     return math.ceil(length / LANES) * LANES
 
 
-@functools.cache
-def _summing_kernel(dtype: DTypeLike, target_dtype: DTypeLike) -> Callable[..., None]:
+def _wide_sum_types(dtype: DTypeLike, is_weighted: bool) -> tuple[Any, ...]:
     rows = record(
-        _DenseRows, X=read_only(2, dtype), target=read_only(1, target_dtype), weight=read_only(1)
+        _DenseRows, X=read_only(2, dtype), classes=read_only(1, np.int32), numbers=read_only(1)
     )
     plan = record(_Batching, pairs=read_only(2, np.int64))
     sums = record(_Sums, loss=writable(1), gradient=writable(2), grams=writable(3))
-    signature = types.void(
+    return (
         types.FunctionType(SIGNATURE),  # evaluate
         writable(1),  # parameters
         rows,
+        read_only(1) if is_weighted else types.none,  # weight
         writable(2),  # theta
         writable(1),  # center
         plan,
         sums,
     )
-    kernel: Callable[..., None] = compiled(_add_sums, signature)
-    return kernel
 
 
-@functools.cache
-def _column_kernel(function: Callable[..., None], dtype: DTypeLike) -> Callable[..., None]:
-    """Compile `_write_scores` or `_sum_columns`, which take X, center, an input and an output."""
-    signature = types.void(read_only(2, dtype), writable(1), read_only(2), writable(2))
-    kernel: Callable[..., None] = compiled(function, signature)
-    return kernel
+def _sum_types(dtype: DTypeLike, is_weighted: bool, has_tiles: bool) -> tuple[Any, ...]:
+    return *_wide_sum_types(dtype, is_weighted), types.int64 if has_tiles else types.none
 
 
+def _column_types(dtype: DTypeLike) -> tuple[Any, ...]:
+    """Return the types of X, the center, an input and an output."""
+    return read_only(2, dtype), writable(1), read_only(2), writable(2)
+
+
+@lazy_jit_variants(_sum_types, FLOATS, (False, True), (False, True))
 def _add_sums(
     evaluate: Callable[..., None],
     parameters: Array,
     rows: _DenseRows,
+    weight: Array | None,
     theta: Array,
     center: Array,
     plan: _Batching,
     sums: _Sums,
+    n_tiled: int | None,
 ) -> None:
     """Add the loss, gradient and Gram matrices of `rows` to `sums`, m rows at a time.
 
-    `evaluate` and `parameters` are those of a `CompiledLoss`.
-
-    If `plan.is_wide`, the rows are read in place, and `panels` holds only their last columns.
+    `evaluate` and `parameters` are those of a `CompiledLoss`. See `_add_gradient` for `n_tiled`.
     """
     X = rows.X
-    target = rows.target
-    weight = rows.weight
+    classes = rows.classes
+    numbers = rows.numbers
     n_terms = plan.n_terms
     has_width = plan.has_width
-    is_wide = plan.is_wide
     max_rows = plan.max_rows
     pairs = plan.pairs
     loss_sum = sums.loss
@@ -271,72 +283,52 @@ def _add_sums(
     n_rows, n_columns = X.shape
     n_outputs, n_padded_terms = theta.shape
     n_panels = n_padded_terms // LANES
-    is_weighted = len(weight) > 0
     n_grams = len(grams)
     # `panels` holds a centered copy of the current rows, in groups of eight columns. It may have
     # more rows and columns than the data. Spare columns are zero, and spare rows have zero
     # residuals, so neither adds to the sums.
-    panels = _allocate_panels(1 if is_wide else n_panels, max_rows)
+    panels = _allocate_panels(n_panels, max_rows)
     scaled = _allocate_panels(n_panels if n_grams else 0, max_rows)
     # The intercept's column of ones follows the features. If the loss fits its scale (width), that
     # term's column comes last.
-    tail_padding = np.zeros(LANES)
+    tail_padding = zeros(LANES, np.float64)
     width_panel, width_lane = divmod(n_terms - 1, LANES)
     n_without_width = n_terms - 1 if has_width else n_terms
     has_intercept = n_without_width > n_columns
     if has_intercept:
-        intercept_panel = 0 if is_wide else n_columns // LANES
         tail_padding[n_columns % LANES] = 1.0
-        panels[intercept_panel, :, n_columns % LANES] = 1.0
-    subblock_gradient = np.zeros((1, n_padded_terms))
-    subblock_target = np.zeros(max_rows)
-    losses = np.zeros(max_rows)
-    gram_weights = np.zeros(max_rows)
-    scores = np.zeros((n_outputs, max_rows))
-    residuals = np.zeros((n_outputs, max_rows))
-    curvatures = np.zeros((n_outputs, max_rows))
+        for i in range(max_rows):
+            panels[n_columns // LANES, i, n_columns % LANES] = 1.0
+    subblock_target = zeros(max_rows, np.float64)
+    losses = zeros(max_rows, np.float64)
+    gram_weights = zeros(max_rows, np.float64)
+    scores = zeros((n_outputs, max_rows), np.float64)
+    residuals = zeros((n_outputs, max_rows), np.float64)
+    curvatures = zeros((n_outputs, max_rows), np.float64)
     loss_terms = TermArrays(losses, residuals, curvatures)
     for start in range(0, n_rows, max_rows):
         m = min(max_rows, n_rows - start)
         m_padded = (m + LANES - 1) // LANES * LANES
 
         # 1. Compute the raw predictions.
-        if is_wide:
-            _fill_tails(X, start, m, center, tail_padding, panels)
-            _score_rows(X, start, m, theta, center, panels, scores)
-        else:
-            if has_width:
-                # The previous sub-block's `width_column` must not enter the scores.
-                panels[width_panel, :, width_lane] = 0.0
-            _fill_and_score(X, start, m, center, tail_padding, theta, panels, scores)
+        if has_width:
+            # The previous sub-block's `width_column` must not enter the scores.
+            for i in range(max_rows):
+                panels[width_panel, i, width_lane] = 0.0
+        _fill_and_score(X, start, m, center, tail_padding, theta, panels, scores)
 
-        # 2. Evaluate the loss and its derivatives, and apply the sample weights.
-        # Convert only the current rows' targets to float64, to avoid copying all of y on each call.
-        subblock_target[:m] = target[start : start + m]
+        # 2. Evaluate the loss and its derivatives.
+        _copy_targets(classes, numbers, start, m, subblock_target)
         evaluate(scores, subblock_target[:m], parameters, loss_terms)
         if has_width:
             # The loss has replaced the scores with its `width_column`.
             for i in range(m):
-                has_weight = not is_weighted or weight[start + i] > 0.0
+                has_weight = True if weight is None else weight[start + i] > 0.0
                 panels[width_panel, i, width_lane] = scores[0, i] if has_weight else 0.0
-        if is_weighted:
-            _weigh(losses, weight, start, m)
-            for k in range(n_outputs):
-                _weigh(residuals[k], weight, start, m)
 
         # 3. Add up the loss and the gradient.
-        losses[m:m_padded] = 0.0
-        residuals[:, m:m_padded] = 0.0
-        subtotal = splat(0.0)
-        for i in range(0, m_padded, LANES):
-            subtotal += load(losses, i)
-        loss_sum[0] += total(subtotal)
-        if is_wide:
-            subblock_gradient[:] = 0.0
-            _add_gradient_of_rows(X, start, m, center, panels, residuals, subblock_gradient)
-            gradient += subblock_gradient
-        else:
-            _add_gradient(panels, residuals, m_padded, gradient)
+        loss_sum[0] += _weigh_and_sum(losses, residuals, weight, start, m)
+        _add_gradient(panels, residuals, m_padded, n_tiled, gradient)
 
         # 4. Add up the Gram matrices.
         n_in_gram = min(plan.gram_rows, m)
@@ -348,25 +340,112 @@ def _add_sums(
         # Each pair of outputs (k, j) has its own Gram matrix. The rows' weights in it are those of
         # `iterate_pairs`: only a coupled loss has k != j, and its `curvatures` are probabilities.
         for pair in range(n_grams):
-            k, j = pairs[pair]
+            k = pairs[pair, 0]
+            j = pairs[pair, 1]
             for i in range(m):
                 gram_weights[i] = curvatures[k, i] * (1.0 if k == j else curvatures[j, i])
-            if is_weighted:
+            if weight is not None:
                 _weigh(gram_weights, weight, start, m)
             _add_gram(panels, gram_weights, first, n_in_gram, scaled, grams[pair])
 
 
-@inlined
+@lazy_jit_variants(_wide_sum_types, FLOATS, (False, True))
+def _add_wide_sums(
+    evaluate: Callable[..., None],
+    parameters: Array,
+    rows: _DenseRows,
+    weight: Array | None,
+    theta: Array,
+    center: Array,
+    plan: _Batching,
+    sums: _Sums,
+) -> None:
+    """Like `_add_sums`, for one output and no Gram matrix. The rows are read in place."""
+    X = rows.X
+    classes = rows.classes
+    numbers = rows.numbers
+    max_rows = plan.max_rows
+    loss_sum = sums.loss
+    gradient = sums.gradient
+    n_rows, n_columns = X.shape
+    n_padded_terms = theta.shape[1]
+    tails = _allocate_panels(1, max_rows)  # for the last columns, which do not fill a SIMD vector
+    tail_padding = zeros(LANES, np.float64)
+    has_intercept = plan.n_terms > n_columns
+    if has_intercept:
+        tail_padding[n_columns % LANES] = 1.0
+        for i in range(max_rows):
+            tails[0, i, n_columns % LANES] = 1.0
+    subblock_gradient = zeros((1, n_padded_terms), np.float64)
+    subblock_target = zeros(max_rows, np.float64)
+    losses = zeros(max_rows, np.float64)
+    scores = zeros((1, max_rows), np.float64)
+    residuals = zeros((1, max_rows), np.float64)
+    loss_terms = TermArrays(losses, residuals, zeros((1, max_rows), np.float64))
+    for start in range(0, n_rows, max_rows):
+        m = min(max_rows, n_rows - start)
+        _fill_tails(X, start, m, center, tail_padding, tails)
+        _score_rows(X, start, m, theta, center, tails, scores)
+        _copy_targets(classes, numbers, start, m, subblock_target)
+        evaluate(scores, subblock_target[:m], parameters, loss_terms)
+        loss_sum[0] += _weigh_and_sum(losses, residuals, weight, start, m)
+        _add_gradient_of_rows(X, start, m, center, tails, residuals, subblock_gradient)
+        _flush_gradient(subblock_gradient, gradient)
+
+
+@borrowing
+def _copy_targets(
+    classes: NDArray[np.int32], numbers: Array, start: int, m: int, out: Array
+) -> None:
+    """Convert the targets of m rows to float64, which avoids copying all of y on each call."""
+    has_classes = len(classes) > 0
+    for i in range(m):
+        row = np.uint64(start + i)
+        out[i] = classes[row] if has_classes else numbers[row]
+
+
+@borrowing
+def _flush_gradient(subblock_gradient: Array, gradient: Array) -> None:
+    """Add a sub-block's gradient to the total, and zero it."""
+    for at in range(0, gradient.size, LANES):
+        store(gradient, at, load(gradient, at) + load(subblock_gradient, at))
+        store(subblock_gradient, at, splat(0.0))
+
+
+@borrowing
+def _weigh_and_sum(
+    losses: Array, residuals: Array, weight: Array | None, start: int, m: int
+) -> Any:
+    """Apply any sample weights to the losses and residuals of m rows, and return the total loss.
+
+    The residuals are also padded with zeros to a multiple of eight rows.
+    """
+    zero = splat(0.0)
+    last_vector = (m - 1) // LANES * LANES
+    for k in range(len(residuals)):
+        values = residuals[k]
+        if weight is not None:
+            _weigh(values, weight, start, m)
+        store(values, last_vector, blend(load(values, last_vector), zero, m - last_vector))
+    if weight is not None:
+        _weigh(losses, weight, start, m)
+    subtotal = zero
+    for i in range(0, m, LANES):
+        subtotal += blend(load(losses, i), zero, m - i)
+    return total(subtotal)
+
+
+@borrowing
 def _weigh(values: Array, weight: Array, start: int, m: int) -> None:
     """Multiply ``values[:m]`` by ``weight[start : start + m]``, in place."""
     # A row with zero weight must add nothing, even if its loss has overflowed.
     for i in range(m):
-        w = weight[start + i]
+        w = weight[np.uint64(start + i)]
         values[i] = values[i] * w if w > 0.0 else 0.0
 
 
 @inlined
-def _allocate_panels(n_panels: int, n_rows: int) -> Array:
+def _allocate_panels(n_panels: int, n_rows: int) -> Any:
     """Allocate a zeroed buffer for ``n_rows`` rows, stored as ``n_panels`` groups of eight columns.
 
     The buffer is aligned so that a row's eight values in each group fill one cache line.
@@ -375,14 +454,10 @@ def _allocate_panels(n_panels: int, n_rows: int) -> Array:
     # apart. At that distance, the CPU mistakes a load for a read of data that it has just stored,
     # and stalls (4K aliasing).
     rows_per_panel = n_rows + LANES
-    size = n_panels * rows_per_panel * LANES
-    buffer = np.zeros(size + LANES)
-    bytes_to_next_line = -buffer.ctypes.data % LINE_BYTES
-    skipped = bytes_to_next_line // buffer.itemsize
-    return buffer[skipped : skipped + size].reshape(n_panels, rows_per_panel, LANES)
+    return zeros((n_panels, rows_per_panel, LANES), np.float64)
 
 
-@inlined
+@borrowing
 def _fill_and_score(
     X: NDArray[np.floating],
     start: int,
@@ -491,7 +566,7 @@ def _fill_and_score(
             n_scored_panels = 0
 
 
-@inlined
+@borrowing
 def _count_simd_rows(X: NDArray[np.floating], start: int, m: int) -> int:
     """Return how many of the m rows from `start` can be read by SIMD loads without overrunning `X`.
 
@@ -502,7 +577,7 @@ def _count_simd_rows(X: NDArray[np.floating], start: int, m: int) -> int:
     return int(min(m, n_safe_rows - start) // LANES * LANES)
 
 
-@inlined
+@borrowing
 def _fill_tails(
     X: NDArray[np.floating], start: int, m: int, center: Array, tail_padding: Array, tails: Array
 ) -> None:
@@ -545,7 +620,7 @@ def _four_rows(start: int, i: int, m: int, n_columns: int) -> tuple[int, int, in
     )
 
 
-@inlined
+@borrowing
 def _score_rows(
     X: NDArray[np.floating],
     start: int,
@@ -592,7 +667,7 @@ def _score_rows(
             scores[k, i + 3] = total(s3)
 
 
-@inlined
+@borrowing
 def _add_gradient_of_rows(
     X: NDArray[np.floating],
     start: int,
@@ -636,23 +711,28 @@ def _add_gradient_of_rows(
             store(sums, at, subtotal)
 
 
-@inlined
-def _add_gradient(panels: Array, residuals: Array, m_padded: int, gradient: Array) -> None:
+@borrowing
+def _add_gradient(
+    panels: Array, residuals: Array, m_padded: int, n_tiled: int | None, gradient: Array
+) -> None:
     """Add ``residuals @ rows`` to `gradient`, for the first `m_padded` rows in `panels`.
 
-    Outputs are processed eight at a time as far as possible, and then one at a time. `at` and `to`
-    are flat offsets into `panels` and `gradient`.
+    The first `n_tiled` outputs are processed eight at a time, and the others one at a time. It is
+    None if there are fewer than eight. `at` and `to` are flat offsets into `panels` and `gradient`.
     """
     n_panels = panels.shape[0]
     rows_per_panel = panels.shape[1]
     n_outputs, stride = residuals.shape
-    n_tiled = n_outputs // LANES * LANES
+    first_single = 0 if n_tiled is None else n_tiled
     for panel in range(n_panels):
         at = panel * rows_per_panel * LANES
-        for k in range(0, n_tiled, LANES):
-            to = (k * n_panels + panel) * LANES
-            add_tile(residuals, k * stride, stride, 1, panels, at, m_padded, gradient, to, n_panels)
-        for k in range(n_tiled, n_outputs):
+        if n_tiled is not None:
+            for k in range(0, n_tiled, LANES):
+                to = (k * n_panels + panel) * LANES
+                add_tile(
+                    residuals, k * stride, stride, 1, panels, at, m_padded, gradient, to, n_panels
+                )
+        for k in range(first_single, n_outputs):
             # There are four partial sums, each over every fourth row.
             s0 = splat(0.0)
             s1 = splat(0.0)
@@ -667,7 +747,7 @@ def _add_gradient(panels: Array, residuals: Array, m_padded: int, gradient: Arra
             store(gradient, to, load(gradient, to) + ((s0 + s1) + (s2 + s3)))
 
 
-@inlined
+@borrowing
 def _add_gram(
     panels: Array, factors: Array, first: int, m: int, scaled: Array, gram: Array
 ) -> None:
@@ -692,24 +772,28 @@ def _add_gram(
             add_tile(scaled, left, 1, LANES, panels, right, m, gram, to, n_panels)
 
 
+@lazy_jit_variants(_column_types, FLOATS)
 def _write_scores(X: NDArray[np.floating], center: Array, theta: Array, scores: Array) -> None:
     """Write ``(X - center) @ theta.T`` to `scores`."""
-    no_intercept = np.zeros(LANES)
+    no_intercept = zeros(LANES, np.float64)
     tails = _allocate_panels(1, _MAX_ROWS)  # for the last columns, which do not fill a SIMD vector
-    subblock_scores = np.zeros((len(theta), _MAX_ROWS))
+    subblock_scores = zeros((len(theta), _MAX_ROWS), np.float64)
     for start in range(0, len(X), _MAX_ROWS):
         n_rows = min(_MAX_ROWS, len(X) - start)
         _fill_tails(X, start, n_rows, center, no_intercept, tails)
         _score_rows(X, start, n_rows, theta, center, tails, subblock_scores)
-        scores[start : start + n_rows] = subblock_scores[:, :n_rows].T
+        for i in range(n_rows):
+            for k in range(len(theta)):
+                scores[start + i, k] = subblock_scores[k, i]
 
 
+@lazy_jit_variants(_column_types, FLOATS)
 def _sum_columns(X: NDArray[np.floating], center: Array, residual: Array, gradient: Array) -> None:
     """Add ``residual.T @ (X - center)`` to `gradient`."""
-    no_intercept = np.zeros(LANES)
+    no_intercept = zeros(LANES, np.float64)
     tails = _allocate_panels(1, _MAX_ROWS)
-    subblock_residuals = np.zeros((len(gradient), _MAX_ROWS))
-    subblock_gradient = np.zeros_like(gradient)
+    subblock_residuals = zeros((len(gradient), _MAX_ROWS), np.float64)
+    subblock_gradient = zeros(gradient.shape, np.float64)
     for start in range(0, len(X), _MAX_ROWS):
         m = min(_MAX_ROWS, len(X) - start)
         _fill_tails(X, start, m, center, no_intercept, tails)
@@ -717,6 +801,5 @@ def _sum_columns(X: NDArray[np.floating], center: Array, residual: Array, gradie
         for i in range(m):
             for k in range(len(gradient)):
                 subblock_residuals[k, i] = residual[start + i, k]
-        subblock_gradient[:] = 0.0
         _add_gradient_of_rows(X, start, m, center, tails, subblock_residuals, subblock_gradient)
-        gradient += subblock_gradient
+        _flush_gradient(subblock_gradient, gradient)

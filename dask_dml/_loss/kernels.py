@@ -11,7 +11,6 @@ Use only basic arithmetic, which rounds identically on every CPU, and the functi
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable
 from dataclasses import astuple
 from typing import Any, NamedTuple, cast
@@ -34,8 +33,15 @@ from dask_dml._loss.losses import (
     SquaredLoss,
     TweedieLoss,
 )
+from dask_dml._matrix.kernels.arrays import empty, zeros
 from dask_dml._matrix.kernels.elementary import clip, exp, log, log1p, positive, twice_artanh
-from dask_dml._matrix.kernels.jit import callback, compiled, read_only, writable
+from dask_dml._matrix.kernels.jit import (
+    AnyKernel,
+    Callback,
+    lazy_jit,
+    read_only,
+    writable,
+)
 from dask_dml._utils.typing import Array
 
 
@@ -73,13 +79,8 @@ def compiled_loss(loss: Loss) -> CompiledLoss | None:
     if kind not in _COMPILED:
         return None
     parameters = np.array(astuple(cast(Any, loss)), dtype=np.float64)
-    evaluate = _callback(_COMPILED[kind])
+    evaluate = _COMPILED[kind].load()
     return CompiledLoss(evaluate, parameters, loss.is_coupled, loss.has_width)
-
-
-@functools.cache
-def _callback(function: Callable[..., None]) -> Any:
-    return callback(function, SIGNATURE)
 
 
 def make_loss_evaluator(
@@ -124,7 +125,7 @@ class _LossEvaluator:
         by_output[...] = raw_prediction.T
         float_target[...] = target
         terms = TermArrays(losses, gradients, hessians)
-        _caller()(loss.evaluate, by_output, float_target, loss.parameters, terms)
+        _call(loss.evaluate, by_output, float_target, loss.parameters, terms)
         width_column = by_output[0] if loss.has_width else None
         if order == 1:
             return LossTerms(
@@ -137,18 +138,19 @@ class _LossEvaluator:
         )
 
 
-@functools.cache
-def _caller() -> Any:
-    """Return a compiled function through which Python can call any compiled loss."""
-    return compiled(_call, types.void(types.FunctionType(SIGNATURE), *SIGNATURE.args))
-
-
+@lazy_jit(types.FunctionType(SIGNATURE), *SIGNATURE.args)
 def _call(
     evaluate: Any, raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays
 ) -> None:
+    """Let Python call any compiled loss."""
     evaluate(raw_prediction, target, parameters, terms)
 
 
+def _loss_kernel(function: Callable[..., None]) -> AnyKernel:
+    return Callback(function, SIGNATURE.args)
+
+
+@_loss_kernel
 def _squared(raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays) -> None:
     losses, gradients, hessians = terms
     for i in range(len(target)):
@@ -158,6 +160,7 @@ def _squared(raw_prediction: Array, target: Array, parameters: Array, terms: Ter
         hessians[0, i] = 1.0
 
 
+@_loss_kernel
 def _logistic(raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays) -> None:
     """Evaluate the loss ``log(1 + tail) + max(-margin, 0)``, with tail = exp(-|margin|)."""
     losses, gradients, hessians = terms
@@ -181,6 +184,7 @@ def _logistic(raw_prediction: Array, target: Array, parameters: Array, terms: Te
         losses[i] = twice_artanh(tail * (one_plus_tail * inverse)) + positive(neg_margin)
 
 
+@_loss_kernel
 def _multinomial(
     raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays
 ) -> None:
@@ -193,9 +197,11 @@ def _multinomial(
     losses, gradients, hessians = terms
     n_outputs = len(raw_prediction)
     n_rows = len(target)
-    top = raw_prediction[0, :n_rows].copy()
-    top_class = np.zeros(n_rows)
-    shifted_at_target = np.zeros(n_rows)
+    top = empty(n_rows, np.float64)
+    for i in range(n_rows):
+        top[i] = raw_prediction[0, i]
+    top_class = zeros(n_rows, np.float64)
+    shifted_at_target = zeros(n_rows, np.float64)
     for k in range(1, n_outputs):
         for i in range(n_rows):
             value = raw_prediction[k, i]
@@ -207,7 +213,7 @@ def _multinomial(
     # - `rest` sums all exponentials except the largest, which is 1, so the loss can use log1p.
     # - The true class's gradient is computed as minus the sum of the other probabilities, rather
     #   than as p - 1.
-    rest = np.zeros(n_rows)
+    rest = zeros(n_rows, np.float64)
     for k in range(n_outputs):
         for i in range(n_rows):
             shifted = raw_prediction[k, i] - top[i]
@@ -233,6 +239,7 @@ def _multinomial(
         gradients[int(target[i]), i] = -p_other_classes[i]
 
 
+@_loss_kernel
 def _poisson(raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays) -> None:
     """Evaluate half the Poisson deviance with a log link, taking ``0 log 0`` as 0."""
     losses, gradients, hessians = terms
@@ -245,6 +252,7 @@ def _poisson(raw_prediction: Array, target: Array, parameters: Array, terms: Ter
         hessians[0, i] = mean
 
 
+@_loss_kernel
 def _gamma(raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays) -> None:
     losses, gradients, hessians = terms
     for i in range(len(target)):
@@ -256,6 +264,7 @@ def _gamma(raw_prediction: Array, target: Array, parameters: Array, terms: TermA
         hessians[0, i] = ratio
 
 
+@_loss_kernel
 def _tweedie(raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays) -> None:
     """Evaluate half the Tweedie deviance, for the log of the predicted mean, z.
 
@@ -277,6 +286,7 @@ def _tweedie(raw_prediction: Array, target: Array, parameters: Array, terms: Ter
         hessians[0, i] = two_minus_p * rising + p_minus_one * falling
 
 
+@_loss_kernel
 def _squared_hinge(
     raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays
 ) -> None:
@@ -295,6 +305,7 @@ def _squared_hinge(
             hessians[k, i] = 2.0 if slack > 0.0 else 0.0
 
 
+@_loss_kernel
 def _squared_epsilon_insensitive(
     raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays
 ) -> None:
@@ -308,6 +319,7 @@ def _squared_epsilon_insensitive(
         hessians[0, i] = 2.0 if excess > 0.0 else 0.0
 
 
+@_loss_kernel
 def _huber(raw_prediction: Array, target: Array, parameters: Array, terms: TermArrays) -> None:
     """Evaluate `HuberLoss`, whose slope is the scaled error, clipped to [lower, upper]."""
     losses, gradients, hessians = terms
@@ -323,7 +335,7 @@ def _huber(raw_prediction: Array, target: Array, parameters: Array, terms: TermA
         raw_prediction[0, i] = -error  # This becomes `LossTerms.width_column`.
 
 
-_COMPILED: dict[type, Callable[..., None]] = {
+_COMPILED: dict[type, AnyKernel] = {
     SquaredLoss: _squared,
     LogisticLoss: _logistic,
     MultinomialLoss: _multinomial,

@@ -5,7 +5,6 @@ They follow the conventions described in `_matrix.kernels`.
 
 from __future__ import annotations
 
-import functools
 import math
 from typing import Any, NamedTuple
 
@@ -13,10 +12,19 @@ import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
-from dask_dml._matrix.kernels.jit import borrowing, compiled, read_only, record, writable
+from dask_dml._matrix.kernels.arrays import empty, zeros
+from dask_dml._matrix.kernels.jit import (
+    FLOATS,
+    borrowing,
+    lazy_jit_variants,
+    read_only,
+    record,
+    writable,
+)
 from dask_dml._matrix.kernels.moments import dense_pieces
 from dask_dml._matrix.kernels.nearest import PANEL_CENTERS, TILE_ROWS, find_two_lowest_scores
 from dask_dml._matrix.kernels.simd import LANES, blend, load, splat, store, total
+from dask_dml._matrix.kernels.sparse import csr_kernel
 from dask_dml._matrix.operations import Csr, implicit_rows, split_center
 from dask_dml._utils.typing import Array
 
@@ -33,6 +41,7 @@ class _Centers(NamedTuple):
 
     exact: Array  # one row per center, padded with zeros to a multiple of eight features
     squares: Array  # the squared norm of each center
+    largest_square: float
     # The negated centers in float32, and half their squared norms; see `find_two_lowest_scores`.
     panels: NDArray[np.float32]
     half_squares: NDArray[np.float32]
@@ -85,7 +94,8 @@ def assign_rows(
     for rows, piece in dense_pieces(X, TILE_ROWS):
         piece_weight = np.empty(0) if weight is None else weight[rows]
         out = _AssignmentArrays(cluster_weights, sums, labels[rows], distance2[rows])
-        _kernel(piece.dtype)(piece, piece_weight, origin=padded_origin, prepared=prepared, out=out)
+        assign = _assign.variant(piece.dtype)
+        assign(piece, piece_weight, origin=padded_origin, prepared=prepared, out=out)
     return cluster_weights, sums[:, :p].copy()
 
 
@@ -107,13 +117,13 @@ def _prepare_centers(centers: Array, n_padded: int) -> _Centers:
         return _Centers(
             exact=exact,
             squares=squares,
+            largest_square=float(squares.max()),
             panels=np.ascontiguousarray(panels, np.float32),
             half_squares=np.ascontiguousarray(half_squares, np.float32),
         )
 
 
-@functools.cache
-def _kernel(dtype: Any) -> Any:
+def _assign_types(dtype: np.dtype[np.floating]) -> tuple[Any, ...]:
     centers = record(
         _Centers,
         exact=read_only(2),
@@ -122,11 +132,10 @@ def _kernel(dtype: Any) -> Any:
         half_squares=read_only(1, np.float32),
     )
     vector = read_only(1)
-    return compiled(
-        _assign, types.void(read_only(2, dtype), vector, vector, centers, _ASSIGNMENT_ARRAYS)
-    )
+    return read_only(2, dtype), vector, vector, centers, _ASSIGNMENT_ARRAYS
 
 
+@lazy_jit_variants(_assign_types, FLOATS)
 def _assign(
     X: NDArray[np.floating],
     weight: Array,
@@ -151,11 +160,11 @@ def _assign(
     n_rows, p = X.shape
     k = len(cluster_weights)
     n_padded = len(origin)
-    rows = np.zeros((TILE_ROWS, n_padded))
-    tile = np.zeros((p, TILE_ROWS), np.float32)
-    scores = np.zeros((3, TILE_ROWS), np.float32)
-    best = np.zeros(TILE_ROWS, np.int32)
-    largest_square = center_squares.max()
+    rows = zeros((TILE_ROWS, n_padded), np.float64)
+    tile = zeros((p, TILE_ROWS), np.float32)
+    scores = zeros((3, TILE_ROWS), np.float32)
+    best = zeros(TILE_ROWS, np.int32)
+    largest_square = prepared.largest_square
     # A lead is the difference of two scores, each of which is rounded about p times.
     tolerance = 2.0 * (p + 8) * _FLOAT32_EPS
     for start in range(0, n_rows, TILE_ROWS):
@@ -190,7 +199,7 @@ def _assign(
             fits_float32 = _MIN_SQUARE < error_scale < _MAX_SQUARE
             if k > 1 and not (has_clear_lead and fits_float32):
                 nearest = np.int64(0)
-                least_distance2 = _compute_distance2(rows, r, centers, 0)
+                least_distance2 = _compute_distance2(rows, r, centers, nearest)
                 for c in range(1, k):
                     rival_distance2 = _compute_distance2(rows, r, centers, c)
                     if rival_distance2 < least_distance2:
@@ -234,7 +243,7 @@ def assign_sparse_rows(
     centers_by_feature = np.subtract(centers.T, shift[:, None], order="C")
     cluster_weights = np.zeros(len(centers))
     sums = np.zeros(centers.shape)
-    kernel = _sparse_kernel(X.data.dtype, X.indices.dtype)
+    kernel = _assign_sparse.variant(X.data.dtype, X.indices.dtype)
     kernel(
         X.data,
         X.indices,
@@ -250,15 +259,7 @@ def assign_sparse_rows(
     return cluster_weights, sums
 
 
-@functools.cache
-def _sparse_kernel(value_dtype: np.dtype[np.floating], index_dtype: np.dtype[np.integer]) -> Any:
-    data = read_only(1, value_dtype)
-    indices = read_only(1, index_dtype)
-    vector = read_only(1)
-    signature = types.void(data, indices, indices, vector, vector, read_only(2), _ASSIGNMENT_ARRAYS)
-    return compiled(_assign_sparse, signature)
-
-
+@csr_kernel(read_only(1), read_only(1), read_only(2), _ASSIGNMENT_ARRAYS)
 def _assign_sparse(
     data: NDArray[np.floating],
     indices: NDArray[np.integer],
@@ -278,8 +279,8 @@ def _assign_sparse(
     labels = out.labels
     distance2 = out.distance2
     p, k = centers.shape
-    center_squares = np.zeros(k)
-    scores = np.empty(k)
+    center_squares = zeros(k, np.float64)
+    scores = empty(k, np.float64)
     for j in range(p):
         for c in range(k):
             center_squares[c] += centers[j, c] * centers[j, c]

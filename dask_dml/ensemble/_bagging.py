@@ -31,7 +31,7 @@ from dask_dml.ensemble._kernels.impurity import (
     ImpuritySettings,
     find_purest_splits,
 )
-from dask_dml.ensemble._kernels.partition import IN_BAG, OUT_OF_BAG
+from dask_dml.ensemble._kernels.partition import IN_BAG, OUT_OF_BAG, has_sparse_blocks
 from dask_dml.ensemble._kernels.sparse_histograms import (
     NODE_FEATURES,
     NODE_INDEX,
@@ -297,12 +297,13 @@ class BuildSparseHistograms(HistogramQuery[SparseHistograms]):
         # The kernel may write one empty cell past the last occupied one.
         cells = pool.empty((int(cell_capacity) + 1, cell_width), np.int64)
         starts = np.empty(len(self.nodes) + 1, np.int64)
-        build_sparse_histograms(
+        has_sparse = has_sparse_blocks(addresses)
+        build_sparse_histograms.variant(has_sparse)(
             addresses,
             samples=np.array([state.weights_and_targets.ctypes.data for state in states], np.int64),
             n_narrow=layout.n_narrow,
             offsets=layout.offsets,
-            zero_bins=layout.zero_bins,
+            zero_bins=layout.zero_bins if has_sparse else None,
             cell_format=objective.cell_format,
             nodes=self.nodes,
             cells=cells,
@@ -454,16 +455,18 @@ class ForestSolver(EnsembleSolver):
         first_child = grower.reserve(2 * len(examined))
         cell_starts = histograms.starts
         task_bounds = _divide_into_tasks(cell_starts, len(examined))
+        find_splits = find_purest_splits.variant(self._category_flags is not None)
 
         def search(task: int) -> None:
             first_node, stop_node = task_bounds[task : task + 2]
-            find_purest_splits(
+            find_splits(
                 histograms.cells,
                 starts=cell_starts[first_node : stop_node + 1],
                 examined=examined[first_node:stop_node],
                 first_child=first_child + 2 * first_node,
                 table=grower.table,
                 features=self._features,
+                category_flags=self._category_flags,
                 feature_of_bin=self._feature_of_bin,
                 cell_format=self._objective.cell_format,
                 settings=self._objective.settings,

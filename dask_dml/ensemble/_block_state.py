@@ -36,6 +36,7 @@ from dask_dml.ensemble._kernels.partition import (
     OUT_OF_BAG,
     BlockAddresses,
     add_leaf_values,
+    has_sparse_blocks,
     init_sample_indices,
     partition_samples,
 )
@@ -241,10 +242,11 @@ def partition_blocks(states: Sequence[TreeBlockState], splits: Splits) -> NDArra
         layout = states[0].layout
         n_rows = max(len(state.samples.target) for state in states)
         scratch = states[0].buffer_pool.empty((2 * n_rows,), np.int32)
-        partition_samples(
+        has_sparse = has_sparse_blocks(addresses)
+        partition_samples.variant(has_sparse)(
             addresses,
             n_narrow=layout.n_narrow,
-            zero_bins=layout.zero_bins,
+            zero_bins=layout.zero_bins if has_sparse else None,
             n_done=np.array(n_done, np.int64),
             splits=splits.table,
             bitsets=splits.bitsets,

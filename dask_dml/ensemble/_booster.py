@@ -326,10 +326,11 @@ class BoostingSolver(EnsembleSolver):
         first_slot = self._reserve_histograms(n_built)
         first_child = grower.reserve(4 * n_built)  # A node and its sibling have four children.
         is_allowed = self._select_features(grower, built)
+        find_splits = find_best_splits.variant(self._dtype, self._category_flags is not None)
 
         def search(first: int) -> None:
             stop = first + n_per_task
-            find_best_splits(
+            find_splits(
                 histograms[first:stop],
                 built=built[first:stop],
                 first_slot=first_slot + first,
@@ -337,6 +338,7 @@ class BoostingSolver(EnsembleSolver):
                 pool=self._pool,
                 table=grower.table,
                 features=self._features,
+                category_flags=self._category_flags,
                 settings=self._split_settings,
                 scales=self._scales,
                 is_allowed=is_allowed[2 * first : 2 * stop],
@@ -375,7 +377,7 @@ class BoostingSolver(EnsembleSolver):
         """
         settings = self._settings
         nodes = grower.table.nodes
-        n_columns = len(self._features.is_category)
+        n_columns = len(self._features.zero_bins)
         groups = settings.interaction_groups
         draws_features = min(settings.tree_feature_fraction, settings.node_feature_fraction) < 1
         if not groups and not draws_features:

@@ -25,7 +25,7 @@ from dask_dml.ensemble._kernels.histograms import (
     build_packed_histograms,
     quantize_gradients,
 )
-from dask_dml.ensemble._kernels.partition import IN_BAG
+from dask_dml.ensemble._kernels.partition import IN_BAG, has_sparse_blocks
 from dask_dml.ensemble._kernels.scores import Derivatives, add_losses, store_gradients
 from dask_dml.ensemble._leaf_quantiles import OFFSETS, bin_digits, rank_residuals
 from dask_dml.ensemble._predictor import Trees
@@ -315,12 +315,11 @@ class BuildHistograms(HistogramQuery[Histograms]):
             state.quantize(self.scales)
         sums = states[0].buffer_pool.empty((len(self.nodes), 3, int(offsets[-1])), self.dtype)
         is_packed = self.scales[0]["hessian_bits"] > 0
-        is_dense = not np.count_nonzero(addresses["row_starts"])  # Only sparse blocks have these.
         build: Callable[..., None]
-        if is_packed and is_dense:
-            build = build_packed_histograms
+        if is_packed and not has_sparse_blocks(addresses):
+            build = build_packed_histograms.variant(self.dtype)
         else:
-            build = partial(build_histograms, states[0].layout.zero_bins)
+            build = partial(build_histograms.variant(self.dtype), states[0].layout.zero_bins)
         build(addresses, n_narrow, offsets, scales=self.scales, nodes=self.nodes, histograms=sums)
         return Histograms(sums)
 

@@ -45,7 +45,12 @@ class TreeParameters:
     def features(self) -> FeatureInfo:
         """The description of the features that the kernels take."""
         layout = self.layout
-        return FeatureInfo(layout.offsets, layout.zero_bins, layout.is_category, self.monotonic_cst)
+        return FeatureInfo(layout.offsets, layout.zero_bins, self.monotonic_cst)
+
+    @property
+    def category_flags(self) -> NDArray[np.uint8] | None:
+        """Which features are categorical, or None if none is."""
+        return self.layout.is_category if self.layout.is_category.any() else None
 
     def get_limits(self, expected_min_gain: float, final_fraction: float = 0.0) -> GrowthLimits:
         """Return the limits for one batch of trees.

@@ -5,7 +5,13 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._matrix.kernels.jit import borrowing, lazy_jit, read_only, writable
+from dask_dml._matrix.kernels.arrays import empty
+from dask_dml._matrix.kernels.jit import (
+    borrowing,
+    lazy_jit,
+    read_only,
+    writable,
+)
 from dask_dml._matrix.kernels.simd import LANES, load, prefetch, splat, store, total
 from dask_dml._utils.typing import Array
 
@@ -66,12 +72,12 @@ def solve_rows(
     ``factors`` receives x. ``losses`` holds each row's loss at zero, and receives that at x.
     """
     k = other.shape[1]
-    x = np.empty(k)
-    residual = np.empty(k)
-    preconditioner = np.empty(k)
-    direction = np.empty(k)
-    product = np.empty(k)
-    preconditioned = np.empty(k)
+    x = empty(k, np.float64)
+    residual = empty(k, np.float64)
+    preconditioner = empty(k, np.float64)
+    direction = empty(k, np.float64)
+    product = empty(k, np.float64)
+    preconditioned = empty(k, np.float64)
     for row in range(len(factors)):
         first = indptr[row]
         stop = indptr[row + 1]

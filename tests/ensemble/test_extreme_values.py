@@ -46,7 +46,8 @@ def test_packed_histograms_do_not_overflow(n_large, large_curvature):
     block = (n_rows, *(each.ctypes.data for each in (order, spans, memory, bins)), *[0] * 6)
     blocks = np.array([block], BLOCK_ADDRESSES)
     sums = np.zeros((1, 3, 1), np.int32)
-    build_packed_histograms(blocks, 1, np.array([0, 1]), scales, np.zeros((1, 2), np.int64), sums)
+    build = build_packed_histograms.variant(sums.dtype)
+    build(blocks, 1, np.array([0, 1]), scales, np.zeros((1, 2), np.int64), sums)
     found = sums[0, :2, 0] / scale[:2]
     np.testing.assert_allclose(found, [-sizes[:, 0].sum(), sizes[:, 1].sum()], rtol=1e-3)
     assert sums[0, 2, 0] == n_rows

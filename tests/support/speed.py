@@ -7,6 +7,7 @@ mark, and has each kernel compiled by one process only.
 from __future__ import annotations
 
 import time
+from functools import partialmethod
 from pathlib import Path
 
 import numpy as np
@@ -25,18 +26,18 @@ class Compilations:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._compile = jit._compile
+        self._compile = jit.Kernel._read_or_compile
         self.cpu_s = self.wall_s = 0.0
 
-    def __call__(self, function, *args, **kwargs):
+    def __call__(self, kernel):
         cpu_s = time.thread_time()
         wall_s = time.perf_counter()
         # A process that needs a kernel which another is compiling waits, and then loads it.
-        with FileLock(self._folder / f"{function.__module__}.{function.__name__}.lock"):
-            kernel = self._compile(function, *args, **kwargs)
+        with FileLock(self._folder / f"{kernel.name}.lock"):
+            compiled = self._compile(kernel)
         self.cpu_s += time.thread_time() - cpu_s
         self.wall_s += time.perf_counter() - wall_s
-        return kernel
+        return compiled
 
 
 COMPILATIONS = pytest.StashKey[Compilations]()
@@ -51,7 +52,7 @@ def compile_once(pytestconfig, tmp_path_factory):
         folder.parent if is_worker else folder
     )
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(jit, "_compile", compilations)
+        patch.setattr(jit.Kernel, "_read_or_compile", partialmethod(compilations))
         yield
 
 

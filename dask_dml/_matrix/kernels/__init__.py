@@ -14,7 +14,12 @@ last bits may depend on the BLAS library and the CPU type.
 - `products`: matrix products, compiled or through BLAS;
 - `moments`: moments, minima and maxima of columns;
 - `sparse`, `codes`: sums over CSR rows, and over rows of numeric values and category codes;
-- `jit`: compilation, with a disk cache keyed by a hash of the sources.
+- `arrays`: allocation and views inside kernels;
+- `jit`, `disk_cache`: compilation, and the cache of its results.
+
+A user on a new machine waits for every kernel of a fit, so kernels must compile quickly. They use
+`arrays` in place of NumPy's functions, and loops in place of array expressions. A single ``a[:] =
+b`` of two arrays costs three seconds, since numba compiles the formatting of its error message.
 
 Related arguments are passed to kernels as named tuples or structured arrays; see `jit.record` and
 `jit.record_dtype`. A kernel assigns the arrays of a named tuple to local variables before its

@@ -29,7 +29,16 @@ import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
-from dask_dml._matrix.kernels.jit import compiled, inlined, read_only, record, writable
+from dask_dml._matrix.kernels.arrays import zeros
+from dask_dml._matrix.kernels.jit import (
+    FLOATS,
+    KernelFamily,
+    inlined,
+    lazy_jit_variants,
+    read_only,
+    record,
+    writable,
+)
 from dask_dml._matrix.kernels.moments import MAXIMUM, MINIMUM, SUM, SUM_SQUARES, column_moments
 from dask_dml._matrix.kernels.products import add_tile, complete_gram
 from dask_dml._matrix.kernels.simd import LANES, blend, load, splat, store, totals
@@ -178,9 +187,9 @@ class CodedRows:
             padded[:n_numbers] = shift[:n_numbers]
         return padded
 
-    def _run(self, function: Callable[..., None], *arguments: Any) -> None:
-        """Call the compiled ``function`` with the arrays of these rows, and then ``arguments``."""
-        kernel = _kernel(function, self.numbers.dtype)
+    def _run(self, family: KernelFamily[...], *arguments: Any) -> None:
+        """Call a kernel with the arrays of these rows, and then ``arguments``."""
+        kernel = family.variant(self.numbers.dtype)
         kernel(self.numbers, self.codes, self._layout.offsets, *arguments)
 
 
@@ -242,12 +251,20 @@ def _expand_gram(table: Array, n_numbers: int, sizes: tuple[int, ...]) -> Array:
     return upper
 
 
-@functools.cache
-def _kernel(function: Callable[..., None], dtype: np.dtype[np.floating]) -> Any:
-    rows = read_only(2, dtype), read_only(2, np.int32), read_only(1, np.int64)
-    return compiled(function, types.void(*rows, *_ARGUMENTS[function]))
+_INDICES = read_only(1, np.int64)
+_LAYOUT = record(_Layout, offsets=_INDICES, order=_INDICES, start=_INDICES, width=_INDICES)
 
 
+def _coded_kernel(*other_types: Any) -> Callable[[Callable[..., None]], KernelFamily[...]]:
+    """Declare a kernel whose first arguments are ``numbers``, ``codes`` and ``offsets``."""
+
+    def get_types(dtype: np.dtype[np.floating]) -> tuple[Any, ...]:
+        return read_only(2, dtype), read_only(2, np.int32), _INDICES, *other_types
+
+    return lazy_jit_variants(get_types, FLOATS)
+
+
+@_coded_kernel(read_only(1), read_only(2), read_only(1), writable(2))
 def _put_scores(
     numbers: NDArray[np.floating],
     codes: NDArray[np.int32],
@@ -266,10 +283,12 @@ def _put_scores(
     n_rows, n_numbers = numbers.shape
     n_padded = len(shift)
     panels = _make_panels(n_padded, n_numbers)
-    numeric_scores = np.zeros(_PANEL_ROWS)
-    padded_coef = np.zeros((len(constant), n_padded))
-    padded_coef[:, :n_numbers] = coef[:n_numbers].T
-    padded_coef[:, n_numbers] = constant
+    numeric_scores = zeros(_PANEL_ROWS, np.float64)
+    padded_coef = zeros((len(constant), n_padded), np.float64)
+    for k in range(len(constant)):
+        for j in range(n_numbers):
+            padded_coef[k, j] = coef[j, k]
+        padded_coef[k, n_numbers] = constant[k]
     for first in range(0, n_rows, _PANEL_ROWS):
         n_batch = min(_PANEL_ROWS, n_rows - first)
         _fill_panels(numbers, first, n_batch, shift=shift, panels=panels)
@@ -305,6 +324,7 @@ def _put_scores(
                 scores[first + i, k] = numeric_scores[i] + category_score
 
 
+@_coded_kernel(read_only(1), read_only(1), read_only(2), writable(2))
 def _add_gradient(
     numbers: NDArray[np.floating],
     codes: NDArray[np.int32],
@@ -323,7 +343,7 @@ def _add_gradient(
     n_padded = len(shift)
     n_outputs = residuals.shape[1]
     panels = _make_panels(n_padded, n_numbers)
-    numeric_sums = np.zeros((n_outputs, n_padded))
+    numeric_sums = zeros((n_outputs, n_padded), np.float64)
     for first in range(0, n_rows, _PANEL_ROWS):
         n_batch = min(_PANEL_ROWS, n_rows - first)
         _fill_panels(numbers, first, n_batch, shift=shift, panels=panels)
@@ -353,10 +373,13 @@ def _add_gradient(
                     if code >= 0:
                         column = np.uint64(offsets[group] + code)
                         gradient[column, k] += residual * shifted_ones[column]
-    gradient[:n_numbers] += numeric_sums[:, :n_numbers].T
-    gradient[-1] += numeric_sums[:, n_numbers]
+    for k in range(n_outputs):
+        for j in range(n_numbers):
+            gradient[j, k] += numeric_sums[k, j]
+        gradient[-1, k] += numeric_sums[k, n_numbers]
 
 
+@_coded_kernel(_LAYOUT, read_only(1), read_only(1), writable(1))
 def _add_gram(
     numbers: NDArray[np.floating],
     codes: NDArray[np.int32],
@@ -383,8 +406,8 @@ def _add_gram(
     # Unsigned indices avoid numba's check for negative indices, which would be slow in this loop.
     zero = np.uint64(0)
     one = np.uint64(1)
-    strip_starts = np.zeros(len(order), np.uint64)
-    slots = np.zeros(len(order), np.uint64)
+    strip_starts = zeros(len(order), np.uint64)
+    slots = zeros(len(order), np.uint64)
     panel_size = _PANEL_ROWS * LANES
     for first in range(0, n_rows, _PANEL_ROWS):
         n_batch = min(_PANEL_ROWS, n_rows - first)
@@ -441,7 +464,7 @@ def _make_panels(n_padded: int, n_numbers: int) -> Array:
 
     The column after the last numeric one is filled with ones, for the intercept.
     """
-    panels = np.zeros((n_padded // LANES, _PANEL_ROWS, LANES))
+    panels: Array = zeros((n_padded // LANES, _PANEL_ROWS, LANES), np.float64)
     panels[n_numbers // LANES, :, n_numbers % LANES] = 1.0
     return panels
 
@@ -468,6 +491,7 @@ def _fill_panels(
                 panels[j // LANES, i, k - j] = np.float64(numbers[first + i, k]) - shift[k]
 
 
+@_coded_kernel(read_only(1), writable(1), writable(1, types.int64))
 def _count_codes(
     numbers: NDArray[np.floating],
     codes: NDArray[np.int32],
@@ -488,14 +512,3 @@ def _count_codes(
                 column = np.uint64(offsets[group] + codes[i, group])
                 total[column] += w
                 count[column] += 1
-
-
-_INDICES = read_only(1, np.int64)
-_LAYOUT = record(_Layout, offsets=_INDICES, order=_INDICES, start=_INDICES, width=_INDICES)
-# For each kernel, the numba types of the arguments that follow `numbers`, `codes` and `offsets`.
-_ARGUMENTS: dict[Callable[..., None], tuple[Any, ...]] = {
-    _put_scores: (read_only(1), read_only(2), read_only(1), writable(2)),
-    _add_gradient: (read_only(1), read_only(1), read_only(2), writable(2)),
-    _add_gram: (_LAYOUT, read_only(1), read_only(1), writable(1)),
-    _count_codes: (read_only(1), writable(1), writable(1, types.int64)),
-}

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-import numpy as np
-
-from dask_dml._matrix.kernels.jit import inlined
+from dask_dml._matrix.kernels.arrays import from_bits, to_bits
+from dask_dml._matrix.kernels.jit import (
+    inlined,
+)
 
 _LOG2_E = 1.4426950408889634
 # log(2) is split into a high and a low part. The product of the high part with an integer of up to
@@ -24,16 +25,6 @@ _MIN_NORMAL = 2.2250738585072014e-308
 # Multiplying by 2 to this power turns every subnormal number into a normal one.
 _SUBNORMAL_EXPONENT = 54.0
 _SUBNORMAL_SCALE = 2.0**_SUBNORMAL_EXPONENT
-
-
-@inlined
-def _to_bits(x: float) -> Any:
-    return np.float64(x).view(np.int64)
-
-
-@inlined
-def _from_bits(bits: int) -> Any:
-    return np.int64(bits).view(np.float64)
 
 
 # `clip` and `positive` order their comparisons so that NaN is propagated.
@@ -59,7 +50,7 @@ def exp(x: float) -> Any:
     x = clip(x, -708.0, 709.0)
     # Adding `_ROUNDER` leaves k in the low bits, from where it is moved into the exponent.
     shifted = x * _LOG2_E + _ROUNDER
-    two_to_the_k = _from_bits((_to_bits(shifted) << _MANTISSA_BITS) + _BITS_OF_ONE)
+    two_to_the_k = from_bits((to_bits(shifted) << _MANTISSA_BITS) + _BITS_OF_ONE)
     k = shifted - _ROUNDER
     # log(2) is split into a high and a low part, for extra precision.
     r = (x - k * _LN2_HIGH) - k * _LN2_LOW
@@ -98,12 +89,12 @@ def log(x: float) -> Any:
     We write ``x = 2**k m`` with m between sqrt(1/2) and sqrt(2), so ``log(x) = k log(2) + log(m)``.
     """
     is_subnormal = x < _MIN_NORMAL
-    bits = _to_bits(x * _SUBNORMAL_SCALE if is_subnormal else x)
+    bits = to_bits(x * _SUBNORMAL_SCALE if is_subnormal else x)
     # Subtracting the bits of sqrt(1/2) leaves k in the exponent field. Removing k from x gives m.
     exponent = (bits - _BITS_OF_SQRT_HALF) >> _MANTISSA_BITS
-    m = _from_bits(bits - (exponent << _MANTISSA_BITS))
+    m = from_bits(bits - (exponent << _MANTISSA_BITS))
     # This is ``float(exponent)``, for which most CPUs have no SIMD instruction.
-    k = _from_bits(exponent + _BITS_OF_ROUNDER) - _ROUNDER
+    k = from_bits(exponent + _BITS_OF_ROUNDER) - _ROUNDER
     k = k - _SUBNORMAL_EXPONENT if is_subnormal else k
     log_m = twice_artanh((m - 1.0) / (m + 1.0))
     return k * _LN2_HIGH + (log_m + k * _LN2_LOW)

@@ -1,24 +1,13 @@
-"""JIT compilation for explicit signatures, with the GIL released and a disk cache per machine.
-
-Numba names its cache files after the function, and writes the index before the code. A process that
-starts between the two writes, or after the writer was killed, would load code compiled for an older
-source or for other types, and crash. We therefore give numba a function name that includes a hash
-of the sources and the signature, so that the content of a cache file never changes.
-"""
+"""Kernels: functions that are compiled on first use, for explicit types, and release the GIL."""
 
 from __future__ import annotations
 
-import functools
-import hashlib
-import inspect
+import itertools
 import logging
-import re
-import sys
 import threading
-from collections.abc import Callable
-from pathlib import Path
-from types import FunctionType
-from typing import Any, TypeVar, cast, get_type_hints
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from typing import Any, Generic, ParamSpec, TypeAlias, cast, get_type_hints
 
 import numba
 import numba.extending
@@ -27,25 +16,29 @@ from numba import types
 from numba.core.typeconv import Conversion
 from numpy.typing import DTypeLike
 
-F = TypeVar("F", bound=Callable[..., None])
+from dask_dml._compat.numba import CodeCache, compile_callback, compile_function
+from dask_dml._matrix.kernels.disk_cache import CacheEntry
+from dask_dml._utils.stopwatch import Stopwatch
+
+P = ParamSpec("P")
 
 extending: Any = numba.extending  # Numba's decorators have no type annotations.
 logger = logging.getLogger(__name__)
 
+# Without these options, numba would also compile entry points for Python and C for each helper.
+_HELPER = {"error_model": "numpy", "no_cpython_wrapper": True, "no_cfunc_wrapper": True}
 # Use this decorator for helpers that are only called from other compiled functions.
-inlined: Any = numba.njit(error_model="numpy")
+inlined: Any = cast(Any, numba).njit(**_HELPER)
 # Use this one for such helpers if they take arrays, allocate none, and are called in an inner loop.
 # It turns off the reference counting of those arrays, which can take longer than the helper's work.
-borrowing: Any = cast(Any, numba).njit(error_model="numpy", _nrt=False, forceinline=True)
+borrowing: Any = cast(Any, numba).njit(**_HELPER, _nrt=False, forceinline=True)
 # Use this decorator for helpers that are called from both compiled code and Python. Calls from
 # Python run the uncompiled function.
-jitable: Any = extending.register_jitable(error_model="numpy")
+jitable: Any = extending.register_jitable(**_HELPER)
 
-# We warn about compilation after this many seconds. Loading cached code takes much less time.
-_QUIET_S = 2.0
-# Matches a top-level import statement. `ast.parse` would be more exact, but in Python 3.11 it can
-# raise a SystemError when several threads call it at once, as a worker's threads do here.
-_IMPORT = re.compile(r"^(?:from (\S+) )?import (\([^)]*\)|.*)", re.MULTILINE)
+# The usual choices for `lazy_jit_variants`.
+FLOATS = (np.dtype(np.float64), np.dtype(np.float32))
+INTEGERS = (np.dtype(np.int32), np.dtype(np.int64))
 
 
 def read_only(ndim: int, dtype: DTypeLike = np.float64) -> types.Array:
@@ -101,151 +94,131 @@ def record_dtype(kind: type) -> np.dtype[Any]:
     return np.dtype(list(get_type_hints(kind).items()), align=True)
 
 
-def compiled(function: Callable[..., Any], signature: Any) -> Any:
-    """Compile a function that is called from Python."""
-    return _compile(function, numba.njit, signature, nogil=True, error_model="numpy")
+class Kernel(Generic[P]):
+    """A function for fixed argument types, which is compiled or loaded when it is first needed."""
+
+    _compiler = staticmethod(compile_function)
+
+    def __init__(self, function: Callable[P, None], argument_types: Sequence[Any]) -> None:
+        self.name = f"{function.__module__}.{function.__name__}"
+        self._function = function
+        self._signature = types.void(*argument_types)
+        self._compiled: Any = None
+        self._lock = threading.Lock()
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> None:
+        self.load()(*args, **kwargs)
+
+    @property
+    def is_loaded(self) -> bool:
+        """Whether a call would start at once."""
+        return self._compiled is not None
+
+    @property
+    def cache_entry(self) -> CacheEntry:
+        """The kernel's place in the disk cache."""
+        return CacheEntry(self._function, self._signature)
+
+    def load(self) -> Any:
+        """Return the compiled function. The first call reads it from the cache, or compiles it."""
+        if self._compiled is None:
+            with self._lock:
+                if self._compiled is None:  # Another thread may have loaded it meanwhile.
+                    self._compiled = self._read_or_compile()
+        return self._compiled
+
+    def compile(self, save: Callable[[bytes], None]) -> None:
+        """Compile the function afresh, and pass its code to ``save``."""
+        self._compiler(self._function, self._signature, CodeCache(code=None, save=save))
+
+    def _read_or_compile(self) -> Any:
+        entry = self.cache_entry
+        cache = CodeCache(code=entry.read(), save=entry.write_if_possible)
+        with _notice.compiling() if cache.code is None else nullcontext():
+            return self._compiler(self._function, self._signature, cache)
 
 
-def lazy_jit(*argument_types: Any) -> Callable[[F], F]:
-    """Return a decorator that compiles a function lazily, on its first call.
+AnyKernel: TypeAlias = Kernel[...]
 
-    ``argument_types`` are the numba types of the function's arguments. It must return None.
+
+class Callback(Kernel[P]):
+    """A kernel that is not called from Python: the result of `load` is passed to other kernels."""
+
+    _compiler = staticmethod(compile_callback)
+
+
+class KernelFamily(Generic[P]):
+    """The variants of a kernel, each of which is compiled separately; see `lazy_jit_variants`."""
+
+    def __init__(
+        self,
+        function: Callable[P, None],
+        get_types: Callable[..., Sequence[Any]],
+        choices: Sequence[Sequence[Hashable]],
+    ) -> None:
+        self._function = function
+        self._get_types = get_types
+        self._choices = choices
+        self._variants: dict[tuple[Hashable, ...], Kernel[P]] = {}
+
+    def variant(self, *key: Hashable) -> Kernel[P]:
+        """Return the kernel for one choice of each kind, such as the dtypes of X and y."""
+        if key not in self._variants:
+            # If two threads get here at once, `setdefault` makes them share one kernel.
+            self._variants.setdefault(key, Kernel(self._function, self._get_types(*key)))
+        return self._variants[key]
+
+    def list_variants(self) -> list[Kernel[P]]:
+        """Return the kernels for all combinations of the choices."""
+        return [self.variant(*key) for key in itertools.product(*self._choices)]
+
+
+def lazy_jit(*argument_types: Any) -> Callable[[Callable[P, None]], Kernel[P]]:
+    """Return a decorator that makes a `Kernel` of a function with these numba types."""
+    return lambda function: Kernel(function, argument_types)
+
+
+def lazy_jit_variants(
+    get_types: Callable[..., Sequence[Any]], *choices: Sequence[Hashable]
+) -> Callable[[Callable[P, None]], KernelFamily[P]]:
+    """Like `lazy_jit`, for a function whose argument types depend on the data.
+
+    ``get_types`` is called with one item of each of the ``choices``, and returns the numba types.
+    If an argument has the type ``types.none``, the code under ``if argument is not None`` is left
+    out, so a fit does not wait for the compilation of what its data cannot need.
     """
-
-    def decorate(function: F) -> F:
-        compile_once = functools.cache(lambda: compiled(function, types.void(*argument_types)))
-
-        @functools.wraps(function)
-        def call(*args: Any, **kwargs: Any) -> None:
-            compile_once()(*args, **kwargs)
-
-        return cast(F, call)
-
-    return decorate
+    return lambda function: KernelFamily(function, get_types, choices)
 
 
-def lazy_jit_by_dtype(
-    name: str, arguments: Callable[[np.dtype[Any]], tuple[Any, ...]]
-) -> Callable[[F], F]:
-    """Like `lazy_jit`, but compile the function once for each dtype of its argument ``name``.
+class _CompilationNotice:
+    """Explains the wait, once this process has spent ``quiet_s`` seconds on compiling."""
 
-    ``arguments`` is called with that dtype, and returns the numba types of all the arguments.
-    """
+    def __init__(self, quiet_s: float) -> None:
+        self._remaining_s = quiet_s
+        self._is_given = False
 
-    def decorate(function: F) -> F:
-        position = list(inspect.signature(function).parameters).index(name)
-        for_dtype = functools.cache(lambda dtype: lazy_jit(*arguments(dtype))(function))
+    @contextmanager
+    def compiling(self) -> Iterator[None]:
+        watch = Stopwatch()
+        timer = threading.Timer(self._remaining_s, self._give)
+        timer.daemon = True
+        timer.start()
+        try:
+            yield
+        finally:
+            timer.cancel()
+            self._remaining_s -= watch.seconds
 
-        @functools.wraps(function)
-        def call(*args: Any, **kwargs: Any) -> None:
-            array = args[position] if position < len(args) else kwargs[name]
-            for_dtype(array.dtype)(*args, **kwargs)
-
-        return cast(F, call)
-
-    return decorate
-
-
-@extending.intrinsic
-def as_pointer(typing_context: Any, address: Any) -> Any:
-    """Cast an integer address to a pointer for `numba.carray`.
-
-    This lets one kernel call process any number of arrays: the caller passes an array of their
-    addresses.
-    """
-
-    def codegen(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
-        return builder.inttoptr(arguments[0], context.get_value_type(types.voidptr))
-
-    return types.voidptr(types.int64), codegen
+    def _give(self) -> None:
+        if self._is_given:
+            return
+        self._is_given = True
+        # Python prints warnings even if logging is not configured.
+        logger.warning(
+            "compiling numerical kernels, which takes a few seconds and is needed once for each "
+            "kind of fit on this machine. If it happens again for the same fit, set "
+            "NUMBA_CACHE_DIR to a writable directory"
+        )
 
 
-def callback(function: Callable[..., Any], signature: Any) -> Any:
-    """Compile a function that is passed as an argument to other compiled functions."""
-    return _compile(function, numba.cfunc, signature, error_model="numpy")
-
-
-def _compile(function: Callable[..., Any], compiler: Any, signature: Any, **options: Any) -> Any:
-    """Compile a function, or load it from numba's disk cache if it was compiled before."""
-    # If this takes long, tell the user why.
-    timer = threading.Timer(_QUIET_S, _announce)
-    timer.daemon = True
-    timer.start()
-    try:
-        # The new name has a hash of the sources, so that no stale cache entry is loaded.
-        renamed = _rename(function, signature)
-        return compiler(signature, cache=True, **options)(renamed)
-    except (RuntimeError, OSError) as error:
-        # Compile without a cache if no cache directory is writable or the disk is full.
-        if isinstance(error, RuntimeError) and "no locator available" not in str(error):
-            raise
-        logger.info("%s is compiled in each process: %s", function.__name__, error)
-        return compiler(signature, **options)(function)
-    finally:
-        timer.cancel()
-
-
-def _rename(function: Any, signature: Any) -> FunctionType:
-    """Copy a function under a name that is unique to its source code and signature.
-
-    numba names its cache files after the function, so changed code gets new files.
-    """
-    digest = _digest_sources(function.__module__).copy()
-    digest.update(repr(signature).encode())
-    copied = FunctionType(function.__code__, function.__globals__, closure=function.__closure__)
-    copied.__module__ = function.__module__
-    copied.__qualname__ = f"{function.__qualname__}_{digest.hexdigest()[:16]}"
-    return copied
-
-
-@functools.cache
-def _digest_sources(module: str) -> Any:
-    """Hash the source of a module and of the same-package modules that it imports, recursively.
-
-    Compiled code contains the functions and constants it uses, so a change to any of them must
-    invalidate the cache.
-    """
-    digest = hashlib.sha256()
-    names = [module]
-    for name in names:  # The list grows as we iterate.
-        source, imported = _read_module(name)
-        digest.update(source)
-        names += sorted(imported - set(names))
-    return digest
-
-
-@functools.cache
-def _read_module(name: str) -> tuple[bytes, frozenset[str]]:
-    """Return a module's source, and the names of the same-package modules that it imports.
-
-    Only top-level imports count.
-    """
-    source = Path(inspect.getfile(sys.modules[name])).read_bytes()
-    candidates = _list_imported_names(source.decode())
-    package = name.partition(".")[0]
-    loaded = [candidate for candidate in candidates if candidate in sys.modules]
-    return source, frozenset(module for module in loaded if module.partition(".")[0] == package)
-
-
-def _list_imported_names(source: str) -> set[str]:
-    """Return the dotted names in top-level imports that may be those of modules."""
-    candidates = set[str]()
-    for module, imported in _IMPORT.findall(source):
-        # In ``from a import b``, both ``a`` and ``a.b`` may be modules.
-        candidates.add(module)
-        prefix = f"{module}." if module else ""
-        candidates.update(prefix + word for word in re.findall(r"[\w.]+", imported))
-    return candidates
-
-
-@functools.cache
-def _announce() -> None:
-    """Warn about compilation, at most once per process.
-
-    We log at warning level, because Python prints warnings even if logging is not configured.
-    """
-    logger.warning(
-        "compiling numerical kernels, which takes a few seconds and is needed once for each kind "
-        "of fit on this machine. If it happens again for the same fit, set NUMBA_CACHE_DIR to a "
-        "writable directory"
-    )
+_notice = _CompilationNotice(quiet_s=2.0)

@@ -5,7 +5,6 @@ Rows are summed in order within small batches, and the batch totals are then add
 
 from __future__ import annotations
 
-import functools
 import math
 from collections.abc import Iterator
 from typing import Any
@@ -14,7 +13,14 @@ import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
-from dask_dml._matrix.kernels.jit import compiled, inlined, read_only, writable
+from dask_dml._matrix.kernels.arrays import zeros
+from dask_dml._matrix.kernels.jit import (
+    FLOATS,
+    inlined,
+    lazy_jit_variants,
+    read_only,
+    writable,
+)
 from dask_dml._matrix.kernels.simd import (
     LANES,
     LINE_BYTES,
@@ -38,9 +44,7 @@ _PIECE_BYTES = 512 * 1024
 SUM, SUM_SQUARES, MINIMUM, MAXIMUM = range(4)
 
 
-def dense_pieces(
-    X: NDArray[np.generic], multiple: int
-) -> Iterator[tuple[slice, NDArray[np.generic]]]:
+def dense_pieces(X: NDArray[Any], multiple: int) -> Iterator[tuple[slice, NDArray[np.floating]]]:
     """Yield consecutive rows of X as C-ordered float32 or float64 arrays, each with its row slice.
 
     If X already has such a layout and dtype, it is yielded whole, without a copy. Otherwise, the
@@ -74,16 +78,13 @@ def column_moments(X: NDArray[np.generic], weight: Array | None) -> Array:
     batch_rows = min(max(rounded_down, LANES), _MAX_SUBBLOCK_ROWS)
     for rows, piece in dense_pieces(X, batch_rows):
         piece_weight = np.empty(0) if weight is None else weight[rows]
-        _kernel(piece.dtype)(piece, piece_weight, batch_rows, moments)
+        _add_columns.variant(piece.dtype)(piece, piece_weight, batch_rows, moments)
     return moments[:, :n_columns]
 
 
-@functools.cache
-def _kernel(dtype: Any) -> Any:
-    arguments = read_only(2, dtype), read_only(1), types.int64, writable(2)
-    return compiled(_add_columns, types.void(*arguments))
-
-
+@lazy_jit_variants(
+    lambda dtype: (read_only(2, dtype), read_only(1), types.int64, writable(2)), FLOATS
+)
 def _add_columns(X: NDArray[np.floating], weight: Array, batch_rows: int, sums: Array) -> None:
     """Update the column statistics in ``sums`` with the rows of X, eight columns at a time.
 
@@ -94,7 +95,7 @@ def _add_columns(X: NDArray[np.floating], weight: Array, batch_rows: int, sums: 
     n_padded = sums.shape[1]
     is_weighted = len(weight) > 0
     values_per_line = LINE_BYTES // X.itemsize
-    tail = np.zeros(LANES)
+    tail = zeros(LANES, np.float64)
     for start in range(0, n_rows, batch_rows):
         stop = min(start + batch_rows, n_rows)
         next_stop = stop + (stop - start)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import numba
 import numba.extending
 from llvmlite import ir
 from numba import types

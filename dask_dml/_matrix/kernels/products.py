@@ -8,17 +8,19 @@ import math
 from collections.abc import Callable
 from typing import Any
 
-import numba
 import numpy as np
-from numba import types
 from numba.extending import get_cython_function_address
 from numpy.typing import NDArray
 
-from dask_dml._matrix.kernels.jit import compiled, read_only, writable
+from dask_dml._matrix.kernels.arrays import zeros
+from dask_dml._matrix.kernels.jit import (
+    borrowing,
+    lazy_jit,
+    read_only,
+    writable,
+)
 from dask_dml._matrix.kernels.simd import LANES, load, splat, splat_from, store
 from dask_dml._utils.typing import Array
-
-_force_inlined: Any = numba.njit(error_model="numpy", forceinline=True)
 
 # Above this number of columns, BLAS computes a Gram matrix faster than our kernels do.
 GRAM_COLUMNS = 256
@@ -37,15 +39,11 @@ def product(left: Array, right: Array) -> Array:
     padded[:, :m] = right
     panels = np.ascontiguousarray(padded.reshape(q, n_panels, LANES).transpose(1, 0, 2))
     out = np.zeros((math.ceil(n / LANES) * LANES, n_panels * LANES))
-    _kernel()(np.require(left, np.float64, ["C", "A"]), panels, out)
+    _add_product(np.require(left, np.float64, ["C", "A"]), panels, out)
     return np.ascontiguousarray(out[:n, :m])
 
 
-@functools.cache
-def _kernel() -> Any:
-    return compiled(_add_product, types.void(read_only(2), read_only(3), writable(2)))
-
-
+@lazy_jit(read_only(2), read_only(3), writable(2))
 def _add_product(left: Array, panels: Array, out: Array) -> None:
     """Add ``left @ right`` to ``out``; each of ``panels`` holds eight columns of ``right``."""
     n, q = left.shape
@@ -69,8 +67,10 @@ def _add_product(left: Array, panels: Array, out: Array) -> None:
             )
     if n_tiled < n:
         # The last rows are padded with zeros to a whole tile.
-        tail = np.zeros((LANES, q))
-        tail[: n - n_tiled] = left[n_tiled:]
+        tail = zeros((LANES, q), np.float64)
+        for i in range(n_tiled, n):
+            for j in range(q):
+                tail[i - n_tiled, j] = left[i, j]
         for panel in range(n_panels):
             out_start = (n_tiled * n_panels + panel) * LANES
             add_tile(
@@ -101,15 +101,11 @@ def complete_gram(upper: Array, center: Array) -> Array:
     #     G - outer(half, center) - outer(center, half).
     half = cross - 0.5 * total * center
     cross -= total * center  # This is a view, so it centers the last column of `upper`.
-    _completing_kernel()(upper, half, center)
+    _complete(upper, half, center)
     return upper
 
 
-@functools.cache
-def _completing_kernel() -> Any:
-    return compiled(_complete, types.void(writable(2), read_only(1), read_only(1)))
-
-
+@lazy_jit(writable(2), read_only(1), read_only(1))
 def _complete(upper: Array, half: Array, center: Array) -> None:
     """Center the upper triangle, and copy it to the lower one, in tiles that fit in the cache.
 
@@ -126,7 +122,7 @@ def _complete(upper: Array, half: Array, center: Array) -> None:
                     upper[j, i] = upper[i, j]
 
 
-@_force_inlined
+@borrowing
 def add_tile(
     left: Array,
     left_start: int,

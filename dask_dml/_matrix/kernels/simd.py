@@ -14,6 +14,7 @@ import operator
 from collections.abc import Iterable
 from typing import Any
 
+import numba
 import numba.extending
 from llvmlite import ir
 from numba import types
@@ -65,11 +66,16 @@ _define_operator(operator.mul, "fmul")
 _define_operator(operator.imul, "fmul")
 
 
+def get_data(context: Any, builder: ir.IRBuilder, array_type: Any, array: ir.Value) -> ir.Value:
+    """Return the pointer to an array's first element."""
+    return context.data_model_manager[array_type].get(builder, array, "data")
+
+
 def _pointer(
     context: Any, builder: ir.IRBuilder, array_type: Any, array: ir.Value, offset: ir.Value
 ) -> ir.Value:
     """Return a pointer to eight consecutive elements of a C-ordered array."""
-    data = context.make_array(array_type)(context, builder, array).data
+    data = get_data(context, builder, array_type, array)
     vector = ir.VectorType(context.get_data_type(array_type.dtype), LANES)
     return builder.bitcast(builder.gep(data, [offset]), vector.as_pointer())
 
@@ -106,7 +112,7 @@ def prefetch(typing_context: Any, array: Any, offset: Any) -> Any:
 
     def codegen(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
         array_type = signature.args[0]
-        data = context.make_array(array_type)(context, builder, arguments[0]).data
+        data = get_data(context, builder, array_type, arguments[0])
         int32 = ir.IntType(32)
         byte_pointer = ir.IntType(8).as_pointer()
         function = builder.module.declare_intrinsic(
@@ -150,7 +156,7 @@ def splat_from(typing_context: Any, array: Any, offset: Any) -> Any:
     """Broadcast the element at a flat index of a C-ordered float64 array to all eight lanes."""
 
     def codegen(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
-        data = context.make_array(signature.args[0])(context, builder, arguments[0]).data
+        data = get_data(context, builder, signature.args[0], arguments[0])
         value = builder.load(builder.gep(data, [arguments[1]]))
         return _splat(builder, value)
 

@@ -5,7 +5,6 @@ Column indices are cast to unsigned integers, which spares numba's check for neg
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any, Self
@@ -14,7 +13,14 @@ import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
-from dask_dml._matrix.kernels.jit import compiled, read_only, writable
+from dask_dml._matrix.kernels.jit import (
+    FLOATS,
+    INTEGERS,
+    KernelFamily,
+    lazy_jit_variants,
+    read_only,
+    writable,
+)
 from dask_dml._matrix.kernels.moments import MAXIMUM, MINIMUM, SUM, SUM_SQUARES
 from dask_dml._matrix.kernels.products import complete_gram
 from dask_dml._utils.typing import Array
@@ -60,22 +66,28 @@ class CsrRows:
     def add_moments(self, weight: Array, moments: Array, count: NDArray[np.int64]) -> None:
         self._run(_add_moments, weight, moments, count)
 
-    def _run(self, function: Callable[..., None], *arguments: NDArray[Any]) -> None:
-        """Call the compiled ``function`` with the three CSR arrays, and then ``arguments``."""
-        kernel = _kernel(function, self.data.dtype, self.indices.dtype)
+    def _run(self, family: KernelFamily[...], *arguments: NDArray[Any]) -> None:
+        """Call a kernel with the three CSR arrays, and then ``arguments``."""
+        kernel = family.variant(self.data.dtype, self.indices.dtype)
         kernel(self.data, self.indices, self.indptr, *arguments)
 
 
-@functools.cache
-def _kernel(
-    function: Callable[..., None],
-    value_dtype: np.dtype[np.floating],
-    index_dtype: np.dtype[np.integer],
-) -> Any:
-    rows = read_only(1, value_dtype), read_only(1, index_dtype), read_only(1, index_dtype)
-    return compiled(function, types.void(*rows, *_ARGUMENTS[function]))
+def csr_kernel(*other_types: Any) -> Callable[[Callable[..., None]], KernelFamily[...]]:
+    """Declare a kernel whose first arguments are ``data``, ``indices`` and ``indptr``.
+
+    Its variants are chosen by the dtypes of ``data`` and ``indices``.
+    """
+
+    def get_types(
+        value_dtype: np.dtype[np.floating], index_dtype: np.dtype[np.integer]
+    ) -> tuple[Any, ...]:
+        indices = read_only(1, index_dtype)
+        return read_only(1, value_dtype), indices, indices, *other_types
+
+    return lazy_jit_variants(get_types, FLOATS, INTEGERS)
 
 
+@csr_kernel(read_only(1), read_only(2), read_only(1), writable(2))
 def _put_scores(
     data: NDArray[np.floating],
     indices: NDArray[np.integer],
@@ -117,6 +129,7 @@ def _put_scores(
             scores[i, k] += constant[k]
 
 
+@csr_kernel(read_only(1), read_only(2), writable(2))
 def _add_gradient(
     data: NDArray[np.floating],
     indices: NDArray[np.integer],
@@ -145,6 +158,7 @@ def _add_gradient(
             gradient[intercept, k] += residual[k]
 
 
+@csr_kernel(read_only(1), read_only(1), writable(2))
 def _add_gram(
     data: NDArray[np.floating],
     indices: NDArray[np.integer],
@@ -181,6 +195,7 @@ def _add_gram(
         gram[intercept, intercept] += hessian
 
 
+@csr_kernel(writable(1, types.int64))
 def _count_rows(
     data: NDArray[np.floating],
     indices: NDArray[np.integer],
@@ -203,6 +218,7 @@ def _count_rows(
             return
 
 
+@csr_kernel(read_only(1), writable(2), writable(1, types.int64))
 def _add_moments(
     data: NDArray[np.floating],
     indices: NDArray[np.integer],
@@ -226,13 +242,3 @@ def _add_moments(
             moments[MINIMUM, j] = min(moments[MINIMUM, j], x)
             moments[MAXIMUM, j] = max(moments[MAXIMUM, j], x)
             count[j] += 1
-
-
-# For each kernel, the numba types of the arguments that follow `data`, `indices` and `indptr`.
-_ARGUMENTS: dict[Callable[..., None], tuple[Any, ...]] = {
-    _put_scores: (read_only(1), read_only(2), read_only(1), writable(2)),
-    _add_gradient: (read_only(1), read_only(2), writable(2)),
-    _add_gram: (read_only(1), read_only(1), writable(2)),
-    _count_rows: (writable(1, types.int64),),
-    _add_moments: (read_only(1), writable(2), writable(1, types.int64)),
-}

@@ -6,7 +6,14 @@ import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
-from dask_dml._matrix.kernels.jit import borrowing, inlined, lazy_jit, read_only, writable
+from dask_dml._matrix.kernels.arrays import empty, zeros
+from dask_dml._matrix.kernels.jit import (
+    borrowing,
+    inlined,
+    lazy_jit,
+    read_only,
+    writable,
+)
 from dask_dml._utils.typing import Array
 
 
@@ -63,8 +70,8 @@ def map_to_bins(
     """
     n_rows = len(values)
     # The padding completes the last group of four samples.
-    column = np.zeros(n_rows + 3)
-    n_below = np.empty(n_rows + 3, np.uint64)
+    column = zeros(n_rows + 3, np.float64)
+    n_below = empty(n_rows + 3, np.uint64)
     for c in range(len(columns)):
         thresholds = bin_thresholds[starts[c] : starts[c + 1]]
         for i in range(n_rows):

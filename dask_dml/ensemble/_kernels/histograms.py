@@ -16,14 +16,15 @@ import math
 from typing import Any, NamedTuple, Self
 
 import numpy as np
-from numba import carray, types  # type: ignore[attr-defined]
+from numba import types
 from numpy.typing import NDArray
 
+from dask_dml._matrix.kernels.arrays import array_at, empty, view, zeros
 from dask_dml._matrix.kernels.jit import (
-    as_pointer,
+    INTEGERS,
     inlined,
     lazy_jit,
-    lazy_jit_by_dtype,
+    lazy_jit_variants,
     read_only,
     record_dtype,
     writable,
@@ -220,7 +221,7 @@ def quantize_gradients(
     """
     for t in range(len(memory)):
         packed = memory[t]
-        derivatives = memory[t].view(np.float32)
+        derivatives = view(packed, len(packed), np.float32)
         gradient_scale = scales[t].gradient
         hessian_scale = scales[t].hessian
         shift = scales[t].hessian_bits + 1
@@ -243,7 +244,7 @@ def _histogram_arguments(dtype: np.dtype[Any]) -> tuple[Any, ...]:
     return blocks, types.int64, offsets, scales, read_only(2, np.int64), writable(3, dtype)
 
 
-@lazy_jit_by_dtype("histograms", _histogram_arguments)
+@lazy_jit_variants(_histogram_arguments, INTEGERS)
 def build_packed_histograms(
     blocks: NDArray[Any],
     n_narrow: int,
@@ -268,11 +269,13 @@ def build_packed_histograms(
     # bytes at a time, so it may also read bytes that belong to the two-byte features. It adds those
     # to spare entries of `scratch`, which are never read.
     n_unrolled = min(n_narrow + 3, width, _UNROLLED) // 4 * 4
-    scratch_starts = np.array([256 * c for c in range(n_columns + 1)])
+    scratch_starts = empty(n_columns + 1, np.int64)
+    for c in range(n_narrow):
+        scratch_starts[c] = 256 * c
     scratch_starts[n_narrow] = 256 * max(n_narrow, n_unrolled)
     for c in range(n_narrow, n_columns):
         scratch_starts[c + 1] = scratch_starts[c] + offsets[c + 1] - offsets[c]
-    scratch = np.zeros(scratch_starts[n_columns], np.int64)
+    scratch = zeros(scratch_starts[n_columns], np.int64)
     for s in range(len(nodes)):
         node = nodes[s, 0]
         tree = nodes[s, 1]
@@ -280,12 +283,12 @@ def build_packed_histograms(
         histograms[s] = 0
         n_unflushed = 0
         for block in blocks:
-            row_bins = carray(as_pointer(block.row_bins), UNBOUNDED, np.uint8)
-            packed = carray(as_pointer(block.contributions), UNBOUNDED, np.int32)
+            row_bins = array_at(block.row_bins, UNBOUNDED, np.uint8)
+            packed = array_at(block.contributions, UNBOUNDED, np.int32)
             # Each tree has two slots for each sample. The packed values fill the first half.
             packed = packed[2 * tree * block.n_samples :]
-            sample_indices = carray(as_pointer(block.sample_indices), UNBOUNDED, np.int32)
-            spans = carray(as_pointer(block.spans), (node + 1, 2, 2), np.int64)
+            sample_indices = array_at(block.sample_indices, UNBOUNDED, np.int32)
+            spans = array_at(block.spans, (node + 1, 2, 2), np.int64)
             first = spans[node, IN_BAG, 0]
             stop = spans[node, IN_BAG, 1]
             while first < stop:
@@ -411,9 +414,7 @@ def _unpack(
             counts[offset + b] += value & _COUNT_MASK
 
 
-@lazy_jit_by_dtype(
-    "histograms", lambda dtype: (read_only(1, np.int64), *_histogram_arguments(dtype))
-)
+@lazy_jit_variants(lambda dtype: (read_only(1, np.int64), *_histogram_arguments(dtype)), INTEGERS)
 def build_histograms(
     zero_bins: NDArray[np.int64],
     blocks: NDArray[Any],
@@ -448,13 +449,13 @@ def build_histograms(
             # A tree has 8 bytes for each sample, which are either `packed` or `floats`. Likewise,
             # the bins are either `dense_bins` or `sparse_bins`.
             address = block.contributions + 8 * tree * block.n_samples
-            packed = carray(as_pointer(address), UNBOUNDED, np.int32)
-            floats = carray(as_pointer(address), UNBOUNDED, np.float32)
-            dense_bins = carray(as_pointer(block.row_bins), UNBOUNDED, np.uint8)
-            sparse_bins = carray(as_pointer(block.row_bins), UNBOUNDED, np.uint32)
-            row_starts = carray(as_pointer(block.row_starts), UNBOUNDED, np.uint64)
-            sample_indices = carray(as_pointer(block.sample_indices), UNBOUNDED, np.int32)
-            spans = carray(as_pointer(block.spans), (node + 1, 2, 2), np.int64)
+            packed = array_at(address, UNBOUNDED, np.int32)
+            floats = array_at(address, UNBOUNDED, np.float32)
+            dense_bins = array_at(block.row_bins, UNBOUNDED, np.uint8)
+            sparse_bins = array_at(block.row_bins, UNBOUNDED, np.uint32)
+            row_starts = array_at(block.row_starts, UNBOUNDED, np.uint64)
+            sample_indices = array_at(block.sample_indices, UNBOUNDED, np.int32)
+            spans = array_at(block.spans, (node + 1, 2, 2), np.int64)
             for k in range(spans[node, IN_BAG, 0], spans[node, IN_BAG, 1]):
                 i = np.int64(sample_indices[k])
                 if is_packed:

@@ -12,8 +12,15 @@ import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
+from dask_dml._matrix.kernels.arrays import empty, zeros
 from dask_dml._matrix.kernels.elementary import log
-from dask_dml._matrix.kernels.jit import borrowing, inlined, lazy_jit, read_only, record
+from dask_dml._matrix.kernels.jit import (
+    borrowing,
+    inlined,
+    lazy_jit_variants,
+    read_only,
+    record,
+)
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._kernels.nodes import (
     ALL_BITS,
@@ -24,7 +31,7 @@ from dask_dml.ensemble._kernels.nodes import (
     send_left_up_to,
 )
 from dask_dml.ensemble._kernels.sparse_histograms import KEY_AND_COUNT, TARGET, WEIGHT, CellFormat
-from dask_dml.ensemble._kernels.splits import FEATURE_INFO, FeatureInfo
+from dask_dml.ensemble._kernels.splits import FEATURE_INFO, FeatureInfo, category_flags_type
 from dask_dml.errors import FitError
 
 WRONG_HISTOGRAMS = (
@@ -75,16 +82,20 @@ class _Totals(NamedTuple):
     impurity: float  # the sum of `_term` over the weights of the classes
 
 
-@lazy_jit(
-    read_only(2, np.int64),
-    read_only(1, np.int64),
-    read_only(1, np.int64),
-    types.int64,
-    NODE_TABLE,
-    FEATURE_INFO,
-    read_only(1, np.int32),
-    record(CellFormat),
-    record(ImpuritySettings),
+@lazy_jit_variants(
+    lambda has_categories: (
+        read_only(2, np.int64),
+        read_only(1, np.int64),
+        read_only(1, np.int64),
+        types.int64,
+        NODE_TABLE,
+        FEATURE_INFO,
+        category_flags_type(has_categories),
+        read_only(1, np.int32),
+        record(CellFormat),
+        record(ImpuritySettings),
+    ),
+    (False, True),
 )
 def find_purest_splits(
     cells: NDArray[np.int64],
@@ -93,6 +104,7 @@ def find_purest_splits(
     first_child: int,
     table: NodeTable,
     features: FeatureInfo,
+    category_flags: NDArray[np.uint8] | None,
     feature_of_bin: NDArray[np.int32],
     cell_format: CellFormat,
     settings: ImpuritySettings,
@@ -100,26 +112,26 @@ def find_purest_splits(
     """Find the best splits of the m ``examined`` nodes, and add their children to the table.
 
     ``first_child`` is the first of 2 m free rows. A node that has to draw more features and be
-    examined again keeps its flag ``can_split``, and all other nodes lose it.
+    examined again keeps its flag ``can_split``, and all other nodes lose it. ``category_flags``
+    says which features are categorical, or is None if none is.
     """
     nodes = table.nodes
     values = table.values
     bitsets = table.bitsets
     offsets = features.offsets
-    category_flags = features.is_category
     monotonic_cst = features.monotonic_cst
     n_features = len(offsets) - 1
     max_bins = 64 * bitsets.shape[1]
     bin_shift = cell_format.class_bits + cell_format.count_bits
     # The cells of a feature's i-th occupied bin start at `groups[i]`. A candidate split sends the
     # first few of these bins to the left, in the sequence given by `order`.
-    groups = np.empty(max_bins + 2, np.int64)
-    order = np.empty(max_bins + 1, np.int64)
-    category_scores = np.empty(max_bins + 1)
+    groups = empty(max_bins + 2, np.int64)
+    order = empty(max_bins + 1, np.int64)
+    category_scores = empty(max_bins + 1, np.float64)
     # The start and stop of each bin's cells, in the order of the best split so far.
-    best_cells = np.empty((max_bins + 1, 2), np.int64)
-    class_totals = np.zeros(1 << cell_format.class_bits, np.int64)
-    class_left = np.zeros(1 << cell_format.class_bits, np.int64)
+    best_cells = empty((max_bins + 1, 2), np.int64)
+    class_totals = zeros(1 << cell_format.class_bits, np.int64)
+    class_left = zeros(1 << cell_format.class_bits, np.int64)
 
     for position, node_id in enumerate(examined):
         node = nodes[node_id]
@@ -169,7 +181,7 @@ def find_purest_splits(
             if n_groups < 2:
                 continue
             has_varying_feature = True
-            is_category = category_flags[column] > 0
+            is_category = False if category_flags is None else category_flags[column] > 0
             has_missing = first_bin == offsets[column]
             for order_number in range(_count_orders(n_groups, is_category, has_missing, settings)):
                 # In a numeric feature's first order, missing values come last and so go right.
@@ -177,7 +189,7 @@ def find_purest_splits(
                 rotation = 1 if is_missing_last else 0  # 1 gives the order 1, 2, ..., 0.
                 for i in range(n_groups):
                     order[i] = i + rotation if i + rotation < n_groups else 0
-                if is_category and n_groups > 2:
+                if category_flags is not None and is_category and n_groups > 2:
                     # Sort the categories by their mean target, or by the frequency of one class.
                     label = _rank_class(class_totals, order_number) if settings.n_classes > 2 else 1
                     _score_categories(
@@ -257,7 +269,7 @@ def find_purest_splits(
             n_occupied=n_best_bins,
             n_left=n_best_left,
             n_bins=offsets[column + 1] - offsets[column],
-            is_category=category_flags[column] > 0,
+            is_category=False if category_flags is None else category_flags[column] > 0,
             is_left_larger=is_left_larger,
         )
 

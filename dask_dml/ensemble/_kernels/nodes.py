@@ -7,13 +7,13 @@ made only if `split_best_nodes` selects it.
 
 from __future__ import annotations
 
-import heapq
 from typing import Any, NamedTuple
 
 import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
+from dask_dml._matrix.kernels.arrays import empty, zeros
 from dask_dml._matrix.kernels.jit import (
     borrowing,
     inlined,
@@ -138,15 +138,56 @@ def bound_children(nodes: NDArray[Any], values: Array, parent: int, monotonic_cs
         values[high_child, 0] = max(values[high_child, 0], middle)
 
 
-@inlined
+@borrowing
+def _is_better(node: Node, other: Node) -> bool | np.bool_:
+    """Whether a node is split before another. The hash `path` breaks ties."""
+    return node.gain > other.gain or (node.gain == other.gain and node.path < other.path)
+
+
+# These two functions keep a binary heap with the best node first. `heapq` is slow to compile.
+
+
+@borrowing
+def _sift_up(nodes: NDArray[Any], heap: NDArray[np.int64], n: int, node_id: int) -> None:
+    """Add a node to a heap of ``n`` nodes."""
+    at = n
+    while at > 0:
+        above = (at - 1) >> 1
+        if not _is_better(nodes[node_id], nodes[heap[above]]):
+            break
+        heap[at] = heap[above]
+        at = above
+    heap[at] = node_id
+
+
+@borrowing
+def _sift_down(nodes: NDArray[Any], heap: NDArray[np.int64], n: int, node_id: int) -> None:
+    """Replace the best of a heap's ``n`` nodes by another node."""
+    at = 0
+    while 2 * at + 1 < n:
+        below = 2 * at + 1
+        if below + 1 < n and _is_better(nodes[heap[below + 1]], nodes[heap[below]]):
+            below += 1
+        if not _is_better(nodes[heap[below]], nodes[node_id]):
+            break
+        heap[at] = heap[below]
+        at = below
+    heap[at] = node_id
+
+
+@borrowing
 def _select_splits(
-    nodes: NDArray[Any], root: int, max_splits: float, selected: NDArray[np.int64]
+    nodes: NDArray[Any],
+    root: int,
+    max_splits: float,
+    selected: NDArray[np.int64],
+    heap: NDArray[np.int64],
 ) -> int:
     """Choose up to ``max_splits`` nodes of one tree to split, and return their number.
 
     Starting at ``root``, we repeatedly take the node with the highest gain among those whose parent
     has been taken. A gain of 0 means that no split is known. The indices of the chosen nodes are
-    written to the start of ``selected``.
+    written to the start of ``selected``. ``heap`` is scratch space.
     """
     # First try to take every node that has a gain, which needs no heap. `selected` doubles as the
     # queue of nodes whose children are still to be visited.
@@ -166,11 +207,14 @@ def _select_splits(
     if n_selected <= max_splits:
         return n_selected
 
-    # There are too many, so start again, best gain first. The hash `path` breaks ties.
-    heap = [(-nodes[root].gain, nodes[root].path, root)]
+    # There are too many, so start again, best gain first.
+    heap[0] = root
+    n_in_heap = np.int64(1)
     n_selected = 0
     while n_selected < max_splits:
-        _, _, node_id = heapq.heappop(heap)
+        node_id = heap[0]
+        n_in_heap -= 1
+        _sift_down(nodes, heap, n_in_heap, heap[n_in_heap])
         selected[n_selected] = node_id
         node = nodes[node_id]
         n_selected += 1
@@ -178,7 +222,8 @@ def _select_splits(
             continue
         for child in range(node.children, node.children + 2):
             if nodes[child].gain > 0.0:
-                heapq.heappush(heap, (-nodes[child].gain, nodes[child].path, child))
+                _sift_up(nodes, heap, n_in_heap, child)
+                n_in_heap += 1
     return n_selected
 
 
@@ -219,8 +264,9 @@ def split_best_nodes(
     nodes = table.nodes
     values = table.values
     bitsets = table.bitsets
-    was_examined = np.zeros(len(selections), np.uint8)
-    candidates = np.empty(len(nodes), np.int64)
+    was_examined = zeros(len(selections), np.uint8)
+    candidates = empty(len(nodes), np.int64)
+    heap = empty(len(nodes), np.int64)
     for node_id in examined:
         was_examined[nodes[node_id].tree] = 1
     for tree in range(len(selections)):
@@ -232,7 +278,7 @@ def split_best_nodes(
         while counts[_N_PENDING] == n_pending_before:
             # 1. Select the best splits, and keep in `candidates` those that are still to be made.
             selections[tree] += 1
-            n_selected = _select_splits(nodes, root, limits.max_splits, candidates)
+            n_selected = _select_splits(nodes, root, limits.max_splits, candidates, heap)
             n_unsplit = 0
             n_high_gain = 0
             for node_id in candidates[:n_selected]:

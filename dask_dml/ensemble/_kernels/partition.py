@@ -5,13 +5,14 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 import numpy as np
-from numba import carray, types  # type: ignore[attr-defined]
+from numba import types
 from numpy.typing import NDArray
 
+from dask_dml._matrix.kernels.arrays import array_at, view
 from dask_dml._matrix.kernels.jit import (
-    as_pointer,
     inlined,
     lazy_jit,
+    lazy_jit_variants,
     read_only,
     record_dtype,
     writable,
@@ -84,19 +85,32 @@ def init_sample_indices(
         spans[t, OUT_OF_BAG, 1] = start + n_rows
 
 
-@lazy_jit(
-    read_only(1, BLOCK_ADDRESSES),
-    types.int64,
-    read_only(1, np.int64),
-    read_only(1, np.int64),
-    read_only(2, np.int32),
-    read_only(2, np.uint64),
-    writable(1, types.int32),
+def zero_bins_type(has_sparse: bool) -> Any:
+    """Return the type of the argument ``zero_bins``, which is None if all blocks are dense."""
+    return read_only(1, np.int64) if has_sparse else types.none
+
+
+def has_sparse_blocks(blocks: NDArray[Any]) -> bool:
+    """Whether any of these `BlockAddresses` is of a sparse block."""
+    return bool(np.count_nonzero(blocks["row_starts"]))
+
+
+@lazy_jit_variants(
+    lambda has_sparse: (
+        read_only(1, BLOCK_ADDRESSES),
+        types.int64,
+        zero_bins_type(has_sparse),
+        read_only(1, np.int64),
+        read_only(2, np.int32),
+        read_only(2, np.uint64),
+        writable(1, types.int32),
+    ),
+    (False, True),
 )
 def partition_samples(
     blocks: NDArray[Any],
     n_narrow: int,
-    zero_bins: NDArray[np.int64],
+    zero_bins: NDArray[np.int64] | None,
     n_done: NDArray[np.int64],
     splits: NDArray[np.int32],
     bitsets: NDArray[np.uint64],
@@ -109,16 +123,13 @@ def partition_samples(
 
     - ``blocks``: the `BlockAddresses` of each block.
     - ``n_done``: for each block, how many of these splits it has already applied and will skip.
-    - ``scratch``: room for two entries per sample of the largest block.
+    - ``scratch``: room for two entries per sample of the largest block. `_partition` uses the
+      first half, and the second holds an expanded sparse column.
     """
-    # `_partition` uses the first half of `scratch`, and the second holds an expanded sparse column.
-    dense_column = scratch[len(scratch) // 2 :].view(np.uint8)
     for number, block in enumerate(blocks):
-        sample_indices = carray(as_pointer(block.sample_indices), UNBOUNDED, np.int32)
-        spans = carray(as_pointer(block.spans), (UNBOUNDED[0], 2, 2), np.int64)
-        stored = carray(as_pointer(block.column_bins), UNBOUNDED, np.uint8)
-        column_starts = carray(as_pointer(block.column_starts), UNBOUNDED, np.int64)
-        column_rows = carray(as_pointer(block.column_rows), UNBOUNDED, np.int32)
+        sample_indices = array_at(block.sample_indices, UNBOUNDED, np.int32)
+        spans = array_at(block.spans, (UNBOUNDED[0], 2, 2), np.int64)
+        stored = array_at(block.column_bins, UNBOUNDED, np.uint8)
         row_bytes = np.uint64(block.row_stride)
         column_bytes = np.uint64(block.column_stride)
         for i in range(n_done[number], len(splits)):
@@ -130,9 +141,11 @@ def partition_samples(
             byte_index = 2 * column - n_narrow if is_wide else column
             bins = stored[byte_index * block.column_stride :]
             is_sparse = block.row_starts != 0
-            if is_sparse:
+            if zero_bins is not None and is_sparse:
                 # Expand the column, with the zero bin for the node's samples that store no value.
-                bins = dense_column
+                column_starts = array_at(block.column_starts, UNBOUNDED, np.int64)
+                column_rows = array_at(block.column_rows, UNBOUNDED, np.int32)
+                bins = view(scratch[len(scratch) // 2 :], UNBOUNDED, np.uint8)
                 for group in range(2):  # in-bag and out-of-bag
                     for k in range(spans[node, group, 0], spans[node, group, 1]):
                         bins[sample_indices[k]] = zero_bins[column]

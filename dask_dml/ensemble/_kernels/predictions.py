@@ -17,7 +17,13 @@ import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
-from dask_dml._matrix.kernels.jit import lazy_jit, read_only, record, writable
+from dask_dml._matrix.kernels.arrays import empty, zeros
+from dask_dml._matrix.kernels.jit import (
+    lazy_jit,
+    read_only,
+    record,
+    writable,
+)
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._kernels.bins import get_bin
 
@@ -102,7 +108,7 @@ def build_moves(trees: TreeArrays, bitset_ends: NDArray[np.int64], out: MoveTabl
     moves = out.moves
     starts = out.starts
     node_of_slot = out.nodes
-    slot_of_node = np.zeros(len(children), np.int64)
+    slot_of_node = zeros(len(children), np.int64)
     n_moves = 0
     for t in range(len(trees.roots)):
         root = trees.roots[t]
@@ -172,8 +178,8 @@ def add_predictions(
     move_starts = translated.starts
     node_of_slot = translated.nodes
     n_rows, width = bins.shape
-    batch = np.zeros((width, _BATCH_SIZE), np.uint8)
-    slots = np.empty(_BATCH_SIZE, np.uint8)
+    batch = zeros((width, _BATCH_SIZE), np.uint8)
+    slots = empty(_BATCH_SIZE, np.uint8)
     for first in range(0, n_rows, _BATCH_SIZE):
         n = min(_BATCH_SIZE, n_rows - first)
         uses_moves = n >= _MIN_BATCH_SIZE

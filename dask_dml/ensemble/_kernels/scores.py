@@ -8,7 +8,13 @@ import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
-from dask_dml._matrix.kernels.jit import lazy_jit, read_only, record, writable
+from dask_dml._matrix.kernels.arrays import view
+from dask_dml._matrix.kernels.jit import (
+    lazy_jit,
+    read_only,
+    record,
+    writable,
+)
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._kernels.histograms import GradientStats
 
@@ -54,7 +60,7 @@ def store_gradients(
     hessian = derivatives.hessian
     coupling = derivatives.coupling
     n_samples = gradient.shape[1]
-    floats = memory.view(np.float32)
+    floats = view(memory, memory.shape, np.float32)
     drawn = is_drawn[start:]
     for t in range(len(memory)):
         out = floats[t, 2 * start :]

@@ -8,7 +8,14 @@ import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
-from dask_dml._matrix.kernels.jit import inlined, lazy_jit, read_only, record, writable
+from dask_dml._matrix.kernels.arrays import empty, zeros
+from dask_dml._matrix.kernels.jit import (
+    inlined,
+    lazy_jit,
+    read_only,
+    record,
+    writable,
+)
 from dask_dml._matrix.kernels.simd import LANES, load, splat, store, total
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._kernels.bins import get_bin
@@ -57,7 +64,7 @@ def trace_feature_paths(trees: TreeArrays, weights: Array, paths: FeaturePaths) 
     above = paths.above
     fractions = paths.fractions
     counts = paths.counts
-    parents = np.empty(len(columns), np.int64)
+    parents = empty(len(columns), np.int64)
     for t, root in enumerate(trees.roots):
         above[root] = root
         fractions[root] = 1.0
@@ -156,14 +163,14 @@ def add_shap_values(
     max_nodes = 0
     for t, root in enumerate(trees.roots):
         max_nodes = max(max_nodes, trees.ends[t] - root)
-    factors = np.empty((max_nodes, 3, 2, LANES))
+    factors = empty((max_nodes, 3, 2, LANES), np.float64)
     # In the downward pass, `sums[node]` is the product over the features on the path to the node.
     # The upward pass replaces that product with the sum over the leaves below the node.
     sums = np.ones((max_nodes, LANES))
     cases = np.full(max_nodes, _STAYS)
-    splits = np.empty(max_nodes, _SPLIT)
-    by_point = np.zeros((shap_values.shape[1], LANES))
-    is_used = np.empty(shap_values.shape[1], np.bool_)
+    splits = empty(max_nodes, _SPLIT)
+    by_point = zeros((shap_values.shape[1], LANES), np.float64)
+    is_used = empty(shap_values.shape[1], np.bool_)
     for t, root in enumerate(trees.roots):
         end = trees.ends[t]
         output = trees.outputs[t]

@@ -15,14 +15,15 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 import numpy as np
-from numba import carray, types  # type: ignore[attr-defined]
+from numba import types
 from numpy.typing import NDArray
 
+from dask_dml._matrix.kernels.arrays import array_at, empty, zeros
 from dask_dml._matrix.kernels.elementary import exp
 from dask_dml._matrix.kernels.jit import (
-    as_pointer,
     borrowing,
     lazy_jit,
+    lazy_jit_variants,
     read_only,
     record,
     writable,
@@ -30,7 +31,13 @@ from dask_dml._matrix.kernels.jit import (
 from dask_dml._matrix.kernels.simd import lowest_set_bit
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._kernels.nodes import ALL_BITS, flip_bit, mix_bits
-from dask_dml.ensemble._kernels.partition import BLOCK_ADDRESSES, IN_BAG, UNBOUNDED, BlockAddresses
+from dask_dml.ensemble._kernels.partition import (
+    BLOCK_ADDRESSES,
+    IN_BAG,
+    UNBOUNDED,
+    BlockAddresses,
+    zero_bins_type,
+)
 
 KEY_AND_COUNT, WEIGHT, TARGET = range(3)  # the columns of the cells
 _COUNT = KEY_AND_COUNT  # While cells are accumulated, they have no key yet.
@@ -106,24 +113,27 @@ def draw_bootstrap(rates: Array, first: int, seed: int, draws: NDArray[np.int32]
             draws[t, i] = n
 
 
-@lazy_jit(
-    read_only(1, BLOCK_ADDRESSES),
-    read_only(1, np.int64),
-    types.int64,
-    read_only(1, np.int64),
-    read_only(1, np.int64),
-    record(CellFormat),
-    read_only(2, np.int64),
-    writable(2, types.int64),
-    writable(1, types.int64),
-    writable(2, types.int64),
+@lazy_jit_variants(
+    lambda has_sparse: (
+        read_only(1, BLOCK_ADDRESSES),
+        read_only(1, np.int64),
+        types.int64,
+        read_only(1, np.int64),
+        zero_bins_type(has_sparse),
+        record(CellFormat),
+        read_only(2, np.int64),
+        writable(2, types.int64),
+        writable(1, types.int64),
+        writable(2, types.int64),
+    ),
+    (False, True),
 )
 def build_sparse_histograms(
     blocks: NDArray[Any],
     samples: NDArray[np.int64],
     n_narrow: int,
     offsets: NDArray[np.int64],
-    zero_bins: NDArray[np.int64],
+    zero_bins: NDArray[np.int64] | None,
     cell_format: CellFormat,
     nodes: NDArray[np.int64],
     cells: NDArray[np.int64],
@@ -138,6 +148,7 @@ def build_sparse_histograms(
     - ``blocks``: the `BlockAddresses` of each block, whose contributions are numbers of draws.
     - ``samples``: for each block, the address of an int64 array of shape (n, 2). It has the weight
       of one draw of each sample, and its class or its weighted target.
+    - ``zero_bins``: each feature's zero bin, or None if all blocks are dense.
     - ``nodes``: each node's index, tree, hash, and number of features to draw.
     - ``cells``, ``starts``: the output. Node i gets ``cells[starts[i] : starts[i + 1]]``.
     - ``scratch``: room for four integers for each sample of all blocks, shape (4, n).
@@ -148,20 +159,20 @@ def build_sparse_histograms(
     for column in range(n_columns):
         max_bins = max(max_bins, offsets[column + 1] - offsets[column])
     # All cells of the current feature, padded to fill the 64-bit words of `is_occupied`.
-    sums = np.zeros(((max_bins << class_bits) + 64, 3), np.int64)
-    is_occupied = np.zeros(len(sums) >> 6, np.uint64)
+    sums = zeros(((max_bins << class_bits) + 64, 3), np.int64)
+    is_occupied = zeros(len(sums) >> 6, np.uint64)
     feature_cells = _FeatureCells(sums, is_occupied, class_bits)
-    feature_bitset = np.zeros((n_columns >> 6) + 1, np.uint64)
-    features = np.empty(n_columns, np.int64)
+    feature_bitset = zeros((n_columns >> 6) + 1, np.uint64)
+    features = empty(n_columns, np.int64)
     node_samples = _NodeSamples(scratch[0], scratch[1], scratch[2], scratch[3])
     # `rows` has the index in its block of each of the node's samples. For sparse blocks,
     # `positions` is the inverse: where each sample of a block is in `rows`.
     rows, weights, targets, positions = node_samples
-    starts_in_rows = np.zeros(len(blocks) + 1, np.int64)  # where each block starts in `rows`
-    starts_in_positions = np.zeros(len(blocks) + 1, np.int64)  # and in `positions`
+    starts_in_rows = zeros(len(blocks) + 1, np.int64)  # where each block starts in `rows`
+    starts_in_positions = zeros(len(blocks) + 1, np.int64)  # and in `positions`
     for number, block in enumerate(blocks):
         starts_in_positions[number + 1] = starts_in_positions[number] + block.n_samples
-    sparse_totals = np.zeros((1 << class_bits, 3), np.int64)  # sums of the sparse blocks, by class
+    sparse_totals = zeros((1 << class_bits, 3), np.int64)  # sums of the sparse blocks, by class
 
     starts[0] = 0
     for s in range(len(nodes)):
@@ -169,20 +180,21 @@ def build_sparse_histograms(
         node = nodes[s, NODE_INDEX]
         tree = nodes[s, NODE_TREE]
         n_rows = 0
-        sparse_totals[:] = 0
+        if zero_bins is not None:
+            sparse_totals[:] = 0
         has_sparse = False
         for number, block in enumerate(blocks):
-            sample_indices = carray(as_pointer(block.sample_indices), UNBOUNDED, np.int32)
-            spans = carray(as_pointer(block.spans), (node + 1, 2, 2), np.int64)
-            draws = carray(as_pointer(block.contributions), (tree + 1, block.n_samples), np.int32)
-            per_draw = carray(as_pointer(samples[number]), (block.n_samples, 2), np.int64)
+            sample_indices = array_at(block.sample_indices, UNBOUNDED, np.int32)
+            spans = array_at(block.spans, (node + 1, 2, 2), np.int64)
+            draws = array_at(block.contributions, (tree + 1, block.n_samples), np.int32)
+            per_draw = array_at(samples[number], (block.n_samples, 2), np.int64)
             is_sparse = block.row_starts != 0
             for k in range(spans[node, IN_BAG, 0], spans[node, IN_BAG, 1]):
                 i = sample_indices[k]
                 rows[n_rows] = i
                 weights[n_rows] = draws[tree, i] * per_draw[i, 0]
                 targets[n_rows] = per_draw[i, 1] if class_bits else draws[tree, i] * per_draw[i, 1]
-                if is_sparse:
+                if zero_bins is not None and is_sparse:
                     positions[starts_in_positions[number] + i] = n_rows
                     has_sparse = True
                     label = targets[n_rows] if class_bits else 0
@@ -207,8 +219,9 @@ def build_sparse_histograms(
             # Sparse blocks always mark the occupied cells. Dense ones do so only if there are fewer
             # than half as many samples as cells, since it is otherwise faster to look at all cells.
             is_marking = has_sparse or n_rows < 32 * n_words
-            zero_cell = zero_bins[column] << class_bits
-            if has_sparse:  # All samples of sparse blocks start in the zero bin.
+            if zero_bins is not None and has_sparse:
+                # All samples of sparse blocks start in the zero bin.
+                zero_cell = zero_bins[column] << class_bits
                 for label in range(len(sparse_totals)):
                     if sparse_totals[label, _COUNT] > 0:
                         totals = sparse_totals[label]
@@ -222,12 +235,12 @@ def build_sparse_histograms(
                         )
                         flip_bit(is_occupied, zero_cell + label)
             for number, block in enumerate(blocks):
-                bins = carray(as_pointer(block.column_bins), UNBOUNDED, np.uint8)
+                bins = array_at(block.column_bins, UNBOUNDED, np.uint8)
                 span = (starts_in_rows[number], starts_in_rows[number + 1])
                 is_sparse = block.row_starts != 0
-                if is_sparse:
-                    column_starts = carray(as_pointer(block.column_starts), UNBOUNDED, np.int64)
-                    column_rows = carray(as_pointer(block.column_rows), UNBOUNDED, np.int32)
+                if zero_bins is not None and is_sparse:
+                    column_starts = array_at(block.column_starts, UNBOUNDED, np.int64)
+                    column_rows = array_at(block.column_rows, UNBOUNDED, np.int32)
                     stored = slice(column_starts[column], column_starts[column + 1])
                     _move_stored_values(
                         feature_cells,
@@ -236,7 +249,7 @@ def build_sparse_histograms(
                         bins=bins[stored],
                         column_rows=column_rows[stored],
                         block_start=starts_in_positions[number],
-                        zero_cell=zero_cell,
+                        zero_cell=zero_bins[column] << class_bits,
                     )
                 else:
                     _add_dense_column(

@@ -12,10 +12,12 @@ import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
+from dask_dml._matrix.kernels.arrays import empty, view
 from dask_dml._matrix.kernels.jit import (
+    INTEGERS,
     borrowing,
     inlined,
-    lazy_jit_by_dtype,
+    lazy_jit_variants,
     read_only,
     record,
     writable,
@@ -72,7 +74,6 @@ class FeatureInfo(NamedTuple):
 
     offsets: NDArray[np.int64]
     zero_bins: NDArray[np.int64]
-    is_category: NDArray[np.uint8]
     monotonic_cst: NDArray[np.int64]
 
 
@@ -80,9 +81,13 @@ FEATURE_INFO = record(
     FeatureInfo,
     offsets=read_only(1, np.int64),
     zero_bins=read_only(1, np.int64),
-    is_category=read_only(1, np.uint8),
     monotonic_cst=read_only(1, np.int64),
 )
+
+
+def category_flags_type(has_categories: bool) -> Any:
+    """Return the type of the argument ``category_flags``, which is None for numeric data."""
+    return read_only(1, np.uint8) if has_categories else types.none
 
 
 class _SearchedNode(NamedTuple):
@@ -128,9 +133,8 @@ def _compute_leaf_value(
     return value if value < upper else upper
 
 
-@lazy_jit_by_dtype(
-    "histograms",
-    lambda dtype: (
+@lazy_jit_variants(
+    lambda dtype, has_categories: (
         read_only(3, dtype),
         read_only(1, np.int64),
         types.int64,
@@ -138,10 +142,13 @@ def _compute_leaf_value(
         writable(3, dtype),
         NODE_TABLE,
         FEATURE_INFO,
+        category_flags_type(has_categories),
         record(SplitSettings),
         read_only(1, GRADIENT_SCALE),
         read_only(2, np.bool_),
     ),
+    INTEGERS,
+    (False, True),
 )
 def find_best_splits(
     histograms: Integers,
@@ -151,6 +158,7 @@ def find_best_splits(
     pool: Integers,
     table: NodeTable,
     features: FeatureInfo,
+    category_flags: NDArray[np.uint8] | None,
     settings: SplitSettings,
     scales: NDArray[Any],
     is_allowed: NDArray[np.bool_],
@@ -161,6 +169,7 @@ def find_best_splits(
       subtraction from the parent's, which it overwrites.
     - ``first_slot``: where in ``pool`` to store the m new histograms.
     - ``first_child``: the first of 4 m free rows of the table.
+    - ``category_flags``: which features are categorical, or None if none is.
     - ``scales``: the `GradientScale` of each tree.
     - ``is_allowed`` (2 m, p): the features that each node and its sibling may split on. If it has
       no rows, all features are allowed.
@@ -169,16 +178,16 @@ def find_best_splits(
     values = table.values
     bitsets = table.bitsets
     offsets = features.offsets
-    is_category = features.is_category
     max_bins = 64 * bitsets.shape[1]
     l1 = settings.l1_regularization
     l2 = settings.l2_regularization
     n_trees = len(scales)
+    n_sums = pool.shape[1] * pool.shape[2]  # in one histogram
     scratch = _ThresholdScratch(
-        g_below=np.empty(max_bins, pool.dtype),
-        h_below=np.empty(max_bins, pool.dtype),
-        n_below=np.empty(max_bins, pool.dtype),
-        gains=np.empty(max_bins),
+        g_below=empty(max_bins, pool.dtype),
+        h_below=empty(max_bins, pool.dtype),
+        n_below=empty(max_bins, pool.dtype),
+        gains=empty(max_bins, np.float64),
     )
 
     for s in range(2 * len(built)):
@@ -194,10 +203,10 @@ def find_best_splits(
         # 1. Put the node's histogram into the pool.
         slot = nodes[node.parent].pool_slot if is_sibling else first_slot + pair
         node.pool_slot = slot
-        pooled = pool[slot].ravel()
-        built_histogram = histograms[pair].ravel()
+        pooled = view(pool[slot], n_sums, pool.dtype)
+        built_histogram = view(histograms[pair], n_sums, pool.dtype)
         # In numba, this loop is several times faster than the equivalent array expression.
-        for b in range(len(pooled)):
+        for b in range(n_sums):
             pooled[b] = pooled[b] - built_histogram[b] if is_sibling else built_histogram[b]
         gradients = pool[slot, GRADIENTS]
         hessians = pool[slot, HESSIANS]
@@ -249,7 +258,7 @@ def find_best_splits(
                 continue  # In sparse data, this rules out most features.
             if len(is_allowed) > 0 and not is_allowed[s, column]:
                 continue
-            if is_category[column]:
+            if category_flags is not None and category_flags[column]:
                 bins = slice(start, start + size)
                 gain, sums = _split_categories(
                     gradients[bins],
@@ -464,8 +473,8 @@ def _split_categories(
     min_samples = settings.min_samples_leaf
     smoothing = _CATEGORY_SMOOTHING * H / N
     # Row 0 lists the categories with the lowest scores, and row 1 those with the highest.
-    extreme_categories = np.empty((2, _MAX_LEFT_CATEGORIES), np.int64)
-    scores = np.empty((2, _MAX_LEFT_CATEGORIES))
+    extreme_categories = empty((2, _MAX_LEFT_CATEGORIES), np.int64)
+    scores = empty((2, _MAX_LEFT_CATEGORIES), np.float64)
     n_eligible = 0
     best_left = search.sums
     # Against overfitting, rare categories always go right, and each candidate subset must have a

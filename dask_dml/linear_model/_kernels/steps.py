@@ -10,16 +10,23 @@ See Tsuruoka, Tsujii & Ananiadou 2009 for the cumulative L1 penalty.
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import numpy as np
 from numba import types
 from numpy.typing import DTypeLike, NDArray
 
+from dask_dml._matrix.kernels.arrays import empty, zeros
 from dask_dml._matrix.kernels.elementary import exp, log, twice_artanh
-from dask_dml._matrix.kernels.jit import compiled, inlined, read_only, record, writable
+from dask_dml._matrix.kernels.jit import (
+    FLOATS,
+    INTEGERS,
+    inlined,
+    lazy_jit_variants,
+    read_only,
+    record,
+    writable,
+)
 from dask_dml._matrix.kernels.simd import (
     LANES,
     LINE_BYTES,
@@ -64,9 +71,8 @@ class StepRows(NamedTuple):
     target: Array  # `target[i]` is the target of row `order[i]`
 
 
-@functools.cache
-def stepper(value_dtype: DTypeLike, index_dtype: DTypeLike) -> Callable[..., None]:
-    """Compile the SGD loop `_run_steps` for the given dtypes of X's values and column indices."""
+def _step_types(value_dtype: DTypeLike, index_dtype: DTypeLike) -> tuple[Any, ...]:
+    """Return the argument types of `run_steps`, given the dtypes of X's values and indices."""
     rows = record(
         StepRows,
         data=read_only(1, value_dtype),
@@ -76,7 +82,7 @@ def stepper(value_dtype: DTypeLike, index_dtype: DTypeLike) -> Callable[..., Non
         order=writable(1, types.int64),
         target=read_only(1),
     )
-    signature = types.void(
+    return (
         record(StepRule),
         rows,
         writable(2),  # class_weight
@@ -85,8 +91,6 @@ def stepper(value_dtype: DTypeLike, index_dtype: DTypeLike) -> Callable[..., Non
         writable(3),  # state
         writable(2),  # losses
     )
-    run: Callable[..., None] = compiled(_run_steps, signature)
-    return run
 
 
 @inlined
@@ -240,7 +244,8 @@ def _flush_lazy_updates(
             theta[k, j] *= scale
 
 
-def _run_steps(
+@lazy_jit_variants(_step_types, FLOATS, INTEGERS)
+def run_steps(
     rule: StepRule,
     rows: StepRows,
     class_weight: Array,
@@ -281,8 +286,8 @@ def _run_steps(
     scale = 1.0  # The coefficients are ``scale * theta``, so L2 shrinkage changes just one number.
     scale_sum = 0.0
     eta = rule.eta_factor * rule.eta
-    missed = np.zeros((n_outputs * n_averages, n_columns))
-    moves = np.empty((rule.batch_size, n_outputs))
+    missed = zeros((n_outputs * n_averages, n_columns), np.float64)
+    moves = empty((rule.batch_size, n_outputs), np.float64)
     is_dense = len(indptr) == 0
     line_values = LINE_BYTES // data.itemsize  # values per cache line
     for start in range(0, len(order), rule.batch_size):
@@ -349,7 +354,9 @@ def _run_steps(
 
         # 3. Add the rows to `theta`, directly or through the velocity.
         if rule.momentum > 0.0:
-            velocity *= rule.momentum
+            for k in range(n_outputs):
+                for j in range(n_columns + 1):
+                    velocity[k, j] *= rule.momentum
         for at in range(start, stop):
             i = order[at]
             first = i * n_columns if is_dense else np.int64(indptr[i])
@@ -379,11 +386,13 @@ def _run_steps(
 
         # 4. Record what the L1 penalty and the average are due.
         if len(l1_applied):
-            l1_applied[:, n_columns] += rule.absolute * eta
+            for k in range(n_outputs):
+                l1_applied[k, n_columns] += rule.absolute * eta
         # This step stands for `pace` global steps, of which those from `average_from` on count.
         n_averaged = min(pace, clock + pace - rule.average_from)
         if len(missed) and n_averaged > 0.0:
             scale_sum += n_averaged * scale
-            theta_sum[:, n_columns] += n_averaged * theta[:, n_columns]
+            for k in range(n_outputs):
+                theta_sum[k, n_columns] += n_averaged * theta[k, n_columns]
         clock += pace
     _flush_lazy_updates(theta, theta_sum, l1_applied, missed, scale, scale_sum)

@@ -227,13 +227,13 @@ def _run_kernel(
 
     The losses have a column for each output, and the rows `_UNWEIGHTED` and `_WEIGHTED`.
     """
-    from dask_dml.linear_model._kernels.steps import StepRows, stepper
+    from dask_dml.linear_model._kernels.steps import StepRows, run_steps
 
     data, indices, indptr = _to_kernel_arrays(block.X)
     target = block.target[order].astype(np.float64)
     weight = np.empty(0) if block.weight is None else block.weight  # Empty means all ones.
     losses = np.zeros((2, state.shape[1]))
-    take_steps = stepper(data.dtype, indices.dtype)
+    take_steps = run_steps.variant(data.dtype, indices.dtype)
     rows = StepRows(data, indices, indptr, weight=weight, order=order, target=target)
     take_steps(rule, rows, class_weight, clock, pace, state, losses)
     return losses

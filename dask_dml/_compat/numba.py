@@ -1,0 +1,77 @@
+"""Compilation with a cache of our own, for which numba has no public interface."""
+
+from __future__ import annotations
+
+import pickle
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import llvmlite
+import numba
+import numpy as np
+from numba.core import config, serialize
+from numba.core.ccallback import CFunc
+from numba.core.compiler import CompileResult
+from numba.core.registry import cpu_target
+from numba.misc.appdirs import AppDirs
+
+settings: Any = config  # Numba creates its settings at run time, from the environment.
+
+
+@dataclass(frozen=True)
+class CodeCache:
+    """Stands in for the cache of one function with one signature."""
+
+    code: bytes | None  # what `save` has received in an earlier process, if anything
+    save: Callable[[bytes], None]
+
+    def load_overload(self, signature: Any, context: Any) -> Any:
+        """Return the compiled function, or None to have numba compile it."""
+        context.refresh()
+        if self.code is None:
+            return None
+        parts = pickle.loads(self.code)  # noqa: S301  # It is machine code that we run anyway.
+        return CompileResult._rebuild(context, *parts)
+
+    def save_overload(self, signature: Any, result: Any) -> None:
+        """Pass on a newly compiled function."""
+        assert not result.library.has_dynamic_globals  # Their addresses differ between processes.
+        self.save(serialize.dumps(result._reduce()))
+
+
+def compile_function(function: Callable[..., Any], signature: Any, cache: CodeCache) -> Any:
+    """Compile a function that is called from Python, and releases the GIL."""
+    options: dict[str, Any] = {"nogil": True, "error_model": "numpy", "no_cfunc_wrapper": True}
+    dispatcher: Any = numba.njit(**options)(function)
+    dispatcher._cache = cache
+    dispatcher.compile(signature)
+    dispatcher.disable_compile()
+    return dispatcher
+
+
+def compile_callback(function: Callable[..., Any], signature: Any, cache: CodeCache) -> Any:
+    """Compile a function that is passed as an argument to other compiled functions."""
+    callback: Any = CFunc(
+        function,
+        (signature.args, signature.return_type),
+        locals={},
+        options={"error_model": "numpy"},
+    )
+    callback._cache = cache
+    callback.compile()
+    return callback
+
+
+def describe_compiler() -> str:
+    """Return what compiled code depends on, apart from its source: versions, options and CPU."""
+    versions = sys.version_info[:2], numba.__version__, llvmlite.__version__, np.__version__
+    options = int(settings.OPT), settings.BOUNDSCHECK, getattr(sys, "abiflags", "")
+    return repr((versions, options, cpu_target.target_context.codegen().magic_tuple()))
+
+
+def get_user_cache_folder() -> Path:
+    """Return numba's folder in the user's cache, such as ``~/.cache/numba``."""
+    return Path(AppDirs(appname="numba", appauthor=False).user_cache_dir)
