@@ -51,7 +51,7 @@ class CacheEntry:
         """Return the cached code, or None if the kernel has to be compiled."""
         for folder in list_cache_folders():
             code = self.read_from(folder)
-            if code is not None or _is_writable(folder):
+            if code is not None or is_writable(folder):
                 return code
         return None
 
@@ -100,7 +100,8 @@ def _create_temporary_file(folder: Path) -> Path:
     return path
 
 
-def _is_writable(folder: Path) -> bool:
+def is_writable(folder: Path) -> bool:
+    """Whether files can be created in a folder, which is made if it is missing."""
     try:
         _create_temporary_file(folder).unlink()
     except OSError:
