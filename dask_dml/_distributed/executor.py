@@ -32,6 +32,11 @@ from dask_dml._distributed.timings import RoundTimings
 from dask_dml._distributed.vertical import VerticalBlockManager
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._engine.audit.receipts import ReceiptRequest
+from dask_dml._engine.compile_ahead import (
+    BackgroundCompiler,
+    ListKernels,
+    list_no_kernels,
+)
 from dask_dml._engine.executor import ChainQuery, Executor, RoundResult, check_aggregate
 from dask_dml._engine.query import Block, Query, Step, list_needed_blocks
 from dask_dml._engine.sums import Summable, count_bytes
@@ -87,8 +92,11 @@ class ClusterExecutor(Executor):
         self.policy = policy
         self._n_blocks = layout.n_blocks
         self._n_rounds_so_far = 0
+        self._are_blocks_moving = False
         self._timings = defaultdict[str, RoundTimings](RoundTimings)  # by `Query.label`
         with ExitStack() as opened:
+            self._compiler = BackgroundCompiler()
+            opened.callback(self._compiler.close)
             self._scope = opened.enter_context(Scope(policy))
             n_column_blocks = len(layout.column_block_nbytes)
             opened.enter_context(claim_cluster(client, n_column_blocks, self._scope.age_s))
@@ -102,6 +110,7 @@ class ClusterExecutor(Executor):
                 run_id=run_id,
                 faulty=faulty or (),
             )
+            opened.callback(workers.close)
             memory = MemoryBudget(source, layout, workers)
             self.is_resident = memory.is_resident
 
@@ -128,6 +137,12 @@ class ClusterExecutor(Executor):
 
     def follow(self, query: Query[A], poll: Callable[[], None]) -> RoundResult[A]:
         return self._evaluate(query, round_number=-1, poll=poll)
+
+    def compile_ahead(
+        self, for_blocks: ListKernels, for_driver: ListKernels = list_no_kernels
+    ) -> None:
+        self.context.workers.compile_ahead(for_blocks)
+        self._compiler.submit(for_driver())
 
     def derive(self, step: Step) -> None:
         self.blocks.derive(step)
@@ -165,7 +180,8 @@ class ClusterExecutor(Executor):
         """Run a last audit. Return a summary of all audits, and the remaining fault events."""
         self._audits.audit()
         self.context.log.read_monitor()
-        faults = self.context.log.take_events(extra_s=0.0, newcomers=self.context.workers.newcomers)
+        self._rebalancer.report_latecomers()
+        faults = self.context.log.take_events(extra_s=0.0, newcomers=())
         return self._audits.describe(), faults
 
     def close(self) -> None:
@@ -209,7 +225,8 @@ class ClusterExecutor(Executor):
 
         self._scope.record_round(faults, round_number)
         self.blocks.warn_of_cache_problems(cluster_round.records)
-        if self.placement.placed != placed_before:
+        self._are_blocks_moving = self.placement.placed != placed_before
+        if self._are_blocks_moving:
             self.placement.note_move()
         is_verified = self._audits.audit_if_due()
 
@@ -236,6 +253,7 @@ class ClusterExecutor(Executor):
     ) -> Iterator[ClusterRound[A]]:
         """Open a round, and wrap unexpected exceptions in a `FitError` that identifies it."""
         check_aggregate(query, self.source)
+        self.context.workers.modules.add(type(query).__module__)
         round_ = ClusterRound(
             self.context,
             self.blocks,
@@ -261,9 +279,11 @@ class ClusterExecutor(Executor):
         # Tasks on cached blocks must not queue. Dask would let idle workers steal them, as it
         # cannot see who has cached the blocks.
         is_cached = self.blocks.cache is not None and not self.is_resident
+        # Nor must a new worker steal a task before it has compiled the kernels.
+        must_not_queue = is_cached or bool(self.context.workers.newcomers)
         # The shards of a collective query must all run at once, and each shard of a bulky one has a
         # large result of its own.
-        is_one_per_thread = query.is_collective or query.is_bulky or is_cached
+        is_one_per_thread = query.is_collective or query.is_bulky or must_not_queue
         max_per_thread = 1 if is_one_per_thread else MAX_SHARDS
         shards = self.placement.get_shards(max_per_thread, self.blocks.read_with_previous)
 
@@ -312,6 +332,8 @@ class ClusterExecutor(Executor):
         timings = self._timings[query.label]
         can_choose_timeout = bool(timings.undisturbed_s)
         if query.is_collective or not can_choose_timeout:
+            return None
+        if self._are_blocks_moving:  # Only a task can wait for its blocks to arrive.
             return None
         are_rows_in_memory = self.is_resident and not self.blocks.has_column_parts
         are_workers_reachable = self.context.link.is_near and not self.context.monitor.unavailable

@@ -17,6 +17,9 @@ from dask_dml._utils.version import __version__
 
 # Seconds for which the list of workers is cached, as long as the fault monitor reports no events.
 _REFRESH_S = 1.0
+# The fit waits for a new worker for at most this fraction of a round. If rounds are long, a worker
+# that has its kernels cached thus takes part in the very next one.
+_WAIT_FRACTION = 0.25
 
 
 class Rebalancer:
@@ -46,18 +49,18 @@ class Rebalancer:
         current_threads = self._refresh_workers(round_.records)
         previous_threads = registry.threads  # `admit` updates this below; a refresh does not.
         unusable = (unavailable | registry.paused).intersection(current_threads)
-        has_same_workers = (
-            current_threads == previous_threads and unusable == self._placement.unusable
+        is_undisturbed = log.is_empty and self._is_well_placed(
+            previous_threads, current_threads, unusable
         )
-        is_well_placed = has_same_workers and self._placement.is_balanced()
-        is_undisturbed = log.is_empty and is_well_placed
         if is_undisturbed or not current_threads:
             timings.undisturbed_s.append(seconds)
             return log.take_events(extra_s=0.0, newcomers=registry.newcomers)
 
-        incompatible = registry.admit(current_threads)
+        incompatible = self._admit(current_threads, unusable, round_, seconds)
         arrived = (registry.threads.keys() | incompatible.keys()) - previous_threads.keys()
         gone = [worker for worker in previous_threads if worker not in current_threads]
+        # A worker that is not admitted yet is no reason to move blocks.
+        is_well_placed = self._is_well_placed(previous_threads, registry.threads, unusable)
         self._placement.unusable = unusable
         # Departures are reported before rebalancing, while we still know each worker's blocks.
         for worker in gone:
@@ -73,6 +76,38 @@ class Rebalancer:
 
         extra_s = _estimate_delay_s(seconds, timings, len(gone), len(previous_threads))
         return log.take_events(extra_s, registry.newcomers)
+
+    def _is_well_placed(
+        self,
+        previous_threads: Mapping[str, int],
+        threads: Mapping[str, int],
+        unusable: Collection[str],
+    ) -> bool:
+        has_same_workers = threads == previous_threads and unusable == self._placement.unusable
+        return has_same_workers and self._placement.is_balanced()
+
+    def _admit(
+        self,
+        threads: Mapping[str, int],
+        unusable: Collection[str],
+        round_: ClusterRound[Any],
+        round_s: float,
+    ) -> dict[str, str]:
+        """Admit the workers that are ready or needed; see `WorkerRegistry.admit`."""
+        registry = self._context.workers
+        can_do_without = any(
+            worker in threads and worker not in unusable for worker in registry.threads
+        )
+        if can_do_without:
+            # A new worker that has stood in for a lost one already holds blocks.
+            stand_ins = {record.worker for record in round_.records}
+            registry.warm_up(threads.keys() - stand_ins, max_wait_s=_WAIT_FRACTION * round_s)
+        return registry.admit(threads)
+
+    def report_latecomers(self) -> None:
+        """At the end of a fit, report the workers that have joined but are not admitted yet."""
+        for worker in sorted(self._context.workers.newcomers):
+            self._report_joined(worker, "given nothing: the fit ended while it was getting ready")
 
     def compare_blas(self, records: Iterable[TaskRecord]) -> None:
         """Report once if workers use different BLAS libraries, which breaks determinism."""
@@ -115,6 +150,9 @@ class Rebalancer:
         else:
             n_blocks = self._placement.count_blocks(worker)
             action = f"{n_blocks} blocks given to it ({n_moved} moved in all)"
+        self._report_joined(worker, action)
+
+    def _report_joined(self, worker: str, action: str) -> None:
         self._context.log.report_worker(
             "worker-joined", worker, "registered with the scheduler", action, recomputed_blocks=0
         )

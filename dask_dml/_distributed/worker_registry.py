@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import statistics
 import time
@@ -18,8 +19,15 @@ from dask_dml._compat.distributed import (
     fetch_workers,
     in_loop,
 )
+from dask_dml._data.packing import packed_function
 from dask_dml._data.parties.access import party_worker_addresses
 from dask_dml._distributed.faults.worker_plugins import importer
+from dask_dml._engine.compile_ahead import (
+    ListKernels,
+    compile_on_worker,
+    is_worker_compiling,
+    list_no_kernels,
+)
 from dask_dml._supervision.client import require_synchronous
 from dask_dml._supervision.policy import Restriction
 from dask_dml._supervision.shortage import (
@@ -35,6 +43,9 @@ from dask_dml.errors import NoWorkersError, WorkerPackageError
 # Seconds to wait for new workers to report their version of this package. Workers that take longer
 # join the job later, once they have replied.
 _ANSWER_S = 3.0
+# A new worker is asked this often whether it has finished compiling. One long call instead could
+# outlast the fit, and the scheduler would log an error if the cluster were closed.
+_POLL_S = 0.25
 
 
 class WorkerRegistry:
@@ -73,8 +84,12 @@ class WorkerRegistry:
         self._usable: dict[str, dict[str, Any]] = {}
         self._rejected: set[str] = set()
         self._refreshed_s = -math.inf
+        self._is_closed = False
         # Futures of the package versions of new workers, which get no work until they have replied.
         self.newcomers: dict[str, futures.Future[str]] = {}
+        # What a worker that joins imports and compiles before it replies; see `warm_up`.
+        self.modules: set[str] = set()
+        self._list_kernels: ListKernels = list_no_kernels
         # The number of threads of each worker that the job currently uses.
         self.threads: dict[str, int] = self.refresh()
         if why := self._explain_exclusion():
@@ -120,7 +135,7 @@ class WorkerRegistry:
         """Fetch the list of workers from the scheduler, unless ours is newer than ``max_age_s``.
 
         Returns the thread count of each worker, sorted by address. New workers are omitted until
-        they have reported their version, so that the fit does not wait for their imports.
+        they have reported their version, so that the fit does not wait while they get ready.
         """
         now_s = time.monotonic()
         if now_s - self._refreshed_s >= max_age_s:
@@ -185,6 +200,23 @@ class WorkerRegistry:
             bandwidths.append(default if measured is None else float(measured["total"]))
         return statistics.median(bandwidths) if bandwidths else default
 
+    def compile_ahead(self, list_kernels: ListKernels) -> None:
+        """Have the workers compile kernels in the background, and those that join do so first."""
+        self._list_kernels = list_kernels
+        in_loop(self._client, self._start_compiling(list(self.threads)))
+
+    def warm_up(self, workers: Collection[str], max_wait_s: float) -> None:
+        """Have the new ones among ``workers`` import and compile what the job needs.
+
+        `admit` leaves them out until they have finished, so that they do not hold up a round.
+        """
+        new = set(workers).difference(self.threads, self.newcomers)
+        checks = {
+            worker: in_loop(self._client, self._fetch_version_when_warm(worker)) for worker in new
+        }
+        self.newcomers |= checks
+        futures.wait(checks.values(), timeout=min(max_wait_s, _ANSWER_S))
+
     def admit(self, current: Mapping[str, int]) -> dict[str, str]:
         """Let the job use the ``current`` workers, except those with another package version.
 
@@ -197,6 +229,11 @@ class WorkerRegistry:
         left_out = self._rejected | self.newcomers.keys()
         self.threads = {worker: n for worker, n in current.items() if worker not in left_out}
         return incompatible
+
+    def close(self) -> None:
+        """Stop following new workers, and let the calls to them end."""
+        self._is_closed = True
+        futures.wait(self.newcomers.values(), timeout=_ANSWER_S)
 
     def memory_limits(self) -> dict[str, int]:
         """Return each worker's memory limit in bytes, or 0 if it has no limit."""
@@ -268,6 +305,35 @@ class WorkerRegistry:
                     incompatible[worker] = version
         self._rejected |= incompatible.keys()
         return incompatible
+
+    async def _start_compiling(self, workers: list[str], modules: Sequence[str] = ()) -> None:
+        packed = packed_function(self._list_kernels)
+        await self._client.run(
+            compile_on_worker, packed, modules, workers=workers, wait=False, on_error="return"
+        )
+
+    async def _is_compiling(self, worker: str) -> bool:
+        replies = await self._client.run(is_worker_compiling, workers=[worker], on_error="return")
+        return replies.get(worker) is True
+
+    async def _fetch_version_when_warm(self, worker: str) -> str:
+        """Like `_fetch_version`, but a worker with our version first compiles the job's kernels.
+
+        If that fails, the worker is used all the same, and its first task reports the error.
+        """
+        version = await self._fetch_version(worker)
+        started = None
+        while version == __version__ and not self._is_closed:
+            if started is not self._list_kernels:  # The job may name other kernels meanwhile.
+                started = self._list_kernels
+                # A user's own module may exist only in the client.
+                modules = [name for name in sorted(self.modules) if name.startswith("dask_dml.")]
+                await self._start_compiling([worker], modules)
+            elif await self._is_compiling(worker):
+                await asyncio.sleep(_POLL_S)
+            else:
+                break
+        return version
 
     async def _fetch_version(self, worker: str) -> str:
         """Return a worker's package version, or "" if the worker is starting or leaving.

@@ -12,6 +12,10 @@ from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
 from dask_dml._data.block_source import Source
+from dask_dml._engine.compile_ahead import (
+    ListKernels,
+    list_no_kernels,
+)
 from dask_dml._engine.query import A, Block, Query, Step
 from dask_dml._supervision.fault_events import FaultEvent
 from dask_dml.errors import IncompatibleError
@@ -64,6 +68,15 @@ class Executor:
         An exception in ``poll`` or in a shard ends the wait, but not the shards that are running.
         """
         return self.inner.follow(query, poll)
+
+    def compile_ahead(
+        self, for_blocks: ListKernels, for_driver: ListKernels = list_no_kernels
+    ) -> None:
+        """Start to compile the kernels of later queries and of the solver, in the background.
+
+        A worker that joins later compiles the latest ``for_blocks`` before it is given blocks.
+        """
+        self.inner.compile_ahead(for_blocks, for_driver)
 
     def derive(self, step: Step) -> None:
         """Run a step on every block and cache its result with the block."""

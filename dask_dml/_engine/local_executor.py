@@ -16,6 +16,11 @@ from dask_dml._data.block_source import DaskSource, Source, list_continuations, 
 from dask_dml._data.cache.fit_cache import FitCache, get_problem
 from dask_dml._data.cache.loaders import cache_loaders
 from dask_dml._engine.block_stream import BlockStream
+from dask_dml._engine.compile_ahead import (
+    BackgroundCompiler,
+    ListKernels,
+    list_no_kernels,
+)
 from dask_dml._engine.executor import ChainQuery, Executor, RoundResult, check_aggregate
 from dask_dml._engine.query import Block, Query, ShardResult, Step, list_needed_blocks
 from dask_dml._engine.residency import check_state_fits, choose_resident, group_reads
@@ -58,6 +63,7 @@ class LocalExecutor(Executor):
         self._n_blocks = len(source.row_chunks)
         self._n_threads = min(n_threads or n_cores(), self._n_blocks)
         self._pool = ThreadPoolExecutor(self._n_threads, thread_name_prefix="dml-block")
+        self._compiler = BackgroundCompiler()
         self._loaders = source.loaders()
         self._read_with_previous = list_continuations(self._loaders)
         if memory_bytes is None:
@@ -147,6 +153,13 @@ class LocalExecutor(Executor):
         edges = [shard * len(groups) // n_shards for shard in range(n_shards + 1)]
         return [list(chain.from_iterable(groups[start:stop])) for start, stop in pairwise(edges)]
 
+    def compile_ahead(
+        self, for_blocks: ListKernels, for_driver: ListKernels = list_no_kernels
+    ) -> None:
+        # With data in memory, there is nothing to do meanwhile, and first use is soon enough.
+        if isinstance(self.source, DaskSource):
+            self._compiler.submit([*for_blocks(), *for_driver()])
+
     def derive(self, step: Step) -> None:
         self._load()
         self._steps.append(step)  # for the blocks that are reloaded in every round
@@ -174,6 +187,7 @@ class LocalExecutor(Executor):
         return "none, since the fit ran in one process", ()
 
     def close(self) -> None:
+        self._compiler.close()
         self._pool.shutdown(cancel_futures=True)
         self._blocks = {}
         self._states = {}

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -21,7 +21,8 @@ from dask_dml._engine.data_summary import EncodedBlock, aligned_weight
 from dask_dml._engine.sums import SumRecord
 from dask_dml._linear_sums.output_pairs import add_pair, iterate_pairs, join_outputs
 from dask_dml._linear_sums.spec import SumSpec
-from dask_dml._loss.losses import LossTerms
+from dask_dml._loss.losses import Loss, LossTerms
+from dask_dml._matrix.block_format import BlockFormat
 from dask_dml._matrix.categorical import CategoricalBlock
 from dask_dml._matrix.operations import (
     BlockMatrix,
@@ -36,6 +37,9 @@ from dask_dml._matrix.operations import (
 )
 from dask_dml._matrix.sampling import SAMPLE_SEED, draw_by_hessian, sample_rows
 from dask_dml._utils.typing import Array
+
+if TYPE_CHECKING:
+    from dask_dml._matrix.kernels.jit import AnyKernel
 
 # `_mirror` copies a matrix's lower triangle to its upper one in bands of this many rows, so that
 # each band fits in the CPU cache.
@@ -136,6 +140,21 @@ def sum_block(request: SumSpec, block: EncodedBlock) -> Statistics:
     drawn = sample_rows(len(target), request.gram_fraction)
     gram = _sum_sample(replace(request, gram_fraction=1.0), block, drawn).gram
     return replace(_sum_without_gram(request, block), gram=gram)
+
+
+def list_sum_kernels(
+    blocks: BlockFormat, loss_type: type[Loss] | None = None, n_outputs: int = 1
+) -> list[AnyKernel]:
+    """Return the kernels of a data summary and of `sum_block`. The loss may not be known yet."""
+    from dask_dml._linear_sums.kernels import list_dense_kernels
+    from dask_dml._loss.kernels import list_evaluator_kernels, list_loss_kernels
+    from dask_dml._matrix.kernels.products import GRAM_COLUMNS
+
+    is_dense = blocks.storage == "dense"
+    sums = list_dense_kernels(blocks, n_outputs) if is_dense else blocks.list_implicit_kernels()
+    is_loss_inside_kernel = is_dense and blocks.has_whole_rows and blocks.n_columns <= GRAM_COLUMNS
+    list_losses = list_loss_kernels if is_loss_inside_kernel else list_evaluator_kernels
+    return [*blocks.list_summary_kernels(), *list_losses(loss_type), *sums]
 
 
 def _sum_without_gram(request: SumSpec, block: EncodedBlock) -> Statistics:

@@ -278,6 +278,9 @@ class History:
     def add_faults(self, faults: tuple[FaultEvent, ...], number: int) -> None:
         """Record the fault events that occurred in round ``number``."""
         self.faults.extend(describe_fault(fault, number) for fault in faults)
+        has_round_ended = bool(self.rows) and self.rows[-1]["round"] == number
+        if has_round_ended:
+            self.rows[-1]["faults"] += len(faults)
 
     def add_fault_if_new(self, fault: FaultEvent, number: int) -> None:
         """Record a fault of round ``number``, unless an earlier run of this call has done so."""

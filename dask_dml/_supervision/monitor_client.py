@@ -414,7 +414,7 @@ class FaultLog:
         the first event that reports a lost worker. If no worker was lost, it is stored in the first
         event of any kind that delays a round.
 
-        ``newcomers`` are new workers whose package version is still being checked. Events about
+        ``newcomers`` are new workers that are still importing and compiling. Events about
         them are held back until they have been admitted or rejected.
         """
         events = [event for event in self._events if event.worker not in newcomers]

@@ -94,7 +94,7 @@ def assign_rows(
     for rows, piece in dense_pieces(X, TILE_ROWS):
         piece_weight = np.empty(0) if weight is None else weight[rows]
         out = _AssignmentArrays(cluster_weights, sums, labels[rows], distance2[rows])
-        assign = _assign.variant(piece.dtype)
+        assign = assign_dense.variant(piece.dtype)
         assign(piece, piece_weight, origin=padded_origin, prepared=prepared, out=out)
     return cluster_weights, sums[:, :p].copy()
 
@@ -136,7 +136,7 @@ def _assign_types(dtype: np.dtype[np.floating]) -> tuple[Any, ...]:
 
 
 @lazy_jit_variants(_assign_types, FLOATS)
-def _assign(
+def assign_dense(
     X: NDArray[np.floating],
     weight: Array,
     origin: Array,
@@ -243,7 +243,7 @@ def assign_sparse_rows(
     centers_by_feature = np.subtract(centers.T, shift[:, None], order="C")
     cluster_weights = np.zeros(len(centers))
     sums = np.zeros(centers.shape)
-    kernel = _assign_sparse.variant(X.data.dtype, X.indices.dtype)
+    kernel = assign_csr.variant(X.data.dtype, X.indices.dtype)
     kernel(
         X.data,
         X.indices,
@@ -260,7 +260,7 @@ def assign_sparse_rows(
 
 
 @csr_kernel(read_only(1), read_only(1), read_only(2), _ASSIGNMENT_ARRAYS)
-def _assign_sparse(
+def assign_csr(
     data: NDArray[np.floating],
     indices: NDArray[np.integer],
     indptr: NDArray[np.integer],

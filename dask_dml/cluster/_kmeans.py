@@ -27,6 +27,9 @@ from dask_dml._data.dask_frames import as_predictions
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._data.parties.federated_dataset import OwnedDataset
+from dask_dml._engine.compile_ahead import (
+    describe_blocks,
+)
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
 from dask_dml._engine.query import MIN_GROUP_ROWS
 from dask_dml._engine.solver import SequentialSolver, Solver
@@ -35,7 +38,14 @@ from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import NotNegative, check_choice, no_effect, with_parameters
 from dask_dml._utils.threads import map_row_batches
 from dask_dml._utils.typing import Array
-from dask_dml.cluster._lloyd import Inertia, Lloyd, Nearest, PartyLloyd, compute_squared_distances
+from dask_dml.cluster._lloyd import (
+    Inertia,
+    Lloyd,
+    Nearest,
+    PartyLloyd,
+    compute_squared_distances,
+    list_kmeans_kernels,
+)
 from dask_dml.cluster._seeding import Seeding, Splitting, Starts, check_centers
 from dask_dml.core._estimator import Estimator, RunParameters
 from dask_dml.errors import DataError, IncompatibleError
@@ -150,6 +160,7 @@ class KMeans(
         self._check_arguments()
         rows = open_rows(X, sample_weight=sample_weight)
         with self._open_run(rows) as run:
+            run.executor.compile_ahead(partial(list_kmeans_kernels, describe_blocks(run.source)))
             summary = run.summarize(DataSummaryQuery(self._target_kind, run.source.feature_names))
             solver = self._make_solver(rows.is_pinned, summary.total)
             state, passes = run.train(solver, run.describe(type(self).__name__), summary)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -19,6 +19,7 @@ from dask_dml._engine.malformed import check_sampled_rows, is_malformed
 from dask_dml._engine.query import MIN_GROUP_ROWS, Block, Query
 from dask_dml._engine.solver import Solver, State, check_convergence
 from dask_dml._engine.sums import SumRecord
+from dask_dml._matrix.block_format import BlockFormat
 from dask_dml._matrix.operations import (
     BlockMatrix,
     as_csr,
@@ -30,6 +31,9 @@ from dask_dml._matrix.operations import (
 from dask_dml._matrix.sampling import rank_rows
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
+
+if TYPE_CHECKING:
+    from dask_dml._matrix.kernels.jit import AnyKernel
 
 _ROWS = frozenset({"X", "sample_weight"})
 
@@ -110,6 +114,19 @@ class Nearest:
         )
         inertia = self.distance2 if weight is None else weight * self.distance2
         self.sums = ClusterSums(cluster_weights, sums, float(inertia.sum()))
+
+
+def list_kmeans_kernels(blocks: BlockFormat) -> list[AnyKernel]:
+    """Return the kernels of a data summary and of `Nearest`."""
+    from dask_dml._matrix.kernels.sparse import count_rows
+    from dask_dml.cluster._kernel import assign_csr, assign_dense
+
+    summary = blocks.list_summary_kernels()
+    if blocks.storage == "dense":
+        for_seeding = assign_dense.variant(np.dtype(np.float64))  # assigns candidates to centers
+        return [*summary, assign_dense.variant(blocks.dtype), for_seeding]
+    dtypes = blocks.dtype, blocks.index_dtype
+    return [*summary, count_rows.variant(*dtypes), assign_csr.variant(*dtypes)]
 
 
 def compute_squared_distances(X: BlockMatrix, centers: Array) -> Array:

@@ -29,9 +29,14 @@ from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._data.targets import TargetKind
 from dask_dml._engine.blas import single_threaded_blas
+from dask_dml._engine.compile_ahead import (
+    describe_blocks,
+)
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.executor import PrecomputedSums
+from dask_dml._linear_sums.block_sums import list_sum_kernels
 from dask_dml._linear_sums.summary import LinearDataSummary, LinearDataSummaryQuery
+from dask_dml._loss.losses import SquaredLoss
 from dask_dml._matrix.operations import (
     BlockMatrix,
     as_csr,
@@ -56,6 +61,7 @@ from dask_dml.decomposition._eigensolver import (
     Eigensolver,
     ProjectedSums,
     Projection,
+    list_projection_kernels,
 )
 from dask_dml.errors import DataError, IncompatibleError
 
@@ -248,6 +254,11 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
             if n_known:
                 self._feature_schema.check_width(len(feature_names))
             has_scatter_matrix = len(feature_names) <= MAX_GRAM_FEATURES
+            blocks = describe_blocks(run.source)
+            if has_scatter_matrix and blocks.has_whole_rows:
+                run.executor.compile_ahead(partial(list_sum_kernels, blocks, SquaredLoss))
+            else:
+                run.executor.compile_ahead(partial(list_projection_kernels, blocks))
             first_pass = run.summarize(
                 LinearDataSummaryQuery(
                     TargetKind.NONE, feature_names, with_moments=has_scatter_matrix

@@ -36,6 +36,9 @@ from dask_dml._data.dask_frames import (
 from dask_dml._data.inputs import Rows, check_offset, open_rows
 from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._data.targets import TargetKind
+from dask_dml._engine.compile_ahead import (
+    describe_blocks,
+)
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.query import Block
 from dask_dml._loss.losses import Link, Loss
@@ -51,6 +54,7 @@ from dask_dml._utils.serialization import get_fields, require
 from dask_dml._utils.threads import HelperThreads
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import Estimator, RunParameters, WeightedClasses
+from dask_dml.core._run import Run
 from dask_dml.core._scoring import score_predictions
 from dask_dml.ensemble._binning import (
     BinnedSummaryQuery,
@@ -60,6 +64,7 @@ from dask_dml.ensemble._binning import (
     bin_source,
 )
 from dask_dml.ensemble._grower import TreeParameters
+from dask_dml.ensemble._needed_kernels import TreeKernels
 from dask_dml.ensemble._predictor import Ensemble, Trees
 from dask_dml.ensemble._shap import (
     compute_expected_value,
@@ -142,6 +147,7 @@ class TreeEstimator(RunParameters, Estimator):
     # The name of the constructor parameter that sets the number of iterations.
     _max_iter_name: ClassVar[str] = "max_iter"
     _equal_width_fraction: ClassVar[float] = 0.0  # see `Binner.learn`
+    _kernels_type: ClassVar[type[TreeKernels]]
     _has_offset = False  # whether the model was fitted with an offset
 
     def _get_loss(self) -> Loss:
@@ -261,6 +267,7 @@ class TreeEstimator(RunParameters, Estimator):
                 self._open_run(schema_rows, source=binned, cache=cache) as run,
                 closing(HelperThreads()) as helpers,
             ):
+                self._compile_ahead(run)
                 summary = run.summarize(BinnedSummaryQuery(self._target_kind, binned.feature_names))
                 setup = TrainingSetup(
                     summary=summary.total,
@@ -270,6 +277,7 @@ class TreeEstimator(RunParameters, Estimator):
                     executor=run.executor,
                 )
                 solver = make_solver(setup)
+                self._compile_ahead(run, type(self._get_loss()))
                 spec = run.describe("trees", type(self._get_loss()).__name__)
                 # With `tol=0`, reaching `max_iter` counts as a normal end, not as a failure to
                 # converge. The estimator's own `tol` only controls early stopping.
@@ -286,6 +294,16 @@ class TreeEstimator(RunParameters, Estimator):
             # The cache is closed now, so lazy out-of-bag predictions must read the input again.
             binned = bin_source(encoded, initial.binner)
         return TrainedEnsemble(solver, state, binned)
+
+    def _compile_ahead(self, run: Run, loss_type: type[Loss] | None = None) -> None:
+        """Start to compile the kernels of the whole fit, and those of its loss once it is known."""
+        kernels = self._kernels_type(
+            blocks=describe_blocks(run.source),
+            n_rows=sum(run.source.row_chunks),
+            has_categories=self.is_categorical_ is not None,
+            loss_type=loss_type,
+        )
+        run.executor.compile_ahead(kernels.list_for_blocks, kernels.list_for_driver)
 
     def _encode_categories(self, rows: Rows, table: Any, previous: Ensemble | None) -> Source:
         """Return the data with integer codes in place of its categories.
@@ -384,6 +402,7 @@ class TreeEstimator(RunParameters, Estimator):
             sample = query(Block(0, source.X, y=None, sample_weight=source.sample_weight))
         else:
             with self._open_pass(source) as run:
+                self._compile_ahead(run)
                 query = replace(query, row_chunks=run.source.row_chunks)
                 sample = run.executor.run_round(query).total
         return Binner.learn(

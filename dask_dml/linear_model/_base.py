@@ -21,13 +21,20 @@ from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._data.parties.ownership import Ownership
 from dask_dml._data.targets import TargetKind
+from dask_dml._engine.compile_ahead import (
+    ListKernels,
+    describe_blocks,
+    list_no_kernels,
+)
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.solver import BIASED, CONVERGED, STALLED, VANISHED
+from dask_dml._linear_sums.block_sums import list_sum_kernels
 from dask_dml._linear_sums.summary import (
     LinearDataSummary,
     LinearDataSummaryQuery,
 )
+from dask_dml._matrix.block_format import BlockFormat
 from dask_dml._optimize.protocol import Optimizer, OptimizerState
 from dask_dml._utils.param_validation import Count, PositiveOrInf, with_parameters
 from dask_dml._utils.typing import Array
@@ -37,6 +44,7 @@ from dask_dml.core._scoring import compute_lazy_accuracy
 from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._fit import choose_sample_fraction, solve
 from dask_dml.linear_model._leakage import detect_leaky_features
+from dask_dml.linear_model._objective.needed_kernels import ProblemKernels
 from dask_dml.linear_model._objective.problem import SMALL_HESSIAN_COORDINATES, Problem
 from dask_dml.linear_model._predict import Finish, FittedLinearModel, squeeze_outputs
 from dask_dml.linear_model._solvers.auto import PRECONDITIONED_FEATURES
@@ -281,6 +289,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         for target_summary in summary_round.total.split_targets():
             weighted_summary, encoder = self._encode_target(target_summary)
             problem = self._formulate(weighted_summary)
+            self._compile_ahead(run, problem)
             # Ask the cluster for its memory limits only if the Hessian might exceed them.
             if problem.n_coordinates > SMALL_HESSIAN_COORDINATES:
                 problem = replace(problem, memory_bytes=self._runtime()._fetch_memory_bytes())
@@ -327,6 +336,9 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         `with_moments` adds the second moments of X and y, for least squares. `with_predecessors`
         adds what the preconditioner needs to recognize groups of one-hot columns.
         """
+        kernels = self._list_kernels(self._describe_blocks(run))
+        fits_sample_in_driver = fraction > 0.0
+        run.executor.compile_ahead(kernels, kernels if fits_sample_in_driver else list_no_kernels)
         query = LinearDataSummaryQuery(
             self._target_kind,
             run.source.feature_names,
@@ -335,6 +347,26 @@ class LinearEstimator(RunParameters, FittedLinearModel):
             with_predecessors=with_predecessors,
         )
         return run.summarize(query)
+
+    def _compile_ahead(self, run: Run, problem: Problem, scores_folds: bool = False) -> None:
+        """Name the kernels of the fit again, now that its loss and its penalty are known."""
+        kernels = ProblemKernels(
+            blocks=self._describe_blocks(run),
+            loss_type=type(problem.loss),
+            n_outputs=problem.loss.n_outputs,
+            copies_wide_rows=problem.loss.has_width or not problem.penalty.is_smooth,
+            scores_folds=scores_folds,
+        )
+        run.executor.compile_ahead(kernels)
+
+    def _describe_blocks(self, run: Run) -> BlockFormat:
+        blocks = describe_blocks(run.source)
+        has_class_weights = getattr(self, "class_weight", None) is not None
+        return replace(blocks, is_weighted=blocks.is_weighted or has_class_weights)
+
+    def _list_kernels(self, blocks: BlockFormat) -> ListKernels:
+        """Name the kernels of the fit, as far as they are known before the data summary."""
+        return partial(list_sum_kernels, blocks)
 
     def _choose_sample_fraction(self, source: Source) -> float:
         """Return the fraction of rows to subsample for an initial fit in this process.

@@ -116,6 +116,7 @@ class JointlySolved(CrossValidated):
         grid_solvers: list[JointNewton] = []
         for weighted_summary, encoder in encoded:
             grid = self._formulate_grid(weighted_summary)
+            self._compile_ahead(run, grid.problems[0], scores_folds=True)
             middle_problem = self._make_middle_problem(grid.problems)
             initial_theta, passes = compute_grid_start(middle_problem, encoder, summary, fraction)
             solver = JointNewton(

@@ -21,12 +21,16 @@ from dask_dml._compat.sklearn import Interval, check_partial_fit_first_call, val
 from dask_dml._data.block_source import Source
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.shuffle.plan import ShufflePlan
+from dask_dml._engine.compile_ahead import (
+    ListKernels,
+)
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.sgd.local_sgd import DescentProgress, LocalSGD
 from dask_dml._engine.sgd.schedule import BlockSchedule
 from dask_dml._engine.sgd.shortfall import ObjectiveCheck, measure_change, measure_outcome
 from dask_dml._engine.solver import MAX_ITER, NotFiniteError
+from dask_dml._matrix.block_format import BlockFormat
 from dask_dml._supervision.fault_events import TOO_FAR, FaultEvent
 from dask_dml._utils.param_validation import no_effect, with_parameters
 from dask_dml._utils.typing import Array
@@ -35,7 +39,11 @@ from dask_dml.core._run import Run
 from dask_dml.core._sgd import adapt_to_blocks, explain_schedule, plan_shuffle
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.linear_model._base import LinearClassifier, LinearEstimator, LinearRegressor
-from dask_dml.linear_model._objective.local_steps import LinearObjective, LinearSteps
+from dask_dml.linear_model._objective.local_steps import (
+    LinearObjective,
+    LinearSteps,
+    list_step_kernels,
+)
 from dask_dml.linear_model._objective.step_rule import LOSSES, SCHEDULES, StepRule
 
 _OUR_CONSTRAINTS = {
@@ -204,6 +212,9 @@ class _StochasticDescent(LinearEstimator):
             final_query, progress = self._descend(run, solver, summary)
         self._set_result(solver, final_query, progress)
         return self
+
+    def _list_kernels(self, blocks: BlockFormat) -> ListKernels:
+        return partial(list_step_kernels, blocks)
 
     def _make_solver(
         self,

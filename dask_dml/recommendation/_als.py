@@ -42,7 +42,13 @@ from dask_dml.recommendation._interactions import (
     open_interactions,
 )
 from dask_dml.recommendation._ranking import check_k, find_best
-from dask_dml.recommendation._solver import ALSObjective, ALSSolver, FixedSide, RowMoments
+from dask_dml.recommendation._solver import (
+    ALSObjective,
+    ALSSolver,
+    FixedSide,
+    RowMoments,
+    list_als_kernels,
+)
 
 # The default regularization. For ratings, its unit is their standard deviation.
 _IMPLICIT_PENALTY = 20.0
@@ -154,6 +160,7 @@ class ALS(RunParameters, Estimator):
         n_factors = int(self.n_factors)
 
         with self._open_run(self._stack_sides(frame, ids)) as run:
+            run.executor.compile_ahead(list_als_kernels)
             summary = run.summarize(DataSummaryQuery(self._target_kind, run.source.feature_names))
             counts, sums, squares = run.executor.run_round(RowMoments(range(n_users))).total
             objective = self._choose_objective(counts, sums, squares)

@@ -111,7 +111,7 @@ def test_another_version_of_the_compiler_has_its_own_files(library, monkeypatch)
 
 @pytest.mark.slow
 def test_another_cpu_has_its_own_files(tmp_path):
-    code = "from dask_dml._matrix.kernels.products import _complete; _complete.load()"
+    code = "from dask_dml._matrix.kernels.products import center_and_mirror as k; k.load()"
     generic = {"NUMBA_CPU_NAME": "generic"}
     for settings, n_files in [({}, 1), (generic, 2), (generic, 2)]:
         environment = os.environ | settings | {"NUMBA_CACHE_DIR": str(tmp_path)}

@@ -45,7 +45,7 @@ SECTIONS = {
     "Fault tolerance": ("recovery", "server", "watching", "supervision", "scheduler", "audits"),
     "Reports and monitoring": ("report", "drift", "dashboard"),
     "Serving and exports": ("single-rows", "exports"),
-    "Startup": ("import",),
+    "Startup": ("cold-start", "cold-worker", "baseline-cpu", "help", "import"),
 }  # fmt: skip
 NAMES = [name for names in SECTIONS.values() for name in names]
 

@@ -19,6 +19,7 @@ from dataclasses import asdict, replace
 from functools import partial
 
 import audits
+import cold_start
 import components
 import costs
 import dashboard
@@ -83,6 +84,7 @@ def main() -> int:
         exports,
         networks,
         recommenders,
+        cold_start,
     )
     own = {name: bench for module in modules for name, bench in module.BENCHES.items()}
     beside = {name: partial(bench_work, work) for name, work in WORKS.items()}

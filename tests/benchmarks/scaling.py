@@ -91,6 +91,8 @@ def open_executor(workers: list[str], stack: ExitStack) -> execution.ClusterExec
         paused=frozenset(),
         restriction=Restriction(),
         newcomers={},
+        modules=set(),
+        close=lambda: None,
         faulty=(),
         bandwidth=1e9,
         refresh=lambda _: dict(threads),

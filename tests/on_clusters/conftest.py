@@ -10,6 +10,7 @@ import gc
 import logging
 import math
 from collections.abc import Callable, Iterator
+from concurrent import futures
 from typing import Any
 
 import dask
@@ -28,6 +29,7 @@ from dask_dml._compat.distributed import fetch_workers
 from dask_dml._data.chunking import BlockGrid
 from dask_dml._distributed.audits import ClusterAudits
 from dask_dml._distributed.load_balancer import WorkerSpeeds
+from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._engine.loop import RoundEnded
 from dask_dml.linear_model import LogisticRegression
 
@@ -316,6 +318,24 @@ class OnRound:
 @pytest.fixture(scope="session")
 def on_round() -> type[OnRound]:
     return OnRound
+
+
+@pytest.fixture
+def await_newcomers(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
+    """Wait until the workers that a fit has seen join are ready. The fit itself does not."""
+    checks: list[futures.Future[str]] = []
+    warm_up = WorkerRegistry.warm_up
+
+    def warm_up_and_note(registry: WorkerRegistry, *args: Any, **kwargs: Any) -> None:
+        warm_up(registry, *args, **kwargs)
+        checks.extend(registry.newcomers.values())
+
+    def wait_for_checks() -> None:
+        assert checks
+        assert not futures.wait(checks, timeout=120).not_done
+
+    monkeypatch.setattr(WorkerRegistry, "warm_up", warm_up_and_note)
+    return wait_for_checks
 
 
 @pytest.fixture

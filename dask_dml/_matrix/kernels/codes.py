@@ -164,7 +164,7 @@ class CodedRows:
             np.maximum(numeric[MAXIMUM], added[MAXIMUM], out=numeric[MAXIMUM])
             count[:n_numbers] += n_rows
 
-        self._run(_count_codes, weight, moments[SUM], count)  # adds to the last two arguments
+        self._run(count_codes, weight, moments[SUM], count)  # adds to the last two arguments
         # All stored values of the one-hot columns are 1.
         one_hot = moments[:, n_numbers:]
         is_present = count[n_numbers:] > 0
@@ -492,7 +492,7 @@ def _fill_panels(
 
 
 @_coded_kernel(read_only(1), writable(1), writable(1, types.int64))
-def _count_codes(
+def count_codes(
     numbers: NDArray[np.floating],
     codes: NDArray[np.int32],
     offsets: NDArray[np.int64],
@@ -512,3 +512,7 @@ def _count_codes(
                 column = np.uint64(offsets[group] + codes[i, group])
                 total[column] += w
                 count[column] += 1
+
+
+# The kernels behind raw predictions, gradients and Gram matrices.
+PRODUCTS = (_put_scores, _add_gradient, _add_gram)

@@ -78,14 +78,14 @@ def column_moments(X: NDArray[np.generic], weight: Array | None) -> Array:
     batch_rows = min(max(rounded_down, LANES), _MAX_SUBBLOCK_ROWS)
     for rows, piece in dense_pieces(X, batch_rows):
         piece_weight = np.empty(0) if weight is None else weight[rows]
-        _add_columns.variant(piece.dtype)(piece, piece_weight, batch_rows, moments)
+        add_columns.variant(piece.dtype)(piece, piece_weight, batch_rows, moments)
     return moments[:, :n_columns]
 
 
 @lazy_jit_variants(
     lambda dtype: (read_only(2, dtype), read_only(1), types.int64, writable(2)), FLOATS
 )
-def _add_columns(X: NDArray[np.floating], weight: Array, batch_rows: int, sums: Array) -> None:
+def add_columns(X: NDArray[np.floating], weight: Array, batch_rows: int, sums: Array) -> None:
     """Update the column statistics in ``sums`` with the rows of X, eight columns at a time.
 
     ``sums`` has the rows `SUM`, `SUM_SQUARES`, `MINIMUM` and `MAXIMUM`, each padded to whole SIMD

@@ -39,12 +39,12 @@ def product(left: Array, right: Array) -> Array:
     padded[:, :m] = right
     panels = np.ascontiguousarray(padded.reshape(q, n_panels, LANES).transpose(1, 0, 2))
     out = np.zeros((math.ceil(n / LANES) * LANES, n_panels * LANES))
-    _add_product(np.require(left, np.float64, ["C", "A"]), panels, out)
+    add_product(np.require(left, np.float64, ["C", "A"]), panels, out)
     return np.ascontiguousarray(out[:n, :m])
 
 
 @lazy_jit(read_only(2), read_only(3), writable(2))
-def _add_product(left: Array, panels: Array, out: Array) -> None:
+def add_product(left: Array, panels: Array, out: Array) -> None:
     """Add ``left @ right`` to ``out``; each of ``panels`` holds eight columns of ``right``."""
     n, q = left.shape
     n_panels = len(panels)
@@ -101,12 +101,12 @@ def complete_gram(upper: Array, center: Array) -> Array:
     #     G - outer(half, center) - outer(center, half).
     half = cross - 0.5 * total * center
     cross -= total * center  # This is a view, so it centers the last column of `upper`.
-    _complete(upper, half, center)
+    center_and_mirror(upper, half, center)
     return upper
 
 
 @lazy_jit(writable(2), read_only(1), read_only(1))
-def _complete(upper: Array, half: Array, center: Array) -> None:
+def center_and_mirror(upper: Array, half: Array, center: Array) -> None:
     """Center the upper triangle, and copy it to the lower one, in tiles that fit in the cache.
 
     Centering subtracts ``outer(half, center) + outer(center, half)``; `complete_gram` derives this.

@@ -44,7 +44,7 @@ class CsrRows:
 
     def detect_full_columns(self) -> NDArray[np.bool_]:
         count = np.zeros(self.n_columns, dtype=np.int64)
-        self._run(_count_rows, count)
+        self._run(count_rows, count)
         return np.asarray(count == self.shape[0])
 
     def put_scores(self, shift: Array, coef: Array, constant: Array, scores: Array) -> None:
@@ -64,7 +64,7 @@ class CsrRows:
         return complete_gram(sums, center)
 
     def add_moments(self, weight: Array, moments: Array, count: NDArray[np.int64]) -> None:
-        self._run(_add_moments, weight, moments, count)
+        self._run(add_moments, weight, moments, count)
 
     def _run(self, family: KernelFamily[...], *arguments: NDArray[Any]) -> None:
         """Call a kernel with the three CSR arrays, and then ``arguments``."""
@@ -196,7 +196,7 @@ def _add_gram(
 
 
 @csr_kernel(writable(1, types.int64))
-def _count_rows(
+def count_rows(
     data: NDArray[np.floating],
     indices: NDArray[np.integer],
     indptr: NDArray[np.integer],
@@ -219,7 +219,7 @@ def _count_rows(
 
 
 @csr_kernel(read_only(1), writable(2), writable(1, types.int64))
-def _add_moments(
+def add_moments(
     data: NDArray[np.floating],
     indices: NDArray[np.integer],
     indptr: NDArray[np.integer],
@@ -242,3 +242,7 @@ def _add_moments(
             moments[MINIMUM, j] = min(moments[MINIMUM, j], x)
             moments[MAXIMUM, j] = max(moments[MAXIMUM, j], x)
             count[j] += 1
+
+
+# The kernels behind raw predictions, gradients and Gram matrices.
+PRODUCTS = (count_rows, _put_scores, _add_gradient, _add_gram)

@@ -9,7 +9,6 @@ from numpy.typing import NDArray
 from dask_dml._matrix.kernels.arrays import empty, zeros
 from dask_dml._matrix.kernels.jit import (
     borrowing,
-    inlined,
     lazy_jit,
     read_only,
     writable,
@@ -17,7 +16,7 @@ from dask_dml._matrix.kernels.jit import (
 from dask_dml._utils.typing import Array
 
 
-@inlined
+@borrowing
 def get_bin(bins: NDArray[np.uint8], row: int, column: int, n_narrow: int) -> np.int64:
     """Return one sample's bin for one feature.
 

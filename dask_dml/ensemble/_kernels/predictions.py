@@ -220,10 +220,11 @@ def add_predictions(
             output = trees.outputs[t]
             for i in range(n):
                 node = node_of_slot[t, slots[i]] if uses_moves else root
-                while children[node] != node:
+                while children[np.uint64(node)] != node:
                     b = get_bin(bins, first + i, columns[node], n_narrow)
                     word = bitsets[bitset_starts[node] + (b >> 6)]
                     goes_left = np.int64(word >> np.uint64(b & 63)) & 1
                     node = children[node] + 1 - goes_left  # Branch-free choice of the child.
                 for v in range(values.shape[1]):
-                    raw_predictions[output + v, first + i] += values[node, v]
+                    value = values[np.uint64(node), v]
+                    raw_predictions[np.uint64(output + v), np.uint64(first + i)] += value

@@ -161,6 +161,7 @@ def test_a_worker_without_the_package_that_joins_is_left_alone(
     client, problem, until, descent, local, patient, same_bits, monkeypatch
 ):
     monkeypatch.setattr("dask_dml._distributed.worker_registry._ANSWER_S", 60.0)
+    monkeypatch.setattr("dask_dml._distributed.rebalancer._WAIT_FRACTION", float("inf"))
     joined = []
 
     def join(event):

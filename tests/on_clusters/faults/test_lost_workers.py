@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 import os
 import signal
 import threading
@@ -19,7 +18,6 @@ from support import clusters
 from support.clusters import workers_of
 
 import dask_dml as dml
-from dask_dml._data.packing import FIRST_IMPORTED
 from dask_dml._distributed.round import ClusterRound
 from dask_dml._engine.loop import RoundEnded
 from dask_dml._supervision.client import wait_for_futures
@@ -178,7 +176,16 @@ def test_a_worker_killed_in_the_middle_of_a_round(
 @pytest.mark.slow
 @pytest.mark.parametrize("answer_s", [60.0, 0.0])
 def test_a_worker_that_joins_is_given_its_share(
-    client, cluster, problem, descent, local, same_bits, on_round, monkeypatch, answer_s
+    client,
+    cluster,
+    problem,
+    descent,
+    local,
+    same_bits,
+    on_round,
+    await_newcomers,
+    monkeypatch,
+    answer_s,
 ):
     """Also if it is not ready when the fit first asks; it is reported once."""
     monkeypatch.setattr("dask_dml._distributed.worker_registry._ANSWER_S", answer_s)
@@ -188,12 +195,9 @@ def test_a_worker_that_joins_is_given_its_share(
     def join():
         cluster.scale(3)
         client.wait_for_workers(3, timeout=60)
-        # The rest of the fit takes less time than a newcomer does to import what it is asked for.
-        for module in FIRST_IMPORTED:
-            client.run(importlib.import_module, module)
 
     data = problem.lazy(problem.X, rows=40), problem.lazy(problem.three, rows=40)
-    fitted = descent(callbacks=[on_round(1, join)]).fit(*data)
+    fitted = descent(callbacks=[on_round(1, join), on_round(2, await_newcomers)]).fit(*data)
     same_bits(fitted, descent(runtime=local).fit(*data))
     joined = fitted.faults_[fitted.faults_["kind"] == "worker-joined"]
     assert len(joined) == 1
