@@ -73,8 +73,8 @@ class Runtime:
         ahead of the slowest block.
     transport : {"tcp", "udp", "mq"}
         How processes communicate in an asynchronous or peer-to-peer fit. With "mq" (NATS), they all
-        connect to a broker, so none of them needs an open port. "udp" is for `SGDClassifier` and
-        `SGDRegressor`, which tolerate lost datagrams.
+        connect to a broker, so none of them needs an open port. "udp" is for SGD with a parameter
+        server, which tolerates lost datagrams.
     staleness : int, optional
         With ``consistency="bounded"``, how many gradient evaluations a block may be ahead of the
         slowest block. Must be at least 1.
@@ -271,7 +271,8 @@ class Runtime:
                 raise IncompatibleError(
                     f"{request.requester} needs products of all columns of a row, and those of "
                     f"{party_names} may not be brought together: use solver='auto', 'lbfgs', "
-                    "'block-newton' or 'gd', of an estimator that has them"
+                    "'block-newton' or 'gd', of an estimator that has them, with the default "
+                    "topology and consistency"
                 )
             return source, f"columns of {party_names} stay with their parties"
         from dask_dml._distributed.locality import arrange, describe_fleet, describe_grid

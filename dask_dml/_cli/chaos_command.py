@@ -83,7 +83,11 @@ def _parse_kinds(value: str) -> tuple[str, ...]:
     default=10.0,
     help="Duration of each fault schedule.",
 )
-@click.option("--store", metavar="STORE", help="Dataset to fit; random data by default.")
+@click.option(
+    "--store",
+    metavar="STORE",
+    help="Dataset to fit; by default, random data that only this machine can read.",
+)
 @cluster_options
 @json_option
 def chaos_command(

@@ -113,8 +113,8 @@ def _get_estimator_class(name: str) -> type[BaseEstimator]:
     class_names = []
     for package in _PACKAGES:
         for public_name in package.__all__:
-            is_class = public_name[0].isupper()
-            if not is_class:
+            is_estimator = hasattr(getattr(package, public_name), "fit")
+            if not is_estimator:
                 continue
             if normalize(public_name) == normalize(name):
                 estimator_class: type[BaseEstimator] = getattr(package, public_name)

@@ -215,7 +215,7 @@ class FittedLinearModel(Estimator):
                 "penalty biases coefficients: use LinearRegression, LogisticRegression(C=inf), "
                 "PoissonRegressor(alpha=0) or another GLM. A model that was loaded has "
                 "no summary: fit it again. Nor has one whose columns stayed on different workers, "
-                "as those of several parties do"
+                "as those of several parties do, or one with more than 2,000 coefficients"
             )
         return compute_inference_summary(
             name,

@@ -100,7 +100,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
     - Numeric columns are standardized. Missing values become 0 and get a missing-value indicator.
       Highly skewed columns are clipped at five standard deviations, and get their logarithm as a
       second feature. Columns with at most ten distinct values are also one-hot encoded.
-    - String, boolean and categorical columns are one-hot encoded. Rare and unseen categories are
+    - String and categorical columns are one-hot encoded. Rare and unseen categories are
       grouped as "other", and missing values are a category of their own.
     - Columns with hundreds to millions of categories, such as customers or ads, become the mean
       target of each category, as in `TargetEncoder`, or its frequency if there is no target. Their

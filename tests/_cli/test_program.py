@@ -110,3 +110,10 @@ def test_an_interrupt_is_status_1(monkeypatch, tmp_path):
     monkeypatch.setattr("dask_dml._cli.dataset_commands.open_single_dataset", interrupt)
     result = call("info", tmp_path, status=1)
     assert "Aborted!" in result.stderr
+
+
+def test_a_class_that_is_no_estimator_is_a_usage_error(stores, tmp_path):
+    arguments = stores / "two.zarr", "--model", tmp_path / "model.zarr", "--estimator", "summary"
+    message = call("fit", *arguments, status=2).stderr
+    assert "LogisticRegression" in message
+    assert "Summary" not in message

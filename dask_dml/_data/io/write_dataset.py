@@ -128,8 +128,8 @@ def write_dataset(
         Integers or strings of shape (n,) that identify the rows. Required if y is None or X has
         no columns.
     overwrite : bool
-        Whether to replace an existing Zarr store. The old store is kept until the new one is
-        complete, so X and y may be read from it. Anything other than a Zarr store is never
+        Whether to replace an existing dataset. The old one is kept until the new one is
+        complete, so X and y may be read from it. Only a dataset that dask_dml wrote is ever
         replaced.
     target : str, optional
         The name of y. Defaults to the name of the Series.
