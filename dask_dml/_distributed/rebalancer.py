@@ -56,7 +56,8 @@ class Rebalancer:
             timings.undisturbed_s.append(seconds)
             return log.take_events(extra_s=0.0, newcomers=registry.newcomers)
 
-        incompatible = self._admit(current_threads, unusable, round_, seconds)
+        registry.warm_up(current_threads, max_wait_s=_WAIT_FRACTION * seconds)
+        incompatible = registry.admit(current_threads)
         arrived = (registry.threads.keys() | incompatible.keys()) - previous_threads.keys()
         gone = [worker for worker in previous_threads if worker not in current_threads]
         # A worker that is not admitted yet is no reason to move blocks.
@@ -86,24 +87,6 @@ class Rebalancer:
         has_same_workers = threads == previous_threads and unusable == self._placement.unusable
         return has_same_workers and self._placement.is_balanced()
 
-    def _admit(
-        self,
-        threads: Mapping[str, int],
-        unusable: Collection[str],
-        round_: ClusterRound[Any],
-        round_s: float,
-    ) -> dict[str, str]:
-        """Admit the workers that are ready or needed; see `WorkerRegistry.admit`."""
-        registry = self._context.workers
-        can_do_without = any(
-            worker in threads and worker not in unusable for worker in registry.threads
-        )
-        if can_do_without:
-            # A new worker that has stood in for a lost one already holds blocks.
-            stand_ins = {record.worker for record in round_.records}
-            registry.warm_up(threads.keys() - stand_ins, max_wait_s=_WAIT_FRACTION * round_s)
-        return registry.admit(threads)
-
     def report_latecomers(self) -> None:
         """At the end of a fit, report the workers that have joined but are not admitted yet."""
         for worker in sorted(self._context.workers.newcomers):
@@ -131,6 +114,7 @@ class Rebalancer:
         # If a worker was assigned blocks but returned no result, it may have died without the fault
         # monitor having reported it yet.
         contributors = {record.worker for record in records}
+        context.workers.contributors |= contributors
         all_contributed = contributors.issuperset(self._placement.placed.values())
         is_quiet = all_contributed and context.monitor.is_watching and context.log.is_empty
         return context.workers.refresh(max_age_s=_REFRESH_S if is_quiet else 0.0)

@@ -37,6 +37,7 @@ from dask_dml._supervision.shortage import (
     detect_shortage,
     wait_for_workers,
 )
+from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.version import __version__
 from dask_dml.errors import NoWorkersError, WorkerPackageError
 
@@ -46,6 +47,8 @@ _ANSWER_S = 3.0
 # A new worker is asked this often whether it has finished compiling. One long call instead could
 # outlast the fit, and the scheduler would log an error if the cluster were closed.
 _POLL_S = 0.25
+# After this many seconds of compiling, a new worker is used anyway.
+_MAX_WARM_UP_S = 120.0
 
 
 class WorkerRegistry:
@@ -87,7 +90,10 @@ class WorkerRegistry:
         self._is_closed = False
         # Futures of the package versions of new workers, which get no work until they have replied.
         self.newcomers: dict[str, futures.Future[str]] = {}
-        # What a worker that joins imports and compiles before it replies; see `warm_up`.
+        self._first_checks: dict[str, futures.Future[str]] = {}  # of slow workers at the start
+        self.contributors: set[str] = set()  # the workers that have answered a query
+        # The warm-up of each worker that has joined, and what it imports and compiles.
+        self._warm_ups: dict[str, futures.Future[None]] = {}
         self.modules: set[str] = set()
         self._list_kernels: ListKernels = list_no_kernels
         # The number of threads of each worker that the job currently uses.
@@ -120,6 +126,7 @@ class WorkerRegistry:
 
     def _require_same_version(self) -> None:
         incompatible = self._reject_incompatible(self.threads)
+        self._first_checks = self.newcomers
         self.newcomers = {}  # The first workers are used even if they have not replied yet.
         if incompatible:
             listed = "; ".join(
@@ -135,7 +142,7 @@ class WorkerRegistry:
         """Fetch the list of workers from the scheduler, unless ours is newer than ``max_age_s``.
 
         Returns the thread count of each worker, sorted by address. New workers are omitted until
-        they have reported their version, so that the fit does not wait while they get ready.
+        they have reported their version and warmed up, so that the fit does not wait for them.
         """
         now_s = time.monotonic()
         if now_s - self._refreshed_s >= max_age_s:
@@ -152,7 +159,7 @@ class WorkerRegistry:
         unchecked = {
             worker for worker, check in self.newcomers.items() if not _reported_version(check)
         }
-        left_out = self._rejected | unchecked
+        left_out = self._rejected | unchecked | set(filter(self._is_held_back, self.newcomers))
         return {
             address: max(self.restriction.threads(address, info), 1)
             for address, info in self._usable.items()
@@ -202,20 +209,42 @@ class WorkerRegistry:
 
     def compile_ahead(self, list_kernels: ListKernels) -> None:
         """Have the workers compile kernels in the background, and those that join do so first."""
+        if list_kernels == self._list_kernels:
+            return
         self._list_kernels = list_kernels
-        in_loop(self._client, self._start_compiling(list(self.threads)))
+        # A worker that is still importing would block its event loop to unpickle the call.
+        importing = {
+            worker: check for worker, check in self._first_checks.items() if not check.done()
+        }
+        for worker, check in importing.items():
+            in_loop(self._client, self._compile_after(check, worker))
+        if ready := self.threads.keys() - importing.keys():
+            in_loop(self._client, self._start_compiling(list(ready)))
 
     def warm_up(self, workers: Collection[str], max_wait_s: float) -> None:
         """Have the new ones among ``workers`` import and compile what the job needs.
 
-        `admit` leaves them out until they have finished, so that they do not hold up a round.
+        So that they do not hold up a round, they are left out until they finish or are needed.
         """
         new = set(workers).difference(self.threads, self.newcomers)
-        checks = {
-            worker: in_loop(self._client, self._fetch_version_when_warm(worker)) for worker in new
-        }
-        self.newcomers |= checks
-        futures.wait(checks.values(), timeout=min(max_wait_s, _ANSWER_S))
+        spare = [worker for worker in new if not self._is_needed(worker)]
+        for worker in spare:
+            check = in_loop(self._client, self._fetch_version(worker))
+            self.newcomers[worker] = check
+            self._warm_ups[worker] = in_loop(self._client, self._compile_after(check, worker))
+        futures.wait([self._warm_ups[worker] for worker in spare], min(max_wait_s, _ANSWER_S))
+
+    def _is_held_back(self, worker: str) -> bool:
+        is_warming_up = worker in self._warm_ups and not self._warm_ups[worker].done()
+        return is_warming_up and not self._is_needed(worker)
+
+    def _is_needed(self, newcomer: str) -> bool:
+        """Whether a new worker has stood in for a lost one, or no other could do its work."""
+        if newcomer in self.contributors:
+            return True
+        running = self.threads.keys() - self.paused
+        groups = [self.workers_of(party) for party in ("", *self._parties)]
+        return any(newcomer in group and running.isdisjoint(group) for group in groups)
 
     def admit(self, current: Mapping[str, int]) -> dict[str, str]:
         """Let the job use the ``current`` workers, except those with another package version.
@@ -224,7 +253,11 @@ class WorkerRegistry:
         package version of each rejected worker.
         """
         incompatible = self._reject_incompatible(
-            [worker for worker in current if worker not in self.threads]
+            [
+                worker
+                for worker in current
+                if worker not in self.threads and not self._is_held_back(worker)
+            ]
         )
         left_out = self._rejected | self.newcomers.keys()
         self.threads = {worker: n for worker, n in current.items() if worker not in left_out}
@@ -233,7 +266,10 @@ class WorkerRegistry:
     def close(self) -> None:
         """Stop following new workers, and let the calls to them end."""
         self._is_closed = True
-        futures.wait(self.newcomers.values(), timeout=_ANSWER_S)
+        futures.wait(
+            [self._warm_ups[worker] for worker in self._warm_ups.keys() & self.newcomers],
+            timeout=_ANSWER_S,
+        )
 
     def memory_limits(self) -> dict[str, int]:
         """Return each worker's memory limit in bytes, or 0 if it has no limit."""
@@ -316,24 +352,25 @@ class WorkerRegistry:
         replies = await self._client.run(is_worker_compiling, workers=[worker], on_error="return")
         return replies.get(worker) is True
 
-    async def _fetch_version_when_warm(self, worker: str) -> str:
-        """Like `_fetch_version`, but a worker with our version first compiles the job's kernels.
+    async def _compile_after(self, check: futures.Future[str], worker: str) -> None:
+        """Wait for a worker to report our version, and then for it to compile the job's kernels.
 
         If that fails, the worker is used all the same, and its first task reports the error.
         """
-        version = await self._fetch_version(worker)
-        started = None
-        while version == __version__ and not self._is_closed:
-            if started is not self._list_kernels:  # The job may name other kernels meanwhile.
-                started = self._list_kernels
+        if await asyncio.wrap_future(check) != __version__:
+            return
+        watch = Stopwatch()
+        sent_list = None
+        while not self._is_closed and watch.seconds < _MAX_WARM_UP_S:
+            if sent_list is not self._list_kernels:  # The job may name other kernels meanwhile.
+                sent_list = self._list_kernels
                 # A user's own module may exist only in the client.
                 modules = [name for name in sorted(self.modules) if name.startswith("dask_dml.")]
                 await self._start_compiling([worker], modules)
             elif await self._is_compiling(worker):
                 await asyncio.sleep(_POLL_S)
             else:
-                break
-        return version
+                return
 
     async def _fetch_version(self, worker: str) -> str:
         """Return a worker's package version, or "" if the worker is starting or leaving.

@@ -96,6 +96,7 @@ async def compile_on_worker(packed_list: bytes, modules: Iterable[str] = ()) -> 
         thread.shutdown(wait=False)
 
 
-def is_worker_compiling() -> bool:
+async def is_worker_compiling() -> bool:
     """Whether `compile_on_worker` is running on the event loop that calls this."""
+    await asyncio.sleep(0)  # A task that has only just been created must get to name itself.
     return any(task.get_name() == _NAME for task in asyncio.all_tasks())

@@ -280,7 +280,7 @@ class History:
         self.faults.extend(describe_fault(fault, number) for fault in faults)
         has_round_ended = bool(self.rows) and self.rows[-1]["round"] == number
         if has_round_ended:
-            self.rows[-1]["faults"] += len(faults)
+            self.rows[-1]["faults"] = sum(row["round"] == number for row in self.faults)
 
     def add_fault_if_new(self, fault: FaultEvent, number: int) -> None:
         """Record a fault of round ``number``, unless an earlier run of this call has done so."""

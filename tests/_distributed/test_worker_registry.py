@@ -55,3 +55,27 @@ def test_a_newcomer_that_was_starting_is_asked_again(fleet):
     fleet["b"].set_result(__version__)
     registry.admit(registry.refresh())
     assert set(registry.threads) == {"tcp://a:1", "tcp://b:1"}
+
+
+@pytest.mark.parametrize("change", ["is warm", "has stood in", "is the last"])
+def test_a_compiling_newcomer_is_held_back_until_it_is_warm_or_needed(fleet, monkeypatch, change):
+    scheduler = SimpleNamespace(address="tcp://scheduler:1")
+    registry = WorkerRegistry(SimpleNamespace(asynchronous=False, scheduler=scheduler))
+    fleet["b"].set_result(__version__)
+    warm_up = Future()
+    monkeypatch.setattr(worker_registry, "in_loop", lambda _, future: future)
+    monkeypatch.setattr(WorkerRegistry, "_fetch_version", lambda *_: fleet["b"])
+    monkeypatch.setattr(WorkerRegistry, "_compile_after", lambda *_: warm_up)
+    current = registry.refresh()
+    registry.warm_up(current, max_wait_s=0.0)
+    registry.admit(current)
+    assert set(registry.threads) == set(registry.refresh()) == {"tcp://a:1"}
+
+    if change == "is warm":
+        warm_up.set_result(None)
+    elif change == "has stood in":
+        registry.contributors.add("tcp://b:1")
+    else:
+        del fleet["a"]
+    registry.admit(registry.refresh())
+    assert "tcp://b:1" in registry.threads

@@ -92,6 +92,7 @@ def open_executor(workers: list[str], stack: ExitStack) -> execution.ClusterExec
         restriction=Restriction(),
         newcomers={},
         modules=set(),
+        contributors=set(),
         close=lambda: None,
         faulty=(),
         bandwidth=1e9,

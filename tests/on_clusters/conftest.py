@@ -323,12 +323,12 @@ def on_round() -> type[OnRound]:
 @pytest.fixture
 def await_newcomers(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
     """Wait until the workers that a fit has seen join are ready. The fit itself does not."""
-    checks: list[futures.Future[str]] = []
+    checks: list[futures.Future[None]] = []
     warm_up = WorkerRegistry.warm_up
 
     def warm_up_and_note(registry: WorkerRegistry, *args: Any, **kwargs: Any) -> None:
         warm_up(registry, *args, **kwargs)
-        checks.extend(registry.newcomers.values())
+        checks.extend(registry._warm_ups.values())
 
     def wait_for_checks() -> None:
         assert checks
