@@ -1,7 +1,8 @@
-"""Compilation with a cache of our own, for which numba has no public interface."""
+"""A shorter compiler pipeline and a cache of our own, both of which need numba's internals."""
 
 from __future__ import annotations
 
+import logging
 import pickle
 import sys
 from collections.abc import Callable
@@ -14,11 +15,65 @@ import numba
 import numpy as np
 from numba.core import config, serialize
 from numba.core.ccallback import CFunc
-from numba.core.compiler import CompileResult
+from numba.core.codegen import JITCodeLibrary
+from numba.core.compiler import Compiler, CompileResult
 from numba.core.registry import cpu_target
 from numba.misc.appdirs import AppDirs
 
+logger = logging.getLogger(__name__)
 settings: Any = config  # Numba creates its settings at run time, from the environment.
+
+# These passes are for what no kernel has: closures, comprehensions, `with`, array expressions and
+# `literal_unroll`. If numba renames one, it merely runs again.
+_UNUSED_PASSES = frozenset(
+    {
+        "FindLiterallyCalls",
+        "InlineClosureLikes",
+        "InlineInlinables",
+        "LiteralPropagationSubPipelinePass",
+        "LiteralUnroll",
+        "MakeFunctionToJitFunction",
+        "NopythonRewrites",
+        "RewriteSemanticConstants",
+        "WithLifting",
+    }
+)
+
+
+class _Library(JITCodeLibrary):
+    def _optimize_functions(self, ll_module: Any) -> None:
+        """Spare the entry point for Python the first of LLVM's three rounds of optimization."""
+        if ll_module.name == "wrapper":
+            ll_module.data_layout = self._codegen._data_layout
+        else:  # Without this round, some loops would not be vectorized.
+            super()._optimize_functions(ll_module)
+
+
+class _Pipeline(Compiler):
+    """Numba's compiler without the steps that kernels do not need, which saves a tenth."""
+
+    def define_pipelines(self) -> Any:
+        state: Any = self.state
+        state.library = _Library(state.targetctx.codegen(), state.func_id.func_qualname)
+        state.library.enable_object_caching()
+        pipelines = super().define_pipelines()
+        for pipeline in pipelines:
+            pipeline.passes = [
+                (step, description)
+                for step, description in pipeline.passes
+                if step.__name__ not in _UNUSED_PASSES
+            ]
+            pipeline.finalize()
+        return pipelines
+
+
+# Options of `numba.njit`. By default, every function would get entry points for C and for Python.
+_KERNEL_OPTIONS: dict[str, Any] = {
+    "error_model": "numpy",
+    "pipeline_class": _Pipeline,
+    "no_cfunc_wrapper": True,
+}
+HELPER_OPTIONS = _KERNEL_OPTIONS | {"no_cpython_wrapper": True}
 
 
 @dataclass(frozen=True)
@@ -33,8 +88,12 @@ class CodeCache:
         context.refresh()
         if self.code is None:
             return None
-        parts = pickle.loads(self.code)  # noqa: S301  # It is machine code that we run anyway.
-        return CompileResult._rebuild(context, *parts)
+        try:
+            parts = pickle.loads(self.code)  # noqa: S301  # It is machine code that we run anyway.
+            return CompileResult._rebuild(context, *parts)
+        except Exception:  # Another build of the same version of numba may have written it.
+            logger.info("a cached kernel cannot be loaded, and is compiled again", exc_info=True)
+            return None
 
     def save_overload(self, signature: Any, result: Any) -> None:
         """Pass on a newly compiled function."""
@@ -44,8 +103,7 @@ class CodeCache:
 
 def compile_function(function: Callable[..., Any], signature: Any, cache: CodeCache) -> Any:
     """Compile a function that is called from Python, and releases the GIL."""
-    options: dict[str, Any] = {"nogil": True, "error_model": "numpy", "no_cfunc_wrapper": True}
-    dispatcher: Any = numba.njit(**options)(function)
+    dispatcher: Any = numba.njit(nogil=True, **_KERNEL_OPTIONS)(function)
     dispatcher._cache = cache
     dispatcher.compile(signature)
     dispatcher.disable_compile()
@@ -59,6 +117,7 @@ def compile_callback(function: Callable[..., Any], signature: Any, cache: CodeCa
         (signature.args, signature.return_type),
         locals={},
         options={"error_model": "numpy"},
+        pipeline_class=_Pipeline,
     )
     callback._cache = cache
     callback.compile()

@@ -148,7 +148,8 @@ def sum_dense_rows(
     classes = np.ascontiguousarray(target) if has_classes else np.empty(0, np.int32)
     numbers = np.empty(0) if has_classes else np.ascontiguousarray(target, np.float64)
     is_weighted = weight is not None
-    n_tiled = n_outputs // LANES * LANES or None
+    has_tiles = n_outputs >= LANES
+    n_tiled = n_outputs // LANES * LANES if has_tiles else None
     for span, piece in dense_pieces(X, plan.max_rows):
         rows = _DenseRows(piece, classes[span], numbers[span], span.start // plan.max_rows)
         piece_weight = None if weight is None else weight[span]
@@ -156,7 +157,7 @@ def sum_dense_rows(
         if plan.is_wide:
             _add_wide_sums.variant(piece.dtype, is_weighted)(*arguments)
         else:
-            _add_sums.variant(piece.dtype, is_weighted, n_tiled is not None)(*arguments, n_tiled)
+            _add_sums.variant(piece.dtype, is_weighted, has_tiles)(*arguments, n_tiled)
 
     gram = _assemble_gram(sums, plan, n_rows=len(X)) if gram_fraction else None
     return sums.loss.item(), np.ascontiguousarray(sums.gradient[:, :n_terms]), gram
@@ -167,7 +168,8 @@ def list_dense_kernels(blocks: BlockFormat, n_outputs: int) -> list[AnyKernel]:
     if not blocks.has_whole_rows:
         return [_write_scores.variant(blocks.dtype), _sum_columns.variant(blocks.dtype)]
     kernels: list[AnyKernel] = []
-    is_wide = blocks.n_columns >= _WIDE_TERMS and n_outputs == 1
+    n_terms = blocks.n_columns + 1
+    is_wide = n_terms > _WIDE_TERMS and n_outputs == 1
     if is_wide:
         kernels.append(_add_wide_sums.variant(blocks.dtype, blocks.is_weighted))
     if not is_wide or blocks.n_columns <= GRAM_COLUMNS:

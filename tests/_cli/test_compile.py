@@ -43,11 +43,11 @@ def test_a_cache_that_cannot_be_made_is_an_error_with_a_remedy(cache):
     assert "set NUMBA_CACHE_DIR" in message
 
 
-def test_a_full_disk_is_an_error_with_a_remedy(cache, monkeypatch):
-    def refuse(path, content):
+def test_a_disk_that_fills_up_is_an_error_with_a_remedy(cache, monkeypatch):
+    def refuse(path, target):
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(Path, "write_bytes", refuse)
+    monkeypatch.setattr(Path, "replace", refuse)
     assert re.search("No space left.*set NUMBA_CACHE_DIR", call("compile", status=1).stderr)
     assert not list(cache.glob("*/*"))
 

@@ -45,10 +45,10 @@ def make_read_only(monkeypatch, *folders):
     """Permissions would not stop root."""
     create = disk_cache._create_temporary_file
 
-    def create_or_refuse(folder):
+    def create_or_refuse(folder, content):
         if folder in folders:
             raise OSError("read-only file system")
-        return create(folder)
+        return create(folder, content)
 
     monkeypatch.setattr(disk_cache, "_create_temporary_file", create_or_refuse)
 
@@ -87,6 +87,12 @@ def test_a_damaged_kernel_is_compiled_once_more(folders, monkeypatch, damage, is
     path.write_bytes(DAMAGE[damage](path.read_bytes()))
     if is_read_only:
         make_read_only(monkeypatch, folders[0])
+    assert is_compiled_on_call()
+    assert not is_compiled_on_call()
+
+
+def test_an_intact_file_that_numba_cannot_load_is_replaced(folders):
+    compiling.Kernel(add_one, [compiling.writable(1)]).cache_entry.write_to(folders[0], b"strange")
     assert is_compiled_on_call()
     assert not is_compiled_on_call()
 

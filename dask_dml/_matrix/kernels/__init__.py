@@ -20,6 +20,8 @@ last bits may depend on the BLAS library and the CPU type.
 A user on a new machine waits for every kernel of a fit, so kernels must compile quickly. They use
 `arrays` in place of NumPy's functions, and loops in place of array expressions. A single ``a[:] =
 b`` of two arrays costs three seconds, since numba compiles the formatting of its error message.
+A test such as ``argument is not None`` may look redundant, but keeps code out of a variant that
+cannot need it; see `jit.lazy_jit_variants`. Closures and comprehensions are not available.
 
 Related arguments are passed to kernels as named tuples or structured arrays; see `jit.record` and
 `jit.record_dtype`. A kernel assigns the arrays of a named tuple to local variables before its

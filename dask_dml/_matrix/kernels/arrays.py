@@ -3,6 +3,8 @@
 Numba implements `np.zeros`, `np.empty`, `carray` and ``view`` as Python functions, and compiles
 them for every dtype and number of dimensions. That would be a fifth of all compilation. These
 intrinsics emit their few instructions directly; `simd` explains the form of an intrinsic.
+
+Like the indices in a kernel, shapes are not checked: no length may be negative.
 """
 
 from __future__ import annotations
@@ -65,6 +67,7 @@ def view(typing_context: Any, argument: Any, shape: Any, dtype: Any) -> Any:
 
     The view does not keep the memory alive, so it must not be of an array that the kernel made.
     """
+    assert argument.layout == "C"
 
     def codegen(context: Any, builder: ir.IRBuilder, signature: Any, arguments: Any) -> Any:
         array = _NewArray(context, builder, signature.return_type, shape=arguments[1])

@@ -25,6 +25,7 @@ from dask_dml._compat.numba import describe_compiler, get_user_cache_folder, set
 logger = logging.getLogger(__name__)
 
 _CHECKSUM_BYTES = hashlib.sha256().digest_size
+_PROBE_BYTES = 4096  # A full disk may still take an empty file.
 # Matches a top-level import statement. `ast.parse` would be more exact, but in Python 3.11 it can
 # raise a SystemError when several threads call it at once, as a worker's threads do here.
 _IMPORT = re.compile(r"^(?:from (\S+) )?import (\([^)]*\)|.*)", re.MULTILINE)
@@ -80,9 +81,8 @@ class CacheEntry:
 
     def write_to(self, folder: Path, code: bytes) -> None:
         """Store the code, so that other processes see all of it or nothing. Raises `OSError`."""
-        temporary = _create_temporary_file(folder)
+        temporary = _create_temporary_file(folder, self._compute_checksum(code) + code)
         try:
-            temporary.write_bytes(self._compute_checksum(code) + code)
             temporary.replace(folder / self._file_name)
         finally:
             temporary.unlink(missing_ok=True)
@@ -92,18 +92,22 @@ class CacheEntry:
         return hashlib.sha256(self._file_name.encode() + code).digest()
 
 
-def _create_temporary_file(folder: Path) -> Path:
-    """Create an empty file that, unlike those of `tempfile`, other users may read."""
+def _create_temporary_file(folder: Path, content: bytes) -> Path:
+    """Create a file that, unlike those of `tempfile`, other users may read."""
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / f"{uuid.uuid4().hex}.tmp"
-    path.touch()
+    try:
+        path.write_bytes(content)
+    except OSError:
+        path.unlink(missing_ok=True)
+        raise
     return path
 
 
 def is_writable(folder: Path) -> bool:
     """Whether files can be created in a folder, which is made if it is missing."""
     try:
-        _create_temporary_file(folder).unlink()
+        _create_temporary_file(folder, bytes(_PROBE_BYTES)).unlink()
     except OSError:
         return False
     return True

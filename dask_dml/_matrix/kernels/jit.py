@@ -16,7 +16,7 @@ from numba import types
 from numba.core.typeconv import Conversion
 from numpy.typing import DTypeLike
 
-from dask_dml._compat.numba import CodeCache, compile_callback, compile_function
+from dask_dml._compat.numba import HELPER_OPTIONS, CodeCache, compile_callback, compile_function
 from dask_dml._matrix.kernels.disk_cache import CacheEntry
 from dask_dml._utils.stopwatch import Stopwatch
 
@@ -25,16 +25,14 @@ P = ParamSpec("P")
 extending: Any = numba.extending  # Numba's decorators have no type annotations.
 logger = logging.getLogger(__name__)
 
-# Without these options, numba would also compile entry points for Python and C for each helper.
-_HELPER = {"error_model": "numpy", "no_cpython_wrapper": True, "no_cfunc_wrapper": True}
 # Use this decorator for helpers that are only called from other compiled functions.
-inlined: Any = cast(Any, numba).njit(**_HELPER)
+inlined: Any = cast(Any, numba).njit(**HELPER_OPTIONS)
 # Use this one for such helpers if they take arrays, allocate none, and are called in an inner loop.
 # It turns off the reference counting of those arrays, which can take longer than the helper's work.
-borrowing: Any = cast(Any, numba).njit(**_HELPER, _nrt=False, forceinline=True)
+borrowing: Any = cast(Any, numba).njit(**HELPER_OPTIONS, _nrt=False, forceinline=True)
 # Use this decorator for helpers that are called from both compiled code and Python. Calls from
 # Python run the uncompiled function.
-jitable: Any = extending.register_jitable(**_HELPER)
+jitable: Any = extending.register_jitable(**HELPER_OPTIONS)
 
 # The usual choices for `lazy_jit_variants`.
 FLOATS = (np.dtype(np.float64), np.dtype(np.float32))

@@ -280,7 +280,9 @@ def build_packed_histograms(
         node = nodes[s, 0]
         tree = nodes[s, 1]
         hessian_bits = scales[tree].hessian_bits
-        histograms[s] = 0
+        sums = view(histograms[s], 3 * histograms.shape[2], histograms.dtype)
+        for b in range(len(sums)):
+            sums[b] = 0
         n_unflushed = 0
         for block in blocks:
             row_bins = array_at(block.row_bins, UNBOUNDED, np.uint8)

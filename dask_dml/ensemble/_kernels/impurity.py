@@ -295,7 +295,8 @@ def _sum_node(
     n_samples = 0
     weight = 0
     target = 0
-    class_totals[:] = 0
+    for label in range(len(class_totals)):
+        class_totals[label] = 0
     for k in range(start, stop):
         key = cells[k, KEY_AND_COUNT] >> count_bits
         bin_index = key >> class_bits
@@ -330,7 +331,8 @@ def _sum_bins(
     n_samples = 0
     weight = 0
     target = 0
-    class_weights[:] = 0
+    for label in range(len(class_weights)):
+        class_weights[label] = 0
     for i in range(n_bins):
         for k in range(spans[i, 0], spans[i, 1]):
             key = cells[k, KEY_AND_COUNT] >> count_bits
@@ -433,7 +435,8 @@ def _fill_bitset(
     ``occupied`` bins of a numeric feature ascend, except that bin 0 may come last.
     """
     if is_category:
-        bitset[:] = ALL_BITS if is_left_larger else np.uint64(0)
+        for word in range(len(bitset)):
+            bitset[word] = ALL_BITS if is_left_larger else np.uint64(0)
         for i in range(n_occupied):
             goes_left = i < n_left
             if goes_left != is_left_larger:

@@ -189,7 +189,8 @@ def add_predictions(
                 batch[k, i] = bins[first + i, k]
         for t in range(len(trees.roots)):
             # 1. Apply the tree's moves to the whole batch, unless the batch is small.
-            slots[:] = 0
+            for i in range(_BATCH_SIZE):
+                slots[i] = 0
             stop = move_starts[t + 1] if uses_moves else move_starts[t]
             for m in range(move_starts[t], stop):
                 move = moves[m]
