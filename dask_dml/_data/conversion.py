@@ -361,7 +361,7 @@ def refuse_missing(values: Any, argument: str, block_info: Any = None) -> Any:
     raise DataError(
         f"Input {argument} contains {'NaN' if is_float else 'missing labels'} in "
         f"{len(bad_rows):,} of {len(values):,} rows{of_block}, first at row {first_row}: leave out "
-        "these rows"
+        "these rows, as with table.dropna(subset=[...])"
     )
 
 

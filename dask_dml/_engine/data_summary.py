@@ -563,7 +563,7 @@ def _with_classes(
         if missing:
             raise DataError(
                 f"Input y has {len(missing)} missing labels in block {block}, the first at row "
-                f"{missing[0]} of the block: drop those rows"
+                f"{missing[0]} of the block: drop those rows, as with table.dropna(subset=[...])"
             ) from None
         kinds = sorted({type(label).__name__ for label in y.tolist()})
         raise DataError(

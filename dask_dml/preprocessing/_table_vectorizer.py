@@ -598,8 +598,9 @@ def _warn_about_unused_data(choices: Sequence[EncoderChoice]) -> None:
             partly_read[choice.column] = choice.unread + advice
     warn_of_columns(
         dropped | partly_read,
-        "TableVectorizer does not use all of the table. Correct or drop these columns, or encode "
-        "them yourself. `describe` shows how each column was encoded.",
+        "TableVectorizer does not use all of the table. If that is as you intend, drop these "
+        "columns to silence this warning; otherwise, correct them or encode them yourself. "
+        "`describe` shows how each column was encoded.",
     )
 
 

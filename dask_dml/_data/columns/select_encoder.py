@@ -531,7 +531,7 @@ def _choose_number(
     )
 
     if categories:
-        reason += f"; {len(categories)} of them are also categories"
+        reason += f"; {len(categories)} values are also one-hot encoded"
     if edges:
         reason += f", in {len(edges) + 1} bins"
     if logarithm is not None:
@@ -691,7 +691,7 @@ def _choose_one_hot(
     reason = f"{len(frequent):,} categories"
     if n_other := n_known - sum(frequent.values()):
         n_rare = column.categories.n_distinct - len(frequent)
-        reason += f"; {n_rare:,} rare ones, with {n_other:,} rows, are 'other'"
+        reason += f"; 'other' has {n_rare:,} more, in {n_other:,} of the rows"
     return EncoderChoice(name, _make_one_hot(name, column, n_known, frequent), reason)
 
 

@@ -557,7 +557,7 @@ def check_frame_free(folder: str | os.PathLike[str], overwrite: bool) -> None:
     check_no_store(folder)
     filesystem, path = fsspec.core.url_to_fs(os.fspath(folder))
     if filesystem.exists(path) and not overwrite:
-        raise StoreExistsError(f"{folder} exists: choose another name, or overwrite it")
+        raise StoreExistsError(f"{folder} exists: pass overwrite=True or choose another name")
 
 
 def write_frame(frame: dd.DataFrame, folder: str | os.PathLike[str], overwrite: bool) -> None:
