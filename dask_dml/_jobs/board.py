@@ -212,6 +212,9 @@ class JobBoard(SchedulerPlugin):
         self._scheduler = scheduler
         # For the client of each replaced driver, the tasks that it has not released yet.
         self._abandoned: dict[str, set[TaskState]] = {}
+        # The workers that have begun to close. If Dask could not retire one, it may call it
+        # "running" again for its last moments.
+        self._closing: set[str] = set()
         self._jobs: dict[str, _JobState] = {}  # by token, oldest first
         # The jobs that have had a driver and are not cleaned up. A cancelled job keeps its worker
         # until it has stopped, since that may take a restart.
@@ -236,18 +239,18 @@ class JobBoard(SchedulerPlugin):
         """
         match msg:
             case {"action": "worker-status-change", "status": "closing"}:
-                for job in self._list_driven_by(topic):
-                    job.is_departure_planned = True
+                self._closing.add(topic)
             case {"action": "remove-worker", "worker": worker, "expected": is_expected}:
                 monitor = self._scheduler.plugins.get(FaultMonitor.name)
                 for job in self._list_driven_by(worker):
-                    is_planned = job.is_departure_planned or is_expected
+                    is_planned = is_expected or worker in self._closing
                     if isinstance(monitor, FaultMonitor):
                         is_planned = monitor.is_departure_planned(worker, is_expected=is_planned)
                     job.is_departure_planned = is_planned
 
     def remove_worker(self, scheduler: Scheduler, worker: str, **kwargs: object) -> None:
         """Notice the loss of a driver's worker."""
+        self._closing.discard(worker)
         for job in self._list_driven_by(worker):
             job.worker = ""
             job.notify()
@@ -467,7 +470,7 @@ class JobBoard(SchedulerPlugin):
             return is_ordinary, -ws.memory_limit, ws.address
 
         def is_allowed(ws: WorkerState) -> bool:
-            if ws.address in job.unfit:
+            if ws.address in job.unfit or ws.address in self._closing:
                 return False
             return DRIVER_RESOURCE in ws.resources or job.settings.restriction.allows(ws)
 

@@ -79,6 +79,27 @@ def test_a_job_that_closes_its_own_worker_is_given_up(has_output, monkeypatch, t
             job.result(DEADLINE_S)
 
 
+def test_a_closing_worker_that_dask_calls_running_again_gets_no_job(tmp_path):
+    """That happens if all workers reach their lifetime at once, so that none can be retired."""
+
+    def flicker(worker, dask_scheduler):
+        for status in ("closing", "running"):
+            dask_scheduler.handle_worker_status_change(status, worker, stimulus_id="test")
+
+    with start_threaded_cluster(2) as client:
+        job = submit_without_retries(make_waiter(tmp_path / "go"))
+        wait_for_line(job, " waiting\n")
+        workers = {worker.address: worker for worker in client.cluster.workers.values()}
+        host = workers.pop(get_driver(client))
+        (closing,) = workers
+        client.run_on_scheduler(flicker, closing)
+        client.sync(host.close)
+        wait_for_line(job, " waiting\n", n_times=2)
+        (tmp_path / "go").touch()
+        job.result(DEADLINE_S)
+        assert f"running: on {closing}" not in job.logs()
+
+
 def test_a_job_without_a_state_outlives_a_rolling_restart(monkeypatch, tmp_path):
     monkeypatch.setattr(board, "_MAX_FRUITLESS_DEPARTURES", 1)
     with start_threaded_cluster(1) as client:
