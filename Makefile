@@ -13,6 +13,9 @@ TORCH := 2.13.0
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 
+# The tests start hundreds of processes, which should not all have to parse the sources again.
+unexport PYTHONDONTWRITEBYTECODE
+
 .PHONY: help install demo test test-sample test-all test-newest test-lowest test-platforms test-deployments coverage lint format docs dist bench clean
 .DEFAULT_GOAL := help
 
