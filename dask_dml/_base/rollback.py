@@ -186,8 +186,7 @@ def _audit_at_exit(executor: Executor, history: History) -> Iterator[None]:
             executor.finish_audits()  # In that case, this raises AuditError instead.
         raise
     history.audits, faults = executor.finish_audits()
-    last_round = len(history.rows) - 1
-    history.add_faults(faults, last_round)
+    history.add_faults(faults, number=-1)  # No round's row or callback has told of them.
 
 
 def _describe_faults(error: AuditError, record: Record | None) -> tuple[FaultEvent, ...]:

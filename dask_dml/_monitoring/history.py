@@ -278,9 +278,6 @@ class History:
     def add_faults(self, faults: tuple[FaultEvent, ...], number: int) -> None:
         """Record the fault events that occurred in round ``number``."""
         self.faults.extend(describe_fault(fault, number) for fault in faults)
-        has_round_ended = bool(self.rows) and self.rows[-1]["round"] == number
-        if has_round_ended:
-            self.rows[-1]["faults"] = sum(row["round"] == number for row in self.faults)
 
     def add_fault_if_new(self, fault: FaultEvent, number: int) -> None:
         """Record a fault of round ``number``, unless an earlier run of this call has done so."""
@@ -336,7 +333,7 @@ class History:
         return frame
 
     def faults_frame(self) -> pd.DataFrame:
-        """Return a table with one row per fault event. Round -1 means before the first round."""
+        """Return a table with one row per fault event. Round -1 means outside of training."""
         return tabulate_faults(self.faults)
 
 

@@ -96,4 +96,5 @@ def test_a_fit_ends_without_a_worker_that_is_still_compiling(newcomer, data, on_
     model.fit(*data)
     (fault,) = model.faults_.itertuples()
     assert (fault.kind, fault.worker) == ("worker-joined", newcomer.address)
+    assert fault.round == -1
     assert "the fit ended while it was getting ready" in fault.action
