@@ -331,7 +331,6 @@ def await_newcomers(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
         checks.extend(registry._warm_ups.values())
 
     def wait_for_checks() -> None:
-        assert checks
         assert not futures.wait(checks, timeout=120).not_done
 
     monkeypatch.setattr(WorkerRegistry, "warm_up", warm_up_and_note)

@@ -60,11 +60,15 @@ def test_a_claim_asks_for_the_workers_that_it_can_use_and_vetoes_no_request(unti
 
 
 @pytest.mark.slow
-def test_an_adaptive_cluster_grows_for_a_fit_and_obeys_scale(descent, problem, local, until):
+def test_an_adaptive_cluster_grows_for_a_fit_and_obeys_scale(
+    descent, problem, local, until, await_newcomers
+):
     def steer(event):
         number = getattr(event, "round", None)
         if number == 1:
             until(lambda: len(cluster.scheduler.running) == 4, "the cluster has grown")
+        elif number in (2, 3):
+            await_newcomers()
         elif number == 5:
             cluster.scale(2)
             cluster.sync(adaptive.scale_up, n=4)  # as if that had been decided a moment earlier
@@ -79,7 +83,7 @@ def test_an_adaptive_cluster_grows_for_a_fit_and_obeys_scale(descent, problem, l
         fitted = descent(callbacks=[steer]).fit(X, y)
         assert adaptive.maximum == 4
         until(lambda: not cluster.scheduler.workers, "the workers are given back")
-    # A new worker gets blocks only once it has reported its version, which may take some rounds.
+    # A new worker gets blocks only once it has loaded its kernels, which may take some rounds.
     assert fitted.history_["workers"].iloc[5] > 1
     assert fitted.history_["workers"].iloc[-1] <= 2
     np.testing.assert_array_equal(fitted.coef_, descent(runtime=local).fit(X, y).coef_)
