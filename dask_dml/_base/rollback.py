@@ -183,9 +183,9 @@ def _audit_at_exit(executor: Executor, history: History) -> Iterator[None]:
             raise  # It already names the worker that has failed.
         # The error may blame the data or the settings for what a faulty worker has done.
         with suppress(ClusterError, OSError):
-            executor.finish_audits()  # In that case, this raises AuditError instead.
+            executor.finish_run()  # In that case, this raises AuditError instead.
         raise
-    history.audits, faults = executor.finish_audits()
+    history.audits, faults = executor.finish_run()
     history.add_faults(faults, number=-1)  # No round's row or callback has told of them.
 
 

@@ -176,7 +176,7 @@ class ClusterExecutor(Executor):
     def publish(self, event: FaultEvent) -> None:
         self.context.monitor.publish(event)
 
-    def finish_audits(self) -> tuple[str, tuple[FaultEvent, ...]]:
+    def finish_run(self) -> tuple[str, tuple[FaultEvent, ...]]:
         """Run a last audit. Return a summary of all audits, and the remaining fault events."""
         self._audits.audit()
         self.context.log.read_monitor()

@@ -100,12 +100,13 @@ class Executor:
         """Log a fault event that the driver detected, and publish it on the cluster."""
         self.inner.publish(event)
 
-    def finish_audits(self) -> tuple[str, tuple[FaultEvent, ...]]:
-        """Audit the last answers, and raise `AuditError` if one is wrong.
+    def finish_run(self) -> tuple[str, tuple[FaultEvent, ...]]:
+        """Audit the last answers, and collect the events since the last round.
 
-        Returns a description of what the run has audited, and the events since the last round.
+        Returns a description of what the run has audited, and those events. Raises `AuditError` if
+        an answer is wrong.
         """
-        return self.inner.finish_audits()
+        return self.inner.finish_run()
 
     def close(self) -> None:
         """Release blocks, threads and futures."""

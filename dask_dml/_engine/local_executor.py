@@ -183,7 +183,7 @@ class LocalExecutor(Executor):
     def publish(self, event: FaultEvent) -> None:
         logger.info("%s: %s; %s", event.kind, event.evidence, event.action)
 
-    def finish_audits(self) -> tuple[str, tuple[FaultEvent, ...]]:
+    def finish_run(self) -> tuple[str, tuple[FaultEvent, ...]]:
         return "none, since the fit ran in one process", ()
 
     def close(self) -> None:
