@@ -41,6 +41,8 @@ _MAX_CLOCK_SKEW_S = 1.0
 _MAX_OVERCOMMIT = 1.05
 # Below this speed, in bytes per second, reading the data takes longer than the fit's computation.
 _MIN_READ_BYTES_PER_S = 100e6
+# The speed does not matter if one thread reads the whole dataset within this time.
+_BRIEF_READ_S = 5.0
 
 # The result of one `doctor` check: what it observed, and a remedy ("" if there is no problem).
 CheckResult: TypeAlias = tuple[str, str]
@@ -229,22 +231,24 @@ def _check_memory(client: Client) -> CheckResult:
 
 
 def _check_reading(client: Client | None, dataset: Dataset) -> CheckResult:
-    speed = (
-        _measure_read_speed(dataset)
+    block_bytes, block_s = (
+        _time_first_block(dataset)
         if client is None
-        else client.submit(_measure_read_speed, dataset, pure=False).result()
+        else client.submit(_time_first_block, dataset, pure=False).result()
     )
+    speed = block_bytes / block_s
+    is_slow = speed < _MIN_READ_BYTES_PER_S and block_s * dataset.X.npartitions > _BRIEF_READ_S
     remedy = "keep the dataset near the workers, or give them enough memory to cache it"
     observation = f"{format_bytes(int(speed))}/s per thread"
-    return observation, remedy if speed < _MIN_READ_BYTES_PER_S else ""
+    return observation, remedy if is_slow else ""
 
 
-def _measure_read_speed(dataset: Dataset) -> float:
-    """Read the first block, and return the read speed in bytes per second."""
-    speeds = []
+def _time_first_block(dataset: Dataset) -> tuple[int, float]:
+    """Read the first block, and return its size in bytes and the seconds that it took."""
+    durations_s = []
     # The block is read twice, because the first read includes the time to import the codecs.
     for _ in range(2):
         started_s = time.perf_counter()
         block = dataset.X.blocks[0].compute(scheduler="synchronous")
-        speeds.append(matrix_nbytes(block) / (time.perf_counter() - started_s))
-    return float(max(speeds))
+        durations_s.append(time.perf_counter() - started_s)
+    return matrix_nbytes(block), min(durations_s)

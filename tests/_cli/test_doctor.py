@@ -51,6 +51,13 @@ def test_without_a_cluster_this_process_is_checked(store):
     assert (status, list(findings)) == (0, ["versions", "reading", "blocks"])
 
 
+def test_a_small_dataset_is_not_blamed_for_the_overhead_of_reading(tmp_path):
+    path = str(tmp_path / "small.zarr")
+    dml.write_dataset(path, np.eye(10), np.arange(10.0))
+    _, findings = examine(path)
+    assert findings["reading"]["remedy"] == ""
+
+
 @pytest.mark.slow
 def test_problems_come_with_remedies(cluster, store, monkeypatch):
     on_all = commands._run_on_workers
@@ -63,6 +70,7 @@ def test_problems_come_with_remedies(cluster, store, monkeypatch):
 
     monkeypatch.setattr(commands, "_run_on_workers", on_unlike_machines)
     monkeypatch.setattr(commands, "_MIN_READ_BYTES_PER_S", np.inf)
+    monkeypatch.setattr(commands, "_BRIEF_READ_S", 0.0)
     done = CliRunner().invoke(main, ["doctor", store, "--scheduler", cluster.scheduler_address])
     assert done.exit_code == 1
     assert done.stdout.count("problem") == 2
