@@ -266,3 +266,12 @@ def test_manifest_and_arrays_must_agree(changes, message):
     change_manifest(store, **changes)
     with pytest.raises(StoreFormatError, match=message):
         open_dataset(store)
+
+
+def test_a_dataset_or_a_path_in_place_of_features_gets_the_remedy(tmp_path):
+    dataset = write_dataset(MemoryStore(), np.eye(3), np.arange(3.0))
+    with pytest.raises(DataError, match=r"X is a Dataset.*repartition"):
+        write_dataset(MemoryStore(), dataset, None)
+    for path in ("table.csv", tmp_path):
+        with pytest.raises(DataError, match=r"X is a path.*dml\.ingest"):
+            write_dataset(MemoryStore(), path, "target")

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from operator import attrgetter
+from os import PathLike
 from typing import Any, Literal, NamedTuple, cast
 
 import dask
@@ -177,16 +178,12 @@ def write_dataset(
     """
     location = resolve_location(store, storage_options)
     check_free(location, overwrite, "dataset")
+    _require_features(X)
     if y is None and (ids is None or target is not None):
         given = "ids are missing" if ids is None else f"target={target!r} names it"
         raise DataError(
             f"y is None and {given}: a store without y holds one party's columns, which are joined "
             "by ids to those of the party with the target. Pass ids=..., or y"
-        )
-    if X is None:
-        raise DataError(
-            "X is None, and an array or DataFrame is needed: for a party without columns, pass "
-            "np.empty((n_rows, 0))"
         )
 
     if feature_names is None:
@@ -216,6 +213,22 @@ def write_dataset(
         sample_rows=sample_rows,
         seed=seed,
     )
+
+
+def _require_features(X: object) -> None:
+    """Raise DataError for the things that are commonly passed in place of an array."""
+    if X is None:
+        found = "None"
+        remedy = "for a party without columns, pass np.empty((n_rows, 0))"
+    elif isinstance(X, Dataset):
+        found = "a Dataset"
+        remedy = "copy it with its method `repartition`, or pass its .X and .y"
+    elif isinstance(X, str | PathLike):
+        found = "a path"
+        remedy = "convert files with dml.ingest, or open a dataset with dml.open_dataset"
+    else:
+        return
+    raise DataError(f"X is {found}, and an array or DataFrame is needed: {remedy}")
 
 
 def _as_matrix(X: Any) -> tuple[Any, tuple[int, ...] | None]:
