@@ -11,12 +11,7 @@ from typing import Any
 import click
 from distributed import Client
 
-from dask_dml._cli.common import (
-    json_option,
-    open_cluster,
-    scheduler_option,
-    wants_json,
-)
+from dask_dml._cli.common import json_option, open_cluster, scheduler_option, wants_json
 from dask_dml._compat.distributed import is_connected
 from dask_dml._supervision.fault_events import TOPIC, FaultEvent
 

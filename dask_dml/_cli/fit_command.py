@@ -32,9 +32,7 @@ from dask_dml._cli.inputs import open_inputs, stores_argument
 from dask_dml._compat.distributed import fetch_workers
 from dask_dml._data.compute import compute
 from dask_dml._data.dataset import count_target_numbers
-from dask_dml._data.io.read_frame import (
-    are_table_files,
-)
+from dask_dml._data.io.read_frame import are_table_files
 from dask_dml._data.parties.federated_dataset import OwnedDataset, require_target
 from dask_dml._data.targets import count_numbers
 from dask_dml._data.zarr.archive import check_model_free

@@ -5,12 +5,7 @@ from __future__ import annotations
 import click
 import pandas as pd
 
-from dask_dml._cli.common import (
-    json_option,
-    print_result,
-    scheduler_option,
-    use_scheduler,
-)
+from dask_dml._cli.common import json_option, print_result, scheduler_option, use_scheduler
 from dask_dml._jobs.lookup import attach, jobs
 
 

@@ -16,10 +16,7 @@ from dask_dml._data.cache.fit_cache import FitCache
 from dask_dml._distributed.audits import ClusterAudits
 from dask_dml._distributed.block_manager import BlockManager
 from dask_dml._distributed.context import get_driver_host, open_context
-from dask_dml._distributed.load_balancer import (
-    MAX_SHARDS,
-    USUAL_ROUNDS,
-)
+from dask_dml._distributed.load_balancer import MAX_SHARDS, USUAL_ROUNDS
 from dask_dml._distributed.memory import BlockLayout, MemoryBudget
 from dask_dml._distributed.network import open_cluster_network
 from dask_dml._distributed.placement import BlockPlacement
@@ -32,11 +29,7 @@ from dask_dml._distributed.timings import RoundTimings
 from dask_dml._distributed.vertical import VerticalBlockManager
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._engine.audit.receipts import ReceiptRequest
-from dask_dml._engine.compile_ahead import (
-    BackgroundCompiler,
-    ListKernels,
-    list_no_kernels,
-)
+from dask_dml._engine.compile_ahead import BackgroundCompiler, ListKernels, list_no_kernels
 from dask_dml._engine.executor import ChainQuery, Executor, RoundResult, check_aggregate
 from dask_dml._engine.query import Block, Query, Step, list_needed_blocks
 from dask_dml._engine.sums import Summable, count_bytes

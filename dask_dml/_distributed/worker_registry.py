@@ -14,11 +14,7 @@ import dask
 from dask.utils import parse_bytes
 from distributed import Client
 
-from dask_dml._compat.distributed import (
-    address_of,
-    fetch_workers,
-    in_loop,
-)
+from dask_dml._compat.distributed import address_of, fetch_workers, in_loop
 from dask_dml._data.packing import packed_function
 from dask_dml._data.parties.access import party_worker_addresses
 from dask_dml._distributed.faults.worker_plugins import importer

@@ -12,10 +12,7 @@ from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
 from dask_dml._data.block_source import Source
-from dask_dml._engine.compile_ahead import (
-    ListKernels,
-    list_no_kernels,
-)
+from dask_dml._engine.compile_ahead import ListKernels, list_no_kernels
 from dask_dml._engine.query import A, Block, Query, Step
 from dask_dml._supervision.fault_events import FaultEvent
 from dask_dml.errors import IncompatibleError

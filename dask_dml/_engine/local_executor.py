@@ -16,11 +16,7 @@ from dask_dml._data.block_source import DaskSource, Source, list_continuations, 
 from dask_dml._data.cache.fit_cache import FitCache, get_problem
 from dask_dml._data.cache.loaders import cache_loaders
 from dask_dml._engine.block_stream import BlockStream
-from dask_dml._engine.compile_ahead import (
-    BackgroundCompiler,
-    ListKernels,
-    list_no_kernels,
-)
+from dask_dml._engine.compile_ahead import BackgroundCompiler, ListKernels, list_no_kernels
 from dask_dml._engine.executor import ChainQuery, Executor, RoundResult, check_aggregate
 from dask_dml._engine.query import Block, Query, ShardResult, Step, list_needed_blocks
 from dask_dml._engine.residency import check_state_fits, choose_resident, group_reads

@@ -22,10 +22,7 @@ from sklearn.base import BaseEstimator
 from dask_dml._base.rollback import make_attempt_opener
 from dask_dml._base.runtime import Runtime, get_runtime
 from dask_dml._base.supervision import open_scope
-from dask_dml._compat.distributed import (
-    is_connected,
-    runs_its_workers,
-)
+from dask_dml._compat.distributed import is_connected, runs_its_workers
 from dask_dml._data.base_dataset import BaseDataset
 from dask_dml._data.inputs import get_parties
 from dask_dml._data.parse_warnings import warn_at_call_site
@@ -35,17 +32,10 @@ from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._engine.job_context import current_driver
 from dask_dml._jobs.call import Call, ResultParts, names_files
 from dask_dml._jobs.handle import DisconnectedError
-from dask_dml._jobs.messages import (
-    CannotDriveError,
-)
+from dask_dml._jobs.messages import CannotDriveError
 from dask_dml._jobs.submission import refuse_parties, start_job
 from dask_dml._supervision.claim import claim_cluster
-from dask_dml._supervision.client import (
-    cluster_client,
-    current_client,
-    is_in_task,
-    require_client,
-)
+from dask_dml._supervision.client import cluster_client, current_client, is_in_task, require_client
 from dask_dml._supervision.scope import current_policy
 from dask_dml._supervision.shortage import fetch_shortage, wait_for_workers
 

@@ -26,11 +26,7 @@ from dask_dml._jobs.handle import DisconnectedError, Job
 from dask_dml._jobs.messages import CannotDriveError, JobSettings
 from dask_dml._jobs.output import Output
 from dask_dml._jobs.pickling import PickledCall, pickle_call
-from dask_dml._supervision.client import (
-    SCHEDULER_ERRORS,
-    SilentSchedulerError,
-    import_on_scheduler,
-)
+from dask_dml._supervision.client import SCHEDULER_ERRORS, SilentSchedulerError, import_on_scheduler
 from dask_dml._supervision.policy import Restriction
 from dask_dml._utils.config import read_setting
 from dask_dml._utils.paths import as_local_path

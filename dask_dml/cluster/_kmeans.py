@@ -27,9 +27,7 @@ from dask_dml._data.dask_frames import as_predictions
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._data.parties.federated_dataset import OwnedDataset
-from dask_dml._engine.compile_ahead import (
-    describe_blocks,
-)
+from dask_dml._engine.compile_ahead import describe_blocks
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
 from dask_dml._engine.query import MIN_GROUP_ROWS
 from dask_dml._engine.solver import SequentialSolver, Solver

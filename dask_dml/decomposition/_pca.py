@@ -29,9 +29,7 @@ from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._data.targets import TargetKind
 from dask_dml._engine.blas import single_threaded_blas
-from dask_dml._engine.compile_ahead import (
-    describe_blocks,
-)
+from dask_dml._engine.compile_ahead import describe_blocks
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.executor import PrecomputedSums
 from dask_dml._linear_sums.block_sums import list_sum_kernels

@@ -36,9 +36,7 @@ from dask_dml._data.dask_frames import (
 from dask_dml._data.inputs import Rows, check_offset, open_rows
 from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._data.targets import TargetKind
-from dask_dml._engine.compile_ahead import (
-    describe_blocks,
-)
+from dask_dml._engine.compile_ahead import describe_blocks
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.query import Block
 from dask_dml._loss.losses import Link, Loss

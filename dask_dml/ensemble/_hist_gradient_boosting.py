@@ -54,12 +54,7 @@ from dask_dml.ensemble._base import OutputTransform, TreeClassifier, TreeEstimat
 from dask_dml.ensemble._binning import BinnedSummaryQuery, Binner, bin_source
 from dask_dml.ensemble._block_state import BlockSamples, InitBlockState
 from dask_dml.ensemble._booster import BoostingSettings, BoostingSolver, round_mantissa
-from dask_dml.ensemble._early_stopping import (
-    SCORES,
-    BlockScorer,
-    EarlyStopping,
-    select_scored_rows,
-)
+from dask_dml.ensemble._early_stopping import SCORES, BlockScorer, EarlyStopping, select_scored_rows
 from dask_dml.ensemble._foreign_names import (
     constructor_explains_foreign_names,
     explains_foreign_names,

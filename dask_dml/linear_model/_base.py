@@ -21,19 +21,12 @@ from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._data.parties.ownership import Ownership
 from dask_dml._data.targets import TargetKind
-from dask_dml._engine.compile_ahead import (
-    ListKernels,
-    describe_blocks,
-    list_no_kernels,
-)
+from dask_dml._engine.compile_ahead import ListKernels, describe_blocks, list_no_kernels
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.solver import BIASED, CONVERGED, STALLED, VANISHED
 from dask_dml._linear_sums.block_sums import list_sum_kernels
-from dask_dml._linear_sums.summary import (
-    LinearDataSummary,
-    LinearDataSummaryQuery,
-)
+from dask_dml._linear_sums.summary import LinearDataSummary, LinearDataSummaryQuery
 from dask_dml._matrix.block_format import BlockFormat
 from dask_dml._optimize.protocol import Optimizer, OptimizerState
 from dask_dml._utils.param_validation import Count, PositiveOrInf, with_parameters

@@ -22,10 +22,7 @@ from dask_dml._base.supervision import supervised
 from dask_dml._data.base_dataset import Parties
 from dask_dml._data.column_sums import ColumnSum
 from dask_dml._data.conversion import check_finite
-from dask_dml._data.dask_arrays import (
-    has_column_chunks,
-    map_row_blocks,
-)
+from dask_dml._data.dask_arrays import has_column_chunks, map_row_blocks
 from dask_dml._data.dask_frames import as_predictions, has_partitions
 from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._data.targets import TargetKind

@@ -21,9 +21,7 @@ from dask_dml._compat.sklearn import Interval, check_partial_fit_first_call, val
 from dask_dml._data.block_source import Source
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.shuffle.plan import ShufflePlan
-from dask_dml._engine.compile_ahead import (
-    ListKernels,
-)
+from dask_dml._engine.compile_ahead import ListKernels
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.sgd.local_sgd import DescentProgress, LocalSGD
