@@ -10,7 +10,6 @@ import fsspec
 import numpy as np
 import pandas as pd
 import pytest
-import skops.io
 from sklearn.base import clone
 from sklearn.pipeline import make_pipeline
 from support import pipelines, saved_models
@@ -27,6 +26,8 @@ from dask_dml.preprocessing import TableVectorizer
 @pytest.mark.parametrize("name", saved_models.MODELS)
 @pytest.mark.slow(quick_cases=3)
 def test_skops_keeps_a_model_that_has_been_used(name):
+    import skops.io  # At the top, this would cost every process of every run three seconds.
+
     model, *data, _ = saved_models.MODELS[name]
     model = clone(model).fit(*data)
     expected = saved_models.predict(name, model)

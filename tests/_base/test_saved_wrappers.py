@@ -195,6 +195,7 @@ def test_a_new_fit_needs_the_splitter_and_the_scorer_again(tmp_path):
     assert clone(loaded).fit(X, LABELS).best_threshold_ == fit("tuned").best_threshold_
 
 
+@pytest.mark.slow
 def test_the_error_for_lazy_rows_says_what_to_do():
     frame = dd.from_pandas(X.assign(y=SCORE > 1.0), npartitions=2)
     advice = "rows in memory.*ParallelPostFit"

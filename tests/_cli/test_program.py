@@ -57,6 +57,7 @@ def test_the_help_lists_every_command_with_the_first_sentence_of_its_docstring()
 @pytest.mark.parametrize(
     ("line", "status"), [("--help", 0), ("", 2), ("--hlep", 2), ("jbos --json", 2)]
 )
+@pytest.mark.slow(quick_cases=1, ci_cases=3)
 def test_the_help_and_typos_import_no_command_and_no_large_library(line, status):
     _, modules = trace_imports(*line.split(), status=status)
     assert not modules & {command.module for command in main.commands.values()}

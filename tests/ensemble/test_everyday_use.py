@@ -147,6 +147,7 @@ def test_other_ways_to_train_are_refused_with_the_one_that_works(table, choice):
         make_trees(runtime=runtime).fit(*table)
 
 
+@pytest.mark.slow
 def test_the_report_has_metrics_both_curves_and_the_columns_by_importance(table, tmp_path):
     model = make_trees(early_stopping=True).fit(*table)
     model.report(tmp_path / "fit.html", *table)

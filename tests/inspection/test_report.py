@@ -203,6 +203,7 @@ def test_pipelines_of_scikit_learn_have_reports(table, report):
         )
 
 
+@pytest.mark.slow
 def test_three_classes_have_a_confusion_matrix(table, report):
     X = table[["km", "late"]]
     model = make_pipeline(TableVectorizer(), LogisticRegression()).fit(X, table["country"])

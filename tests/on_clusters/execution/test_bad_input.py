@@ -241,6 +241,7 @@ def test_a_client_that_is_closed_in_mid_fit(client, cluster, problem, descent, o
             model.fit(problem.lazy(problem.X), problem.lazy(problem.two))
 
 
+@pytest.mark.slow
 def test_a_cluster_restarted_in_mid_fit(client, problem, descent, on_round):
     with pytest.raises(FitError) as raised:
         descent(callbacks=[on_round(1, client.restart)]).fit(
