@@ -120,11 +120,11 @@ class Rebalancer:
         return context.workers.refresh(max_age_s=_REFRESH_S if is_quiet else 0.0)
 
     def _report_moves(self, n_moved: int, unusable: Collection[str]) -> None:
-        names = ", ".join(sorted(unusable)) or "none"
+        names = ", ".join(sorted(unusable))
         self._context.log.report(
             "blocks-placed",
             worker="",
-            evidence=f"loads were uneven, or workers were silent or paused: {names}",
+            evidence=f"workers were silent or paused: {names}" if names else "loads were uneven",
             action=f"{n_moved} moved or recomputed",
         )
 
