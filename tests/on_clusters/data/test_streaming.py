@@ -68,6 +68,7 @@ def reads(client):
 
 @pytest.mark.usefixtures("streamed", "split", "no_disk")
 @pytest.mark.usefixtures("unaudited")
+@pytest.mark.slow
 def test_every_pass_reads_a_chunk_of_several_blocks_once(client, problem, reads, local, same_bits):
     X = problem.lazy(problem.X, 250)
     y = problem.lazy(problem.number, 250)

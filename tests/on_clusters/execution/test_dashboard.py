@@ -221,6 +221,7 @@ def scrape(client, metric, label):
     return {sample.labels[label]: sample.value for sample in family.samples}
 
 
+@pytest.mark.slow
 def test_each_scheduler_of_a_process_serves_its_own_metrics(rows):
     options = {"n_workers": 1, "processes": False, "dashboard_address": ":0"}
     with Client(**options) as first, Client(**options) as second:

@@ -106,6 +106,7 @@ def test_one_form_for_all_memory_orders_and_dtypes(client, problem, local, same_
             assert np.array_equal(fitted.coef_, expected.coef_), name
 
 
+@pytest.mark.slow
 def test_many_columns_of_which_few_are_needed(client, local, same_bits):
     rng = np.random.default_rng(5)
     X = da.from_array(rng.normal(size=(400, 170)), chunks=(60, -1))

@@ -298,6 +298,7 @@ def test_a_single_nan_is_audited_at_once(three, n_calls):
     assert is_undisturbed("minimizer", model)
 
 
+@pytest.mark.slow
 def test_an_error_blames_the_data_only_if_a_second_worker_agrees(three):
     X, y = make_data()
 

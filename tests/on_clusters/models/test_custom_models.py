@@ -30,6 +30,7 @@ def kill(client, on_round):
     return on_round(2, lambda: os.kill(pid, signal.SIGKILL))
 
 
+@pytest.mark.slow
 def test_a_query_of_some_blocks_sums_lists_by_tasks_and_by_rpc(client, local):
     model = OneQuery(function=lambda block: [block.X.sum(), 1], blocks=(1, 2, 6), max_iter=3)
     found = model.fit(LAZY).total_
