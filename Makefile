@@ -96,7 +96,7 @@ $(NEWEST)/.stamp: pyproject.toml | $(VENV)/.stamp-dev
 	if command -v micromamba >/dev/null; then \
 	  micromamba create -q -y -p "$(CURDIR)/$(NEWEST)" -c conda-forge python=$(NEWEST_PYTHON); \
 	else $(BIN)/uv venv -q -p $(NEWEST_PYTHON) $(NEWEST); fi
-	$(BIN)/uv pip install -q -p $(NEWEST)/bin/python --compile-bytecode --editable '.[test]'
+	$(BIN)/uv pip install -q -p $(NEWEST)/bin/python --editable '.[test]'
 	@touch $@
 
 # The package's own dependencies have their lowest declared versions; test tools adapt to them.
@@ -104,7 +104,7 @@ $(LOWEST)/.stamp: pyproject.toml | $(VENV)/.stamp-dev
 	$(BIN)/uv venv -q --clear -p $(BIN)/python $(LOWEST)
 	$(BIN)/uv pip compile -q -p $(LOWEST)/bin/python --resolution lowest-direct --only-binary :all: \
 	  --no-deps pyproject.toml -o $(LOWEST)/pins.txt
-	$(BIN)/uv pip install -q -p $(LOWEST)/bin/python --compile-bytecode -c $(LOWEST)/pins.txt --editable '.[test]'
+	$(BIN)/uv pip install -q -p $(LOWEST)/bin/python -c $(LOWEST)/pins.txt --editable '.[test]'
 	@touch $@
 
 # Slurm comes from Debian 12, and runs from this folder, without rights.
