@@ -126,7 +126,9 @@ def test_whole_seconds_among_finer_durations_are_recognized_in_onnx(tmp_path):
 
 @pytest.mark.parametrize("utc", [False, True])
 def test_an_encoder_with_nat_as_a_category_is_refused(tmp_path, utc):
-    table = pd.DataFrame({"day": pd.to_datetime([None, 0, 1] * 80, unit="D", utc=utc)})
+    # With our lowest versions, scikit-learn's encoder would make a category of each further NaT.
+    days = [None, *np.arange(len(Y) - 1) % 2]
+    table = pd.DataFrame({"day": pd.to_datetime(days, unit="D", utc=utc)})
     model = make_pipeline(OneHotEncoder(handle_unknown="ignore"), Ridge()).fit(table, Y)
     with pytest.raises(ValueError, match="NaT as a category"):
         databases.run_onnx(model, table, tmp_path)
