@@ -1,12 +1,11 @@
 """A pytest plugin that keeps `make test` short.
 
 `make test` runs the tests that are not marked `slow`. This plugin fails a long test that has no
-mark, has each kernel compiled by one process only, and spares the garbage collector needless work.
+mark, and has each kernel compiled by one process only.
 """
 
 from __future__ import annotations
 
-import gc
 import time
 from functools import partialmethod
 from pathlib import Path
@@ -20,16 +19,6 @@ from dask_dml._matrix.kernels import jit
 # An unmarked test should take about a second. The limits leave room for a slow and busy machine.
 MAX_CPU_S = 15.0
 MAX_WALL_S = 45.0
-# Python 3.11 collects after every 700 new objects, of which numba's compiler makes millions.
-OBJECTS_PER_COLLECTION = 20_000
-
-
-def pytest_configure():
-    gc.set_threshold(OBJECTS_PER_COLLECTION)
-
-
-def pytest_collection_finish():
-    gc.freeze()  # The modules and the tests stay to the end.
 
 
 class Compilations:
