@@ -178,7 +178,7 @@ def write_dataset(
     """
     location = resolve_location(store, storage_options)
     check_free(location, overwrite, "dataset")
-    _require_features(X)
+    _refuse_non_arrays(X)
     if y is None and (ids is None or target is not None):
         given = "ids are missing" if ids is None else f"target={target!r} names it"
         raise DataError(
@@ -215,20 +215,20 @@ def write_dataset(
     )
 
 
-def _require_features(X: object) -> None:
+def _refuse_non_arrays(X: object) -> None:
     """Raise DataError for the things that are commonly passed in place of an array."""
     if X is None:
-        found = "None"
+        given = "None"
         remedy = "for a party without columns, pass np.empty((n_rows, 0))"
     elif isinstance(X, Dataset):
-        found = "a Dataset"
+        given = "a Dataset"
         remedy = "copy it with its method `repartition`, or pass its .X and .y"
     elif isinstance(X, str | PathLike):
-        found = "a path"
+        given = "a path"
         remedy = "convert files with dml.ingest, or open a dataset with dml.open_dataset"
     else:
         return
-    raise DataError(f"X is {found}, and an array or DataFrame is needed: {remedy}")
+    raise DataError(f"X is {given}, and an array or DataFrame is needed: {remedy}")
 
 
 def _as_matrix(X: Any) -> tuple[Any, tuple[int, ...] | None]:
