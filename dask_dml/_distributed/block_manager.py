@@ -59,6 +59,7 @@ from dask_dml._distributed.tasks import TaskRecord, keep_value
 from dask_dml._engine.audit.receipts import ReceiptRequest, evaluate_with_receipts
 from dask_dml._engine.audit.rerun import Computation
 from dask_dml._engine.block_stream import BlockStream
+from dask_dml._engine.compile_ahead import has_compiler_thread
 from dask_dml._engine.query import Query, Receipt, ShardResult, StaleBlockError, Step, cut_block
 from dask_dml._engine.residency import choose_resident, group_reads
 from dask_dml._engine.sums import Node
@@ -887,6 +888,7 @@ class BlockManager:
             blas=result.blas,
             cache_problem=result.cache_problem,
             receipts=result.receipts,
+            was_compiling=result.was_compiling,
         )
         if self._stream is not None:
             streamed = [number for number in numbers if not self._data[number].is_in_memory]
@@ -961,6 +963,7 @@ def _evaluate_shard(
     blocks = BlockStream(
         blocks_or_readers, steps, context.open_states(), context.n_ahead, context.request_room
     )
+    was_compiling = has_compiler_thread()
     try:
         result = evaluate_with_receipts(
             query, n_blocks, blocks, get_worker().address, receipt_request
@@ -972,7 +975,8 @@ def _evaluate_shard(
         release_arrow_memory()
     if query.is_kept_on_worker:  # The result is the state of a chain, and not a `ShardResult`.
         return result
-    return replace(result, cache_problem=get_problem(context.get_store))
+    cache_problem = get_problem(context.get_store)
+    return replace(result, cache_problem=cache_problem, was_compiling=was_compiling)
 
 
 def find_persisted_ancestor(

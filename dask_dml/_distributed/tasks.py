@@ -58,6 +58,7 @@ class TaskRecord(NamedTuple):
     blas: str
     cache_problem: str = ""  # see `BlockStore.problem`
     receipts: Sequence[Receipt] = ()
+    was_compiling: bool = False  # see `ShardResult`
 
 
 def new_run_id() -> str:

@@ -31,6 +31,7 @@ from dask_dml._distributed.streaming import StreamContext
 from dask_dml._distributed.tasks import TaskRecord
 from dask_dml._engine.audit.receipts import ReceiptRequest
 from dask_dml._engine.audit.rerun import Computation
+from dask_dml._engine.compile_ahead import has_compiler_thread
 from dask_dml._engine.phases import Phases
 from dask_dml._engine.query import Block, Query, Receipt, cut_block
 from dask_dml._engine.sums import Node, Summable, TreeSum, count_bytes
@@ -477,6 +478,7 @@ def evaluate_sums(
     those sums are counted once.
     """
     watch = Stopwatch()
+    was_compiling = has_compiler_thread()
     address = get_worker().address
     runner = PhaseRunner(task.n_blocks * task.n_parts, request)
     totals: dict[int, TreeSum[Summable]] = {}
@@ -490,8 +492,15 @@ def evaluate_sums(
     nodes = {part: total.nodes for part, total in totals.items()}
 
     numbers = tuple(task.number_of(block, part) for block, part in task.column_blocks)
-    problem = get_problem(task.context.get_store)
-    records = [TaskRecord(address, numbers, watch.seconds, blas="", cache_problem=problem)]
+    record = TaskRecord(
+        worker=address,
+        column_blocks=numbers,
+        busy_s=watch.seconds,
+        blas="",
+        cache_problem=get_problem(task.context.get_store),
+        was_compiling=was_compiling,
+    )
+    records = [record]
     moved_nbytes = 0
     if target_result.worker != address:
         blocks = {block for block, _ in task.column_blocks}

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import pickle
+import threading
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from importlib import import_module
@@ -26,7 +27,7 @@ logger = logging.getLogger(__name__)
 # that only the processes that run the kernels have to import numba.
 ListKernels: TypeAlias = Callable[[], Sequence["AnyKernel"]]
 
-_NAME = "dml-compile"  # of the threads and asyncio tasks
+_NAME = "dml-compile"  # of the thread and the asyncio task of `compile_on_worker`
 
 
 def list_no_kernels() -> list[AnyKernel]:
@@ -55,7 +56,8 @@ class BackgroundCompiler:
     """Compiles kernels in a thread of the driver's process. Always call `close`."""
 
     def __init__(self) -> None:
-        self._thread = ThreadPoolExecutor(1, thread_name_prefix=_NAME)  # starts on demand
+        # The thread starts on demand.
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="dml-driver-compile")
 
     def submit(self, kernels: Iterable[AnyKernel]) -> None:
         """Queue kernels. If one cannot be compiled, its first call raises the error."""
@@ -100,3 +102,8 @@ async def is_worker_compiling() -> bool:
     """Whether `compile_on_worker` is running on the event loop that calls this."""
     await asyncio.sleep(0)  # A task that has only just been created must get to name itself.
     return any(task.get_name() == _NAME for task in asyncio.all_tasks())
+
+
+def has_compiler_thread() -> bool:
+    """Whether `compile_on_worker` has a thread in this process, which would slow a task down."""
+    return any(thread.name.startswith(_NAME) for thread in threading.enumerate())

@@ -140,6 +140,7 @@ class ShardResult(Payload, Generic[A]):
     blas: str = ""  # name of the BLAS library; empty if the query did not use BLAS
     cache_problem: str = ""  # see `BlockStore.problem`
     receipts: Sequence[Receipt] = ()
+    was_compiling: bool = False  # whether the worker was compiling kernels when the task began
 
     def __sizeof__(self) -> int:
         """Report the size to Dask's memory accounting."""
