@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import importlib
 import os
+import re
 import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from types import ModuleType
 from typing import NamedTuple
 
@@ -16,6 +18,7 @@ import pytest
 from numba import types
 from numba.core import event
 
+import dask_dml
 from dask_dml._matrix.kernels import disk_cache
 from dask_dml._matrix.kernels import jit as compiling
 
@@ -123,6 +126,19 @@ def test_another_cpu_has_its_own_files(tmp_path):
         environment = os.environ | settings | {"NUMBA_CACHE_DIR": str(tmp_path)}
         subprocess.run([sys.executable, "-c", code], env=environment, check=True)
         assert len(list(tmp_path.rglob("*.nbc"))) == n_files
+
+
+def test_every_module_imports_numba_before_its_submodules():
+    """Otherwise the compiler's thread and a task may take the import locks in opposite orders.
+
+    Python then fails the import, and numba can stay broken for the life of the worker.
+    """
+    first_imports = {
+        path: match[1]
+        for path in Path(dask_dml.__file__).parent.rglob("*.py")
+        if (match := re.search(r"(?m)^ *(?:from|import) (numba[\w.]*)", path.read_text("utf-8")))
+    }
+    assert set(first_imports.values()) == {"numba"}, first_imports
 
 
 def test_threads_that_need_a_kernel_at_once_compile_it_once():

@@ -28,5 +28,6 @@ Related arguments are passed to kernels as named tuples or structured arrays; se
 loops, because numba may update a reference count each time a field is accessed.
 
 Import these modules lazily, inside functions: numba is slow to import, and only the processes that
-evaluate blocks need it.
+evaluate blocks need it. Two threads may do so at once, so each module must import `numba` itself
+before any of its submodules; the other order can deadlock, which makes the import fail.
 """

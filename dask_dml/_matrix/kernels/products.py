@@ -9,12 +9,12 @@ from collections.abc import Callable
 from typing import Any
 
 import numpy as np
-from numba.extending import get_cython_function_address
 from numpy.typing import NDArray
 
 from dask_dml._matrix.kernels.arrays import zeros
 from dask_dml._matrix.kernels.jit import (
     borrowing,
+    extending,
     lazy_jit,
     read_only,
     writable,
@@ -209,6 +209,6 @@ def _load_syrk(itemsize: int) -> tuple[Callable[..., None], type[Any]]:
         None, char_p, char_p, int_p, int_p, float_p, array_p, int_p, float_p, array_p, int_p
     )
     function: Callable[..., None] = prototype(
-        get_cython_function_address("scipy.linalg.cython_blas", name)
+        extending.get_cython_function_address("scipy.linalg.cython_blas", name)
     )
     return function, number_type
