@@ -69,12 +69,19 @@ def only_in_scopes(monkeypatch):
 
 
 def assert_nothing_is_left(scheduler):
+    def get_runs():
+        return getattr(scheduler.plugins.get("dml-fault-monitor"), "_runs", None)
+
     def is_clean():
         gc.collect()
-        runs = getattr(scheduler.plugins.get("dml-fault-monitor"), "_runs", None)
-        return not (scheduler.tasks or runs or "dml-job-board" in scheduler.plugins)
+        return not (scheduler.tasks or get_runs() or "dml-job-board" in scheduler.plugins)
 
-    wait_until(is_clean, "no task, run or job is left on the scheduler")
+    try:
+        wait_until(is_clean, "no task, run or job is left on the scheduler")
+    except AssertionError as error:
+        error.add_note(f"tasks: {list(scheduler.tasks.values())}")
+        error.add_note(f"runs: {get_runs()}; plugins: {list(scheduler.plugins)}")
+        raise
 
 
 def run_undisturbed(name, folder):
