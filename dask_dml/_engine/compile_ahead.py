@@ -27,7 +27,7 @@ logger = logging.getLogger(__name__)
 # that only the processes that run the kernels have to import numba.
 ListKernels: TypeAlias = Callable[[], Sequence["AnyKernel"]]
 
-_NAME = "dml-compile"  # of the thread and the asyncio task of `compile_on_worker`
+_NAME = "dml-compile"  # of the thread of `compile_on_worker`
 
 
 def list_no_kernels() -> list[AnyKernel]:
@@ -83,9 +83,6 @@ async def compile_on_worker(packed_list: bytes, modules: Iterable[str] = ()) -> 
             import_module(name)
         return list_kernels()
 
-    task = asyncio.current_task()
-    assert task is not None
-    task.set_name(_NAME)  # for `is_worker_compiling`
     loop = asyncio.get_running_loop()
     thread = ThreadPoolExecutor(1, thread_name_prefix=_NAME)
     try:
@@ -99,9 +96,9 @@ async def compile_on_worker(packed_list: bytes, modules: Iterable[str] = ()) -> 
 
 
 async def is_worker_compiling() -> bool:
-    """Whether `compile_on_worker` is running on the event loop that calls this."""
-    await asyncio.sleep(0)  # A task that has only just been created must get to name itself.
-    return any(task.get_name() == _NAME for task in asyncio.all_tasks())
+    """Whether `compile_on_worker` is running in this process, or is about to start."""
+    await asyncio.sleep(0)  # A task that has only just been created must get to start its thread.
+    return has_compiler_thread()
 
 
 def has_compiler_thread() -> bool:
