@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 import pandas as pd
@@ -45,7 +45,7 @@ _SHOWN_COLUMNS = (
     "round", "time_s", "n_iter", "objective", "validation_loss", "gap", "passes", "bytes", "kind",
 )  # fmt: skip
 _SHOWN_SIZES = ("n_rows", "n_columns", "n_blocks", "max_iter", "tol")
-_SHOWN_FAULTS = ("kind", "worker", "evidence", "action", "cost_s")
+_SHOWN_FAULTS = ("time_s", "kind", "worker", "evidence", "action", "cost_s")
 # The name shown for a round, indexed by the highest derivative that it computes (0, 1 or 2).
 _KINDS = ("sums", "gradients", "Hessians")
 # A worker's blocks are shown as ranges, such as "0-7, 12". If that would take more ranges than
@@ -270,7 +270,7 @@ class History:
             **{name: plain_json(getattr(self.run, name, 0)) for name in _SHOWN_SIZES},
             "rounds": {name: plain_json([row[name] for row in rows]) for name in _SHOWN_COLUMNS},
             "workers": self.workers.describe(),
-            "faults": [_show_fault(fault) for fault in list(self.faults)],
+            "faults": [{name: row[name] for name in _SHOWN_FAULTS} for row in list(self.faults)],
         }
 
     def add_faults(self, faults: tuple[FaultEvent, ...], number: int) -> None:
@@ -333,13 +333,6 @@ class History:
     def faults_frame(self) -> pd.DataFrame:
         """Return a table with one row per fault event. Round -1 means outside of training."""
         return tabulate_faults(self.faults)
-
-
-def _show_fault(row: Mapping[str, object]) -> dict[str, object]:
-    """Select what the dashboard shows of a row of ``faults_``."""
-    shown = {name: row[name] for name in _SHOWN_FAULTS}
-    shown["time_s"] = cast(pd.Timestamp, row["when"]).timestamp()
-    return shown
 
 
 def describe_fault(fault: FaultEvent, round: int) -> dict[str, Any]:

@@ -7,6 +7,8 @@ import json
 import pytest
 
 from dask_dml._monitoring.dashboard import Board
+from dask_dml._monitoring.history import History
+from dask_dml._supervision.fault_events import FaultEvent
 
 
 def describe(run="a", first=0, n_rounds=3, **changed):
@@ -69,6 +71,18 @@ def test_events_show_before_the_client_tells_of_them(kind, state):
     }
     board.record("client", describe(first=3, faults=[event(kind)]))
     assert len(board.fits(["one", "two"])[0]["faults"]) == 1
+
+
+def test_an_event_that_both_the_scheduler_and_the_client_know_is_shown_once():
+    # Clocks are finer than a microsecond, and the two copies are matched by their time.
+    fault = FaultEvent(time_s=110.0000004, kind="worker-lost", worker="two", evidence="", action="")
+    history = History(started_s=100.0)
+    history.add_faults((fault,), 0)
+    board = Board()
+    board.note(fault.as_message())
+    board.record("client", history.describe())
+    (fit,) = board.fits(["one"])
+    assert len(fit["faults"]) == 1
 
 
 def test_a_worker_that_the_cluster_lacks_is_lost():
