@@ -272,6 +272,8 @@ def test_a_dataset_or_a_path_in_place_of_features_gets_the_remedy(tmp_path):
     dataset = write_dataset(MemoryStore(), np.eye(3), np.arange(3.0))
     with pytest.raises(DataError, match=r"X is a Dataset.*repartition"):
         write_dataset(MemoryStore(), dataset, None)
+    with pytest.raises(DataError, match=r"X is a selection.*pass its \.X and \.y"):
+        write_dataset(MemoryStore(), dataset[:2], None)
     for path in ("table.csv", tmp_path):
         with pytest.raises(DataError, match=r"X is a path.*dml\.ingest"):
             write_dataset(MemoryStore(), path, "target")

@@ -38,6 +38,7 @@ from dask_dml._data.dtypes import (
     is_sparse,
     object_block,
 )
+from dask_dml._data.indexing import DatasetRows
 from dask_dml._data.integer_features import IntegerType, choose_integer_type, integer_block
 from dask_dml._data.zarr.atomic_write import staged_write
 from dask_dml._data.zarr.feature_formats import (
@@ -223,6 +224,9 @@ def _refuse_non_arrays(X: object) -> None:
     elif isinstance(X, Dataset):
         given = "a Dataset"
         remedy = "copy it with its method `repartition`, or pass its .X and .y"
+    elif isinstance(X, DatasetRows):
+        given = "a selection of a dataset's rows"
+        remedy = "pass its .X and .y"
     elif isinstance(X, str | PathLike):
         given = "a path"
         remedy = "convert files with dml.ingest, or open a dataset with dml.open_dataset"
