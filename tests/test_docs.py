@@ -96,6 +96,7 @@ def test_the_api_reference_lists_every_public_name():
     assert set(public_names(dask_dml)) - listed == set()
 
 
+@pytest.mark.slow(ci_cases=2)
 @pytest.mark.parametrize("page", ["CONTRIBUTING.md", "docs/architecture.md"])
 def test_the_files_and_names_that_a_page_for_developers_mentions_exist(page):
     text = (ROOT / page).read_text("utf-8")

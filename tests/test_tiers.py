@@ -52,6 +52,7 @@ def test_a_seed_repeats_its_sample_and_is_printed(collect, capsys):
     assert "SEED=abc" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_every_case_is_in_the_sample_of_some_seed(collect, monkeypatch):
     monkeypatch.setattr(tiers, "EXHAUSTIVE_TEST_PROBABILITY", 0.5)
     samples = [collect(f"--sample-seed={seed}") for seed in range(12)]

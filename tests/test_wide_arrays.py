@@ -49,6 +49,7 @@ def tiny_memory(monkeypatch):
     monkeypatch.setattr("dask_dml._data.chunking.PART_BYTES", 400)
 
 
+@pytest.mark.slow(quick_cases=3, ci_cases=6)
 @pytest.mark.parametrize(("model", "name"), SUMS, ids=str)
 def test_column_chunks_give_the_result_of_whole_rows(model, name, tiny_memory):
     method = getattr(clone(model).fit(X, Y), name)

@@ -102,6 +102,7 @@ def rows():
     return Rows()
 
 
+@pytest.mark.slow
 def test_nobody_waits_for_a_slow_peer_but_its_rows_keep_their_weight(rows):
     gap, even_s = rows.play()
     late_gap, late_s = rows.play(block_s=[0.02, 0.02, 0.02, 0.2])

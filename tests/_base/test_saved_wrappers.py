@@ -92,7 +92,7 @@ def reload(model, folder):
     return dml.load_model(folder / "model.zip")
 
 
-@pytest.mark.slow(quick_cases=4)
+@pytest.mark.slow(quick_cases=1, ci_cases=4)
 @pytest.mark.parametrize("name", MODELS)
 def test_a_loaded_wrapper_predicts_the_same_in_memory_and_lazily(name, tmp_path):
     model = fit(name)

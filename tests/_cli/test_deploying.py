@@ -36,6 +36,7 @@ def test_info_shows_the_steps_with_their_options_and_the_columns():
     assert call_json("info", "m.zip")["kind"] == "pipeline"
 
 
+@pytest.mark.slow
 def test_predictions_and_queries_go_to_urls():
     call("predict", "m.zip", "rows.parquet", "--out", "memory://nightly/p.parquet")
     arguments = (

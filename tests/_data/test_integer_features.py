@@ -35,6 +35,7 @@ def assert_holds(dataset, expected):
     assert_array_equal(dataset.X.compute(), expected, strict=True)
 
 
+@pytest.mark.slow(quick_cases=2, ci_cases=6)
 @pytest.mark.parametrize("wrap", [np.asarray, lambda X: da.from_array(X, chunks=(4, 1))])
 @pytest.mark.parametrize("dtype", ["uint8", "int32", ">i8", "uint64"])
 def test_an_array_keeps_its_integers(wrap, dtype):
@@ -45,6 +46,7 @@ def test_an_array_keeps_its_integers(wrap, dtype):
     assert_array_equal(dataset.sample.X, X, strict=True)
 
 
+@pytest.mark.slow(quick_cases=2, ci_cases=6)
 @each_frame
 @pytest.mark.parametrize("dtype", ["int64", "uint64", "Int64", "int64[pyarrow]"])
 def test_a_frame_keeps_its_integers(wrap, dtype):

@@ -37,6 +37,7 @@ def make_sources(chunks, is_sparse=False):
     return ArraySource(X, y, y, ("a", "b"), (len(y),)), dask_source(lazy, columns, columns, None)
 
 
+@pytest.mark.slow
 @settings(max_examples=15, deadline=None)
 @given(
     chunks=st.lists(st.integers(0, 90), min_size=1, max_size=6).filter(any),
@@ -84,6 +85,7 @@ def test_the_number_of_tasks_does_not_grow_with_the_square_of_the_blocks():
     assert len(shuffled.y.dask) < 100**2 / 3
 
 
+@pytest.mark.slow(ci_cases=2)
 @pytest.mark.parametrize("limit", ["auto", "20 kB"])
 def test_data_beyond_memory_is_read_once_and_gives_the_same_model(limit, monkeypatch, tmp_path):
     reads = Counter()

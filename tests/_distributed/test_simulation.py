@@ -88,6 +88,7 @@ def test_the_work_of_a_killed_worker_goes_elsewhere_at_once():
     assert "work-resubmitted" not in kinds_of(fit)
 
 
+@pytest.mark.slow
 def test_workers_that_hold_their_gil_often_are_not_evicted():
     noise = Noise(holds_per_h=900.0, hold_s=1.0, freezes_per_h=0.0)
     fits = [simulate(schedule(seed=seed), n_rounds=12, noise=noise) for seed in range(10)]

@@ -112,7 +112,7 @@ MODELS = {
 }
 
 
-@pytest.mark.slow(quick_cases=2)
+@pytest.mark.slow(ci_cases=4)
 @pytest.mark.parametrize("name", MODELS)
 def test_a_fit_resumes_after_any_round_with_an_identical_result(name, tmp_path):
     model, target = MODELS[name]

@@ -20,6 +20,7 @@ FOREST = RandomForestRegressor(n_estimators=2)
 BOOSTING = HistGradientBoostingRegressor(max_iter=1, max_leaf_nodes=None)
 
 
+@pytest.mark.slow(ci_cases=9)
 @pytest.mark.parametrize(
     ("model", "kind", "array", "index", "error"),
     [

@@ -56,6 +56,7 @@ def test_rounding_to_float32_decides_a_split_as_in_python(tmp_path):
     )
 
 
+@pytest.mark.slow(quick_cases=1, ci_cases=2)
 @pytest.mark.parametrize("zone", [None, "Australia/Lord_Howe", "UTC-03:30"])
 def test_times_of_two_centuries(tmp_path, zone):
     def draw(first, last, n_rows):
@@ -67,6 +68,7 @@ def test_times_of_two_centuries(tmp_path, zone):
     assert_exports_agree(model, draw(-2 * 10**9, 4 * 10**9, 3_000), tmp_path)
 
 
+@pytest.mark.slow(quick_cases=1, ci_cases=3)
 @pytest.mark.filterwarnings("ignore:.*trend is extrapolated only")
 @pytest.mark.parametrize("step", ["7h", "50h", "92h", "150h"])
 def test_a_steady_trend(tmp_path, step):
@@ -229,6 +231,7 @@ def test_only_a_fitted_model_is_exported(tmp_path):
         dml.export("model.zarr", tmp_path / "m.onnx")
 
 
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("zero", [0.0, -0.0])
 def test_both_zeros_are_one_category(tmp_path, zero):
     table = pd.DataFrame({"change": pd.Categorical([zero, 1.5, -2.0] * 20)})

@@ -47,7 +47,7 @@ def reload(model, folder):
     ],
     ids=["svm", "boosting", "forest"],
 )
-@pytest.mark.slow(quick_cases=3)
+@pytest.mark.slow(quick_cases=1, ci_cases=5)
 def test_calibrated_probabilities(tmp_path, classifier, method, y):
     pipeline = make_pipeline(TableVectorizer(), classifier)
     model = CalibratedClassifierCV(pipeline, method=method, cv=2).fit(TABLE, y)
@@ -70,6 +70,7 @@ def test_decision_thresholds(tmp_path, model):
     assert_exports_agree(reload(clone(model).fit(TABLE, LOANS), tmp_path), NEW_ROWS, tmp_path)
 
 
+@pytest.mark.slow
 def test_rows_that_score_exactly_the_tuned_threshold_are_positive(tmp_path):
     table = pd.DataFrame({"branch": [*"abcdef"] * 50})
     model = TunedThresholdClassifierCV(LOGISTIC, cv=2, thresholds=3).fit(table, LOANS)
@@ -78,6 +79,7 @@ def test_rows_that_score_exactly_the_tuned_threshold_are_positive(tmp_path):
         assert_exports_agree(model, table, tmp_path)
 
 
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("toward", [0.0, 1.0], ids=["just below", "just above"])
 def test_a_tuned_threshold_next_to_the_votes_of_a_forest(tmp_path, toward):
     table = TABLE[["debt"]]

@@ -42,7 +42,7 @@ def assert_same_branches(model, table, folder):
 @pytest.mark.parametrize("is_lazy", [False, True])
 @pytest.mark.parametrize("other_dtype", DTYPES)
 @pytest.mark.parametrize("step", STEPS.values(), ids=STEPS)
-@pytest.mark.slow(quick_cases=6)
+@pytest.mark.slow(quick_cases=2, ci_cases=20)
 def test_a_loaded_pipeline_takes_the_same_branches(tmp_path, step, other_dtype, is_lazy):
     table = TABLE.astype({"floor": other_dtype})
     training = table[::2].assign(y=Y)

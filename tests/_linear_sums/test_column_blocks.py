@@ -85,6 +85,7 @@ def test_column_blocks_have_the_sums_of_whole_rows(
     assert_same_sums(found, reference_statistics(request, X, target, weight))
 
 
+@pytest.mark.slow
 def test_results_do_not_depend_on_the_memory_layout_of_a_column_block():
     X, target, _, request = make_block(3000, 13, LogisticLoss(), np.float32)
     expected = ask_for_sums(request, ColumnBlocks((X[:, :6], X[:, 6:])), target, None)
@@ -106,6 +107,7 @@ def test_a_subsample_is_the_same_for_column_blocks_and_whole_rows():
     assert_same_sums(ask_for_sums(request, split(X, (0, 4, 9)), target, weight), whole)
 
 
+@pytest.mark.slow
 def test_sparse_categorical_and_dense_column_blocks_can_be_mixed():
     rng = np.random.default_rng(4)
     n = 2500

@@ -21,6 +21,7 @@ def test_every_rating_is_used_once(data):
     assert 0.45 < data.train_y.mean() < 0.6
 
 
+@pytest.mark.slow
 def test_each_row_has_one_user_and_at_most_one_film(data):
     names = np.array(data.feature_names)
     assert len(names) == data.train_X.shape[1] == len(set(names))

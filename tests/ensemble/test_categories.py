@@ -214,6 +214,7 @@ def test_codes_in_place_of_categories_are_refused(stored_shops):
         model.predict(table[["x"]].assign(shop=table["shop"].cat.codes))
 
 
+@pytest.mark.slow(ci_cases=2)
 @pytest.mark.parametrize(("n_rows", "min_samples_leaf"), [(180, 20), (24, 2)])
 def test_small_nodes_split_on_categories_whatever_the_unit_of_the_weights(n_rows, min_samples_leaf):
     kind = np.arange(n_rows) % 6

@@ -33,6 +33,7 @@ def test_rare_values_that_vanish_are_found_on_either_side(sign):
     assert dml.compare(old, np.zeros_like(old)).drifted() == ["x0"]
 
 
+@pytest.mark.slow(quick_cases=2, ci_cases=6)
 @pytest.mark.parametrize("n_rows", [500, 4_000])
 @pytest.mark.parametrize(
     ("n_replaced", "expected"), [(0, []), (8, []), (400, ["shop"]), (800, ["shop"])]

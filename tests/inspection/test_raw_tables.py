@@ -31,6 +31,7 @@ def month(number, n_rows=2_000):
 OLD, NEW = month(3), month(4)
 
 
+@pytest.mark.slow(quick_cases=1, ci_cases=2)
 @pytest.mark.parametrize("n_rows", [1, 30, 2_000])
 def test_next_month_alone_is_no_drift(n_rows):
     drift = dml.compare(OLD, month(4, n_rows))
@@ -38,6 +39,7 @@ def test_next_month_alone_is_no_drift(n_rows):
     assert set(drift.columns.index) == set(OLD)
 
 
+@pytest.mark.slow(quick_cases=3, ci_cases=7)
 @pytest.mark.parametrize(
     ("column", "change", "verdict"),
     [

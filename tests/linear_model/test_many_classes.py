@@ -18,6 +18,7 @@ def rows():
     return X, (scores + rng.gumbel(size=scores.shape)).argmax(axis=1)
 
 
+@pytest.mark.slow
 def test_one_hot_columns_need_no_more_iterations_than_centered_ones(rows):
     X, y = rows
     shifted = np.asarray(X, np.float64) + 10.0  # which the fit centers

@@ -219,7 +219,7 @@ def test_a_short_last_block_does_not_make_blocks_heterogeneous():
 @pytest.mark.parametrize("batch", [{}, {"batch_size": 4_000, "learning_rate": "constant"}])
 @pytest.mark.parametrize("shuffle", [True, False])
 @pytest.mark.filterwarnings("ignore:.*the blocks differ")
-@pytest.mark.slow(quick_cases=4)
+@pytest.mark.slow(quick_cases=1, ci_cases=5)
 def test_every_row_counts_the_same_in_blocks_of_any_size(chunks, batch, shuffle):
     X = np.random.default_rng(0).normal(size=(4_000, 2))
     y = X @ [1.0, 2.0] + (np.arange(4_000) >= 3_000) * (4.0 + 4.0 * X[:, 0])
@@ -239,7 +239,7 @@ def test_every_row_counts_the_same_in_blocks_of_any_size(chunks, batch, shuffle)
 
 @pytest.mark.parametrize("small", [0, 1, 2])
 @pytest.mark.parametrize("shuffle", [True, False])
-@pytest.mark.slow(quick_cases=3)
+@pytest.mark.slow(ci_cases=4)
 def test_empty_and_tiny_blocks_neither_slow_nor_upset_the_others(small, shuffle):
     rng = np.random.default_rng(0)
     X = rng.normal(size=(4_000, 30)) / 2 + rng.normal(size=(4_000, 1))

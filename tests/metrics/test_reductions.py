@@ -264,6 +264,7 @@ USES = {
 }
 
 
+@pytest.mark.slow(quick_cases=2, ci_cases=4)
 @pytest.mark.parametrize("use", USES)
 def test_neither_the_caller_nor_any_task_gets_all_rows(use, monkeypatch):
     monkeypatch.setattr("dask_dml.inspection._evaluation_pass._SAMPLE_ROWS", 10)
@@ -288,6 +289,7 @@ def test_a_metric_of_the_user_gets_rows_in_memory():
     assert adapt_to_lazy_data(scorer)(model, lazy(AMOUNTS, 20), lazy(TWO, 20))
 
 
+@pytest.mark.slow(quick_cases=1, ci_cases=2)
 @pytest.mark.parametrize("y", [TWO, THREE, SCORE], ids=["binary", "multiclass", "regression"])
 def test_evaluations_and_reports_do_not_depend_on_the_blocks(y):
     model = (LinearRegression if y is SCORE else LogisticRegression)().fit(AMOUNTS, y)
@@ -306,6 +308,7 @@ def test_evaluations_and_reports_do_not_depend_on_the_blocks(y):
         np.testing.assert_allclose(ours["errors"]["within"], within)
 
 
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("metric", [metrics.log_loss, metrics.mean_squared_error])
 def test_a_score_is_the_same_if_its_chunks_come_from_another_worker(metric):
     def score(seed, move):

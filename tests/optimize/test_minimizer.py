@@ -80,6 +80,7 @@ def test_badly_scaled_features_do_not_stop_a_solver_early(solver, shift, tol):
     assert weibull(model.theta_, scaled, Y)[0] == pytest.approx(find_lowest(X, Y), rel=tol)
 
 
+@pytest.mark.slow
 def test_sgd_gives_each_row_the_same_weight_in_blocks_of_any_size():
     y = np.repeat([0.0, 1.0], [900, 100])
     model = Minimizer(squared, [0.0], solver="sgd", batch_size=10, local_steps=4)

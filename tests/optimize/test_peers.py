@@ -16,7 +16,7 @@ from dask_dml.optimize import Minimizer
 from dask_dml.optimize._objective import CustomObjective, MiniBatchSteps
 
 
-@pytest.mark.slow(quick_cases=1)
+@pytest.mark.slow(ci_cases=4)
 @pytest.mark.parametrize(("strikes", "seed"), [(0, 0), *((3, seed) for seed in range(6))])
 @pytest.mark.parametrize("mixing", [None, "metropolis"])
 def test_peers_with_heterogeneous_rows_get_close_to_the_optimum(mixing, strikes, seed):

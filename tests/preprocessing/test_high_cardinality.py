@@ -42,7 +42,7 @@ def make_model(for_trees):
     return make_pipeline(TableVectorizer(for_trees=for_trees), last)
 
 
-@pytest.mark.slow(quick_cases=3)
+@pytest.mark.slow(quick_cases=1, ci_cases=4)
 @pytest.mark.parametrize("for_trees", [False, True])
 @pytest.mark.parametrize("spelling", [*SPELLINGS])
 def test_repeated_ids_are_target_encoded_and_saved(spelling, for_trees, tmp_path):

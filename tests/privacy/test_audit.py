@@ -83,7 +83,7 @@ def audit(tmp_path_factory):
 
 @pytest.mark.parametrize("target", MODELS)
 @pytest.mark.parametrize("unit", [None, "patient"])
-@pytest.mark.slow(quick_cases=1)
+@pytest.mark.slow(ci_cases=2)
 def test_an_extreme_row_moves_no_answer_by_more_than_its_bound(tmp_path, target, unit):
     most = Audit(tmp_path / "ledger", target, unit).measure([row] for row in EXTREME_ROWS)
     assert 0.9 < min(most.values()) <= max(most.values()) <= 1.0

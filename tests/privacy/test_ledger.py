@@ -115,6 +115,7 @@ def test_a_fit_of_a_frame_is_resumed_only_by_its_name_and_with_its_schema(ledger
     assert start_fit(corrected, name="first") == 5
 
 
+@pytest.mark.slow(quick_cases=1, ci_cases=3)
 @pytest.mark.parametrize("protocol", ["", "memory://"])
 @pytest.mark.parametrize("name", [None, "nightly"])
 def test_a_fit_of_files_is_resumed_until_they_change(ledger, tmp_path, protocol, name):

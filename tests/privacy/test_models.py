@@ -61,6 +61,7 @@ def assert_nearly_optimal(model):
         assert loss < log_loss(TEST["died"], best) + 0.02
 
 
+@pytest.mark.slow(quick_cases=1)
 def test_a_model_learns_nonlinear_effects_from_raw_rows(model):
     assert_nearly_optimal(model)
     guarantee = {"epsilon": 1.0, "delta": 1e-6, "rho": pytest.approx(0.024356, 1e-4), "unit": None}
@@ -77,7 +78,7 @@ def test_ranges_may_be_far_too_wide_and_people_may_have_several_rows(tmp_path, t
 
 
 @pytest.mark.parametrize("rare_class", [True, False])
-@pytest.mark.slow(quick_cases=1)
+@pytest.mark.slow(ci_cases=2)
 def test_the_risks_of_a_rare_class_add_up_and_have_the_right_ratio(tmp_path, rare_class):
     rng = np.random.default_rng(0)
     frame = pd.DataFrame({"age": rng.uniform(20, 90, 100_000)})

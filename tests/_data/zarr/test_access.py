@@ -102,6 +102,7 @@ def test_transient_errors_are_told_from_denied_access(error, expected):
     assert found == expected
 
 
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("n_away", [1, 5])
 def test_transient_failures_of_a_store_are_retried(vault, caplog, n_away):
     model = Ridge().fit(X, X[:, 0])

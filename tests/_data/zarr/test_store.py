@@ -527,6 +527,7 @@ def test_s3_round_trip_overwrite_and_corruption(s3):
         dataset.X.compute()
 
 
+@pytest.mark.slow
 def test_s3_objects_that_are_not_zarr_are_left_alone(s3):
     import boto3
 

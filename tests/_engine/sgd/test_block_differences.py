@@ -42,14 +42,14 @@ FITS = {
     ],
     ids=["y", "feature", "fading", "weightless"],
 )
-@pytest.mark.slow(quick_cases=4)
+@pytest.mark.slow(quick_cases=1, ci_cases=5)
 def test_the_warning_says_what_differs(fit, features, y, weight, match):
     with pytest.warns(UserWarning, match=match):
         FITS[fit](features, y, sample_weight=weight)
 
 
 @pytest.mark.parametrize("n_classes", [2, 40, 400])
-@pytest.mark.slow(quick_cases=2)
+@pytest.mark.slow(quick_cases=1, ci_cases=2)
 def test_sorted_classes_are_noticed_however_many_there_are(n_classes):
     y = (np.arange(N_ROWS) * n_classes) // N_ROWS
     model = SGDClassifier(shuffle=False, max_iter=1, tol=None)
@@ -60,7 +60,7 @@ def test_sorted_classes_are_noticed_however_many_there_are(n_classes):
 
 
 @pytest.mark.parametrize("chunks", [10, 500, (1_999, 1_999, 2)], ids=str)
-@pytest.mark.slow(quick_cases=1)
+@pytest.mark.slow(ci_cases=2)
 def test_random_samples_do_not_differ_despite_rare_values_and_skewed_weights(chunks):
     rare = scipy.sparse.random_array((N_ROWS, 300), density=1e-3, rng=0).toarray()
     weight = np.random.default_rng(0).lognormal(size=N_ROWS)

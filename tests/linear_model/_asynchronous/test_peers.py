@@ -58,6 +58,7 @@ def test_the_plain_rule_stops_near_the_optimum_on_heterogeneous_data(many):
     assert 1e-5 < many.gap(result) < 1e-2
 
 
+@pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("loss", [LogisticLoss(), PoissonLoss()])
 def test_steps_become_shorter_if_the_curvature_was_underestimated(loss):
     rows = Rows(loss, 4, 400)

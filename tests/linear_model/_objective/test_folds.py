@@ -65,6 +65,7 @@ chunked_labels = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(chunked_labels, st.integers(2, 6))
 def test_stratified_folds_are_scikit_learns(labels, n_folds):
     y = np.concatenate(labels)

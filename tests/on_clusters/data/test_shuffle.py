@@ -45,7 +45,7 @@ def fit_bits(kind, X, runtime=None):
     return model.fit(X, Y).predict(np.eye(N_FEATURES)).tobytes()
 
 
-@pytest.mark.slow(quick_cases=2)
+@pytest.mark.slow(ci_cases=3)
 def test_each_way_to_shuffle_gives_the_local_result(client, local, way, quiet):
     lazy = da.from_array(X, (CHUNKS, -1))
     expected = fit_bits("linear", lazy, local)

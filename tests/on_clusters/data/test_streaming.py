@@ -127,6 +127,7 @@ def test_what_a_suspect_keeps_is_read_by_others(client, problem):
     executor.close()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("streamed")
 def test_at_most_three_blocks_are_held_at_a_time(client, problem):
     """Each block says when it is made and when it is let go."""

@@ -68,6 +68,7 @@ def test_two_fits_at_once(client, problem, local, same_bits):
     assert set(fitted) == {0.1, 10.0}
 
 
+@pytest.mark.slow
 def test_a_fit_uses_the_client_of_its_context(cluster, client, problem):
     data = problem.lazy(problem.X), problem.lazy(problem.number)
     used = []
@@ -86,6 +87,7 @@ def test_a_fit_uses_the_client_of_its_context(cluster, client, problem):
     assert sorted(used) == workers_of(client)
 
 
+@pytest.mark.slow(ci_cases=2)
 @pytest.mark.parametrize("solver", ["auto", "lbfgs"])
 def test_a_fit_uses_its_runtimes_client_beside_a_newer_one(
     client, problem, local, same_bits, solver

@@ -281,7 +281,7 @@ def test_a_repeated_call_gets_the_same_folds(three, small_blocks, make_cv):
 
 
 @pytest.mark.parametrize("n_calls", [30, 31, 32, 33])
-@pytest.mark.slow(quick_cases=1)
+@pytest.mark.slow(ci_cases=2)
 def test_a_single_nan_is_audited_at_once(three, n_calls):
     faulty = address(three, "c")
 
@@ -316,7 +316,7 @@ def test_an_error_blames_the_data_only_if_a_second_worker_agrees(three):
 # -- no false accusations -------------------------------------------------------------------------
 
 
-@pytest.mark.slow(quick_cases=1)
+@pytest.mark.slow(ci_cases=2)
 @pytest.mark.parametrize("policy", [EVERY_ANSWER, dml.FaultPolicy()], ids=["everything", "default"])
 @pytest.mark.parametrize("cause", ["function", "source", "worker"])
 def test_random_answers_are_reported_once_and_the_fit_goes_on(three, cause, policy):
@@ -398,6 +398,7 @@ def test_a_solver_may_update_the_arrays_of_its_query_in_place(three):
 # -- too few workers ------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_history_says_why_nothing_was_audited(start):
     client = start("only")
     assert "only one worker" in fit("ridge", client).history_.attrs["audits"]

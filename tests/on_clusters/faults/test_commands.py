@@ -83,6 +83,7 @@ def test_chaos_corrupts_a_worker_which_the_fits_catch(client, store, until, opti
     assert list_accused() == {fault["worker"]}
 
 
+@pytest.mark.slow
 def test_chaos_ends_with_status_1_if_models_differ(client, store, monkeypatch):
     numbers = itertools.count()
     monkeypatch.setattr("dask_dml._cli.chaos_command._fit", lambda *arguments: next(numbers))

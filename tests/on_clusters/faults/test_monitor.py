@@ -173,6 +173,7 @@ def test_a_death_at_the_memory_limit_is_told_from_other_deaths(chief, until):
     assert heard.kinds(full).count("worker-out-of-memory") == 1
 
 
+@pytest.mark.slow
 def test_dask_repeats_a_task_that_kills_its_worker_only_on_the_first_attempt(chief, heard, until):
     # Dask itself would try each on four workers.
     def die():

@@ -57,6 +57,7 @@ def monitor_of(client):
 # -- the policy -----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_policy_is_the_runtimes_else_the_scopes_else_the_default(threaded):
     def confirm_s_in_fit(runtime=None):
         seen = []
