@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -23,15 +24,18 @@ from dask_dml._cli.common import (
 from dask_dml._cli.inputs import open_inputs, stores_argument
 from dask_dml._data.indexing import DatasetRows
 from dask_dml._data.inputs import open_rows
+from dask_dml._data.io.file_schema import CsvOptions, list_files
 from dask_dml._data.io.read_frame import (
     are_table_files,
     check_frame_free,
+    open_tables,
     read_frame,
     write_frame,
 )
 from dask_dml._data.io.write_dataset import write_dataset
 from dask_dml._data.zarr.locations import resolve_location
 from dask_dml._data.zarr.overwrite import check_free
+from dask_dml._utils.paths import is_within, without_secrets
 from dask_dml.metrics._evaluate import evaluate
 from dask_dml.metrics._labels import Label
 from dask_dml.metrics._outputs import describe_outputs
@@ -69,11 +73,22 @@ def split_command(
 
     Files become folders of Parquet files, and a dataset becomes two datasets. The types of CSV
     columns are inferred. Use --as-text for ID columns whose values look like decimal numbers.
+
+    Neither output may replace the source, even with --overwrite.
     """
+    if is_within(train, test) or is_within(test, train):
+        raise click.UsageError(
+            f"--train {without_secrets(train)} and --test {without_secrets(test)} overlap, so one "
+            "would replace the other: choose two separate paths"
+        )
+    _check_sources_survive(sources, train=train, test=test)
     use_cluster()
     source: Any = sources[0]
     if are_table_files(list(sources)):
-        source = read_frame(list(sources), dtype=dict.fromkeys(as_text, str) or None)
+        file_format, files = list_files(sources, given=None)
+        _check_sources_survive([file.url for file in files], train=train, test=test)
+        dtype = dict.fromkeys(as_text, str) or None
+        source = open_tables(file_format, files, CsvOptions(), dtype).frame
     elif as_text:
         raise click.UsageError(f"--as-text is for files, but {source} is a dataset: leave it out")
     elif len(sources) > 1:
@@ -93,6 +108,17 @@ def split_command(
             write_frame(rows, location, overwrite)
             counts[f"{name}_rows"] = len(read_frame(location))
     print_result({"train": train, "test": test, **counts})
+
+
+def _check_sources_survive(sources: Sequence[str], train: str, test: str) -> None:
+    """Refuse an output that would replace a source, which is read once for each output."""
+    for option, output in (("--train", train), ("--test", test)):
+        for source in sources:
+            if is_within(source, output):
+                raise click.UsageError(
+                    f"{option} {without_secrets(output)} would replace the source "
+                    f"{without_secrets(source)}, which has yet to be read: choose another path"
+                )
 
 
 def _write_rows(location: str, rows: DatasetRows, overwrite: bool) -> int:

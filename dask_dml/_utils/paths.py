@@ -1,11 +1,11 @@
-"""Write files atomically, and redact secrets from paths and URLs before displaying them."""
+"""Compare paths and URLs, write files atomically, and redact secrets before displaying them."""
 
 from __future__ import annotations
 
 import re
 import time
 import uuid
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from os import PathLike
 from pathlib import Path, PurePosixPath
@@ -53,6 +53,46 @@ def as_local_path(location: str | PathLike[str]) -> Path | None:
     if not str(location).startswith(("file://", "local://")):
         return None
     return Path(fsspec.core.strip_protocol(str(location)))  # fsspec knows file:///C:/folder
+
+
+def is_within(location: str, folder: str) -> bool:
+    """Whether a path or URL is ``folder``, lies below it, or is reached through it.
+
+    Links are followed. Neither of the two has to exist.
+    """
+    return _identify(folder) in map(_identify, _list_ancestors(location))
+
+
+def _list_ancestors(location: str) -> list[str]:
+    """Return a location and all folders above it, both as it is spelled and behind its links."""
+    url = _strip_chain(location)
+    path = as_local_path(url)
+    if path is None:
+        protocol, _, key = url.partition("://")
+        parents = PurePosixPath(key).parents
+        return [url, *(f"{protocol}://{parent}" for parent in parents if parent.name)]
+    spelled = [path, *path.absolute().parents]
+    resolved = {parent for step in spelled for parent in step.resolve().parents}
+    return [str(ancestor) for ancestor in (*spelled, *resolved)]
+
+
+def _identify(location: str) -> Hashable:
+    """Return a value that is equal for all spellings of a path or URL."""
+    url = _strip_chain(location)
+    path = as_local_path(url)
+    if path is None:
+        filesystem, key = fsspec.core.url_to_fs(url)
+        return filesystem.protocol, PurePosixPath(key)
+    if not path.exists():
+        return path.resolve()
+    # Unlike names, inodes also match across bind mounts, and on file systems that ignore case.
+    status = path.stat()
+    return status.st_dev, status.st_ino
+
+
+def _strip_chain(url: str) -> str:
+    """Return where the bytes of a chained URL are, such as ``zip://*.csv::s3://bucket/a.zip``."""
+    return url.rpartition("::")[-1]
 
 
 def is_locked(error: OSError) -> bool:
