@@ -21,6 +21,7 @@ import fsspec
 import fsspec.core
 import numpy as np
 import pandas as pd
+from dask.utils import natural_sort_key
 from numpy.typing import NDArray
 
 from dask_dml._data.columns import parse_text
@@ -216,6 +217,8 @@ def _files_at(
         root = given_path.parent
     if not paths:
         raise IngestError(f"no file matches {url}")
+    # As in `dask.dataframe.read_parquet`, part.2 comes before part.10.
+    paths.sort(key=natural_sort_key)
     return [
         File(filesystem, name, f"{protocol}{name}", _parse_hive_folders(name, root))
         for name in paths

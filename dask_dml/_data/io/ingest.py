@@ -104,10 +104,10 @@ def ingest(
     ----------
     source : str, Path, list of them, or a pandas, dask or polars DataFrame
         CSV, Parquet or svmlight files, as paths, globs, directories or fsspec URLs. The files of a
-        glob or directory are sorted by name; a list keeps its order. Compressed CSV is recognized
-        by its suffix. A Hive-style directory named ``year=2024`` adds a column ``year``. Unnamed
-        columns and an index written by pandas or Dask are not used as features, but other
-        arguments can refer to them.
+        glob or directory are sorted as in `read_frame`. Compressed CSV is recognized by its suffix.
+        A Hive-style directory named ``year=2024`` adds a column ``year``. Unnamed columns and an
+        index written by pandas or Dask are not used as features, but other arguments can refer to
+        them.
     store : str, Path or zarr store
         Location of the new dataset; see `write_dataset`.
     target : str, optional

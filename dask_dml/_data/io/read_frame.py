@@ -119,7 +119,9 @@ def read_frame(
     ----------
     source : str, Path or list of them
         CSV or Parquet files, as paths, globs, directories or fsspec URLs. A Hive-style directory
-        named ``year=2024`` adds a column ``year``.
+        named ``year=2024`` adds a column ``year``. The files of a glob or directory are sorted as
+        by `dask.dataframe.read_parquet`, with ``part.2`` before ``part.10``. A list keeps its
+        order.
     dtype : type or dict of str to type, optional
         Types of some or all columns, as in `pandas.read_csv`. If every column has a type, CSV files
         are not scanned.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dask.dataframe as dd
 import pandas as pd
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -38,3 +39,18 @@ def test_integers_and_booleans_with_nulls_keep_their_values(tmp_path, columns):
 def test_a_column_with_a_dot_in_its_name_may_have_nulls(tmp_path):
     pq.write_table(pa.table({"n.kids": [1, None, 3]}), tmp_path / "a.parquet")
     assert dml.read_frame(tmp_path)["n.kids"].mean().compute() == 2.0
+
+
+@pytest.mark.parametrize("name", ["part.{}.parquet", "month={}/part.0.parquet"])
+def test_numbered_files_come_in_dasks_order_unless_they_are_listed(tmp_path, name):
+    files = [tmp_path / name.format(number) for number in range(12)]
+    for number, file in enumerate(files):
+        file.parent.mkdir(exist_ok=True)
+        pd.DataFrame({"number": [number]}).to_parquet(file)
+
+    def read(source):
+        return dml.read_frame(source)["number"].compute().tolist()
+
+    expected = dd.read_parquet(tmp_path)["number"].compute().tolist()
+    assert read(tmp_path) == read(tmp_path / name.format("*")) == expected == [*range(12)]
+    assert read(files[::-1]) == expected[::-1]
