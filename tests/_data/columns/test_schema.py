@@ -120,6 +120,13 @@ def test_durations_are_read_in_any_notation(tmp_path, for_trees):
         TableVectorizer().fit(pd.DataFrame({"wait": np.arange(N) / 2})).transform(table)
 
 
+def test_numbers_among_durations_are_no_mismatch_if_training_had_both():
+    waits = [*(f"{n} days 01:30:00" for n in range(200)), "0"]
+    fitted = TableVectorizer(on_mismatch="raise").fit(pd.DataFrame({"wait": waits}))
+    as_number = features(fitted, {"wait": 5400.0})
+    np.testing.assert_array_equal(features(fitted, {"wait": dt.timedelta(minutes=90)}), as_number)
+
+
 @pytest.fixture
 def calls():
     return pd.DataFrame({"at": pd.date_range("2024-03-29", periods=N, freq="2h", tz="Europe/Rome")})
