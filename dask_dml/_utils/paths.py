@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import time
 import uuid
-from collections.abc import Callable, Hashable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from os import PathLike
 from pathlib import Path, PurePosixPath
@@ -13,6 +13,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import fsspec
+from fsspec.implementations.local import LocalFileSystem
 
 from dask_dml.errors import IncompatibleError, StoreError
 
@@ -60,39 +61,33 @@ def is_within(location: str, folder: str) -> bool:
 
     Links are followed. Neither of the two has to exist.
     """
-    return _identify(folder) in map(_identify, _list_ancestors(location))
+    filesystem, path = _locate(location)
+    folder_filesystem, folder_path = _locate(folder)
+    if filesystem.protocol != folder_filesystem.protocol:
+        return False
+    if not isinstance(filesystem, LocalFileSystem):
+        return PurePosixPath(path).is_relative_to(folder_path)
+    return any(_is_same_file(step, Path(folder_path)) for step in _iter_steps(Path(path)))
 
 
-def _list_ancestors(location: str) -> list[str]:
-    """Return a location and all folders above it, both as it is spelled and behind its links."""
-    url = _strip_chain(location)
-    path = as_local_path(url)
-    if path is None:
-        protocol, _, key = url.partition("://")
-        parents = PurePosixPath(key).parents
-        return [url, *(f"{protocol}://{parent}" for parent in parents if parent.name)]
-    spelled = [path, *path.absolute().parents]
-    resolved = {parent for step in spelled for parent in step.resolve().parents}
-    return [str(ancestor) for ancestor in (*spelled, *resolved)]
+def _locate(url: str) -> tuple[fsspec.AbstractFileSystem, str]:
+    """Return where the bytes are, also for a chain such as ``zip://*.csv::s3://bucket/a.zip``."""
+    filesystem, path = fsspec.core.url_to_fs(url.rpartition("::")[-1])
+    return filesystem, path
 
 
-def _identify(location: str) -> Hashable:
-    """Return a value that is equal for all spellings of a path or URL."""
-    url = _strip_chain(location)
-    path = as_local_path(url)
-    if path is None:
-        filesystem, key = fsspec.core.url_to_fs(url)
-        return filesystem.protocol, PurePosixPath(key)
-    if not path.exists():
-        return path.resolve()
-    # Unlike names, inodes also match across bind mounts, and on file systems that ignore case.
-    status = path.stat()
-    return status.st_dev, status.st_ino
+def _iter_steps(path: Path) -> Iterator[Path]:
+    """Yield an absolute path, and every folder and link on the way to it."""
+    for step in (path, *path.parents):
+        yield step
+        if step.is_symlink() and step.exists():  # A loop of links does not exist.
+            yield from _iter_steps(step.parent / step.readlink())
 
 
-def _strip_chain(url: str) -> str:
-    """Return where the bytes of a chained URL are, such as ``zip://*.csv::s3://bucket/a.zip``."""
-    return url.rpartition("::")[-1]
+def _is_same_file(first: Path, second: Path) -> bool:
+    if first.exists() and second.exists():
+        return first.samefile(second)  # This also holds on file systems that ignore case.
+    return first.resolve() == second.resolve()
 
 
 def is_locked(error: OSError) -> bool:

@@ -24,6 +24,7 @@ def sources(tmp_path, monkeypatch):
     dml.write_dataset("rows.zarr", TABLE[["x"]], TABLE["y"])
     Path("links").mkdir()
     Path("links/part.parquet").symlink_to(tmp_path / "lake/rows/part.parquet")
+    Path("chain.parquet").symlink_to("links/part.parquet")
     Path("shortcut").symlink_to("lake/rows")
     Path("shortcut.zarr").symlink_to("rows.zarr")
 
@@ -41,7 +42,10 @@ def read_files():
         ("lake/*/*.parquet", "links/../lake/rows/"),
         ("lake/rows/part.parquet", "file://{folder}/lake"),
         ("simplecache::file://{folder}/lake/rows", "lake"),
+        ("simplecache::{folder}/*/*/*.parquet", "lake"),
+        ("lake/rows", "file:lake"),
         ("lake/rows", "shortcut"),
+        ("chain.parquet", "links"),
         ("shortcut", "lake"),
         ("links", "lake"),
         ("links/part.parquet", "links"),
