@@ -65,22 +65,22 @@ def cache_data(X: Any, *aligned: Any) -> Iterator[list[Any]]:
     rows = open_rows(X)
     rows.require_poolable("splitting into folds")
     dataset = rows.dataset
-    with ExitStack() as files:
+    with ExitStack() as cleanup:
         if dataset is None:
-            yield _cache_collections([X, *aligned], files)
+            yield _cache_collections([X, *aligned], cleanup)
         else:
             fields = ("X", "y", "sample_weight")
             names = [name for name in fields if getattr(dataset, name) is not None]
             arrays = [getattr(dataset, name) for name in names]
-            cached = _cache_collections([*arrays, *aligned], files)
+            cached = _cache_collections([*arrays, *aligned], cleanup)
             # The first cached arrays replace the dataset's own, in a copy. The rest are `aligned`.
             dataset = copy(dataset)
             vars(dataset).update(zip(names, cached[: len(names)], strict=True))
             yield [dataset, *cached[len(names) :]]
 
 
-def _cache_collections(inputs: list[Any], files: ExitStack) -> list[Any]:
-    """Replace the lazy inputs with cached ones. ``files`` will remove any temporary files."""
+def _cache_collections(inputs: list[Any], cleanup: ExitStack) -> list[Any]:
+    """Replace the lazy inputs with cached ones. ``cleanup`` ends the cache."""
     warn_of_order(*inputs)
     check_partition_sizes(*filter(is_dask_frame, inputs))
     opened = [_open_collection(values) for values in inputs]
@@ -91,7 +91,7 @@ def _cache_collections(inputs: list[Any], files: ExitStack) -> list[Any]:
         for position, values in enumerate(opened)
         if is_dask_collection(values)
     }
-    cached_parts = iter(_cache_parts(opened, grids, files))
+    cached_parts = iter(_cache_parts(opened, grids, cleanup))
 
     # Put the cached parts back into the grids, in the order in which they were taken out.
     cached = list(inputs)
@@ -103,7 +103,7 @@ def _cache_collections(inputs: list[Any], files: ExitStack) -> list[Any]:
 
 
 def _cache_parts(
-    opened: list[Any], grids: Mapping[int, NDArray[Any]], files: ExitStack
+    opened: list[Any], grids: Mapping[int, NDArray[Any]], cleanup: ExitStack
 ) -> Sequence[Delayed]:
     """Cache the parts of all grids, in memory or else in files, and return them in order.
 
@@ -118,8 +118,8 @@ def _cache_parts(
             needs_cluster(graph) or _is_shuffled(graph, grids.values())
         )
         if must_persist or _fits_in_memory(estimates):
-            return _persist_parts(parts)
-        prefix = files.enter_context(_temporary_prefix(client))
+            return cleanup.enter_context(_persist_parts(parts))
+        prefix = cleanup.enter_context(_temporary_prefix(client))
         return _write_parts(parts, graph, prefix)
 
 
@@ -143,17 +143,21 @@ def _fits_in_memory(estimates: list[list[Any]]) -> bool:
     return bool(total_bytes <= budget_bytes)
 
 
-def _persist_parts(parts: Sequence[Delayed]) -> Sequence[Delayed]:
-    """Load chunks or partitions, and wait, so that a failed read does not fail every fit anew."""
+@contextmanager
+def _persist_parts(parts: Sequence[Delayed]) -> Iterator[Sequence[Delayed]]:
+    """Load chunks or partitions, and release them if the context ends with an error.
+
+    This waits for them, so that a failed read does not fail every fit anew.
+    """
     persisted: Sequence[Delayed] = dask.persist(*parts)
     try:
         # Calling `id` waits for each part without fetching it.
         compute_tasks([delayed(id, pure=False)(part) for part in persisted], is_local=False)
+        yield persisted
     except BaseException:
         for future in futures_of(persisted):  # The traceback would keep them.
             future.release()
         raise
-    return persisted
 
 
 def _to_parts(values: Any) -> NDArray[Any]:

@@ -78,15 +78,16 @@ def test_workers_repeat_just_those_lost_fits_that_were_not_collected(client, tmp
 
 @pytest.mark.slow
 @pytest.mark.parametrize("estimator", [LogisticRegression(), GaussianNB()])
-def test_an_interrupted_search_leaves_nothing_on_the_cluster(client, estimator):
-    """The fixture `client` looks for tasks that are left."""
+def test_an_interrupted_search_leaves_nothing_on_the_cluster(scheduler_tasks, estimator):
     X = da.random.default_rng(0).normal(size=(2_000, 5), chunks=(500, 5))
 
     def interrupt(*_):
         raise KeyboardInterrupt
 
-    with pytest.raises(KeyboardInterrupt):
+    with pytest.raises(KeyboardInterrupt) as raised:
         GridSearchCV(estimator, {}, cv=3, scoring=interrupt).fit(X, X[:, 0] > 0)
+    assert raised.traceback  # A notebook keeps it too, and with it the search's variables.
+    assert scheduler_tasks() == set()
     assert GridSearchCV(estimator, {}, cv=3).fit(X, X[:, 0] > 0).best_score_ > 0.8
 
 
@@ -134,7 +135,7 @@ def test_several_jobs_share_the_rows_that_workers_keep():
 @pytest.mark.slow
 def test_shuffled_rows_beyond_memory_are_left_to_dask(client, monkeypatch):
     table = pd.DataFrame(np.random.default_rng(0).normal(size=(2_000, 2)), columns=["a", "b"])
-    X = dd.from_pandas(table, npartitions=8).shuffle("b")
+    X = dd.from_pandas(table, npartitions=4).shuffle("b")
     monkeypatch.setattr(keeping, "_CACHE_FRACTION", 0.0)
     monkeypatch.delattr(keeping, "_write_parts")
     assert GridSearchCV(GaussianNB(), {}, cv=2).fit(X, X["a"] > 0.0).best_score_ > 0.8
