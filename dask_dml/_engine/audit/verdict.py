@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence, Set
 from enum import Enum, auto
 from typing import NamedTuple
@@ -157,6 +158,10 @@ def _is_checksum_decisive(receipt: Receipt, right: Sequence[Rerun], kernels: Set
     That takes a rerun that rounds like the receipt's worker. Another worker may have prepared the
     block, so reruns with all other ``kernels`` must have given an identical answer.
     """
+    # In a perfect fit, each worker's rounding errors may cancel those in the block that it has
+    # prepared itself. All reruns are then identical, unlike the answer for a block that was moved.
+    if len(kernels) > 1 and any(map(_has_cancellation, right)):
+        return False
     expected_checksums = {
         vote.receipt.checksum for vote in right if receipt.rounds_like(vote.receipt)
     }
@@ -164,6 +169,13 @@ def _is_checksum_decisive(receipt: Receipt, right: Sequence[Rerun], kernels: Set
         vote.receipt.kernels for vote in right if vote.receipt.checksum in expected_checksums
     }
     return bool(expected_checksums) and kernels <= agreeing_kernels
+
+
+def _has_cancellation(rerun: Rerun) -> bool:
+    """Whether some array of an answer is so close to zero that it is all rounding error."""
+    totals, tolerances = reduce_to_totals(rerun.arrays, rerun.tolerances)
+    pairs = zip(totals, tolerances, strict=True)
+    return any(total < tolerance < math.inf for total, tolerance in pairs)
 
 
 def _has_similar_magnitude(receipt: Receipt, rerun: Rerun) -> bool:

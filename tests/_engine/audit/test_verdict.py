@@ -47,3 +47,13 @@ def test_a_worker_is_faulty_only_if_two_reliable_ones_refute_it(answer_of_a, rer
     ]
     verdict = reach_verdict([write_receipt("a", answer_of_a)], votes, kernels=set())
     assert (verdict if isinstance(verdict, NoVerdict) else set(verdict.faulty)) == expected
+
+
+@pytest.mark.parametrize(
+    ("answer_of_a", "rerun", "faulty"), [(1e-14, 0, set()), (1, 0, {"a"}), (ALMOST_1, 1, {"a"})]
+)
+def test_identical_reruns_prove_less_if_rounding_errors_cancel(answer_of_a, rerun, faulty):
+    """The block of "a" may have a target that "C" has computed, with other kernels."""
+    votes = [Rerun([write_receipt(worker, rerun)], flatten(rerun), [1e-9]) for worker in "abC"]
+    verdict = reach_verdict([write_receipt("a", answer_of_a)], votes, kernels={False, True})
+    assert set(verdict.faulty) == faulty
