@@ -3,11 +3,12 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Iterator
+from pathlib import Path
 
 import dask
 import pytest
-from distributed.utils import get_mp_context
 from hypothesis import HealthCheck, settings
+from support.clusters import cheap_workers
 
 # These need other programs, and run only when their folder is named: see `make test-deployments`.
 collect_ignore = ["deployments"]
@@ -27,6 +28,11 @@ settings.load_profile("project")
 # programs that tests start inherit the variable.
 os.environ["DASK_DML__PREEMPTION__PROVIDER"] = "none"
 dask.config.set({"dml.preemption.provider": "none"})
+
+# The fork server and other programs that tests start need to find `support`.
+os.environ["PYTHONPATH"] = os.pathsep.join(
+    filter(None, [os.environ.get("PYTHONPATH"), str(Path(__file__).parent)])
+)
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -52,26 +58,7 @@ def patient_clusters() -> Iterator[None]:
 
 @pytest.fixture(scope="session", autouse=True)
 def forked_workers() -> Iterator[None]:
-    """Let nannies fork workers from a process that has already imported our modules.
-
-    A new worker is ready after half a second instead of three. All workers have the environment
-    variables that this process had when the first one started.
-    """
-    with dask.config.set({"distributed.worker.multiprocessing-method": "forkserver"}):
-        # The first call of `get_mp_context` sets a list of Dask's own.
-        get_mp_context().set_forkserver_preload(
-            [
-                "distributed",
-                "dask_dml._distributed.faults.worker_plugins",
-                "dask_dml._distributed.block_manager",
-                "dask_dml.linear_model._least_squares",
-                "dask_dml.linear_model._logistic",
-                "dask_dml._linear_sums.kernels",
-                "dask_dml.linear_model._kernels.steps",
-                "dask_dml._matrix.kernels.codes",
-                "pytest",
-            ]
-        )
+    with cheap_workers():
         yield
 
 

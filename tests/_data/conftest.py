@@ -45,7 +45,7 @@ def s3(s3_endpoint: str, monkeypatch: pytest.MonkeyPatch) -> str:
     return f"s3://{bucket}"
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")  # An idle cluster would slow down all later tests.
 def cluster() -> Iterator[object]:
     from distributed import LocalCluster
 

@@ -6,12 +6,34 @@ import os
 import signal
 import threading
 import time
+from contextlib import contextmanager
 
+import dask
 from distributed import Nanny, Scheduler, SpecCluster
+from distributed.utils import get_mp_context
 
 from dask_dml._compat.distributed import fetch_workers
 
 DEADLINE_S = 60.0
+
+
+@contextmanager
+def cheap_workers():
+    """Have new clusters start quickly, and cost little while they are idle.
+
+    Nannies fork their workers from a process that has already imported our modules. All workers
+    have the environment variables that this process had when the first one started.
+    """
+    settings = {
+        "distributed.worker.multiprocessing-method": "forkserver",
+        # No test reads these measurements, which take two thirds of an idle cluster's CPU time.
+        "distributed.worker.profile.enabled": False,
+        "distributed.admin.tick.interval": "500ms",
+    }
+    with dask.config.set(settings):
+        # The first call of `get_mp_context` sets a list of Dask's own.
+        get_mp_context().set_forkserver_preload(["support.fork_server"])
+        yield
 
 
 def wait_until(condition, what, deadline_s=DEADLINE_S, interval_s=0.02):

@@ -1,11 +1,12 @@
 """A pytest plugin that keeps `make test` short.
 
 `make test` runs the tests that are not marked `slow`. This plugin fails a long test that has no
-mark, and has each kernel compiled by one process only.
+mark, has each kernel compiled by one process only, and spares the garbage collector needless work.
 """
 
 from __future__ import annotations
 
+import gc
 import time
 from functools import partialmethod
 from pathlib import Path
@@ -19,6 +20,12 @@ from dask_dml._matrix.kernels import jit
 # An unmarked test should take about a second. The limits leave room for a slow and busy machine.
 MAX_CPU_S = 15.0
 MAX_WALL_S = 45.0
+# Python 3.11 collects garbage after every 700 new objects. Imports and numba make millions.
+OBJECTS_PER_COLLECTION = 50_000
+
+
+def pytest_configure():
+    gc.set_threshold(OBJECTS_PER_COLLECTION)
 
 
 class Compilations:

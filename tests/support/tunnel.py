@@ -17,6 +17,8 @@ import time
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from support.clusters import cheap_workers
+
 DELAY_S = 0.015  # in each direction
 START_S = 120.0
 
@@ -107,9 +109,10 @@ class FarCluster:
 def start_far_cluster(folder: Path, n_workers: int):
     """Start a cluster of single-threaded workers with nannies, and yield a `FarCluster`."""
     path = folder / "tunnel"
-    command = ["unshare", "--net", sys.executable, __file__, str(path), str(n_workers)]
+    command = ["unshare", "--net", sys.executable, "-m", __name__, str(path), str(n_workers)]
     environment = os.environ | {"DASK_TEMPORARY_DIRECTORY": str(folder)}
-    with subprocess.Popen(command, env=environment, start_new_session=True) as server:
+    tests = Path(__file__).parents[1]
+    with subprocess.Popen(command, cwd=tests, env=environment, start_new_session=True) as server:
         far = FarCluster(path)
         try:
             deadline_s = time.monotonic() + START_S
@@ -134,4 +137,5 @@ async def serve(path: str, n_workers: int) -> None:
 
 if __name__ == "__main__":
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
-    asyncio.run(serve(sys.argv[1], int(sys.argv[2])))
+    with cheap_workers():
+        asyncio.run(serve(sys.argv[1], int(sys.argv[2])))

@@ -1,0 +1,33 @@
+"""Importing this prepares the process from which nannies fork the tests' workers.
+
+The tests start hundreds of workers. Whatever is done here, none of them has to do again.
+"""
+
+import gc
+from importlib import import_module
+
+from distributed.versions import get_versions
+from numba.core.registry import cpu_target
+
+MODULES = [
+    "dask_dml._distributed.executor",
+    "dask_dml._distributed.faults.worker_plugins",
+    "dask_dml._jobs.driver",
+    "dask_dml._linear_sums.kernels",
+    "dask_dml._matrix.kernels.codes",
+    "dask_dml.ensemble._hist_gradient_boosting",
+    "dask_dml.linear_model._kernels.steps",
+    "dask_dml.linear_model._least_squares",
+    "dask_dml.linear_model._logistic",
+    "dask_dml.preprocessing._table_vectorizer",
+    "distributed.http.worker.prometheus",
+    "pytest",
+]
+
+gc.disable()
+for name in MODULES:
+    import_module(name)
+get_versions()  # Each worker reports them, and Dask caches them.
+cpu_target.target_context.refresh()  # Loading the first kernel would spend half a second on this.
+gc.freeze()  # A worker's first full collection would copy every page that it shares.
+gc.enable()
