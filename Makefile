@@ -5,6 +5,7 @@ PEERS := .venv-bench
 TRIAL := .venv-trial
 NEWEST := .venv-newest
 LOWEST := .venv-lowest
+UPSTREAM := .venv-upstream
 DEPLOYMENTS := .venv-deployments
 PLATFORMS := .platforms
 NODE_MODULES := docs/examples/node_modules
@@ -16,14 +17,15 @@ PIP := $(BIN)/python -m pip --disable-pip-version-check
 # The tests start hundreds of processes, which should not all have to parse the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help install demo test test-sample test-all test-newest test-lowest test-platforms test-deployments coverage lint format docs dist bench clean
+.PHONY: help install demo test test-slow test-all test-soak test-newest test-lowest test-upstream test-platforms test-deployments coverage lint format docs dist bench clean
 .DEFAULT_GOAL := help
 
 help:
 	@echo "make demo      fit a model on the New York flights of 2013, killing a worker on the way"
-	@echo "make test      run the quick tests      make test-all  with the slow ones"
-	@echo "make test-sample [SEED=...]  run the slow tests that CI draws for this commit"
-	@echo "make coverage  report what they cover   make test-newest, test-lowest  with other versions"
+	@echo "make test      run the quick tests      make test-slow the others that CI runs"
+	@echo "make test-all  run every test           make test-soak with all parameters, for hours"
+	@echo "make coverage  report what the quick tests cover"
+	@echo "make test-newest, test-lowest, test-upstream  run them with other versions of the libraries"
 	@echo "make test-platforms  fit models on Windows and ARM, under wine and qemu"
 	@echo "make test-deployments  run jobs on a real Slurm and dask-gateway, on this machine"
 	@echo "make lint      ruff, imports and mypy   make format    let ruff rewrite"
@@ -126,19 +128,34 @@ endef
 test: $(VENV)/.stamp-dev
 	$(call run-tests,$(VENV),not slow)
 
-# The sample of the slow tests that CI runs. It changes with the commit.
-SEED ?= $(shell git rev-parse --short=8 HEAD 2>/dev/null || date +%Y%m%d)
-test-sample: $(VENV)/.stamp-dev $(VENV)/.stamp-torch $(NODE_MODULES)
-	$(call run-tests,$(VENV),slow,--sample-seed=$(SEED))
+# What .ci/run adds to `make test`. tests/support/tiers.py describes the tiers.
+test-slow: $(VENV)/.stamp-dev $(VENV)/.stamp-torch $(NODE_MODULES)
+	$(call run-tests,$(VENV),slow and not exhaustive)
 
 test-all: $(VENV)/.stamp-dev $(VENV)/.stamp-torch $(NODE_MODULES)
 	$(call run-tests,$(VENV))
+
+test-soak: $(VENV)/.stamp-dev $(VENV)/.stamp-torch $(NODE_MODULES)
+	$(call run-tests,$(VENV),,--soak)
 
 test-newest: $(NEWEST)/.stamp
 	$(call run-tests,$(NEWEST),not slow)
 
 test-lowest: $(LOWEST)/.stamp
 	$(call run-tests,$(LOWEST),not slow)
+
+# The main branches of the libraries whose internals we use, built anew each time. This needs micromamba.
+# llvmlite is built with the LLVM of its last release, unless LLVM=... names another.
+UPSTREAM_REPOSITORIES := dask/dask dask/distributed numba/llvmlite numba/numba scikit-learn/scikit-learn
+LLVM ?= $(shell $(BIN)/python -c 'from llvmlite import binding; print(binding.llvm_version_info[0])')
+test-upstream: $(VENV)/.stamp-dev
+	rm -rf $(UPSTREAM)
+	micromamba create -q -y -p "$(CURDIR)/$(UPSTREAM)" -c conda-forge python=$(NEWEST_PYTHON) \
+	  llvmdev=$(LLVM) cmake cxx-compiler libxml2-devel zlib zstd
+	$(BIN)/uv pip install -q -p $(UPSTREAM)/bin/python --editable '.[test]' cython meson-python ninja setuptools setuptools-scm
+	micromamba run -p "$(CURDIR)/$(UPSTREAM)" $(BIN)/uv pip install -p $(UPSTREAM)/bin/python --no-deps \
+	  --no-build-isolation $(UPSTREAM_REPOSITORIES:%=git+https://github.com/%)
+	$(call run-tests,$(UPSTREAM),not slow)
 
 # This needs Debian and micromamba, and root unless wine and qemu-user are installed. The first run
 # takes about half an hour, since the kernels are compiled under emulation.
@@ -193,5 +210,5 @@ bench: $(VENV)/.stamp-dev $(VENV)/.stamp-fine-tuning $(PEERS)/.stamp
 	$(BIN)/python tests/benchmarks/run.py --peers $(PEERS)/bin/python $(BENCH)
 
 clean:
-	rm -rf $(VENV) $(PEERS) $(TRIAL) $(NEWEST) $(LOWEST) $(DEPLOYMENTS) $(PLATFORMS) $(NODE_MODULES) .coverage htmlcov build dist *.egg-info docs/_build docs/generated .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) $(PEERS) $(TRIAL) $(NEWEST) $(LOWEST) $(UPSTREAM) $(DEPLOYMENTS) $(PLATFORMS) $(NODE_MODULES) .coverage htmlcov build dist *.egg-info docs/_build docs/generated .mypy_cache .ruff_cache .pytest_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -29,16 +29,8 @@ PAGES = [
 ]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "page",
-    [
-        # The examples on this page take several minutes.
-        pytest.param(page, marks=pytest.mark.exhaustive if page.stem == "choosing-a-tool" else ())
-        for page in PAGES
-    ],
-    ids=lambda page: page.stem,
-)
+@pytest.mark.slow(ci_cases=4)
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_the_examples_of_a_page_run(page, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")

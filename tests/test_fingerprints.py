@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from fingerprints import CLUSTER_CASES, LOCAL_CASES, fingerprint
 from support.networks import require_torch
+from support.tiers import soak
 
 
 def test_a_fingerprint_ignores_timings_but_not_the_last_bit_of_a_coefficient():
@@ -22,9 +23,10 @@ def test_a_fingerprint_ignores_timings_but_not_the_last_bit_of_a_coefficient():
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(1200)
-def test_two_runs_print_the_same_fingerprints():
+@pytest.mark.parametrize("part", ["forest classifier", soak("")])
+def test_two_runs_print_the_same_fingerprints(part):
     require_torch()
-    command = [sys.executable, fingerprints.__file__]
+    command = [sys.executable, fingerprints.__file__, part]
     first = subprocess.check_output(command, text=True).splitlines()
-    assert len(first) == len(LOCAL_CASES) + len(CLUSTER_CASES)
+    assert len(first) == sum(part in name for name in LOCAL_CASES | CLUSTER_CASES)
     assert subprocess.check_output(command, text=True).splitlines() == first

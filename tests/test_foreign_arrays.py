@@ -122,6 +122,7 @@ def test_every_method_treats_a_masked_value_like_nan(name, is_lazy):
         assert_array_equal(get_outcome(method, MASKED), get_outcome(method, FILLED), method)
 
 
+@pytest.mark.each_value
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(
     # These accept samples of several dimensions, or leave that to another library.

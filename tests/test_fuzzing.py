@@ -13,17 +13,23 @@ import numpy as np
 import pytest
 from fuzzing.programs import Program, catalog
 from sklearn.base import BaseEstimator
+from support.tiers import soak
 
 import dask_dml
 
 FOLDER = Path(__file__).with_name("fuzzing")
 NAMES = [module.name for module in iter_modules([str(FOLDER)]) if module.name != "run"]
+# Each takes a few seconds. A limit on the time would give a faster machine other inputs.
+N_ATTEMPTS = {"arguments": 60, "csv_files": 40, "exports": 2, "programs": 1, "saved_files": 10}
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("factor", [1, soak(50)])
 @pytest.mark.parametrize("name", NAMES)
-def test_random_inputs_are_read_right_or_refused(name):
-    command = [sys.executable, str(FOLDER / "run.py"), name, "--seconds", "10"]
+def test_random_inputs_are_read_right_or_refused(name, factor):
+    limits = ["--attempts", str(factor * N_ATTEMPTS[name]), "--seconds", "inf"]
+    command = [sys.executable, str(FOLDER / "run.py"), name, *limits]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
 

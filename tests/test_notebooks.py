@@ -7,10 +7,16 @@ from pathlib import Path
 
 import pytest
 from support.networks import require_torch
+from support.tiers import soak
 
 FOLDER = Path(__file__).resolve().parent.parent / "notebooks"
 NOTEBOOKS = sorted(path.name for path in FOLDER.glob("*.ipynb"))
 PATHS = re.compile(r"/(?:home|root|Users|private|var|work|opt)/[\w.-]+")
+FORK_WORKERS = """
+from support.clusters import cheap_workers
+_settings = cheap_workers()
+_settings.__enter__()
+"""
 
 
 def read(name):
@@ -28,12 +34,16 @@ def code_cells(notebook):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", NOTEBOOKS)
-def test_a_notebook_runs_in_any_folder(name, tmp_path, monkeypatch):
+@pytest.mark.parametrize("startup", [FORK_WORKERS, soak("")], ids=["forked", "spawned"])
+def test_a_notebook_runs_in_any_folder(name, startup, tmp_path, monkeypatch):
     from nbclient import NotebookClient
 
     # Kernels keep files of their own, which should not land in the home folder.
     for variable in ("IPYTHONDIR", "JUPYTER_RUNTIME_DIR", "JUPYTER_DATA_DIR"):
         monkeypatch.setenv(variable, str(tmp_path / variable))
+    profile = tmp_path / "IPYTHONDIR" / "profile_default" / "startup"
+    profile.mkdir(parents=True)
+    (profile / "workers.py").write_text(startup)
     folder = tmp_path / "elsewhere"
     folder.mkdir()
     notebook = read(name)
@@ -46,7 +56,7 @@ def test_a_notebook_runs_in_any_folder(name, tmp_path, monkeypatch):
     assert "False" not in shown  # a cell that compares says so
 
 
-@pytest.mark.slow
+@pytest.mark.slow(ci_cases=len(NOTEBOOKS))
 @pytest.mark.parametrize("name", NOTEBOOKS)
 def test_a_notebook_is_kept_with_its_outputs(name):
     notebook = read(name)

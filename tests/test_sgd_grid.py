@@ -17,6 +17,7 @@ from support.sgd_grid import (
 pytestmark = [pytest.mark.parametrize("order", ORDERS), pytest.mark.parametrize("chunks", CHUNKS)]
 
 
+@pytest.mark.pairwise
 @pytest.mark.slow(quick_cases=3, ci_cases=14)
 @pytest.mark.parametrize("plan", PLANS)
 @pytest.mark.parametrize("model", CONVEX)
@@ -28,7 +29,8 @@ def test_a_convex_objective_ends_within_two_percent_of_its_minimum(model, order,
     assert cell.shortfall > 0.018 or not cell.warned
 
 
-@pytest.mark.slow(ci_cases=4)
+@pytest.mark.each_value
+@pytest.mark.slow
 @pytest.mark.parametrize("model", NETWORKS)
 def test_a_network_is_as_good_as_with_plain_pytorch(model, order, chunks):
     require_torch()

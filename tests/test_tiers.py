@@ -1,4 +1,6 @@
-"""The plugin that divides the cases between `make test` and CI leaves none out for good."""
+"""The plugin that divides the cases among the tiers."""
+
+import itertools
 
 import pytest
 from support import tiers
@@ -6,55 +8,81 @@ from support import tiers
 pytest_plugins = ["pytester"]
 
 SUITE = """
-import pytest
-
 def test_quick(): pass
 
-@pytest.mark.slow(quick_cases=2)
-@pytest.mark.parametrize("n", [*range(5), pytest.param(5, marks=pytest.mark.slow)])
+@mark.slow(quick_cases=2)
+@mark.parametrize("n", [*range(5), param(5, marks=mark.slow)])
 def test_grid(n): pass
 
-@pytest.mark.slow(ci_cases=2)
-@pytest.mark.parametrize("n", range(3))
-def test_costly(n): pass
+@mark.slow
+@mark.parametrize("n", range(3))
+def test_slow(n): pass
 
-@pytest.mark.exhaustive
-def test_long(): pass
+@mark.slow(ci_cases=2)
+@mark.parametrize("n", range(3))
+def test_vital(n): pass
+
+@mark.exhaustive
+@mark.parametrize("n", [1, param(1000, marks=mark.soak)])
+def test_long(n): pass
+"""
+PRODUCT = """
+@fixture(params="xyz")
+def moment(): pass
+
+@mark.{}
+@mark.slow(quick_cases=1)
+@mark.parametrize("route", range(9))
+@mark.parametrize(("fault", "options"), [(fault, []) for fault in "abcde"], ids=[*"abcde"])
+def test_product(route, fault, options, moment): pass
 """
 
 
 @pytest.fixture
-def collect(pytester, monkeypatch):
+def collect(pytester, monkeypatch, pytestconfig):
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
-    pytester.makeini("[pytest]\nmarkers =\n slow\n exhaustive")
-    pytester.makepyfile(SUITE)
+    pytester.makeini("\n ".join(["[pytest]\nmarkers =", *pytestconfig.getini("markers")]))
 
-    def collect(*options):
+    def collect(source, *options, status=pytest.ExitCode.OK):
+        pytester.makepyfile(f"from pytest import fixture, mark, param\n{source}")
         # The plugin "unraisableexception" would collect the garbage of the whole suite each time.
         run = pytester.inline_run("--co", "-p", "no:unraisableexception", *options, plugins=[tiers])
+        assert run.ret == status
         return {case.name for case in run.getcall("pytest_collection_finish").session.items}
 
     return collect
 
 
-def test_make_test_runs_the_unmarked_tests_and_the_quick_cases(collect):
-    assert collect("-m", "not slow") == {"test_quick", "test_grid[0]", "test_grid[4]"}
+def test_each_tier_is_a_part_of_the_next(collect):
+    quick = collect(SUITE, "-m", "not slow")
+    ci = collect(SUITE, "-m", "not exhaustive")
+    whole = collect(SUITE)
+    soak = collect(SUITE, "--soak")
+    assert quick < ci < whole < soak
+    assert quick == {"test_quick", "test_grid[0]", "test_grid[4]"}
+    added = sorted(name.partition("[")[0] for name in ci - quick)
+    assert added == ["test_slow", "test_vital", "test_vital"]
+    assert soak - whole == {"test_long[1000]"}
 
 
-def test_a_seed_repeats_its_sample_and_is_printed(collect, capsys):
-    sample = collect("-m", "slow and not exhaustive", "--sample-seed=abc")
-    assert sorted(name.partition("[")[0] for name in sample) == [
-        "test_costly",
-        "test_costly",
-        "test_grid",
-    ]
-    assert collect("-m", "slow and not exhaustive", "--sample-seed=abc") == sample
-    assert "SEED=abc" in capsys.readouterr().out
+@pytest.mark.parametrize(
+    ("mark", "strength", "max_cases"), [("each_value", 1, 9), ("pairwise", 2, 50)]
+)
+def test_a_few_fixed_cases_cover_a_product(collect, mark, strength, max_cases):
+    def list_combinations(names):
+        return {
+            both for name in names for both in itertools.combinations(name.split("-"), strength)
+        }
+
+    source = PRODUCT.format(mark)
+    reduced = collect(source)
+    full = collect(source, "--soak")
+    assert len(full) == 9 * 5 * 3
+    assert len(reduced) <= max_cases
+    assert list_combinations(reduced) == list_combinations(full)
+    assert collect(source, "-m", "not slow") < reduced == collect(source)
 
 
-@pytest.mark.slow
-def test_every_case_is_in_the_sample_of_some_seed(collect, monkeypatch):
-    monkeypatch.setattr(tiers, "EXHAUSTIVE_TEST_PROBABILITY", 0.5)
-    samples = [collect(f"--sample-seed={seed}") for seed in range(12)]
-    assert set().union(*samples) == collect()
-    assert "test_long" not in set.intersection(*samples)
+def test_no_test_may_leave_test_all_as_a_whole(collect, capsys):
+    collect("@mark.soak\ndef test_hidden(): pass", status=pytest.ExitCode.USAGE_ERROR)
+    assert "test_hidden has only soak cases" in capsys.readouterr().err

@@ -27,12 +27,12 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        command: [.ci/run, .ci/run test-lowest]
+        command: [.ci/run, .ci/run coverage, .ci/run test-lowest]
     steps:
       - uses: actions/checkout@v5
       - run: ${{ matrix.command }}
       - uses: actions/upload-artifact@v4
-        if: matrix.command == '.ci/run'
+        if: matrix.command == '.ci/run coverage'
         with:
           name: coverage
           path: htmlcov

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from support.queries import encoded_block
 from support.simulation.training import SimulatedTraining
+from support.tiers import soak
 
 from dask_dml._asynchronous.server_sgd import AsynchronousDescent
 from dask_dml._engine.data_summary import EncodeTarget
@@ -129,8 +130,9 @@ def test_lost_datagrams_cost_a_fifth_of_the_time_at_most(rows):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_datagrams", [False, True])
-def test_peers_that_are_killed_or_stopped_do_no_harm(rows, has_datagrams):
-    for seed in range(20):
+@pytest.mark.parametrize("n_schedules", [5, soak(20)])
+def test_peers_that_are_killed_or_stopped_do_no_harm(rows, has_datagrams, n_schedules):
+    for seed in range(n_schedules):
         faults = {"seed": seed, "strikes": 1 + seed % 5, "loss": 0.05}
         assert rows.play(**faults, has_datagrams=has_datagrams)[0] < 1e-3, seed
 

@@ -116,6 +116,7 @@ def test_results_have_the_container_of_the_rows(name, container, tmp_path):
     np.testing.assert_allclose(np.asarray(found), expected, atol=1e-9)
 
 
+@pytest.mark.pairwise
 @pytest.mark.slow(quick_cases=3)
 @pytest.mark.parametrize("name", TRANSFORMERS)
 @pytest.mark.parametrize("container", ["numpy", "polars", "dask array", "dask frame", "dataset"])

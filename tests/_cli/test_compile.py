@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from support.commands import call, call_json
+from support.tiers import soak
 
 import dask_dml
 from dask_dml._cli import compile_command
@@ -66,8 +67,14 @@ def test_no_kernel_of_the_package_is_overlooked():
     assert len({kernel.name for kernel in compile_command.list_all_kernels()}) == n_declared
 
 
-@pytest.mark.exhaustive  # every variant is compiled anew
-def test_after_the_command_the_pipelines_of_the_readme_compile_nothing(tmp_path):
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("uncached", ["dask_dml._matrix.kernels.codes", soak("dask_dml")])
+def test_after_the_command_the_pipelines_of_the_readme_compile_nothing(tmp_path, uncached):
+    # Compiling all kernels takes minutes, so the others are copied from the cache of the tests.
+    for kernel in compile_command.list_all_kernels():
+        if not kernel.name.startswith(uncached):
+            kernel.load()
+            kernel.cache_entry.write_to(tmp_path / "cache" / "dask_dml", kernel.cache_entry.read())
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     linear = re.findall(r"```python\n(.*?)```", readme, re.DOTALL)[0]
     trees = linear.replace("linear_model", "ensemble").replace(

@@ -12,6 +12,7 @@ import click
 import dask
 import pytest
 from support.commands import MODEL_LIBRARIES, assert_one_line, call, call_json, trace_imports
+from support.tiers import soak
 
 import dask_dml as dml
 from dask_dml import _cli
@@ -65,7 +66,7 @@ def test_the_help_and_typos_import_no_command_and_no_large_library(line, status)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["jobs", "logs", "cancel", "faults", "doctor"])
+@pytest.mark.parametrize("name", ["jobs", "faults", "doctor", soak("logs"), soak("cancel")])
 def test_a_usage_error_of_a_light_command_imports_no_models_and_no_other_command(name):
     _, modules = trace_imports(name, "--hlep", status=2)
     command_modules = {command.module for command in main.commands.values()}

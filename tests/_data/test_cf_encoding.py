@@ -42,6 +42,7 @@ def assert_advice_decodes(X):
     assert_allclose(eval(line, {"xarray": xr, "dask": dask, "X": X}), WITH_GAPS, atol=0.01)
 
 
+@pytest.mark.pairwise
 @pytest.mark.slow
 @pytest.mark.parametrize("chunks", [(20, 6), (60, 2), (25, 4)], ids=["time", "cell", "both"])
 @pytest.mark.parametrize("field", FIELDS)

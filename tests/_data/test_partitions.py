@@ -84,7 +84,7 @@ def test_a_split_by_count_of_a_frame_that_was_filtered_between_two_sorts(folder)
 def test_partitions_of_a_sorted_frame_do_not_depend_on_the_selected_columns(folder, sort):
     (frame,) = freeze_partitions(sort(dd.read_parquet(folder)))
     selections = frame, frame["number"], frame[["a", "b"]]
-    lengths = {tuple(len(p.compute()) for p in each.to_delayed()) for each in selections}
+    lengths = {tuple(map(len, dask.compute(*each.to_delayed()))) for each in selections}
     assert len(lengths) == 1
 
 

@@ -9,6 +9,7 @@ import pytest
 from support.simulation import simulate
 from support.simulation.machines import BLOCK_S
 from support.simulation.schedule import Fault, Schedule, add_corruption, draw_schedule
+from support.tiers import soak
 
 from dask_dml._supervision.policy import FaultPolicy
 
@@ -47,10 +48,11 @@ each_fleet = pytest.mark.parametrize(
     ("n_workers", "seeds"),
     [
         (4, range(5)),
-        pytest.param(3, range(100), marks=pytest.mark.exhaustive),
-        pytest.param(5, range(60), marks=pytest.mark.exhaustive),
+        pytest.param(3, range(15), marks=pytest.mark.slow),
         pytest.param(32, range(6), marks=pytest.mark.slow),
-        pytest.param(100, range(2), marks=pytest.mark.exhaustive),
+        soak(3, range(100)),
+        soak(5, range(60)),
+        soak(100, range(2)),
     ],
     ids=str,
 )

@@ -9,6 +9,7 @@ from collections import Counter
 import pytest
 from support.simulation import Noise, simulate, watch_fleet
 from support.simulation.schedule import KINDS, PARTITIONS, Fault, Schedule, draw_wave
+from support.tiers import soak
 
 from dask_dml._supervision.policy import FaultPolicy
 
@@ -139,9 +140,7 @@ def fit_in_wave(seed, **arguments):
     return simulate(wave, n_blocks=n_blocks, n_rounds=200 // n_blocks, noise=noise, **arguments)
 
 
-@pytest.mark.parametrize(
-    "seeds", [range(15), pytest.param(range(15, 200), marks=pytest.mark.slow)], ids=str
-)
+@pytest.mark.parametrize("seeds", [range(15), soak(range(15, 200))], ids=str)
 def test_no_block_is_blamed_for_a_wave_of_kills(seeds):
     assert failures_of(map(fit_in_wave, seeds)) == []
 
@@ -166,8 +165,8 @@ def test_without_a_worker_the_fit_waits_as_long_as_the_policy_says():
 
 # In parts, so that several processes share the work.
 @pytest.mark.slow
-@pytest.mark.parametrize("first", range(0, 1_000, 250))
-def test_fits_end_with_the_undisturbed_model_under_a_thousand_schedules(first):
+@pytest.mark.parametrize("first", [0, *map(soak, range(250, 1_000, 250))])
+def test_short_fits_recover_quickly_under_random_schedules(first):
     fits = [simulate(seed, n_rounds=5) for seed in range(first, first + 250)]
     assert failures_of(fits) == []
     assert sum(fit.n_falsely_evicted for fit in fits) == 0
@@ -179,9 +178,9 @@ def test_fits_end_with_the_undisturbed_model_under_a_thousand_schedules(first):
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize("first", range(0, 10_000, 2_500))
-def test_fits_end_with_the_undisturbed_model_under_ten_thousand_schedules(first):
-    assert failures_of(simulate(seed) for seed in range(first, first + 2_500)) == []
+@pytest.mark.parametrize("n_schedules", [50, soak(10_000)])
+def test_fits_end_with_the_undisturbed_model_under_random_schedules(n_schedules):
+    assert failures_of(simulate(seed) for seed in range(n_schedules)) == []
 
 
 @pytest.mark.slow(quick_cases=1)
@@ -197,14 +196,9 @@ def test_fits_survive_faults_with_clusters_and_data_of_other_sizes(n_workers, n_
 
 
 @pytest.mark.slow
-def test_workers_without_faults_are_suspected_at_times_and_not_evicted():
-    n_suspected, evicted = watch_fleet(200.0)
-    assert n_suspected > 20
-    assert evicted == []
-
-
-@pytest.mark.exhaustive
 @pytest.mark.timeout(3600)
-def test_at_most_one_worker_in_ten_thousand_hours_is_evicted_wrongly():
-    _, evicted = watch_fleet(30_000.0)
-    assert len(evicted) <= 3, evicted
+@pytest.mark.parametrize("hours", [200.0, soak(30_000.0)])
+def test_at_most_one_worker_in_ten_thousand_hours_is_evicted_wrongly(hours):
+    n_suspected, evicted = watch_fleet(hours)
+    assert n_suspected > 20
+    assert len(evicted) <= hours // 10_000, evicted

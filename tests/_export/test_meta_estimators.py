@@ -36,6 +36,7 @@ def reload(model, folder):
     return dml.load_model(folder / "model.zip")
 
 
+@pytest.mark.pairwise
 @pytest.mark.parametrize("y", [LOANS, np.digitize(SCORE, [-1, 1])], ids=["binary", "multiclass"])
 @pytest.mark.parametrize("method", ["sigmoid", "isotonic", "temperature"])
 @pytest.mark.parametrize(

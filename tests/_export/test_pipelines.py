@@ -21,7 +21,10 @@ def list_cases():
     for name in PIPELINES:
         for runtime in ("onnx", "sqlite", "duckdb", "postgresql", "node"):
             is_outside = runtime in ("postgresql", "node")
-            marks = pytest.mark.slow if is_outside or name not in QUICK else ()
+            marks = pytest.mark.slow(ci_cases=14) if is_outside or name not in QUICK else ()
+            # Node runs the same file as "onnx", with the same library.
+            if runtime == "node" and name not in (*QUICK, "boosting"):
+                marks = pytest.mark.soak
             yield pytest.param(name, runtime, marks=marks)
 
 

@@ -39,6 +39,7 @@ def assert_same_branches(model, table, folder):
     np.testing.assert_allclose(predictions, model.predict(table), atol=1e-12)
 
 
+@pytest.mark.pairwise
 @pytest.mark.parametrize("is_lazy", [False, True])
 @pytest.mark.parametrize("other_dtype", DTYPES)
 @pytest.mark.parametrize("step", STEPS.values(), ids=STEPS)

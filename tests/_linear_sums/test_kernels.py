@@ -15,6 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.bits import same_bits, unaligned
 from support.losses import reference_statistics
+from support.tiers import soak
 
 from dask_dml._engine.data_summary import EncodedBlock, FoldAssignment
 from dask_dml._linear_sums.block_sums import block_statistics
@@ -289,7 +290,7 @@ def hash_sums(cpu=None):
 
 
 @pytest.mark.exhaustive  # every function is compiled anew
-@pytest.mark.parametrize("cpu", ["generic", pytest.param("haswell", marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("cpu", ["generic", soak("haswell")])
 def test_results_are_identical_on_other_cpus(cpu):
     assert hash_sums(cpu) == hash_sums()
 

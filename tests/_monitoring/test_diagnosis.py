@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 from sklearn.exceptions import ConvergenceWarning
 from support.simulation.executor import Machines
+from support.tiers import soak
 
 import dask_dml as dml
 from dask_dml.ensemble import HistGradientBoostingClassifier
@@ -49,14 +50,15 @@ def test_planted_troubles_are_named_first(trouble):
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
-def test_stale_updates_are_named():
+@pytest.mark.parametrize("n_fits", [4, soak(20)])
+def test_stale_updates_are_named(n_fits):
     descent = partial(SGDClassifier, "log_loss", max_iter=10, tol=None)
     slow = Machines((1.0, 1.0, 1.0, 30.0), spread=0.05)
     even = Machines(spread=0.05)
-    found = [diagnose(slow, seed, descent, "async") for seed in range(20)]
-    assert sum(bool(each) and each[0].cause == "late changes" for each in found) >= 19
+    found = [diagnose(slow, seed, descent, "async") for seed in range(n_fits)]
+    assert sum(bool(each) and each[0].cause == "late changes" for each in found) >= 0.95 * n_fits
     assert "host:3 is much slower" in str(found[0])
-    assert not any(diagnose(even, seed, descent, "async") for seed in range(20))
+    assert not any(diagnose(even, seed, descent, "async") for seed in range(n_fits))
 
 
 @pytest.mark.slow(quick_cases=2)

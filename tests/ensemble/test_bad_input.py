@@ -8,6 +8,7 @@ import dask.dataframe as dd
 import numpy as np
 import pandas as pd
 import pytest
+from support.tiers import soak
 
 from dask_dml.ensemble import (
     HistGradientBoostingClassifier,
@@ -81,9 +82,7 @@ def test_other_columns_at_prediction_are_named(make, convert):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "n_levels", [70_000, pytest.param(1_000_000, marks=pytest.mark.exhaustive)]
-)
+@pytest.mark.parametrize("n_levels", [70_000, soak(1_000_000)])
 def test_too_many_categories_are_refused(make, convert, n_levels):
     frame = pd.DataFrame({"id": pd.Categorical(np.arange(n_levels).astype(str))})
     with pytest.raises(

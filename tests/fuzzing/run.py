@@ -1,6 +1,6 @@
 """Try random inputs until the time is over, and print the seed of each attempt that failed.
 
-python tests/fuzzing/run.py NAME [--seconds 600] [--seed 0]
+python tests/fuzzing/run.py NAME [--seconds 600] [--attempts N] [--seed 0]
 
 NAME is a module beside this file. Its function ``attempt(random, folder)`` makes one attempt with
 a random generator, in an empty folder. An exception is a failure, such as an AssertionError. So is
@@ -55,6 +55,7 @@ def main() -> int:
     names = [each.name for each in iter_modules([str(Path(__file__).parent)]) if each.name != "run"]
     parser.add_argument("name", choices=names)
     parser.add_argument("--seconds", type=float, default=600.0, help="0 makes one attempt")
+    parser.add_argument("--attempts", type=int, help="stop after this many, even if time is left")
     parser.add_argument("--seed", type=int, default=0, help="of the first attempt; then it rises")
     given = parser.parse_args()
     sys.path.append(str(Path(__file__).parents[1]))  # for `support`
@@ -67,6 +68,8 @@ def main() -> int:
         if not is_right(module.attempt, seed):
             failed.append(seed)
         seed += 1
+        if seed - given.seed == given.attempts:
+            break
     print(f"\n{given.name}: {seed - given.seed} attempts, {len(failed)} failures")
     for outcome, count in sorted(getattr(module, "OUTCOMES", {}).items()):
         print(f"{count:7,} {outcome}")

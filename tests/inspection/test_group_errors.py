@@ -8,6 +8,7 @@ import pytest
 from scipy import stats
 from sklearn.base import BaseEstimator, ClassifierMixin, RegressorMixin
 from sklearn.pipeline import make_pipeline
+from support.tiers import soak
 
 from dask_dml.inspection._evaluation_pass import run_test_pass
 from dask_dml.linear_model import LogisticRegression, PoissonRegressor, QuantileRegressor
@@ -153,18 +154,20 @@ def errors_of_fitted_model(kind, seed, mean_rate, n_train=20_000, n_test=5_000):
     [(errors_of_correct_model, kind) for kind in KINDS]
     + [(errors_of_fitted_model, kind) for kind in KINDS[:3]],
 )
-def test_few_of_200_correct_models_get_a_false_alarm(errors_of, kind, record_property):
-    rates = np.geomspace(1e-4, 0.5, 200)
+@pytest.mark.parametrize("n_models", [20, soak(200)])
+def test_few_correct_models_get_a_false_alarm(errors_of, kind, n_models, record_property):
+    rates = np.geomspace(1e-4, 0.5, n_models)
     n_blamed = sum(bool(errors_of(kind, seed, rate)) for seed, rate in enumerate(rates))
     record_property("n_blamed", n_blamed)
-    assert n_blamed <= 10
+    assert n_blamed <= 0.05 * n_models
 
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", KINDS[:3])
-def test_most_of_200_planted_errors_are_listed(kind, record_property):
-    rates = np.geomspace(1e-3, 0.5, 200)
+@pytest.mark.parametrize("n_models", [20, soak(200)])
+def test_most_planted_errors_are_listed(kind, n_models, record_property):
+    rates = np.geomspace(1e-3, 0.5, n_models)
     errors = [errors_of_wrong_model(kind, seed, rate) for seed, rate in enumerate(rates)]
     n_listed = sum("shop = 0" in each for each in errors)
     record_property("n_listed", n_listed)
-    assert n_listed >= 180
+    assert n_listed >= 0.9 * n_models

@@ -129,6 +129,7 @@ def test_arguments_mean_what_they_mean_in_scikit_learn(arguments):
 L1_CS = [0.1, 1.0, 10.0]
 
 
+@pytest.mark.each_value
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("l1_ratios", "scoring", "weighted"),

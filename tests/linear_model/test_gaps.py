@@ -212,6 +212,7 @@ NO_PENALTY = {
 }
 
 
+@pytest.mark.pairwise
 @pytest.mark.slow(quick_cases=4)
 @pytest.mark.parametrize(
     "container", [np.asarray, scipy.sparse.csr_matrix], ids=["dense", "sparse"]

@@ -32,6 +32,7 @@ from dask_dml.linear_model import (
 LOCAL = dml.Runtime(client="local")
 
 
+@pytest.mark.pairwise
 @pytest.mark.slow(quick_cases=4)
 @pytest.mark.parametrize("name", MODELS)
 @pytest.mark.parametrize("fit_intercept", [True, False])

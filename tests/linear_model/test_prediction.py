@@ -57,6 +57,7 @@ def as_sparse(values, chunks):
     )
 
 
+@pytest.mark.pairwise
 @pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("storage", [as_dense, as_sparse])
 @pytest.mark.parametrize("chunks", [(50, 3), (N, (1, 2, 4)), ((7, 100, 13), 1)], ids=str)

@@ -116,6 +116,7 @@ def test_rows_that_come_one_by_one_give_the_result_of_an_epoch(tmp_path, penalty
     assert loaded.t_ == later.t_ + len(X)
 
 
+@pytest.mark.each_value
 @pytest.mark.slow
 @pytest.mark.parametrize("order", ["random", "one class after the other"])
 @pytest.mark.parametrize("loss", ["hinge", "log_loss", "squared_error"])
@@ -215,6 +216,7 @@ def test_a_short_last_block_does_not_make_blocks_heterogeneous():
     assert model.history_.attrs["why"] == ""
 
 
+@pytest.mark.pairwise
 @pytest.mark.parametrize("chunks", [(3_000, *[100] * 10), (*[100] * 30, 1_000), (1, 1, 3_998)])
 @pytest.mark.parametrize("batch", [{}, {"batch_size": 4_000, "learning_rate": "constant"}])
 @pytest.mark.parametrize("shuffle", [True, False])

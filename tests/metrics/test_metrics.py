@@ -151,6 +151,7 @@ def columns_of(frame):
     return frame[[0]], frame[1], frame[2]
 
 
+@pytest.mark.pairwise
 @pytest.mark.slow(quick_cases=5)
 @pytest.mark.parametrize("missing", ["y", "sample_weight"])
 @pytest.mark.parametrize("container", CONTAINERS)

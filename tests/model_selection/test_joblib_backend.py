@@ -157,6 +157,7 @@ CROSS_FITTED = {
 }
 
 
+@pytest.mark.pairwise
 @pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("has_train_score", [False, True])
 @pytest.mark.parametrize("is_lazy", [False, True])

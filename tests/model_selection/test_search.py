@@ -157,7 +157,10 @@ def test_lazy_frames_and_plain_targets_stay_together_in_shuffled_splits(rows):
 def test_random_searches_are_scikit_learns(rows):
     tree = DecisionTreeClassifier(random_state=0)
     values = {"max_depth": randint(1, 9)}
-    for name, more in (("RandomizedSearchCV", {"n_iter": 4}), ("HalvingRandomSearchCV", {})):
+    for name, more in (
+        ("RandomizedSearchCV", {"n_iter": 4}),
+        ("HalvingRandomSearchCV", {"n_candidates": 9}),
+    ):
         ours = {"RandomizedSearchCV": RandomizedSearchCV}.get(name, HalvingRandomSearchCV)
         settings = {"cv": 3, "random_state": 1, **more}
         found = ours(tree, values, n_jobs=2, **settings)
@@ -248,6 +251,7 @@ def test_a_checkpoint_keeps_results_of_the_same_rows_and_models_only(rows, tmp_p
         RandomizedSearchCV(Ridge(), {"alpha": [1.0]}, checkpoint=tmp_path / "b").fit(X, y)
 
 
+@pytest.mark.each_value
 @pytest.mark.slow
 @pytest.mark.parametrize("n_saved", [4, 7, 11])
 @pytest.mark.parametrize("step", [StandardScaler, MinMaxScaler])

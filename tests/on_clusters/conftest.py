@@ -1,4 +1,4 @@
-"""A cluster of two worker processes, shared by the tests of this folder.
+"""A cluster of two worker processes, shared by the tests of a file.
 
 Tests may kill its workers and scale it: the fixture `client` restores two workers after each test.
 It also checks that no test leaves a task on the scheduler.
@@ -70,15 +70,15 @@ def ignored_stragglers(request: pytest.FixtureRequest) -> Iterator[None]:
         yield
 
 
-@pytest.fixture(scope="session")
-def frozen_modules() -> None:
-    """Exempt all present objects from garbage collection, so that each collection is quick."""
+@pytest.fixture(autouse=True)
+def frozen_heap() -> None:
+    """Exempt what has outlived the earlier tests from garbage collection, to keep that quick."""
     gc.collect()
     gc.freeze()
 
 
 @pytest.fixture
-def no_collector(frozen_modules: None) -> Iterator[None]:
+def no_collector() -> Iterator[None]:
     """Release objects only with their last reference, not because the collector happens to run."""
     gc.disable()
     yield
@@ -86,7 +86,7 @@ def no_collector(frozen_modules: None) -> Iterator[None]:
     gc.collect()
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
     with LocalCluster(
         n_workers=N_WORKERS,
@@ -110,7 +110,7 @@ def client(cluster: LocalCluster, no_collector: None) -> Iterator[Client]:
 
 
 @pytest.fixture
-def own_client(frozen_modules: None) -> Iterator[Client]:
+def own_client() -> Iterator[Client]:
     """The client of a new cluster, for a test that may leave its workers paused."""
     options = {"threads_per_worker": 1, "memory_limit": "2GiB", "dashboard_address": ":0"}
     with LocalCluster(n_workers=2, **options) as cluster, Client(cluster) as client:

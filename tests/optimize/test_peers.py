@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 from support.custom import make_survival, weibull
 from support.simulation.training import SimulatedTraining
+from support.tiers import soak
 
 from dask_dml._asynchronous.peer_sgd import PeerDescent
 from dask_dml._engine.sgd.local_sgd import DescentProgress, LocalSGD
@@ -16,8 +17,11 @@ from dask_dml.optimize import Minimizer
 from dask_dml.optimize._objective import CustomObjective, MiniBatchSteps
 
 
-@pytest.mark.slow(ci_cases=4)
-@pytest.mark.parametrize(("strikes", "seed"), [(0, 0), *((3, seed) for seed in range(6))])
+@pytest.mark.each_value
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("strikes", "seed"), [(0, 0), (3, 0), (3, 1), *(soak(3, seed) for seed in range(2, 6))]
+)
 @pytest.mark.parametrize("mixing", [None, "metropolis"])
 def test_peers_with_heterogeneous_rows_get_close_to_the_optimum(mixing, strikes, seed):
     X, y = make_survival(2_000)

@@ -159,6 +159,7 @@ def assert_cross_fitted(step, X, y, table):
     assert correlate(features, table["y"].iloc[rows]) < 0.06
 
 
+@pytest.mark.each_value
 @pytest.mark.slow
 @pytest.mark.parametrize("step", [FOR_TREES, in_branch(FOR_TREES)])
 @pytest.mark.parametrize("name", CHANGES)
@@ -168,6 +169,7 @@ def test_derived_frames_keep_their_folds(table, tmp_path, name, step):
     assert_cross_fitted(step, rows[COLUMNS], rows["y"], table)
 
 
+@pytest.mark.each_value
 @pytest.mark.slow
 @pytest.mark.parametrize("step", [TableVectorizer(), in_branch(TableVectorizer())])
 @pytest.mark.parametrize("name", CHANGES)

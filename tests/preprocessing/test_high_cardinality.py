@@ -196,6 +196,7 @@ def test_target_means_are_exported_or_refused_by_name(for_trees, tmp_path, monke
         dml.export(model.fit(X, y), tmp_path / "model.onnx")
 
 
+@pytest.mark.pairwise
 @pytest.mark.slow
 @pytest.mark.parametrize("order", ["time", "id"])
 @pytest.mark.parametrize("ids", ["400", "8000", "zipf", "sessions"])

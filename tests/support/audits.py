@@ -91,13 +91,13 @@ def _make_network():
 
 
 MODELS = {
-    "logistic": lambda: LogisticRegression(solver="lbfgs", tol=1e-12),
+    "logistic": lambda: LogisticRegression(solver="lbfgs", tol=1e-12, max_iter=14),
     "ridge": Ridge,
-    "boosting": lambda: HistGradientBoostingClassifier(max_iter=20, max_leaf_nodes=6),
+    "boosting": lambda: HistGradientBoostingClassifier(max_iter=12, max_leaf_nodes=3),
     "forest": lambda: RandomForestRegressor(n_estimators=4, max_depth=5),
     "k-means": lambda: KMeans(5, n_init=1, max_iter=20, tol=0),
     "pca": lambda: PCA(3),
-    "als": lambda: ALS(n_factors=4, max_iter=10, value="value"),
+    "als": lambda: ALS(n_factors=4, max_iter=5, value="value"),
     "minimizer": lambda: Minimizer(squares, np.zeros(N_COLUMNS), tol=1e-12),
     "network": _make_network,
 }

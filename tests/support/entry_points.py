@@ -350,7 +350,13 @@ ALPHAS = {"alpha": [0.1, 1.0, 10.0]}
 @for_each("model_selection", "GridSearchCV", param_grid=ALPHAS, cv=2)
 @for_each("model_selection", "RandomizedSearchCV", param_distributions=ALPHAS, n_iter=2, cv=2)
 @for_each(
-    "model_selection", "HalvingRandomSearchCV", param_distributions=ALPHAS, min_resources=200, cv=2
+    "model_selection",
+    "HalvingRandomSearchCV",
+    param_distributions=ALPHAS,
+    n_candidates=2,
+    min_resources=200,
+    cv=2,
+    return_train_score=False,
 )
 @for_each("model_selection", "HyperbandSearchCV", parameters=ALPHAS, max_iter=3)
 def search(cls, source, **options):

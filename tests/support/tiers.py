@@ -1,48 +1,56 @@
-"""A pytest plugin that decides which cases run in `make test`, and which in CI.
+"""A pytest plugin that divides the cases among fixed tiers, each of which is a part of the next.
 
-- A test without a mark runs in `make test`.
-- Of a `slow` test, CI runs a quarter of the cases, and at least one. ``slow(ci_cases=n)`` sets
-  another number, and ``slow(quick_cases=n)`` moves n evenly spaced cases into `make test`.
-- An `exhaustive` test takes too long for every commit. Now and then, CI runs one case of it.
+1. `make test` runs the tests without a mark, and n cases of one with ``slow(quick_cases=n)``.
+2. `.ci/run` adds one case of each other `slow` test, or n cases with ``slow(ci_cases=n)``.
+3. `make test-all` adds their other cases, and the `exhaustive` tests. So does a plain ``pytest``.
+4. `make test-soak`, or ``pytest --soak``, adds the cases that are marked `soak`, and the rest of
+   each product of parameters that `each_value` or `pairwise` has reduced.
 
-CI passes the commit as ``--sample-seed``, so that every case runs sooner or later. Without that
-option, nothing is left out.
+The last tier has more cases, but no tests of its own.
 """
 
 from __future__ import annotations
 
-import random
+import hashlib
+import itertools
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Hashable, Iterable
 
 import numpy as np
 import pytest
 
-SLOW_CASE_FRACTION = 0.25
-EXHAUSTIVE_TEST_PROBABILITY = 0.03
+# For each mark, the number of `parametrize` decorators whose values meet in all combinations.
+STRENGTHS = {"each_value": 1, "pairwise": 2}
+
+
+def soak(*values):
+    """Return the parameters of a case that only `make test-soak` runs."""
+    return pytest.param(*values, marks=pytest.mark.soak)
+
+
+def seeds(n_seeds: int, in_soak: int):
+    """Return seeds for `parametrize`, of which `make test-all` runs the first ``n_seeds``."""
+    return [*range(n_seeds), *map(soak, range(n_seeds, in_soak))]
 
 
 def pytest_addoption(parser):
-    parser.addoption("--sample-seed", help="run only CI's sample of the slow cases for this seed")
-
-
-def pytest_terminal_summary(terminalreporter, config):
-    if seed := config.getoption("sample_seed"):
-        terminalreporter.write_line(f"To repeat this sample: make test-sample SEED={seed}")
+    parser.addoption("--soak", action="store_true", help="add full products and endurance runs")
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects
 def pytest_collection_modifyitems(config, items):
-    seed = config.getoption("sample_seed")
-    left_out = set()
-    for test, cases in _group_by_test(items).items():
-        _settle_slow_marks(cases)
-        if seed:
-            # Each test has its own generator, so a seed picks the same cases if one file is run.
-            sample = _draw_sample(cases, random.Random(f"{seed} {test}"))
-            left_out.update(case for case in cases if _is_slow(case) and case not in sample)
-    config.hook.pytest_deselected(items=list(left_out))
-    items[:] = [case for case in items if case not in left_out]
+    tests = _group_by_test(items)
+    for cases in tests.values():
+        _settle_marks(cases)
+    if config.getoption("soak"):
+        return
+    for test, cases in tests.items():
+        if all(_has(case, "soak") for case in cases):
+            raise pytest.UsageError(
+                f"{test} has only soak cases here: pass --soak, or give it a shorter case too"
+            )
+    config.hook.pytest_deselected(items=[case for case in items if _has(case, "soak")])
+    items[:] = [case for case in items if not _has(case, "soak")]
 
 
 def _group_by_test(cases: Iterable[pytest.Item]) -> dict[str, list[pytest.Item]]:
@@ -52,18 +60,34 @@ def _group_by_test(cases: Iterable[pytest.Item]) -> dict[str, list[pytest.Item]]
     return groups
 
 
-def _is_slow(case: pytest.Item) -> bool:
-    return case.get_closest_marker("slow") is not None
+def _has(case: pytest.Item, mark: str) -> bool:
+    return case.get_closest_marker(mark) is not None
 
 
-def _is_exhaustive(case: pytest.Item) -> bool:
-    return case.get_closest_marker("exhaustive") is not None
+def _settle_marks(cases: list[pytest.Item]) -> None:
+    """Mark the cases of one test, so that ``-m`` can select a tier.
+
+    Afterwards `slow` marks all that `make test` leaves out, `exhaustive` all that CI leaves out,
+    and `soak` all that `make test-all` leaves out.
+    """
+    _propagate_marks(cases)
+    _unmark_quick_cases(cases)
+    for mark, strength in STRENGTHS.items():
+        if _has(cases[0], mark):
+            _reduce_product([case for case in cases if not _has(case, "soak")], strength)
+            _propagate_marks(cases)
+    _limit_ci_cases(cases)
 
 
-def _settle_slow_marks(cases: list[pytest.Item]) -> None:
-    """Make `slow` the mark of exactly those cases of a test that `make test` leaves out."""
-    for case in filter(_is_exhaustive, cases):
-        case.add_marker("slow")
+def _propagate_marks(cases: list[pytest.Item]) -> None:
+    for case in cases:
+        if _has(case, "soak"):
+            case.add_marker("exhaustive")
+        if _has(case, "exhaustive"):
+            case.add_marker("slow")
+
+
+def _unmark_quick_cases(cases: list[pytest.Item]) -> None:
     # A case with a second mark, such as one from `pytest.param`, stays slow.
     candidates = [case for case in cases if len(list(case.iter_markers("slow"))) == 1]
     if not candidates:
@@ -74,15 +98,46 @@ def _settle_slow_marks(cases: list[pytest.Item]) -> None:
         candidates[round(position)].own_markers.remove(mark)
 
 
-def _draw_sample(cases: list[pytest.Item], rng: random.Random) -> set[pytest.Item]:
-    """Draw the slow and exhaustive cases of one test that CI runs."""
-    exhaustive = [case for case in cases if _is_exhaustive(case)]
-    slow = [case for case in cases if _is_slow(case) and not _is_exhaustive(case)]
-    sample = set()
-    if slow:
-        default = max(int(SLOW_CASE_FRACTION * len(slow)), 1)
-        n_cases = slow[0].get_closest_marker("slow").kwargs.get("ci_cases", default)
-        sample.update(rng.sample(slow, min(n_cases, len(slow))))
-    if exhaustive and rng.random() < EXHAUSTIVE_TEST_PROBABILITY:
-        sample.add(rng.choice(exhaustive))
-    return sample
+def _limit_ci_cases(cases: list[pytest.Item]) -> None:
+    candidates = [case for case in cases if _has(case, "slow") and not _has(case, "exhaustive")]
+    if not candidates:
+        return
+    has_quick_case = not all(_has(case, "slow") for case in cases)
+    default = 0 if has_quick_case else 1
+    n_in_ci = candidates[0].get_closest_marker("slow").kwargs.get("ci_cases", default)
+    for case in _scramble(candidates)[n_in_ci:]:
+        case.add_marker("exhaustive")
+
+
+def _reduce_product(cases: list[pytest.Item], strength: int) -> None:
+    """Keep the quick cases, and greedily those that cover the most new combinations of values."""
+    combinations = {
+        case: set(itertools.combinations(_identify_values(case), strength))
+        for case in _scramble(cases)
+    }
+    if not all(combinations.values()):
+        raise pytest.UsageError(f"{cases[0].nodeid} has too few `parametrize` marks for a product")
+    kept = {case for case in cases if not _has(case, "slow")}
+    covered = set().union(*(combinations[case] for case in kept))
+    for n_new in range(max(map(len, combinations.values()), default=0), 0, -1):
+        for case, own in combinations.items():
+            if len(own - covered) == n_new:
+                kept.add(case)
+                covered |= own
+    for case in set(cases) - kept:
+        case.add_marker("soak")
+
+
+def _identify_values(case: pytest.Item) -> list[Hashable]:
+    """Tell which value a case has from each `parametrize` mark and each parametrized fixture."""
+    identities = {name: id(value) for name, value in case.callspec.params.items()}
+    values = []
+    for mark in case.iter_markers("parametrize"):
+        names = mark.args[0].split(",") if isinstance(mark.args[0], str) else mark.args[0]
+        values.append(tuple((name, identities.pop(name.strip())) for name in names))
+    return [*values, *identities.items()]
+
+
+def _scramble(cases: list[pytest.Item]) -> list[pytest.Item]:
+    """Put cases in a fixed order that does not favor the first value of each parameter."""
+    return sorted(cases, key=lambda case: hashlib.sha256(case.name.encode()).digest())

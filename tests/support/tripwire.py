@@ -25,7 +25,7 @@ from support.clusters import wait_until
 N_PARTITIONS = 6
 PARTITION_ROWS = 100
 FEATURES = ["a", "b", "c"]
-FAULTS = ("killed", "stopped", "paused", "retired", "replaced")
+FAULTS = ("paused", "killed", "stopped", "retired", "replaced")
 
 
 def make_partition(number):
@@ -43,7 +43,12 @@ def make_partition(number):
     )
 
 
-TABLE = pd.concat(map(make_partition, range(N_PARTITIONS)))
+PARTITIONS = [make_partition(number) for number in range(N_PARTITIONS)]
+TABLE = pd.concat(PARTITIONS)
+
+
+def count_reads(folder):
+    return sum(name.startswith("read-") for name in os.listdir(folder))  # noqa: PTH208 - faster
 
 
 def note_read(folder):
@@ -51,7 +56,7 @@ def note_read(folder):
     workers = [each for each in Worker._instances if each.status != Status.closed and each.nanny]
     if not workers:
         return
-    for number in itertools.count():
+    for number in itertools.count(count_reads(folder)):
         try:
             Path(folder, f"read-{number}").touch(exist_ok=False)
         except FileExistsError:
@@ -81,7 +86,7 @@ def fail(worker, fault, pids=()):
 
 def read_partition(number, folder):
     note_read(folder)
-    return make_partition(number)
+    return PARTITIONS[number].copy()
 
 
 def read_block(block, folder):
@@ -124,7 +129,7 @@ class Source:
 
     @property
     def n_reads(self):
-        return len([*self.folder.glob("read-*")])
+        return count_reads(self.folder)
 
     def plan(self, fault, read, pids=()):
         """Have the read with this number cause a fault. ``pids`` are those of all workers."""
@@ -138,7 +143,7 @@ class Source:
         folder = self.new_path()
         folder.mkdir()
         for number in range(N_PARTITIONS):
-            write = getattr(make_partition(number), f"to_{kind}")
+            write = getattr(PARTITIONS[number], f"to_{kind}")
             write(folder / f"{number}.{kind}", index=False)
         return f"tripwire://{folder}/*.{kind}"
 

@@ -60,6 +60,7 @@ def assert_refused(root, write, path):
     assert read_files(root) == before
 
 
+@pytest.mark.pairwise
 @pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize("version", [2, 3])
 @pytest.mark.parametrize("path", ["up", "up/f", "up/f/X", "up/f/new", "up/f/new.zip"])

@@ -77,6 +77,15 @@ def test_all_values_come_back(tmp_path):
     assert dataset.y.compute().tolist() == list(Y)
 
 
+@pytest.mark.parametrize("anywhere", ["file server"], indirect=True)
+def test_chunks_on_a_file_server_are_not_mapped(tmp_path, monkeypatch, anywhere):
+    """If the server failed, reading the map would kill the worker instead of raising an error."""
+    dataset = write(tmp_path / "d.zarr")
+    monkeypatch.setattr("dask_dml._data.zarr.store.mmap", None)
+    np.testing.assert_array_equal(dataset.X.compute(), X)
+
+
+@pytest.mark.each_value
 @pytest.mark.slow(quick_cases=2)
 @pytest.mark.usefixtures("anywhere")
 @pytest.mark.parametrize("name", CHUNKS)

@@ -9,6 +9,7 @@ import dask.array as da
 import numpy as np
 import pytest
 from support.simulation.training import SimulatedTraining, SortedRows
+from support.tiers import soak
 
 import dask_dml as dml
 from dask_dml._loss.losses import LogisticLoss, PoissonLoss
@@ -85,21 +86,13 @@ def test_staleness_bounds_how_far_blocks_are_apart(rows):
     assert np.ptp(done, axis=1).max() == 2
 
 
-def check_schedules(rows, seeds):
-    for seed in seeds:
+@pytest.mark.slow
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("n_schedules", [40, soak(10_040)])
+def test_peers_that_are_killed_or_stopped_do_not_change_the_optimum(rows, n_schedules):
+    for seed in range(n_schedules):
         _, result = rows.play(strikes=seed % 6, seed=seed)
         assert rows.gap(result) < 1e-8, seed
-
-
-@pytest.mark.slow
-def test_peers_that_are_killed_or_stopped_do_not_change_the_optimum(rows):
-    check_schedules(rows, range(40))
-
-
-@pytest.mark.exhaustive
-@pytest.mark.timeout(3600)
-def test_fits_end_under_ten_thousand_schedules(rows):
-    check_schedules(rows, range(40, 10_040))
 
 
 @pytest.mark.slow

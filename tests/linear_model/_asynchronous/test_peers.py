@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from support.simulation.training import SimulatedTraining, SortedRows
+from support.tiers import soak
 
 from dask_dml._loss.losses import LogisticLoss, PoissonLoss
 from dask_dml.linear_model._asynchronous.peers import PeerFit
@@ -96,21 +97,13 @@ def test_the_blocks_of_a_stopped_peer_are_adopted(few):
     assert few.gap(training.play()) < 1e-8
 
 
-def check_schedules(rows, seeds):
-    """Fit with random kills and stops; in every other fit, messages are lost."""
-    for seed in seeds:
-        fit = rows.fit(groups="hosts" if seed % 3 == 0 else None)
-        training = rows.begin(fit, seed=seed, loss=0.01 * (seed % 2))
-        training.strike(seed, seed % 6, 0.8)
-        assert rows.gap(training.play()) < 1e-8, seed
-
-
 @pytest.mark.slow
-def test_peers_that_are_killed_or_stopped_do_not_change_the_optimum(few):
-    check_schedules(few, range(200))
-
-
-@pytest.mark.exhaustive
 @pytest.mark.timeout(3600)
-def test_peers_end_under_ten_thousand_schedules(few):
-    check_schedules(few, range(200, 10_200))
+@pytest.mark.parametrize("n_schedules", [60, soak(10_200)])
+def test_peers_that_are_killed_or_stopped_do_not_change_the_optimum(few, n_schedules):
+    """Fit with random kills and stops; in every other fit, messages are lost."""
+    for seed in range(n_schedules):
+        fit = few.fit(groups="hosts" if seed % 3 == 0 else None)
+        training = few.begin(fit, seed=seed, loss=0.01 * (seed % 2))
+        training.strike(seed, seed % 6, 0.8)
+        assert few.gap(training.play()) < 1e-8, seed

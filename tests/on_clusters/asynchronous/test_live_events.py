@@ -34,6 +34,7 @@ def fit_until_stopped(client, problem):
     return fit
 
 
+@pytest.mark.pairwise
 @pytest.mark.parametrize("make", [make_endless_sgd, make_endless_minimizer])
 @pytest.mark.parametrize("driver", ["client", "worker"])
 @pytest.mark.parametrize("plan", PLANS)

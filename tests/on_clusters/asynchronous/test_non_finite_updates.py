@@ -71,6 +71,7 @@ def assert_named(worker, model, problem):
     assert raised.value.worker == worker
 
 
+@pytest.mark.each_value
 def test_gradients_that_are_nan_from_the_start(client, problem, runtime, faulty):
     request = "dask_dml._linear_sums.request.Request.evaluate"
     with (
@@ -85,12 +86,14 @@ def test_gradients_that_become_nan(client, problem, runtime, faulty):
         assert_named(faulty, LogisticRegression(runtime=runtime), problem)
 
 
+@pytest.mark.each_value
 def test_sgd_updates_that_become_nan(client, problem, runtime, faulty):
     steps = "dask_dml.linear_model._objective.local_steps.LinearSteps.__call__"
     with spoiling(client, faulty, steps, "state", n_healthy_calls=1):
         assert_named(faulty, SGDClassifier(max_iter=20, tol=None, runtime=runtime), problem)
 
 
+@pytest.mark.each_value
 def test_updates_of_a_custom_loss_that_become_nan(client, problem, runtime, faulty):
     def squares(theta, X, y):
         residuals = X @ theta - y

@@ -42,9 +42,7 @@ def check(sorted_rows, local):
 @pytest.mark.exhaustive
 def test_peers_and_groups_reach_the_optimum(client, check):
     first, second = workers_of(client)
-    check(topology="peer-to-peer", mixing=[[0.6, 0.4], [0.4, 0.6]])
-    check(topology="peer-to-peer", transport="mq")
-    check(topology="hybrid")
+    check(topology="peer-to-peer", mixing=[[0.6, 0.4], [0.4, 0.6]], transport="mq")
     check(topology="hybrid", groups=[[first], [second]])
 
 

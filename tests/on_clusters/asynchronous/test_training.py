@@ -15,6 +15,7 @@ import pytest
 from distributed import Client, LocalCluster
 from scipy.sparse import csr_array
 from support.namespaces import ip, network_namespace
+from support.tiers import seeds
 
 import dask_dml as dml
 from dask_dml._asynchronous.membership import Rendezvous
@@ -99,8 +100,8 @@ def test_key_ranges_of_many_coefficients_have_hosts_on_different_workers(client,
     assert any(each[0][:1] != each[1][:1] for each in hosts if len(each) == 2)
 
 
-@pytest.mark.slow(ci_cases=1)
-@pytest.mark.parametrize("seed", range(200))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(len(PLANS), in_soak=200))
 def test_workers_that_are_killed_stopped_and_slowed_down_change_no_optimum(
     client, data, local, seed
 ):

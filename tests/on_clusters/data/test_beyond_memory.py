@@ -15,6 +15,7 @@ import pytest
 from distributed import Client, LocalCluster
 from sklearn.linear_model import SGDClassifier
 from support.bits import same_bits
+from support.tiers import soak
 
 from dask_dml.cluster import KMeans
 from dask_dml.decomposition import PCA, TruncatedSVD
@@ -45,6 +46,8 @@ MODELS = {
         "best_score_ best_index_",
     ),
 }
+# One model that streams its blocks, and one that may shuffle them. Each case takes about a minute.
+ROUTES = ["LogisticRegression", "SGDRegressor"]
 
 
 @pytest.fixture
@@ -58,7 +61,7 @@ def small_cluster():
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(1_800)
-@pytest.mark.parametrize("name", MODELS)
+@pytest.mark.parametrize("name", [name if name in ROUTES else soak(name) for name in MODELS])
 def test_models_of_data_beyond_memory_are_identical_if_a_worker_dies(name, small_cluster, tmp_path):
     alive = tmp_path / "alive"
 

@@ -16,6 +16,7 @@ import pytest
 from distributed import Client, LocalCluster
 from support.networks import nn, require_torch
 from support.sgd_grid import N_FEATURES, log_loss, make_maker, make_rows
+from support.tiers import soak
 
 import dask_dml as dml
 from dask_dml.errors import ClusterError
@@ -52,6 +53,7 @@ def test_each_way_to_shuffle_gives_the_local_result(client, local, way, quiet):
     assert fit_bits("linear", lazy.persist() if way == "persisted" else lazy) == expected
 
 
+@pytest.mark.each_value
 @pytest.mark.slow
 @pytest.mark.parametrize("sent", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
 def test_a_worker_that_is_lost_during_the_shuffle_changes_nothing(
@@ -95,17 +97,18 @@ def test_workers_that_share_a_disk_share_the_reading(client, monkeypatch, tmp_pa
     assert 16 <= len(log.read_text()) <= 2 * 16  # Both may read a chunk at the same moment.
 
 
+@pytest.mark.each_value
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("n_workers", [1, 2, 3])
-def test_the_number_of_workers_changes_nothing(n_workers, local):
+@pytest.mark.parametrize("n_workers", [1, soak(2), 3])
+@pytest.mark.parametrize("kind", ["linear", "minimizer", "network"])
+def test_the_number_of_workers_changes_nothing(kind, n_workers, local):
     lazy = da.from_array(X, (CHUNKS, -1))
     options = {"threads_per_worker": 1, "memory_limit": "2GiB", "dashboard_address": ":0"}
     with LocalCluster(n_workers=n_workers, **options) as cluster, Client(cluster):
-        for kind in ("linear", "minimizer", "network"):
-            assert fit_bits(kind, lazy) == fit_bits(kind, lazy, local)
+        assert fit_bits(kind, lazy) == fit_bits(kind, lazy, local)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_costly_network_uses_the_cluster_and_sends_its_frozen_layers_once(own_client, local):
     require_torch()
     # On a busy machine, this import silences a worker for so long that its blocks are moved.

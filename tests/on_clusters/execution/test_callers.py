@@ -12,6 +12,7 @@ import pytest
 from distributed import Client
 from sklearn.base import clone
 from support.clusters import workers_of
+from support.tiers import soak
 
 import dask_dml as dml
 from dask_dml._compat.distributed import fetch_workers
@@ -87,7 +88,7 @@ def test_a_fit_uses_the_client_of_its_context(cluster, client, problem):
     assert sorted(used) == workers_of(client)
 
 
-@pytest.mark.slow(ci_cases=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("solver", ["auto", "lbfgs"])
 def test_a_fit_uses_its_runtimes_client_beside_a_newer_one(
     client, problem, local, same_bits, solver
@@ -129,7 +130,7 @@ SCRIPT = """
     [
         "LogisticRegression(solver='gd', tol=1e-15, max_iter=20)",
         "HistGradientBoostingClassifier(max_iter=20)",
-        "RandomForestClassifier(20)",
+        soak("RandomForestClassifier(20)"),
     ],
 )
 @pytest.mark.slow

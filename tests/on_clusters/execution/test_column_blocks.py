@@ -47,6 +47,7 @@ def fit(model, runtime, *data):
 @pytest.mark.parametrize(("grid", "name"), list(zip(cycle(GRIDS), MODELS, strict=False)))
 def test_a_cluster_gives_the_local_result(client, problem, local, same_bits, grid, name):
     model, target = MODELS[name]
+    model = clone(model).set_params(max_iter=6)  # Every round is compared.
     X = in_parts(problem.X, GRIDS[grid])
     y = problem.lazy(getattr(problem, target))
     weight = problem.lazy(problem.weight)

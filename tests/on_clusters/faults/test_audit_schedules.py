@@ -7,9 +7,9 @@ import os
 import platform
 import random
 from functools import cache
-from itertools import cycle, islice
 from unittest.mock import patch
 
+import dask
 import numpy as np
 import pytest
 from distributed import Client, Nanny, Scheduler, SpecCluster
@@ -24,6 +24,7 @@ from support.audits import (
     open_cluster,
 )
 from support.clusters import DEADLINE_S, workers_of
+from support.tiers import seeds, soak
 
 import dask_dml as dml
 from dask_dml._engine.blas import blas_name
@@ -32,7 +33,11 @@ from dask_dml.chaos import Chaos
 pytestmark = pytest.mark.slow
 
 EVERY_ANSWER = dml.FaultPolicy(audit=1.0, pause_s=DEADLINE_S)
-SEEDS = range(6)
+SEEDS = seeds(1, in_soak=6)
+# Importing PyTorch on three workers takes too long for CI.
+NAMES = [
+    pytest.param(name, marks=pytest.mark.exhaustive if name == "network" else ()) for name in MODELS
+]
 
 
 @pytest.fixture(scope="module")
@@ -46,7 +51,7 @@ def undisturbed(three):
     return cache(lambda name: fit(name, three, policy=dml.FaultPolicy(audit=0)))
 
 
-@pytest.mark.parametrize("name", MODELS)
+@pytest.mark.parametrize("name", NAMES)
 def test_audits_change_nothing_on_healthy_workers(three, undisturbed, name):
     model = fit(name, three, policy=EVERY_ANSWER)
     assert get_bits(model) == get_bits(undisturbed(name))
@@ -54,9 +59,8 @@ def test_audits_change_nothing_on_healthy_workers(three, undisturbed, name):
     assert n_audited == n_answers
 
 
-@pytest.mark.slow(ci_cases=4)
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("name", MODELS)
+@pytest.mark.parametrize("name", NAMES)
 def test_the_default_catches_a_worker_that_is_always_wrong(three, undisturbed, name, seed):
     rng = random.Random(f"{name} {seed}")
     faulty = rng.choice(workers_of(three))
@@ -69,7 +73,7 @@ def test_the_default_catches_a_worker_that_is_always_wrong(three, undisturbed, n
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("name", MODELS)
+@pytest.mark.parametrize("name", NAMES)
 def test_auditing_everything_catches_one_flipped_bit(three, undisturbed, name, seed):
     rng = random.Random(f"{name} {seed}")
     faulty = rng.choice(workers_of(three))
@@ -82,8 +86,9 @@ def test_auditing_everything_catches_one_flipped_bit(three, undisturbed, name, s
 
 
 # ALS shuffles its table, so its blocks are copied and not read again.
+@pytest.mark.each_value
 @pytest.mark.parametrize("policy", [None, EVERY_ANSWER], ids=["default", "everything"])
-@pytest.mark.parametrize("name", [name for name in MODELS if name != "als"])
+@pytest.mark.parametrize("name", [each for each in NAMES if each.values != ("als",)])
 def test_a_worker_that_reads_other_data_is_caught(three, undisturbed, name, policy):
     faulty = random.Random(name).choice(workers_of(three))
     model = fit(name, three, make_data(misreading_worker=faulty), policy)
@@ -92,7 +97,7 @@ def test_a_worker_that_reads_other_data_is_caught(three, undisturbed, name, poli
 
 
 @pytest.fixture
-def mixed(spawned_workers, nannies_done):
+def mixed(nannies_done):
     """Two workers with this machine's kernels, which could outvote one with those of 2009."""
     if platform.machine() != "x86_64":
         pytest.skip("the kernels are those of x86")
@@ -105,8 +110,13 @@ def mixed(spawned_workers, nannies_done):
     class SettingNanny(Nanny):
         async def instantiate(self):
             self.pre_spawn_env |= old if self.name == 2 else {}
+            # A forked worker has loaded its libraries already, whatever its environment says.
+            method = "spawn" if self.name == 2 else "forkserver"
             async with starting:
-                with patch.dict(os.environ):
+                with (
+                    patch.dict(os.environ),
+                    dask.config.set({"distributed.worker.multiprocessing-method": method}),
+                ):
                     return await super().instantiate()
 
     starting = asyncio.Lock()
@@ -125,6 +135,7 @@ def assert_trusted(model):
     assert not {"worker-faulty", "not-deterministic"} & set(model.faults_["kind"]), model.diagnose()
 
 
+@pytest.mark.exhaustive
 def test_other_kernels_are_no_fault_but_wrong_answers_still_are(mixed):
     X, _ = make_data()
     perfect = X, X @ np.arange(X.shape[1])  # Its last gradients consist of rounding errors.
@@ -132,20 +143,26 @@ def test_other_kernels_are_no_fault_but_wrong_answers_still_are(mixed):
     assert_trusted(fit("pca", mixed, policy=EVERY_ANSWER))
     for faulty in workers_of(mixed):
         with miscalculating(mixed, faulty, after_round=2) as callbacks:
-            assert list_accused(fit("minimizer", mixed, callbacks=callbacks)) == [faulty]
+            assert list_accused(fit("minimizer", mixed, callbacks=callbacks, max_iter=8)) == [
+                faulty
+            ]
 
 
 @pytest.mark.exhaustive
 @pytest.mark.stragglers
 @pytest.mark.timeout(3600)
-def test_no_worker_is_accused_in_200_disturbed_fits(mixed):
+@pytest.mark.parametrize(
+    ("models", "n_schedules"), [(["minimizer", "logistic", "k-means", "pca"], 1), soak(MODELS, 23)]
+)
+def test_no_worker_is_accused_in_disturbed_fits(mixed, models, n_schedules):
     data = make_data(is_sorted=True)
-    names = cycle(MODELS)
+    length_s = 1.2 * len(models)
     n_faults = 0
-    for seed in range(20):
+    for seed in range(n_schedules):
         policy = dml.FaultPolicy(audit=0.25) if seed % 4 == 0 else None
-        with Chaos(mixed, seed, length_s=12.0, kinds=["kill", "stop"], n_faults=2) as chaos:
-            for name in islice(names, 10):
-                assert_trusted(fit(name, mixed, data, policy))
+        with Chaos(mixed, seed, length_s=length_s, kinds=["kill", "stop"], n_faults=2) as chaos:
+            while not chaos.is_over:
+                for name in models:
+                    assert_trusted(fit(name, mixed, data, policy))
         n_faults += len(chaos.faults)
-    assert n_faults >= 20
+    assert n_faults >= n_schedules

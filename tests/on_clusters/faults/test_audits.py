@@ -30,6 +30,7 @@ from support.clusters import DEADLINE_S, start_cluster, workers_of
 from support.custom import OneQuery
 from support.federations import Federation
 from support.patients import make_patients, open_table, seeded_noise
+from support.tiers import soak
 
 import dask_dml as dml
 from dask_dml import privacy
@@ -185,9 +186,9 @@ def test_blocks_of_any_origin_are_audited(three, form, small_blocks, split):
         "shuffled": lambda: (X[order], y[order]),
         "one chunk": lambda: (X.rechunk(-1), y.rechunk(-1)),
     }[form]()
-    expected = fit("logistic", three, data)
+    expected = fit("logistic", three, data, max_iter=8)
     with miscalculating(three, address(three, "a"), after_round=2) as callbacks:
-        model = fit("logistic", three, data, callbacks=callbacks)
+        model = fit("logistic", three, data, callbacks=callbacks, max_iter=8)
     assert list_accused(model) == [address(three, "a")]
     assert get_bits(model) == get_bits(expected)
 
@@ -280,8 +281,8 @@ def test_a_repeated_call_gets_the_same_folds(three, small_blocks, make_cv):
 # -- answers that are not finite ------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("n_calls", [30, 31, 32, 33])
-@pytest.mark.slow(ci_cases=2)
+@pytest.mark.parametrize("n_calls", [30, 31, soak(32), soak(33)])
+@pytest.mark.slow
 def test_a_single_nan_is_audited_at_once(three, n_calls):
     faulty = address(three, "c")
 
@@ -316,7 +317,7 @@ def test_an_error_blames_the_data_only_if_a_second_worker_agrees(three):
 # -- no false accusations -------------------------------------------------------------------------
 
 
-@pytest.mark.slow(ci_cases=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", [EVERY_ANSWER, dml.FaultPolicy()], ids=["everything", "default"])
 @pytest.mark.parametrize("cause", ["function", "source", "worker"])
 def test_random_answers_are_reported_once_and_the_fit_goes_on(three, cause, policy):
@@ -435,13 +436,13 @@ def test_it_is_an_error_if_all_workers_are_found_faulty(start):
 # -- columns, parties and privacy -----------------------------------------------------------------
 
 
+@pytest.mark.each_value
 @slow
-@pytest.mark.slow
 @pytest.mark.parametrize("solver", ["lbfgs", "block-newton"])
 @pytest.mark.parametrize("name", ["a", "b"])
 def test_column_blocks_are_audited(three, solver, name):
     X, y = make_data()
-    options = {"data": (X.rechunk((1800, 2)), y.rechunk(1800)), "solver": solver, "tol": 1e-4}
+    options = {"data": (X.rechunk((1800, 2)), y.rechunk(1800)), "solver": solver, "max_iter": 4}
     expected = fit("logistic", three, policy=EVERY_ANSWER, **options)
     assert list_findings(expected) == []
     n_audited, _, n_answers, _ = expected.history_.attrs["audits"].split()

@@ -19,6 +19,7 @@ import pytest
 from distributed import Client, LocalCluster
 from support.clusters import workers_of
 from support.namespaces import ip, network_namespace
+from support.tiers import seeds
 
 import dask_dml as dml
 from dask_dml import chaos
@@ -31,13 +32,7 @@ LAYOUTS = {
     "vertical": (1_000, 2),
     "hybrid": (250, 3),
 }
-
-
-def draw_cases():
-    """Every kind of data, with a seed of its own."""
-    kinds = ("lazy", "persisted", "streamed", *LAYOUTS)
-    for seed in range(200):
-        yield seed, kinds[seed % 6]
+KINDS_OF_DATA = ("lazy", "persisted", "streamed", *LAYOUTS)
 
 
 @pytest.mark.parametrize("kind", ["stop", "slow"])
@@ -65,11 +60,12 @@ def test_a_fault_that_cannot_be_injected_is_an_error(monkeypatch):
     assert faults.faults == []
 
 
-@pytest.mark.slow(ci_cases=2)
-@pytest.mark.parametrize(("seed", "kind"), list(draw_cases()))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(len(KINDS_OF_DATA), in_soak=200))
 def test_workers_are_killed_stopped_and_slowed_down(
-    client, problem, descent, tmp_path, monkeypatch, seed, kind
+    client, problem, descent, tmp_path, monkeypatch, seed
 ):
+    kind = KINDS_OF_DATA[seed % len(KINDS_OF_DATA)]
     data = problem.lazy(problem.X), problem.lazy(problem.two)
     if kind == "persisted":
         data = client.persist(data)

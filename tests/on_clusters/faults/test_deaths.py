@@ -14,6 +14,7 @@ import pytest
 from distributed import Client, LocalCluster
 from sklearn.linear_model import SGDRegressor
 from support.simulation.schedule import draw_wave
+from support.tiers import seeds
 
 from dask_dml.errors import FitError
 from dask_dml.wrappers import Incremental
@@ -63,7 +64,7 @@ def run_wave(cluster, wave):
 @pytest.mark.exhaustive
 @pytest.mark.stragglers
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", seeds(2, in_soak=10))
 def test_a_wave_of_kills_leaves_the_model_unchanged(
     problem, descent, local, same_bits, on_round, nannies_done, seed
 ):

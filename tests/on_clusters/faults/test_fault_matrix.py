@@ -1,17 +1,17 @@
 """Every public entry point survives what training survives, on real worker processes.
 
-`make test` runs a few cells of the matrix, and CI a sample that changes with the commit. To run all
-of it: ``pytest -n 3 tests/on_clusters/faults/test_fault_matrix.py``.
+Faults are handled by the supervised scope. So each entry point shows that it computes in a scope
+and obeys its deadline, and each route to the workers meets each fault.
 """
 
 from __future__ import annotations
 
 import gc
-import itertools
 import os
 import re
 import time
 from contextlib import nullcontext
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -27,33 +27,45 @@ from dask_dml.linear_model import Ridge
 
 ROOT = Path(__file__).parents[3]
 MAX_DELAY_S = 20.0
-N_CELLS_IN_CI = 4
 # One entry point for each way in which the package reaches the workers.
 ROUTES = [
-    "linear_model.LogisticRegression in a pipeline",
     "preprocessing.StandardScaler",
+    "linear_model.LogisticRegression in a pipeline",
     "metrics.roc_auc_score",
     "model_selection.GridSearchCV of another library",
     "recommendation.ALS",
-    "read_frame",
     "write_dataset",
     "submit",
     "supervise",
+    "read_frame",
 ]
 READS = {"first": 0.0, "middle": 0.5, "last": 1.0}
+# `make test-all` stops a worker under these too, since they keep state of their own on the workers.
+STATEFUL = [
+    "cluster.KMeans",
+    "ensemble.HistGradientBoostingClassifier",
+    "ensemble.RandomForestRegressor",
+    "linear_model.SGDRegressor",
+    "model_selection.HyperbandSearchCV",
+    "neural_network.TorchRegressor",
+    "privacy.LogisticRegression",
+    "wrappers.Incremental",
+]
+QUICK_VERDICTS = dml.FaultPolicy(pause_s=0.5, confirm_s=1.0)
 
 
-def in_tiers(cells, quick=(), n_in_ci=N_CELLS_IN_CI):
-    """Mark the cells that are not ``quick`` as slow."""
-    slow = pytest.mark.slow(ci_cases=n_in_ci)
-    return [mark_cell(cell) if cell in quick else mark_cell(cell, slow) for cell in cells]
-
-
-def mark_cell(cell, *marks):
-    # A new worker takes long to import PyTorch. As for users, the other one may take over its work.
-    if cell[0].startswith("neural_network."):
-        marks = (*marks, pytest.mark.stragglers)
-    return pytest.param(*cell, marks=marks)
+def list_entry_points(quick, slow=ENTRY_POINTS):
+    """Return all entry points as parameters. Those that no argument names are for the soak."""
+    cases = []
+    for name in ENTRY_POINTS:
+        marks = []
+        if name != quick:
+            marks.append(pytest.mark.slow(ci_cases=2) if name in slow else pytest.mark.soak)
+        # A new worker takes long to import PyTorch. As for users, the other may take over its work.
+        if name.startswith("neural_network."):
+            marks += [pytest.mark.stragglers, pytest.mark.exhaustive]
+        cases.append(pytest.param(name, marks=marks))
+    return cases
 
 
 @pytest.fixture(autouse=True)
@@ -97,8 +109,14 @@ def run_undisturbed(name, folder):
     return result, time.monotonic() - started_s, min(source.n_reads for source in sources)
 
 
-def check_cell(client, folder, name, fault, read):
-    expected, usual_s, n_reads = run_undisturbed(name, folder)
+@pytest.fixture(scope="module")
+def undisturbed(tmp_path_factory):
+    """`run_undisturbed`, once for each entry point."""
+    return cache(lambda name: run_undisturbed(name, tmp_path_factory.mktemp("undisturbed")))
+
+
+def check_cell(client, folder, baseline, name, fault, read):
+    expected, usual_s, n_reads = baseline
     source = Source(folder / "disturbed")
     number = round(READS[read] * (n_reads - 1))
     source.plan(fault, number, client.run(os.getpid).values())
@@ -110,7 +128,6 @@ def check_cell(client, folder, name, fault, read):
     assert source.n_reads > number >= 0, "the fault has not happened"
     assert_same(result, expected)
     assert delay_s <= MAX_DELAY_S
-    assert_nothing_is_left(client.cluster.scheduler)
 
 
 def test_every_public_name_is_in_the_matrix_or_reads_no_data():
@@ -126,24 +143,35 @@ def test_every_public_name_is_in_the_matrix_or_reads_no_data():
     assert covered == reading
 
 
-@pytest.mark.parametrize("name", in_tiers(zip(ENTRY_POINTS), [("metrics.accuracy_score",)]))
-def test_an_entry_point_survives_a_stopped_worker(own_client, tmp_path, name):
-    check_cell(own_client, tmp_path, name, "stopped", "first")
+@pytest.mark.parametrize("name", list_entry_points(quick="write_dataset"))
+def test_an_entry_point_computes_in_a_scope_and_leaves_nothing(client, tmp_path, name):
+    source = Source(tmp_path / "source")
+    call_entry_point(name, source)
+    assert source.n_reads > 0, "no worker has read the data"
+    assert_nothing_is_left(client.cluster.scheduler)
 
 
-@pytest.mark.parametrize(
-    ("name", "fault", "read"),
-    in_tiers(
-        itertools.product(ROUTES, FAULTS, READS),
-        [("preprocessing.StandardScaler", "paused", "first"), ("read_frame", "replaced", "last")],
-    ),
-)
-def test_a_route_survives_a_fault(own_client, tmp_path, name, fault, read):
-    check_cell(own_client, tmp_path, name, fault, read)
+@pytest.mark.parametrize("name", list_entry_points(quick="metrics.accuracy_score", slow=STATEFUL))
+def test_an_entry_point_survives_a_stopped_worker(own_client, tmp_path, undisturbed, name):
+    check_cell(own_client, tmp_path, undisturbed(name), name, "stopped", "first")
+    assert_nothing_is_left(own_client.cluster.scheduler)
 
 
-@pytest.mark.parametrize("name", in_tiers(zip(ENTRY_POINTS), [("write_dataset",)]))
-def test_an_entry_point_gives_up_if_no_worker_comes(frozen_modules, tmp_path, name):
+@pytest.mark.pairwise
+@pytest.mark.slow(quick_cases=2, ci_cases=4)
+@pytest.mark.parametrize("read", READS)
+@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("name", ROUTES)
+def test_a_route_survives_a_fault(own_client, tmp_path, undisturbed, name, fault, read):
+    baseline = undisturbed(name)
+    with dml.supervise(faults=QUICK_VERDICTS) if fault == "stopped" else nullcontext():
+        check_cell(own_client, tmp_path, baseline, name, fault, read)
+    assert_nothing_is_left(own_client.cluster.scheduler)
+
+
+@pytest.mark.parametrize("name", list_entry_points(quick="write_dataset"))
+def test_an_entry_point_gives_up_if_no_worker_comes(tmp_path, monkeypatch, name):
+    monkeypatch.setattr("dask_dml._supervision.client._PING_S", 0.1)
     with Client(n_workers=0, processes=False, dashboard_address=":0") as client:
         with (
             dml.supervise(faults=dml.FaultPolicy(wait_for_workers_s=0.1)),
@@ -161,9 +189,10 @@ def plan_loss_of_all_workers(client, source, read):
 
 # The last read would otherwise be an audit's, which the next test is about.
 @pytest.mark.usefixtures("unaudited")
-@pytest.mark.parametrize(
-    ("name", "read"), in_tiers(itertools.product(ROUTES, ["first", "last"]), n_in_ci=1)
-)
+@pytest.mark.each_value
+@pytest.mark.slow
+@pytest.mark.parametrize("read", ["first", "last"])
+@pytest.mark.parametrize("name", ROUTES)
 def test_a_route_gives_up_if_its_workers_never_return(own_client, tmp_path, caplog, name, read):
     *_, n_reads = run_undisturbed(name, tmp_path)
     source = Source(tmp_path / "disturbed")

@@ -257,6 +257,7 @@ def test_scattered_data_that_is_lost_ends_the_fit(
     y = problem.lazy(problem.two, rows=500)
     with pytest.raises(dml.errors.FitError, match="scattered data cannot be recomputed") as raised:
         descent(callbacks=[on_round(1, kill)]).fit(X, y)
+    assert "replicas=2" in str(raised.value)
     assert raised.value.blocks
     assert raised.value.run
     client.cancel(futures)  # the traceback keeps them

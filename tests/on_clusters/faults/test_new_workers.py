@@ -71,7 +71,7 @@ def data(problem):
     return problem.lazy(problem.X, rows=40), problem.lazy(problem.two, rows=40)
 
 
-@pytest.mark.slow(ci_cases=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MODELS)
 def test_a_new_worker_gets_blocks_once_it_has_compiled(
     newcomer, data, problem, local, on_round, await_newcomers, name

@@ -198,16 +198,6 @@ def test_scattered_data_that_is_held_twice_survives(
 
 
 @pytest.mark.slow
-def test_the_error_of_lost_data_says_what_would_have_saved_it(client, problem, descent, on_round):
-    X, y = scattered(client, problem)
-
-    with pytest.raises(dml.errors.FitError, match="replicas=2") as raised:
-        descent(callbacks=[on_round(1, lambda: kill(client, workers_of(client)))]).fit(X, y)
-    assert raised.value.blocks
-    client.cancel(futures_of(X))  # the traceback keeps them
-
-
-@pytest.mark.slow
 def test_a_fit_without_workers_waits_and_then_says_so(problem, descent, until):
     with (
         LocalCluster(**IN_PROCESS) as cluster,

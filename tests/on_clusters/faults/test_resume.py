@@ -96,7 +96,8 @@ def learned(model):
     return getattr(model, "_ensemble", None) or (model.coef_, model.intercept_)
 
 
-@pytest.mark.parametrize("last", [pytest.param(1, marks=pytest.mark.exhaustive), 3])
+@pytest.mark.each_value
+@pytest.mark.parametrize("last", [1, 3])
 @pytest.mark.parametrize(
     "model",
     [
@@ -106,7 +107,7 @@ def learned(model):
         "HistGradientBoostingClassifier(max_iter=6)",
     ],
 )
-@pytest.mark.slow(ci_cases=1)
+@pytest.mark.slow
 def test_searches_trees_and_stochastic_fits_survive_their_client(client, data, place, model, last):
     expected = eval(model).fit(data)
     kill_client(data, place, model, last)

@@ -9,13 +9,13 @@ from contextlib import suppress
 import dask.array as da
 import numpy as np
 import pytest
+from support.tiers import seeds
 
 import dask_dml as dml
 from dask_dml.callbacks import FitStarted, RoundEnded
 from dask_dml.ensemble import HistGradientBoostingClassifier
 from dask_dml.linear_model import SGDClassifier
 
-N_SCHEDULES = 50
 N_ROUNDS = 60
 MAX_REPEATED_S = 30.0
 
@@ -32,7 +32,7 @@ def find_driver(dask_scheduler):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("seed", range(N_SCHEDULES))
+@pytest.mark.parametrize("seed", seeds(2, in_soak=50))
 def test_the_model_survives(client, cluster, local, seed):
     random = np.random.default_rng(seed)
     X = random.normal(size=(6_000, 8))

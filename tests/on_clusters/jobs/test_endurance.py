@@ -1,4 +1,4 @@
-"""Jobs on a cluster that is killed as a whole, and on one that runs a hundred of them."""
+"""Jobs on a cluster that is killed as a whole, and on one that runs many of them."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from sklearn.neural_network import MLPRegressor
 from support.clicks import write_clicks
 from support.clusters import wait_until
 from support.jobs import check_nothing_stays
+from support.tiers import seeds, soak
 
 import dask_dml as dml
 from dask_dml.ensemble import HistGradientBoostingRegressor
@@ -33,6 +34,7 @@ PROGRAM = """
 import itertools, os, signal, sys
 import dask.dataframe as dd, distributed, dask_dml as dml
 from sklearn.pipeline import make_pipeline
+from support.clusters import cheap_workers
 
 table, output, trigger, number = sys.argv[1:]
 
@@ -49,10 +51,14 @@ def count_round(event):
         os.killpg(0, signal.SIGKILL)
 
 options = {"threads_per_worker": 1, "memory_limit": "1GB", "dashboard_address": ":0"}
-with distributed.Client(n_workers=2, local_directory=f"{output}-workers", **options) as client:
+with (
+    cheap_workers(),
+    distributed.Client(n_workers=2, local_directory=f"{output}-workers", **options) as client,
+):
     client.run(arm)
     trees = dml.ensemble.HistGradientBoostingClassifier(
-        max_iter=120, early_stopping=False, runtime=dml.Runtime(), callbacks=[count_round]
+        max_iter=120, max_leaf_nodes=3, early_stopping=False,
+        runtime=dml.Runtime(), callbacks=[count_round]
     )
     model = make_pipeline(dml.preprocessing.TableVectorizer(for_trees=True), trees)
     frame = dd.read_parquet(table)
@@ -91,7 +97,7 @@ def undisturbed(table, tmp_path_factory):
     return predict(table, output)
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", seeds(2, in_soak=10))
 def test_a_job_survives_the_death_of_its_whole_cluster(table, undisturbed, tmp_path, seed):
     output = tmp_path / "nightly"
     trigger, n_moments = TRIGGERS[seed % len(TRIGGERS)]
@@ -143,7 +149,8 @@ def check_job(number, job):
         np.testing.assert_array_equal(job.result().predict(rows), model.fit(X, y).predict(rows))
 
 
-def test_a_hundred_jobs_leave_nothing_behind(own_client):
+@pytest.mark.parametrize("n_jobs", [20, soak(100)])
+def test_many_jobs_leave_nothing_behind(own_client, n_jobs):
     def measure():
         process = psutil.Process()
         # Pools start their threads on demand, and keep them.
@@ -163,7 +170,7 @@ def test_a_hundred_jobs_leave_nothing_behind(own_client):
         return own_client.run(measure)
 
     before = run(range(10))
-    after = run(range(10, 100))
+    after = run(range(10, n_jobs))
     assert after.keys() == before.keys()
     for worker, (rss_bytes, *rest) in before.items():
         print(f"{worker} has grown by {(after[worker][0] - rss_bytes) / 1e6:.0f} MB")

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from distributed import Client, LocalCluster
 from support.bits import same_bits
+from support.tiers import seeds
 
 from dask_dml.chaos import compare
 from dask_dml.ensemble import HistGradientBoostingClassifier, RandomForestClassifier
@@ -25,7 +26,7 @@ def rows():
 
 def fit(rows, **settings):
     """Return the trees of a fit, and its curves."""
-    model = HistGradientBoostingClassifier(max_iter=10, subsample=0.8, **settings).fit(*rows)
+    model = HistGradientBoostingClassifier(max_iter=4, subsample=0.8, **settings).fit(*rows)
     ensemble = model._ensemble
     return *astuple(ensemble.trees), ensemble.baseline, model.train_score_, model.validation_score_
 
@@ -60,8 +61,8 @@ def test_trees_do_not_depend_on_workers_and_threads(rows, expected, n_workers, t
         assert same_bits(fit(rows), expected)
 
 
-@pytest.mark.slow(ci_cases=1)
-@pytest.mark.parametrize("seed", range(100))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(2, in_soak=100))
 def test_trees_are_identical_while_workers_are_killed_and_stopped(client, rows, seed):
     X, y = rows
     two = X, (y > 1).astype(np.int8)  # fewer trees, so that faults come at more moments of a fit

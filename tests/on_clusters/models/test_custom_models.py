@@ -12,6 +12,7 @@ import pytest
 from sklearn.datasets import load_digits
 from support.custom import OneQuery, make_interactions, make_survival, weibull
 from support.networks import make_convolutional, require_torch
+from support.tiers import soak
 
 import dask_dml as dml
 from dask_dml.errors import IncompatibleError
@@ -58,11 +59,11 @@ def test_a_faulty_loss_is_refused_on_a_worker_too(client):
 @pytest.mark.parametrize(
     "plan",
     [
-        {"consistency": "async"},
+        soak({"consistency": "async"}),
         {"consistency": "async", "transport": "udp", "compression": "int8"},
         {"consistency": "bounded", "staleness": 2, "transport": "mq"},
         {"topology": "hybrid"},
-        {"topology": "peer-to-peer", "transport": "mq"},
+        soak({"topology": "peer-to-peer", "transport": "mq"}),
         {"topology": "peer-to-peer"},
     ],
     ids=lambda plan: "-".join(map(str, plan.values())),

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import scipy.sparse
 from support.bits import same_bits
+from support.tiers import seeds
 
 from dask_dml.chaos import compare
 from dask_dml.decomposition import PCA, IncrementalPCA, TruncatedSVD
@@ -32,8 +33,8 @@ def test_components_are_identical_on_a_cluster(client, local, n_columns, across)
         assert same_bits(there.transform(X).compute(), here.transform(X).compute())
 
 
-@pytest.mark.slow(ci_cases=1)
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(2, in_soak=10))
 def test_components_are_identical_while_workers_are_killed(client, seed, monkeypatch):
     """Every other time, nothing fits into the workers' memory."""
     if seed % 2:

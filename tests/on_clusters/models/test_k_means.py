@@ -6,6 +6,7 @@ import dask.array as da
 import numpy as np
 import pytest
 from support.bits import same_bits
+from support.tiers import seeds
 
 from dask_dml.chaos import compare
 from dask_dml.cluster import KMeans
@@ -28,8 +29,8 @@ def test_clusters_are_identical_on_a_cluster(client, rows, local):
     assert same_bits(there.labels_.compute(), here.labels_.compute())
 
 
-@pytest.mark.slow(ci_cases=1)
-@pytest.mark.parametrize("seed", range(50))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(1, in_soak=50))
 def test_clusters_are_identical_while_workers_are_killed(client, rows, seed):
     X = da.from_array(rows, chunks=(1_000, 8))
 

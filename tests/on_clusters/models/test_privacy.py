@@ -12,6 +12,7 @@ import pytest
 from support import patients
 from support.clusters import kill, workers_of
 from support.patients import make_patients, open_table, read_ledger, seeded_noise
+from support.tiers import soak
 
 from dask_dml import privacy
 
@@ -57,7 +58,7 @@ def start_fit(*arguments):
             process.kill()
 
 
-@pytest.mark.parametrize("n_kills", [2, pytest.param(20, marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("n_kills", [2, soak(20)])
 def test_killed_clients_and_workers_cause_no_second_answer_or_charge(
     client, files, tmp_path, n_kills
 ):

@@ -7,7 +7,7 @@ import pytest
 from fuzzing.programs import Program
 
 
-@pytest.mark.slow(ci_cases=2)
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")  # both sides warn, of convergence for example
 @pytest.mark.parametrize(
     "choices",

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 from sklearn.linear_model import SGDClassifier
 from support.bits import same_bits
+from support.tiers import seeds
 
 from dask_dml.chaos import compare
 from dask_dml.naive_bayes import GaussianNB, MultinomialNB
@@ -43,7 +44,7 @@ def test_models_are_identical_in_and_beyond_the_workers_memory(expected, rows, s
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", seeds(1, in_soak=20))
 def test_models_are_identical_while_workers_are_killed(client, rows, seed):
     (trial,) = compare(lambda _: learn(rows), client, seeds=[seed], length_s=2.0)
     assert trial.is_same, trial

@@ -12,6 +12,7 @@ import signal
 import time
 from contextlib import suppress
 from functools import cache, partial
+from itertools import cycle, product
 
 import dask
 import dask.array as da
@@ -48,6 +49,7 @@ from support.leaks import (
     read_allowances,
 )
 from support.spies import spill_everything
+from support.tiers import soak
 from support.tripwire import FEATURES
 
 import dask_dml as dml
@@ -76,11 +78,9 @@ def nothing_is_small():
 
 
 @pytest.fixture(scope="module")
-def watched(tmp_path_factory, frozen_modules):
+def watched(tmp_path_factory):
     settings = {
         # Five idle workers would otherwise keep a good part of a core busy.
-        "distributed.worker.profile.enabled": False,
-        "distributed.admin.tick.interval": "500ms",
         "distributed.admin.system-monitor.interval": "2s",
         "distributed.worker.memory.monitor-interval": "2s",
         # By default, Dask only rebalances workers that are nearly full.
@@ -273,6 +273,7 @@ def test_an_entry_point_given_the_dataset_leaks_nothing(watched, federation, nam
         raise outcome
 
 
+@pytest.mark.each_value
 @every_entry_point
 @pytest.mark.parametrize("source", [ArraySource, FrameSource, OwnerSource])
 @parametrize("federation", LAYOUTS)
@@ -346,11 +347,16 @@ MODELS = {
     "pca, k-means": make_pipeline(PCA(2, random_state=0), KMeans(2, random_state=0)),
 }
 VERTICAL_MODELS = ["logistic", "balanced lbfgs", "ridge", "poisson"]
-MODEL_CASES = [
-    (federation, name)
-    for federation in FEDERATIONS
-    for name in (VERTICAL_MODELS if federation.startswith("vertical") else MODELS)
-]
+
+
+def list_model_cases(layout, names):
+    """Pair each model with one kind of stores, in turns. The other pairs are for the soak."""
+    federations = [each for each in FEDERATIONS if each.startswith(layout)]
+    pairs = set(zip(cycle(federations), names))
+    return [pair if pair in pairs else soak(*pair) for pair in product(federations, names)]
+
+
+MODEL_CASES = list_model_cases("horizontal", MODELS) + list_model_cases("vertical", VERTICAL_MODELS)
 
 
 def configure(model, **parameters):
@@ -387,7 +393,7 @@ def mark_model(federation, model):
 
 
 @parametrize(("federation", "name"), MODEL_CASES)
-@pytest.mark.slow(ci_cases=1)
+@pytest.mark.slow
 def test_a_model_is_fitted_scored_and_applied_at_the_parties(watched, federation, name):
     expected = fit(clone(MODELS[name]), federation)
     with watched.watch():
@@ -405,7 +411,7 @@ def test_a_model_is_fitted_scored_and_applied_at_the_parties(watched, federation
 
 
 @parametrize(("federation", "name"), MODEL_CASES)
-@pytest.mark.slow(ci_cases=1)
+@pytest.mark.slow
 def test_a_local_runtime_does_not_bring_the_rows_to_the_client(watched, federation, name):
     model = fit(configure(clone(MODELS[name]), runtime=LOCAL), federation)
     calls = [
@@ -522,7 +528,7 @@ def test_no_runtime_moves_the_rows(watched, federation, runtime):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("name", ["logistic", "ridge", "bayes", "pca, logistic"])
+@pytest.mark.parametrize("name", [soak("logistic"), "ridge", "bayes", "pca, logistic"])
 def test_horizontal_parties_send_less_than_a_byte_for_each_row(watched, tmp_path, name):
     """This also sees values of rows that no test has marked."""
     n_rows = 2_000_000
@@ -656,6 +662,7 @@ def rebalance(watched, client, party):
 DISTURBANCES = [retire, replace_all, drain, kill, join, rebalance, replicate_and_kill, replicate]
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("disturb", DISTURBANCES)
 @parametrize(
     ("federation", "name", "party"),
@@ -669,7 +676,7 @@ DISTURBANCES = [retire, replace_all, drain, kill, join, rebalance, replicate_and
         ("vertical", "logistic", "bank"),
     ],
 )
-@pytest.mark.slow(ci_cases=2)
+@pytest.mark.slow
 def test_a_disturbed_fit_leaks_nothing_and_does_not_change_the_model(
     watched, federation, on_round, name, party, disturb
 ):
@@ -687,6 +694,7 @@ def test_a_disturbed_fit_leaks_nothing_and_does_not_change_the_model(
     np.testing.assert_array_equal(apply(model, federation), apply(undisturbed, federation))
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("disturb", [replicate, replace_all, kill])
 @parametrize(
     ("federation", "name"),
@@ -716,6 +724,7 @@ def remove_workers(watched, party):
         watched.remove(nanny)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("lose", [WatchedCluster.set_trap, remove_workers])
 @parametrize(
     ("federation", "name", "method", "party"),
@@ -728,7 +737,7 @@ def remove_workers(watched, party):
         ("horizontal", "pca, logistic", "score", "shop"),
     ],
 )
-@pytest.mark.slow(ci_cases=1)
+@pytest.mark.slow
 def test_a_supervised_prediction_gives_up_on_a_party_without_workers(
     watched, federation, name, method, party, lose
 ):
@@ -741,6 +750,7 @@ def test_a_supervised_prediction_gives_up_on_a_party_without_workers(
     watched.assert_no_leak(federation)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("lose", [WatchedCluster.set_trap, remove_workers])
 @pytest.mark.parametrize("command", ["predict", "evaluate"])
 @parametrize("federation", ["vertical"])
@@ -831,7 +841,7 @@ def test_a_planted_query_that_returns_rows_is_noticed(watched, federation, monke
         ("horizontal", "predictions", "client"),
     ],
 )
-@pytest.mark.slow(ci_cases=1)
+@pytest.mark.slow
 def test_a_row_that_is_missing_from_the_table_is_noticed(
     watched, federation, monkeypatch, kind, recipient
 ):
