@@ -46,7 +46,7 @@ MODELS = {
         "best_score_ best_index_",
     ),
 }
-# One model that streams its blocks, and one that may shuffle them. Each case takes about a minute.
+# One model that streams its blocks, and one that may shuffle them. A case can take minutes.
 ROUTES = ["LogisticRegression", "SGDRegressor"]
 
 

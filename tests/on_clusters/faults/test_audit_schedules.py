@@ -143,9 +143,8 @@ def test_other_kernels_are_no_fault_but_wrong_answers_still_are(mixed):
     assert_trusted(fit("pca", mixed, policy=EVERY_ANSWER))
     for faulty in workers_of(mixed):
         with miscalculating(mixed, faulty, after_round=2) as callbacks:
-            assert list_accused(fit("minimizer", mixed, callbacks=callbacks, max_iter=8)) == [
-                faulty
-            ]
+            model = fit("minimizer", mixed, callbacks=callbacks, max_iter=8)
+        assert list_accused(model) == [faulty]
 
 
 @pytest.mark.exhaustive
