@@ -116,14 +116,11 @@ $(DEPLOYMENTS)/.stamp: pyproject.toml tests/deployments/unpack_slurm.sh | $(VENV
 	tests/deployments/unpack_slurm.sh $(DEPLOYMENTS)/slurm
 	@touch $@
 
-# $(call run-tests,ENVIRONMENT,MARKS,OPTIONS). Tests on clusters mostly wait for other processes, so
-# more of them run at a time than there are cores; the tests of a file share one cluster. Each process
-# gets one BLAS thread, since more threads than cores would spin.
+# $(call run-tests,ENVIRONMENT,MARKS,OPTIONS). Tests often wait for workers or for a kernel, so more of
+# them run at a time than there are cores. The tests of a file share one cluster, and files start in the
+# order of tests/support/speed.py. Each process gets one BLAS thread, since more would spin.
 PYTEST = OMP_NUM_THREADS=1 PATH="$$PATH:$(CURDIR)/$(BIN)" $(1)/bin/python -m pytest -m "$(2)" $(3)
-define run-tests
-$(PYTEST) -n 2 --dist worksteal --ignore=tests/on_clusters
-$(PYTEST) -n 3 --dist loadfile tests/on_clusters
-endef
+run-tests = $(PYTEST) -n 3 --dist loadfile --no-loadscope-reorder
 
 test: $(VENV)/.stamp-dev
 	$(call run-tests,$(VENV),not slow)
@@ -177,8 +174,7 @@ test-deployments: $(DEPLOYMENTS)/.stamp
 
 # The same run as test-newest: on the newest Python, measuring coverage costs almost no time.
 coverage: $(NEWEST)/.stamp
-	$(NEWEST)/bin/coverage erase
-	$(call run-tests,$(NEWEST),not slow,--cov --cov-append --cov-report=)
+	$(call run-tests,$(NEWEST),not slow,--cov --cov-report=)
 	$(NEWEST)/bin/coverage html --quiet
 	$(NEWEST)/bin/coverage report
 

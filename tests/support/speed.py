@@ -1,13 +1,15 @@
 """A pytest plugin that keeps `make test` short.
 
 `make test` runs the tests that are not marked `slow`. This plugin fails a long test that has no
-mark, has each kernel compiled by one process only, and spares the garbage collector needless work.
+mark, has each kernel compiled by one process only, orders the files, and spares the garbage
+collector needless work.
 """
 
 from __future__ import annotations
 
 import gc
 import time
+from collections import Counter
 from functools import partialmethod
 from pathlib import Path
 
@@ -26,6 +28,26 @@ OBJECTS_PER_COLLECTION = 50_000
 
 def pytest_configure():
     gc.set_threshold(OBJECTS_PER_COLLECTION)
+
+
+def pytest_sessionfinish():
+    gc.freeze()  # Both pytest and Python would spend seconds on collections before they exit.
+
+
+@pytest.hookimpl(trylast=True)  # after `-m` has selected
+def pytest_collection_modifyitems(items):
+    """Start long files early, so that the processes end together.
+
+    Tests on clusters come last: their threads would disturb the tests that measure memory.
+    """
+    n_cases = Counter(case.path for case in items)
+    long_files = {case.path for case in items if case.get_closest_marker("timeout")}
+
+    def rank(case):
+        path = case.path
+        return "on_clusters" in path.parts, path not in long_files, -n_cases[path]
+
+    items.sort(key=rank)
 
 
 class Compilations:
