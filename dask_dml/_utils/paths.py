@@ -67,7 +67,8 @@ def is_within(location: str, folder: str) -> bool:
         return False
     if not isinstance(filesystem, LocalFileSystem):
         return PurePosixPath(path).is_relative_to(folder_path)
-    return any(_is_same_file(step, Path(folder_path)) for step in _iter_steps(Path(path)))
+    steps = _iter_steps(Path(path))
+    return _identify_file(Path(folder_path)) in map(_identify_file, steps)
 
 
 def _locate(url: str) -> tuple[fsspec.AbstractFileSystem, str]:
@@ -84,10 +85,13 @@ def _iter_steps(path: Path) -> Iterator[Path]:
             yield from _iter_steps(step.parent / step.readlink())
 
 
-def _is_same_file(first: Path, second: Path) -> bool:
-    if first.exists() and second.exists():
-        return first.samefile(second)  # This also holds on file systems that ignore case.
-    return first.resolve() == second.resolve()
+def _identify_file(path: Path) -> tuple[int, int] | Path:
+    """Return what all names of a file share, also on file systems that ignore case."""
+    try:
+        status = path.stat()
+    except OSError:
+        return path.resolve()
+    return status.st_dev, status.st_ino
 
 
 def is_locked(error: OSError) -> bool:
