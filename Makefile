@@ -198,7 +198,7 @@ dist: $(VENV)/.stamp-dev
 	rm -rf dist build $(TRIAL)
 	$(BIN)/python -m build --outdir dist .
 	$(PYTHON) -m venv $(TRIAL)
-	$(TRIAL)/bin/python -m pip --disable-pip-version-check install --quiet --only-binary=:all: dist/*.whl
+	$(TRIAL)/bin/python -m pip --disable-pip-version-check install --quiet --no-compile --only-binary=:all: dist/*.whl
 	$(TRIAL)/bin/python tests/installed.py
 	rm -rf $(TRIAL)
 
