@@ -48,6 +48,7 @@ def bucket(server, monkeypatch):
     """An empty bucket on an S3 server of this process; its whereabouts in the environment."""
     environment = {
         "AWS_ENDPOINT_URL": f"http://127.0.0.1:{server.port}",
+        "AWS_EC2_METADATA_DISABLED": "true",
         "AWS_ACCESS_KEY_ID": "test",
         "AWS_SECRET_ACCESS_KEY": "test",
         "AWS_DEFAULT_REGION": "us-east-1",
