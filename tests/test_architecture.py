@@ -22,6 +22,7 @@ BLOCKING = {"compute", "compute_chunk_sizes", "categorize", "to_parquet", "to_za
 SCOPES = {"using_cluster", "Scope"}
 # These objects have a `compute` that does not block, or that is not Dask's.
 OTHER_RECEIVERS = {"client", "plan", "features"}
+MAY_COMPUTE = re.compile(rf"\.({'|'.join(BLOCKING)})\(|from dask(\.base)? import (\(|.*compute)")
 
 
 def list_unsupervised(node):
@@ -46,7 +47,7 @@ def test_no_graph_is_computed_outside_a_supervised_scope():
     unsupervised = [
         f"{path.relative_to(PACKAGE)}:{line}"
         for path in PACKAGE.rglob("*.py")
-        if re.search(rf"\b({'|'.join(BLOCKING)})\b", code := path.read_text(encoding="utf-8"))
+        if MAY_COMPUTE.search(code := path.read_text(encoding="utf-8"))
         for line in list_unsupervised(ast.parse(code))
     ]
     assert unsupervised == []
@@ -56,5 +57,6 @@ def test_no_graph_is_computed_outside_a_supervised_scope():
     "code", ["X.sum().compute()", "dask.compute(X)", "from dask import compute", "X.to_parquet(p)"]
 )
 def test_an_unsupervised_computation_is_found(code):
+    assert MAY_COMPUTE.search(code)
     assert [*list_unsupervised(ast.parse(code))] == [1]
     assert [*list_unsupervised(ast.parse(f"with using_cluster(): {code}"))] == []

@@ -94,7 +94,6 @@ COLUMNS = {
         (KMeans(2, init=[[5, 1], [15, 1]], n_init=1), NUMBERS),
     ),
 }
-SLOW = "imputed text", "topics", "dummies and distances"
 
 
 def with_empty_partition(table):
@@ -117,9 +116,7 @@ def assert_same(rows, expected):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[pytest.mark.slow] * (name in SLOW)) for name in COLUMNS]
-)
+@pytest.mark.parametrize("name", COLUMNS)
 def test_dask_frames_give_what_the_table_in_memory_gives(name, tmp_path):
     frame = with_empty_partition(TICKETS)
     lazy = clone(COLUMNS[name])

@@ -38,7 +38,8 @@ def runtime(request, monkeypatch):
 
 
 @pytest.mark.parametrize("make", [make_endless_sgd, make_endless_minimizer])
-def test_a_callback_ends_an_endless_fit(runtime, make):
+def test_a_callback_ends_an_endless_fit(runtime, make, monkeypatch):
+    monkeypatch.setattr("dask_dml._asynchronous.progress._MIN_HEARTBEAT_S", 0.02)
     threads = set()
     callbacks = [lambda _: threads.add(threading.current_thread()), stop_in_round_2]
     with pytest.raises(InterruptedError, match="enough"):

@@ -39,19 +39,21 @@ MODELS = {
 def models(tmp_path_factory):
     """Fitted to the columns of three owners, of whom the shop has the target."""
     folder = tmp_path_factory.mktemp("owned")
+
+    def write(owner, y=None):
+        start, stop = OWNERS[owner]
+        store = folder / f"{owner}.zarr"
+        names = [f"{owner} {j}" for j in range(stop - start)]
+        dml.write_dataset(
+            store, X[:, start:stop], y, ids=np.arange(N), feature_names=names, overwrite=True
+        )
+        return store
+
+    bank = write("bank")
+    clinic = write("clinic")
     found = {}
     for name, model in MODELS.items():
-        y = TARGETS.get(name, NOISY)
-        for owner, (start, stop) in OWNERS.items():
-            dml.write_dataset(
-                folder / f"{owner}.zarr",
-                X[:, start:stop],
-                y if owner == "shop" else None,
-                ids=np.arange(N),
-                feature_names=[f"{owner} {j}" for j in range(stop - start)],
-                overwrite=True,
-            )
-        stores = [folder / f"{owner}.zarr" for owner in OWNERS]
+        stores = [bank, write("shop", TARGETS.get(name, NOISY)), clinic]
         found[name] = clone(model).fit(dml.open_dataset(stores, join="id"))
     return found
 
@@ -69,22 +71,11 @@ def slices(models, tmp_path):
     return save
 
 
-@pytest.mark.slow
-def test_a_model_has_the_columns_of_its_parties(models):
-    model = models["number"]
-    assert model.owner_columns_ == OWNERS
-    assert not hasattr(clone(model), "owner_columns_")
-    other = clone(model)
-    other.fit(X, NOISY)
-    assert not hasattr(other, "owner_columns_")
-    with pytest.raises(AttributeError, match=r"after a fit of the columns of several parties"):
-        _ = other.owner_columns_
-
-
 def test_a_fit_of_other_data_forgets_the_parties(models, tmp_path):
     models["number"].save(tmp_path / "m.zarr")
     model = dml.load_model(tmp_path / "m.zarr")
-    assert model.owner_columns_ == OWNERS
+    assert model.owner_columns_ == models["number"].owner_columns_ == OWNERS
+    assert not hasattr(clone(model), "owner_columns_")
     model.set_params(runtime=LOCAL).fit(X, NOISY)
     assert not hasattr(model, "owner_columns_")
     with pytest.raises(IncompatibleError, match=r"save\(owner='bank'\): the fit had no parties' c"):

@@ -25,9 +25,9 @@ def cluster():
         yield cluster
 
 
-@pytest.fixture
-def store(tmp_path):
-    path = tmp_path / "rows.zarr"
+@pytest.fixture(scope="module")
+def store(tmp_path_factory):
+    path = tmp_path_factory.mktemp("doctor") / "rows.zarr"
     X = np.random.default_rng(0).normal(size=(500_000, 10))
     dml.write_dataset(path, X, X[:, 0])
     return str(path)

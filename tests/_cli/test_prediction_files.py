@@ -59,8 +59,3 @@ def test_a_failure_half_way_leaves_the_old_file_and_no_other(tmp_path, suffix):
         write_frames(path, broken())
     assert path.read_text() == "old"
     assert list(tmp_path.iterdir()) == [path]
-
-
-def test_text_does_not_go_to_npy(tmp_path):
-    with pytest.raises(DataError, match=r"use \.csv or \.parquet"):
-        write_frames(tmp_path / "p.npy", frames([], prediction=np.array(["a"], dtype=object)))

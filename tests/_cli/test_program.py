@@ -99,7 +99,7 @@ def test_bad_usage_is_status_2():
 
 def test_a_scheduler_that_is_not_there(stores, tmp_path):
     arguments = ("--model", tmp_path / "m.zarr", "--scheduler", "tcp://127.0.0.1:9")
-    with dask.config.set({"distributed.comm.timeouts.connect": "1s"}):
+    with dask.config.set({"distributed.comm.timeouts.connect": "100ms"}):
         done = call("fit", stores / "two.zarr", *arguments, status=1)
     assert done.stderr.splitlines()[-1].startswith("Error: ")
     assert "tcp://127.0.0.1:9" in done.stderr

@@ -108,20 +108,14 @@ def test_arguments_that_a_dataset_would_ignore_are_bad_usage(tmp_path):
     assert "is 'late'" in call(*fit, "--target", "x0", status=2).stderr
 
 
-def test_split_keeps_the_shape_and_dtype_of_images(tmp_path):
-    images = np.zeros((20, 1, 2, 3), np.uint8)
-    dml.write_dataset(tmp_path / "all.zarr", images, np.arange(20) % 2)
+@pytest.mark.parametrize("ids", [np.arange(20) + 100, np.array(list("abcdefghijklmnopqrst"))])
+def test_split_keeps_the_ids_shape_and_dtype_of_images(tmp_path, ids):
+    positions = np.arange(20)
+    images = positions.repeat(6).reshape(20, 1, 2, 3).astype(np.uint8)
+    dml.write_dataset(tmp_path / "all.zarr", images, positions % 2, ids=ids)
     call("split", tmp_path / "all.zarr", "--train", tmp_path / "train", "--test", tmp_path / "test")
     test = dml.open_dataset(tmp_path / "test")
     assert (test.sample_shape, test.X.dtype) == ((1, 2, 3), np.uint8)
-
-
-@pytest.mark.parametrize("ids", [np.arange(20) + 100, np.array(list("abcdefghijklmnopqrst"))])
-def test_split_keeps_the_ids_of_a_dataset(tmp_path, ids):
-    positions = np.arange(20)
-    dml.write_dataset(tmp_path / "all.zarr", positions[:, None], positions % 2, ids=ids)
-    call("split", tmp_path / "all.zarr", "--train", tmp_path / "train", "--test", tmp_path / "test")
-    test = dml.open_dataset(tmp_path / "test")
     assert test.ids.compute().tolist() == ids[test.X[:, 0].compute()].tolist()
 
 

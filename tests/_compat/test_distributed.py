@@ -5,9 +5,9 @@ A failure here names what a new release has changed, before the slow tests on cl
 
 from __future__ import annotations
 
-import ast
 import asyncio
 import inspect
+import re
 import threading
 import time
 from importlib import import_module
@@ -41,6 +41,8 @@ from dask_dml._compat import distributed as compat
 
 PACKAGE = Path(dask_dml.__file__).parent
 PLUGINS = {"scheduler_plugin.py", "worker_plugins.py", "dashboard.py", "board.py"}
+# Ruff gives each import a line of its own.
+IMPORTED_MODULE = re.compile(r"^ *(?:from|import) ([\w.]+)", re.MULTILINE)
 
 
 class Recorder(SchedulerPlugin):
@@ -125,11 +127,7 @@ def test_only_compat_and_the_plugins_import_internal_modules():
         (path.name, module)
         for path in PACKAGE.rglob("*.py")
         if path.parent.name != "_compat" and path.name not in PLUGINS
-        for node in ast.walk(ast.parse(path.read_text("utf-8")))
-        if isinstance(node, ast.Import | ast.ImportFrom)
-        for module in (
-            [node.module or ""] if hasattr(node, "module") else [each.name for each in node.names]
-        )
+        for module in IMPORTED_MODULE.findall(path.read_text("utf-8"))
         if is_internal(module)
     ]
     assert uses == []

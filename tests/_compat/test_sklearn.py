@@ -60,14 +60,14 @@ SUBCLASSES = {
 PRIVATE_ATTRIBUTE = re.compile(
     r"""[."]_(skl\w+|score_func|scorers|parameter_constraints|validate_params|tfidf)\b"""
 )
+IMPORT = re.compile(r"^ *((?:from|import) sklearn\b(?:\S* import \([^)]*\)|.*))", re.MULTILINE)
 
 
 def private_imports(source):
     names = []
-    for node in ast.walk(ast.parse(source)):
-        if isinstance(node, ast.Import | ast.ImportFrom):
-            prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
-            names += [prefix + alias.name for alias in node.names]
+    for node in ast.parse("\n".join(IMPORT.findall(source))).body:
+        prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+        names += [prefix + alias.name for alias in node.names]
     return [name for name in names if re.match(r"sklearn\b.*\._[^_]", name)]
 
 

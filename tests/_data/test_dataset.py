@@ -156,8 +156,8 @@ def test_a_dataset_can_be_pickled_and_shown(tmp_path, flights):
     assert "<svg" in html
     assert "in this process" in html
     assert "<td>none</td>" in html
-    tall = dataset.repartition(tmp_path / "e.zarr", "vertical", (5, 1))
-    assert "<td>1400 blocks" in tall._repr_html_().replace(",", "")
+    tall = dataset.repartition(tmp_path / "e.zarr", "vertical", (100, 1))
+    assert "<td>70 blocks" in tall._repr_html_()
 
 
 def test_workers_write_and_read_without_the_client(tmp_path, client, flights):
@@ -240,6 +240,13 @@ def test_too_many_labels_are_refused():
         write_dataset(MemoryStore(), np.zeros((10_001, 1)), y)
 
 
+@pytest.fixture(scope="module")
+def stored_files():
+    files = {}
+    write_dataset(MemoryStore(files), np.zeros((4, 2)), np.zeros(4))
+    return files
+
+
 def change_manifest(store, **changes) -> None:
     """Write a manifest that is not damaged, but says something else."""
     manifest = zarr.open_group(store, mode="r").attrs["dask_dml"]
@@ -260,9 +267,8 @@ def change_manifest(store, **changes) -> None:
         ({"arrays": {"ids": 1}}, r"'ids' is missing"),
     ],
 )
-def test_manifest_and_arrays_must_agree(changes, message):
-    store = MemoryStore()
-    write_dataset(store, np.zeros((4, 2)), np.zeros(4))
+def test_manifest_and_arrays_must_agree(stored_files, changes, message):
+    store = MemoryStore(dict(stored_files))
     change_manifest(store, **changes)
     with pytest.raises(StoreFormatError, match=message):
         open_dataset(store)

@@ -27,14 +27,21 @@ def add_samples(block):
     return block.X.sum(axis=0)
 
 
-@pytest.fixture
-def dataset(tmp_path):
-    return write_dataset(tmp_path / "images.zarr", IMAGES, TARGET, chunks=15)
+@pytest.fixture(scope="module")
+def dataset(tmp_path_factory):
+    store = tmp_path_factory.mktemp("images") / "images.zarr"
+    return write_dataset(store, IMAGES, TARGET, chunks=15)
 
 
-@pytest.mark.parametrize("dtype", [np.uint8, np.float32])
 @pytest.mark.parametrize(
-    "wrap", [np.asarray, np.asfortranarray, list, partial(da.from_array, chunks=(7, 1, 2, 4))]
+    ("wrap", "dtype"),
+    [
+        (np.asarray, np.uint8),
+        (np.asfortranarray, np.float32),
+        (list, np.uint8),
+        (partial(da.from_array, chunks=(7, 1, 2, 4)), np.uint8),
+        (partial(da.from_array, chunks=(7, 1, 2, 4)), np.float32),
+    ],
 )
 def test_images_are_stored_flat_in_their_dtype(tmp_path, wrap, dtype):
     store = tmp_path / "images.zarr"

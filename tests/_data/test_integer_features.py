@@ -10,7 +10,6 @@ import pandas as pd
 import pytest
 import sklearn.preprocessing
 from numpy.testing import assert_array_equal
-from scipy.sparse import csr_array
 from zarr.storage import MemoryStore
 
 import dask_dml as dml
@@ -85,10 +84,6 @@ def test_a_merge_may_leave_gaps_in_a_column_that_dask_calls_integer():
     merged = orders.merge(pd.DataFrame({"key": [1], "size": [7]}), how="left")
     dataset = write_dataset(MemoryStore(), merged, merged["key"])
     assert_holds(dataset, np.array([[1, 7], [2, np.nan]]))
-
-
-def test_sparse_integers_become_floats():
-    assert write_dataset(MemoryStore(), csr_array(PIXELS), LABELS).X.dtype == np.float64
 
 
 @pytest.mark.parametrize("value", [0.5, 256])

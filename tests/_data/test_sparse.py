@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from zarr.storage import MemoryStore
 
 from dask_dml import open_dataset, write_dataset
+from dask_dml._data.zarr.store import write_manifest
 from dask_dml.errors import CorruptChunkError, DataError, IncompatibleError, StoreFormatError
 
 N = 70
@@ -176,6 +177,9 @@ def test_a_store_with_a_wrong_manifest_does_not_open(tmp_path, rows):
     manifest["features"] = {"values": manifest["features"]["values"][:-1]}
     group.attrs["dask_dml"] = manifest
     with pytest.raises(StoreFormatError, match="is damaged"):
+        open_dataset(tmp_path / "d.zarr")
+    write_manifest(group.store, manifest)  # with a checksum that fits
+    with pytest.raises(StoreFormatError, match=r"the manifest of .* is damaged"):
         open_dataset(tmp_path / "d.zarr")
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import logging
 import pickletools
+import shutil
 import uuid
 from pathlib import Path
 
@@ -50,14 +51,16 @@ THREE = np.array(["a", "b", "c"])[SCORES.argmax(axis=1)]
 WEIGHT = RNG.uniform(0.1, 3.0, size=400)
 
 
-@pytest.fixture(autouse=True)
-def small_blocks(monkeypatch):
+@pytest.fixture(scope="module", autouse=True)
+def small_blocks():
     """Blocks of 64 rows, so that little data makes several."""
 
     def choose(n_rows, n_columns, itemsize, **_):
         return BlockGrid.regular(n_rows, n_columns, 64, n_columns)
 
-    monkeypatch.setattr("dask_dml._data.inputs.choose_grid", choose)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("dask_dml._data.inputs.choose_grid", choose)
+        yield
 
 
 class StopError(Exception):
@@ -256,12 +259,18 @@ def test_a_checkpoint_takes_precedence_over_a_warm_start(tmp_path):
 # -- what is refused ------------------------------------------------------------------------
 
 
-@pytest.fixture
-def begun(tmp_path):
-    """A place with a checkpoint of a fit, and the fit's arguments."""
-    arguments = {"solver": "lbfgs", "runtime": LOCAL, "checkpoint": tmp_path / "fit"}
+@pytest.fixture(scope="module")
+def interrupted(tmp_path_factory):
+    arguments = {"solver": "lbfgs", "runtime": LOCAL, "checkpoint": tmp_path_factory.mktemp("fit")}
     interrupt(LogisticRegression(**arguments), 2, X, TWO, WEIGHT)
     return arguments
+
+
+@pytest.fixture
+def begun(interrupted, tmp_path):
+    """The arguments of an interrupted fit, with a copy of its checkpoint."""
+    copy = shutil.copytree(interrupted["checkpoint"], tmp_path / "fit")
+    return interrupted | {"checkpoint": copy}
 
 
 @pytest.mark.slow(quick_cases=3)

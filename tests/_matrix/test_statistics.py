@@ -62,13 +62,9 @@ def by_numpy(X: np.ndarray) -> ColumnStatistics:
 
 
 @given(MATRICES)
-def test_a_block_has_the_statistics_that_numpy_gives(X):
-    assert_same(column_statistics(X), by_numpy(X))
-
-
-@given(MATRICES)
-def test_sparse_rows_have_the_statistics_of_dense_rows(X):
-    assert_same(column_statistics(scipy.sparse.csr_array(X)), by_numpy(X))
+def test_dense_and_sparse_blocks_have_the_statistics_that_numpy_gives(X):
+    for block in (X, scipy.sparse.csr_array(X)):
+        assert_same(column_statistics(block), by_numpy(X))
 
 
 @given(MATRICES, st.data())

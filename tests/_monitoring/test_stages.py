@@ -19,6 +19,7 @@ def test_a_context_that_outlives_a_fit_does_not_keep_its_callbacks():
     Ridge(callbacks=[callback]).fit(np.eye(3), np.arange(3.0))
     reference = weakref.ref(callback)
     del callback
-    gc.collect()
+    if reference():
+        gc.collect()
     assert contexts
     assert reference() is None

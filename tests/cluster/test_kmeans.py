@@ -141,8 +141,9 @@ def test_an_interrupted_fit_resumes_to_an_identical_model(last, form, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_saved_model_predicts_the_same(rows, tmp_path):
-    model = KMeans(12).fit(rows)
+def test_a_saved_model_predicts_the_same(tmp_path):
+    rows = draw_groups(0, n_rows=300, n_groups=3)
+    model = KMeans(3).fit(rows)
     model.save(tmp_path / "model.zarr")
     loaded = dml.load_model(tmp_path / "model.zarr")
     np.testing.assert_array_equal(loaded.predict(rows), model.labels_)
@@ -175,7 +176,7 @@ def test_rows_that_cannot_be_clustered_are_named(rows):
     with pytest.raises(DataError, match=r"column 2 \('c'\), first at row 7"):
         KMeans().fit(odd)
     with pytest.raises(DataError, match="NaN or infinity in 'c', first at row 7"):
-        KMeans().fit(rows).fit(odd.fillna(0.0)).predict(odd)
+        KMeans().fit(rows[:100]).fit(odd.fillna(0.0)).predict(odd)
 
 
 @pytest.mark.slow(quick_cases=1)

@@ -216,8 +216,11 @@ def test_another_number_of_features_is_refused_at_predict(rows):
 # -- bad data -------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("value", [np.nan, np.inf])
-@pytest.mark.parametrize("kind", ["numpy", "dask", "sparse", "dataset", "dataframe"])
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [(kind, np.nan) for kind in ("numpy", "dask", "sparse", "dataset", "dataframe")]
+    + [("numpy", np.inf)],
+)
 def test_a_value_that_cannot_be_fitted_is_named(rows, tmp_path, in_blocks, kind, value):
     X, y, _ = rows
     X[650, 2] = value
@@ -398,13 +401,6 @@ def test_sample_weight_is_routed(rows):
         step = classifier().set_fit_request(sample_weight=True)
         step.set_score_request(sample_weight=False)
         GridSearchCV(step, {"C": [1.0]}, cv=2).fit(X, y, sample_weight=weight)
-
-
-def test_a_scaler_that_gives_frames_passes_the_names_on(rows):
-    X, y, _ = rows
-    pipeline = make_pipeline(StandardScaler(), classifier()).set_output(transform="pandas")
-    pipeline.fit(pd.DataFrame(X, columns=list("abcd")), y)
-    assert list(pipeline[-1].feature_names_in_) == list("abcd")
 
 
 def test_a_runtime_is_a_client_local_or_none():

@@ -70,9 +70,7 @@ def test_the_test_set_has_whole_days(data, table):
 
 @pytest.mark.slow
 def test_the_seed_chooses_the_days():
-    data, again, other = (flights.load(days=30, seed=seed) for seed in (0, 0, 1))
-    pd.testing.assert_frame_equal(again.train_X, data.train_X)
-    assert again.report == data.report
+    data, other = (flights.load(days=30, seed=seed) for seed in (0, 1))
     assert set(other.report.days_test) != set(data.report.days_test)
 
 

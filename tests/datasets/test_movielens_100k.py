@@ -55,5 +55,6 @@ def test_write_draws_the_same_split_and_keeps_rows_and_names(data, tmp_path):
     assert train.feature_names == list(data.feature_names)
     assert train.grid.shape[0] >= 8
     X, y = dask.compute(test.X, test.y)
-    np.testing.assert_array_equal(X.toarray(), data.test_X.toarray())
+    assert X.shape == data.test_X.shape
+    assert (X - data.test_X).count_nonzero() == 0
     np.testing.assert_array_equal(y, data.test_y)

@@ -43,9 +43,13 @@ def test_categories_are_as_good_as_scikit_learns():
 
 
 @pytest.fixture(scope="module")
-def shops():
+def model():
+    return HistGradientBoostingClassifier(**SETTINGS).fit(*make_shops())
+
+
+@pytest.fixture(scope="module")
+def shops(model):
     X, y = make_shops()
-    model = HistGradientBoostingClassifier(**SETTINGS).fit(X, y)
     return X, y, model.predict_proba(X)
 
 
@@ -101,9 +105,8 @@ def test_categories_may_be_numbers_or_booleans(shops):
     np.testing.assert_array_equal(model.predict_proba(row), model.predict_proba(X)[:1])
 
 
-def test_new_categories_count_as_missing(shops):
-    X, y, _ = shops
-    model = HistGradientBoostingClassifier(**SETTINGS).fit(X, y)
+def test_new_categories_count_as_missing(shops, model):
+    X, _, _ = shops
     new = X.assign(shop="new")
     missing = X.assign(shop=None)
     np.testing.assert_array_equal(model.predict_proba(new), model.predict_proba(missing))
@@ -135,9 +138,8 @@ def test_text_is_refused_with_its_remedies(npartitions):
         HistGradientBoostingClassifier().fit(mixed, np.arange(40) % 2)
 
 
-def test_columns_are_those_of_the_fit(shops):
+def test_columns_are_those_of_the_fit(shops, model):
     X, y, _ = shops
-    model = HistGradientBoostingClassifier(**SETTINGS).fit(X, y)
     for other in (X[["shop", "x"]], X[["x"]], X.assign(more=1.0)):
         with pytest.raises(ValueError, match="feature names"):
             model.predict(other)
@@ -207,11 +209,10 @@ def test_categories_of_a_dataset_are_split_into_subsets(stored_shops, tmp_path):
     assert model.set_params(categorical_features=None).fit(dataset[::2]).n_features_in_ == 2
 
 
-def test_codes_in_place_of_categories_are_refused(stored_shops):
-    table, _ = stored_shops
-    model = HistGradientBoostingRegressor(max_iter=2).fit(table[["x", "shop"]], table["y"])
+def test_codes_in_place_of_categories_are_refused(shops, model):
+    X, _, _ = shops
     with pytest.raises(DataError, match="pass the categories themselves, not their codes"):
-        model.predict(table[["x"]].assign(shop=table["shop"].cat.codes))
+        model.predict(X.assign(shop=X["shop"].cat.codes))
 
 
 @pytest.mark.slow(ci_cases=2)

@@ -231,7 +231,7 @@ def test_out_of_bag_predictions_give_the_out_of_bag_score(n_classes):
     name, metric = (
         ("oob_decision_function_", accuracy_score) if n_classes else ("oob_prediction_", r2_score)
     )
-    model = kind(25, oob_score=True).fit(X, y)
+    model = kind(25, max_leaf_nodes=8, oob_score=True).fit(X, y)
     found = getattr(model, name)
     score = model.oob_score_
     assert score == pytest.approx(metric(y, found.argmax(axis=1) if n_classes else found))

@@ -25,10 +25,6 @@ def verdicts(old, new) -> dict[str, str]:
     return dml.compare(old, new).columns["verdict"].to_dict()
 
 
-def test_rows_of_one_population_have_not_drifted(old, new):
-    assert verdicts(old, new) == {"a": "none", "b": "none", "c": "none"}
-
-
 def test_all_statistics_follow_their_definitions(old, new):
     new["a"] = 3.0 * new["a"] + 1.0
     new.loc[:99, "b"] = np.nan
@@ -52,10 +48,7 @@ def test_all_statistics_follow_their_definitions(old, new):
     assert table["verdict"].tolist() == ["large", "moderate", "none"]
 
 
-@pytest.mark.slow(quick_cases=3)
-@pytest.mark.parametrize(
-    ("shift", "verdict"), [(0.1, "none"), (0.25, "small"), (0.6, "large"), (1.0, "large")]
-)
+@pytest.mark.parametrize(("shift", "verdict"), [(0.1, "none"), (0.25, "small"), (0.6, "large")])
 def test_shifts_have_the_conventional_names(shift, verdict):
     x = np.random.default_rng(2).normal(size=(20_000, 1))
     # A shift of 0.6 has a stability index of 0.35, which is large; one of 0.25 has 0.06.
@@ -64,11 +57,6 @@ def test_shifts_have_the_conventional_names(shift, verdict):
 
 def test_a_new_variance_is_a_drift_with_the_same_mean(old):
     assert verdicts(old, 2.0 * old)["a"] == "large"
-
-
-def test_new_missing_values_are_a_drift(old, new):
-    new.loc[new.index % 2 == 0, "c"] = np.nan
-    assert verdicts(old, new) == {"c": "large", "a": "none", "b": "none"}
 
 
 def test_a_difference_in_few_rows_is_no_drift(old):

@@ -23,7 +23,7 @@ QUANTILES = {"1%": 0.01, "5%": 0.05, "25%": 0.25, "50%": 0.5, "75%": 0.75, "95%"
 N_ROWS = 1_000
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def frame() -> pd.DataFrame:
     """Columns that are plain, far off, half missing, infinite at times, constant, empty, tied."""
     rng = np.random.default_rng(0)
@@ -357,28 +357,30 @@ def test_other_input_is_refused(given, error, message):
         dml.profile(given)
 
 
-class TestOwners:
-    @pytest.fixture
-    def stores(self, tmp_path, frame):
-        ids = np.arange(N_ROWS)
-        y = ids % 2
-        first = tmp_path / "bank.zarr"
-        second = tmp_path / "shop.zarr"
-        dml.write_dataset(first, frame[["a", "b"]], y, ids=ids, chunks=300)
-        dml.ingest(frame[["c", "g"]].assign(id=ids), second, ids="id", missing="keep", chunks=300)
-        return first, second
+@pytest.fixture(scope="module")
+def stores(tmp_path_factory, frame):
+    folder = tmp_path_factory.mktemp("owners")
+    ids = np.arange(N_ROWS)
+    y = ids % 2
+    first = folder / "bank.zarr"
+    second = folder / "shop.zarr"
+    dml.write_dataset(first, frame[["a", "b"]], y, ids=ids, chunks=300)
+    dml.ingest(frame[["c", "g"]].assign(id=ids), second, ids="id", missing="keep", chunks=300)
+    return first, second
 
-    def test_a_store_without_a_target_is_profiled(self, stores, frame):
-        found = dml.profile(stores[1])
-        assert_rows(found.columns, frame[["c", "g"]].astype(float), exact=False)
-        assert found.class_fractions is None
-        assert found.target is None
 
-    def test_joined_stores_are_refused_by_name(self, stores):
-        joined = dml.open_dataset(list(stores), join="id", owners=["bank", "shop"])
-        with pytest.raises(IncompatibleError, match="'bank', 'shop' must stay with their parties"):
-            dml.profile(joined)
-        assert dml.profile(joined.owners[0].dataset).n_rows == N_ROWS
+def test_a_store_without_a_target_is_profiled(stores, frame):
+    found = dml.profile(stores[1])
+    assert_rows(found.columns, frame[["c", "g"]].astype(float), exact=False)
+    assert found.class_fractions is None
+    assert found.target is None
+
+
+def test_joined_stores_are_refused_by_name(stores):
+    joined = dml.open_dataset(list(stores), join="id", owners=["bank", "shop"])
+    with pytest.raises(IncompatibleError, match="'bank', 'shop' must stay with their parties"):
+        dml.profile(joined)
+    assert dml.profile(joined.owners[0].dataset).n_rows == N_ROWS
 
 
 def test_block_statistics_do_not_depend_on_the_number_of_threads(frame):

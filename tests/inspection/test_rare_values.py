@@ -33,13 +33,18 @@ def test_rare_values_that_vanish_are_found_on_either_side(sign):
     assert dml.compare(old, np.zeros_like(old)).drifted() == ["x0"]
 
 
+@pytest.fixture(scope="module")
+def old_shops():
+    return dml.profile(shops(0, 4_000))
+
+
 @pytest.mark.slow(quick_cases=2, ci_cases=6)
 @pytest.mark.parametrize("n_rows", [500, 4_000])
 @pytest.mark.parametrize(
     ("n_replaced", "expected"), [(0, []), (8, []), (400, ["shop"]), (800, ["shop"])]
 )
-def test_many_replaced_categories_are_a_drift(n_rows, n_replaced, expected):
-    assert dml.compare(shops(0, 4_000), shops(1, n_rows, n_replaced)).drifted("small") == expected
+def test_many_replaced_categories_are_a_drift(old_shops, n_rows, n_replaced, expected):
+    assert dml.compare(old_shops, shops(1, n_rows, n_replaced)).drifted("small") == expected
 
 
 def test_a_dominant_category_does_not_hide_the_others():

@@ -31,10 +31,15 @@ def month(number, n_rows=2_000):
 OLD, NEW = month(3), month(4)
 
 
+@pytest.fixture(scope="module")
+def old_profile():
+    return dml.profile(OLD)
+
+
 @pytest.mark.slow(quick_cases=1, ci_cases=2)
 @pytest.mark.parametrize("n_rows", [1, 30, 2_000])
-def test_next_month_alone_is_no_drift(n_rows):
-    drift = dml.compare(OLD, month(4, n_rows))
+def test_next_month_alone_is_no_drift(old_profile, n_rows):
+    drift = dml.compare(old_profile, month(4, n_rows))
     assert drift.drifted("small") == []
     assert set(drift.columns.index) == set(OLD)
 
@@ -55,8 +60,8 @@ def test_next_month_alone_is_no_drift(n_rows):
         ("amount", lambda x: "ask", "type changed"),
     ],
 )
-def test_a_change_is_found_in_its_column(column, change, verdict):
-    drift = dml.compare(OLD, NEW.assign(**{column: change(NEW[column])}))
+def test_a_change_is_found_in_its_column(old_profile, column, change, verdict):
+    drift = dml.compare(old_profile, NEW.assign(**{column: change(NEW[column])}))
     assert (drift.drifted("small"), drift.columns["verdict"].iloc[0]) == ([column], verdict)
 
 
@@ -104,15 +109,15 @@ def test_a_profile_agrees_with_pandas(tmp_path, source):
 
 
 @pytest.mark.slow
-def test_the_plots_show_what_changed(tmp_path):
+def test_the_plots_show_what_changed(old_profile, tmp_path):
     new = NEW.assign(channel="$x$", at=NEW["at"].dt.floor("D"), amount=np.nan).drop(columns="price")
-    figure = dml.compare(OLD, new).plot()
+    figure = dml.compare(old_profile, new).plot()
     titles = {ax.get_title("left") for ax in figure.axes}
     assert titles == {
         "price: only in old",
         *(f"{c}: large drift" for c in ("channel", "at", "amount")),
     }
-    for each in (figure, dml.profile(OLD).plot()):
+    for each in (figure, old_profile.plot()):
         each.savefig(tmp_path / "plot.png")
     with pytest.raises(ValueError, match="columns must be some of id, key"):
-        dml.profile(OLD).plot(["nothing"])
+        old_profile.plot(["nothing"])

@@ -27,9 +27,11 @@ from dask_dml.preprocessing import TableVectorizer
 N = 3_000
 
 
-@pytest.fixture(autouse=True)
-def few_fits(monkeypatch):
-    monkeypatch.setattr("dask_dml.inspection._importance._N_FITS", 6)
+@pytest.fixture(scope="module", autouse=True)
+def few_fits():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("dask_dml.inspection._importance._N_FITS", 6)
+        yield
 
 
 @pytest.fixture(scope="module")
@@ -73,23 +75,31 @@ def report(tmp_path):
     return write
 
 
+@pytest.fixture(scope="module")
+def page(model, table, tmp_path_factory):
+    """The path of the model's report on its training rows."""
+    path = tmp_path_factory.mktemp("report") / "report.html"
+    dml.write_report(model, path, table, table["late"])
+    return path
+
+
 @pytest.mark.slow
-def test_the_model_is_compared_with_a_baseline(model, table, report, tmp_path):
-    results = report(model, table, table["late"])["results"]
+def test_the_model_is_compared_with_a_baseline(model, table, page):
+    results = read(page)["report"]["results"]
     metrics = {name: (own, constant) for name, _, own, constant in results["metrics"]}
     known = evaluate(model, table, table["late"])
     share = table["late"].mean()
     assert metrics["AUC"] == (pytest.approx(known["roc_auc"]), 0.5)
     assert metrics["log loss"][0] == pytest.approx(known["log_loss"])
     assert metrics["log loss"][1] == pytest.approx(log_loss(table["late"], np.full(N, share)))
-    assert (tmp_path / "report.html").stat().st_size < 100_000
+    assert page.stat().st_size < 100_000
     sentence = f"accuracy is {100 * known['accuracy']:.1f} % on a test set of 3,000 rows"
     assert sentence in results["summary"]
 
 
 @pytest.mark.slow
-def test_columns_that_matter_come_first_with_effects_in_their_own_units(model, table, report):
-    drivers = report(model, table, table["late"])["results"]["drivers"]
+def test_columns_that_matter_come_first_with_effects_in_their_own_units(table, page):
+    drivers = read(page)["report"]["results"]["drivers"]
     assert [name for name, _, _ in drivers["importances"][:2]] == ["km", "country"]
     effects = {each["column"]: each for each in drivers["effects"]}
     km = effects["km"]
@@ -152,8 +162,8 @@ def test_groups_and_periods_count_all_rows(model, table, report):
 
 
 @pytest.mark.slow
-def test_thresholds_count_all_rows(model, table, report):
-    found = report(model, table, table["late"])["results"]["thresholds"]
+def test_thresholds_count_all_rows(model, table, page):
+    found = read(page)["report"]["results"]["thresholds"]
     probability = model.predict_proba(table)[:, 1]
     for at, flagged, hits in zip(found["at"], found["flagged"], found["hits"], strict=True):
         assert flagged == (probability >= at).sum()
@@ -304,8 +314,8 @@ def test_rows_of_classes_that_the_model_has_not_seen_are_named(table, report):
 
 
 @pytest.mark.slow
-def test_a_model_worse_than_the_baseline_is_flagged(model, table, report):
-    assert not report(model, table, table["late"])["results"]["is_worse"]
+def test_a_model_worse_than_the_baseline_is_flagged(model, table, page, report):
+    assert not read(page)["report"]["results"]["is_worse"]
     assert report(model, table, 1 - table["late"])["results"]["is_worse"]
 
 

@@ -56,52 +56,58 @@ def reports(table, tmp_path_factory):
     return folder
 
 
+@pytest.fixture(scope="module")
+def shared_page():
+    with open_page() as page:
+        yield page
+
+
+@pytest.fixture
+def page(shared_page):
+    shared_page.set_viewport_size({"width": 1_280, "height": 720})
+    return shared_page
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["linear", "trees", "numbers", "bare"])
-def test_the_page_fits_narrow_and_wide_screens(reports, name):
-    with open_page() as page:
-        for width in (400, 800, 1_600):
-            page.set_viewport_size({"width": width, "height": 900})
-            page.goto((reports / f"{name}.html").as_uri())
-            page.evaluate(
-                "document.querySelectorAll('details').forEach((each) => each.open = true)"
-            )
-            assert page.evaluate(FAULTS) == []
+def test_the_page_fits_narrow_and_wide_screens(page, reports, name):
+    for width in (400, 800, 1_600):
+        page.set_viewport_size({"width": width, "height": 900})
+        page.goto((reports / f"{name}.html").as_uri())
+        page.evaluate("document.querySelectorAll('details').forEach((each) => each.open = true)")
+        assert page.evaluate(FAULTS) == []
 
 
 @pytest.mark.slow
-def test_costs_choose_the_threshold(reports):
-    with open_page() as page:
-        page.goto((reports / "linear.html").as_uri())
-        row = page.locator("tr", has_text="cheapest")
-        thresholds = []
-        for cost in ("1", "20"):
-            page.get_by_label("a false negative costs").fill(cost)
-            thresholds.append(float(row.locator("td").nth(1).inner_text()))
-        assert thresholds[1] < thresholds[0]
+def test_costs_choose_the_threshold(page, reports):
+    page.goto((reports / "linear.html").as_uri())
+    row = page.locator("tr", has_text="cheapest")
+    thresholds = []
+    for cost in ("1", "20"):
+        page.get_by_label("a false negative costs").fill(cost)
+        thresholds.append(float(row.locator("td").nth(1).inner_text()))
+    assert thresholds[1] < thresholds[0]
 
 
 @pytest.mark.slow
-def test_collapsed_sections_are_printed(reports):
-    with open_page() as page:
-        page.goto((reports / "linear.html").as_uri())
-        solver = page.get_by_text("Distance to the optimum")
-        assert not solver.is_visible()
-        page.evaluate("dispatchEvent(new Event('beforeprint'))")
-        assert solver.is_visible()
-        page.evaluate("dispatchEvent(new Event('afterprint'))")
-        assert not solver.is_visible()
+def test_collapsed_sections_are_printed(page, reports):
+    page.goto((reports / "linear.html").as_uri())
+    solver = page.get_by_text("Distance to the optimum")
+    assert not solver.is_visible()
+    page.evaluate("dispatchEvent(new Event('beforeprint'))")
+    assert solver.is_visible()
+    page.evaluate("dispatchEvent(new Event('afterprint'))")
+    assert not solver.is_visible()
 
 
 @pytest.mark.slow
-def test_the_page_tells_what_its_figures_leave_out(tmp_path):
+def test_the_page_tells_what_its_figures_leave_out(page, tmp_path):
     X = np.random.default_rng(0).normal(size=(200, 52))
     y = X.sum(axis=1)
     path = tmp_path / "wide.html"
     dml.write_report(LinearRegression().fit(X, y), path, X, y, sample_weight=1.0 + (y > 0.0))
-    with open_page() as page:
-        page.goto(path.as_uri())
-        text = page.locator("main").inner_text()
+    page.goto(path.as_uri())
+    text = page.locator("main").inner_text()
     assert "gives every row the same prediction: the mean of the test set" in text
     assert (
         "Not shown: 38 features of equal or lower importance. Not measured: the 2 features" in text
@@ -110,14 +116,13 @@ def test_the_page_tells_what_its_figures_leave_out(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_positive_class_and_the_threshold_are_named(table, tmp_path):
+def test_the_positive_class_and_the_threshold_are_named(page, table, tmp_path):
     X = table[["km"]]
     y = np.where(table["country_of_the_customer"] == "France", "bad", "good")
     fitted = LogisticRegression(C=np.inf).fit(X, y)
     model = FixedThresholdClassifier(fitted, threshold=0.123, pos_label="bad")
     dml.write_report(model, tmp_path / "report.html", X, y)
-    with open_page() as page:
-        page.goto((tmp_path / "report.html").as_uri())
-        assert "The positive class is “bad”" in page.inner_text("main")
-        assert "For “bad”, its recall is 100" in page.inner_text("main")
-        assert "0.123" in page.locator("tr", has_text="s threshold").inner_text()
+    page.goto((tmp_path / "report.html").as_uri())
+    assert "The positive class is “bad”" in page.inner_text("main")
+    assert "For “bad”, its recall is 100" in page.inner_text("main")
+    assert "0.123" in page.locator("tr", has_text="s threshold").inner_text()

@@ -178,20 +178,14 @@ def test_a_missing_value_is_in_no_category(frame, tmp_path):
 
 
 @pytest.mark.slow
-def test_predicting_with_other_categories_is_refused(frame, tmp_path):
-    model = LogisticRegression().fit(ingested(frame, tmp_path / "a.zarr", "late", frame))
-    fewer = frame[frame["carrier"] != "UA"]
-    other = ingested(fewer, tmp_path / "b.zarr", "late", fewer)
-    with pytest.raises(DataError, match="is expecting 12 features"):
-        model.predict(other)
-
-
-@pytest.mark.slow
-def test_a_test_set_can_have_the_categories_of_the_training_set(frame, tmp_path):
+def test_a_test_set_needs_the_categories_of_the_training_set(frame, tmp_path):
     train = ingested(frame, tmp_path / "a.zarr", "late", frame)
     assert train.categories == {"carrier": ["AA", "UA", "WN"], "month": list(range(1, 8))}
     model = LogisticRegression().fit(train)
     fewer = frame[frame["carrier"] != "UA"]
+    other = ingested(fewer, tmp_path / "other.zarr", "late", fewer)
+    with pytest.raises(DataError, match="is expecting 12 features"):
+        model.predict(other)
     test = ingested(fewer, tmp_path / "b.zarr", "late", fewer, categorical=train.categories)
     expected = model.predict(train).compute()[frame["carrier"] != "UA"]
     np.testing.assert_array_equal(model.predict(test).compute(), expected)

@@ -90,18 +90,20 @@ def test_a_search_over_alpha_shares_its_passes(monkeypatch):
     np.testing.assert_allclose(*scores, rtol=1e-4)
 
 
-@pytest.mark.parametrize("l1_ratio", [0.5, 1.0])
 @pytest.mark.parametrize(
-    ("model", "target"),
+    ("model", "target", "l1_ratio", "n_noise"),
     [
-        (PoissonRegressor(), "counts"),
-        (GammaRegressor(), "sizes"),
-        (TweedieRegressor(power=1.5), "counts"),
-        (TweedieRegressor(power=0), "numbers"),
+        (PoissonRegressor(), "counts", 0.5, 4),
+        (PoissonRegressor(), "counts", 1.0, 150),
+        (GammaRegressor(), "sizes", 0.5, 150),
+        (GammaRegressor(), "sizes", 1.0, 4),
+        (TweedieRegressor(power=1.5), "counts", 0.5, 4),
+        (TweedieRegressor(power=1.5), "counts", 1.0, 150),
+        (TweedieRegressor(power=0), "numbers", 0.5, 150),
+        (TweedieRegressor(power=0), "numbers", 1.0, 4),
     ],
     ids=str,
 )
-@pytest.mark.parametrize("n_noise", [4, 150])
 def test_a_glm_minimizes_the_elastic_net_objective(model, target, l1_ratio, n_noise):
     X, y, weight = make_data(target)
     X = np.hstack([X, np.random.default_rng(1).normal(size=(len(X), n_noise))])

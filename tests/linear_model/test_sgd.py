@@ -313,7 +313,7 @@ def test_chunks_in_an_undeclared_sparse_format_are_converted(shuffle):
     X, y = make_line()
     dense = da.from_array(X, (1_000, -1))
     sparse = dense.map_blocks(scipy.sparse.coo_matrix, meta=X[:0])
-    model = SGDRegressor(shuffle=shuffle)
+    model = SGDRegressor(max_iter=2, tol=None, shuffle=shuffle)
     np.testing.assert_allclose(model.fit(sparse, y).coef_, model.fit(dense, y).coef_)
 
 

@@ -153,6 +153,13 @@ CHANGES = {
 }
 
 
+@pytest.fixture(scope="module")
+def files(table, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("table")
+    dd.from_pandas(table, npartitions=4).to_parquet(folder)
+    return folder
+
+
 def assert_cross_fitted(step, X, y, table):
     features = get_training_features(step, X, y)
     rows = features.filter(like="row").to_numpy(int).ravel()
@@ -163,9 +170,8 @@ def assert_cross_fitted(step, X, y, table):
 @pytest.mark.slow
 @pytest.mark.parametrize("step", [FOR_TREES, in_branch(FOR_TREES)])
 @pytest.mark.parametrize("name", CHANGES)
-def test_derived_frames_keep_their_folds(table, tmp_path, name, step):
-    dd.from_pandas(table, npartitions=4).to_parquet(tmp_path)
-    rows = CHANGES[name](dd.read_parquet(tmp_path))
+def test_derived_frames_keep_their_folds(table, files, name, step):
+    rows = CHANGES[name](dd.read_parquet(files))
     assert_cross_fitted(step, rows[COLUMNS], rows["y"], table)
 
 
@@ -173,9 +179,8 @@ def test_derived_frames_keep_their_folds(table, tmp_path, name, step):
 @pytest.mark.slow
 @pytest.mark.parametrize("step", [TableVectorizer(), in_branch(TableVectorizer())])
 @pytest.mark.parametrize("name", CHANGES)
-def test_cross_fitted_rows_stay_paired_with_their_targets(table, tmp_path, name, step):
-    dd.from_pandas(table, npartitions=4).to_parquet(tmp_path)
-    rows = CHANGES[name](dd.read_parquet(tmp_path))
+def test_cross_fitted_rows_stay_paired_with_their_targets(files, name, step):
+    rows = CHANGES[name](dd.read_parquet(files))
     model = make_pipeline(clone(step), Ridge()).fit(rows[COLUMNS], rows["row"])
     known = rows[COLUMNS].compute()
     assert model.score(known, known["row"]) > 0.9999

@@ -32,10 +32,20 @@ def ledger(tmp_path):
 
 
 @pytest.fixture(scope="module")
-def used_ledger(tmp_path_factory):
-    path = tmp_path_factory.mktemp("used") / "ledger"
-    privacy.LogisticRegression().fit(open_table(PATIENTS, path), "died")
-    return path
+def past_fit(tmp_path_factory):
+    """A model, the file that it was fitted on, which is gone, and its ledger."""
+    folder = tmp_path_factory.mktemp("used")
+    PATIENTS.to_parquet(files := folder / "patients.parquet")
+    events = []
+    model = privacy.LogisticRegression(callbacks=[events.append])
+    model.fit(open_table(files, folder / "ledger"), "died")
+    files.unlink()
+    return model, files, folder / "ledger"
+
+
+@pytest.fixture
+def used_ledger(past_fit):
+    return past_fit[-1]
 
 
 def interrupt_after(number):
@@ -189,12 +199,8 @@ def test_racing_fits_share_their_answers_and_never_exceed_the_budget(ledger):
         np.testing.assert_array_equal(model.coef_, privacy.rebuild(table, model.privacy_.fit).coef_)
 
 
-def test_a_model_is_rebuilt_from_the_ledger_and_the_schema_alone(ledger, tmp_path):
-    PATIENTS.to_parquet(files := tmp_path / "patients.parquet")
-    events = []
-    model = privacy.LogisticRegression(callbacks=[events.append])
-    model.fit(open_table(files, ledger), "died")
-    files.unlink()
+def test_a_model_is_rebuilt_from_the_ledger_and_the_schema_alone(past_fit, tmp_path):
+    model, files, ledger = past_fit
     rebuilt = privacy.rebuild(open_table(files, ledger, schema=dict(reversed(SCHEMA.items()))))
     contents = []
     for name, each in {"fitted": model, "rebuilt": rebuilt}.items():

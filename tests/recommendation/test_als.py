@@ -26,6 +26,9 @@ def model(request):
     return ALS(value="value", implicit=request.param, n_factors=3, max_iter=8).fit(TABLE)
 
 
+one_model = pytest.mark.parametrize("model", [True], ids=["implicit"], indirect=True)
+
+
 @pytest.fixture
 def small_parts(monkeypatch):
     monkeypatch.setattr("dask_dml.recommendation._als._CHUNK_ENTRIES", 2_100)
@@ -125,17 +128,15 @@ def test_unknown_ids_and_a_large_k_get_sensible_answers(model):
     ],
     ids=["unseen", "unknown user", "new", "new and lazy"],
 )
-@pytest.mark.parametrize("stock", [range(89, 0, -2), [50, 4]], ids=["many", "fewer than k"])
-def test_restricting_the_items_equals_filtering_the_full_ranking(
-    model, small_parts, recommend, stock
-):
+def test_restricting_the_items_equals_filtering_the_full_ranking(model, small_parts, recommend):
     full = recommend(model, k=1_000)
-    expected = full[full["item"].isin(stock)].groupby("user").head(5)
-    expected["rank"] = expected.groupby("user").cumcount() + 1
-    found = recommend(model, k=5, items=stock)
-    pd.testing.assert_frame_equal(
-        found.reset_index(drop=True), expected.reset_index(drop=True), atol=1e-5
-    )
+    for stock in (range(89, 0, -2), [50, 4]):  # many, and fewer than k
+        expected = full[full["item"].isin(stock)].groupby("user").head(5)
+        expected["rank"] = expected.groupby("user").cumcount() + 1
+        found = recommend(model, k=5, items=stock)
+        pd.testing.assert_frame_equal(
+            found.reset_index(drop=True), expected.reset_index(drop=True), atol=1e-5
+        )
 
 
 @pytest.mark.parametrize(
@@ -151,6 +152,7 @@ def test_restricting_the_items_equals_filtering_the_full_ranking(
         pytest.param(lambda ids: dd.from_pandas(pd.Series(ids), 2), id="lazy"),
     ],
 )
+@one_model
 def test_repeated_and_unknown_items_of_any_collection_are_skipped(model, wrap):
     users = dd.from_pandas(pd.Series(["u007"]), 1)
     found = model.recommend(users=users, items=wrap([8, 3, 1_000, 8])).compute()
@@ -170,6 +172,7 @@ def test_repeated_and_unknown_items_of_any_collection_are_skipped(model, wrap):
     ],
     ids=["text", "mixed", "unknown", "mask", "empty", "scalar", "table"],
 )
+@one_model
 def test_unusable_items_are_refused_before_anything_is_computed(model, items, error, match):
     with pytest.raises(error, match=match):
         model.recommend(items=items)

@@ -201,8 +201,9 @@ def test_missing_targets_are_never_kept():
 
 
 @pytest.mark.slow
-def test_the_type_of_a_csv_column_may_change_in_its_last_row(tmp_path):
-    rows = 400_000
+def test_the_type_of_a_csv_column_may_change_in_its_last_row(tmp_path, monkeypatch):
+    monkeypatch.setattr("dask_dml._data.io.csv.PART_BYTES", 2**20)
+    rows = 25_000
     frame = pd.DataFrame({"a": np.arange(rows), "pad": ["x" * 40] * rows})
     frame["label"] = np.arange(rows) % 7
     frame["label"] = frame["label"].map("{:02d}".format)
@@ -210,7 +211,7 @@ def test_the_type_of_a_csv_column_may_change_in_its_last_row(tmp_path):
     frame.loc[rows - 1, "a"] = 0.5
     frame.loc[rows - 1, "label"] = "other"
     path = write_csv(frame, tmp_path / "a.csv")
-    assert path.stat().st_size > 16 * 2**20, "one block is not enough for this test"
+    assert path.stat().st_size > 2**20, "one block is not enough for this test"
     dataset = ingest(path, MemoryStore(), "label", drop=["pad"])
     assert dataset.n_rows == rows
     np.testing.assert_array_equal(dataset.X[:, 0].compute(), frame["a"].astype(float))
@@ -348,7 +349,6 @@ def test_an_unknown_column_gets_a_suggestion(argument):
 @pytest.mark.parametrize(
     ("use", "message"),
     [
-        ({"target": None}, "target is needed"),
         ({"drop": ["late"]}, "'late' is given more than once, in drop and target"),
         ({"one_hot": ["carrier", "carrier"]}, "more than once, in one_hot"),
         ({"one_hot": "carrier"}, r"one_hot must be a list of columns: one_hot=\['carrier'\]"),

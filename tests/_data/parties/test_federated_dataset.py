@@ -10,7 +10,6 @@ import numpy as np
 import pandas as pd
 import pytest
 import scipy.sparse
-from zarr.storage import MemoryStore
 
 import dask_dml as dml
 from dask_dml import ingest, write_dataset
@@ -56,6 +55,16 @@ INCOMPLETE = {
     "clinic": np.arange(5, N),
 }
 CASES = {"whole": dict.fromkeys(COLUMNS, np.arange(N)), "shuffled": SHUFFLED, "some": INCOMPLETE}
+
+
+@pytest.fixture(scope="module")
+def bank(tmp_path_factory):
+    return write(tmp_path_factory.mktemp("bank"), "bank", y=Y)
+
+
+@pytest.fixture(scope="module")
+def shuffled(tmp_path_factory):
+    return write_all(tmp_path_factory.mktemp("shuffled"), SHUFFLED)
 
 
 def common(rows):
@@ -118,9 +127,9 @@ def test_alignment_counts_matched_and_dropped_rows(tmp_path, caplog):
     assert f"{45 - n} of 45 rows of 'shop'" in caplog.text
 
 
-def test_nothing_is_logged_if_all_rows_match(tmp_path, caplog):
+def test_nothing_is_logged_if_all_rows_match(shuffled, caplog):
     with caplog.at_level(logging.INFO, logger="dask_dml"):
-        dml.open_dataset(write_all(tmp_path, SHUFFLED), join="id")
+        dml.open_dataset(shuffled, join="id")
     assert caplog.text == ""
 
 
@@ -131,8 +140,8 @@ def test_stores_with_equal_rows_are_read_directly(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_joined_block_is_one_task(tmp_path):
-    joined = dml.open_dataset(write_all(tmp_path, SHUFFLED), join="id")
+def test_a_joined_block_is_one_task(shuffled):
+    joined = dml.open_dataset(shuffled, join="id")
     for part in joined.parts[1:]:
         layers = {name: len(layer) for name, layer in part.__dask_graph__().layers.items()}
         assert layers.pop(part.name) == 3
@@ -230,8 +239,8 @@ def test_parties_are_named_after_their_stores(tmp_path):
     assert [owner.name for owner in joined.owners] == ["shop", "shop-2"]
 
 
-def test_named_parties_are_pinned_even_without_a_cluster(tmp_path):
-    joined = dml.open_dataset(write_all(tmp_path, SHUFFLED), join="id", owners=["a", "b", "c"])
+def test_named_parties_are_pinned_even_without_a_cluster(shuffled):
+    joined = dml.open_dataset(shuffled, join="id", owners=["a", "b", "c"])
     assert [owner.name for owner in joined.owners] == ["a", "b", "c"]
     assert all(owner.is_pinned for owner in joined.owners)
     np.testing.assert_array_equal(joined.X.compute(), X)
@@ -286,17 +295,15 @@ def test_parties_who_disagree_on_the_target_are_named(tmp_path):
     assert joined.target == "delayed"
 
 
-def test_targets_of_dropped_rows_may_differ(tmp_path):
+def test_targets_of_dropped_rows_may_differ(bank, tmp_path):
     other = np.where(np.arange(N) == 50, "early" if Y[50] == "late" else "late", Y)
-    bank = write(tmp_path, "bank", y=Y)
     shop = write(tmp_path, "shop", y=other)
     clinic = write(tmp_path, "clinic", np.arange(40))
     joined = dml.open_dataset([bank, shop, clinic], join="id")
     np.testing.assert_array_equal(joined.y.compute(), Y[:40])
 
 
-def test_only_the_weights_of_the_party_with_the_target_are_used(tmp_path, caplog):
-    bank = write(tmp_path, "bank", y=Y)
+def test_only_the_weights_of_the_party_with_the_target_are_used(bank, tmp_path, caplog):
     shop = write(tmp_path, "shop", sample_weight=WEIGHT)
     joined = dml.open_dataset([bank, shop], join="id")
     assert joined.sample_weight is None
@@ -306,16 +313,14 @@ def test_only_the_weights_of_the_party_with_the_target_are_used(tmp_path, caplog
 # -- bad input -------------------------------------------------------------------------------------
 
 
-def test_a_party_without_ids_is_named(tmp_path):
-    bank = write(tmp_path, "bank", y=Y)
+def test_a_party_without_ids_is_named(bank, tmp_path):
     shop = tmp_path / "shop.zarr"
     write_dataset(shop, X[:, 4:7], Y)
     with pytest.raises(DataError, match=r"party 'shop' has no ids in .*shop\.zarr.*ids=\.\.\."):
         dml.open_dataset([bank, shop], join="id", target="bank")
 
 
-def test_ids_of_different_kinds_are_refused_before_they_are_read(tmp_path):
-    bank = write(tmp_path, "bank", y=Y)
+def test_ids_of_different_kinds_are_refused_before_they_are_read(bank, tmp_path):
     shop = write(tmp_path, "shop", ids=np.arange(N))
     (chunk,) = (shop / "ids" / "c").glob("0")
     chunk.unlink()
@@ -324,8 +329,7 @@ def test_ids_of_different_kinds_are_refused_before_they_are_read(tmp_path):
             dml.open_dataset([bank, shop], join="id", key=key)
 
 
-def test_an_id_that_a_party_has_twice_is_named(tmp_path):
-    bank = write(tmp_path, "bank", y=Y)
+def test_an_id_that_a_party_has_twice_is_named(bank, tmp_path):
     shop = write(tmp_path, "shop", ids=[*IDS[:-1], IDS[3]])
     message = f"party 'shop' has 1 ids more than once: '{IDS[3]}' occurs 2 times, in rows 3, 59"
     with pytest.raises(DataError, match=message):
@@ -335,8 +339,7 @@ def test_an_id_that_a_party_has_twice_is_named(tmp_path):
     assert IDS[3] not in str(caught.value)
 
 
-def test_stores_without_a_common_id_are_refused(tmp_path):
-    bank = write(tmp_path, "bank", y=Y)
+def test_stores_without_a_common_id_are_refused(bank, tmp_path):
     shop = write(tmp_path, "shop", np.arange(9), ids=[f"nobody {i}" for i in range(9)])
     with pytest.raises(DataError, match=r"'bank' has 60 ids, 'shop' has 0 of them among 9"):
         dml.open_dataset([bank, shop], join="id")
@@ -350,12 +353,11 @@ def test_columns_of_the_same_name_are_refused(tmp_path):
         dml.open_dataset([bank, shop], join="id")
 
 
-def test_a_missing_target_is_refused(tmp_path):
+def test_a_missing_target_is_refused(bank, tmp_path):
     shop = write(tmp_path, "shop")
     clinic = write(tmp_path, "clinic")
     with pytest.raises(DataError, match=r"target='shop' has no target in .*shop\.zarr, .* with y"):
         dml.open_dataset([shop, clinic], join="id", target="shop")
-    bank = write(tmp_path, "bank", y=Y)
     with pytest.raises(DataError, match=r"target='shop' has no target in .*shop\.zarr: .*'bank'"):
         dml.open_dataset([bank, shop], join="id", target="shop")
     with pytest.raises(
@@ -368,14 +370,12 @@ def test_a_missing_target_is_refused(tmp_path):
     ("argument", "value"),
     [("join", "id"), ("owners", ["bank"]), ("key", b"secret"), ("target", "bank")],
 )
-def test_arguments_for_several_stores_are_refused_with_one(argument, value):
-    store = MemoryStore()
-    write_dataset(store, X, Y, ids=IDS)
-    assert dml.open_dataset(store).n_rows == N
+def test_arguments_for_several_stores_are_refused_with_one(bank, argument, value):
+    assert dml.open_dataset(bank).n_rows == N
     with pytest.raises(
         IncompatibleError, match=rf"\({argument}=\.\.\.\) needs the stores of several"
     ):
-        dml.open_dataset(store, **{argument: value})
+        dml.open_dataset(bank, **{argument: value})
 
 
 @pytest.mark.parametrize(

@@ -27,10 +27,16 @@ def model():
     return LogisticRegression().fit([[0.0], [1.0], [2.0], [3.0]], [0, 0, 1, 1])
 
 
+@pytest.fixture(scope="module")
+def original(model, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("original") / "model"
+    model.save(folder)
+    return folder
+
+
 @pytest.fixture
-def folder(model, tmp_path):
-    model.save(tmp_path / "model")
-    return tmp_path / "model"
+def folder(original, tmp_path):
+    return shutil.copytree(original, tmp_path / "model")
 
 
 @contextmanager

@@ -55,6 +55,16 @@ def write(store, layout="horizontal", chunks=(60, -1), n=N, p=P, dtype="f4", see
     )
 
 
+@pytest.fixture(scope="module")
+def by_rows(tmp_path_factory) -> Dataset:
+    return write(tmp_path_factory.mktemp("rows") / "a.zarr")
+
+
+@pytest.fixture(scope="module")
+def by_columns(tmp_path_factory) -> Dataset:
+    return write(tmp_path_factory.mktemp("columns") / "a.zarr", "vertical", (-1, 4))
+
+
 def bits(values) -> object:
     if scipy.sparse.issparse(values):
         return [bits(values.data), values.indices.tolist(), values.indptr.tolist(), values.shape]
@@ -188,8 +198,7 @@ def stopping_after(n):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("place", ["folder", "memory"])
-def test_a_copy_resumes_wherever_it_was_interrupted(tmp_path, place):
-    first = write(tmp_path / "a.zarr", "vertical", (-1, 4))
+def test_a_copy_resumes_wherever_it_was_interrupted(by_columns, tmp_path, place):
     store = MemoryStore() if place == "memory" else tmp_path / "b.zarr"
     arguments = (store, "horizontal", (10, -1))
     keywords = {"memory_bytes": LITTLE_MEMORY}
@@ -197,14 +206,14 @@ def test_a_copy_resumes_wherever_it_was_interrupted(tmp_path, place):
     while n_calls < 100:
         n_calls += 1
         try:
-            second = first.repartition(*arguments, callbacks=[stopping_after(2)], **keywords)
+            second = by_columns.repartition(*arguments, callbacks=[stopping_after(2)], **keywords)
         except StopError:
             with pytest.raises(StoreFormatError):
                 open_dataset(store)
         else:
             break
     assert n_calls > 5, "each call did a few parts at most"
-    same(second, first)
+    same(second, by_columns)
 
 
 SCRIPT = """
@@ -246,9 +255,8 @@ def test_a_copy_resumes_after_sigkill(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_copy_resumes_after_its_last_block(tmp_path, monkeypatch):
+def test_a_copy_resumes_after_its_last_block(by_rows, tmp_path, monkeypatch):
     """Killed between sealing the draft and moving it."""
-    first = write(tmp_path / "a.zarr")
 
     def fail(*_):
         raise StopError
@@ -256,9 +264,9 @@ def test_a_copy_resumes_after_its_last_block(tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr("dask_dml._data.zarr.atomic_write._move_into_place", fail)
         with pytest.raises(StopError):
-            first.repartition(tmp_path / "b.zarr", "vertical")
+            by_rows.repartition(tmp_path / "b.zarr", "vertical")
     events = []
-    same(first.repartition(tmp_path / "b.zarr", "vertical", callbacks=[events.append]), first)
+    same(by_rows.repartition(tmp_path / "b.zarr", "vertical", callbacks=[events.append]), by_rows)
     assert events == []
 
 
@@ -268,13 +276,12 @@ def stopped(first, store, *arguments, **keywords):
 
 
 @pytest.mark.slow
-def test_resuming_with_other_arguments_is_refused_or_starts_over(tmp_path):
-    first = write(tmp_path / "a.zarr")
-    stopped(first, tmp_path / "b.zarr", "vertical", (-1, 4))
+def test_resuming_with_other_arguments_is_refused_or_starts_over(by_rows, tmp_path):
+    stopped(by_rows, tmp_path / "b.zarr", "vertical", (-1, 4))
     with pytest.raises(StoreExistsError, match=r"other arguments.*overwrite=True to start over"):
-        first.repartition(tmp_path / "b.zarr", "vertical", (-1, 5))
-    same(first.repartition(tmp_path / "b.zarr", "vertical", (-1, 5), overwrite=True), first)
-    assert sorted(p.name for p in tmp_path.iterdir()) == ["a.zarr", "b.zarr"]
+        by_rows.repartition(tmp_path / "b.zarr", "vertical", (-1, 5))
+    same(by_rows.repartition(tmp_path / "b.zarr", "vertical", (-1, 5), overwrite=True), by_rows)
+    assert sorted(p.name for p in tmp_path.iterdir()) == ["b.zarr"]
 
 
 @pytest.mark.slow
@@ -290,29 +297,29 @@ def test_a_copy_does_not_resume_from_a_source_that_has_changed(tmp_path, place):
 
 
 @pytest.mark.slow
-def test_an_overwriting_copy_resumes_and_keeps_the_old_store_until_it_ends(tmp_path):
-    first = write(tmp_path / "a.zarr")
+def test_an_overwriting_copy_resumes_and_keeps_the_old_store_until_it_ends(by_rows, tmp_path):
     old = write(tmp_path / "b.zarr", seed=1)
     uid = old.uid
-    stopped(first, tmp_path / "b.zarr", "vertical", (-1, 4), overwrite=True)
+    stopped(by_rows, tmp_path / "b.zarr", "vertical", (-1, 4), overwrite=True)
     assert open_dataset(tmp_path / "b.zarr").uid == uid
     events = []
     arguments = (tmp_path / "b.zarr", "vertical", (-1, 4), True)
-    second = first.repartition(*arguments, callbacks=[events.append])
+    second = by_rows.repartition(*arguments, callbacks=[events.append])
     # None where all tasks were done before the first call was stopped; one that began anew has 0.
     assert all(event.done_bytes > 0 for event in events)
-    same(second, first)
+    same(second, by_rows)
 
 
 @pytest.mark.slow
-def test_resuming_with_another_memory_budget_keeps_the_written_blocks(tmp_path):
-    first = write(tmp_path / "a.zarr", "vertical", (-1, 4))
+def test_resuming_with_another_memory_budget_keeps_the_written_blocks(by_columns, tmp_path):
     arguments = (tmp_path / "b.zarr", "horizontal", (10, -1))
     with pytest.raises(StopError):
-        first.repartition(*arguments, callbacks=[stopping_after(14)], memory_bytes=LITTLE_MEMORY)
+        by_columns.repartition(
+            *arguments, callbacks=[stopping_after(14)], memory_bytes=LITTLE_MEMORY
+        )
     events = []
-    second = first.repartition(*arguments, memory_bytes=10**7, callbacks=[events.append])
-    same(second, first)
+    second = by_columns.repartition(*arguments, memory_bytes=10**7, callbacks=[events.append])
+    same(second, by_columns)
     assert events[0].done_bytes > 0
 
 
@@ -329,8 +336,7 @@ def test_workers_copy_the_blocks(tmp_path, client):
 
 
 @pytest.mark.slow
-def test_a_copy_survives_a_killed_worker(tmp_path, client):
-    first = write(tmp_path / "a.zarr", "vertical", (-1, 4))
+def test_a_copy_survives_a_killed_worker(by_columns, tmp_path, client):
     pids = list(client.run(os.getpid).values())
     events = []
 
@@ -340,8 +346,8 @@ def test_a_copy_survives_a_killed_worker(tmp_path, client):
         events.append(event)
 
     arguments = {"memory_bytes": LITTLE_MEMORY, "callbacks": [kill]}
-    second = first.repartition(tmp_path / "b.zarr", "hybrid", (12, 7), **arguments)
-    same(second, first)
+    second = by_columns.repartition(tmp_path / "b.zarr", "hybrid", (12, 7), **arguments)
+    same(second, by_columns)
     assert len(events) > 2
 
 
@@ -405,18 +411,16 @@ def test_an_invalid_memory_budget_is_refused(memory_bytes):
         ({"memory_bytes": 1_000}, DataError, "memory_bytes is 1,000"),
     ],
 )
-def test_bad_arguments_are_named_and_leave_nothing(tmp_path, arguments, error, message):
-    first = write(tmp_path / "a.zarr")
+def test_bad_arguments_are_named_and_leave_nothing(by_rows, tmp_path, arguments, error, message):
     with pytest.raises(error, match=message):
-        first.repartition(tmp_path / "b.zarr", **{"layout": "horizontal", **arguments})
-    assert [path.name for path in tmp_path.iterdir()] == ["a.zarr"]
+        by_rows.repartition(tmp_path / "b.zarr", **{"layout": "horizontal", **arguments})
+    assert list(tmp_path.iterdir()) == []
 
 
-def test_an_unwritable_destination_is_an_error(tmp_path):
-    first = write(tmp_path / "a.zarr")
+def test_an_unwritable_destination_is_an_error(by_rows, tmp_path):
     (tmp_path / "file").write_text("")
     with pytest.raises(StoreError, match="could not be written"):
-        first.repartition(tmp_path / "file/b.zarr", "vertical")
+        by_rows.repartition(tmp_path / "file/b.zarr", "vertical")
 
 
 def test_a_source_that_disappears_in_the_middle(tmp_path):
@@ -432,16 +436,15 @@ def test_a_source_that_disappears_in_the_middle(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_copy_resumes_after_the_disk_was_full(tmp_path):
-    first = write(tmp_path / "a.zarr")
+def test_a_copy_resumes_after_the_disk_was_full(by_rows, tmp_path):
     usual = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (20_000, usual[1]))
     try:
         with pytest.raises(StoreError, match="repeat the call to resume"):
-            first.repartition(tmp_path / "b.zarr", "vertical", (-1, 20))
+            by_rows.repartition(tmp_path / "b.zarr", "vertical", (-1, 20))
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, usual)
-    same(first.repartition(tmp_path / "b.zarr", "vertical", (-1, 20)), first)
+    same(by_rows.repartition(tmp_path / "b.zarr", "vertical", (-1, 20)), by_rows)
 
 
 # -- progress -------------------------------------------------------------------------------------
@@ -449,11 +452,10 @@ def test_a_copy_resumes_after_the_disk_was_full(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("shown", [True, False])
-def test_the_progress_bar_is_on_stderr_if_enabled(tmp_path, capfd, monkeypatch, shown):
+def test_the_progress_bar_is_on_stderr_if_enabled(by_rows, tmp_path, capfd, monkeypatch, shown):
     monkeypatch.setattr("dask_dml._data.zarr.rechunk.DELAY_S", 0.0)
-    first = write(tmp_path / "a.zarr")
     with dask.config.set({"dml.progress": shown}):
-        first.repartition(tmp_path / "b.zarr", "vertical")
+        by_rows.repartition(tmp_path / "b.zarr", "vertical")
     captured = capfd.readouterr()
     assert captured.out == ""
     assert ("writing: 100%" in captured.err) == shown

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -52,6 +53,19 @@ def write(store, **changes):
     return write_dataset(store, X, Y, **arguments)
 
 
+@pytest.fixture(scope="module")
+def original(tmp_path_factory) -> Path:
+    folder = tmp_path_factory.mktemp("original") / "d.zarr"
+    write(folder)
+    return folder
+
+
+@pytest.fixture
+def folder(original, tmp_path) -> Path:
+    """A store that a test may damage."""
+    return shutil.copytree(original, tmp_path / "d.zarr")
+
+
 def read_all(dataset) -> None:
     dask.compute(dataset.X, dataset.y, dataset.sample_weight, dataset.ids)
     assert dataset.sample.X.shape[1] == 4
@@ -71,16 +85,16 @@ def anywhere(request, monkeypatch) -> None:
 
 
 @pytest.mark.usefixtures("anywhere")
-def test_all_values_come_back(tmp_path):
-    dataset = write(tmp_path / "d.zarr")
+def test_all_values_come_back(folder):
+    dataset = open_dataset(folder)
     np.testing.assert_array_equal(dataset.X.compute(), X)
     assert dataset.y.compute().tolist() == list(Y)
 
 
 @pytest.mark.parametrize("anywhere", ["file server"], indirect=True)
-def test_chunks_on_a_file_server_are_not_mapped(tmp_path, monkeypatch, anywhere):
+def test_chunks_on_a_file_server_are_not_mapped(folder, monkeypatch, anywhere):
     """If the server failed, reading the map would kill the worker instead of raising an error."""
-    dataset = write(tmp_path / "d.zarr")
+    dataset = open_dataset(folder)
     monkeypatch.setattr("dask_dml._data.zarr.store.mmap", None)
     np.testing.assert_array_equal(dataset.X.compute(), X)
 
@@ -90,10 +104,9 @@ def test_chunks_on_a_file_server_are_not_mapped(tmp_path, monkeypatch, anywhere)
 @pytest.mark.usefixtures("anywhere")
 @pytest.mark.parametrize("name", CHUNKS)
 @pytest.mark.parametrize("position", [0, -5, -1])
-def test_a_flipped_byte_names_the_store_the_array_and_the_chunk(tmp_path, name, position):
-    write(tmp_path / "d.zarr")
-    flip(tmp_path / "d.zarr" / CHUNKS[name], position)
-    dataset = open_dataset(tmp_path / "d.zarr")
+def test_a_flipped_byte_names_the_store_the_array_and_the_chunk(folder, name, position):
+    flip(folder / CHUNKS[name], position)
+    dataset = open_dataset(folder)
     chunk = "c/" + CHUNKS[name].split("/c/")[1]
     with pytest.raises(CorruptChunkError, match=rf"d\.zarr: chunk {chunk} of array '{name}'"):
         read_all(dataset)
@@ -102,10 +115,9 @@ def test_a_flipped_byte_names_the_store_the_array_and_the_chunk(tmp_path, name, 
 @pytest.mark.slow(quick_cases=2)
 @pytest.mark.usefixtures("anywhere")
 @pytest.mark.parametrize("name", CHUNKS)
-def test_a_lost_chunk_is_an_error_even_if_it_was_all_zeros(tmp_path, name):
-    write(tmp_path / "d.zarr")
-    (tmp_path / "d.zarr" / CHUNKS[name]).unlink()
-    dataset = open_dataset(tmp_path / "d.zarr")
+def test_a_lost_chunk_is_an_error_even_if_it_was_all_zeros(folder, name):
+    (folder / CHUNKS[name]).unlink()
+    dataset = open_dataset(folder)
     with pytest.raises(CorruptChunkError, match=rf"of array '{name}' is missing"):
         read_all(dataset)
 
@@ -113,30 +125,26 @@ def test_a_lost_chunk_is_an_error_even_if_it_was_all_zeros(tmp_path, name):
 @pytest.mark.slow(quick_cases=2)
 @pytest.mark.usefixtures("anywhere")
 @pytest.mark.parametrize("size", [0, 1, 4, 5, 30])
-def test_a_truncated_chunk_is_an_error(tmp_path, size):
-    write(tmp_path / "d.zarr")
-    file = tmp_path / "d.zarr" / CHUNKS["X"]
+def test_a_truncated_chunk_is_an_error(folder, size):
+    file = folder / CHUNKS["X"]
     file.write_bytes(file.read_bytes()[:size])
     with pytest.raises(CorruptChunkError, match="of array 'X' is corrupt"):
-        read_all(open_dataset(tmp_path / "d.zarr"))
+        read_all(open_dataset(folder))
 
 
-def test_a_chunk_in_the_wrong_place_of_another_array_does_not_pass_in_silence(tmp_path):
-    dataset = write(tmp_path / "d.zarr")
-    (tmp_path / "d.zarr" / CHUNKS["X"]).write_bytes(
-        (tmp_path / "d.zarr" / CHUNKS["y"]).read_bytes()
-    )
+def test_a_chunk_in_the_wrong_place_of_another_array_does_not_pass_in_silence(folder):
+    dataset = open_dataset(folder)
+    (folder / CHUNKS["X"]).write_bytes((folder / CHUNKS["y"]).read_bytes())
     with pytest.raises(CorruptChunkError):
         dataset.X.compute()
 
 
-def test_every_chunk_ends_with_its_crc32c_by_the_zarr_specification(tmp_path):
-    write(tmp_path / "d.zarr")
+def test_every_chunk_ends_with_its_crc32c_by_the_zarr_specification(folder):
     for name in CHUNKS:
-        metadata = json.loads((tmp_path / "d.zarr" / name / "zarr.json").read_text())
+        metadata = json.loads((folder / name / "zarr.json").read_text())
         assert metadata["zarr_format"] == 3
         assert metadata["codecs"][-1]["name"] == "crc32c"
-    np.testing.assert_array_equal(zarr.open_group(tmp_path / "d.zarr", mode="r")["X"][:], X)
+    np.testing.assert_array_equal(zarr.open_group(folder, mode="r")["X"][:], X)
 
 
 # what does not open
@@ -185,11 +193,10 @@ def test_an_older_format_without_checksums_names_the_version_that_wrote_it():
 
 @pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize("content", ["{", "[]", '{"zarr_format": 3}'])
-def test_unreadable_metadata_is_an_error(tmp_path, content):
-    write(tmp_path / "d.zarr")
-    (tmp_path / "d.zarr" / "zarr.json").write_text(content)
+def test_unreadable_metadata_is_an_error(folder, content):
+    (folder / "zarr.json").write_text(content)
     with pytest.raises(StoreFormatError, match=r"d\.zarr"):
-        open_dataset(tmp_path / "d.zarr")
+        open_dataset(folder)
 
 
 @pytest.mark.slow
@@ -253,65 +260,58 @@ ODD_ARRAYS = {
 
 @pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("change", ODD_ARRAYS.values(), ids=ODD_ARRAYS)
-def test_what_this_package_does_not_write_is_refused_and_not_read(tmp_path, change):
-    write(tmp_path / "other.zarr")
-    write(tmp_path / "d.zarr")
-    reseal(tmp_path / "d.zarr", lambda *_: None)
-    open_dataset(tmp_path / "d.zarr")
-    reseal(tmp_path / "d.zarr", change)
+def test_what_this_package_does_not_write_is_refused_and_not_read(folder, tmp_path, change):
+    shutil.copytree(folder, tmp_path / "other.zarr")
+    reseal(folder, lambda *_: None)
+    open_dataset(folder)
+    reseal(folder, change)
     with pytest.raises(StoreFormatError, match=r"d\.zarr"):
-        open_dataset(tmp_path / "d.zarr")
+        open_dataset(folder)
 
 
 @pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("linked", ["X", "X/zarr.json", "X/c", "X/c/0/0"])
-def test_a_link_out_of_a_store_is_not_followed(tmp_path, linked):
-    write(tmp_path / "other.zarr")
-    write(tmp_path / "d.zarr")
-    path = tmp_path / "d.zarr" / linked
+def test_a_link_out_of_a_store_is_not_followed(folder, tmp_path, linked):
+    shutil.copytree(folder, tmp_path / "other.zarr")
+    path = folder / linked
     path.rename(tmp_path / "aside")
     path.symlink_to(tmp_path / "other.zarr" / linked)
     with pytest.raises(StoreError, match="a link that leads out of its store"):
-        open_dataset(tmp_path / "d.zarr").X.compute()
+        open_dataset(folder).X.compute()
 
 
-def test_a_link_to_a_store_is_followed(tmp_path):
-    write(tmp_path / "d.zarr")
-    (tmp_path / "link.zarr").symlink_to(tmp_path / "d.zarr")
+def test_a_link_to_a_store_is_followed(folder, tmp_path):
+    (tmp_path / "link.zarr").symlink_to(folder)
     read_all(open_dataset(tmp_path / "link.zarr"))
 
 
 @pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize("name", ["zarr.json", "X/zarr.json", "X/c/0/0"])
-def test_a_pipe_in_place_of_a_file_is_not_waited_for(tmp_path, name):
-    write(tmp_path / "d.zarr")
-    (tmp_path / "d.zarr" / name).unlink()
-    os.mkfifo(tmp_path / "d.zarr" / name)
+def test_a_pipe_in_place_of_a_file_is_not_waited_for(folder, name):
+    (folder / name).unlink()
+    os.mkfifo(folder / name)
     with pytest.raises(StoreError, match="is not a file"):
-        open_dataset(tmp_path / "d.zarr").X.compute()
+        open_dataset(folder).X.compute()
 
 
-def test_arrays_without_a_manifest_are_half_written(tmp_path):
-    write(tmp_path / "d.zarr")
-    (tmp_path / "d.zarr" / "zarr.json").unlink()
+def test_arrays_without_a_manifest_are_half_written(folder):
+    (folder / "zarr.json").unlink()
     with pytest.raises(StoreFormatError, match="half written"):
-        open_dataset(tmp_path / "d.zarr")
+        open_dataset(folder)
 
 
-def test_a_missing_array_is_named(tmp_path):
-    write(tmp_path / "d.zarr")
-    (tmp_path / "d.zarr" / "y" / "zarr.json").unlink()
+def test_a_missing_array_is_named(folder):
+    (folder / "y" / "zarr.json").unlink()
     with pytest.raises(StoreFormatError, match="array 'y' is missing"):
-        open_dataset(tmp_path / "d.zarr")
+        open_dataset(folder)
 
 
-def test_a_model_is_not_a_dataset(tmp_path):
+def test_a_model_is_not_a_dataset(folder, tmp_path):
     save_arrays(tmp_path / "m.zarr", {"coef": np.ones(3)}, {})
-    write(tmp_path / "d.zarr")
     with pytest.raises(StoreFormatError, match=r"holds a model.*load_model"):
         open_dataset(tmp_path / "m.zarr")
     with pytest.raises(StoreFormatError, match=r"holds a dataset.*open_dataset"):
-        load_arrays(tmp_path / "d.zarr")
+        load_arrays(folder)
 
 
 # writers that do not finish

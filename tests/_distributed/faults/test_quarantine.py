@@ -24,6 +24,8 @@ def simulate(tasks, kills_s=(), poison=(), n_workers=3, seed=0):
         for key in suspects:
             if quarantine.is_poison(key):
                 return key, n_deaths
+        if not (kills_s or poison):
+            break  # Only a death can change a verdict.
         for keys in assigned:
             held = quarantine.order_trials([key for key in waiting if key in suspects])
             if quarantine.is_time_for_trials(now_s, ()) and {*keys}.isdisjoint(suspects):
