@@ -33,9 +33,8 @@ SLOW = ("dask_dml.datasets.flights", "dask_dml.datasets.movielens_100k")
 
 def is_ours(value) -> bool:
     """Whether an object is defined here, rather than passed on from scikit-learn."""
-    return (
-        getattr(value, "__globals__", {}).get("__name__", value.__module__).startswith("dask_dml")
-    )
+    wrappers_module = getattr(value, "__globals__", {}).get("__name__", "")
+    return value.__module__.startswith("dask_dml") or wrappers_module.startswith("dask_dml")
 
 
 def collect_examples():

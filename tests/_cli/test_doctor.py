@@ -79,7 +79,7 @@ def test_problems_come_with_remedies(cluster, store, monkeypatch):
     assert "near the workers" in done.stdout
 
 
-def test_workers_without_a_limit_or_a_way_to_each_other_are_named():
+def test_workers_without_a_memory_limit_are_named():
     options = {"threads_per_worker": 1, "memory_limit": 0, "dashboard_address": ":0"}
     with LocalCluster(n_workers=2, **options) as cluster:
         _, findings = examine("--scheduler", cluster.scheduler_address)

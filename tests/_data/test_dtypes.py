@@ -164,7 +164,7 @@ def test_the_type_of_a_column_says_how_it_is_read(values, kind):
         (np.float32(0.1), "0.1"),
         (float(np.float32(0.1)), "0.1"),
         (0.1, "0.1"),
-        (1e300, str(10**300)),
+        (1e300, str(int(1e300))),
         ("1.10", "1.1"),
         ("01067", "1067"),
         ("1e3", "1000"),
@@ -174,4 +174,4 @@ def test_the_type_of_a_column_says_how_it_is_read(values, kind):
     ],
 )
 def test_equal_numbers_have_the_same_category_name(value, name):
-    assert plain_name(category_name(value)) == name or value == 1e300
+    assert plain_name(category_name(value)) == name

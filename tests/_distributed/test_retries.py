@@ -623,7 +623,7 @@ class AnyRound(RuleBasedStateMachine):
             assert self.cluster.recovery.is_complete == (not missing)
 
     @invariant()
-    def no_two_attempts_of_a_shard_are_on_one_worker_by_plan(self):
+    def no_live_attempt_has_a_block_that_is_counted(self):
         if hasattr(self, "cluster"):
             for (shard, _), attempt in self.cluster.recovery.live.items():
                 assert attempt.shard == shard

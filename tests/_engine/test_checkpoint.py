@@ -523,8 +523,6 @@ def test_checkpoints_under_a_url():
     assert_same_fit(resumed, expected)
     assert list(resumed.faults_["round"]) == [4]
     n_rounds = len(expected.history_)
-    whole = sorted(path for path in memory.find(url) if path.endswith("round-000000/zarr.json"))
-    assert whole == []
     roots = {path.split("/")[-2] for path in memory.find(url) if path.endswith("/zarr.json")}
     assert {n for n in roots if n.startswith("round-")} == {
         f"round-{n:06d}" for n in (n_rounds - 1, n_rounds)

@@ -92,7 +92,7 @@ def test_too_many_categories_are_refused(make, convert, n_levels):
 
 
 @pytest.mark.parametrize("make_regressor", [HistGradientBoostingRegressor, RandomForestRegressor])
-def test_text_features_are_refused(make_regressor, convert):
+def test_a_regressor_refuses_a_target_of_text(make_regressor, convert):
     with pytest.raises(DataError, match=r"y .*and numbers are needed.*use a classifier"):
         make_regressor().fit(convert(X), convert(Y))
 

@@ -8,6 +8,7 @@ import pandas as pd
 import pytest
 from sklearn import ensemble as sklearn_ensemble
 from sklearn.metrics import log_loss, mean_pinball_loss, mean_squared_error
+from sklearn.utils.class_weight import compute_sample_weight
 
 from dask_dml.ensemble import HistGradientBoostingClassifier, HistGradientBoostingRegressor
 
@@ -86,7 +87,8 @@ def test_class_weights_are_weights_of_rows():
     plain = HistGradientBoostingClassifier(**settings).fit(X, y, np.where(y == "yes", 3.0, 1.0))
     np.testing.assert_array_equal(weighted.predict_proba(X), plain.predict_proba(X))
     balanced = HistGradientBoostingClassifier(class_weight="balanced", **settings).fit(X, y)
-    assert np.mean(balanced.predict(X) == "yes") > np.mean(plain.predict(X) == "yes") - 0.2
+    plain.fit(X, y, compute_sample_weight("balanced", y))
+    np.testing.assert_allclose(balanced.predict_proba(X), plain.predict_proba(X))
 
 
 @pytest.mark.slow

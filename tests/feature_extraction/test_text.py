@@ -131,9 +131,9 @@ def test_counts_are_weighed_as_in_scikit_learn(reviews):
     lazy = dd.from_pandas(reviews, npartitions=4)["text"]
     hashing = HashingVectorizer(n_features=32, norm=None, alternate_sign=False)
     from_text = hashing.transform(lazy)
-    rows = np.cumsum([0, 100, 0, 200])
+    rows = np.cumsum([0, 100, 200])
     blocks = [da.from_array(counts[a:b], chunks=-1) for a, b in pairwise(rows)]
-    for X in (counts, from_text, from_text.persist(), da.concatenate([blocks[0], blocks[2]])):
+    for X in (counts, from_text, from_text.persist(), da.concatenate(blocks)):
         found = TfidfTransformer().fit(X)
         np.testing.assert_array_equal(found.idf_, expected.idf_, strict=True)
         assert_same(found.transform(X), expected.transform(counts))

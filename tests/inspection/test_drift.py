@@ -6,6 +6,7 @@ import numpy as np
 import pandas as pd
 import pytest
 import scipy.sparse
+from support.tables import count_reads
 
 import dask_dml as dml
 from dask_dml.errors import DataError
@@ -153,11 +154,11 @@ class TestTarget:
 
 
 def test_profiles_can_be_compared_without_reading_again(old, new):
-    before = dml.profile(old)
-    after = dml.profile(new)
-    del old, new
-    found = dml.compare(before, after)
-    pd.testing.assert_frame_equal(found.columns, dml.compare(before, after).columns)
+    lazy, reads = count_reads(old, n_partitions=1)
+    before = dml.profile(lazy)
+    reads.clear()
+    found = dml.compare(before, dml.profile(new))
+    assert reads == []
     assert (found.columns["verdict"] == "none").all()
 
 

@@ -153,6 +153,7 @@ def test_the_deviance_is_that_of_the_printed_estimates(name, power):
             summary = model.summary()
         except IncompatibleError:
             assert caught  # the fit has not converged, and said so
+            assert power > 3
             return
     estimate = summary.coefficients["estimate"].fillna(0.0).to_numpy()
     scores = (powers.astype("longdouble") @ estimate).astype(float)

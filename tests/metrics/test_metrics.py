@@ -14,6 +14,7 @@ from sklearn.base import clone
 from sklearn.ensemble import AdaBoostClassifier
 from sklearn.model_selection import FixedThresholdClassifier
 from sklearn.naive_bayes import GaussianNB
+from support.tables import count_reads
 
 import dask_dml as dml
 from dask_dml import metrics
@@ -108,9 +109,10 @@ def test_a_model_is_evaluated_in_one_pass(rows, tmp_path):
         "recall": sklearn.metrics.recall_score(y, found, sample_weight=weight),
         "roc_auc": sklearn.metrics.roc_auc_score(y, p, sample_weight=weight),
     }
-    frame = dd.from_pandas(rows, npartitions=3)
+    frame, reads = count_reads(rows, n_partitions=3)
     lazy = frame[["a", "b", "c"]], frame["late"], frame["weight"]
     assert metrics.evaluate(model, *lazy) == pytest.approx(expected)
+    assert sorted(reads) == [0, 1, 2]
     dataset = dml.write_dataset(tmp_path / "a.zarr", X, y, sample_weight=weight)
     assert metrics.evaluate(model, dataset) == pytest.approx(expected)
 

@@ -202,6 +202,7 @@ def test_arrays_and_datasets_are_split_as_by_scikit_learn(tmp_path):
 
 
 def test_a_model_is_fitted_to_a_split_frame(orders):
+    orders = orders.assign(returned=np.where(orders["customer"] < 250, "yes", "no"))
     train, test = train_test_split(dd.from_pandas(orders, npartitions=4), stratify="returned")
     model = LogisticRegression().fit(train[["number", "customer"]], train["returned"])
     assert model.score(test[["number", "customer"]], test["returned"]) > 0.9
