@@ -116,11 +116,14 @@ $(DEPLOYMENTS)/.stamp: pyproject.toml tests/deployments/unpack_slurm.sh | $(VENV
 	tests/deployments/unpack_slurm.sh $(DEPLOYMENTS)/slurm
 	@touch $@
 
-# $(call run-tests,ENVIRONMENT,MARKS,OPTIONS). Tests often wait for workers or for a kernel, so more of
-# them run at a time than there are cores. The tests of a file share one cluster, and files start in the
-# order of tests/support/speed.py. Each process gets one BLAS thread, since more would spin.
+# $(call run-tests,ENVIRONMENT,MARKS,OPTIONS). The tests of a file share one cluster, and files start in
+# the order of tests/support/speed.py. Each process gets one BLAS thread, since more would spin.
 PYTEST = OMP_NUM_THREADS=1 PATH="$$PATH:$(CURDIR)/$(BIN)" $(1)/bin/python -m pytest -m "$(2)" $(3)
-run-tests = $(PYTEST) -n 3 --dist loadfile --no-loadscope-reorder
+run-tests = $(PYTEST) -n $(PROCESSES) --dist loadfile --no-loadscope-reorder
+
+# These numbers suit two cores. Slow tests often wait for their workers, so more of them run at a time.
+PROCESSES := 2
+test-slow test-all test-soak: PROCESSES := 3
 
 test: $(VENV)/.stamp-dev
 	$(call run-tests,$(VENV),not slow)

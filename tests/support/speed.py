@@ -30,6 +30,10 @@ def pytest_configure():
     gc.set_threshold(OBJECTS_PER_COLLECTION)
 
 
+def pytest_collection_finish():
+    gc.freeze()  # Modules and cases stay, and would add a second to each full collection.
+
+
 def pytest_sessionfinish():
     gc.freeze()  # Both pytest and Python would spend seconds on collections before they exit.
 
