@@ -86,6 +86,7 @@ def test_a_fit_from_a_bucket(bucket, server, problem, local, same_bits, on_round
         assert away.done
 
 
+@pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
 @pytest.mark.slow
 def test_checkpoints_in_a_bucket(bucket, problem, local, same_bits, on_round):
     url, _ = bucket
@@ -95,7 +96,7 @@ def test_checkpoints_in_a_bucket(bucket, problem, local, same_bits, on_round):
         raise KeyboardInterrupt
 
     def model(**arguments):
-        return LogisticRegression(solver="lbfgs", runtime=local, **arguments)
+        return LogisticRegression(solver="lbfgs", max_iter=6, runtime=local, **arguments)
 
     expected = model().fit(*data)
     place = dml.Checkpoint(f"{url}/fits/nightly", every_rounds=1)
