@@ -7,6 +7,7 @@ from pathlib import Path
 
 import dask
 import pytest
+from distributed import Scheduler, Status
 from hypothesis import HealthCheck, settings
 from support.clusters import cheap_workers
 
@@ -60,6 +61,15 @@ def patient_clusters() -> Iterator[None]:
 def forked_workers() -> Iterator[None]:
     with cheap_workers():
         yield
+
+
+@pytest.fixture(scope="module", autouse=True)
+def closed_clusters() -> Iterator[None]:
+    """Fail a file that leaves a cluster running: later tests would measure its time and memory."""
+    earlier = {scheduler.id for scheduler in Scheduler._instances}
+    yield
+    running = {each.id for each in Scheduler._instances if each.status == Status.running}
+    assert running <= earlier, "a test of this file has not closed its cluster"
 
 
 @pytest.fixture
