@@ -119,30 +119,34 @@ $(DEPLOYMENTS)/.stamp: pyproject.toml tests/deployments/unpack_slurm.sh | $(VENV
 # $(call run-tests,ENVIRONMENT,MARKS,OPTIONS). The tests of a file share one cluster, and files start in
 # the order of tests/support/speed.py. Each process gets one BLAS thread, since more would spin.
 PYTEST = OMP_NUM_THREADS=1 PATH="$$PATH:$(CURDIR)/$(BIN)" $(1)/bin/python -m pytest -m "$(2)" $(3)
-run-tests = $(PYTEST) -n $(PROCESSES) --dist loadfile --no-loadscope-reorder
+run-tests = $(PYTEST) --dist loadfile --no-loadscope-reorder
 
-# These numbers suit two cores. Slow tests often wait for their workers, so more of them run at a time.
-PROCESSES := 2
-test-slow test-all test-soak: PROCESSES := 3
+# On two cores, a third process slows down tests that compute, but fills the waits of slow tests on
+# clusters. Only the long tiers gain from starting twice.
+run-quick-tests = $(call run-tests,$(1),not slow,-n 2 $(2))
+define run-all-tests
+$(call run-tests,$(VENV),,-n 2 --ignore=tests/on_clusters $(1))
+$(call run-tests,$(VENV),,-n 3 tests/on_clusters $(1))
+endef
 
 test: $(VENV)/.stamp-dev
-	$(call run-tests,$(VENV),not slow)
+	$(call run-quick-tests,$(VENV))
 
 # What .ci/run adds to `make test`. tests/support/tiers.py describes the tiers.
 test-slow: $(VENV)/.stamp-dev $(VENV)/.stamp-torch $(NODE_MODULES)
-	$(call run-tests,$(VENV),slow and not exhaustive)
+	$(call run-tests,$(VENV),slow and not exhaustive,-n 3)
 
 test-all: $(VENV)/.stamp-dev $(VENV)/.stamp-torch $(NODE_MODULES)
-	$(call run-tests,$(VENV))
+	$(call run-all-tests)
 
 test-soak: $(VENV)/.stamp-dev $(VENV)/.stamp-torch $(NODE_MODULES)
-	$(call run-tests,$(VENV),,--soak)
+	$(call run-all-tests,--soak)
 
 test-newest: $(NEWEST)/.stamp
-	$(call run-tests,$(NEWEST),not slow)
+	$(call run-quick-tests,$(NEWEST))
 
 test-lowest: $(LOWEST)/.stamp
-	$(call run-tests,$(LOWEST),not slow)
+	$(call run-quick-tests,$(LOWEST))
 
 # The main branches of the libraries whose internals we use, built anew each time. This needs micromamba.
 # llvmlite is built with the LLVM of its last release, unless LLVM=... names another.
@@ -155,7 +159,7 @@ test-upstream: $(VENV)/.stamp-dev
 	$(BIN)/uv pip install -q -p $(UPSTREAM)/bin/python --editable '.[test]' cython meson-python ninja setuptools setuptools-scm
 	micromamba run -p "$(CURDIR)/$(UPSTREAM)" $(BIN)/uv pip install -p $(UPSTREAM)/bin/python --no-deps \
 	  --no-build-isolation $(UPSTREAM_REPOSITORIES:%=git+https://github.com/%)
-	$(call run-tests,$(UPSTREAM),not slow)
+	$(call run-quick-tests,$(UPSTREAM))
 
 # This needs Debian and micromamba, and root unless wine and qemu-user are installed. The first run
 # takes about half an hour, since the kernels are compiled under emulation.
@@ -177,7 +181,7 @@ test-deployments: $(DEPLOYMENTS)/.stamp
 
 # The same run as test-newest: on the newest Python, measuring coverage costs almost no time.
 coverage: $(NEWEST)/.stamp
-	$(call run-tests,$(NEWEST),not slow,--cov --cov-report=)
+	$(call run-quick-tests,$(NEWEST),--cov --cov-report=)
 	$(NEWEST)/bin/coverage html --quiet
 	$(NEWEST)/bin/coverage report
 
