@@ -1,6 +1,6 @@
-"""Exceptions raised by dask_dml.
+"""The exceptions and warnings of dask_dml.
 
-All of them are subclasses of `DaskDMLError`. Most also derive from the built-in exception that
+All exceptions are subclasses of `DaskDMLError`. Most also derive from the built-in exception that
 users would already catch for the same mistake::
 
     DaskDMLError
@@ -23,6 +23,8 @@ users would already catch for the same mistake::
     ├── StaleRunError (RuntimeError)      a message from another run
     ├── MessageError (ValueError)         a truncated, corrupt or unrecognized message
     └── FitError (RuntimeError)           a fit that started but could not finish
+
+`DataWarning`, `PerformanceWarning` and `FaultWarning` are subclasses of `UserWarning`.
 """
 
 from __future__ import annotations
@@ -33,6 +35,8 @@ __all__ = [
     "CorruptChunkError",
     "DaskDMLError",
     "DataError",
+    "DataWarning",
+    "FaultWarning",
     "FitError",
     "IncompatibleError",
     "IngestError",
@@ -40,6 +44,7 @@ __all__ = [
     "MessageError",
     "ModelError",
     "NoWorkersError",
+    "PerformanceWarning",
     "PreconditionerLostError",
     "StaleRunError",
     "StoreError",
@@ -358,6 +363,42 @@ class FitError(DaskDMLError, RuntimeError):
 
     def __str__(self) -> str:
         return str(self.args[0])
+
+
+class DataWarning(UserWarning):
+    """Something about the data may spoil the result, such as unreadable values or a rare class.
+
+    Examples
+    --------
+    >>> import warnings
+    >>> from dask_dml.errors import DataWarning
+    >>> with warnings.catch_warnings():
+    ...     warnings.simplefilter("error", DataWarning)
+    """
+
+
+class PerformanceWarning(UserWarning):
+    """A call needs more time or memory than it should, for example because a cache is full.
+
+    Examples
+    --------
+    >>> import warnings
+    >>> from dask_dml.errors import PerformanceWarning
+    >>> with warnings.catch_warnings():
+    ...     warnings.simplefilter("ignore", PerformanceWarning)
+    """
+
+
+class FaultWarning(UserWarning):
+    """Work is less protected than usual, for example because a checkpoint cannot be written.
+
+    Examples
+    --------
+    >>> import warnings
+    >>> from dask_dml.errors import FaultWarning
+    >>> with warnings.catch_warnings():
+    ...     warnings.simplefilter("error", FaultWarning)
+    """
 
 
 def __dir__() -> list[str]:

@@ -87,7 +87,12 @@ def test_the_version_is_that_of_the_installed_package():
 def test_every_exception_is_a_dask_dml_error():
     classes = [value for value in vars(errors).values() if isinstance(value, type)]
     assert len(classes) > 5
-    assert all(issubclass(value, errors.DaskDMLError) for value in classes)
+    assert all(
+        issubclass(
+            value, UserWarning if value.__name__.endswith("Warning") else errors.DaskDMLError
+        )
+        for value in classes
+    )
 
 
 def run_python(code):

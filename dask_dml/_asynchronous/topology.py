@@ -20,9 +20,9 @@ import numpy as np
 from scipy.sparse import csgraph
 
 from dask_dml._asynchronous.membership import Peer
-from dask_dml._data.parse_warnings import warn_at_call_site
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.typing import Array
-from dask_dml.errors import IncompatibleError
+from dask_dml.errors import IncompatibleError, PerformanceWarning
 
 # The weights with which N peers average: "metropolis", an (N, N) matrix, or None for the default.
 Mixing: TypeAlias = str | Array | None
@@ -159,7 +159,7 @@ _REQUIRED_CONTRACTION = 0.55
 def check_mixing(mixing: object, rule: str) -> Mixing:
     """Validate the `mixing` argument of `Runtime` and return it, converting a matrix to float64.
 
-    Issues a `UserWarning` if the peers would need very many rounds to reach consensus.
+    Issues a `PerformanceWarning` if the peers would need very many rounds to reach consensus.
     """
     if mixing is None or (isinstance(mixing, str) and mixing == "metropolis"):
         return mixing
@@ -183,7 +183,7 @@ def check_mixing(mixing: object, rule: str) -> Mixing:
             f"{name} mixes slowly: a round leaves {remaining:.1%} of the differences between "
             f"peers, and {remaining_by_default:.1%} with mixing=None. Connect more peers, or use "
             "the default",
-            UserWarning,
+            PerformanceWarning,
         )
     return weights
 

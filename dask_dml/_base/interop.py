@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping
 from typing import Any
 
@@ -24,6 +23,8 @@ from dask_dml._data.inputs import open_rows
 from dask_dml._data.masks import widen_and_fill
 from dask_dml._data.parties.federated_dataset import TransformedRows
 from dask_dml._matrix.categorical import CategoricalBlock
+from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml.errors import PerformanceWarning
 
 
 def takes_lazy_data(value: Any) -> bool:
@@ -123,7 +124,7 @@ def route_weights(
             f"{type(last_step).__name__}.fit takes no {keyword}, so it ignores the "
             "dataset's weights"
         )
-        warnings.warn(message, UserWarning, stacklevel=2)
+        warn_at_call_site(message, PerformanceWarning)
     return dict(params)
 
 

@@ -488,9 +488,9 @@ def get_pause_bytes(worker: Worker) -> float:
     return manager.memory_limit * manager.memory_pause_fraction
 
 
-def warn_clients(worker: Worker, message: str) -> None:
-    """Issue a UserWarning in every client. `distributed.warn` would also warn on the worker."""
-    worker.log_event("warn", {"message": dumps(message), "category": dumps(UserWarning)})
+def warn_clients(worker: Worker, message: str, category: type[Warning]) -> None:
+    """Issue a warning in every client. `distributed.warn` would also warn on the worker."""
+    worker.log_event("warn", {"message": dumps(message), "category": dumps(category)})
 
 
 # -- clusters -------------------------------------------------------------------------------------

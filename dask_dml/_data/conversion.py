@@ -50,12 +50,12 @@ from dask_dml._data.dtypes import (
     plain_values,
 )
 from dask_dml._data.masks import fill_masked_chunks, widen_and_fill
-from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._data.parties.results import PartyArray, is_federated
 from dask_dml._matrix.categorical import CodedMatrix, unwrap_coded_matrix
 from dask_dml._matrix.operations import as_dense
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.typing import Array
-from dask_dml.errors import DataError
+from dask_dml.errors import DataError, DataWarning
 
 
 def unwrap_array(values: Any, argument: str) -> Any:
@@ -147,7 +147,7 @@ def warn_of_order(*given: object) -> None:
             "values in memory are paired by position with a dask frame whose rows were shuffled, "
             "by a merge for example. Their order can differ in each computation, so rows may get "
             "the wrong values: pass lazy columns of the same frame, or persist it first",
-            UserWarning,
+            DataWarning,
         )
 
 

@@ -24,10 +24,10 @@ from scipy.sparse import hstack, vstack
 
 from dask_dml._data.chunking import BLOCK_BYTES
 from dask_dml._data.compute import compute_tasks, current_workers, sent_once_if_large
-from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._matrix.categorical import CodedMatrix, codes_of
 from dask_dml._matrix.operations import stack_rows
 from dask_dml._supervision.scope import using_cluster
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml.errors import DataError, IncompatibleError
 
 # If the chunks of an on-disk array are smaller than this, one task reads several of them, because

@@ -6,7 +6,6 @@ which issues a single warning for all partitions.
 
 from __future__ import annotations
 
-import sys
 import threading
 import warnings
 import weakref
@@ -19,12 +18,12 @@ from uuid import uuid4
 from distributed import Client, Worker, default_client, get_worker
 
 from dask_dml._compat.distributed import warn_clients
+from dask_dml._utils.call_site import get_call_site
+from dask_dml.errors import DataWarning
 
 _TOPIC = "dml-unread"
 # Maximum number of columns to list in one warning.
 _MAX_LISTED_COLUMNS = 20
-# Stack frames in these packages are skipped when looking for the user's call site.
-_LIBRARY_PREFIXES = ("dask_dml.", "sklearn.", "joblib.", "contextlib.")
 
 
 # The type of a function that turns the problems found in a table into one warning message per
@@ -47,17 +46,12 @@ def warned_once() -> Iterator[None]:
 
 def warn_of_data(message: str) -> None:
     """Warn at the user's call site. Inside a task, forward the warning to the cluster's clients."""
-    _warn(message, _get_call_site())
-
-
-def warn_at_call_site(message: str, category: type[Warning]) -> None:
-    """Issue a warning that points to the line from which the user called this package."""
-    warnings.warn(message, category, stacklevel=_count_library_frames() + 1)
+    _warn(message, get_call_site())
 
 
 def warn_of_columns(problems: Mapping[str, str], title: str = "") -> None:
     """Issue one warning from ``problems``, which maps column names to messages."""
-    _warn_of_columns(problems, title, _get_call_site(), _warned_columns.get())
+    _warn_of_columns(problems, title, get_call_site(), _warned_columns.get())
 
 
 def describe_columns(problems: Mapping[str, str], title: str) -> str:
@@ -127,7 +121,7 @@ class _Findings:
     """The problems that a `PartitionFindings` has collected, and the location for the warning."""
 
     def __init__(self, describe: DescribeFindings) -> None:
-        self._caller = _get_call_site()
+        self._caller = get_call_site()
         self._warned = _warned_columns.get()
         self.describe = describe
         # `_parts[n_partitions][partition]` holds (n_rows, findings). The outer key is needed
@@ -211,25 +205,6 @@ def _current_worker() -> Worker | None:
         return None
 
 
-def _get_call_site() -> tuple[str, int]:
-    """Return the file and line of the user code that called us, possibly via scikit-learn."""
-    frame = sys._getframe(_count_library_frames())
-    return frame.f_code.co_filename, frame.f_lineno
-
-
-def _count_library_frames() -> int:
-    """Count the stack frames from the caller, inclusive, up to the user's code."""
-    frame = sys._getframe(1)
-    n_frames = 0
-    while frame.f_back is not None:
-        module = frame.f_globals.get("__name__", "")
-        if not f"{module}.".startswith(_LIBRARY_PREFIXES):
-            break
-        frame = frame.f_back
-        n_frames += 1
-    return n_frames
-
-
 def _warn_of_columns(
     problems: Mapping[str, str], title: str, caller: tuple[str, int], warned: set[str] | None
 ) -> None:
@@ -244,6 +219,6 @@ def _warn_of_columns(
 def _warn(message: str, caller: tuple[str, int]) -> None:
     if (worker := _current_worker()) is None:
         # `warnings.warn` records every distinct message, which would leak memory in a web service.
-        warnings.warn_explicit(message, UserWarning, *caller)
+        warnings.warn_explicit(message, DataWarning, *caller)
         return
-    warn_clients(worker, message)
+    warn_clients(worker, message, DataWarning)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 
@@ -23,7 +22,9 @@ from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._matrix.operations import is_memory_mapped
 from dask_dml._supervision.policy import annotations_of
 from dask_dml._supervision.scope import current_policy, using_cluster
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.resources import free_memory_bytes
+from dask_dml.errors import PerformanceWarning
 
 # While workers exchange rows, they hold about this many copies of them.
 _COPIES_EXCHANGED = 2
@@ -75,12 +76,11 @@ def _shuffle_on_workers(
 
 def _warn_if_no_disk(cache: FitCache, plan: ShufflePlan) -> None:
     if not cache.uses_disk:
-        warnings.warn(
+        warn_at_call_site(
             f"dml.cache.limit is 0, so shuffling reads all of X for each of {plan.n_blocks} "
             "blocks: allow the cache some disk space, or store the rows in random order and pass "
             "shuffle=False",
-            UserWarning,
-            stacklevel=2,
+            PerformanceWarning,
         )
 
 

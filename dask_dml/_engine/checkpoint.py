@@ -23,7 +23,6 @@ import logging
 import math
 import re
 import time
-import warnings
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
@@ -51,6 +50,7 @@ from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.records import RecordStore
 from dask_dml._engine.solver import S, Solver
 from dask_dml._supervision.fault_events import FAULTY, FaultEvent
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.config import resolve_path
 from dask_dml._utils.functions import SavedFunction
 from dask_dml._utils.paths import without_secrets
@@ -61,6 +61,7 @@ from dask_dml.errors import (
     ClusterError,
     CorruptChunkError,
     DaskDMLError,
+    FaultWarning,
     FitError,
     IncompatibleError,
     StoreError,
@@ -701,11 +702,10 @@ class CheckpointManager(StateKeeper):
             if not self._written_names:
                 self.progress = None  # prevents a second attempt in `__exit__`
                 raise StoreError(failure) from error
-            warnings.warn(
+            warn_at_call_site(
                 f"{failure}. The fit continues; the last checkpoint is that of round "
                 f"{self._n_rounds_written - 1}",
-                RuntimeWarning,
-                stacklevel=2,
+                FaultWarning,
             )
         self._n_rounds_tried = progress.n_rounds
         self._last_try_s = self._clock()

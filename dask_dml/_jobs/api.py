@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping
 from inspect import signature
 from pathlib import Path
@@ -22,7 +21,8 @@ from dask_dml._jobs.output import Output
 from dask_dml._jobs.submission import read_expiry_s, refuse_parties, start_job
 from dask_dml._supervision.claim import claim_cluster
 from dask_dml._supervision.client import require_client
-from dask_dml.errors import IncompatibleError
+from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml.errors import FaultWarning, IncompatibleError
 
 
 def submit(
@@ -82,7 +82,7 @@ def submit(
 
     Warns
     -----
-    UserWarning
+    FaultWarning
         If there is no `output`, and the cluster's idle timeout would end the result before it
         expires.
 
@@ -147,9 +147,9 @@ def _warn_of_idle_timeout(client: Client) -> None:
         return  # The scheduler runs no code of its clients, so it will refuse the job too.
     expiry_s = read_expiry_s()
     if idle_timeout_s < expiry_s:
-        warnings.warn(
+        warn_at_call_site(
             f"this cluster has an idle timeout of {idle_timeout_s:g} s, and the job's "
             f"result is lost when it shuts down, instead of being kept for {expiry_s / 3600:.3g} h "
             "(dml.job-expiry): pass output=... to have the model written to storage",
-            stacklevel=3,
+            FaultWarning,
         )

@@ -27,7 +27,6 @@ from dask_dml._compat.distributed import (
     keep_planned_workers,
     reconnecting_for,
 )
-from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._data.zarr.job_folder import read_log, read_stored_job
 from dask_dml._data.zarr.locations import StoreLocation, resolve_location
 from dask_dml._jobs.messages import (
@@ -42,8 +41,9 @@ from dask_dml._jobs.pickling import CallResult, PickledCall, unpickle_result
 from dask_dml._monitoring.progress_bar import ProgressBar
 from dask_dml._supervision.client import SCHEDULER_ERRORS, SilentSchedulerError, wait_for_reply
 from dask_dml._supervision.policy import FaultPolicy
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.job_statuses import CANCELLED, ENDED, FAILED, FINISHED, QUEUED
-from dask_dml.errors import ClusterError, FitError, StoreError
+from dask_dml.errors import ClusterError, FaultWarning, FitError, StoreError
 
 logger = logging.getLogger(__name__)
 
@@ -194,7 +194,7 @@ class Job:
         """Stop the job, and wait until it no longer computes. A job that has ended is left alone.
 
         If the job stays in compiled code that cannot be interrupted, its worker is restarted. A
-        RuntimeWarning says so if that is impossible, for example because the worker has no nanny.
+        FaultWarning says so if that is impossible, for example because the worker has no nanny.
         """
         if self._status in ENDED:
             return
@@ -202,7 +202,7 @@ class Job:
         self._status = summary["status"]
         if self._status == CANCELLED and summary["error"]:
             text = f"job {self.name!r} was cancelled, but {summary['error']}"
-            warn_at_call_site(text, RuntimeWarning)
+            warn_at_call_site(text, FaultWarning)
 
     def forget(self) -> None:
         """Remove a job that has ended from the cluster, with its result and its log.
@@ -314,7 +314,7 @@ class Job:
             raise self._outcome.rebuild_error()
         # A job can finish with an error, for example if its model could not be saved.
         if self._outcome.error:
-            warn_at_call_site(f"job {self.name!r}: {self._outcome.error}", RuntimeWarning)
+            warn_at_call_site(f"job {self.name!r}: {self._outcome.error}", FaultWarning)
         return self._result
 
     def _fetch_outcome(self) -> JobOutcome:

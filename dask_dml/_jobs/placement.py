@@ -25,7 +25,6 @@ from dask_dml._base.supervision import open_scope
 from dask_dml._compat.distributed import is_connected, runs_its_workers
 from dask_dml._data.base_dataset import BaseDataset
 from dask_dml._data.inputs import get_parties
-from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._distributed.link import measure_link
 from dask_dml._distributed.locality import read_small_bytes
 from dask_dml._distributed.worker_registry import WorkerRegistry
@@ -38,6 +37,8 @@ from dask_dml._supervision.claim import claim_cluster
 from dask_dml._supervision.client import cluster_client, current_client, is_in_task, require_client
 from dask_dml._supervision.scope import current_policy
 from dask_dml._supervision.shortage import fetch_shortage, wait_for_workers
+from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml.errors import PerformanceWarning
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -160,7 +161,7 @@ def _try_as_job(
             f"the fit is driven from this process, which is slow because "
             f"{measure_link(client)}. It cannot move to a worker, since {error}. "
             "Runtime(driver='client') silences this warning",
-            RuntimeWarning,
+            PerformanceWarning,
         )
         return None
 

@@ -6,7 +6,6 @@ import logging
 import math
 import threading
 import time
-import warnings
 import weakref
 from collections import deque
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
@@ -39,9 +38,10 @@ from dask_dml._supervision.client import (
 from dask_dml._supervision.fault_events import FEED, TOPIC, FaultEvent, log_fault, make_fault_event
 from dask_dml._supervision.policy import FaultPolicy, Restriction
 from dask_dml._supervision.shortage import Shortage, fetch_shortage
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.version import __version__
 from dask_dml._utils.worker_memory import TINY_WORKER_BYTES, explain_small_workers
-from dask_dml.errors import ClusterError
+from dask_dml.errors import ClusterError, FaultWarning
 
 logger = logging.getLogger(__name__)
 
@@ -55,10 +55,6 @@ _COSTLY = (*_DEPARTURES, "worker-suspected", "work-duplicated")
 # Dask client allows only one handler per topic.
 _monitors: weakref.WeakKeyDictionary[Client, set[MonitorClient]] = weakref.WeakKeyDictionary()
 _monitors_lock = threading.Lock()
-
-
-class FaultMonitorWarning(RuntimeWarning):
-    """The fault monitor is missing or has failed, so the fit relies on Dask's own recovery."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +73,7 @@ class MonitorClient:
     """Registers a run, which is a fit or a `Scope`, with the fault monitor, and gets its events.
 
     If the scheduler rejects the monitor plugin, the run continues unmonitored; see
-    `warn_of_refusal`. A `FaultMonitorWarning` is issued if a part of the monitor fails. Workers
+    `warn_of_refusal`. A `FaultWarning` is issued if a part of the monitor fails. Workers
     excluded by ``restriction`` are not watched. The run's policy overrides those of
     ``enclosing_runs``. ``on_event`` is called with every event, possibly in another thread.
     """
@@ -147,14 +143,13 @@ class MonitorClient:
         )
         self._reports.append(FaultReport(event))
         self._on_event(event)
-        warnings.warn(
+        warn_at_call_site(
             f"{evidence}. Continuing with Dask's own recovery: a hung or unreachable worker "
             "stalls it until distributed.scheduler.worker-ttl (5 minutes), workers are not drained "
             "before they are lost, and blocks that exist only in the cluster's memory are not "
             f"recomputed elsewhere. Install dask_dml {__version__} on the scheduler and allow "
             "plugins, or pass FaultPolicy(monitor=False) to Runtime or supervise.",
-            FaultMonitorWarning,
-            stacklevel=2,
+            FaultWarning,
         )
 
     def warn_of_failures(self) -> None:
@@ -321,12 +316,11 @@ class MonitorClient:
             return
         self._warned_effects.add(event.action)
         where = f"worker {event.worker}" if event.worker else "the scheduler"
-        warnings.warn(
+        warn_at_call_site(
             f"the fault monitor failed on {where}: {event.evidence}. The fit continues, but "
             f"{event.action}. The traceback is in the cluster's logs. Run `dask dml doctor` to "
             "compare the installed versions, and please report this error.",
-            FaultMonitorWarning,
-            stacklevel=2,
+            FaultWarning,
         )
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Sequence
 from dataclasses import field, replace
 from functools import partial
@@ -25,13 +24,13 @@ from dask_dml._data.conversion import check_finite, lazy_arrays, refuse_missing
 from dask_dml._data.dask_arrays import align_row_chunks, has_column_chunks, ravel_column
 from dask_dml._data.dask_frames import as_predictions
 from dask_dml._data.inputs import open_rows
-from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._engine.compile_ahead import describe_blocks
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
 from dask_dml._engine.query import MIN_GROUP_ROWS
 from dask_dml._engine.solver import SequentialSolver, Solver
 from dask_dml._matrix.operations import BlockMatrix
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import NotNegative, check_choice, no_effect, with_parameters
 from dask_dml._utils.threads import map_row_batches
@@ -173,12 +172,11 @@ class KMeans(
             federated_cause = (
                 f", or to clusters with fewer than {MIN_GROUP_ROWS} rows in each block"
             )
-            warnings.warn(
+            warn_at_call_site(
                 f"Number of distinct clusters ({final.n_filled}) found smaller than n_clusters "
                 f"({self.n_clusters}). Possibly due to duplicate points in X"
                 f"{federated_cause if rows.is_pinned else ''}. Ask for fewer clusters",
                 ConvergenceWarning,
-                stacklevel=3,
             )
         return self
 

@@ -7,7 +7,6 @@ opening a fit is in `_run` and `_resumption`, and that of comparing features in 
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from copy import copy, deepcopy
@@ -65,13 +64,14 @@ from dask_dml._engine.query import A, Query, Step
 from dask_dml._jobs.placement import FitsNearWorkers
 from dask_dml._monitoring.diagnosis import Diagnosis, diagnose
 from dask_dml._monitoring.stages import TrackedCall, track_call
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.param_validation import check_parameters, with_parameters, wrong_argument
 from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.typing import Array
 from dask_dml.core._features import FeatureSchema
 from dask_dml.core._resumption import Resumption
 from dask_dml.core._run import FitSettings, Run, open_run, open_single_pass
-from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.errors import DataError, DataWarning, IncompatibleError
 
 # With no more rows than this, it is not suspicious if most have a class of their own.
 _FEW_ROWS = 20
@@ -567,11 +567,10 @@ class WeightedClasses(Estimator):
         n_rows = summary.n_rows
         are_labels_mostly_unique = n_rows > _FEW_ROWS and n_classes > n_rows / 2
         if classes.dtype.kind in "iuf" and are_labels_mostly_unique:
-            warnings.warn(
+            warn_at_call_site(
                 f"y has {n_classes:,} different numbers in {n_rows:,} rows: if it is an amount "
                 "and not a class, use a regressor such as Ridge",
-                UserWarning,
-                stacklevel=2,
+                DataWarning,
             )
         factors = self._class_factors(summary)
         if factors is not None:

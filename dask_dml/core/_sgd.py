@@ -7,7 +7,6 @@ differ, the fit warns and by default averages more often.
 
 from __future__ import annotations
 
-import warnings
 from dataclasses import replace
 
 import numpy as np
@@ -17,7 +16,9 @@ from dask_dml._data.shuffle.plan import USUAL_BLOCKS, ShufflePlan, count_shuffle
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.sgd.block_differences import CompareBlocks, list_differences
 from dask_dml._engine.sgd.schedule import BlockSchedule
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml.core._run import Run
+from dask_dml.errors import DataWarning
 
 # Blocks that differ take at most this many steps in a round, before they drift too far apart.
 _FEW_STEPS = 20
@@ -56,12 +57,11 @@ def adapt_to_blocks(
         )
     else:
         remedy = "Call fit with shuffle=True, or store the rows in random order"
-    warnings.warn(
+    warn_at_call_site(
         f"{run.history.estimator}: the blocks differ in {' and '.join(differences)}, as if the "
         f"rows were sorted, so the average of their SGD steps may be far from the best model. "
         + remedy,
-        UserWarning,
-        stacklevel=2,
+        DataWarning,
     )
     return replace(schedule, max_local_steps=local_steps or _FEW_STEPS, are_blocks_alike=False)
 

@@ -25,7 +25,6 @@ from dask_dml._data.conversion import check_finite
 from dask_dml._data.dask_arrays import map_row_blocks, with_whole_samples
 from dask_dml._data.dask_frames import has_partitions, map_frame
 from dask_dml._data.inputs import Rows, open_rows
-from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._data.targets import TargetKind
 from dask_dml._engine.blas import single_threaded_blas
@@ -44,6 +43,7 @@ from dask_dml._matrix.operations import (
     split_center,
 )
 from dask_dml._matrix.statistics import Moments
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import (
     Count,
@@ -61,7 +61,7 @@ from dask_dml.decomposition._eigensolver import (
     Projection,
     list_projection_kernels,
 )
-from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.errors import DataError, DataWarning, IncompatibleError
 
 # Minimum number of power iterations, not counting the first multiplication by the scatter matrix.
 _MIN_POWER_ITERATIONS = 4
@@ -342,7 +342,7 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
                 f"{type(self).__name__}(n_components={wanted}) exceeds the rank of the data, so "
                 f"only the first {rank} components are meaningful: set n_components={rank}, "
                 "or use features that are not linearly dependent",
-                UserWarning,
+                DataWarning,
             )
 
 

@@ -34,13 +34,13 @@ from dask_dml._data.dask_frames import (
     map_paired_partitions,
 )
 from dask_dml._data.inputs import Rows, check_offset, open_rows
-from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._data.targets import TargetKind
 from dask_dml._engine.compile_ahead import describe_blocks
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.query import Block
 from dask_dml._loss.losses import Link, Loss
 from dask_dml._matrix.operations import BlockMatrix, as_dense
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.param_validation import (
     BinCount,
     Count,
@@ -70,7 +70,7 @@ from dask_dml.ensemble._shap import (
     compute_shap_values,
 )
 from dask_dml.ensemble._solver import EnsembleSolver, EnsembleState, TrainingSetup
-from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.errors import DataError, DataWarning, IncompatibleError
 
 # The target must fit in float32, because gradients are stored with that dtype.
 _MAX_TARGET = float(np.finfo(np.float32).max)
@@ -345,7 +345,7 @@ class TreeEstimator(RunParameters, Estimator):
                 f"{type(self).__name__}(warm_start=True) keeps the bins of the first fit, so the "
                 f"new trees cannot tell apart the new values of {names[:10]}: set "
                 "warm_start=False, and fit on the old and the new rows together",
-                UserWarning,
+                DataWarning,
             )
 
     def _find_columns_with_new_values(

@@ -18,10 +18,10 @@ from sklearn.utils.validation import check_is_fitted
 from dask_dml._data.block_source import ArraySource, DaskSource
 from dask_dml._data.compute import compute, sent_once_if_large
 from dask_dml._data.dask_arrays import map_row_blocks
-from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._loss.losses import BrierLoss, Loss, SquaredLoss
 from dask_dml._matrix.operations import BlockMatrix
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.param_validation import (
     Count,
     Fraction,
@@ -57,7 +57,7 @@ from dask_dml.ensemble._kernels.impurity import ImpuritySettings
 from dask_dml.ensemble._kernels.sparse_histograms import CellFormat
 from dask_dml.ensemble._needed_kernels import ForestKernels
 from dask_dml.ensemble._solver import TrainingSetup
-from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.errors import DataError, DataWarning, IncompatibleError
 
 _MAX_FEATURES_RULES = {"sqrt": math.sqrt, "log2": math.log2}
 # Sums of weights and of targets are integers. Their expected totals stay below this, which leaves
@@ -298,7 +298,7 @@ class BaseForest(TreeEstimator):
             warn_at_call_site(
                 "Some inputs do not have OOB scores, because every tree was trained on them, so "
                 f"{self._oob_name} has NaN for them: raise n_estimators",
-                UserWarning,
+                DataWarning,
             )
         if callable(self.oob_score):
             self.oob_score_ = self._call_oob_metric(training, predictions)
@@ -324,7 +324,7 @@ class BaseForest(TreeEstimator):
                 f"{type(self).__name__}(warm_start=True) got other rows than before, or another "
                 "order, so the out-of-bag results may include rows that the earlier trees were "
                 "trained on: evaluate on a test set, or set warm_start=False",
-                UserWarning,
+                DataWarning,
             )
 
     def _check_bootstrap(self, training: TrainedEnsemble) -> None:
@@ -344,7 +344,7 @@ class BaseForest(TreeEstimator):
                 f"a bootstrap sample has only {n_distinct:.0f} distinct samples out of {n_rows:,}, "
                 "because sample_weight is so uneven, or max_samples is a fraction of a small total "
                 "weight: limit the weights, give max_samples as a number, or set bootstrap=False",
-                UserWarning,
+                DataWarning,
             )
 
     def apply(self, X: Any) -> Any:

@@ -26,7 +26,6 @@ from dask_dml._data.conversion import unwrap_array
 from dask_dml._data.coordinates import check_same_coordinates
 from dask_dml._data.dask_frames import as_predictions
 from dask_dml._data.inputs import Rows, check_offset, open_rows
-from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.query import Block
 from dask_dml._loss.losses import (
@@ -38,6 +37,7 @@ from dask_dml._loss.losses import (
     make_regression_loss,
 )
 from dask_dml._matrix.sampling import rank_rows
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.param_validation import (
     Count,
     NotNegative,
@@ -65,7 +65,7 @@ from dask_dml.ensemble._kernels.splits import SplitSettings
 from dask_dml.ensemble._needed_kernels import BoostingKernels
 from dask_dml.ensemble._predictor import Ensemble, Trees
 from dask_dml.ensemble._solver import TrainingSetup
-from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.errors import DataError, DataWarning, IncompatibleError
 from dask_dml.metrics._scorer import is_standard_scorer, uses_only_predictions
 
 # As in scikit-learn, `early_stopping="auto"` enables early stopping above this many samples.
@@ -235,7 +235,7 @@ class BaseHistGradientBoosting(TreeEstimator):
         self.validation_score_ = validation_score if has_validation_score else np.empty(0)
         if problem := solver.stopping.describe_problem(state.curve):
             message = f"{type(self).__name__}(scoring={self.scoring!r}): the score {problem}"
-            warn_at_call_site(message, UserWarning)
+            warn_at_call_site(message, DataWarning)
         return self
 
     def _open_validation_set(self, X: Any, y: Any, sample_weight: Any, offset: Any) -> Rows | None:

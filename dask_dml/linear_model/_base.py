@@ -17,7 +17,6 @@ from dask_dml._asynchronous.topology import TrainingPlan
 from dask_dml._base.runtime import Arrange, ColumnRequest
 from dask_dml._data.block_source import Source
 from dask_dml._data.inputs import open_rows
-from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._data.parties.ownership import Ownership
 from dask_dml._data.targets import TargetKind
@@ -29,12 +28,13 @@ from dask_dml._linear_sums.block_sums import list_sum_kernels
 from dask_dml._linear_sums.summary import LinearDataSummary, LinearDataSummaryQuery
 from dask_dml._matrix.block_format import BlockFormat
 from dask_dml._optimize.protocol import Optimizer, OptimizerState
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.param_validation import Count, PositiveOrInf, with_parameters
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import RunParameters, WeightedClasses
 from dask_dml.core._run import Run
 from dask_dml.core._scoring import compute_lazy_accuracy
-from dask_dml.errors import IncompatibleError
+from dask_dml.errors import DataWarning, IncompatibleError
 from dask_dml.linear_model._fit import choose_sample_fraction, solve
 from dask_dml.linear_model._leakage import detect_leaky_features
 from dask_dml.linear_model._objective.needed_kernels import ProblemKernels
@@ -224,7 +224,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
                 f"{', '.join(map(repr, leaky))} alone can separate the classes perfectly in "
                 "thousands of rows, which suggests target leakage. Drop features that are not "
                 "available at prediction time",
-                UserWarning,
+                DataWarning,
             )
 
     def _warn_unless_converged(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Sequence
 from dataclasses import field
 from numbers import Integral
@@ -17,6 +16,7 @@ from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.solver import NO_OPTIMUM, Solver
 from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, make_log_loss
 from dask_dml._optimize.protocol import OptimizerState
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import (
     Fraction,
@@ -154,7 +154,7 @@ class LogisticRegression(SolverParameters, LogisticClassifier):
         elif ratio and self.penalty in _RATIOS and ratio != _RATIOS[self.penalty]:
             message = f"Inconsistent values: penalty={self.penalty} with l1_ratio={ratio}"
         if message:
-            warnings.warn(f"{message}: use only l1_ratio and C or alpha", UserWarning, stacklevel=3)
+            warn_at_call_site(f"{message}: use only l1_ratio and C or alpha", UserWarning)
 
     @property
     def _has_default_C(self) -> bool:  # noqa: N802

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-import warnings
 from dataclasses import field, replace
 from functools import partial
 from importlib import import_module
@@ -30,6 +29,7 @@ from dask_dml._engine.sgd.shortfall import ObjectiveCheck, measure_change, measu
 from dask_dml._engine.solver import MAX_ITER, NotFiniteError
 from dask_dml._matrix.block_format import BlockFormat
 from dask_dml._supervision.fault_events import TOO_FAR, FaultEvent
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.param_validation import no_effect, with_parameters
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import Estimator, draw_seed
@@ -161,7 +161,7 @@ class _StochasticDescent(LinearEstimator):
         ConvergenceWarning
             If the objective on all samples is higher than at the start. Unless `tol` is None, also
             if `max_iter` is reached, or if the objective is found to be 2 % above its minimum.
-        UserWarning
+        DataWarning
             If the blocks differ, and their rows are not shuffled.
         """
         self._check_arguments()
@@ -185,7 +185,7 @@ class _StochasticDescent(LinearEstimator):
         if outcome is not None:  # Measuring it has taken passes too.
             self.n_passes_ += 2.0 if self._seeks_minimum else 1.0
         if message := self._compose_warning(outcome, progress.reason):
-            warnings.warn(message, ConvergenceWarning, stacklevel=3)
+            warn_at_call_site(message, ConvergenceWarning)
         return self
 
     def _partial_fit(self, X: Any, y: Any, sample_weight: Any) -> Self:

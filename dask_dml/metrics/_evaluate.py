@@ -79,7 +79,7 @@ def evaluate(
 
     Warns
     -----
-    UserWarning
+    DataWarning
         If there are two text labels, and neither `pos_label` nor the model says which is positive.
 
     Examples

@@ -7,7 +7,8 @@ from typing import Any, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._data.parse_warnings import warn_at_call_site
+from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml.errors import DataWarning
 
 Label: TypeAlias = str | int | float | bool
 
@@ -48,5 +49,5 @@ def warn_of_guess(classes: NDArray[Any]) -> None:
     warn_at_call_site(
         f"{last!r} is taken as the positive class, only because it sorts after {first!r}: pass "
         f"pos_label={first!r} or pos_label={last!r} to say which class you want to detect",
-        UserWarning,
+        DataWarning,
     )

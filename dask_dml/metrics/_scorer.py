@@ -25,8 +25,8 @@ from dask_dml._compat.sklearn import (
     with_scorers,
 )
 from dask_dml._data.conversion import compute_columns, compute_known_columns
-from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._data.parties.results import refuse_party_results
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.dask_ml_names import accepts_dask_ml_arguments
 from dask_dml.metrics._plan import (
     GraphPlan,

@@ -18,9 +18,9 @@ from dask_dml._base.interop import takes_lazy_data, to_memory
 from dask_dml._compat.sklearn import safe_indexing
 from dask_dml._data.conversion import compute_known_columns
 from dask_dml._data.inputs import open_rows, open_with_target
-from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._jobs.placement import near_workers
-from dask_dml.errors import DataError, IncompatibleError
+from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml.errors import DataError, DataWarning, IncompatibleError
 from dask_dml.linear_model._penalty_search import Split
 from dask_dml.metrics import evaluate
 from dask_dml.metrics._evaluate import flatten_labels
@@ -253,7 +253,7 @@ def _without_unknown_classes(splits: list[Split], labels: NDArray[Any]) -> list[
             "Test samples whose class is not in the training set are ignored: "
             f"{len(dropped):,} of {sorted(set(dropped.tolist()))[:5]}. To include them, merge rare "
             "classes",
-            UserWarning,
+            DataWarning,
         )
     return kept_splits
 

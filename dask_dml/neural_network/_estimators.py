@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import field, replace
@@ -32,6 +31,7 @@ from dask_dml._engine.sgd.shortfall import (
     falls_without_end,
     has_barely_begun,
 )
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.param_validation import (
     Count,
     NotNegative,
@@ -46,7 +46,7 @@ from dask_dml.core._estimator import Estimator, RunParameters, draw_seed
 from dask_dml.core._run import Run
 from dask_dml.core._scoring import score_predictions
 from dask_dml.core._sgd import adapt_to_blocks, explain_schedule, plan_shuffle
-from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.errors import DataError, DataWarning, IncompatibleError
 from dask_dml.neural_network._criterion import Criterion
 from dask_dml.neural_network._network import (
     Module,
@@ -203,7 +203,7 @@ class _TorchEstimator(RunParameters, Estimator):
         -----
         ConvergenceWarning
             If the loss is higher than before training, or `lr_scheduler` has ended training early.
-        UserWarning
+        DataWarning
             If the blocks differ, and their rows are not shuffled.
 
         Raises
@@ -269,7 +269,7 @@ class _TorchEstimator(RunParameters, Estimator):
         if recipe.criterion.classes is not None:
             self.classes_ = recipe.criterion.classes
         if warning:
-            warnings.warn(warning, ConvergenceWarning, stacklevel=3)
+            warn_at_call_site(warning, ConvergenceWarning)
         return self
 
     def _diagnose(
@@ -415,12 +415,11 @@ class _TorchEstimator(RunParameters, Estimator):
         max_rows_at_full_rate = max(schedule.max_full_rows, float(schedule.batch_size))
         slowdown = max(summary.row_chunks) / max_rows_at_full_rate
         if slowdown > _MAX_SLOWDOWN:
-            warnings.warn(
+            warn_at_call_site(
                 f"{type(self).__name__}: the blocks are so unequal in size that the largest must "
                 f"learn {slowdown:.0f} times more slowly, or its rows would count for too much. "
                 "Use shuffle=True or equal chunks, or raise epochs",
-                UserWarning,
-                stacklevel=2,
+                DataWarning,
             )
         return schedule
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import warnings
 from collections.abc import Callable
 from dataclasses import field, replace
 from typing import Any, Literal, NamedTuple, Self
@@ -18,6 +17,7 @@ from dask_dml._engine.sgd.local_sgd import DescentProgress, LocalSGD
 from dask_dml._engine.sgd.schedule import BlockSchedule
 from dask_dml._engine.sgd.shortfall import ObjectiveCheck, falls_without_end, measure_outcome
 from dask_dml._engine.solver import CONVERGED, MAX_ITER, NotFiniteError
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.param_validation import (
     Count,
     NotNegative,
@@ -224,7 +224,7 @@ class Minimizer(RunParameters, Estimator):
         self.n_iter_ = minimum.n_iter
         self.n_passes_ = minimum.passes
         if minimum.warning:
-            warnings.warn(minimum.warning, ConvergenceWarning, stacklevel=3)
+            warn_at_call_site(minimum.warning, ConvergenceWarning)
         return self
 
     @property

@@ -24,8 +24,9 @@ from dask_dml._data.dask_frames import compose_converters
 from dask_dml._data.dtypes import as_pandas, category_name
 from dask_dml._matrix.categorical import NO_CATEGORY, CategoricalBlock
 from dask_dml._matrix.operations import as_dense
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
-from dask_dml.errors import DataError
+from dask_dml.errors import DataError, DataWarning
 from dask_dml.preprocessing._base import LazyTransformer, plain_text
 from dask_dml.preprocessing._category_lookup import CategoryLookup, undo_float32_rounding
 
@@ -281,13 +282,12 @@ class OrdinalEncoder(BaseEncoder, sklearn.preprocessing.OrdinalEncoder):
     def _check_types(self, source: pd.DataFrame) -> None:
         numbers = [name for name, dtype in source.dtypes.items() if dtype.kind in "iuf"]
         if numbers and any(isinstance(dtype, pd.CategoricalDtype) for dtype in source.dtypes):
-            warnings.warn(
+            warn_at_call_site(
                 "OrdinalEncoder encodes all columns, as in scikit-learn, so the numbers in "
                 f"{', '.join(map(repr, numbers))} become codes too. To keep them, use "
                 "make_column_transformer((OrdinalEncoder(), categorical_columns), "
                 "remainder='passthrough'); if they are categories, give them that type.",
-                UserWarning,
-                stacklevel=2,
+                DataWarning,
             )
 
     def _transform_rows(self, X: Any, **options: Any) -> Any:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Sequence
 from copy import copy
 from dataclasses import replace
@@ -33,9 +32,10 @@ from dask_dml._data.dask_frames import (
     as_frame,
     unchanged,
 )
-from dask_dml._data.parse_warnings import warn_at_call_site, warn_of_columns
+from dask_dml._data.parse_warnings import warn_of_columns
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.typing import Array
-from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.errors import DataError, DataWarning, IncompatibleError
 from dask_dml.preprocessing._base import bind_step
 from dask_dml.preprocessing._encoders import BaseEncoder, CategoryLocator
 
@@ -274,11 +274,10 @@ def _warn_of_small_class(surrogate: SurrogateSample, n_folds: int) -> None:
     fewest = int(class_sizes.min())
     are_all_classes_small = class_sizes.max() < n_folds
     if fewest < n_folds and not are_all_classes_small:
-        warnings.warn(
+        warn_at_call_site(
             f"The least populated class in y has only {fewest} members, which is less than "
             f"n_splits={n_folds}. If y is continuous, pass target_type='continuous'.",
-            UserWarning,
-            stacklevel=4,
+            DataWarning,
         )
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import astuple, field, fields
@@ -25,12 +24,12 @@ from dask_dml._base.supervision import open_scope, supervised
 from dask_dml._data.conversion import is_frame
 from dask_dml._data.dask_frames import EncodedRows, FrameEncoding, as_predictions, is_dask_frame
 from dask_dml._data.inputs import open_rows, open_with_target
-from dask_dml._data.parse_warnings import warn_at_call_site
 from dask_dml._engine.audit.auditor import AuditError
 from dask_dml._engine.environment import describe_environment
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.loop import Callback, RunSpec, run_solver
 from dask_dml._monitoring.stages import track_call
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.param_validation import (
     Positive,
     check_parameters,
@@ -40,7 +39,7 @@ from dask_dml._utils.param_validation import (
 )
 from dask_dml._utils.serialization import check_arrays, require
 from dask_dml._utils.typing import Array
-from dask_dml.errors import DataError, IncompatibleError, LedgerError
+from dask_dml.errors import DataError, DataWarning, IncompatibleError, LedgerError
 from dask_dml.metrics import accuracy_score, r2_score
 from dask_dml.privacy._features import PrivateFeatures
 from dask_dml.privacy._gate import Gate
@@ -171,7 +170,7 @@ class PrivateModel(Storable):
 
         Warns
         -----
-        UserWarning
+        DataWarning
             If the noisy count of the rows, or of a rare class, is too low for this `epsilon`. Also
             if a feature has a list such as ``[0, 1]`` in the schema, which may be meant as a range.
         """
@@ -250,7 +249,7 @@ class PrivateModel(Storable):
         # A schema entry such as [0, 1] may have been meant as a range.
         for column, advice in table._doubtful_pairs.items():
             if column != target:
-                warnings.warn(f"{advice}. It is read as categories", UserWarning, stacklevel=3)
+                warn_at_call_site(f"{advice}. It is read as categories", DataWarning)
         description = {
             **table._identify_rows(name),
             "source": table._describe_source(),
@@ -330,7 +329,7 @@ class PrivateModel(Storable):
             f"the table is too small for epsilon={self.epsilon:g}, and the model is mostly noise: "
             f"the noisy count of {'people' if table._unit else 'rows'} {shortage} are needed. Use "
             "more data, fewer columns or a larger epsilon, and check the target's schema",
-            UserWarning,
+            DataWarning,
         )
 
     def _set_model(

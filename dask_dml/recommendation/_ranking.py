@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from numbers import Integral
 from typing import Any
 
@@ -16,7 +15,8 @@ from scipy.sparse import csr_array
 from dask_dml._data.compute import compute
 from dask_dml._data.dask_frames import is_dask_frame
 from dask_dml._engine.blas import single_threaded_blas
-from dask_dml.errors import DataError
+from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml.errors import DataError, DataWarning
 from dask_dml.recommendation._interactions import open_interactions
 
 # Scores are computed in tiles of this many users and items, which fit into the CPU's cache.
@@ -121,7 +121,7 @@ def ranking_metrics(
 
     Warns
     -----
-    UserWarning
+    DataWarning
         If some users in ``test`` have no recommendations. It says how many.
 
     Examples
@@ -161,12 +161,11 @@ def ranking_metrics(
     if not pd.isna(min_rank) and min_rank < 1:
         raise DataError(f"recommended has the rank {min_rank}, but the best item must have rank 1")
     if n_served < n_users:
-        warnings.warn(
+        warn_at_call_site(
             f"recommended has no rows for {n_users - n_served:,} of the {n_users:,} users in test, "
             "who score zero: recommend to them too, as with ALS.recommend(users=...), or drop them "
             "from test",
-            UserWarning,
-            stacklevel=2,
+            DataWarning,
         )
     if k is None:
         k = 1 if pd.isna(max_rank) else int(max_rank)

@@ -246,7 +246,7 @@ def test_worker_executors_and_state_nthreads(worker):
 
 
 def test_warn_topic(worker, recwarn):
-    compat.warn_clients(worker, "from a worker")
+    compat.warn_clients(worker, "from a worker", UserWarning)
     wait_until(lambda: any("from a worker" in str(each.message) for each in recwarn), "a warning")
 
 

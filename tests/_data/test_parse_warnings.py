@@ -10,7 +10,7 @@ import pandas as pd
 import pytest
 from sklearn.pipeline import make_pipeline
 
-from dask_dml._data.parse_warnings import warn_at_call_site
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml.linear_model import LogisticRegression
 from dask_dml.model_selection import GridSearchCV
 from dask_dml.preprocessing import TableVectorizer

@@ -25,6 +25,7 @@ from dask_dml._data.zarr.store import FORMAT, read_manifest, write_manifest
 from dask_dml._engine.loop import FitStarted, RoundEnded
 from dask_dml.ensemble import HistGradientBoostingClassifier
 from dask_dml.errors import (
+    FaultWarning,
     FitError,
     IncompatibleError,
     NoWorkersError,
@@ -639,7 +640,7 @@ def test_later_failures_to_write_are_warnings(tmp_path, monkeypatch):
         checkpoint=dml.Checkpoint(tmp_path, every_rounds=1),
         callbacks=[fill_the_disk],
     )
-    with pytest.warns(RuntimeWarning, match=r"disk is full.*last checkpoint is that of round 2"):
+    with pytest.warns(FaultWarning, match=r"disk is full.*last checkpoint is that of round 2"):
         model.fit(X, TWO)
     assert_same_fit(model, expected)
     assert names(tmp_path) == ["round-000002", "round-000003"]

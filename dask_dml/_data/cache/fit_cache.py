@@ -25,10 +25,11 @@ from distributed import Client, Future, Status, Worker, get_worker
 
 from dask_dml._compat.distributed import call_scheduler, in_loop, is_connected
 from dask_dml._data.cache.store import BlockStore, CacheSettings
-from dask_dml._data.parse_warnings import warn_of_data
 from dask_dml._supervision.claim import submit_keepalive
 from dask_dml._supervision.client import is_in_task
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.resources import free_memory_bytes
+from dask_dml.errors import PerformanceWarning
 
 # A function that returns the store of the process in which it is called.
 GetStore = Callable[[], BlockStore]
@@ -80,7 +81,7 @@ class FitCache:
         """Warn of a `BlockStore.problem`, unless it is empty or this fit has warned already."""
         if problem and not self.has_warned:
             self.has_warned = True
-            warn_of_data(problem)
+            warn_at_call_site(problem, PerformanceWarning)
 
     def close(self) -> None:
         """Remove the stores. A worker that does not respond now will do so by itself."""

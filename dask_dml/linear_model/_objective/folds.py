@@ -8,7 +8,6 @@ regularization path. A second pass scores many models on their validation folds.
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import reduce
@@ -38,8 +37,9 @@ from dask_dml._linear_sums.block_sums import Statistics, take_encoded_rows
 from dask_dml._linear_sums.request import Request
 from dask_dml._loss.losses import LossTerms, make_log_loss
 from dask_dml._matrix.operations import BlockMatrix, design_blocks, multiply_rows, score_blocks
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.typing import Array
-from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.errors import DataError, DataWarning, IncompatibleError
 
 DEFAULT_FOLDS = 5
 
@@ -116,11 +116,10 @@ def make_folds(
         block_folds = stratified_folds(summary, len(source.row_chunks), cv.n_splits)
         n_rarest = summary.class_rows.min()
         if n_rarest < cv.n_splits:
-            warnings.warn(
+            warn_at_call_site(
                 f"The least populated class in y has only {n_rarest:.0f} members, which is less "
                 f"than n_splits={cv.n_splits}.",
-                UserWarning,
-                stacklevel=2,
+                DataWarning,
             )
         return cv.n_splits, block_folds
     if not isinstance(source, ArraySource):

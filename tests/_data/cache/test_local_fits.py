@@ -15,6 +15,7 @@ from dask_dml.ensemble import (
     HistGradientBoostingRegressor,
     RandomForestClassifier,
 )
+from dask_dml.errors import PerformanceWarning
 from dask_dml.linear_model import LogisticRegression, SGDClassifier
 from dask_dml.naive_bayes import GaussianNB
 
@@ -89,7 +90,7 @@ def test_damaged_files_are_rebuilt_once(rows, folder, monkeypatch):
 def test_blocks_beyond_the_limit_are_read_again_with_one_warning(rows, monkeypatch):
     stream_all_blocks(monkeypatch)
     limited = dask.config.set({"dml.cache.limit": "40 kB"})
-    with limited, pytest.warns(UserWarning, match="limit of 40,000 bytes") as warned:
+    with limited, pytest.warns(PerformanceWarning, match="limit of 40,000 bytes") as warned:
         LogisticRegression().fit(rows.X, rows.y)
     assert len(warned) == 1
     assert rows.take_counts().count(1) == 2

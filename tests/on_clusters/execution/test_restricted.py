@@ -13,8 +13,7 @@ from support.clusters import start_cluster
 
 import dask_dml as dml
 from dask_dml._compat.distributed import fetch_workers
-from dask_dml._supervision.monitor_client import FaultMonitorWarning
-from dask_dml.errors import IncompatibleError, NoWorkersError
+from dask_dml.errors import FaultWarning, IncompatibleError, NoWorkersError
 from dask_dml.linear_model import LogisticRegression, Ridge
 
 BARE = """
@@ -109,7 +108,7 @@ def test_a_scheduler_without_this_package_is_enough(problem, tmp_path, local, de
 
             worker = client.sync(start)
             for data in ((problem.X, problem.two), (dataset,)):
-                with pytest.warns(FaultMonitorWarning, match="does not watch the workers"):
+                with pytest.warns(FaultWarning, match="does not watch the workers"):
                     fitted = descent().fit(*data)
                 here = descent(runtime=local).fit(*data)
                 np.testing.assert_array_equal(fitted.coef_, here.coef_)

@@ -22,9 +22,9 @@ from support.metadata import StandInMetadata
 
 from dask_dml._distributed.faults.scheduler_plugin import NAME, FaultMonitor
 from dask_dml._supervision.fault_events import LOSSES, TOPIC, FaultEvent
-from dask_dml._supervision.monitor_client import FaultMonitorWarning, MonitorClient
+from dask_dml._supervision.monitor_client import MonitorClient
 from dask_dml._supervision.policy import FaultPolicy
-from dask_dml.errors import ClusterError
+from dask_dml.errors import ClusterError, FaultWarning
 
 N_WORKERS = 2
 DEADLINE_S = 90.0
@@ -487,7 +487,7 @@ def test_a_scheduler_that_refuses_plugins_gives_a_warning_that_says_what_is_lost
         Client(cluster) as client,
     ):
         monitor = MonitorClient(client, FaultPolicy(), "run")
-        with pytest.warns(FaultMonitorWarning, match="Dask's own recovery.*worker-ttl"):
+        with pytest.warns(FaultWarning, match="Dask's own recovery.*worker-ttl"):
             monitor.warn_of_refusal()
         assert_not_watching(monitor)
 
@@ -495,7 +495,7 @@ def test_a_scheduler_that_refuses_plugins_gives_a_warning_that_says_what_is_lost
 def test_a_scheduler_of_another_version_is_named(chief, monkeypatch):
     monkeypatch.setattr("dask_dml._supervision.monitor_client.__version__", "0.0.0")
     monitor = MonitorClient(chief, FaultPolicy(), "old")
-    with pytest.warns(FaultMonitorWarning, match="run old comes from 0.0.0"):
+    with pytest.warns(FaultWarning, match="run old comes from 0.0.0"):
         monitor.warn_of_refusal()
     assert_not_watching(monitor)
 

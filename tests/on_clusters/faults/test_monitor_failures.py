@@ -10,12 +10,9 @@ from dask_dml._distributed.faults import worker_plugins
 from dask_dml._distributed.faults.detector import FailureDetector, Suspect
 from dask_dml._distributed.faults.preemption import PreemptionWatch
 from dask_dml._distributed.faults.scheduler_plugin import FaultMonitor
-from dask_dml._supervision.monitor_client import (
-    FaultMonitorWarning,
-    MonitorClient,
-    _monitors_of,
-)
+from dask_dml._supervision.monitor_client import MonitorClient, _monitors_of
 from dask_dml._supervision.policy import FaultPolicy
+from dask_dml.errors import FaultWarning
 from dask_dml.linear_model import Ridge
 
 
@@ -34,7 +31,7 @@ def threaded():
 @pytest.fixture
 def await_warning(until):
     def wait(monitor, match):
-        with pytest.warns(FaultMonitorWarning, match=match):
+        with pytest.warns(FaultWarning, match=match):
             until(
                 lambda: any(each.event.kind == "monitor-failed" for each in monitor.take_reports()),
                 "the failure is reported",
@@ -52,7 +49,7 @@ def test_a_fit_warns_of_a_failed_watch_loop_and_finishes(
         until(lambda: monitor._reports, "the event has arrived")
 
     model = Ridge(solver="lbfgs", callbacks=[on_round(1, break_the_loop)])
-    with pytest.warns(FaultMonitorWarning, match="on the scheduler: .*KeyError: 'renamed'"):
+    with pytest.warns(FaultWarning, match="on the scheduler: .*KeyError: 'renamed'"):
         model.fit(problem.lazy(problem.X), problem.number)
     assert "monitor-failed" in set(model.faults_["kind"])
 

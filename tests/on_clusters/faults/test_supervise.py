@@ -26,8 +26,7 @@ import dask_dml as dml
 from dask_dml._cli import main
 from dask_dml._data.io.file_schema import File
 from dask_dml._data.io.read_frame import scan_files
-from dask_dml._supervision.monitor_client import FaultMonitorWarning
-from dask_dml.errors import ClusterError, FitError, NoWorkersError
+from dask_dml.errors import ClusterError, FaultWarning, FitError, NoWorkersError
 from dask_dml.linear_model import Ridge
 from dask_dml.metrics import evaluate, mean_squared_error
 from dask_dml.model_selection import GridSearchCV
@@ -355,7 +354,7 @@ def test_a_scheduler_without_the_monitor_is_named_and_the_deadline_holds():
     with (
         dask.config.set({"distributed.scheduler.blocked-handlers": ["register_scheduler_plugin"]}),
         Client(n_workers=0, **IN_PROCESS),
-        pytest.warns(FaultMonitorWarning, match="Install dask_dml"),
+        pytest.warns(FaultWarning, match="Install dask_dml"),
         dml.supervise(faults=IMPATIENT) as scope,
         pytest.raises(NoWorkersError),
     ):

@@ -16,7 +16,7 @@ from support.tunnel import can_unshare, start_far_cluster
 
 import dask_dml as dml
 from dask_dml.ensemble import HistGradientBoostingClassifier
-from dask_dml.errors import FitError
+from dask_dml.errors import FitError, PerformanceWarning
 from dask_dml.linear_model import LogisticRegression, Ridge
 from dask_dml.preprocessing import StandardScaler, TableVectorizer
 
@@ -83,7 +83,7 @@ def test_a_driver_in_the_client_uses_tasks_and_names_the_closed_link(laptop, pro
 def test_an_estimator_that_cannot_be_pickled_is_driven_from_here(laptop, problem):
     model = Ridge()
     model.lock = threading.Lock()
-    with pytest.warns(RuntimeWarning, match="driven from this process.*cannot be pickled"):
+    with pytest.warns(PerformanceWarning, match="driven from this process.*cannot be pickled"):
         model.fit(problem.lazy(problem.X), problem.number)
     assert model.history_.attrs["driver"] == "client"
 

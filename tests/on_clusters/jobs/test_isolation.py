@@ -31,7 +31,7 @@ from support.jobs import (
 import dask_dml as dml
 from dask_dml._distributed.link import Link
 from dask_dml._jobs import placement
-from dask_dml.errors import ClusterError
+from dask_dml.errors import ClusterError, PerformanceWarning
 from dask_dml.linear_model import Ridge
 from dask_dml.model_selection import GridSearchCV
 
@@ -137,7 +137,7 @@ def test_busy_workers_hold_up_neither_a_jobs_own_job_nor_a_blocking_fit(
     monkeypatch.setattr(placement, "runs_its_workers", lambda _: False)
     monkeypatch.setattr(placement, "measure_link", lambda _: Link(0.03))
     monkeypatch.setattr(placement, "_MAX_QUEUE_S", 0.1)
-    with pytest.warns(RuntimeWarning, match="every worker drives another job"):
+    with pytest.warns(PerformanceWarning, match="every worker drives another job"):
         Ridge().fit(problem.lazy(problem.X), problem.number)
     (tmp_path / "go").touch()
     for job in jobs:

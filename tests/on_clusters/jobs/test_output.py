@@ -27,6 +27,7 @@ from dask_dml._jobs.outbox import Outbox
 from dask_dml.errors import (
     ClusterError,
     DataError,
+    FaultWarning,
     IncompatibleError,
     StoreError,
     StoreExistsError,
@@ -189,7 +190,7 @@ def test_a_full_disk_keeps_the_model_on_the_cluster_and_a_searchs_draws(output, 
         job = dml.submit(search, X, Y, output=output)
         # The fit runs in this process, where it could restore the filters that `warns` replaces.
         wait_until(lambda: job.status == "finished", "the job has finished")
-        with pytest.warns(RuntimeWarning, match="No space left.*only on the cluster"):
+        with pytest.warns(FaultWarning, match="No space left.*only on the cluster"):
             kept = job.result()
     assert "No space left" in dml.jobs()["error"].item()
     with pytest.raises(StoreFormatError, match="No space left"):
@@ -211,7 +212,7 @@ def test_an_unsaved_model_can_be_attached_after_its_name_is_taken(output, monkey
     second.forget()
     (name,) = dml.jobs()["name"]
     assert name.startswith("night-unsaved-")
-    with pytest.warns(RuntimeWarning, match="only on the cluster"):
+    with pytest.warns(FaultWarning, match="only on the cluster"):
         model = dml.attach(name).result()
     np.testing.assert_array_equal(model.coef_, Ridge().fit(X, Y).coef_)
     dml.attach(name).forget()
