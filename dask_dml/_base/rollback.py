@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
 from itertools import tee
@@ -37,21 +37,14 @@ _current: ContextVar[ref[Rollback] | None] = ContextVar("rollback", default=None
 
 
 def call_with_rollback(estimator: object, fit: Callable[[], T]) -> T:
-    """Call a function that fits an estimator, and call it again after each failed audit."""
-    open_attempt = make_attempt_opener(estimator)
-    with open_scope(estimator):
-        while True:  # An attempt swallows the error of a failed audit, and is then repeated.
-            with open_attempt():
-                return fit()
-
-
-def make_attempt_opener(estimator: object) -> Callable[[], AbstractContextManager[None]]:
-    """Return the function that opens each attempt at a fit; see `Rollback.open_attempt`.
+    """Call a function that fits an estimator, and call it again after each failed audit.
 
     If calls on the same estimator are nested, only the outermost one is repeated.
     """
-    is_nested = get_rollback(estimator) is not None
-    return nullcontext if is_nested else Rollback(estimator).open_attempt
+    if get_rollback(estimator) is not None:
+        return fit()
+    with open_scope(estimator):
+        return Rollback(estimator).call(fit)
 
 
 def get_rollback(estimator: object) -> Rollback | None:
@@ -74,32 +67,29 @@ class Rollback:
         self._n_runs = 0
         self._unread_splits: Iterator[object] | None = None
 
-    @contextmanager
-    def open_attempt(self) -> Iterator[None]:
-        """Enclose one attempt at a fit, and undo it if an audit finds a wrong answer.
+    def call(self, fit: Callable[[], T]) -> T:
+        """Call ``fit`` until an attempt passes its audits, or an `AuditError` is fatal.
 
-        The estimator's attributes are then restored. Unless the `AuditError` is fatal, it is
-        swallowed and the random generators are rewound, so that the caller can repeat the fit.
+        Each attempt starts from the same attributes of the estimator, and the same random states.
         """
         attributes = vars(self.estimator)
         attributes_before = dict(attributes)
-        rewinds = [
-            _save_generator(generator) for generator in _iter_generators(attributes_before.values())
-        ]
-        self._n_runs = 0
-        token = _current.set(ref(self))
-        try:
-            with self._replaying_splits():
-                yield
-        except AuditError as error:
-            attributes.clear()
-            attributes.update(attributes_before)
-            if error.is_fatal:
-                raise
-            for rewind in rewinds:
-                rewind()
-        finally:
-            _current.reset(token)
+        rewinds = list(map(_save_generator, _iter_generators(attributes.values())))
+        while True:
+            self._n_runs = 0
+            token = _current.set(ref(self))
+            try:
+                with self._replaying_splits():
+                    return fit()
+            except AuditError as error:
+                attributes.clear()
+                attributes.update(attributes_before)
+                if error.is_fatal:
+                    raise
+                for rewind in rewinds:
+                    rewind()
+            finally:
+                _current.reset(token)
 
     @contextmanager
     def _replaying_splits(self) -> Iterator[None]:

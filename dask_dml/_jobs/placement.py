@@ -8,9 +8,8 @@ cases it runs in one supervised scope.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
-from contextvars import ContextVar
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial, wraps
 from typing import ParamSpec, TypeVar, cast
 
@@ -19,7 +18,7 @@ from dask.sizeof import sizeof
 from distributed import Client
 from sklearn.base import BaseEstimator
 
-from dask_dml._base.rollback import make_attempt_opener
+from dask_dml._base.rollback import call_with_rollback
 from dask_dml._base.runtime import Runtime, get_runtime
 from dask_dml._base.supervision import open_scope
 from dask_dml._compat.distributed import is_connected, runs_its_workers
@@ -35,7 +34,7 @@ from dask_dml._jobs.messages import CannotDriveError
 from dask_dml._jobs.submission import refuse_parties, start_job
 from dask_dml._supervision.claim import claim_cluster
 from dask_dml._supervision.client import cluster_client, current_client, is_in_task, require_client
-from dask_dml._supervision.scope import current_policy
+from dask_dml._supervision.scope import Scope, current_policy
 from dask_dml._supervision.shortage import fetch_shortage, wait_for_workers
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml.errors import PerformanceWarning
@@ -47,56 +46,54 @@ T = TypeVar("T")
 _MAX_QUEUE_S = 5.0
 _FIT_METHODS = ("fit", "partial_fit", "fit_transform")
 
-# Whether an enclosing call has already decided where the driver runs.
-_is_placed: ContextVar[bool] = ContextVar("is_placed", default=False)
-
 
 def near_workers(function: Callable[P, T]) -> Callable[P, T]:
     """Make a function of an estimator and data run on a worker if the client is far away."""
 
     @wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
-        # We send this wrapper, since pickle finds it under the function's name. Inside a job, it
-        # just calls `function`.
-        with _run_remotely_or_stay(partial(_call_function, call), args, kwargs) as remote_result:
+        with open_scope(args[0] if args else None) as scope:
+            # We send this wrapper, since pickle finds it under the function's name. Inside a job,
+            # it just calls `function`.
+            remote_result = _try_as_job(scope, partial(_call_function, call), args, kwargs)
             if remote_result is None:
                 return function(*args, **kwargs)
-            returned, _ = remote_result
-            return cast(T, returned)
+        returned, _ = remote_result
+        return cast(T, returned)
 
     return call
 
 
 class FitsNearWorkers:
-    """Mixin that makes an estimator's `fit` run on a worker if the client is far away."""
+    """Mixin that applies `_wrap_fit`, also to the methods of estimators that users write."""
 
     def __init_subclass__(cls, **options: object) -> None:
         super().__init_subclass__(**options)
         for name in _FIT_METHODS:
             method = vars(cls).get(name)
             if callable(method):
-                setattr(cls, name, _wrap_method(cls, name, method))
+                setattr(cls, name, _wrap_fit(cls, name, method))
 
 
-def _wrap_method(cls: type, name: str, method: Callable[..., object]) -> Callable[..., object]:
-    """Wrap a method so that it runs here, or on a copy of the estimator on a worker."""
+def _wrap_fit(cls: type, name: str, method: Callable[..., object]) -> Callable[..., object]:
+    """Add everything that happens around an estimator's `fit`."""
 
     @wraps(method)
-    def call(self: BaseEstimator, *args: object, **kwargs: object) -> object:
-        on_worker = partial(_call_method, cls, name)
-        with _run_remotely_or_stay(on_worker, (self, *args), kwargs) as remote_result:
-            if remote_result is None:
-                # Run here. This inlines `call_with_rollback`, whose stack frame would make warnings
-                # point at the wrong line.
-                open_attempt = make_attempt_opener(self)
-                while True:  # After a failed audit, the context swallows the error to try again.
-                    with open_attempt():
-                        return method(self, *args, **kwargs)
-        fitted, returned = remote_result
-        _adopt_fitted_state(self, fitted)
-        return self if returned is fitted else returned
+    def fit(self: BaseEstimator, *args: object, **kwargs: object) -> object:
+        # 1. Have the workers watched for as long as the call lasts.
+        with open_scope(self) as scope:
+            # 2. If the client is far away, fit a copy on a worker.
+            on_worker = partial(_call_method, cls, name)
+            remote_result = _try_as_job(scope, on_worker, (self, *args), kwargs)
+            if remote_result is not None:
+                fitted, returned = remote_result
+                _adopt_fitted_state(self, fitted)
+                return self if returned is fitted else returned
 
-    return call
+            # 3. Otherwise fit here, and again if an audit finds a faulty worker.
+            return call_with_rollback(self, partial(method, self, *args, **kwargs))
+
+    return fit
 
 
 def _adopt_fitted_state(estimator: BaseEstimator, fitted: BaseEstimator) -> None:
@@ -121,30 +118,19 @@ def _call_method(
     return estimator, getattr(cls, name)(estimator, *args, **kwargs)
 
 
-@contextmanager
-def _run_remotely_or_stay(
-    function: Callable[..., ResultParts], args: tuple[object, ...], kwargs: Mapping[str, object]
-) -> Iterator[ResultParts | None]:
-    """Open a call's scope, and yield its result from a worker, or None if it should run here.
+def _try_as_job(
+    scope: Scope,
+    function: Callable[..., ResultParts],
+    args: tuple[object, ...],
+    kwargs: Mapping[str, object],
+) -> ResultParts | None:
+    """Return the result of the call as a job, or None if it should run in this process.
 
     ``args[0]`` is the estimator. A call inside another wrapped call or a job always runs here.
     """
-    with open_scope(args[0] if args else None):
-        is_nested = _is_placed.get() or current_driver() is not None
-        may_move = bool(args) and not is_nested
-        result = _try_as_job(function, args, kwargs) if may_move else None
-        # Tell the calls nested in this one that the place is decided, so that they stay here.
-        token = _is_placed.set(may_move or _is_placed.get())
-        try:
-            yield result
-        finally:
-            _is_placed.reset(token)
-
-
-def _try_as_job(
-    function: Callable[..., ResultParts], args: tuple[object, ...], kwargs: Mapping[str, object]
-) -> ResultParts | None:
-    """Return the result of the call as a job, or None if it should run in this process."""
+    if not args or scope.has_driver or current_driver() is not None:
+        return None
+    scope.has_driver = True
     estimator, *data = args
     runtime = get_runtime(estimator)
     client = _choose_cluster(runtime, estimator, [*data, *kwargs.values()])

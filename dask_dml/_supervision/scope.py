@@ -70,6 +70,8 @@ class Scope:
     def __init__(self, policy: FaultPolicy | None = None, owner: object = None) -> None:
         self.policy = policy or current_policy()
         self._outer = _current_scope()
+        # Whether this call or an enclosing one has decided where the driver runs.
+        self.has_driver: bool = self._outer is not None and self._outer.has_driver
         # Dask's asyncio tasks hold on to their context, so a reference would keep a model alive.
         self._owner_id = None if owner is None else id(owner)
         self._started_s = time.monotonic()

@@ -186,9 +186,9 @@ class PrivateModel(Storable):
             call.begin("reading the rows")
             source = X._open(schema, runtime._client())
             run_id = call.history.run_id
-            while True:  # `open_attempt` swallows a failed audit if the fit may be repeated.
+
+            def attempt() -> None:
                 with (
-                    rollback.open_attempt(),
                     closing(runtime._create_cache(source)) as cache,
                     closing(
                         runtime.executor(source, run_id, cache=cache, faulty=rollback.faulty)
@@ -210,7 +210,9 @@ class PrivateModel(Storable):
                     ):
                         self._solve(X, record, gate, run_id=run_id, callbacks=call.callbacks)
                     X._ledger.finish(record.number)
-                    return self
+
+            rollback.call(attempt)
+        return self
 
     @property
     def _is_logistic(self) -> bool:
