@@ -117,6 +117,7 @@ class ClusterRound(Generic[A]):
         self._sums_on_workers = sums_on_workers
         # Common prefix of the task keys of all attempts.
         self._key_prefix = context.tasks.key(query.label, serial)
+        self._has_used_tasks = False
         self._attempt_tasks: dict[AttemptKey, AttemptTasks] = {}
         # While an attempt's tasks are being submitted, this holds the futures created so far, so
         # that `close` can release them if the submission is interrupted.
@@ -170,6 +171,7 @@ class ClusterRound(Generic[A]):
         if len(done_by_rpc) == len(shards):
             return
 
+        self._has_used_tasks = True
         remaining = []
         for attempt in self._recovery.start(shards, started_s):
             if attempt.shard in done_by_rpc:
@@ -225,8 +227,7 @@ class ClusterRound(Generic[A]):
 
     def close(self) -> None:
         """Cancel tasks that are still running, for example after Ctrl-C, to free the cluster."""
-        has_used_tasks = "_recovery" in vars(self)  # The cached property is created on first use.
-        if not has_used_tasks:
+        if not self._has_used_tasks:
             return
         client = self._context.client
         live_attempts = self._recovery.live

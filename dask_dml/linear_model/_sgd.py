@@ -180,10 +180,11 @@ class _StochasticDescent(LinearEstimator):
                 run, summary.total, seed, coef=coef_init, intercept=intercept_init
             )
             final_query, progress = self._descend(run, solver, summary)
-            outcome = self._measure_outcome(run, summary.total, solver.query, final_query)
+            outcome, check_passes = self._measure_outcome(
+                run, summary.total, solver.query, final_query
+            )
         self._set_result(solver, final_query, progress)
-        if outcome is not None:  # Measuring it has taken passes too.
-            self.n_passes_ += 2.0 if self._seeks_minimum else 1.0
+        self.n_passes_ += check_passes
         if message := self._compose_warning(outcome, progress.reason):
             warn_at_call_site(message, ConvergenceWarning)
         return self
@@ -319,21 +320,25 @@ class _StochasticDescent(LinearEstimator):
 
     def _measure_outcome(
         self, run: Run, summary: DataSummary, initial: LinearSteps, final: LinearSteps
-    ) -> ObjectiveCheck | None:
+    ) -> tuple[ObjectiveCheck | None, int]:
         """Compare the objective on all rows before and after training; None for the perceptron.
 
-        If it has risen, the steps were too long, which is recorded as a fault.
+        Also returns the number of passes over the data that this took.
+
+        If the objective has risen, the steps were too long, which is recorded as a fault.
         """
         if self.loss == "perceptron":  # Its minimum is at zero, and only the signs matter.
-            return None
+            return None, 0
         objective = LinearObjective(run.run_query, summary, final.rule, final.class_weight)
         tol = self.tol or 0.0
         if self._seeks_minimum:
             outcome = measure_outcome(
                 objective, initial.theta, final.theta, n_rows=summary.n_rows, tol=tol
             )
+            n_passes = 2
         else:
             outcome = measure_change(objective, initial.theta, final.theta, tol)
+            n_passes = 1
         if outcome.is_worse_than_start:
             event = FaultEvent(
                 time_s=time.time(),
@@ -345,7 +350,7 @@ class _StochasticDescent(LinearEstimator):
             )
             run.executor.publish(event)
             run.history.add_faults((event,), len(run.history.rows) - 1)
-        return outcome
+        return outcome, n_passes
 
     def _compose_warning(self, outcome: ObjectiveCheck | None, reason: str) -> str:
         """Return the message of a `ConvergenceWarning`, or "" if none is due."""

@@ -391,35 +391,36 @@ def sum_errors(rows: ScoredSamples, mean_error: Callable[..., Any]) -> Any:
     return sum(sums)
 
 
-def sum_squares(rows: ScoredSamples) -> dict[Any, Any]:
+def sum_squares(rows: ScoredSamples) -> dict[str, Any]:
     """Return what `compute_r2` needs to know about a block.
 
-    "squares" is the sum of squared errors. The keys 1 and -1 hold the `Moments` of the targets
+    "squares" is the sum of squared errors. "added" and "removed" are the `Moments` of the targets
     that have positive and negative weights.
     """
     mean_squared_error = partial(sklearn.metrics.mean_squared_error, multioutput="raw_values")
-    sums: dict[Any, Any] = {"squares": sum_errors(rows, mean_squared_error)}
+    sums: dict[str, Any] = {"squares": sum_errors(rows, mean_squared_error)}
     y, _ = _as_floats(rows)
     for sign, weight in _split_weights(rows):
         # Measuring from one of the values gives a constant target a variance of exactly 0.
         origin = y[weight.argmax()]
         shift = np.average(y - origin, axis=0, weights=weight)
         scatter = (weight[:, None] * (y - origin - shift) ** 2).sum(axis=0)
-        sums[sign] = Moments(weight.sum(), origin + shift, scatter)
+        name = "added" if sign > 0 else "removed"
+        sums[name] = Moments(weight.sum(), origin + shift, scatter)
     return sums
 
 
-def compute_target_moments(sums: dict[Any, Any]) -> tuple[Array, Array]:
+def compute_target_moments(sums: dict[str, Any]) -> tuple[Array, Array]:
     """Return each target's mean and sum of squared deviations, from the total of `sum_squares`."""
     # Rows with positive weights add to the moments, and rows with negative weights subtract.
-    added = sums.get(1, Moments())
-    removed = sums.get(-1, Moments())
+    added = sums.get("added", Moments())
+    removed = sums.get("removed", Moments())
     net_weight = added.weight - removed.weight
     mean = added.mean + (added.mean - removed.mean) * removed.weight / net_weight
     return mean, added.sum_of_squares(mean) - removed.sum_of_squares(mean)
 
 
-def compute_r2(sums: dict[Any, Any], force_finite: bool = True) -> Array:
+def compute_r2(sums: dict[str, Any], force_finite: bool = True) -> Array:
     """Return the R2 of each target, from the total of `sum_squares`."""
     squares = sums["squares"]
     _, scatter = compute_target_moments(sums)

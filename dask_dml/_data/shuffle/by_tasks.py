@@ -16,7 +16,7 @@ from dask.typing import Key
 from dask_dml._data.block_source import DaskSource, RawBlock, merge_graphs
 from dask_dml._data.dask_arrays import select_item
 from dask_dml._data.shuffle.plan import (
-    DealtRows,
+    RoutedRows,
     ShufflePlan,
     group_neighbors,
     stack_blocks,
@@ -62,7 +62,7 @@ class _ShuffleGraph:
     def route(self, inputs: Mapping[Key, float], blocks: range) -> Iterator[Key]:
         """Add the tasks that take rows to ``blocks``, and yield the key of each block.
 
-        ``inputs`` maps the keys of `DealtRows` to their expected lengths. Each stage of this
+        ``inputs`` maps the keys of `RoutedRows` to their expected lengths. Each stage of this
         recursion divides the blocks into ranges, and selects the rows of each range.
         """
         if len(blocks) == 1:
@@ -74,7 +74,7 @@ class _ShuffleGraph:
             fraction = len(block_range) / len(blocks)
             pieces = {}
             for key, n_rows in inputs.items():
-                piece_key = self.add("select", DealtRows.select, TaskRef(key), block_range)
+                piece_key = self.add("select", RoutedRows.select, TaskRef(key), block_range)
                 pieces[piece_key] = fraction * n_rows
             if len(block_range) > 1:  # The pieces of a single block are joined by `_assemble`.
                 pieces = self._merge(pieces)
@@ -103,12 +103,12 @@ def _choose_range_length(n_blocks: int) -> int:
     return length
 
 
-def _merge(*pieces: DealtRows) -> DealtRows:
+def _merge(*pieces: RoutedRows) -> RoutedRows:
     rows, destinations = zip(*pieces, strict=True)
-    return DealtRows(stack_blocks(rows), np.concatenate(destinations))
+    return RoutedRows(stack_blocks(rows), np.concatenate(destinations))
 
 
-def _assemble(plan: ShufflePlan, block: int, *pieces: DealtRows) -> RawBlock:
+def _assemble(plan: ShufflePlan, block: int, *pieces: RoutedRows) -> RawBlock:
     return take_block_rows(stack_blocks([piece.rows for piece in pieces]), plan.permute(block))
 
 

@@ -45,16 +45,16 @@ def count_shuffled_blocks(source: Source, n_usual: int = USUAL_BLOCKS) -> int:
     return min(n_rounded_up, n_at_largest_length)
 
 
-class DealtRows(NamedTuple):
+class RoutedRows(NamedTuple):
     """Rows in their stored order, and the number of the block that each goes to."""
 
     rows: RawBlock
     blocks: NDArray[np.int32]
 
-    def select(self, wanted: range) -> DealtRows:
+    def select(self, wanted: range) -> RoutedRows:
         """Return the rows whose destination is among the ``wanted`` blocks."""
         chosen = np.flatnonzero((self.blocks >= wanted.start) & (self.blocks < wanted.stop))
-        return DealtRows(take_block_rows(self.rows, chosen), self.blocks[chosen])
+        return RoutedRows(take_block_rows(self.rows, chosen), self.blocks[chosen])
 
 
 class ChunkGroup(NamedTuple):
@@ -129,7 +129,7 @@ class ShufflePlan:
             for span in group_neighbors(lengths, max_size=self.row_chunks[0])
         ]
 
-    def deal(self, group: ChunkGroup, *chunks: Sequence[Any]) -> DealtRows:
+    def deal(self, group: ChunkGroup, *chunks: Sequence[Any]) -> RoutedRows:
         """Stack the chunks of a group, and determine the block that each row goes to.
 
         Each chunk is given as (X, y) or (X, y, sample_weight).
@@ -139,7 +139,7 @@ class ShufflePlan:
             for chunk, number, n_rows in zip(chunks, group.numbers, group.lengths, strict=True)
         ]
         stop = group.first_row + sum(group.lengths)
-        return DealtRows(stack_blocks(loaded), self.assign(group.first_row, stop))
+        return RoutedRows(stack_blocks(loaded), self.assign(group.first_row, stop))
 
 
 def group_neighbors(sizes: Sequence[float], max_size: float) -> Iterator[slice]:

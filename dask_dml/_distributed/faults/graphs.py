@@ -50,7 +50,7 @@ class _Held(NamedTuple):
     last_worker: WorkerState
 
 
-class GraphKeeper:
+class GraphRecovery:
     """Moves, holds and fails tasks on the scheduler.
 
     ``publish`` receives the kind, worker, evidence and action of each `FaultEvent`.

@@ -10,7 +10,7 @@ it was assigned to them, whether or not the task was to blame. Fits manage their
 `retries`), so the monitor raises Dask's failure count for each of a fit's tasks when it starts. As
 a result, Dask retries an original task once, and never retries a task that is itself a retry.
 Workers that the monitor removes from the cluster do not count as deaths. The tasks of plain Dask
-graphs are looked after by `GraphKeeper`.
+graphs are looked after by `GraphRecovery`.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ from dask_dml._distributed.faults.detector import (
     Suspect,
     packaged_predictor,
 )
-from dask_dml._distributed.faults.graphs import GraphKeeper
+from dask_dml._distributed.faults.graphs import GraphRecovery
 from dask_dml._distributed.faults.worker_plugins import FAILURES_TOPIC, Helpers, run_in_background
 from dask_dml._distributed.tasks import attempt_of, is_dml_key, task_kind_of
 from dask_dml._supervision.fault_events import (
@@ -162,7 +162,7 @@ class FaultMonitor(SchedulerPlugin):
         self._policy = FaultPolicy()
         self._detector = FailureDetector(self._policy, is_starting=self._is_starting)
         self._helpers = Helpers(scheduler, self._report_task_failure)
-        self._graphs = GraphKeeper(scheduler, self.publish)
+        self._graphs = GraphRecovery(scheduler, self.publish)
         self._replicas = KeepReplicas(scheduler)
         self._handlers = {
             name: getattr(self, name) for name in dir(self) if name.startswith("dml_")

@@ -87,7 +87,9 @@ def recheck_certificate(executor: Executor, solution: Solution, tol: float) -> S
         far_value = _evaluate(executor, problem, state.point + far_step, order=1).value
         passes += 1.0
         # Allow for rounding errors in the direction and in the sums, which may raise the objective.
-        stays_low = far_value <= at_end.value + 1e-7 * abs(at_end.value) + 10.0 * goal.vanishing
+        direction_error = _FLAT_CURVATURE * abs(at_end.value)
+        summation_error = 10.0 * goal.vanishing
+        stays_low = far_value <= at_end.value + direction_error + summation_error
     # Diverging coefficients also flatten the loss. At the start, only collinearity does.
     start_hessian = cast("Array", _evaluate(executor, problem, problem.start(), order=2).hessian)
     passes += 1.0

@@ -93,7 +93,9 @@ def test_balanced_data_stays_where_it_is(client, persisted, scheduler_tasks, pat
     assert scheduler_tasks() == tasks
 
 
-def test_what_is_made_from_data_on_the_workers_is_made_there(client, persist_at, problem):
+def test_blocks_derived_from_persisted_data_are_computed_on_its_workers(
+    client, persist_at, problem
+):
     """Slices and sums of persisted blocks: those are not sent about for it."""
     workers = workers_of(client)
     # Every other block on the same worker, which is no run of neighbors.
