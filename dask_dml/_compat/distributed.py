@@ -9,11 +9,10 @@ import asyncio
 import logging
 import operator
 import pickle
-import threading
 from collections.abc import Callable, Collection, Coroutine, Hashable, Iterable, Iterator, Mapping
 from concurrent.futures import Executor
 from concurrent.futures import Future as ThreadFuture
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from functools import partial
 from pkgutil import resolve_name
 from typing import Any, NamedTuple, TypeVar
@@ -22,7 +21,6 @@ import dask
 from dask._task_spec import convert_legacy_graph
 from dask.utils import parse_timedelta
 from distributed import (
-    Adaptive,
     Client,
     Future,
     LocalCluster,
@@ -498,10 +496,7 @@ def warn_clients(worker: Worker, message: str, category: type[Warning]) -> None:
 
 @contextmanager
 def keep_planned_workers(client: Client) -> Iterator[None]:
-    """While in this context, keep the client's cluster at the size that its user has asked for.
-
-    Lost workers are restarted, and adaptive scaling does not undo a ``scale()`` downwards.
-    """
+    """While in this context, restart the workers that the client's cluster has lost."""
     cluster: Any = client.cluster
     # A client that connected by address has no cluster object, so it cannot restart workers.
     if not isinstance(client.cluster, SpecCluster):
@@ -510,84 +505,9 @@ def keep_planned_workers(client: Client) -> Iterator[None]:
     upkeep = PeriodicCallback(lambda: restore_workers(cluster), 1e3 * _CHECK_S)
     cluster.loop.add_callback(upkeep.start)
     try:
-        # All jobs on the cluster share one limit.
-        scale_limit = vars(cluster).setdefault("_dml_scale_limit", _ScaleLimit(cluster))
-        with scale_limit:
-            yield
+        yield
     finally:
         cluster.loop.add_callback(_end_upkeep, cluster, upkeep)
-
-
-class _ScaleLimit:
-    """Makes a ``scale()`` downwards the adaptive maximum, until the last job has left the context.
-
-    Dask keeps adapting after ``scale()``, so a running fit would get its workers back at once.
-    """
-
-    def __init__(self, cluster: Any) -> None:
-        self._cluster = cluster
-        self._lock = threading.Lock()
-        self._n_jobs = 0
-        self._undo = ExitStack()
-
-    def __enter__(self) -> None:
-        """Count a job. The first one starts to intercept calls of the cluster's `scale`."""
-        with self._lock:
-            self._n_jobs += 1
-            if self._n_jobs == 1:
-                original_scale = self._cluster.scale
-                self._replace(self._cluster, "scale", partial(self._scale, original_scale))
-
-    def __exit__(self, *exc: object) -> None:
-        """Once the last job has left, restore the attributes that `_replace` has changed."""
-        with self._lock:
-            self._n_jobs -= 1
-            if not self._n_jobs:
-                self._undo.close()
-
-    def _replace(self, owner: object, name: str, value: object) -> None:
-        """Set an attribute until the last job has left."""
-        self._undo.callback(setattr, owner, name, getattr(owner, name))
-        setattr(owner, name, value)
-
-    def _scale(
-        self, original_scale: Callable[..., T], /, *args: object, **kwargs: object
-    ) -> T | None:
-        """Scale in the cluster's event loop, so that adaptive scaling cannot step in halfway."""
-        scale_and_limit = partial(self._scale_and_limit, partial(original_scale, *args, **kwargs))
-        if self._cluster.asynchronous:  # We are in that loop already.
-            return scale_and_limit()
-
-        async def call() -> None:
-            scale_and_limit()
-
-        self._cluster.sync(call)
-        return None
-
-    def _scale_and_limit(self, apply_scaling: Callable[[], T]) -> T:
-        """Scale the cluster, and keep adaptive scaling from undoing it."""
-        n_before = len(self._cluster.plan)
-        result = apply_scaling()
-        n_after = len(self._cluster.plan)
-        adaptive = getattr(self._cluster, "_adaptive", None)
-        if adaptive is None:
-            return result
-        # Adaptive scaling itself calls `scale` only upwards, and within its maximum. Any other call
-        # is the user's, and sets the new maximum.
-        may_be_adaptive_call = n_before <= n_after <= adaptive.maximum
-        if may_be_adaptive_call:
-            return result
-        with self._lock:
-            if self._n_jobs:
-                self._replace(adaptive, "maximum", n_after)
-                self._replace(adaptive, "minimum", min(adaptive.minimum, n_after))
-                self._replace(adaptive, "scale_up", partial(_scale_up_within_maximum, adaptive))
-        return result
-
-
-async def _scale_up_within_maximum(adaptive: Adaptive, n: int) -> None:
-    # Dask may have chosen `n` before the maximum was lowered.
-    await type(adaptive).scale_up(adaptive, min(n, adaptive.maximum))
 
 
 def _end_upkeep(cluster: Any, upkeep: PeriodicCallback) -> None:

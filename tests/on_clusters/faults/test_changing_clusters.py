@@ -60,7 +60,7 @@ def test_a_claim_asks_for_the_workers_that_it_can_use_and_vetoes_no_request(unti
 
 
 @pytest.mark.slow
-def test_an_adaptive_cluster_grows_for_a_fit_and_obeys_scale(
+def test_an_adaptive_cluster_grows_for_a_fit_and_obeys_a_lower_maximum(
     descent, problem, local, until, await_newcomers
 ):
     def steer(event):
@@ -70,8 +70,7 @@ def test_an_adaptive_cluster_grows_for_a_fit_and_obeys_scale(
         elif number in (2, 3):
             await_newcomers()
         elif number == 5:
-            cluster.scale(2)
-            cluster.sync(adaptive.scale_up, n=4)  # as if that had been decided a moment earlier
+            adaptive = cluster.adapt(minimum=0, maximum=2, interval="50ms")
             until(lambda: len(cluster.scheduler.workers) == 2, "the cluster has shrunk")
             cluster.sync(adaptive.adapt)
             assert len(cluster.plan) == 2
@@ -79,9 +78,8 @@ def test_an_adaptive_cluster_grows_for_a_fit_and_obeys_scale(
     X = problem.lazy(problem.X)
     y = problem.lazy(problem.two)
     with LocalCluster(n_workers=0, **IN_PROCESS) as cluster, Client(cluster):
-        adaptive = cluster.adapt(minimum=0, maximum=4, interval="50ms")
+        cluster.adapt(minimum=0, maximum=4, interval="50ms")
         fitted = descent(callbacks=[steer]).fit(X, y)
-        assert adaptive.maximum == 4
         until(lambda: not cluster.scheduler.workers, "the workers are given back")
     # A new worker gets blocks only once it has loaded its kernels, which may take some rounds.
     assert fitted.history_["workers"].iloc[5] > 1
