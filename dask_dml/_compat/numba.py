@@ -1,4 +1,4 @@
-"""A shorter compiler pipeline and a cache of our own, both of which need numba's internals."""
+"""The internals of numba that a cache of our own needs."""
 
 from __future__ import annotations
 
@@ -15,62 +15,16 @@ import numba
 import numpy as np
 from numba.core import config, serialize
 from numba.core.ccallback import CFunc
-from numba.core.codegen import JITCodeLibrary
-from numba.core.compiler import Compiler, CompileResult
+from numba.core.compiler import CompileResult
 from numba.core.registry import cpu_target
 from numba.misc.appdirs import AppDirs
 
 logger = logging.getLogger(__name__)
 settings: Any = config  # Numba creates its settings at run time, from the environment.
 
-# These passes are for what no kernel has: closures, comprehensions, `with`, array expressions and
-# `literal_unroll`. If numba renames one, it merely runs again.
-_UNUSED_PASSES = frozenset(
-    {
-        "FindLiterallyCalls",
-        "InlineClosureLikes",
-        "InlineInlinables",
-        "LiteralPropagationSubPipelinePass",
-        "LiteralUnroll",
-        "MakeFunctionToJitFunction",
-        "NopythonRewrites",
-        "RewriteSemanticConstants",
-        "WithLifting",
-    }
-)
-
-
-class _Library(JITCodeLibrary):
-    def _optimize_functions(self, ll_module: Any) -> None:
-        """Spare the entry point for Python the first of LLVM's three rounds of optimization."""
-        if ll_module.name == "wrapper":
-            ll_module.data_layout = self._codegen._data_layout
-        else:  # Without this round, some loops would not be vectorized.
-            super()._optimize_functions(ll_module)
-
-
-class _Pipeline(Compiler):
-    """Numba's compiler without the steps that kernels do not need, which saves a tenth."""
-
-    def define_pipelines(self) -> Any:
-        state: Any = self.state
-        state.library = _Library(state.targetctx.codegen(), state.func_id.func_qualname)
-        state.library.enable_object_caching()
-        pipelines = super().define_pipelines()
-        for pipeline in pipelines:
-            pipeline.passes = [
-                (step, description)
-                for step, description in pipeline.passes
-                if step.__name__ not in _UNUSED_PASSES
-            ]
-            pipeline.finalize()
-        return pipelines
-
-
 # Options of `numba.njit`. By default, every function would get entry points for C and for Python.
 _KERNEL_OPTIONS: dict[str, Any] = {
     "error_model": "numpy",
-    "pipeline_class": _Pipeline,
     "no_cfunc_wrapper": True,
 }
 HELPER_OPTIONS = _KERNEL_OPTIONS | {"no_cpython_wrapper": True}
@@ -117,7 +71,6 @@ def compile_callback(function: Callable[..., Any], signature: Any, cache: CodeCa
         (signature.args, signature.return_type),
         locals={},
         options={"error_model": "numpy"},
-        pipeline_class=_Pipeline,
     )
     callback._cache = cache
     callback.compile()
