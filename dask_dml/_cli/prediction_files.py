@@ -9,8 +9,9 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
+import pyarrow as pa
+import pyarrow.parquet as pq
 
-from dask_dml._data.io.file_schema import arrow
 from dask_dml._utils.paths import atomic_path
 from dask_dml.errors import DataError
 
@@ -58,8 +59,7 @@ def _write_csv(path: Path, frames: Iterator[pd.DataFrame]) -> None:
 
 
 def _write_parquet(path: Path, frames: Iterator[pd.DataFrame]) -> None:
-    to_table = arrow().Table.from_pandas
-    parquet = arrow("parquet")
+    to_table = pa.Table.from_pandas
     first = next(frames)
     # Columns with Arrow dtypes are left out of the pandas metadata in the file. pandas does not
     # need their entries, and sometimes fails to parse them.
@@ -68,7 +68,7 @@ def _write_parquet(path: Path, frames: Iterator[pd.DataFrame]) -> None:
     ]
     metadata = to_table(first[non_arrow], preserve_index=False).schema.metadata
     schema = to_table(first, preserve_index=False).schema.with_metadata(metadata)
-    with parquet.ParquetWriter(path, schema) as writer:
+    with pq.ParquetWriter(path, schema) as writer:
         for frame in chain([first], frames):
             writer.write_table(to_table(frame, schema=schema, preserve_index=False))
 

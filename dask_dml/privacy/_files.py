@@ -13,10 +13,11 @@ from pathlib import Path
 from typing import Any
 
 import pandas as pd
+import pyarrow.parquet as pq
 from dask.delayed import Delayed, delayed
 
 from dask_dml._data.io import csv
-from dask_dml._data.io.file_schema import VERBATIM, CsvOptions, File, arrow, list_files
+from dask_dml._data.io.file_schema import VERBATIM, CsvOptions, File, list_files
 from dask_dml._data.io.partition_size import check_parts_fit
 from dask_dml._data.io.read_frame import scan_files, scan_parquet
 from dask_dml._utils.paths import as_local_path
@@ -88,7 +89,7 @@ def _split_parquet(file: File) -> list[Any]:
 def _read_parquet(part: Any, names: Sequence[str]) -> pd.DataFrame:
     file = part.file
     with file.open() as stream:
-        reader = arrow("parquet").ParquetFile(stream)
+        reader = pq.ParquetFile(stream)
         present = [name for name in names if name in reader.schema_arrow.names]
         table = reader.read_row_groups(part.row_groups, columns=present, use_threads=False)
     frame: pd.DataFrame = table.to_pandas(types_mapper=pd.ArrowDtype, ignore_metadata=True)

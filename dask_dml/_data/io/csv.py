@@ -14,11 +14,13 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from io import SEEK_END, StringIO
 from itertools import islice, pairwise
-from typing import IO, TYPE_CHECKING, Any
+from typing import IO, Any
 from zipfile import ZipFile
 
 import numpy as np
 import pandas as pd
+import pyarrow as pa
+import pyarrow.csv
 from numpy.typing import NDArray
 
 from dask_dml._data.columns.parse_text import FALSE, TRUE, TextSummary, summarize_text
@@ -28,15 +30,11 @@ from dask_dml._data.io.file_schema import (
     ColumnType,
     CsvOptions,
     File,
-    arrow,
     blank_missing,
     convert_column,
     unique_names,
 )
 from dask_dml.errors import IngestError
-
-if TYPE_CHECKING:
-    import pyarrow as pa
 
 # Text that is not valid UTF-8 is assumed to be in the western European Windows encoding, which
 # covers nearly all of latin-1.
@@ -364,7 +362,6 @@ def read_part(
     part: CsvPart, columns: Sequence[str], types: Mapping[str, ColumnType], attrs: Mapping[Any, str]
 ) -> pd.DataFrame:
     """Read the given columns of a part, including any that come from Hive partition directories."""
-    pa = arrow()
     stored_types = {name: types[name] for name in columns if name in part.names}
     with part.file.open("infer") as stream:
         text = _as_utf8(_read_content(part, stream), part)
@@ -416,8 +413,6 @@ def _parse(text: bytes, part: CsvPart, types: Mapping[str, ColumnType]) -> pa.Ta
 
     Arrow converts the columns whose type has ``is_plain`` set. The others are read as strings.
     """
-    pa = arrow()
-    parser = arrow("csv")
     arrow_type_of_kind = {
         "b": pa.bool_(),
         "i": pa.int64(),
@@ -434,11 +429,13 @@ def _parse(text: bytes, part: CsvPart, types: Mapping[str, ColumnType]) -> pa.Ta
     _check_quotes_close(text, part)
     if not text.lstrip(b"\r\n"):  # Arrow refuses text without rows.
         return pa.table({name: pa.array([], dtype) for name, dtype in parsed_as.items()})
-    return parser.read_csv(
+    return pyarrow.csv.read_csv(
         pa.BufferReader(text),
-        parser.ReadOptions(use_threads=False, block_size=len(text) + 1, column_names=part.names),
-        parser.ParseOptions(delimiter=part.sep, newlines_in_values=True),
-        parser.ConvertOptions(
+        pyarrow.csv.ReadOptions(
+            use_threads=False, block_size=len(text) + 1, column_names=part.names
+        ),
+        pyarrow.csv.ParseOptions(delimiter=part.sep, newlines_in_values=True),
+        pyarrow.csv.ConvertOptions(
             include_columns=list(parsed_as),
             column_types=parsed_as,
             null_values=["", *{mark for wanted in types.values() for mark in wanted.marks}],

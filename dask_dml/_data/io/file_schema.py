@@ -7,20 +7,21 @@ missing-value marker. Otherwise it stays text, with its values exactly as writte
 from __future__ import annotations
 
 import codecs
-import importlib
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from os import fspath
 from pathlib import PurePosixPath
-from typing import IO, TYPE_CHECKING, Any, Literal, cast, get_args
+from typing import IO, Any, Literal, cast, get_args
 from urllib.parse import unquote
 
 import fsspec
 import fsspec.core
 import numpy as np
 import pandas as pd
+import pyarrow as pa
+import pyarrow.compute as pc
 from dask.utils import natural_sort_key
 from numpy.typing import NDArray
 
@@ -37,9 +38,6 @@ from dask_dml._data.io.notation import Notation
 from dask_dml._data.parse_warnings import warn_of_data
 from dask_dml._data.zarr.locations import explain_access_errors, options_of
 from dask_dml.errors import IngestError
-
-if TYPE_CHECKING:
-    import pyarrow as pa
 
 Format = Literal["csv", "parquet", "svmlight"]
 
@@ -78,14 +76,6 @@ _PLAIN_NUMBER = re.compile(r"-?[\d.]+([eE][-+]?\d+)?")
 _MAX_LISTED_NAMES = 30
 
 
-def arrow(module: str = "") -> Any:
-    """Import pyarrow or a submodule, or raise an `IngestError` with installation instructions."""
-    try:
-        return importlib.import_module(f"pyarrow.{module}".rstrip("."))
-    except ImportError as error:
-        raise IngestError("ingest needs pyarrow: pip install pyarrow") from error
-
-
 @dataclass(frozen=True)
 class File:
     """A file on an fsspec filesystem.
@@ -102,7 +92,6 @@ class File:
     @contextmanager
     def open(self, compression: str | None = None) -> Iterator[IO[bytes]]:
         """Open the file for reading; errors become an IngestError that names the file."""
-        pa = arrow()
         try:
             opened = fsspec.core.OpenFile(self.filesystem, self.path, compression=compression)
             with opened as stream:
@@ -534,7 +523,7 @@ def _explain_text(summary: TextSummary) -> str:
 def _explain_odd_dates(summary: TextSummary, examples: list[str]) -> str:
     """Describe the values that do not fit a column's most common date format."""
     time_format, n_read = summary.times.most_common(1)[0]
-    example_array = arrow().array(examples, arrow().string())
+    example_array = pa.array(examples, pa.string())
     is_read = ~np.isnat(parse_text.parse_times(example_array, time_format))
     if is_read.all() or not is_read.any():  # The examples do not show what is wrong.
         return (
@@ -551,7 +540,7 @@ def _explain_odd_numbers(summary: TextSummary, examples: list[str]) -> str:
     if number_format is None or number_format.unit:
         return ""
     number_format = NumberFormat(number_format.decimal or ".")
-    example_array = arrow().array(examples, arrow().string())
+    example_array = pa.array(examples, pa.string())
     is_read = ~np.isnan(parse_text.parse_numbers(example_array, number_format, is_strict=True))
     if is_read.all() or not is_read.any():
         return ""  # The column is text only because the user specified a different decimal mark.
@@ -597,26 +586,23 @@ def blank_missing(text: pa.Array, missing: frozenset[str]) -> pa.Array:
     """Replace the strings that mark missing values, such as "-1", with empty strings."""
     if missing == {""}:
         return text
-    compute = arrow("compute")
-    marks = arrow().array(sorted(missing))
-    return compute.if_else(compute.is_in(compute.utf8_trim_whitespace(text), marks), "", text)
+    marks = pa.array(sorted(missing))
+    return pc.if_else(pc.is_in(pc.utf8_trim_whitespace(text), marks), "", text)
 
 
 def convert_column(column: pa.Array, wanted: ColumnType, label: str) -> pd.Series[Any]:
     """Convert an Arrow column to a Series of the wanted type. ``label`` names it in errors."""
-    pa = arrow()
-    compute = arrow("compute")
     dtype = pd.api.types.pandas_dtype(wanted.dtype)
     if wanted == VERBATIM:
-        column = compute.if_else(compute.equal(column, ""), None, column)
+        column = pc.if_else(pc.equal(column, ""), None, column)
         return cast("pd.Series[Any]", column.to_pandas().astype("str"))
     if column.type == pa.string():  # Otherwise Arrow's reader has parsed it already.
-        text = compute.utf8_trim_whitespace(column)
-        text = compute.if_else(compute.is_in(text, pa.array(sorted(wanted.marks))), None, text)
+        text = pc.utf8_trim_whitespace(column)
+        text = pc.if_else(pc.is_in(text, pa.array(sorted(wanted.marks))), None, text)
         if wanted.kind == "O":
             return cast("pd.Series[Any]", text.to_pandas())
         column = _parse_column(text, wanted)
-        unparsed = text.filter(compute.and_(text.is_valid(), column.is_null()))
+        unparsed = text.filter(pc.and_(text.is_valid(), column.is_null()))
         if len(unparsed):
             raise IngestError(
                 f"{label} cannot be {dtype}, since it has {unparsed[0].as_py()!r}: give it another "
@@ -643,9 +629,8 @@ def convert_column(column: pa.Array, wanted: ColumnType, label: str) -> pd.Serie
 
 def _parse_column(text: pa.Array, wanted: ColumnType) -> pa.Array:
     """Parse text as booleans, times or numbers. Values that cannot be parsed become null."""
-    pa = arrow()
     if wanted.kind == "b":
-        positions = arrow("compute").index_in(text, pa.array(list(BOOLEANS)))
+        positions = pc.index_in(text, pa.array(list(BOOLEANS)))
         return pa.array(list(BOOLEANS.values())).take(positions)
     if wanted.kind == "M":
         return pa.array(parse_text.parse_times(text, wanted.time))
@@ -657,8 +642,7 @@ def _parse_column(text: pa.Array, wanted: ColumnType) -> pa.Array:
 
 def _parse_integers(text: pa.Array, wanted: ColumnType) -> pa.Array:
     """Parse text as integers. Values that cannot be parsed without rounding become null."""
-    pa = arrow()
-    without_plus = arrow("compute").replace_substring_regex(text, r"^\+(\d)", r"\1")
+    without_plus = pc.replace_substring_regex(text, r"^\+(\d)", r"\1")
     with suppress(pa.ArrowInvalid):
         return without_plus.cast(pa.uint64() if wanted.kind == "u" else pa.int64())
     # Other notations, such as "1,000", are parsed as floats.

@@ -46,7 +46,6 @@ from dask_dml._data.io.file_schema import (
     CsvOptions,
     File,
     Format,
-    arrow,
     describe_files,
     list_files,
     shorten_list,
@@ -275,7 +274,6 @@ def _ingest_frame(
     write_options: dict[str, Any],
 ) -> Dataset:
     """Summarize, encode and write a DataFrame. For a Dask DataFrame, the workers do this."""
-    arrow()  # fail early, with installation instructions, if pyarrow is missing
     if column_arguments["categorical"] and write_options["layout"] != "horizontal":
         raise IncompatibleError(
             f"categorical=[...] keeps rows whole, and layout={write_options['layout']!r} "

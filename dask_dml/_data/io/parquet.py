@@ -4,16 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
 from numpy.typing import NDArray
 
-from dask_dml._data.io.file_schema import File, arrow
-
-if TYPE_CHECKING:
-    import pyarrow as pa
-    import pyarrow.parquet as pq
+from dask_dml._data.io.file_schema import File
 
 # Row groups are combined into parts of at most this many decoded bytes.
 PART_BYTES = 64 * 2**20
@@ -33,7 +30,7 @@ class ParquetPart:
 
 def split_file(file: File, metadata: pq.FileMetaData, schema: pa.Schema) -> list[ParquetPart]:
     """Combine the row groups of a file into parts. An empty file has one part."""
-    is_dictionary = arrow("types").is_dictionary
+    is_dictionary = pa.types.is_dictionary
     # Our reader decodes dictionaries, since they differ from one row group to the next.
     types = {
         field.name: field.type.value_type if is_dictionary(field.type) else field.type

@@ -15,13 +15,14 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple
 
 import dask
+import pyarrow.parquet as pq
 from fsspec import AbstractFileSystem
 from fsspec.compression import compr
 from fsspec.utils import infer_compression
 
 from dask_dml._compat.distributed import fetch_workers
 from dask_dml._data.io.csv import CsvPart
-from dask_dml._data.io.file_schema import File, arrow
+from dask_dml._data.io.file_schema import File
 from dask_dml._data.io.parquet import ParquetPart, estimate_decoded_bytes
 from dask_dml._supervision.client import cluster_client
 from dask_dml._supervision.scope import record_large_input
@@ -229,7 +230,7 @@ def _measure_row_groups(
     A piece lists the row groups that are read together, or is None for the whole file.
     """
     with file.open() as stream:
-        reader = arrow("parquet").ParquetFile(stream)
+        reader = pq.ParquetFile(stream)
         types = {field.name: field.type for field in reader.schema_arrow if field.name in columns}
         bytes_by_group = _PARQUET_COPIES * estimate_decoded_bytes(reader.metadata, types)
     all_groups = range(len(bytes_by_group))

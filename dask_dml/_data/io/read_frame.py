@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import fsspec
 import pandas as pd
+import pyarrow as pa
+import pyarrow.parquet as pq
 from dask.dataframe.utils import clear_known_categories
 from dask.delayed import Delayed, delayed
 
@@ -30,7 +32,6 @@ from dask_dml._data.io.file_schema import (
     CsvOptions,
     File,
     Format,
-    arrow,
     blank_missing,
     choose_types,
     convert_column,
@@ -51,8 +52,6 @@ from dask_dml.errors import IngestError, StoreExistsError
 
 if TYPE_CHECKING:
     import dask.dataframe as dd
-    import pyarrow as pa
-    import pyarrow.parquet as pq
 
 Scan = TypeVar("Scan")
 
@@ -224,7 +223,7 @@ def _common_columns(files: Sequence[File], columns: Sequence[list[str]]) -> list
 
 def _summarize_folder(file: File, name: str, missing: frozenset[str]) -> TextSummary:
     """Summarize the value that a file's Hive partition directory gives to a column."""
-    return summarize_text(blank_missing(arrow().array([file.folders[name]]), missing))
+    return summarize_text(blank_missing(pa.array([file.folders[name]]), missing))
 
 
 def _open_csv(files: Sequence[File], options: CsvOptions, dtype: object) -> OpenedTable:
@@ -386,7 +385,6 @@ def _open_parquet(files: Sequence[File]) -> OpenedTable:
 
 def _unify_schemas(schemas: Sequence[_ParquetSchema], files: Sequence[File]) -> _ParquetSchema:
     """Return a schema for the values of all files, with the index and attrs of the first."""
-    pa = arrow()
     try:
         types = pa.unify_schemas([schema.types for schema in schemas], promote_options="permissive")
     except (pa.ArrowTypeError, pa.ArrowInvalid) as error:
@@ -410,8 +408,7 @@ def _infer_folder_types(files: Sequence[File], names: Sequence[str]) -> dict[str
 
 
 def _with_decimals_as_floats(schema: _ParquetSchema) -> _ParquetSchema:
-    pa = arrow()
-    is_decimal = arrow("types").is_decimal
+    is_decimal = pa.types.is_decimal
     fields = [
         field.with_type(pa.float64()) if is_decimal(field.type) else field for field in schema.types
     ]
@@ -421,7 +418,7 @@ def _with_decimals_as_floats(schema: _ParquetSchema) -> _ParquetSchema:
 def scan_parquet(file: File) -> tuple[list[ParquetPart], _ParquetSchema]:
     """Read a Parquet file's footer, and return a list of partitions and the file's schema."""
     with file.open() as stream:
-        reader = arrow("parquet").ParquetFile(stream)
+        reader = pq.ParquetFile(stream)
         schema = reader.schema_arrow
         metadata = reader.metadata
 
@@ -467,12 +464,12 @@ def _read_parquet(
         stored_columns.append(index)
     file = part.file
     with file.open() as stream:
-        reader = arrow("parquet").ParquetFile(stream)
+        reader = pq.ParquetFile(stream)
         table = reader.read_row_groups(part.row_groups, columns=stored_columns, use_threads=False)
     frame = _convert_table(table, stored_columns, schema)
 
     for name in of_folders.keys() & columns:
-        text = arrow().repeat(file.folders[name], table.num_rows)
+        text = pa.repeat(file.folders[name], table.num_rows)
         frame[name] = convert_column(text, of_folders[name], f"column {name!r}")
     if isinstance(index, str):
         frame = frame.set_index(index)
@@ -490,21 +487,20 @@ def _convert_table(table: pa.Table, names: list[str], schema: _ParquetSchema) ->
     Integers and booleans get nullable dtypes if any file may have nulls in them. Those columns come
     last in the result.
     """
-    arrow_types = arrow("types")
     fields = []
     categorical = {}
     nullable = []
     for field in map(schema.types.field, names):
         dtype = field.type
-        needs_mask = arrow_types.is_integer(dtype) or arrow_types.is_boolean(dtype)
-        if arrow_types.is_dictionary(dtype):
+        needs_mask = pa.types.is_integer(dtype) or pa.types.is_boolean(dtype)
+        if pa.types.is_dictionary(dtype):
             dtype = dtype.value_type
             categorical[field.name] = "category"
         elif needs_mask and field.name in schema.with_nulls:
             nullable.append(field.name)
         fields.append(field.with_type(dtype))
 
-    plain = table.select(names).cast(arrow().schema(fields))
+    plain = table.select(names).cast(pa.schema(fields))
     others = plain.drop_columns(nullable).to_pandas(integer_object_nulls=True).astype(categorical)
     masked = plain.select(nullable).to_pandas(types_mapper=_get_nullable_dtype)
     frame: pd.DataFrame = pd.concat([others, masked], axis=1)

@@ -2,7 +2,6 @@ from __future__ import annotations
 
 import gzip
 import re
-import sys
 from decimal import Decimal
 
 import dask.dataframe as dd
@@ -497,12 +496,6 @@ def test_negative_weights_are_refused_and_no_store_remains(tmp_path):
     with pytest.raises(IngestError, match="sample_weight must be finite and not negative"):
         ingest(frame, tmp_path / "d.zarr", **USE)
     assert list(tmp_path.iterdir()) == []
-
-
-def test_without_pyarrow_the_package_to_install_is_named(monkeypatch):
-    monkeypatch.setitem(sys.modules, "pyarrow", None)
-    with pytest.raises(IngestError, match=r"needs pyarrow: pip install pyarrow"):
-        ingest(FRAME, MemoryStore(), **USE)
 
 
 def test_csv_options_are_refused_for_other_sources(tmp_path):
