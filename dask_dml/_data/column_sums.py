@@ -13,11 +13,12 @@ import dask.array as da
 import numpy as np
 from dask.base import tokenize
 from dask.highlevelgraph import HighLevelGraph
+from dask.task_spec import Task, TaskRef
 from dask.typing import Key
 from numpy.typing import DTypeLike, NDArray
 
 from dask_dml._data.chunking import BLOCK_BYTES, split_rows
-from dask_dml._data.compute import REDUCTION_FAN_IN
+from dask_dml._data.compute import REDUCTION_FAN_IN, TaskGraph, reduce_in_tree
 from dask_dml._data.conversion import check_finite
 from dask_dml._data.dask_arrays import LazyRows, known_lengths
 from dask_dml._matrix.operations import BlockMatrix, column_edges
@@ -118,18 +119,18 @@ class ColumnSum:
         column_index = (0,) * len(across)
         # The tasks are built explicitly because Dask would fuse a blockwise operation with the
         # tasks for all column chunks, which would move their columns to a single worker.
-        tasks: dict[Key, Any] = {}
+        sums = TaskGraph(contributions, token)
+        add = partial(sums.add, "subtotal", _add)
         for i, n_rows in enumerate(row_chunks):
-            keys = [(part.name, i, j) for part in contributions for j in range(part.numblocks[1])]
-            fan_in = self._choose_fan_in(n_rows)
-            # Replace groups of terms with their subtotals, until one task can add up the rest.
-            while len(keys) > fan_in:
-                groups = [keys[start : start + fan_in] for start in range(0, len(keys), fan_in)]
-                # Counting from `len(tasks)` keeps the keys of different levels distinct.
-                keys = [(f"subtotal-{token}", i, len(tasks) + j) for j in range(len(groups))]
-                tasks |= {key: (_add, group) for key, group in zip(keys, groups, strict=True)}
-            tasks[name, i, *column_index] = (partial(_add_and_finish, self.finish), keys)
-        graph = HighLevelGraph.from_collections(name, tasks, dependencies=cast(Any, contributions))
+            terms = [
+                TaskRef((part.name, i, j))
+                for part in contributions
+                for j in range(part.numblocks[1])
+            ]
+            total = reduce_in_tree(add, terms, self._choose_fan_in(n_rows))
+            key: Key = (name, i, *column_index)
+            sums.tasks[key] = Task(key, self.finish, total)
+        graph = HighLevelGraph.from_collections(name, sums.tasks, sums.sources)
         return LazyRows(graph, name, (row_chunks, *column_chunks), dtype=dtype)
 
     def _choose_fan_in(self, n_rows: float) -> int:
@@ -153,14 +154,8 @@ def _compute_contribution(
     return sums
 
 
-def _add(contributions: Sequence[Array]) -> Array:
+def _add(*contributions: Array) -> Array:
     with np.errstate(over="ignore"):  # `check_finite` reports any overflow
         total = reduce(np.add, contributions)
     check_finite(total)
     return total
-
-
-def _add_and_finish(
-    finish: Callable[[Array], NDArray[Any]], contributions: Sequence[Array]
-) -> NDArray[Any]:
-    return finish(_add(contributions))

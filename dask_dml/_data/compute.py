@@ -4,22 +4,27 @@ from __future__ import annotations
 
 import operator
 import uuid
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial, reduce
-from typing import Any
+from typing import Any, TypeVar
 
 import cloudpickle
 import dask
 from dask.base import get_scheduler, is_dask_collection, unpack_collections
-from dask.delayed import delayed
+from dask.delayed import Delayed, delayed
+from dask.highlevelgraph import HighLevelGraph
+from dask.task_spec import List, Task, TaskRef
+from dask.typing import Key
 
 from dask_dml._compat.distributed import fetch_workers
 from dask_dml._data.packing import packed_tasks
 from dask_dml._supervision.client import cluster_client
 from dask_dml._supervision.scope import using_cluster
 from dask_dml._utils.resources import free_memory_bytes, n_cores
+
+T = TypeVar("T")
 
 # Each node of a tree reduction adds up this many results, from left to right.
 REDUCTION_FAN_IN = 8
@@ -119,21 +124,49 @@ def compute_sum(parts: Sequence[Any], is_local: bool = False) -> Any:
     return compute_tasks([add_in_tree(parts)], is_local)[0]
 
 
-def add_in_tree(parts: Sequence[Any], additions_per_task: int = _ADDITIONS_PER_TASK) -> Any:
+def add_in_tree(parts: Sequence[Delayed], additions_per_task: int = _ADDITIONS_PER_TASK) -> Delayed:
     """Return the delayed sum of delayed values, which are added in a fixed order."""
+    graph = TaskGraph(parts)
+
+    def add_in_chain(total: TaskRef, *others: TaskRef) -> TaskRef:
+        for start in range(0, len(others), additions_per_task):
+            terms = List(*others[start : start + additions_per_task])
+            total = graph.add("sum", reduce, operator.add, terms, total)
+        return total
+
+    if len(parts) == 1:
+        return parts[0]
+    return graph.to_delayed(reduce_in_tree(add_in_chain, [TaskRef(part.key) for part in parts]))
+
+
+def reduce_in_tree(
+    combine: Callable[..., T], parts: Sequence[T], fan_in: int = REDUCTION_FAN_IN
+) -> T:
+    """Combine neighbors along a fixed tree, so that rounding does not depend on the workers."""
     while len(parts) > 1:
-        starts = range(0, len(parts), REDUCTION_FAN_IN)
-        parts = [
-            _add_in_order(parts[start : start + REDUCTION_FAN_IN], additions_per_task)
-            for start in starts
-        ]
+        starts = range(0, len(parts), fan_in)
+        parts = [combine(*parts[start : start + fan_in]) for start in starts]
     return parts[0]
 
 
-def _add_in_order(parts: Sequence[Any], additions_per_task: int) -> Any:
-    """Return the delayed sum of delayed values, as a chain of tasks that each add a few."""
-    total, *others = parts
-    for start in range(0, len(others), additions_per_task):
-        terms = others[start : start + additions_per_task]
-        total = delayed(reduce, pure=False)(operator.add, terms, total)
-    return total
+class TaskGraph:
+    """Plain tasks that depend on each other, and on the Dask collections in ``sources``.
+
+    `dask.delayed` would merge the graphs of its arguments in each call, which takes quadratic time.
+    """
+
+    def __init__(self, sources: Iterable[Any] = (), token: str = "") -> None:
+        self.sources = list(sources)
+        self.tasks: dict[Key, Task] = {}
+        self._token = token or uuid.uuid4().hex
+
+    def add(self, name: str, function: Callable[..., object], *arguments: object) -> TaskRef:
+        """Add a task, which the dashboard shows as ``name``, and return a reference to it."""
+        key = f"{name.strip('_<>')}-{self._token}", len(self.tasks)
+        self.tasks[key] = Task(key, function, *arguments)
+        return TaskRef(key)
+
+    def to_delayed(self, result: TaskRef) -> Delayed:
+        """Return a task's result as a Delayed object."""
+        graph = HighLevelGraph.from_collections(self._token, self.tasks, self.sources)
+        return Delayed(result.key, graph, layer=self._token)

@@ -12,7 +12,6 @@ from __future__ import annotations
 import math
 import operator
 import threading
-import uuid
 import warnings
 from collections.abc import Callable, Sequence
 from functools import partial, reduce
@@ -23,12 +22,11 @@ import dask.array as da
 import numpy as np
 from dask.base import is_dask_collection
 from dask.delayed import Delayed
-from dask.highlevelgraph import HighLevelGraph
-from dask.task_spec import Task, TaskRef
+from dask.task_spec import TaskRef
 from dask.utils import funcname
 from numpy.typing import NDArray
 
-from dask_dml._data.compute import REDUCTION_FAN_IN, compute_tasks
+from dask_dml._data.compute import TaskGraph, compute_tasks, reduce_in_tree
 from dask_dml._data.conversion import lazy_arrays, refuse_missing, unwrap_array, warn_of_order
 from dask_dml._data.coordinates import check_same_coordinates
 from dask_dml._data.dask_arrays import delayed_chunks, known_lengths
@@ -137,10 +135,7 @@ class Plan:
 
     def sum(self, parts: Sequence[Any], add: Callable[..., Any] = add_summaries) -> Any:
         """Combine the parts along a fixed tree, so that rounding does not depend on the workers."""
-        while len(parts) > 1:
-            starts = range(0, len(parts), REDUCTION_FAN_IN)
-            parts = [self.call(add, *parts[at : at + REDUCTION_FAN_IN]) for at in starts]
-        return parts[0]
+        return reduce_in_tree(partial(self.call, add), parts)
 
     def compute(self, result: Any) -> Any:
         """Return the value of a step's result."""
@@ -158,33 +153,20 @@ def _require_rows(result: T | None) -> T:
 
 
 class GraphPlan(Plan):
-    """Records the steps of a reduction as Dask tasks. Their results are references to these tasks.
-
-    We do not use `dask.delayed`, which copies the graph's list of layers in every call. After a
-    step that depends on all blocks, that would take quadratic time.
-    """
+    """Records the steps of a reduction as Dask tasks. Their results are references to those."""
 
     def __init__(self) -> None:
-        self._token = uuid.uuid4().hex
-        self._tasks: dict[Any, Task] = {}
-        self._sources: list[Any] = []  # Dask collections whose graphs the tasks depend on
+        self._graph = TaskGraph()
 
     def call(self, function: Callable[..., Any], *arguments: object) -> TaskRef:
-        return self._add_task(funcname(function), function, *arguments)
+        return self._graph.add(funcname(function), function, *arguments)
 
     def apply(self, function: Callable[..., Any], first: object, *others: object) -> TaskRef:
-        return self._add_task(funcname(function), _unless_empty, function, first, *others)
-
-    def _add_task(self, name: str, function: Callable[..., Any], *arguments: object) -> TaskRef:
-        key = f"{name.strip('_<>')}-{self._token}", len(self._tasks)
-        self._tasks[key] = Task(key, function, *arguments)
-        return TaskRef(key)
+        return self._graph.add(funcname(function), _unless_empty, function, first, *others)
 
     def to_delayed(self, result: TaskRef) -> Delayed:
         """Return a step's result as a Delayed object."""
-        key = self.call(_require_rows, result).key
-        graph = HighLevelGraph.from_collections(self._token, self._tasks, self._sources)
-        return Delayed(key, graph, layer=self._token)
+        return self._graph.to_delayed(self.call(_require_rows, result))
 
     def compute(self, result: Any) -> Any:
         return compute_tasks([self.to_delayed(result)], is_local=False)[0]
@@ -194,7 +176,7 @@ class GraphPlan(Plan):
         references = []
         for grid in delayed_chunks(*arrays):
             chunks = grid.ravel()
-            self._sources.append(chunks[0])  # The chunks of an array share their graph.
+            self._graph.sources.append(chunks[0])  # The chunks of an array share their graph.
             references.append([TaskRef(chunk.key) for chunk in chunks])
         return references
 

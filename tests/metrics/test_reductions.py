@@ -229,8 +229,8 @@ def test_parties_with_different_columns_are_evaluated_in_the_caller(tmp_path, mo
 def test_the_sort_of_many_blocks_needs_a_few_tasks_for_each():
     plan = GraphPlan()
     compute_areas(plan, [plan.call(dict) for _ in range(2_500)])
-    assert len(plan._tasks) < 4 * 2_500
-    assert sum(len(task.dependencies) for task in plan._tasks.values()) < 10 * 2_500
+    assert len(plan._graph.tasks) < 4 * 2_500
+    assert sum(len(task.dependencies) for task in plan._graph.tasks.values()) < 10 * 2_500
 
 
 class Traffic(Callback):
