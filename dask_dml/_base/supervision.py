@@ -104,7 +104,7 @@ def supervise(
                     f"supervise needs a connected client, but this one is {client.status}: create "
                     "a new distributed.Client"
                 )
-            scope.watch(client).warn_of_refusal()
+            scope.watch(client)
         yield scope
 
 

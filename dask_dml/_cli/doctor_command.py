@@ -26,10 +26,13 @@ from dask_dml._data.dataset import Dataset, open_single_dataset
 from dask_dml._data.parties.federated_dataset import require_features
 from dask_dml._distributed.link import measure_link
 from dask_dml._matrix.operations import matrix_nbytes
-from dask_dml._supervision.client import SCHEDULER_ERRORS, current_client
+from dask_dml._supervision.client import current_client
 from dask_dml._supervision.fault_events import LOSSES
+from dask_dml._supervision.monitor_client import MonitorClient
+from dask_dml._supervision.policy import FaultPolicy, Restriction
 from dask_dml._supervision.scope import Scope
 from dask_dml._utils.resources import memory_bytes
+from dask_dml.errors import ClusterError
 
 _PACKAGES = ("dask-dml", "dask", "distributed", "numpy", "numba", "scikit-learn", "zarr")
 _CONNECT_S = 3.0
@@ -140,12 +143,10 @@ def _read_versions(reported: Mapping[str, Any]) -> list[str]:
 
 def _check_plugins(client: Client) -> CheckResult:
     try:
-        client.run_on_scheduler(int)  # Any harmless function will do.
-    except SCHEDULER_ERRORS as error:
-        return (
-            f"the scheduler does not run client code: {error}",
-            "set distributed.scheduler.pickle to true on it, to detect hung workers quickly",
-        )
+        # A restriction to no existing worker keeps the monitor's helpers off all of them.
+        MonitorClient(client, FaultPolicy(), "doctor", Restriction(workers=("none",))).close()
+    except ClusterError as error:
+        return str(error.__cause__), "install this version on the scheduler, and allow plugins"
     return "the scheduler accepts them", ""
 
 

@@ -45,8 +45,7 @@ from dask.utils import get_default_shuffle_method
 # takes seconds if it has thousands of columns.
 UNUSED_META = (None, object)
 # Subclasses of Dask's Parquet readers that keep their partitions: the optimizer may still select
-# columns, but it cannot fuse or skip files. The subclasses are created dynamically so that they are
-# pickled by value, which means that dask_dml need not be installed on the scheduler.
+# columns, but it cannot fuse or skip files.
 _READERS: dict[type, type] = {
     reader: type(
         f"Frozen{reader.__name__}",

@@ -1,7 +1,8 @@
 """Packs tasks into opaque bytes that only the worker unpickles.
 
-The scheduler unpickles the graphs that it receives, so it normally needs every package they refer
-to. Packing lets a fit run on a cluster whose scheduler does not have this package.
+Dask unpickles a task in the worker's event loop, where our slow imports would stop the heartbeats
+and race with the imports of other threads. A packed task is unpickled in the thread that runs it,
+after `FIRST_IMPORTED`. Packing also lets a party's tasks be sealed.
 """
 
 from __future__ import annotations
@@ -111,7 +112,7 @@ def pack_call(
 
 
 def packed_tasks(collections: Sequence[C]) -> list[C]:
-    """Return equivalent dask collections that a scheduler without this package can run.
+    """Return equivalent dask collections whose tasks import this package in a safe order.
 
     Every task that refers to this package is pickled into bytes, which only the worker unpickles.
     The keys do not change.

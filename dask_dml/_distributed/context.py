@@ -50,7 +50,6 @@ def open_context(
     """Register a run with the fault monitor, and yield its context."""
     restriction = workers.restriction
     with shorten_batch_interval(client), scope.open_monitor(client, run_id, restriction) as monitor:
-        monitor.warn_of_refusal()
         yield ClusterContext(
             client=client,
             run_id=run_id,

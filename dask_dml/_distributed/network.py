@@ -27,7 +27,7 @@ def open_cluster_network(
     if not context.monitor.is_watching:
         raise ClusterError(
             "asynchronous training needs the fault monitor on the scheduler to keep track of "
-            "its workers: install dask_dml on the scheduler and use FaultPolicy(monitor=True)"
+            "its workers: use FaultPolicy(monitor=True)"
         )
 
     def call_rendezvous(message: Message, timeout_s: float) -> Message | None:

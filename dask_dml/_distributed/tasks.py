@@ -1,8 +1,5 @@
 """Submits tasks to the workers that a fit may use.
 
-Tasks are serialized with `dask_dml._data.packing`, because this package may not be installed on the
-scheduler.
-
 Task keys have the form ("dml-NAME-RUN", numbers ...). For a task that evaluates blocks, the numbers
 are its round, shard and attempt. With vertical partitioning, an attempt consists of several tasks,
 which are distinguished by two more numbers.

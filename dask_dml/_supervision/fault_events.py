@@ -47,7 +47,6 @@ KINDS = {
     "workers-awaited": "the cluster has no workers, and the fit is waiting for some",
     "workers-paused": "all workers are paused because their memory is full, and the fit is waiting",
     "owner-awaited": "a party has no workers, and the fit is waiting for some",
-    "monitor-refused": "the scheduler rejected the plugin: the fit relies on Dask's own recovery",
     "monitor-failed": "a part of the fault monitor raised an error: some faults may go undetected",
     TOO_FAR: "the steps were so large that the objective increased",
     TOO_LATE: "a worker was so slow that some of its parameter updates were discarded",

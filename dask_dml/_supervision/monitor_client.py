@@ -72,10 +72,11 @@ class FaultReport:
 class MonitorClient:
     """Registers a run, which is a fit or a `Scope`, with the fault monitor, and gets its events.
 
-    If the scheduler rejects the monitor plugin, the run continues unmonitored; see
-    `warn_of_refusal`. A `FaultWarning` is issued if a part of the monitor fails. Workers
-    excluded by ``restriction`` are not watched. The run's policy overrides those of
-    ``enclosing_runs``. ``on_event`` is called with every event, possibly in another thread.
+    Raises `ClusterError` if the scheduler cannot run the monitor.
+
+    A `FaultWarning` is issued if a part of the monitor fails. Workers excluded by ``restriction``
+    are not watched. The run's policy overrides those of ``enclosing_runs``. ``on_event`` is called
+    with every event, possibly in another thread.
     """
 
     def __init__(
@@ -102,7 +103,6 @@ class MonitorClient:
         self._last_out_of_memory_s = -math.inf  # when the last of them was reported
         self.has_workers = False  # whether some worker was running at the monitor's last message
         self.is_watching = False
-        self._refusal = ""  # the scheduler's error, if it has rejected the monitor
         # The consequences of monitor failures that the user has already been warned about. Many
         # workers may fail in the same way, and one warning is enough.
         self._warned_effects: set[str] = set()
@@ -126,31 +126,6 @@ class MonitorClient:
             if report.event.kind == "monitor-failed":
                 self._warn_of_failure(report.event)
         return reports
-
-    def warn_of_refusal(self) -> None:
-        """Issue a warning and an event if the scheduler has rejected the monitor."""
-        if not self._refusal:
-            return
-        where = address_of(self.client)
-        evidence = f"the scheduler at {where} does not watch the workers ({self._refusal})"
-        event = FaultEvent(
-            time_s=time.time(),
-            kind="monitor-refused",
-            worker="",
-            evidence=evidence,
-            action="Dask's own recovery alone",
-            run=self.run_id,
-        )
-        self._reports.append(FaultReport(event))
-        self._on_event(event)
-        warn_at_call_site(
-            f"{evidence}. Continuing with Dask's own recovery: a hung or unreachable worker "
-            "stalls it until distributed.scheduler.worker-ttl (5 minutes), workers are not drained "
-            "before they are lost, and blocks that exist only in the cluster's memory are not "
-            f"recomputed elsewhere. Install dask_dml {__version__} on the scheduler and allow "
-            "plugins, or pass FaultPolicy(monitor=False) to Runtime or supervise.",
-            FaultWarning,
-        )
 
     def warn_of_failures(self) -> None:
         """Warn if a part of the monitor has failed, and leave the reports for `take_reports`."""
@@ -275,20 +250,24 @@ class MonitorClient:
         return reply
 
     def _open(self) -> None:
-        """Register the run, or record why the scheduler refuses to watch it."""
-        monitors = _monitors_of(self.client)
-        monitors.add(self)
+        """Register the run, or raise an error that says why the scheduler cannot watch it."""
+        _monitors_of(self.client).add(self)
         self.is_watching = True
         try:
             self._start_with_retry()
         except (KeyboardInterrupt, SilentSchedulerError):
             self.close(limit_s=0.0)  # The scheduler may have registered the run.
             raise
-        except (ClusterError, *SCHEDULER_ERRORS) as error:
-            monitors.discard(self)
+        except SCHEDULER_ERRORS as error:
+            _monitors_of(self.client).discard(self)
             self.is_watching = False
-            self._refusal = f"{type(error).__name__}: {error}"
-            logger.info("the scheduler does not watch run %s: %s", self.run_id, self._refusal)
+            if isinstance(error, OSError) or not is_connected(self.client):
+                return  # The call's next request reports the lost connection.
+            raise ClusterError(
+                f"the scheduler at {address_of(self.client)} cannot watch the workers "
+                f"({type(error).__name__}: {error}): install dask_dml {__version__} on it, and "
+                "allow plugins there"
+            ) from error
 
     def _start_with_retry(self) -> None:
         try:

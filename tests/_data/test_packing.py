@@ -1,4 +1,4 @@
-"""Packed tasks, which a scheduler without this package can forward to its workers."""
+"""Packed tasks, which import this package in the thread that runs them."""
 
 from __future__ import annotations
 

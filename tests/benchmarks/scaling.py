@@ -116,7 +116,6 @@ def open_executor(workers: list[str], stack: ExitStack) -> execution.ClusterExec
         unavailable=frozenset(),
         is_watching=True,
         take_reports=list,
-        warn_of_refusal=lambda: None,
     )
     stand_ins = {
         "WorkerRegistry": lambda *_, **__: registry,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from functools import partial
 
 import dask
 import numpy as np
@@ -13,7 +14,7 @@ from support.clusters import start_cluster
 
 import dask_dml as dml
 from dask_dml._compat.distributed import fetch_workers
-from dask_dml.errors import FaultWarning, IncompatibleError, NoWorkersError
+from dask_dml.errors import ClusterError, IncompatibleError, NoWorkersError
 from dask_dml.linear_model import LogisticRegression, Ridge
 
 BARE = """
@@ -96,7 +97,7 @@ def workers(client):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("small_blocks")
-def test_a_scheduler_without_this_package_is_enough(problem, tmp_path, local, descent):
+def test_a_scheduler_without_this_package_is_refused(problem, tmp_path, descent):
     file = tmp_path / "scheduler.json"
     dataset = dml.write_dataset(tmp_path / "rows.zarr", problem.X, problem.two, chunks=(250, 6))
     scheduler = subprocess.Popen([sys.executable, "-c", BARE, str(file)], stderr=subprocess.DEVNULL)
@@ -107,13 +108,9 @@ def test_a_scheduler_without_this_package_is_enough(problem, tmp_path, local, de
                 return await Worker(client.scheduler.address, nthreads=1, dashboard=False)
 
             worker = client.sync(start)
-            for data in ((problem.X, problem.two), (dataset,)):
-                with pytest.warns(FaultWarning, match="does not watch the workers"):
-                    fitted = descent().fit(*data)
-                here = descent(runtime=local).fit(*data)
-                np.testing.assert_array_equal(fitted.coef_, here.coef_)
-            other = dataset.repartition(tmp_path / "other.zarr", "horizontal", chunks=(500, 6))
-            assert len(dml.profile(other).columns) == 6
+            for call in (descent().fit, dml.profile, partial(dml.submit, descent())):
+                with pytest.raises(ClusterError, match=r"the scheduler at .* install dask_dml"):
+                    call(dataset)
             client.sync(worker.close)
     finally:
         scheduler.terminate()

@@ -24,7 +24,7 @@ from dask_dml._distributed.faults.scheduler_plugin import NAME, FaultMonitor
 from dask_dml._supervision.fault_events import LOSSES, TOPIC, FaultEvent
 from dask_dml._supervision.monitor_client import MonitorClient
 from dask_dml._supervision.policy import FaultPolicy
-from dask_dml.errors import ClusterError, FaultWarning
+from dask_dml.errors import ClusterError
 
 N_WORKERS = 2
 DEADLINE_S = 90.0
@@ -479,33 +479,10 @@ def test_nothing_is_left_when_the_last_fit_is_gone(until):
             assert later.is_watching
 
 
-def test_a_scheduler_that_refuses_plugins_gives_a_warning_that_says_what_is_lost():
-    refusing = {"distributed.scheduler.blocked-handlers": ["register_scheduler_plugin"]}
-    with (
-        dask.config.set(refusing),
-        LocalCluster(n_workers=0, **LOCAL) as cluster,
-        Client(cluster) as client,
-    ):
-        monitor = MonitorClient(client, FaultPolicy(), "run")
-        with pytest.warns(FaultWarning, match="Dask's own recovery.*worker-ttl"):
-            monitor.warn_of_refusal()
-        assert_not_watching(monitor)
-
-
 def test_a_scheduler_of_another_version_is_named(chief, monkeypatch):
     monkeypatch.setattr("dask_dml._supervision.monitor_client.__version__", "0.0.0")
-    monitor = MonitorClient(chief, FaultPolicy(), "old")
-    with pytest.warns(FaultWarning, match="run old comes from 0.0.0"):
-        monitor.warn_of_refusal()
-    assert_not_watching(monitor)
-
-
-def assert_not_watching(monitor):
-    assert not monitor.is_watching
-    assert [report.event.kind for report in monitor.take_reports()] == ["monitor-refused"]
-    assert monitor.unavailable == frozenset()
-    assert monitor.recipe([("x", 0)]) == {}
-    monitor.close()
+    with pytest.raises(ClusterError, match=r"run old comes from 0\.0\.0"):
+        MonitorClient(chief, FaultPolicy(), "old")
 
 
 def test_a_policy_without_monitor_registers_nothing():

@@ -10,6 +10,7 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from dataclasses import replace
 
 import dask
 import dask.array as da
@@ -26,7 +27,7 @@ import dask_dml as dml
 from dask_dml._cli import main
 from dask_dml._data.io.file_schema import File
 from dask_dml._data.io.read_frame import scan_files
-from dask_dml.errors import ClusterError, FaultWarning, FitError, NoWorkersError
+from dask_dml.errors import ClusterError, FitError, NoWorkersError
 from dask_dml.linear_model import Ridge
 from dask_dml.metrics import evaluate, mean_squared_error
 from dask_dml.model_selection import GridSearchCV
@@ -350,16 +351,17 @@ def test_a_scope_works_in_tasks_that_fill_the_cluster(own_client):
 
 
 @pytest.mark.slow
-def test_a_scheduler_without_the_monitor_is_named_and_the_deadline_holds():
+def test_a_scheduler_without_plugins_is_refused_unless_the_policy_wants_no_monitor():
     with (
         dask.config.set({"distributed.scheduler.blocked-handlers": ["register_scheduler_plugin"]}),
         Client(n_workers=0, **IN_PROCESS),
-        pytest.warns(FaultWarning, match="Install dask_dml"),
-        dml.supervise(faults=IMPATIENT) as scope,
-        pytest.raises(NoWorkersError),
     ):
-        X.sum().compute()
-    assert scope.faults["kind"].tolist() == ["monitor-refused", "workers-awaited"]
+        with pytest.raises(ClusterError, match="allow plugins"), dml.supervise():
+            pass
+        unmonitored = replace(IMPATIENT, monitor=False)
+        with dml.supervise(faults=unmonitored) as scope, pytest.raises(NoWorkersError):
+            X.sum().compute()
+    assert scope.faults["kind"].tolist() == ["workers-awaited"]
 
 
 def test_control_c_ends_the_scope_and_leaves_nothing(threaded):
