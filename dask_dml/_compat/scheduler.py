@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import pickle
+from collections.abc import Callable, Iterable
 
+from dask.typing import Key
 from distributed import Scheduler
 
-from dask_dml._compat.distributed import monotonic
+from dask_dml._compat.distributed import TaskState, WorkerState, monotonic
+
+_STIMULUS = "dml-monitor"
 
 
 def raise_adaptive_target(scheduler: Scheduler, get_minimum: Callable[[Scheduler], int]) -> None:
@@ -35,3 +39,45 @@ def renew_unrunnable(scheduler: Scheduler, resource: str) -> None:
         if resource in (task.resource_restrictions or ()):
             del scheduler.unrunnable[task]  # Dask expects the oldest task first.
             scheduler.unrunnable[task] = monotonic()
+
+
+def schedule_tasks(scheduler: Scheduler, keys: Iterable[Key]) -> None:
+    """Give tasks that lack only a worker to one that may run them."""
+    scheduler.transitions(dict.fromkeys(keys, "processing"), _STIMULUS)
+
+
+def schedule_on(scheduler: Scheduler, task: TaskState, worker: WorkerState) -> None:
+    """Give a task to a certain worker, without binding it to that worker."""
+    own_restrictions = task.worker_restrictions
+    task.worker_restrictions = {worker.address}
+    schedule_tasks(scheduler, [task.key])
+    task.worker_restrictions = own_restrictions
+
+
+def reschedule_tasks(scheduler: Scheduler, keys: Iterable[Key]) -> None:
+    """Take tasks away from their workers, so that Dask assigns them anew."""
+    scheduler.transitions(dict.fromkeys(keys, "released"), _STIMULUS)
+
+
+def fail_task(scheduler: Scheduler, key: Key, error: Exception) -> None:
+    """Fail a task and its dependents."""
+    follow_up_transitions = scheduler.transition(
+        key, "erred", exception=pickle.dumps(error), cause=key, stimulus_id=_STIMULUS
+    )
+    scheduler.transitions(follow_up_transitions, _STIMULUS)
+
+
+def set_resources(task: TaskState, resources: dict[str, float] | None, *, is_loose: bool) -> None:
+    """Set the resources that a task needs, and whether its restrictions are mere preferences."""
+    task.resource_restrictions = resources
+    task.loose_restrictions = is_loose
+
+
+def set_death_count(task: TaskState, n_deaths: int) -> None:
+    """Set the number that Dask compares with ``distributed.scheduler.allowed-failures``."""
+    task.suspicious = n_deaths
+
+
+def set_worker_status(scheduler: Scheduler, worker: WorkerState, status: str) -> None:
+    """Change the scheduler's view of a worker, without telling the worker."""
+    scheduler.handle_worker_status_change(status, worker, _STIMULUS)

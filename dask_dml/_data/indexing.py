@@ -290,17 +290,3 @@ def _gather_parts(parts: Sequence[Any], order: NDArray[np.int32] | None) -> Any:
 
     joined = concat(parts)
     return joined if order is None else joined.iloc[order]
-
-
-def register_accessors() -> None:
-    """Let scikit-learn select rows of dask frames. This imports dask.dataframe, which is slow."""
-    import dask.dataframe as dd
-
-    # scikit-learn selects rows of a Series only if it has an `iloc` attribute.
-    for name, frame_class, register in (
-        ("take", dd.DataFrame, dd.extensions.register_dataframe_accessor),
-        ("take", dd.Series, dd.extensions.register_series_accessor),
-        ("iloc", dd.Series, dd.extensions.register_series_accessor),
-    ):
-        if not hasattr(frame_class, name):
-            register(name)(PositionalIndexer)

@@ -14,6 +14,7 @@ from dask.base import is_dask_collection
 from numpy.typing import NDArray
 from sklearn.utils.validation import check_array, check_X_y
 
+from dask_dml._compat.dask import register_row_indexer
 from dask_dml._data.base_dataset import BaseDataset, Parties
 from dask_dml._data.block_source import ArraySource, DaskSource, Source, dask_source
 from dask_dml._data.chunking import choose_grid
@@ -37,7 +38,7 @@ from dask_dml._data.dask_arrays import (
 )
 from dask_dml._data.dask_frames import EncodedRows, estimate_read_bytes, is_dask_frame
 from dask_dml._data.dtypes import default_names, float_type, plain_values
-from dask_dml._data.indexing import register_accessors
+from dask_dml._data.indexing import PositionalIndexer
 from dask_dml._data.integer_features import widen_integers
 from dask_dml._data.parties.access import access_error
 from dask_dml._data.parties.federated_dataset import (
@@ -62,7 +63,7 @@ _CHECKS: dict[str, Any] = {"accept_sparse": "csr", "dtype": _FLOATS, "ensure_all
 # Add `take` and `iloc` to dask frames, so that scikit-learn can select their rows. The call is here
 # because every estimator imports this module, but workers do not import it at start-up. Workers are
 # therefore spared the slow import of dask.dataframe.
-register_accessors()
+register_row_indexer(PositionalIndexer)
 
 
 class TargetConsumer(Protocol):

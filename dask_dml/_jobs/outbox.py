@@ -5,15 +5,15 @@ from __future__ import annotations
 import logging
 import math
 import pickle
-import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TextIO, TypeVar
+from typing import TypeVar
 
 import cloudpickle
 
+from dask_dml._compat.stdlib import redirect_stdout, redirect_warnings
 from dask_dml._engine.job_context import current_driver
 from dask_dml._engine.loop import Event, FitEnded, FitStarted, RoundEnded, StageStarted
 from dask_dml._jobs.messages import (
@@ -25,7 +25,6 @@ from dask_dml._jobs.messages import (
     WarningMessage,
     as_log_lines,
 )
-from dask_dml._utils.warning_redirect import redirect_warnings
 
 T = TypeVar("T")
 
@@ -88,15 +87,16 @@ class Outbox:
         """Collect what the current job prints, logs and warns of, and nothing of other threads."""
         package_logger = logging.getLogger("dask_dml")
         handler = _JobLogHandler(self._add_record)
-        stream = _JobStdout(sys.stdout, self._add_printed)
+        driver = current_driver()
         package_logger.addHandler(handler)
-        sys.stdout = stream
         try:
-            with redirect_warnings(self._add_warning):
+            with (
+                redirect_warnings(self._add_warning),
+                redirect_stdout(self._add_printed, applies=lambda: current_driver() is driver),
+            ):
                 yield
         finally:
             package_logger.removeHandler(handler)
-            stream.uninstall()
             self.log(self._open_line)
 
     def _add_warning(self, text: str, category: type[Warning]) -> None:
@@ -130,32 +130,3 @@ class _JobLogHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         if current_driver() is self._driver:
             self._receive(record)
-
-
-class _JobStdout:
-    """Stands in for `sys.stdout`, and diverts the text of the job that has created it."""
-
-    def __init__(self, stream: TextIO, receive: Callable[[str], None]) -> None:
-        self._driver = current_driver()
-        self._stream = stream
-        self._receive = receive
-
-    def write(self, text: str) -> int:
-        """Divert what the job's own threads print, and pass on everything else."""
-        if self._driver is None or current_driver() is not self._driver:
-            return self._stream.write(text)
-        self._receive(text)
-        return len(text)
-
-    def uninstall(self) -> None:
-        """Stop diverting the job's output, and restore `sys.stdout` as far as possible.
-
-        If a job has submitted another, one `_JobStdout` wraps the other, and either job may end
-        first. So the wrappers are removed from the outside in, up to the first that is in use.
-        """
-        self._driver = None
-        while isinstance(sys.stdout, _JobStdout) and sys.stdout._driver is None:
-            sys.stdout = sys.stdout._stream
-
-    def __getattr__(self, name: str) -> object:
-        return getattr(self._stream, name)

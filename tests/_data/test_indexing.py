@@ -11,7 +11,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dask_dml._data.indexing import choose_row_chunks, locate_rows, register_accessors
+from dask_dml._compat.dask import register_row_indexer
+from dask_dml._data.indexing import (
+    PositionalIndexer,
+    choose_row_chunks,
+    locate_rows,
+)
 
 
 @given(
@@ -51,13 +56,13 @@ def test_rows_are_found_in_blocks(chunks, data):
 
 
 def test_rows_from_other_partitions_keep_their_objects():
-    register_accessors()
+    register_row_indexer(PositionalIndexer)
     numbers = dd.from_pandas(pd.Series(range(6)), npartitions=2).astype(object)
     assert numbers.take([5, 0]).compute().tolist() == [5, 0]
 
 
 def test_negative_positions_count_from_the_end():
-    register_accessors()
+    register_row_indexer(PositionalIndexer)
     numbers = dd.from_pandas(pd.Series(range(6)), npartitions=2)
     assert numbers.take([0, -1]).compute().tolist() == [0, 5]
     assert numbers.take([-1]).compute().tolist() == [5]

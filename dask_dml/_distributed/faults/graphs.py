@@ -7,7 +7,6 @@ forever, or would blame the wrong task.
 
 from __future__ import annotations
 
-import pickle
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import NamedTuple
@@ -17,6 +16,14 @@ from dask.utils import key_split
 from distributed import KilledWorker, Scheduler
 
 from dask_dml._compat.distributed import TaskState, WorkerState, monotonic
+from dask_dml._compat.scheduler import (
+    fail_task,
+    reschedule_tasks,
+    schedule_on,
+    schedule_tasks,
+    set_death_count,
+    set_resources,
+)
 from dask_dml._distributed.faults.quarantine import Quarantine
 from dask_dml._distributed.tasks import attempt_of
 from dask_dml._supervision.claim import UNAVAILABLE_RESOURCE
@@ -25,7 +32,6 @@ from dask_dml._supervision.shortage import Shortage
 from dask_dml._utils.worker_memory import explain_small_workers
 from dask_dml.errors import ClusterError
 
-_STIMULUS = "dml-monitor"
 # Dask puts this annotation on the tasks that a shuffle has bound to a worker.
 _SHUFFLE_ANNOTATION = "shuffle_original_restrictions"
 # A fit or a shuffle replaces the tasks that are bound to a lost worker within this many seconds.
@@ -76,7 +82,7 @@ class GraphRecovery:
         scheduler = self._scheduler
         stranded = [task.key for task in scheduler.unrunnable if task.loose_restrictions]
         if stranded and scheduler.running:
-            scheduler.transitions(dict.fromkeys(stranded, "processing"), _STIMULUS)
+            schedule_tasks(scheduler, stranded)
 
     def move_queued(self, worker: WorkerState, evidence: str) -> None:
         """Give the tasks that a paused or retiring worker has not started to other workers."""
@@ -88,7 +94,7 @@ class GraphRecovery:
             if attempt_of(task.key) is None and self._list_candidates(task)
         ]
         if movable:
-            self._scheduler.transitions(dict.fromkeys(movable, "released"), _STIMULUS)
+            reschedule_tasks(self._scheduler, movable)
             action = f"{len(movable)} tasks given to other workers"
             self._publish("work-duplicated", worker.address, evidence, action)
 
@@ -169,7 +175,7 @@ class GraphRecovery:
         for key in keys:
             task = self._scheduler.tasks.get(key)
             if task is not None and task in plain_tasks:
-                task.suspicious = 0  # Dask's count of the workers that died on it
+                set_death_count(task, 0)
                 taken_over.append(task)
             else:
                 self.forget(key)
@@ -188,8 +194,7 @@ class GraphRecovery:
                 task.resource_restrictions, task.loose_restrictions, worker.clean()
             )
             # No worker has this resource, so Dask cannot start the task.
-            task.resource_restrictions = {UNAVAILABLE_RESOURCE: 1}
-            task.loose_restrictions = False
+            set_resources(task, {UNAVAILABLE_RESOURCE: 1}, is_loose=False)
 
     def forget(self, key: Key) -> None:
         """Clear a task that has finished or failed, or that is no longer needed."""
@@ -202,7 +207,7 @@ class GraphRecovery:
         for key in list(self._held):
             self.forget(key)
             if self._has_inputs(key):
-                self._scheduler.transitions({key: "processing"}, _STIMULUS)
+                schedule_tasks(self._scheduler, [key])
 
     @property
     def trial_workers(self) -> set[WorkerState]:
@@ -237,8 +242,7 @@ class GraphRecovery:
         """Stop holding a task back, by giving it its own restrictions again."""
         held = self._held.pop(key)
         if (task := self._scheduler.tasks.get(key)) is not None:
-            task.resource_restrictions = held.resources
-            task.loose_restrictions = held.is_loose
+            set_resources(task, held.resources, is_loose=held.is_loose)
 
     def _start_trial(self, task: TaskState) -> None:
         """Run a held task, if possible on the least busy worker that has no other trial.
@@ -254,11 +258,7 @@ class GraphRecovery:
             return  # Dask starts the task when a worker joins that may run it.
         free_candidates = [worker for worker in candidates if worker in free]
         worker = min(free_candidates or candidates, key=lambda worker: worker.occupancy)
-        # The task is restricted to that worker just for as long as it takes to schedule it.
-        own_restrictions = task.worker_restrictions
-        task.worker_restrictions = {worker.address}
-        self._scheduler.transitions({task.key: "processing"}, _STIMULUS)
-        task.worker_restrictions = own_restrictions
+        schedule_on(self._scheduler, task, worker)
         evidence = f"several workers died while they had {describe_task(task)}"
         self._publish("work-resubmitted", worker.address, evidence, "tried again on this worker")
 
@@ -270,10 +270,7 @@ class GraphRecovery:
         last_worker = self._held[task.key].last_worker
         n_retries = len(victims) - 1
         error = PoisonTaskError(task.key, last_worker, n_retries, message)
-        follow_up_transitions = self._scheduler.transition(
-            task.key, "erred", exception=pickle.dumps(error), cause=task.key, stimulus_id=_STIMULUS
-        )
-        self._scheduler.transitions(follow_up_transitions, _STIMULUS)
+        fail_task(self._scheduler, task.key, error)
 
 
 def _describe_needs(task: TaskState) -> str:

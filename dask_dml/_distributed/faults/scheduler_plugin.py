@@ -36,6 +36,7 @@ from distributed.scheduler import WorkerState, heartbeat_interval
 from dask_dml._asynchronous.membership import Rendezvous
 from dask_dml._asynchronous.transport.message import decode_message, encode_message
 from dask_dml._compat.distributed import dumps, loads
+from dask_dml._compat.scheduler import set_death_count, set_worker_status
 from dask_dml._distributed.faults.detector import (
     PROBE_S,
     TICK_S,
@@ -489,7 +490,7 @@ class FaultMonitor(SchedulerPlugin):
         _, attempt_number = attempt
         n_retries = 1 if attempt_number == 0 else 0
         task = self._scheduler.tasks[key]
-        task.suspicious = max(task.suspicious, int(self._scheduler.allowed_failures) - n_retries)
+        set_death_count(task, max(task.suspicious, self._scheduler.allowed_failures - n_retries))
 
     def log_event(self, topic: str, msg: Any) -> None:
         """Record why a worker is leaving, and publish failures of our worker and nanny plugins.
@@ -717,7 +718,7 @@ class FaultMonitor(SchedulerPlugin):
         worker_state = self._scheduler.workers.get(worker)
         if worker_state is not None and worker_state.status == Status.running:
             self._workers[worker].is_paused_by_us = True
-            self._set_status(worker_state, "paused")
+            set_worker_status(self._scheduler, worker_state, "paused")
 
     def _resume(self, worker: str, status: str = "running") -> None:
         """Undo `_pause`. ``status`` is the worker's actual status, "running" or "paused"."""
@@ -727,13 +728,8 @@ class FaultMonitor(SchedulerPlugin):
             and worker_state is not None
             and worker_state.status == Status.paused
         ):
-            self._set_status(worker_state, status)
+            set_worker_status(self._scheduler, worker_state, status)
         self._workers[worker].is_paused_by_us = False
-
-    def _set_status(self, worker_state: WorkerState, status: str) -> None:
-        self._scheduler.handle_worker_status_change(
-            status, worker_state, f"dml-{status}-{time.time()}"
-        )
 
     async def _recover(self, worker: str) -> None:
         """Resume a former suspect, unless it has left or become suspect again meanwhile."""

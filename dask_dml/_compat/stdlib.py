@@ -1,15 +1,17 @@
-"""Redirects the warnings of one thread, so that a worker can pass them on to a client.
+"""Redirects the warnings and output of some threads, so that a worker can pass them to a client.
 
-`warnings.catch_warnings` cannot do this, because it captures the warnings of all threads.
+`warnings.catch_warnings` and `contextlib.redirect_stdout` would capture those of all threads.
 """
 
 from __future__ import annotations
 
+import sys
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
+from typing import TextIO
 
 Receiver = Callable[[str, type[Warning]], object]
 
@@ -44,3 +46,36 @@ def redirect_warnings(receive: Receiver) -> Iterator[None]:
         yield
     finally:
         _receiver.reset(token)
+
+
+@dataclass(eq=False)
+class _DivertedStdout:
+    """Stands in for `sys.stdout`; see `redirect_stdout`."""
+
+    stream: TextIO
+    receive: Callable[[str], None] | None  # None once the redirection has ended
+    applies: Callable[[], bool]
+
+    def write(self, text: str) -> int:
+        receive = self.receive
+        if receive is None or not self.applies():
+            return self.stream.write(text)
+        receive(text)
+        return len(text)
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self.stream, name)
+
+
+@contextmanager
+def redirect_stdout(receive: Callable[[str], None], applies: Callable[[], bool]) -> Iterator[None]:
+    """Pass printed text to a function, if ``applies()`` holds in the thread that prints it."""
+    diverted = _DivertedStdout(sys.stdout, receive, applies)
+    sys.stdout = diverted
+    try:
+        yield
+    finally:
+        diverted.receive = None
+        # Redirections may end in any order, so only those above the last active one are removed.
+        while isinstance(sys.stdout, _DivertedStdout) and sys.stdout.receive is None:
+            sys.stdout = sys.stdout.stream
