@@ -19,27 +19,36 @@ from typing import Any
 
 import dask.dataframe as dd
 import numpy as np
-from dask._collections import new_collection
-from dask._task_spec import GraphNode, convert_legacy_graph, fuse_linear_task_spec
-from dask.dataframe.dask_expr._categorical import Categorize
-from dask.dataframe.dask_expr._expr import (
-    ArrowStringConversion,
-    Blockwise,
-    Elemwise,
-    Expr,
-    Projection,
-    are_co_aligned,
-)
-from dask.dataframe.dask_expr._merge import Merge
-from dask.dataframe.dask_expr._reductions import DropDuplicates
-from dask.dataframe.dask_expr._repartition import Repartition
-from dask.dataframe.dask_expr._shuffle import SetIndex, ShuffleBase, SortValues
-from dask.dataframe.dask_expr.io.parquet import ReadParquetFSSpec, ReadParquetPyarrowFS
 from dask.delayed import Delayed
 from dask.highlevelgraph import HighLevelGraph
 from dask.task_spec import DataNode, Task, TaskRef
 from dask.typing import Key
 from dask.utils import get_default_shuffle_method
+
+from dask_dml._compat.versions import internals_of, require_attributes
+
+with internals_of("dask"):
+    from dask._collections import new_collection
+    from dask._task_spec import GraphNode, convert_legacy_graph, fuse_linear_task_spec
+    from dask.dataframe.dask_expr._categorical import Categorize
+    from dask.dataframe.dask_expr._expr import (
+        ArrowStringConversion,
+        Blockwise,
+        Elemwise,
+        Expr,
+        Projection,
+        are_co_aligned,
+    )
+    from dask.dataframe.dask_expr._merge import Merge
+    from dask.dataframe.dask_expr._reductions import DropDuplicates
+    from dask.dataframe.dask_expr._repartition import Repartition
+    from dask.dataframe.dask_expr._shuffle import SetIndex, ShuffleBase, SortValues
+    from dask.dataframe.dask_expr.io.parquet import ReadParquetFSSpec, ReadParquetPyarrowFS
+
+    for _reader in (ReadParquetFSSpec, ReadParquetPyarrowFS):
+        require_attributes(_reader, "_filter_passthrough", "_fusion_compression_factor")
+    require_attributes(Expr, "_simplify_up")
+
 
 # The ``meta`` of a result that is never used as a frame. Dask copies a real one many times, which
 # takes seconds if it has thousands of columns.

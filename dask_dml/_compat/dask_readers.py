@@ -7,11 +7,16 @@ from typing import NamedTuple
 
 import dask.dataframe as dd
 import pandas as pd
-from dask.dataframe.dask_expr.io.io import FromMapProjectable
-from dask.dataframe.dask_expr.io.parquet import ReadParquetFSSpec, ReadParquetPyarrowFS
 from dask.task_spec import Task
 from fsspec import AbstractFileSystem
 from fsspec.implementations.arrow import ArrowFSWrapper
+
+from dask_dml._compat.versions import internals_of
+
+with internals_of("dask"):
+    from dask.dataframe.dask_expr.io.io import FromMapProjectable
+    from dask.dataframe.dask_expr.io.parquet import ReadParquetFSSpec, ReadParquetPyarrowFS
+
 
 _POINTER_BYTES = 8
 

@@ -18,7 +18,6 @@ from pkgutil import resolve_name
 from typing import Any, NamedTuple, TypeVar
 
 import dask
-from dask._task_spec import convert_legacy_graph
 from dask.utils import parse_timedelta
 from distributed import (
     Client,
@@ -30,16 +29,25 @@ from distributed import (
     Status,
     Worker,
 )
-from distributed.client import _current_client
-from distributed.metrics import monotonic
-from distributed.protocol.pickle import dumps, loads
-from distributed.protocol.serialize import Serialize, Serialized, deserialize
-from distributed.scheduler import TaskState, WorkerState
-from distributed.utils import LoopRunner, get_ip
-from distributed.versions import get_versions
 from tornado.ioloop import PeriodicCallback
 
+from dask_dml._compat.versions import internals_of, require_attributes
 from dask_dml._utils.functions import CallOnLoad
+
+with internals_of("dask"):
+    from dask._task_spec import convert_legacy_graph
+
+with internals_of("distributed"):
+    from distributed.client import _current_client
+    from distributed.metrics import monotonic
+    from distributed.protocol.pickle import dumps, loads
+    from distributed.protocol.serialize import Serialize, Serialized, deserialize
+    from distributed.scheduler import TaskState, WorkerState
+    from distributed.utils import LoopRunner, get_ip
+    from distributed.versions import get_versions
+
+    require_attributes(Client, "sync", "_release_key", "_send_to_scheduler")
+
 
 __all__ = [
     "LoopRunner",

@@ -13,11 +13,16 @@ from typing import Any
 import llvmlite
 import numba
 import numpy as np
-from numba.core import config, serialize
-from numba.core.ccallback import CFunc
-from numba.core.compiler import CompileResult
-from numba.core.registry import cpu_target
-from numba.misc.appdirs import AppDirs
+
+from dask_dml._compat.versions import internals_of
+
+with internals_of("numba"):
+    from numba.core import config, serialize
+    from numba.core.ccallback import CFunc
+    from numba.core.compiler import CompileResult
+    from numba.core.registry import cpu_target
+    from numba.misc.appdirs import AppDirs
+
 
 logger = logging.getLogger(__name__)
 settings: Any = config  # Numba creates its settings at run time, from the environment.

@@ -9,6 +9,25 @@ from dask.typing import Key
 from distributed import Scheduler
 
 from dask_dml._compat.distributed import TaskState, WorkerState, monotonic
+from dask_dml._compat.versions import internals_of, require_attributes
+
+with internals_of("distributed"):
+    require_attributes(
+        Scheduler,
+        "adaptive_target",
+        "handle_worker_status_change",
+        "transition",
+        "transitions",
+        "unrunnable",
+    )
+    require_attributes(
+        TaskState,
+        "loose_restrictions",
+        "resource_restrictions",
+        "suspicious",
+        "worker_restrictions",
+    )
+
 
 _STIMULUS = "dml-monitor"
 

@@ -16,19 +16,24 @@ from typing import Any, TypeVar
 import sklearn
 from numpy.typing import ArrayLike
 from sklearn.base import BaseEstimator
-from sklearn.utils import _param_validation, _safe_indexing, _set_output, multiclass, validation
+
+from dask_dml._compat.versions import internals_of
+
+with internals_of("scikit-learn"):
+    from sklearn.utils import _param_validation, _safe_indexing, _set_output, multiclass, validation
+
+    Interval = _param_validation.Interval
+    check_categorical_features = validation._check_categorical_features
+    check_monotonic_cst = validation._check_monotonic_cst
+    check_partial_fit_first_call = multiclass._check_partial_fit_first_call
+    index_metadata = validation._check_method_params
+    num_samples = validation._num_samples
+    safe_indexing = _safe_indexing
+
 
 T = TypeVar("T")
 
 # -- validation and indexing ----------------------------------------------------------------------
-
-Interval = _param_validation.Interval
-check_categorical_features = validation._check_categorical_features
-check_monotonic_cst = validation._check_monotonic_cst
-check_partial_fit_first_call = multiclass._check_partial_fit_first_call
-index_metadata = validation._check_method_params
-num_samples = validation._num_samples
-safe_indexing = _safe_indexing
 
 
 def validate_params(estimator: BaseEstimator) -> None:
@@ -118,7 +123,8 @@ def get_tfidf_transformer(vectorizer: BaseEstimator) -> BaseEstimator:
 
 def infer_dimension(variances: ArrayLike, n_samples: int) -> int:
     """Return the number of principal components that ``PCA(n_components="mle")`` keeps."""
-    from sklearn.decomposition._pca import _infer_dimension
+    with internals_of("scikit-learn"):
+        from sklearn.decomposition._pca import _infer_dimension
 
     return int(_infer_dimension(variances, n_samples))
 
@@ -128,14 +134,16 @@ def infer_dimension(variances: ArrayLike, n_samples: int) -> int:
 
 def is_passthrough_scorer(scorer: object) -> bool:
     """Return whether a scorer calls the estimator's `score`, as for ``scoring=None``."""
-    from sklearn.metrics._scorer import _PassthroughScorer
+    with internals_of("scikit-learn"):
+        from sklearn.metrics._scorer import _PassthroughScorer
 
     return type(scorer) is _PassthroughScorer
 
 
 def get_metric(scorer: Any) -> Callable[..., Any] | None:
     """Return the metric of a scorer from `make_scorer`, or None for any other scorer."""
-    from sklearn.metrics._scorer import _Scorer
+    with internals_of("scikit-learn"):
+        from sklearn.metrics._scorer import _Scorer
 
     if not isinstance(scorer, _Scorer):
         return None
@@ -146,7 +154,8 @@ def get_metric(scorer: Any) -> Callable[..., Any] | None:
 
 def get_scorer_base() -> Any:
     """Return the class of the scorers from `make_scorer`, whose hook is `_score`."""
-    from sklearn.metrics._scorer import _Scorer
+    with internals_of("scikit-learn"):
+        from sklearn.metrics._scorer import _Scorer
 
     return _Scorer
 
@@ -160,7 +169,8 @@ def with_metric(scorer: Any, metric: Callable[..., Any]) -> Any:
 
 def get_scorers(scorer: Any) -> dict[str, Any] | None:
     """Return the named scorers of a multi-metric scorer, or None for any other scorer."""
-    from sklearn.metrics._scorer import _MultimetricScorer
+    with internals_of("scikit-learn"):
+        from sklearn.metrics._scorer import _MultimetricScorer
 
     return scorer._scorers if type(scorer) is _MultimetricScorer else None
 
@@ -177,7 +187,8 @@ def get_scorer_settings(scorer: Any) -> list[Any] | None:
 
     Returns None if the scorer is not one of scikit-learn's single-metric scorers.
     """
-    from sklearn.metrics._scorer import _BaseScorer
+    with internals_of("scikit-learn"):
+        from sklearn.metrics._scorer import _BaseScorer
 
     if not isinstance(scorer, _BaseScorer):
         return None
@@ -201,7 +212,8 @@ class ScorerWrapper:
 
 def get_search_base() -> Any:
     """Return `BaseSearchCV`, the abstract base class of the hyperparameter searches."""
-    from sklearn.model_selection._search import BaseSearchCV
+    with internals_of("scikit-learn"):
+        from sklearn.model_selection._search import BaseSearchCV
 
     return BaseSearchCV
 
@@ -213,7 +225,8 @@ def has_callbacks(estimator: BaseEstimator) -> bool:
 
 def is_fit_and_score(task: object) -> bool:
     """Return whether a function that was submitted to joblib fits and scores one candidate."""
-    from sklearn.model_selection._validation import _fit_and_score
+    with internals_of("scikit-learn"):
+        from sklearn.model_selection._validation import _fit_and_score
 
     return getattr(task, "function", None) is _fit_and_score
 
@@ -222,7 +235,8 @@ def fit_and_score(
     estimator: BaseEstimator, X: object, y: object, **options: object
 ) -> dict[str, Any]:
     """Fit and score one candidate on one split; ``options`` go to `_fit_and_score`."""
-    from sklearn.model_selection._validation import _fit_and_score
+    with internals_of("scikit-learn"):
+        from sklearn.model_selection._validation import _fit_and_score
 
     return dict(_fit_and_score(estimator, X, y, **options))
 
@@ -236,7 +250,8 @@ def score_fitted(
     error_score: float | str,
 ) -> Any:
     """Score a fitted estimator as a search does, with ``error_score`` if the scorer fails."""
-    from sklearn.model_selection._validation import _score
+    with internals_of("scikit-learn"):
+        from sklearn.model_selection._validation import _score
 
     return _score(estimator, X, y, scorer, params, error_score)
 
@@ -248,7 +263,8 @@ def pad_missing_classes(
 
     ``columns`` gives the position of each existing column in the result.
     """
-    from sklearn.model_selection._validation import _enforce_prediction_order
+    with internals_of("scikit-learn"):
+        from sklearn.model_selection._validation import _enforce_prediction_order
 
     return _enforce_prediction_order(columns, predictions, n_classes, method)
 

@@ -4,6 +4,12 @@ The methods of a store are coroutines that must run in Zarr's own event loop, to
 sessions are bound. `sync` is the only way to run them there.
 """
 
-from zarr.core.sync import sync
+from __future__ import annotations
+
+from dask_dml._compat.versions import internals_of
+
+with internals_of("zarr"):
+    from zarr.core.sync import sync
+
 
 __all__ = ["sync"]
