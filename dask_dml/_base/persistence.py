@@ -812,10 +812,7 @@ def _is_function(value: object) -> bool:
 
 
 def _as_plain(value: object) -> object:
-    """Normalize a value: NumPy types become Python types, tuples become lists, dicts are sorted.
-
-    A checkpoint identifies its fit by the parameters, so equal values must be stored identically.
-    """
+    """Turn NumPy types into Python types and tuples into lists, and sort dicts."""
     if isinstance(value, np.ndarray | np.generic):
         return value.tolist()
     if isinstance(value, dict):

@@ -67,6 +67,11 @@ class Rollback:
         self._n_runs = 0
         self._unread_splits: Iterator[object] | None = None
 
+    @property
+    def is_repeated(self) -> bool:
+        """Whether an earlier attempt has failed, and may have left checkpoints."""
+        return bool(self._records)
+
     def call(self, fit: Callable[[], T]) -> T:
         """Call ``fit`` until an attempt passes its audits, or an `AuditError` is fatal.
 

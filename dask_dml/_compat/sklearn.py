@@ -68,6 +68,13 @@ def get_output_library(transformer: BaseEstimator) -> str:
     return str(_set_output._get_output_config("transform", transformer)["dense"])
 
 
+def get_requests(estimator: BaseEstimator) -> list[str]:
+    """Describe what `set_output`, `set_fit_request` and the like have set on an estimator."""
+    return [
+        str(vars(estimator).get(name)) for name in ("_sklearn_output_config", "_metadata_request")
+    ]
+
+
 def get_frame_adapters() -> Mapping[str, Any]:
     """Return scikit-learn's `set_output` adapters, keyed by library name, such as "pandas"."""
     adapters: Mapping[str, Any] = _set_output.ADAPTERS_MANAGER.adapters
@@ -180,19 +187,6 @@ def with_scorers(scorer: Any, scorers: dict[str, Any]) -> Any:
     scorer = copy(scorer)
     scorer._scorers = scorers
     return scorer
-
-
-def get_scorer_settings(scorer: Any) -> list[Any] | None:
-    """Return a scorer's metric, sign, keyword arguments and response method.
-
-    Returns None if the scorer is not one of scikit-learn's single-metric scorers.
-    """
-    with internals_of("scikit-learn"):
-        from sklearn.metrics._scorer import _BaseScorer
-
-    if not isinstance(scorer, _BaseScorer):
-        return None
-    return [scorer._score_func, scorer._sign, scorer._kwargs, scorer._response_method]
 
 
 class ScorerWrapper:

@@ -5,10 +5,7 @@ twelve rounds. Only the last two are kept. A checkpoint contains the solver stat
 far, and a description of the fit: version, estimator, parameters and hashes of the data. Nothing
 is pickled.
 
-A resumed fit recomputes the data summary and compares its own description with the saved one. It
-then reruns a query whose result is recorded in the solver state, and continues only if the result
-is bit-for-bit identical. The rerun catches reordered rows, and a different target that happens to
-have the same sums.
+A fit resumes only if that description equals its own; see `dask_dml._engine.identity`.
 
 A *replica* is the same record, handed to the job that the fit is a part of. It lets the fit survive
 the loss of the worker that hosts its driver. The last record that an audit has verified is kept in
@@ -17,8 +14,6 @@ memory, in case a later audit fails.
 
 from __future__ import annotations
 
-import hashlib
-import json
 import logging
 import math
 import re
@@ -43,16 +38,14 @@ from dask_dml._data.zarr.locations import (
     resolve_location,
 )
 from dask_dml._data.zarr.overwrite import check_checkpoint_folder, check_replaceable
-from dask_dml._engine.audit.auditor import AuditError
-from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import DataSummary
-from dask_dml._engine.executor import Executor, RoundResult
+from dask_dml._engine.identity import FitIdentity, describe_differences
 from dask_dml._engine.records import RecordStore
 from dask_dml._engine.solver import S, Solver
 from dask_dml._supervision.fault_events import FAULTY, FaultEvent
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.config import resolve_path
-from dask_dml._utils.functions import SavedFunction
+from dask_dml._utils.hashing import hash_value
 from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.serialization import Encoded, encode, from_bytes, to_bytes
 from dask_dml._utils.version import __version__
@@ -77,7 +70,6 @@ _N_KEPT = 2
 _MAX_COST_FRACTION = 0.05
 # A replica is updated at most this often, in seconds. Shorter fits are simply repeated.
 _REPLICA_S = 3.0
-_MAX_LISTED_DIFFERENCES = 5
 _NAME = re.compile(r"round-(\d{6,})")
 
 # The state of a fit after a round, as plain data; see `StateKeeper._make_record`.
@@ -193,9 +185,12 @@ class StateKeeper:
     - ``log``: the fit's `History`, whose rows are saved with the state and restored on resume.
     """
 
-    def __init__(self, identity: dict[str, object], run_id: str, log: FitLog) -> None:
+    is_stored = False  # whether states outlive the call, and so need the hashes of the data
+
+    def __init__(self, identity: FitIdentity, run_id: str, log: FitLog) -> None:
         self.progress: Progress | None = None
         self._identity = identity
+        self._summary_hash = ""
         self._run_id = run_id
         self._log = log
         # The saved state to resume from, if any. It is released once the fit has resumed.
@@ -253,7 +248,7 @@ class StateKeeper:
         if record is None:
             return None
         if self._is_rollback:
-            is_spoiled = record["identity"] != self._identity  # The data summary was wrong.
+            is_spoiled = record["summary"] != self._summary_hash  # The data summary was wrong.
         else:
             is_spoiled = _has_work_of(self._faulty, record)
         if is_spoiled:
@@ -263,22 +258,28 @@ class StateKeeper:
         return record
 
     def identify_data(self, summary: DataSummary) -> None:
-        """Add statistics of the data to the fit's identity, which a saved state has to match."""
-        self._identity = self._identity | {
-            "rows": summary.n_rows,
-            "sum of the weights": summary.weight,
-            "sums of the columns": _digest(summary.weight * summary.mean),
-            "sums of squares of the columns": _digest(summary.feature_moments.scatter),
-            "bounds of the columns": _digest(summary.lower, summary.upper),
-            "classes": f"{len(summary.classes)}, {_digest(summary.classes.tolist())}",
-            "rows and weights of the classes": _digest(summary.class_rows, summary.class_weight),
-            "sum of the target": float(summary.weight * summary.target_moments.mean),
-            "sum of squares of the target": float(summary.target_moments.scatter),
-        }
+        """Add the hashes of the data to the fit's identity, which a saved state has to match."""
+        moments = [summary.feature_moments, summary.target_moments, summary.lower, summary.upper]
+        self._summary_hash = hash_value([moments, summary.classes, summary.class_weight])
+        if self.is_stored:
+            y, weight, *columns = summary.hashes
+            self._identity = self._identity | {
+                "the hash of X": hash_value([part.digits for part in columns]),
+                "the hash of y": y.digits,
+                "the hash of sample_weight": weight.digits,
+            }
 
     def restore(self, solver: Solver[S]) -> Progress | None:
         """Restore the solver state and the history, or return None if no state was saved."""
         if (record := self._choose_record()) is None:
+            return None
+        try:
+            # The solver gets a copy, since a rollback may need the record again.
+            state = solver.restore(Encoded(*deepcopy(record["state"])))
+        except MALFORMED_CONTENT_ERRORS as error:
+            self._reject_state(
+                f"its state does not have the fields and types of the solver's first ({error!r})"
+            )
             return None
         # Imported lazily: every worker imports this module, and pandas would add 65 MB to each.
         import pandas as pd
@@ -289,65 +290,25 @@ class StateKeeper:
             saved_faults = [{**row, "when": pd.Timestamp(row["when"])} for row in record["faults"]]
             failed_audits = [row for row in self._log.faults if row["kind"] == FAULTY]
             self._log.faults[:] = saved_faults + failed_audits
-        try:
-            # The solver gets a copy, since a rollback may need the record again.
-            state = solver.restore(Encoded(*deepcopy(record["state"])))
-        except MALFORMED_CONTENT_ERRORS as error:
-            raise self._reject_state(
-                f"its state does not have the fields and types of the solver's first ({error!r})"
-            ) from error
         return Progress(state, record["n_rounds"], record["passes"])
 
-    def verify_row_order(
-        self,
-        solver: Solver[S],
-        executor: Executor,
-        summary: RoundResult[DataSummary],
-        progress: Progress,
-    ) -> tuple[RoundResult[DataSummary], float]:
-        """Verify that the rows are in the same order as when the checkpoint was written.
-
-        Returns two values: a copy of ``summary`` with an event about the resumption added to its
-        faults, and the number of passes over the data that the check took.
-        """
-        state = progress.state
-        last_round = progress.n_rounds - 1
-        passes = 0.0
-        cost_s = summary.seconds
-        faults = summary.faults
-        # 1. Repeat a query whose result the state holds, and compare the two results.
-        if (query := solver.recall(state)) is not None:
-            result = executor.run_round(query, last_round)
-            with single_threaded_blas():
-                difference = solver.describe_difference(state, result.total)
-            if difference:
-                raise self._reject_state(
-                    f"{difference}. The sums of the columns agree, so rows, targets or weights are "
-                    "in another order"
-                )
-            passes = result.passes
-            cost_s += result.seconds
-            faults += result.faults
-
-        # 2. Report that the fit has resumed.
-        event = replace(self._make_resume_event(progress, cost_s), run=self._run_id)
-        self._loaded = None
-        executor.publish(event)
-        return replace(summary, faults=(*faults, event)), passes
-
-    def _make_resume_event(self, progress: Progress, cost_s: float) -> FaultEvent:
+    def make_resume_event(self, progress: Progress, cost_s: float) -> FaultEvent:
+        """Return the event that says that the fit has resumed, and release the loaded state."""
         last_round = progress.n_rounds - 1
         if progress.state.reason:
             action = f"nothing left to do: {progress.state.reason} in round {last_round}"
         else:
             action = f"resumed after round {last_round}"
         if not self._is_rollback:
-            return self._describe_resumption(action, cost_s)
+            event = self._describe_resumption(action, cost_s)
+            self._loaded = None
+            return replace(event, run=self._run_id)
         return FaultEvent(
             time_s=time.time(),
             kind="state-restored",
             worker="",
             evidence="an audit had verified that state",
+            run=self._run_id,
             action=action,
             cost_s=cost_s,
         )
@@ -372,24 +333,17 @@ class StateKeeper:
             "passes": progress.passes,
             "run": self._run_id,
             "identity": self._identity,
+            "summary": self._summary_hash,
             "workers": sorted({*self._earlier_workers, *self._log.workers.addresses}),
             "history": list(self._log.rows),
             "faults": [{**row, "when": str(row["when"])} for row in self._log.faults],
         }
 
-    def _reject_state(self, difference: str) -> BaseException:
-        """Return the error for a restored state that does not belong to the data.
-
-        After a rollback, this also drops the state. The `AuditError` then makes the fit start
-        afresh.
-        """
-        if not self._is_rollback:
-            return self._mismatch_error(difference)
+    def _reject_state(self, difference: str) -> None:
+        """Drop a state that the fit cannot resume from."""
+        logger.warning("the fit starts afresh, since %s", difference)
         self._verified = None
-        return AuditError(f"the last verified state cannot be used: {difference}", self._run_id)
-
-    def _mismatch_error(self, difference: str) -> BaseException:
-        raise NotImplementedError
+        self._replace_saved_states(None)
 
     def _describe_resumption(self, action: str, cost_s: float) -> FaultEvent:
         raise NotImplementedError
@@ -397,13 +351,6 @@ class StateKeeper:
 
 def _has_work_of(workers: Collection[str], record: Record) -> bool:
     return not set(workers).isdisjoint(record.get("workers", ()))
-
-
-class StaleReplica(BaseException):
-    """A replica turned out to belong to other data, so the whole job has to start afresh.
-
-    This is not an `Exception`, because a search would take that for the failure of one candidate.
-    """
 
 
 class ReplicaStore(RecordStore, Protocol):
@@ -426,10 +373,12 @@ def describe_restart(restart: FaultEvent, action: str, cost_s: float = 0.0) -> F
 class Replicator(StateKeeper):
     """Keeps the state of a fit whose driver is on a worker, in case that worker is lost."""
 
+    is_stored = True
+
     def __init__(
         self,
         store: ReplicaStore,
-        identity: dict[str, object],
+        identity: FitIdentity,
         run_id: str,
         log: FitLog,
         clock: Callable[[], float] = time.monotonic,
@@ -443,8 +392,7 @@ class Replicator(StateKeeper):
     def identify_data(self, summary: DataSummary) -> None:
         """Complete the fit's identity, and load any state that an earlier driver kept for it."""
         super().identify_data(summary)
-        token = _digest(list(self._identity.items())).removeprefix("digest ")
-        self._key = self._store.make_state_key(token)
+        self._key = self._store.make_state_key(hash_value(self._identity))
         if (content := self._store.get(self._key)) is not None:
             self._loaded = from_bytes(content)
 
@@ -474,9 +422,6 @@ class Replicator(StateKeeper):
         if record is not None and self._key:
             self._store.put(self._key, to_bytes(record))
 
-    def _mismatch_error(self, difference: str) -> BaseException:
-        return StaleReplica(f"the state of the lost driver does not match the data: {difference}")
-
     def _describe_resumption(self, action: str, cost_s: float) -> FaultEvent:
         # The store hands out only the records of an earlier driver, so the job has restarted.
         assert self._store.restart is not None
@@ -489,15 +434,16 @@ class CheckpointManager(StateKeeper):
     Used as a context manager, it writes a final checkpoint if the fit fails, and adds the
     checkpoint's location to the error message. ``on_write`` is called after each new checkpoint.
 
-    Raises `IncompatibleError` if the checkpoint was written for a different estimator, parameters,
-    blocks or features, `StoreVersionError` if another version of the package wrote it, and
+    Raises `StoreVersionError` if another version of the package wrote the checkpoint, and
     `StoreError` if the directory or URL is not usable.
     """
+
+    is_stored = True
 
     def __init__(
         self,
         checkpoint: Checkpoint,
-        identity: dict[str, object],
+        identity: FitIdentity,
         run_id: str,
         log: FitLog,
         clock: Callable[[], float] = time.monotonic,
@@ -520,7 +466,6 @@ class CheckpointManager(StateKeeper):
         if self._loaded is not None:
             self._written_names = [self._loaded["name"]]
             self._n_rounds_written = self._loaded["n_rounds"]
-            self._check_same_fit(identity)
         # The round, time and duration of the last attempt to write a checkpoint.
         self._n_rounds_tried = self._n_rounds_written
         self._last_try_s = clock()
@@ -589,7 +534,7 @@ class CheckpointManager(StateKeeper):
     def identify_data(self, summary: DataSummary) -> None:
         """Complete the fit's identity, and raise `IncompatibleError` if the checkpoint differs."""
         super().identify_data(summary)
-        self._check_same_fit(self._identity)
+        self.check_identity({})
 
     def _describe_resumption(self, action: str, cost_s: float) -> FaultEvent:
         evidence = "" if self._loaded is None else self._loaded["evidence"]
@@ -602,34 +547,18 @@ class CheckpointManager(StateKeeper):
             cost_s=cost_s,
         )
 
-    def _check_same_fit(self, identity: Mapping[str, object]) -> None:
-        """Raise `IncompatibleError` if the loaded checkpoint describes another fit.
-
-        Only the entries of ``identity`` are compared. Those about the data, such as "sums of the
-        columns", are there only after `identify_data`.
-        """
+    def check_identity(self, further_entries: FitIdentity) -> None:
+        """Extend the fit's identity, and raise `IncompatibleError` if the checkpoint differs."""
+        self._identity = further_entries | self._identity
         if self._loaded is None:
             return
-        saved_identity = self._loaded["identity"]
-        differing_names = [
-            name for name, value in identity.items() if saved_identity.get(name) != value
-        ]
-        if not differing_names:
-            return
-        difference = "; ".join(
-            f"{name} is {saved_identity.get(name)!r} there and {identity[name]!r} here"
-            for name in differing_names[:_MAX_LISTED_DIFFERENCES]
-        )
-        only_data_sums_differ = all(name.startswith("sum") for name in differing_names)
-        if only_data_sums_differ:
-            difference += (
-                " (the last bits of a sum also change if the rows are in another order, or on "
-                "another type of CPU)"
-            )
-        raise self._mismatch_error(difference)
+        if difference := describe_differences(self._identity, self._loaded["identity"]):
+            self._reject_state(difference)
 
-    def _mismatch_error(self, difference: str) -> IncompatibleError:
-        return IncompatibleError(
+    def _reject_state(self, difference: str) -> None:
+        if self._is_rollback:
+            return super()._reject_state(difference)
+        raise IncompatibleError(
             f"the checkpoint in {self._folder.url} belongs to another fit: {difference}. Give "
             "checkpoint= another location, or remove this checkpoint if it is no longer needed"
         )
@@ -757,44 +686,3 @@ class CheckpointManager(StateKeeper):
 
 def _name_checkpoint(n_rounds: int) -> str:
     return f"round-{n_rounds:06d}"
-
-
-def identify_fit(
-    estimator: str,
-    arguments: Mapping[str, object],
-    row_chunks: Sequence[int],
-    feature_names: Sequence[str],
-    get_state: Callable[[object], Mapping[str, object] | None],
-) -> dict[str, object]:
-    """Describe a fit's settings and data layout, to check that a checkpoint belongs to this fit.
-
-    ``estimator`` is the class name, and ``arguments`` are the parameters that affect the result.
-    ``get_state`` converts a parameter that is an object into a dict of its fields; see `encode`.
-    The values of the returned dict are JSON-serializable, and its keys appear in error messages.
-    """
-    chunks = np.asarray(row_chunks, dtype=np.int64)
-    size = f"{chunks.min()}" if chunks.min() == chunks.max() else f"{chunks.min()}-{chunks.max()}"
-    names = list(feature_names)
-    encodable = {
-        name: str(value) if isinstance(value, SavedFunction) else value
-        for name, value in arguments.items()
-    }
-    # Encoding turns NaN and arrays into plain values that can be compared with ``==``.
-    comparable = encode(encodable, get_state, inline_below=math.inf).data
-    return {
-        "estimator": estimator,
-        **{f"argument {name!r}": value for name, value in comparable.items()},
-        "blocks": f"{len(chunks)} of {size} rows, {_digest(chunks)}",
-        "columns": f"{len(names)}, {names[0]!r} to {names[-1]!r}, {_digest(names)}",
-    }
-
-
-def _digest(*values: NDArray[np.generic] | Sequence[object]) -> str:
-    """Return a hash of the values as it appears in messages: "digest" and 16 hex digits."""
-    hasher = hashlib.blake2b(digest_size=8)
-    for value in values:
-        if isinstance(value, np.ndarray):
-            hasher.update(value.tobytes())
-        else:
-            hasher.update(json.dumps(value, default=str).encode())
-    return f"digest {hasher.hexdigest()}"

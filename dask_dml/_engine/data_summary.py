@@ -16,6 +16,7 @@ import scipy.sparse
 from numpy.typing import NDArray
 
 from dask_dml._data.targets import TEXT_ADVICE, TargetKind
+from dask_dml._engine.identity import ContentHash
 from dask_dml._engine.phases import Phase, TargetResult
 from dask_dml._engine.query import Block, Query, Step
 from dask_dml._engine.sums import Summable
@@ -33,6 +34,9 @@ _MAX_CANDIDATES = 32
 # Labels are compared in batches of this many rows. Larger temporary arrays would need fresh memory
 # pages from the operating system, which takes longer than the comparison itself.
 _BATCH_ROWS = 8192
+
+# The statistics of a range of columns, and its hash if one is wanted.
+ColumnSummary = tuple[ColumnStatistics, tuple[ContentHash, ...]]
 
 
 class FoldAssignment(NamedTuple):
@@ -186,6 +190,8 @@ class DataSummary:
     # The largest number of stored values in a row of sparse or categorical data; 0 for dense data.
     longest_row: int = 0
     row_chunks: tuple[int, ...] = ()  # number of rows in each block
+    # If the fit saves its state: the hashes of y, of the weights, and of each range of columns.
+    hashes: tuple[ContentHash, ...] = ()
 
     def __add__(self, other: Self) -> Self:
         classes = np.union1d(self.classes, other.classes)
@@ -210,6 +216,7 @@ class DataSummary:
             class_weight=add_by_class(self.class_weight, other.class_weight),
             lowest_target=min(self.lowest_target, other.lowest_target),
             targets=tuple(map(add, self.targets, other.targets)),
+            hashes=tuple(map(add, self.hashes, other.hashes)),
             longest_row=max(self.longest_row, other.longest_row),
         )
 
@@ -301,6 +308,7 @@ class DataSummaryQuery(Query[DataSummary]):
 
     kind: TargetKind
     feature_names: tuple[str, ...]
+    with_hashes: bool = field(default=False, kw_only=True)
 
     reads = frozenset({"X", "y", "sample_weight"})
     is_aggregate = True
@@ -313,6 +321,7 @@ class DataSummaryQuery(Query[DataSummary]):
             X=block.X,
             y=block.y,
             sample_weight=block.sample_weight,
+            with_hashes=self.with_hashes,
         )
 
     @property
@@ -320,7 +329,7 @@ class DataSummaryQuery(Query[DataSummary]):
         return "summary"
 
     def phases(self, edges: tuple[int, ...]) -> DataSummaryPhases:
-        return DataSummaryPhases(self.kind, self.feature_names, edges)
+        return DataSummaryPhases(self.kind, self.feature_names, edges, self.with_hashes)
 
 
 def compute_block_summary(
@@ -330,6 +339,7 @@ def compute_block_summary(
     X: BlockMatrix,
     y: NDArray[np.generic],
     sample_weight: NDArray[np.generic] | None,
+    with_hashes: bool = False,
 ) -> DataSummary:
     """Validate and summarize one block. ``block`` is its index, for use in error messages."""
     n_columns = X.shape[1]
@@ -339,11 +349,11 @@ def compute_block_summary(
             "the other blocks: give all blocks the same columns"
         )
     # Data that is split by columns runs these two phases apart. Here, both get the whole block.
-    summarize_target = TargetSummaryPhase(kind)
-    summarize_features = FeatureSummaryPhase(feature_names, first=0)
+    phases = DataSummaryPhases(kind, feature_names, (0, n_columns), with_hashes)
+    summarize_target = phases.target_phase()
+    summarize_features = phases.sums_phase(0)
     target_summary, weight = summarize_target(Block(block, X, y, sample_weight), None)
-    feature_statistics = summarize_features(block, X, weight)
-    summary: DataSummary = target_summary.with_columns([feature_statistics])
+    summary = phases.merge(target_summary, [summarize_features(block, X, weight)])
     return replace(summary, longest_row=longest_row(X))
 
 
@@ -357,6 +367,7 @@ class DataSummaryPhases:
     kind: TargetKind
     feature_names: tuple[str, ...]
     edges: tuple[int, ...]
+    with_hashes: bool = False
 
     has_scores = False
 
@@ -364,16 +375,15 @@ class DataSummaryPhases:
         raise TypeError("a data summary has no scores")
 
     def target_phase(self) -> TargetSummaryPhase:
-        return TargetSummaryPhase(self.kind)
+        return TargetSummaryPhase(self.kind, self.with_hashes)
 
     def sums_phase(self, column_block: int) -> FeatureSummaryPhase:
         first, stop = self.edges[column_block : column_block + 2]
-        return FeatureSummaryPhase(self.feature_names[first:stop], first)
+        return FeatureSummaryPhase(self.feature_names[first:stop], first, self.with_hashes)
 
-    def merge(
-        self, target_sums: DataSummary, column_sums: Sequence[ColumnStatistics]
-    ) -> DataSummary:
-        return target_sums.with_columns(column_sums)
+    def merge(self, target_sums: DataSummary, column_sums: Sequence[ColumnSummary]) -> DataSummary:
+        statistics, hashes = zip(*column_sums, strict=True)
+        return replace(target_sums.with_columns(statistics), hashes=sum(hashes, target_sums.hashes))
 
 
 # -- columns --------------------------------------------------------------------------------------
@@ -385,13 +395,15 @@ class FeatureSummaryPhase(Phase):
 
     feature_names: tuple[str, ...]
     first: int
+    with_hashes: bool = False
 
-    def __call__(self, block: int, X: BlockMatrix, weight: Array | None, /) -> ColumnStatistics:
+    def __call__(self, block: int, X: BlockMatrix, weight: Array | None, /) -> ColumnSummary:
         _check_structure(X, block)
         moments = compute_moments(X, weight)
         is_bad_column = ~np.isfinite(moments.scatter)
         if not is_bad_column.any():
-            return moments
+            hashes = (ContentHash.of(X),) if self.with_hashes else ()
+            return moments, hashes
         # Either X holds NaN or infinity, or its squares have overflowed.
         if not np.all(np.isfinite(_get_stored_values(X))):
             raise DataError(self._locate_not_finite(X, block))
@@ -455,6 +467,7 @@ class TargetSummaryPhase(Phase):
     """
 
     kind: TargetKind
+    with_hashes: bool = False
 
     def __call__(self, block: Block, scores: None, /) -> TargetResult:
         block_number, X, y, sample_weight, _ = block
@@ -480,6 +493,7 @@ class TargetSummaryPhase(Phase):
             class_rows=empty,
             class_weight=empty,
             row_chunks=(n_rows,),
+            hashes=(ContentHash.of(y), ContentHash.of(weight)) if self.with_hashes else (),
         )
         if self.kind is TargetKind.CLASSES:
             summary = _with_classes(summary, y, weight, block_number)

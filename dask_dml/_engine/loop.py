@@ -185,10 +185,10 @@ def run_solver(
         n_rounds = restored.n_rounds
         state: S = restored.state
         driven.run_new_steps(state)
-        summary, verification_passes = checkpoints.verify_row_order(
-            solver, executor, summary, restored
-        )
-        passes += restored.passes + verification_passes
+        event = checkpoints.make_resume_event(restored, summary.seconds)
+        executor.publish(event)
+        summary = replace(summary, faults=(*summary.faults, event))
+        passes += restored.passes
     else:
         n_rounds = 0
         with single_threaded_blas():

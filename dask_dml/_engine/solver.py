@@ -167,20 +167,6 @@ class Solver(Generic[S]):
         """Return the next state, given the result of a query summed over all blocks."""
         raise NotImplementedError
 
-    def recall(self, state: S) -> Query[Any] | None:
-        """Return an earlier query whose result the state still holds, or None if there is none.
-
-        A fit that resumes from a checkpoint reruns this query to verify that the data is unchanged.
-        """
-        return None
-
-    def describe_difference(self, state: S, answer: Any) -> str:
-        """Describe how the result of the `recall` query differs from the recorded one.
-
-        Returns an empty string if the two are bit-for-bit identical.
-        """
-        return ""
-
     def restore(self, stored: Encoded) -> S:
         """Rebuild a state exactly from its encoded form."""
         classes = _restorable_types(self.start())

@@ -39,7 +39,6 @@ from dask_dml._compat.distributed import (
     is_loop_closed,
     using_client,
 )
-from dask_dml._engine.checkpoint import StaleReplica
 from dask_dml._engine.job_context import EventForwarder, driven_by
 from dask_dml._engine.loop import Event, FitStarted, RoundEnded
 from dask_dml._jobs.interruption import stop_thread
@@ -153,7 +152,8 @@ class Driver:
         self.replicas.start_from(on_standby or assignment.records)
         max_bytes = assignment.settings.max_state_bytes
         self._scheduler_copy = SchedulerCopy(assignment.records, max_bytes)
-        received = self._make_call(self._unpickle_call(client), client)
+        received = self._unpickle_call(client)
+        received.run()
         return JobOutcome(FINISHED, received.pickle_result())
 
     def _call_with_output(self, writer: OutputWriter, client: Client) -> JobOutcome:
@@ -167,29 +167,11 @@ class Driver:
             received.result = CallResult(model)
             return JobOutcome(FINISHED, received.pickle_result())
         writer.record_data(hash_data)
-        received = self._make_call(received, client)
+        received.keep_random_state(self.replicas)  # for a later submission that continues the job
+        received.run()
         self._check_stopped()
         error = writer.save_model(received.result.shared)
         return JobOutcome(FINISHED, received.pickle_result(), error)
-
-    def _make_call(self, received: ReceivedCall, client: Client) -> ReceivedCall:
-        """Run a call, and return the `ReceivedCall` that holds its result.
-
-        Normally that is ``received``. If a saved state proves stale, all states are dropped, and
-        the call is unpickled and run again, since the first try may have changed its estimator.
-        That happens at most once, since no saved state is left.
-        """
-        may_be_resubmitted = self._writer is not None  # It then continues from its output.
-        if may_be_resubmitted:
-            received.keep_random_state(self.replicas)
-        try:
-            received.run()
-        except StaleReplica as error:
-            logger.warning("the job starts afresh: %s", error)
-            self.replicas.drop_states()
-        else:
-            return received
-        return self._make_call(self._unpickle_call(client), client)
 
     def _unpickle_call(self, client: Client) -> ReceivedCall:
         self._check_stopped()

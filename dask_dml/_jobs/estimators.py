@@ -1,35 +1,22 @@
-"""What a job with an output must know about its estimator: which it is, and what to save of it."""
+"""Checks that a job can fit and save its estimator, and selects what to save of it."""
 
 from __future__ import annotations
 
-import hashlib
-import json
-import math
-import re
 from collections.abc import Iterator, Mapping
-from functools import partial
-from numbers import Number
-from types import FunctionType
 from typing import Any
 
 import numpy as np
-import pandas as pd
 from dask.base import is_dask_collection
 from sklearn.base import BaseEstimator, clone
 from sklearn.frozen import FrozenEstimator
 
 from dask_dml._base.interop import takes_lazy_data
-from dask_dml._base.persistence import Storable, check_savable, get_object_state
+from dask_dml._base.persistence import Storable, check_savable
 from dask_dml._compat.sklearn import get_search_base
 from dask_dml._data.dask_arrays import WRAPPER_ADVICE
 from dask_dml._utils.functions import SavedFunction
-from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.pipelines import get_wrapped, is_wrapper
-from dask_dml._utils.serialization import encode
 from dask_dml.errors import IncompatibleError
-
-# These parameters say how a fit runs, and may differ when a job is continued.
-_EXECUTION_PARAMETERS = ("runtime", "checkpoint", "callbacks", "n_jobs", "verbose")
 
 
 def check_takes_input(estimator: BaseEstimator, X: object) -> None:
@@ -127,80 +114,3 @@ def _collect_nested(estimator: BaseEstimator, prefix: str) -> dict[str, object]:
         if isinstance(value, FrozenEstimator):
             nested |= _collect_nested(value.estimator, f"{path}estimator__")
     return nested
-
-
-def describe_estimator(estimator: BaseEstimator) -> dict[str, str]:
-    """Describe an estimator so that any process can tell whether a job is the same.
-
-    The result has the class, the plain parameters, and a digest that also covers the others.
-    """
-    description = {"the estimator": type(estimator).__name__}
-    for name, value in estimator.get_params().items():
-        is_plain = isinstance(value, str | int | float | None)
-        _, _, short_name = name.rpartition("__")
-        if is_plain and short_name not in _EXECUTION_PARAMETERS:
-            description[name] = without_secrets(value)
-    encoded = encode(estimator, _get_identity, inline_below=math.inf)
-    digest = hashlib.blake2b(json.dumps(encoded.data).encode(), digest_size=8)
-    for array in encoded.arrays.values():
-        digest.update(array.tobytes())
-    return description | {"the digest of all parameters": digest.hexdigest()}
-
-
-def _get_identity(value: Any) -> Mapping[str, object]:
-    """Return the data that distinguishes a parameter's value from others of its class."""
-    if isinstance(value, BaseEstimator):
-        return _get_estimator_identity(value)
-    if isinstance(value, np.random.RandomState):
-        return {"state": value.get_state()}
-    if isinstance(value, pd.Series | pd.Index | pd.DataFrame):
-        return {"values": value.to_numpy()}
-    if hasattr(value, "rvs") and hasattr(value, "dist"):  # a distribution of SciPy
-        return {"name": value.dist.name, "args": value.args, "kwds": value.kwds}
-    if hasattr(value, "get_n_splits"):  # The text of a splitter omits the state of its generator.
-        return dict(vars(value))
-    # Anything else, such as a function, is known by its text and by the code that it runs.
-    has_own_text = repr(value) != object.__repr__(value)
-    text = repr(value if has_own_text else getattr(value, "__dict__", None))
-    without_addresses = re.sub(r" at 0x[0-9a-fA-F]+", "", text)
-    parts = [value, *_list_constants(value)]
-    digests = [SavedFunction.of(parameter="", function=part).digest for part in parts]
-    return {"text": without_addresses, "digests": digests}
-
-
-def _get_estimator_identity(estimator: BaseEstimator) -> Mapping[str, object]:
-    """Return the parameters that affect the result, and any fitted state that the fit builds on."""
-    identity = {
-        name: value
-        for name, value in estimator.get_params(deep=False).items()
-        if name not in _EXECUTION_PARAMETERS
-    }
-    if identity.get("warm_start"):
-        identity |= {
-            name: value
-            for name, value in vars(estimator).items()
-            if name.endswith("_") and isinstance(value, np.ndarray | int)
-        }
-    is_prefit = is_wrapper(estimator) and isinstance(identity.get("cv"), str)  # cv="prefit"
-    if is_prefit or isinstance(estimator, FrozenEstimator):
-        identity["estimator"] = _hash_fitted(estimator.estimator)
-    return identity
-
-
-def _hash_fitted(model: BaseEstimator) -> str:
-    """Return a digest of what a model has learned."""
-    encoded = encode(model, get_object_state)
-    digest = hashlib.blake2b(json.dumps(encoded.data, sort_keys=True).encode(), digest_size=8)
-    for name in sorted(encoded.arrays):
-        digest.update(encoded.arrays[name].tobytes())
-    return digest.hexdigest()
-
-
-def _list_constants(function: object) -> list[object]:
-    """Return the global numbers, arrays and functions that a function reads."""
-    while isinstance(function, partial):
-        function = function.func
-    if not isinstance(function, FunctionType):
-        return []
-    values = map(function.__globals__.get, function.__code__.co_names)
-    return [value for value in values if isinstance(value, Number | np.ndarray | FunctionType)]

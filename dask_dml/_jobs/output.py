@@ -25,6 +25,7 @@ import pandas as pd
 from sklearn.base import BaseEstimator
 from zarr.buffer.cpu import Buffer
 
+from dask_dml._base.fit_identity import get_warm_start, identify_fit
 from dask_dml._base.persistence import load_model, save
 from dask_dml._compat.zarr import sync
 from dask_dml._data.zarr.archive import is_archive
@@ -50,11 +51,11 @@ from dask_dml._data.zarr.locations import (
     resolve_location,
 )
 from dask_dml._data.zarr.overwrite import SYSTEM_FILE, check_outside_stores
+from dask_dml._engine.identity import FitIdentity, describe_differences
 from dask_dml._engine.records import ZarrRecords
 from dask_dml._jobs.estimators import (
     check_saved_part,
     collect_functions,
-    describe_estimator,
     get_saved_part,
 )
 from dask_dml._jobs.messages import (
@@ -94,7 +95,7 @@ class Output:
     """Where a job writes, and the description of its estimator."""
 
     location: StoreLocation
-    parameters: dict[str, str]
+    parameters: FitIdentity
     secrets: Sequence[str] = field(repr=False)
 
     @classmethod
@@ -124,7 +125,8 @@ class Output:
                 "on the cluster"
             ) from None
         secrets = list_secrets(str(url), storage_options or {})
-        output = cls(location, describe_estimator(estimator), secrets)
+        identity = identify_fit(estimator, {"its warm start": get_warm_start(estimator)})
+        output = cls(location, identity, secrets)
         if location.folder is not None and os.access(location.folder, os.R_OK):
             output.inspect()
         return output
@@ -161,11 +163,8 @@ class Output:
                 f"output {url} holds job {stored.name!r} of dask_dml {stored.version}, and this is "
                 f"{__version__}: continue it with that version, or choose another output"
             )
-        for name, here in self.parameters.items():
-            there = stored.parameters.get(name, "absent")
-            if there != here:
-                difference = f"{name} is {there} there and {here} here"
-                raise self.refusal(f"holds another job, {stored.name!r} ({difference})")
+        if difference := describe_differences(self.parameters, stored.parameters):
+            raise self.refusal(f"holds another job, {stored.name!r} ({difference})")
 
     def _has_work(self) -> bool:
         """Whether the output holds a model, or any state besides that of the random generator."""
@@ -176,7 +175,8 @@ class Output:
         """Return the error for a location that belongs to someone else."""
         return StoreExistsError(
             f"output {self.location.url} {obstacle}, so it is left alone: choose another output, "
-            "or delete this one if nobody needs it"
+            "or delete this one if nobody needs it. If it has a finished job, "
+            "dask_dml.load_model(output) loads that job's model"
         )
 
     def redact(self, text: str) -> str:

@@ -17,11 +17,13 @@ from numpy.typing import ArrayLike, NDArray
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._base.coordinates import check_coordinates
+from dask_dml._base.fit_identity import identify_fit
 from dask_dml._base.rollback import call_with_rollback
 from dask_dml._data.dask_arrays import flatten_samples
 from dask_dml._data.dask_frames import as_predictions
 from dask_dml._data.inputs import Rows, open_rows
 from dask_dml._data.targets import TargetKind
+from dask_dml._engine.checkpoint import CheckpointManager
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
 from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.query import A, Block, Query, Step
@@ -104,9 +106,12 @@ def _train(
     rows: Rows,
     block_format: BlockFormat,
 ) -> S:
-    with estimator._open_run(rows) as run:
+    with estimator._open_run(rows, inputs={"the form of X": block_format}) as run:
         summary = run.summarize(DataSummaryQuery(estimator._target_kind, run.source.feature_names))
         solver = make_solver(summary.total)
+        if isinstance(run.checkpoints, CheckpointManager):
+            # The solver holds whatever else the user's `fit` was given.
+            run.checkpoints.check_identity(identify_fit(estimator, {"its solver": solver}))
         spec = run.describe(type(estimator).__name__)
         guarded = replace(run, executor=_GuardedExecutor(run.executor, block_format))
         state, passes = guarded.train(solver, spec, summary)

@@ -7,7 +7,7 @@ opening a fit is in `_run` and `_resumption`, and that of comparing features in 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from copy import copy, deepcopy
 from dataclasses import replace
@@ -288,12 +288,14 @@ class Estimator(FitsNearWorkers, Storable):
         may_fetch: Callable[[Source], bool] = lambda _: True,
         plan_shuffle: Callable[[Source], ShufflePlan | None] = lambda _: None,
         cache: FitCache | None = None,
+        inputs: Mapping[str, object] | None = None,
     ) -> Iterator[Run]:
         """Open the run of a fit. If the fit succeeds, set the attributes that all models share.
 
         The blocks come from ``rows``, unless the model has prepared a ``source`` of its own. By
         default, ``columns`` asks for whole rows. ``may_fetch`` can forbid copying a small dataset
-        to this process. See `FitSettings` for ``plan_shuffle`` and ``cache``.
+        to this process. See `FitSettings` for ``plan_shuffle`` and ``cache``, and `Resumption` for
+        ``inputs``.
         """
         with self._open_call(self.callbacks) as defaults:
             settings = replace(
@@ -302,6 +304,7 @@ class Estimator(FitsNearWorkers, Storable):
                 may_fetch=lambda source: defaults.may_fetch(source) and may_fetch(source),
                 plan_shuffle=plan_shuffle,
                 cache=cache,
+                resumption=replace(defaults.resumption, inputs=inputs or {}),
             )
             if source is None:
                 source = rows.source(self)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import numpy as np
 
-from dask_dml._base.persistence import Storable, get_object_state
+from dask_dml._base.fit_identity import identify_fit
+from dask_dml._base.persistence import Storable
 from dask_dml._data.block_source import Source
 from dask_dml._engine.checkpoint import (
     Checkpoint,
@@ -15,11 +17,12 @@ from dask_dml._engine.checkpoint import (
     Replicator,
     StateKeeper,
     describe_restart,
-    identify_fit,
 )
+from dask_dml._engine.identity import FitIdentity
 from dask_dml._engine.job_context import current_driver
 from dask_dml._monitoring.history import History
-from dask_dml.errors import DaskDMLError, IncompatibleError
+from dask_dml._utils.hashing import hash_value
+from dask_dml.errors import IncompatibleError
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -30,6 +33,8 @@ class Resumption:
     checkpoint: Checkpoint | str | Path | None
     is_synchronous: bool
     fits_targets_in_turn: bool  # whether each column of y gets a fit of its own
+    # What affects the result besides the parameters and the blocks, such as a validation set.
+    inputs: Mapping[str, object] = field(default_factory=dict)
 
     def is_possible(self, source: Source) -> bool:
         """Whether the fit has a single solver state from which it could continue."""
@@ -77,19 +82,17 @@ class Resumption:
             history.add_faults((event,), number=-1)  # before the first round
         if not self.is_possible(source):
             return None
-        try:
-            return Replicator(driver.replicas, self._identify_fit(source), history.run_id, history)
-        except (TypeError, DaskDMLError):  # a parameter is not plain data
-            return None
+        return Replicator(driver.replicas, self._identify_fit(source), history.run_id, history)
 
-    def _identify_fit(self, source: Source) -> dict[str, object]:
-        return identify_fit(
-            estimator=type(self.estimator).__name__,
-            arguments=self.estimator._plain_params(),
-            row_chunks=source.row_chunks,
-            feature_names=source.feature_names,
-            get_state=get_object_state,
-        )
+    def _identify_fit(self, source: Source) -> FitIdentity:
+        chunks = source.row_chunks
+        names = source.feature_names
+        sizes = "-".join(map(str, sorted({min(chunks), max(chunks)})))
+        layout = {
+            "blocks": f"{len(chunks)} of {sizes} rows",
+            "columns": f"{len(names)}, {names[0]!r} to {names[-1]!r}, hash {hash_value(names)}",
+        }
+        return identify_fit(self.estimator, {**layout, **self.inputs})
 
 
 def _get_target_shape(source: Source) -> tuple[int, ...]:

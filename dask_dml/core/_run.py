@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -22,6 +22,7 @@ from dask_dml._data.targets import TargetKind
 from dask_dml._distributed.locality import load_into_this_process
 from dask_dml._distributed.tasks import new_run_id
 from dask_dml._engine.checkpoint import (
+    CheckpointManager,
     StateKeeper,
 )
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
@@ -71,9 +72,11 @@ class Run:
     def summarize(self, query: DataSummaryQuery) -> RoundResult[Any]:
         """Compute summary statistics of the data, such as the mean and variance of each feature.
 
-        If there is a checkpoint, they are used to check that it was written for the same data.
+        If the fit saves its state, this pass also hashes the data.
         The total is a `DataSummary`, or the subclass of it that the query returns.
         """
+        if self.checkpoints is not None:
+            query = replace(query, with_hashes=self.checkpoints.is_stored)
         try:
             summary = self.executor.run_round(query)
         except DataError as error:
@@ -177,6 +180,9 @@ def open_run(source: Source, settings: FitSettings) -> Iterator[Run]:
         builder = _RunBuilder(source, settings, history.run_id, resources)
         builder.arrange_columns()
         keeper = settings.resumption.open_keeper(builder.source, history)
+        is_repeated = settings.rollback is not None and settings.rollback.is_repeated
+        if isinstance(keeper, CheckpointManager) and not is_repeated:
+            keeper.check_identity({})  # Other parameters are refused before any data is read.
         builder.fetch_if_small()
 
         cache = settings.cache

@@ -473,9 +473,3 @@ class ForestSolver(EnsembleSolver):
             )
 
         self._helpers.run(search, range(len(task_bounds) - 1))
-
-    def describe_difference(self, state: EnsembleState, result: OutOfBagSums) -> str:
-        """Say how the checkpoint ("there") differs from the current data ("here"), or return ""."""
-        if np.array_equal(result.mean_loss, state.value, equal_nan=True):
-            return ""
-        return f"the loss of its trees is {state.value!r} there and {result.mean_loss!r} here"

@@ -237,9 +237,12 @@ class TreeEstimator(RunParameters, Estimator):
         return open_rows(X, y, sample_weight)
 
     def _grow(
-        self, rows: Rows, make_solver: Callable[[TrainingSetup], EnsembleSolver]
+        self, rows: Rows, make_solver: Callable[[TrainingSetup], EnsembleSolver], **inputs: object
     ) -> TrainedEnsemble:
-        """Grow the trees, and set the fitted attributes that all ensembles share."""
+        """Grow the trees, and set the fitted attributes that all ensembles share.
+
+        ``inputs`` are further arguments of `fit`, which a checkpoint has to match.
+        """
         with self._track_call() as call, ExitStack() as resources:
             call.begin("learning the columns")
             random_state = check_random_state(self.random_state or 0)
@@ -259,10 +262,12 @@ class TreeEstimator(RunParameters, Estimator):
             self._has_offset = rows.offset is not None
             binned = bin_source(to_bin, initial.binner)
 
+            inputs["the binning of X"] = get_fields(initial.binner)  # Blocks hold only the bins.
+
             # When the run ends, it records the names of the features from these rows.
             schema_rows = Rows(table_meta, coordinates=self._coordinates)
             with (
-                self._open_run(schema_rows, source=binned, cache=cache) as run,
+                self._open_run(schema_rows, source=binned, cache=cache, inputs=inputs) as run,
                 closing(HelperThreads()) as helpers,
             ):
                 self._compile_ahead(run)

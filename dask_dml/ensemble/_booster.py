@@ -396,15 +396,6 @@ class BoostingSolver(EnsembleSolver):
                 is_allowed_in_node &= is_reachable
         return _sample_features(is_allowed, nodes["path"][node_ids], settings.node_feature_fraction)
 
-    def describe_difference(self, state: EnsembleState, result: BoostingSums) -> str:
-        """Say how the checkpoint ("there") differs from the current data ("here"), or return ""."""
-        sums = self._add_validation_set(self.recall(state), result)
-        if not np.array_equal(sums.means, state.curve[-1, LOSSES], equal_nan=True):
-            loss = float(sums.means[TRAINING])
-            return f"the loss of its trees is {state.value!r} there and {loss!r} here"
-        is_same = np.array_equal(sums.gradient_stats, state.sums)
-        return "" if is_same else "the loss function gives other gradients there than here"
-
 
 def _list_interacting_features(
     nodes: NDArray[Any], node_id: int, groups: Sequence[frozenset[int]]

@@ -437,7 +437,7 @@ def _predict_raw_out_of_bag(training: TrainedEnsemble) -> Any:
     """Return the raw out-of-bag predictions of the training data, (n, K); lazy if the data is."""
     solver, state, source = training
     # With this query, a new block state predicts with all the finished trees.
-    query = replace(solver.recall(state), last=None)
+    query = replace(solver.start_trees(state), last=None)
     if isinstance(source, ArraySource):
         return predict_out_of_bag(
             solver.init_step,

@@ -222,7 +222,12 @@ class BaseHistGradientBoosting(TreeEstimator):
             raise IncompatibleError("with X_val, give both offset and offset_val, or neither")
         self._check_scored_data(rows if validation is None else validation)
 
-        solver, state, _ = self._grow(rows, partial(self._make_solver, rows, validation))
+        solver, state, _ = self._grow(
+            rows,
+            partial(self._make_solver, rows, validation),
+            offset=offset,
+            validation_set=[X_val, y_val, sample_weight_val, offset_val],
+        )
         assert isinstance(solver, BoostingSolver)
         self.n_iter_ = solver.stopping.find_best_iteration(state.curve)
         self.n_trees_per_iteration_ = len(state.baseline)

@@ -91,14 +91,14 @@ class EnsembleSolver(Solver[EnsembleState]):
     def steps(self, state: EnsembleState) -> list[Step]:
         return [self.init_step]
 
-    def recall(self, state: EnsembleState) -> StartTrees:
+    def start_trees(self, state: EnsembleState) -> StartTrees:
         """Return the query that brings the blocks up to ``state``, and starts the next batch."""
         return StartTrees(self._get_objective(state), len(state.trees), state.trees, self._last)
 
     def ask(self, state: EnsembleState) -> Query[Any]:
         """Ask to start a batch of trees or, while one is growing, for its next histograms."""
         if self._grower is None or self._start is None:
-            self._start = self.recall(state)  # the `StartTrees` query for this state
+            self._start = self.start_trees(state)  # the `StartTrees` query for this state
             return self._start
         return self._ask_for_histograms(self._start, self._grower)
 

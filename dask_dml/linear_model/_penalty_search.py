@@ -194,7 +194,8 @@ def search_penalties(
     weight = columns.get("sample_weight", np.ones(len(y)))
     layout = _make_folds(splits, len(y))
 
-    with first_model._open_run(opened_rows) as run:
+    inputs = {"the candidates": models, "the splits": splits}
+    with first_model._open_run(opened_rows, inputs=inputs) as run:
         if y.ndim > 1 or len(run.source.feature_names) >= _MAX_COORDINATES:
             raise IncompatibleError("there are several targets, or too many columns")
         search = _JointSearch(run, models, layout, scale)

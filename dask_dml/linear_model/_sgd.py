@@ -165,6 +165,7 @@ class _StochasticDescent(LinearEstimator):
             If the blocks differ, and their rows are not shuffled.
         """
         self._check_arguments()
+        inputs = {"coef_init": coef_init, "intercept_init": intercept_init}
         if self._is_warm():
             coef_init = self.coef_ if coef_init is None else coef_init
             intercept_init = self.intercept_ if intercept_init is None else intercept_init
@@ -174,7 +175,7 @@ class _StochasticDescent(LinearEstimator):
         def plan_shuffle_if_wanted(source: Source) -> ShufflePlan | None:
             return plan_shuffle(source, seed) if self.shuffle else None
 
-        with self._open_run(rows, plan_shuffle=plan_shuffle_if_wanted) as run:
+        with self._open_run(rows, plan_shuffle=plan_shuffle_if_wanted, inputs=inputs) as run:
             summary = self._summarize_data(run)
             solver = self._make_solver(
                 run, summary.total, seed, coef=coef_init, intercept=intercept_init
@@ -201,7 +202,7 @@ class _StochasticDescent(LinearEstimator):
             coef = self.coef_
             intercept = self.intercept_
         seed = draw_seed(self.random_state)
-        with self._open_run(rows) as run:
+        with self._open_run(rows, inputs={"coef_ before partial_fit": [coef]}) as run:
             if not is_new:
                 self._feature_schema.check_width(len(run.source.feature_names))
             summary = self._summarize_data(run)

@@ -1,4 +1,4 @@
-"""Caching for hyperparameter searches: of the input data, and of the results of finished fits."""
+"""Reads the lazy data of a search once, and keeps it in memory or on disk for all fits."""
 
 from __future__ import annotations
 
@@ -16,14 +16,13 @@ from uuid import uuid4
 import dask
 import dask.array as da
 import numpy as np
-from dask.base import is_dask_collection, tokenize
+from dask.base import is_dask_collection
 from dask.delayed import Delayed, delayed
 from dask.sizeof import sizeof
 from distributed import Client, futures_of
 from numpy.typing import NDArray
 
 from dask_dml._compat.distributed import run_without_waiting
-from dask_dml._compat.sklearn import get_scorer_settings, is_passthrough_scorer
 from dask_dml._data.block_source import GraphLoader, merge_graphs, needs_cluster
 from dask_dml._data.compute import compute_tasks, current_workers
 from dask_dml._data.conversion import unwrap_array, warn_of_order
@@ -34,17 +33,10 @@ from dask_dml._data.dask_frames import (
     is_dask_frame,
     unchanged,
 )
-from dask_dml._data.fingerprint import hash_data
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.masks import fill_masked, unfilled_if_persisted
-from dask_dml._data.zarr.locations import resolve_location
-from dask_dml._data.zarr.overwrite import check_checkpoint_folder
-from dask_dml._engine.checkpoint import Checkpoint
-from dask_dml._engine.records import RecordStore, ZarrRecords
 from dask_dml._supervision.client import worker_folder
 from dask_dml._supervision.scope import using_cluster
-from dask_dml._utils.config import resolve_path
-from dask_dml._utils.serialization import from_bytes, to_bytes
 
 logger = logging.getLogger(__name__)
 
@@ -303,58 +295,3 @@ def _write(name: Path, part: object) -> None:
 def _read(path: Path) -> Any:
     with path.open("rb") as file:
         return pickle.load(file)  # noqa: S301 (this search wrote the file itself)
-
-
-def open_records(checkpoint: Checkpoint | str | Path) -> ZarrRecords:
-    """Return the store that a search's ``checkpoint`` names."""
-    settings = checkpoint if isinstance(checkpoint, Checkpoint) else Checkpoint(checkpoint)
-    location = resolve_location(resolve_path(settings.store), settings.storage_options)
-    check_checkpoint_folder(location)
-    return ZarrRecords(location)
-
-
-class ResultStore:
-    """Saves and loads the results of a search's finished fits, so that the search can resume.
-
-    Each result is stored under a hash of the data and the fit, which is the same in every process.
-    """
-
-    def __init__(self, records: RecordStore, *data: Any) -> None:
-        self._records = records
-        self._data_token = hash_data(*data)
-
-    def _make_key(self, fit: Sequence[Any]) -> str:
-        return f"fit-{tokenize(self._data_token, _prepare_for_hashing(fit))}"
-
-    def read(self, fit: Sequence[Any]) -> Any:
-        """Return the stored result of a fit, or None if there is no valid one.
-
-        ``fit`` identifies the fit by its estimator, parameters, scorer and train/test indices.
-        """
-        record = self._records.get(self._make_key(fit))
-        return None if record is None else from_bytes(record)
-
-    def write(self, fit: Sequence[Any], result: Mapping[str, Any]) -> None:
-        """Store the result of a fit."""
-        self._records.put(self._make_key(fit), to_bytes(result))
-
-
-def _prepare_for_hashing(value: object) -> object:
-    """Prepare a value for hashing, so that its hash is the same in every process.
-
-    Classes and unfitted estimators are replaced by their class names, and scorers by their
-    attributes. An estimator's parameters still affect the hash, because `CandidateFit.describe`
-    lists them separately. Functions are left alone, since Dask hashes them by their code.
-    """
-    if isinstance(value, dict):
-        return {name: _prepare_for_hashing(item) for name, item in value.items()}
-    if isinstance(value, list | tuple):
-        return list(map(_prepare_for_hashing, value))
-    if settings := get_scorer_settings(value):
-        return _prepare_for_hashing(settings)
-    if is_passthrough_scorer(value):
-        return "score"
-    if isinstance(value, type):
-        return repr(value)
-    is_unfitted = hasattr(value, "get_params") and not any(n.endswith("_") for n in vars(value))
-    return repr(type(value)) if is_unfitted else value

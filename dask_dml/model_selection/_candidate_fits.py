@@ -18,16 +18,19 @@ from sklearn.base import BaseEstimator, clone
 from sklearn.pipeline import Pipeline
 from sklearn.utils import check_random_state
 
+from dask_dml._base.fit_identity import identify_fit
 from dask_dml._base.interop import takes_lazy_data
 from dask_dml._compat.sklearn import (
     fit_and_score,
     get_scorers,
     has_callbacks,
     index_metadata,
+    is_passthrough_scorer,
     safe_indexing,
     score_fitted,
 )
 from dask_dml._data.inputs import open_rows
+from dask_dml._engine.identity import FitIdentity
 from dask_dml.linear_model._penalty_search import (
     Split,
     get_penalty_parameters,
@@ -184,17 +187,15 @@ class CandidateFit:
         transformers = [(name, step) for name, step in steps if step not in (None, "passthrough")]
         return CandidateSteps(transformers, last)
 
-    def describe(self) -> list[Any]:
-        """Return everything that determines the result of this fit, except the data."""
-        estimator = self._configure(self.parameters)
+    def identify(self) -> FitIdentity:
+        """Describe everything that determines the result of this fit, except the data."""
         scorer = self.options["scorer"]
-        ignored = ("callbacks", "checkpoint", "runtime")
-        parameters = sorted(estimator.get_params().items())
-        settings = [
-            (name, value) for name, value in parameters if name.rpartition("__")[2] not in ignored
-        ]
-        scoring = [get_scorers(scorer) or scorer, self.options["return_train_score"]]
-        return [type(estimator), settings, *scoring, *self.split]
+        inputs = {
+            "scoring": None if is_passthrough_scorer(scorer) else scorer,
+            "return_train_score": self.options["return_train_score"],
+            "split": self.split,
+        }
+        return identify_fit(self._configure(self.parameters), inputs)
 
     def _configure(self, parameters: Mapping[str, Any]) -> BaseEstimator:
         estimator = clone(self.estimator)

@@ -29,12 +29,12 @@ from dask_dml._compat.sklearn import (
 )
 from dask_dml._engine.job_context import current_driver
 from dask_dml._supervision.client import cluster_client, is_in_task
-from dask_dml.model_selection._cache import ResultStore
 from dask_dml.model_selection._candidate_fits import (
     CandidateFit,
     get_split_key,
 )
 from dask_dml.model_selection._fit_tasks import run_as_tasks
+from dask_dml.model_selection._result_store import ResultStore
 from dask_dml.model_selection._shared_work import fit_together, on_one_matrix, transform_once
 
 # The backend reports this large number of workers, so that joblib submits the fits of a search
@@ -79,6 +79,7 @@ class SharedPasses(ParallelBackendBase):
     def __init__(self, store: ResultStore | None = None, **options: Any) -> None:
         super().__init__(**options)
         self._store = store
+        self._keys: dict[_Batch, str] = {}  # of the results in the store
         self._fallback_backend = active_backend()
         self._waiting: list[_Batch] = []
         # The results that an interrupted search has saved. These fits still take part in joint
@@ -149,7 +150,9 @@ class SharedPasses(ParallelBackendBase):
         """Return the results that an interrupted search has saved for some of these fits."""
         if self._store is None:
             return {}
-        results = {batch: self._store.read(fit.describe()) for batch, fit in fits.items()}
+        # The keys are made now, since a user's code may change its variables when it runs.
+        self._keys = {batch: self._store.make_key(fit.identify()) for batch, fit in fits.items()}
+        results = {batch: self._store.read(key) for batch, key in self._keys.items()}
         return {batch: result for batch, result in results.items() if result is not None}
 
     def _run_split(self, fits: Mapping[_Batch, CandidateFit]) -> None:
@@ -228,9 +231,8 @@ class SharedPasses(ParallelBackendBase):
             if (driver := current_driver()) is not None:
                 driver.record_progress()
             batch.results = [result]
-            fit = batch.fit
-            if self._store is not None and fit is not None and not batch.has_failed:
-                self._store.write(fit.describe(), result)
+            if self._store is not None and batch in self._keys and not batch.has_failed:
+                self._store.write(self._keys[batch], result)
 
 
 register_parallel_backend("dask_dml", SharedPasses)

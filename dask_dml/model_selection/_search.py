@@ -52,9 +52,10 @@ from dask_dml._utils.param_validation import (
 )
 from dask_dml.errors import IncompatibleError
 from dask_dml.metrics._scorer import adapt_to_lazy_data
-from dask_dml.model_selection._cache import ResultStore, cache_data, open_records
+from dask_dml.model_selection._cache import cache_data
 from dask_dml.model_selection._candidate_fits import as_indices
 from dask_dml.model_selection._joblib_backend import SharedPasses
+from dask_dml.model_selection._result_store import ResultStore, open_records
 from dask_dml.wrappers import ParallelPostFit
 
 BaseSearchCV: Any = get_search_base()
@@ -222,9 +223,9 @@ class _SearchMixin(FitsNearWorkers):
                     f"{type(self).__name__}(checkpoint=..., random_state=None) would sample "
                     "different candidates when it resumes: set random_state to an integer"
                 )
-            return ResultStore(open_records(self.checkpoint), X, y, *params.values())
+            return ResultStore(open_records(self.checkpoint), X, y, sorted(params.items()))
         if (driver := current_driver()) is not None:
-            return ResultStore(driver.replicas, X, y, *params.values())
+            return ResultStore(driver.replicas, X, y, sorted(params.items()))
         return None
 
 

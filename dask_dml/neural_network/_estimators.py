@@ -235,6 +235,7 @@ class _TorchEstimator(RunParameters, Estimator):
                 # Small data is trained on in this process, unless the network is costly.
                 may_fetch=lambda source: not self._is_costly(source, get_initial(source)),
                 plan_shuffle=lambda source: self._plan_shuffle(source, get_initial(source), seed),
+                inputs={"X_val": X_val, "y_val": y_val, "the form of X": [form, has_integers]},
             ) as run,
         ):
             initial = get_initial(run.source)

@@ -181,7 +181,9 @@ class Minimizer(RunParameters, Estimator):
         seed = draw_seed(self.random_state)
         is_shuffled = self.solver == "sgd" and self.shuffle
         with self._open_run(
-            rows, plan_shuffle=lambda source: plan_shuffle(source, seed) if is_shuffled else None
+            rows,
+            plan_shuffle=lambda source: plan_shuffle(source, seed) if is_shuffled else None,
+            inputs={"the form of X": block_format},
         ) as run:
             summary = run.summarize(DataSummaryQuery(self._target_kind, run.source.feature_names))
             objective = CustomObjective(

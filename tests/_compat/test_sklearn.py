@@ -10,7 +10,8 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import pytest
-from sklearn.base import BaseEstimator, ClassNamePrefixFeaturesOutMixin, TransformerMixin
+from sklearn import config_context
+from sklearn.base import BaseEstimator, ClassNamePrefixFeaturesOutMixin, TransformerMixin, clone
 from sklearn.calibration import CalibratedClassifierCV
 from sklearn.callback import FitCallback
 from sklearn.compose import ColumnTransformer, TransformedTargetRegressor
@@ -227,13 +228,6 @@ def test_scorers_of_a_multi_metric_scorer():
     assert compat.get_scorers(get_scorer("r2")) is None
 
 
-def test_get_scorer_settings():
-    scorer = get_scorer("neg_mean_squared_error")
-    assert compat.get_scorer_settings(scorer) == [mean_squared_error, -1, {}, "predict"]
-    # Any further attribute might affect the score, and would then belong in a checkpoint's key.
-    assert len(vars(scorer)) == 4
-
-
 def test_a_search_asks_a_scorer_wrapper_whether_it_takes_weights():
     class Wrapper(compat.ScorerWrapper):
         def __call__(self, *rows, **metadata):
@@ -426,3 +420,11 @@ def test_set_tuned_pos_label():
     compat.set_tuned_pos_label(tuned, 0)
     assert compat.get_tuned_pos_label(tuned) == 0
     assert not tuned.predict(X).any()
+
+
+def test_get_requests():
+    with config_context(enable_metadata_routing=True):
+        weighted = StandardScaler().set_fit_request(sample_weight=True)
+    scalers = [StandardScaler(), StandardScaler().set_output(transform="pandas"), weighted]
+    assert len({tuple(compat.get_requests(scaler)) for scaler in scalers}) == 3
+    assert compat.get_requests(weighted) == compat.get_requests(clone(weighted))

@@ -129,10 +129,7 @@ def test_a_fit_resumes_after_any_round_with_an_identical_result(name, tmp_path):
         interrupt(model, number, X, target, WEIGHT)
         resumed = clone(model).fit(X, target, WEIGHT)
         assert_same_fit(resumed, expected)
-        # One more survey, and one more evaluation to see that it is the same data; but where the
-        # survey is all that was evaluated.
-        last = expected.history_["what"].iloc[number]
-        spent = 1 if "from the data summary" in last else 2
+        spent = 1  # The data is summarized and hashed again.
         if name == "least squares" and number == n_rounds - 1:
             # Without a penalty the last round's Hessian is for inference, and is not kept.
             spent += 1
@@ -180,7 +177,7 @@ def test_a_fit_resumes_after_several_interruptions(tmp_path):
         interrupt(model, number, X, THREE)
     model.fit(X, THREE)
     assert_same_fit(model, expected)
-    assert model.n_passes_ == expected.n_passes_ + 6
+    assert model.n_passes_ == expected.n_passes_ + 3
     assert list(model.faults_["kind"]) == ["checkpoint-resumed"] * 3
     assert list(model.faults_["round"]) == [1, 4, 5]
     assert model.faults_["when"].is_monotonic_increasing
@@ -212,8 +209,8 @@ def test_a_sample_is_solved_only_once(is_sampled, tmp_path, monkeypatch):
     model = LogisticRegression(runtime=LOCAL, checkpoint=tmp_path)
     interrupt(model, number, X, TWO)
     assert_same_fit(model.fit(X, TWO), expected)
-    # The survey again, with the sample in it, and the last round to compare.
-    assert model.n_passes_ == expected.n_passes_ + (1.5 if is_sampled else 2.0)
+    # The summary is computed again, with the sample in it.
+    assert model.n_passes_ == expected.n_passes_ + 1
 
 
 def test_a_finished_fit_is_returned_as_it_is(tmp_path):
@@ -223,7 +220,7 @@ def test_a_finished_fit_is_returned_as_it_is(tmp_path):
     for _ in range(2):
         again = LogisticRegression(runtime=LOCAL, checkpoint=tmp_path).fit(X, THREE)
         assert_same_fit(again, first)
-        assert again.n_passes_ == first.n_passes_ + 2
+        assert again.n_passes_ == first.n_passes_ + 1
         assert "nothing left to do: converged" in again.faults_["action"].iloc[0]
     assert {path: path.stat().st_mtime_ns for path in tmp_path.rglob("*")} == before
 
@@ -311,14 +308,14 @@ def nudged(values):
 @pytest.mark.parametrize(
     ("data", "said"),
     [
-        ((nudged(X), TWO, WEIGHT), "sums of the columns is 'digest"),
+        ((nudged(X), TWO, WEIGHT), "the hash of X is"),
         ((X[:-1], TWO[:-1], WEIGHT[:-1]), "blocks is '7 of 16-64 rows"),
         ((X[:, :3], TWO, WEIGHT), "columns is \"4, 'x0' to 'x3'"),
-        ((X, 1 - TWO, WEIGHT), "rows and weights of the classes is"),
-        ((X, TWO.astype(str), WEIGHT), "classes is '2, digest"),
-        ((X, TWO, nudged(WEIGHT)), "sum of the weights is"),
-        ((X, TWO), "sum of the weights is"),
-        ((X, THREE, WEIGHT), "classes is '2, digest"),
+        ((X, 1 - TWO, WEIGHT), "the hash of y is"),
+        ((X, TWO.astype(str), WEIGHT), "the hash of y is"),
+        ((X, TWO, nudged(WEIGHT)), "the hash of sample_weight is"),
+        ((X, TWO), "the hash of sample_weight is"),
+        ((X, THREE, WEIGHT), "the hash of y is"),
     ],
 )
 def test_other_data_is_refused_by_name(begun, data, said):
@@ -339,8 +336,7 @@ def test_data_in_another_order_is_refused(moved, tmp_path):
     model = LogisticRegression(runtime=LOCAL, checkpoint=tmp_path)
     model.fit(rows, TWO)
     data = (rows[order], TWO) if moved == "rows" else (rows, TWO[order])
-    # Moving whole rows changes the rounding of their variances, which is noticed first.
-    message = "in another order" if moved == "rows" else "the objective at its last point is"
+    message = "the hash of X" if moved == "rows" else "the hash of y"
     with pytest.raises(IncompatibleError, match=message):
         model.fit(*data)
 

@@ -6,10 +6,9 @@ import numpy as np
 
 import dask_dml as dml
 from dask_dml._data.zarr import atomic_write as drafts
-from dask_dml._engine.checkpoint import CheckpointManager, Progress, identify_fit
+from dask_dml._engine.checkpoint import CheckpointManager, Progress
 from dask_dml._monitoring.history import History
 from dask_dml._optimize.line_search import LineState
-from dask_dml._utils.serialization import get_fields
 
 
 class Clock:
@@ -23,7 +22,7 @@ class Clock:
 
 
 def keeper(tmp_path, clock, **every):
-    fit = identify_fit("Ridge", {"alpha": 1.0}, (10, 10), ("a", "b"), get_fields)
+    fit = {"the estimator": "Ridge"}
     return CheckpointManager(dml.Checkpoint(tmp_path, **every), fit, "run", History(), clock)
 
 

@@ -16,7 +16,8 @@ from sklearn.pipeline import make_pipeline
 from sklearn.tree import DecisionTreeRegressor
 
 import dask_dml as dml
-from dask_dml._jobs.estimators import check_saved_part, collect_functions, describe_estimator
+from dask_dml._base.fit_identity import identify_fit
+from dask_dml._jobs.estimators import check_saved_part, collect_functions
 from dask_dml.cluster import KMeans
 from dask_dml.compose import make_column_selector, make_column_transformer
 from dask_dml.errors import IncompatibleError
@@ -25,6 +26,10 @@ from dask_dml.linear_model import LogisticRegression, Ridge
 from dask_dml.model_selection import GridSearchCV, KFold, RandomizedSearchCV
 from dask_dml.optimize import Minimizer
 from dask_dml.preprocessing import StandardScaler, TableVectorizer
+
+
+def describe_estimator(estimator):
+    return identify_fit(estimator, inputs={})
 
 
 def fit_classifier(scale):

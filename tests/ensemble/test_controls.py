@@ -184,11 +184,10 @@ def test_huber_learns_errors_far_beyond_delta():
 
 @pytest.mark.slow
 def test_a_checkpoint_of_another_custom_loss_is_refused(tmp_path):
-    # The factor is in a list, so that the digests of the two functions are equal.
     first, second = (lambda y, z, c=c: (z - c[0] * y, np.ones_like(z)) for c in ([1.0], [2.0]))
     model = HistGradientBoostingRegressor(first, max_iter=2, checkpoint=tmp_path).fit(X, STEP)
     assert "checkpoint-resumed" in set(model.fit(X, STEP).faults_["kind"])
-    with pytest.raises(IncompatibleError, match="other gradients"):
+    with pytest.raises(IncompatibleError, match="argument 'loss'"):
         model.set_params(loss=second).fit(X, STEP)
 
 

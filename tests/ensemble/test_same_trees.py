@@ -155,9 +155,9 @@ def test_a_checkpoint_of_another_fit_is_refused(tmp_path):
     model = interrupt(HistGradientBoostingClassifier(**SETTINGS, checkpoint=tmp_path), 2, X, CLASS)
     order = np.random.default_rng(1).permutation(len(X))
     for data, message in (
-        ((X, CLASS, WEIGHT), "sum of the weights"),
-        ((X + X[::-1], CLASS), "of the columns"),
-        ((X[order], CLASS[order]), "in another order"),
+        ((X, CLASS, WEIGHT), "hash of sample_weight"),
+        ((X + X[::-1], CLASS), "of X"),
+        ((X[order], CLASS[order]), "of X"),
     ):
         with pytest.raises(IncompatibleError, match=message):
             model.fit(*data)

@@ -35,6 +35,7 @@ from dask_dml.model_selection import (
     cross_val_score,
     cross_validate,
 )
+from dask_dml.model_selection._result_store import ResultStore
 from dask_dml.naive_bayes import GaussianNB
 from dask_dml.preprocessing import MinMaxScaler, StandardScaler
 
@@ -232,10 +233,8 @@ def test_a_search_resumes_after_its_process_was_killed(tmp_path):
 def test_a_checkpoint_keeps_results_of_the_same_rows_and_models_only(rows, tmp_path, monkeypatch):
     X, y = rows
     written = []
-    write = _cache.ResultStore.write
-    monkeypatch.setattr(
-        _cache.ResultStore, "write", lambda *args: written.append(1) or write(*args)
-    )
+    write = ResultStore.write
+    monkeypatch.setattr(ResultStore, "write", lambda *args: written.append(1) or write(*args))
 
     def count(X, grid, model=None):
         written.clear()
@@ -263,7 +262,7 @@ def test_a_resumed_search_has_the_undisturbed_scores(rows, tmp_path, monkeypatch
     )
     expected = search.fit(*data).cv_results_["mean_test_score"]
     written = []
-    write = _cache.ResultStore.write
+    write = ResultStore.write
 
     def write_until_interrupted(*arguments):
         if len(written) == n_saved:
@@ -272,7 +271,7 @@ def test_a_resumed_search_has_the_undisturbed_scores(rows, tmp_path, monkeypatch
 
     search.set_params(checkpoint=tmp_path)
     with monkeypatch.context() as patch:
-        patch.setattr(_cache.ResultStore, "write", write_until_interrupted)
+        patch.setattr(ResultStore, "write", write_until_interrupted)
         with pytest.raises(KeyboardInterrupt):
             search.fit(*data)
     np.testing.assert_array_equal(search.fit(*data).cv_results_["mean_test_score"], expected)

@@ -29,7 +29,7 @@ class StoredJob:
     error: str
     updated_s: float  # Unix time; a driver rewrites the file every few seconds
     version: str  # of this package
-    # What is fitted: see `describe_estimator` and `hash_data`. The hash is "" until it is known.
+    # What is fitted: see `identify_fit` and `hash_data`. The hash is "" until it is known.
     parameters: dict[str, str]
     data_hash: str
     # Who writes: a submission of the job, its n-th driver, and that driver's process.

@@ -14,6 +14,7 @@ import cloudpickle
 import numpy as np
 from numpy.typing import NDArray
 
+from dask_dml._engine.identity import ContentHash
 from dask_dml._engine.sums import values_of
 
 T = TypeVar("T")
@@ -46,7 +47,7 @@ def flatten(answer: object) -> list[NDArray[Any]]:
 
 def _iter_arrays(value: Any, ancestors: tuple[int, ...]) -> Iterator[NDArray[Any]]:
     """Yield the arrays in a value. ``ancestors`` has the IDs of its containers, to end cycles."""
-    if value is None or id(value) in ancestors:
+    if value is None or id(value) in ancestors or isinstance(value, ContentHash):
         return
     if isinstance(value, np.ndarray | np.generic | float | int | complex | str | bytes):
         array = np.asarray(np.ma.filled(value, 0) if np.ma.isMaskedArray(value) else value)

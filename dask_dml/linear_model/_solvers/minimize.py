@@ -21,7 +21,7 @@ from dask_dml._engine.solver import (
     State,
 )
 from dask_dml._linear_sums.block_sums import Statistics
-from dask_dml._optimize.protocol import Evaluation, EvaluationSpec, Optimizer, OptimizerState
+from dask_dml._optimize.protocol import Evaluation, Optimizer, OptimizerState
 from dask_dml._utils.typing import Array
 from dask_dml.errors import FitError
 from dask_dml.linear_model._objective.likelihood import (
@@ -109,22 +109,6 @@ class Minimization(Solver[MinimizationState]):
             passes,
             evaluated=self._hessian_point,
             evaluation=self._hessian_evaluation,
-        )
-
-    def recall(self, state: MinimizationState) -> Query[Any] | None:
-        last = state.last
-        return self.problem.request(EvaluationSpec(last.point, order=1, fraction=last.fraction))
-
-    def describe_difference(self, state: MinimizationState, answer: Statistics) -> str:
-        """Say how `answer` differs from the checkpoint's last evaluation, or return ""."""
-        saved = state.last
-        current = self.problem.evaluation(state.last.point, answer)
-        if current.value == saved.value and np.array_equal(current.gradient, saved.gradient):
-            return ""
-        difference = float(np.abs(current.gradient - saved.gradient).max())
-        return (
-            f"the objective at its last point is {saved.value!r} in the checkpoint and "
-            f"{current.value!r} now, and the gradients differ by up to {difference:.1e}"
         )
 
 

@@ -128,9 +128,8 @@ def test_the_client_is_killed_and_its_scheduler_with_it(
     assert (model.gap_, model.n_iter_) == (undisturbed.gap_, undisturbed.n_iter_)
     resumed = model.faults_[model.faults_["kind"] == "checkpoint-resumed"]
     assert list(resumed["round"]) == [3]
-    # A second survey, and an evaluation that checks the data. Round 4 was lost with the client
-    # before it was written, and is not counted.
-    assert model.n_passes_ == undisturbed.n_passes_ + 2
+    # The data is summarized and hashed once more.
+    assert model.n_passes_ == undisturbed.n_passes_ + 1
 
 
 @pytest.mark.slow

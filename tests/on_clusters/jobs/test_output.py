@@ -106,7 +106,7 @@ def test_a_finished_job_is_not_repeated_and_not_mistaken_for_another(output, tmp
     fitted = submit().result()
     files = read_files(output)
     np.testing.assert_array_equal(submit().result().predict(table), fitted.predict(table))
-    with pytest.raises(StoreExistsError, match=r"another job, 'a' \(ridge__alpha is 1.0 there"):
+    with pytest.raises(StoreExistsError, match=r"another job, 'a' .*'ridge__alpha' is 1.0 there"):
         submit(alpha=2.0)
     table.loc[59, "city"] = "Rome"
     table.to_parquet(tmp_path / "rows.parquet")
