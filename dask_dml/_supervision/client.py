@@ -16,7 +16,6 @@ from concurrent.futures import Future as ThreadFuture
 from concurrent.futures import wait as wait_for_threads
 from contextlib import suppress
 from importlib import import_module
-from pathlib import Path
 from typing import Any
 
 from dask.base import get_scheduler
@@ -106,11 +105,6 @@ def is_in_task() -> bool:
     except ValueError:
         return False
     return True
-
-
-def worker_folder() -> Path:
-    """Return the local directory of the current worker, or an empty path outside a task."""
-    return Path(get_worker().local_directory) if is_in_task() else Path()
 
 
 def import_on_scheduler(client: Client, module: str) -> Any:

@@ -2,16 +2,10 @@
 
 from __future__ import annotations
 
-import logging
-import pickle
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from copy import copy
-from itertools import chain
-from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
-from uuid import uuid4
 
 import dask
 import dask.array as da
@@ -19,11 +13,12 @@ import numpy as np
 from dask.base import is_dask_collection
 from dask.delayed import Delayed, delayed
 from dask.sizeof import sizeof
-from distributed import Client, futures_of
+from distributed import futures_of
 from numpy.typing import NDArray
 
-from dask_dml._compat.distributed import run_without_waiting
-from dask_dml._data.block_source import GraphLoader, merge_graphs, needs_cluster
+from dask_dml._data.block_source import GraphLoader, make_raw_block, merge_graphs, needs_cluster
+from dask_dml._data.cache.fit_cache import FitCache, GetStore
+from dask_dml._data.cache.loaders import CachedLoader
 from dask_dml._data.compute import compute_tasks, current_workers
 from dask_dml._data.conversion import unwrap_array, warn_of_order
 from dask_dml._data.dask_arrays import join_chunks, with_known_chunks
@@ -35,10 +30,8 @@ from dask_dml._data.dask_frames import (
 )
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.masks import fill_masked, unfilled_if_persisted
-from dask_dml._supervision.client import worker_folder
+from dask_dml._supervision.client import is_in_task
 from dask_dml._supervision.scope import using_cluster
-
-logger = logging.getLogger(__name__)
 
 # Cached data may fill this fraction of the memory. The rest is left for the fits, whose transformed
 # copy of the data can be as large as the cache.
@@ -52,7 +45,7 @@ def cache_data(X: Any, *aligned: Any) -> Iterator[list[Any]]:
     """Read X and the ``aligned`` arrays (such as y) once; yield cached copies of the same types.
 
     The data is cached on the workers of the current cluster, or in this process if there is none.
-    It is held in memory if it fits, and in temporary files otherwise.
+    It is held in memory if it fits, and in the disk cache otherwise.
     """
     rows = open_rows(X)
     rows.require_poolable("splitting into folds")
@@ -111,8 +104,8 @@ def _cache_parts(
         )
         if must_persist or _fits_in_memory(estimates):
             return cleanup.enter_context(_persist_parts(parts))
-        prefix = cleanup.enter_context(_temporary_prefix(client))
-        return _write_parts(parts, graph, prefix)
+        cache = cleanup.enter_context(closing(FitCache(client, is_shared=True)))
+        return _write_parts(parts, graph, cache) if cache.uses_disk else parts
 
 
 def _open_collection(values: Any) -> Any:
@@ -205,93 +198,47 @@ def _assemble(like: Any, parts: NDArray[Any]) -> Any:
     return with_known_chunks(array)[0]
 
 
-@contextmanager
-def _temporary_prefix(client: Client | None) -> Iterator[Path]:
-    """Yield a path prefix for temporary files, and remove those files on exit.
-
-    On a cluster, the files live in each worker's local directory, which Dask removes if the worker
-    dies.
-    """
-    if client is None:
-        with TemporaryDirectory(prefix="dask-dml-") as folder:
-            yield Path(folder, "part")
-        return
-    name = f"dask-dml-{uuid4().hex}"
-
-    def remove(dask_worker: Any) -> None:
-        for path in Path(dask_worker.local_directory).glob(f"{name}-*"):
-            path.unlink(missing_ok=True)
-
-    try:
-        yield Path(name)
-    finally:
-        # The cleanup runs in the background, because a hung worker would otherwise block the
-        # client.
-        run_without_waiting(client, remove)
-
-
-def _write_parts(parts: Sequence[Delayed], graph: Mapping[Any, Any], prefix: Path) -> list[Delayed]:
-    """Write each chunk or partition to a temporary file, and return one read task per file.
-
-    Each read task keeps ``graph``, to compute its part again on a machine that lacks the file.
-    """
-    files = [
-        _PartFile(Path(f"{prefix}-{number}"), GraphLoader(graph, (part.key,)))
+def _write_parts(
+    parts: Sequence[Delayed], graph: Mapping[Any, Any], cache: FitCache
+) -> list[Delayed]:
+    """Write each chunk or partition to the disk cache, and return tasks that read them."""
+    get_store = cache.open()
+    is_on_workers = cache.client is not None
+    write = delayed(_write_part, pure=False)
+    writes = [write(get_store, number, part) for number, part in enumerate(parts)]
+    for problem in compute_tasks(writes, is_local=not is_on_workers):
+        cache.warn_once(problem)
+    return [
+        delayed(_CachedPart.read, pure=False)(
+            _CachedPart(GraphLoader(graph, (part.key,)), get_store, number, is_on_workers)
+        )
         for number, part in enumerate(parts)
     ]
-    write = delayed(_write, pure=False)
-    read = delayed(_PartFile.read, pure=False)
-    compute_tasks(
-        [write(file.name, part) for file, part in zip(files, parts, strict=True)], is_local=False
-    )
-    return list(map(read, files))
 
 
-class _PartFile:
-    """One chunk or partition of the data (a "part"), cached in a temporary file.
-
-    A machine that does not have the file recomputes the part from the original graph.
-    """
-
-    def __init__(self, name: Path, compute: GraphLoader) -> None:
-        self.name = name
-        self._compute = compute
-
-    def __reduce__(self) -> Any:
-        # The graph is culled so that workers receive only the tasks that this part needs.
-        return _PartFile, (self.name, self._compute.culled())
-
-    def read(self) -> Any:
-        """Load the cached data from any worker's file on this machine, or else recompute it."""
-        own_path = worker_folder() / self.name
-        # Joining changes the path only on a worker. Elsewhere, `worker_folder` is an empty path.
-        is_on_worker = own_path != self.name
-        other_workers_paths = own_path.parent.parent.glob(f"*/{self.name}") if is_on_worker else ()
-        for path in chain([own_path], other_workers_paths):
-            with suppress(OSError):
-                return _read(path)
-        part = self._compute().X
-        _write(self.name, part)
-        return part
+def _write_part(get_store: GetStore, number: int, part: object) -> str:
+    CachedLoader(lambda: make_raw_block([part]), get_store, number)()
+    return get_store().problem
 
 
-def _write(name: Path, part: object) -> None:
-    """Pickle a part to its temporary file, if possible. Without the file, it is recomputed."""
-    path = worker_folder() / name
-    is_on_cluster_client = not path.is_absolute()  # Only the workers have a folder for the files.
-    # A temporary directory is gone once the search has ended.
-    if is_on_cluster_client or not path.parent.is_dir():
-        return
-    temporary = Path(f"{path}-{uuid4().hex}")
-    try:
-        with temporary.open("wb") as file:
-            pickle.dump(part, file, protocol=5)
-        temporary.replace(path)
-    except OSError as error:  # for example, the disk is full
-        temporary.unlink(missing_ok=True)
-        logger.warning("some data cannot be cached, and will be read again for each fit: %s", error)
+class _CachedPart:
+    """A chunk or partition in the disk cache. A process that has no intact copy recomputes it."""
 
+    def __init__(
+        self, source: GraphLoader, get_store: GetStore | None, number: int, is_on_workers: bool
+    ) -> None:
+        self._source = source
+        self._get_store = get_store
+        self._number = number
+        self._is_on_workers = is_on_workers
 
-def _read(path: Path) -> Any:
-    with path.open("rb") as file:
-        return pickle.load(file)  # noqa: S301 (this search wrote the file itself)
+    def __reduce__(self) -> tuple[object, ...]:
+        # Another process needs only this part's tasks, and cannot use the store of this one.
+        get_store = self._get_store if self._is_on_workers else None
+        return _CachedPart, (self._source.culled(), get_store, self._number, self._is_on_workers)
+
+    def read(self) -> object:
+        is_on_client = self._is_on_workers and not is_in_task()
+        if self._get_store is None or is_on_client:
+            return self._source().X
+        return CachedLoader(self._source, self._get_store, self._number)().X

@@ -85,8 +85,10 @@ def test_a_search_reads_its_data_once(rows, is_in_memory, monkeypatch):
     if not is_in_memory:
         monkeypatch.setattr(_cache, "_CACHE_FRACTION", 0.0)
         monkeypatch.setattr("dask_dml._engine.local_executor.free_memory_bytes", lambda: 1_000)
-        read = _cache._read
-        monkeypatch.setattr(_cache, "_read", lambda path: n_loaded.append(1) or read(path))
+        read = _cache._CachedPart.read
+        monkeypatch.setattr(
+            _cache._CachedPart, "read", lambda part: n_loaded.append(1) or read(part)
+        )
     single = Source(X)
     source = Source(X)
     pipeline = make_pipeline(StandardScaler(), LogisticRegression())

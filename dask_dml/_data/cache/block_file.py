@@ -7,6 +7,7 @@ are read instead of memory-mapped, because truncating a mapped file would kill t
 from __future__ import annotations
 
 import json
+import math
 import struct
 from collections.abc import Callable, Sequence
 from io import BufferedIOBase
@@ -90,17 +91,68 @@ def _describe(value: Any, arrays: list[NDArray[Any]]) -> list[object]:
         kind = "csr_array" if isinstance(value, scipy.sparse.csr_array) else "csr_matrix"
         parts = describe_all(value.data, value.indices, value.indptr)
         return ["csr", kind, [int(size) for size in value.shape], parts]
+    if hasattr(value, "iloc") and type(value).__module__.startswith("pandas"):
+        frame = value.to_frame() if value.ndim == 1 else value
+        names = [value.name] if value.ndim == 1 else value.columns.tolist()
+        labels = _as_json([names, list(value.index.names), value.attrs])
+        levels = map(value.index.get_level_values, range(value.index.nlevels))
+        columns = [*levels, *(column for _, column in frame.items())]
+        return ["frame", value.ndim, labels, [_describe_column(each, arrays) for each in columns]]
     if type(value) not in (np.ndarray, np.memmap):
         raise TypeError(f"a block of type {type(value).__name__} cannot be stored without pickle")
     if value.dtype.kind not in _PLAIN_KINDS:
         labels, codes = _factorize(value)
-        labels_json = encode(labels, get_state=lambda _: None).data  # refuses custom objects
-        return ["labels", labels_json, _describe(codes, arrays)]
+        return ["labels", _as_json(labels), _describe(codes, arrays)]
     is_column_major = value.ndim > 1 and abs(value.strides[0]) < abs(value.strides[-1])
     if is_column_major:
         return ["transposed", _describe(value.T, arrays)]
     arrays.append(value)
     return ["array", value.shape, value.dtype.str]
+
+
+def _as_json(value: object) -> object:
+    return encode(value, get_state=lambda _: None, inline_below=math.inf).data
+
+
+def _describe_column(column: Any, arrays: list[NDArray[Any]]) -> list[object]:
+    """Describe a Series or Index. Types that NumPy lacks, such as text, are stored as Arrow IPC."""
+    if isinstance(column.dtype, np.dtype):
+        return _describe(column.to_numpy(), arrays)
+    if column.dtype == "category":  # Arrow would not keep the type of the categories.
+        values = column.array
+        categories = _describe_column(values.categories, arrays)
+        return ["category", categories, _describe(values.codes, arrays), values.ordered]
+    # Imported lazily, since most workers cache only arrays.
+    import pyarrow as pa
+
+    try:
+        table = column.to_frame(name="values")
+        content = pa.ipc.serialize_pandas(table, nthreads=1, preserve_index=False)
+        restored = _read_arrow(content)
+    except (pa.ArrowException, NotImplementedError) as error:
+        raise TypeError(f"Arrow cannot store column {column.name!r} ({error})") from error
+    if restored.dtype != column.dtype:
+        raise TypeError(f"Arrow would change the type {column.dtype} of column {column.name!r}")
+    return ["arrow", _describe(np.frombuffer(content, np.uint8), arrays)]
+
+
+def _read_arrow(content: object) -> Any:
+    import pyarrow as pa
+
+    return pa.ipc.deserialize_pandas(pa.py_buffer(content), use_threads=False)["values"].array
+
+
+def _build_frame(ndim: int, labels: object, columns: list[Any]) -> object:
+    """Build a DataFrame or Series, whose index levels are the first of ``columns``."""
+    import pandas as pd
+
+    names, index_names, attributes = decode(Encoded(labels, {}))
+    # With explicit types, pandas does not turn objects into text.
+    frame = pd.concat([pd.Series(each, dtype=each.dtype) for each in columns], axis=1)
+    frame = frame.set_index(list(range(len(index_names)))).rename_axis(index=index_names)
+    frame.columns = pd.Index(names)
+    frame.attrs = attributes
+    return frame.iloc[:, 0].rename(names[0]) if ndim == 1 else frame
 
 
 def _factorize(values: NDArray[Any]) -> tuple[NDArray[Any], NDArray[np.int32]]:
@@ -162,6 +214,17 @@ class _BlockFileReader:
                 return self.rebuild(array).T
             case ["labels", labels, codes]:
                 return decode(Encoded(labels, {}))[self.rebuild(codes)]
+            case ["category", categories, codes, is_ordered]:
+                import pandas as pd
+
+                names = self.rebuild(categories)
+                index = pd.Index(names, dtype=names.dtype)
+                return pd.Categorical.from_codes(self.rebuild(codes), index, is_ordered)
+            case ["arrow", content]:
+                return _read_arrow(self.rebuild(content))
+            case ["frame", ndim, labels, columns]:
+                self.allocate = np.empty  # The pool's buffers are for whole blocks.
+                return _build_frame(ndim, labels, list(map(self.rebuild, columns)))
             case ["columns", blocks]:
                 return ColumnBlocks(tuple(map(self.rebuild, blocks)))
             case ["categorical", numbers, codes, sizes]:

@@ -102,6 +102,7 @@ class BlockStore:
             self, shutil.rmtree, self._folder, ignore_errors=True
         )
         self._file_bytes: dict[str, int] = {}
+        self._other_stores_bytes = 0  # what this process caches for other calls, such as a search
         self._held: dict[str, Sequence[Any]] = {}
         self._spare_memory_bytes = memory_bytes
         self._pool = BufferPool()
@@ -140,7 +141,9 @@ class BlockStore:
         except FileNotFoundError:
             self._discard(name)  # The folder was deleted just now. The next write creates it again.
         except TypeError as error:
-            self._report(str(error), remedy="Convert the blocks to NumPy arrays or CSR matrices")
+            self._report(
+                str(error), remedy="Use NumPy arrays, CSR matrices, or frames without objects"
+            )
         except OSError as error:
             self._discard(name)
             self._is_disk_failing = True
@@ -226,12 +229,18 @@ class BlockStore:
             free_bytes_after = shutil.disk_usage(self._folder).free - nbytes
             if cached_bytes_after > free_bytes_after:
                 return f"the disk of {self._parent} is too full"
-        elif cached_bytes_after > limit_bytes:
+        elif cached_bytes_after + self._other_stores_bytes > limit_bytes:
             return f"the cache has reached its limit of {limit_bytes:,} bytes"
         return ""
 
     def _create_folder(self) -> None:
         self._remove_abandoned()
+        with suppress(OSError):  # Another call may be removing its files.
+            self._other_stores_bytes = sum(
+                file.stat().st_size
+                for file in self._parent.glob(f"dml-blocks-*-{os.getpid()}/*")
+                if self._settings.token not in file.parent.name
+            )
         try:
             self._folder.mkdir(mode=0o700, parents=True)
         except FileNotFoundError as error:

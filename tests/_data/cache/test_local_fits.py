@@ -1,7 +1,9 @@
 """A fit in this process reads its source once, and gives the same model with little memory."""
 
 import dask
+import dask.dataframe as dd
 import numpy as np
+import pandas as pd
 import pytest
 import scipy.sparse
 from sklearn.base import clone
@@ -17,6 +19,8 @@ from dask_dml.ensemble import (
 )
 from dask_dml.errors import PerformanceWarning
 from dask_dml.linear_model import LogisticRegression, SGDClassifier
+from dask_dml.model_selection import GridSearchCV
+from dask_dml.model_selection._cache import cache_data
 from dask_dml.naive_bayes import GaussianNB
 
 MODELS = [
@@ -105,3 +109,74 @@ def test_an_interrupted_fit_removes_its_files(rows, folder, monkeypatch):
     with pytest.raises(KeyboardInterrupt):
         LogisticRegression(callbacks=[interrupt]).fit(rows.X, rows.y)
     assert not list(folder.iterdir())
+
+
+@pytest.fixture
+def no_memory(monkeypatch):
+    stream_all_blocks(monkeypatch)
+    monkeypatch.setattr("dask_dml.model_selection._cache._CACHE_FRACTION", 0.0)
+
+
+def search(rows, callback=lambda event: None):
+    model = KMeans(2, max_iter=2, n_init=1, callbacks=[callback])
+    return GridSearchCV(model, {}, cv=2, error_score="raise").fit(rows.X).best_score_
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("no_memory")
+def test_a_search_rebuilds_damaged_files_and_removes_all(rows, folder):
+    damaged = []
+
+    def damage(event):
+        if not damaged:
+            damaged.extend(list_cache_files(folder))
+            damage_three(damaged)
+
+    expected = search(rows)
+    assert rows.take_counts() == [1] * N_CHUNKS
+    assert search(rows, damage) == expected
+    assert rows.take_counts().count(1) == 1
+    assert not list(folder.iterdir())
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("no_memory")
+def test_a_search_and_its_fits_share_the_limit(rows, folder):
+    sizes = []
+
+    def measure(event):
+        sizes.append(sum(file.stat().st_size for file in list_cache_files(folder)))
+
+    with dask.config.set({"dml.cache.limit": 0}):
+        expected = search(rows)
+    assert not folder.exists()
+    with dask.config.set({"dml.cache.limit": "40 kB"}), pytest.warns(PerformanceWarning):
+        assert search(rows, measure) == expected
+    assert 0 < max(sizes) <= 40_000
+
+
+@pytest.mark.usefixtures("no_memory")
+@pytest.mark.parametrize("index", ["day", ["city", "count"]])
+@pytest.mark.parametrize("n_rows", [3, 0])
+def test_a_cached_frame_keeps_its_types(folder, index, n_rows):
+    table = pd.DataFrame(
+        {
+            "day": pd.date_range("2024-03-30", periods=3, tz="Europe/Rome", unit="s"),
+            "city": pd.array(["Rome", None, ""], "string[pyarrow]"),
+            "note": ["a", None, "c"],
+            "count": pd.array([2**60 + 1, None, 3], "Int64"),
+            "size": pd.Categorical(["S", None, "L"], ["S", "M", "L"], ordered=True),
+            "band": pd.cut([1, 2, 3], 2),
+            "flag": pd.Categorical([True, False, None]),
+            "mixed": [1, "1", None],
+            7: np.float32([0.1, np.nan, 3]),
+        }
+    ).set_index(index, drop=False)[:n_rows]
+    with dask.config.set({"dataframe.convert-string": False}):
+        X = dd.from_map(lambda _: table, [0], meta=table[:0])
+        with cache_data(X, X["size"].rename(None)) as (cached, y):
+            assert len(list_cache_files(folder)) == 2
+            pd.testing.assert_frame_equal(cached.compute(), table, check_freq=False)
+            pd.testing.assert_series_equal(
+                y.compute(), table["size"].rename(None), check_freq=False
+            )

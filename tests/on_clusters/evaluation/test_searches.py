@@ -103,7 +103,7 @@ def test_rows_beyond_memory_are_read_once_and_kept_in_files(
         return block
 
     def list_files(dask_worker):
-        return [*Path(dask_worker.local_directory).glob("dask-dml-*")]
+        return [*Path(dask_worker.local_directory).glob("dml-blocks-*/*")]
 
     def score(model, X, y):
         seen.append(sum(map(len, client.run(list_files).values())))
