@@ -271,7 +271,7 @@ class Job:
                     try:
                         reply = await call_scheduler(client, "dml_job_poll", **request)
                     except SCHEDULER_ERRORS:
-                        await asyncio.sleep(_RETRY_S if is_reconnecting(client) else 0.0)
+                        await asyncio.sleep(_RETRY_S)
                         continue
                     if reply is None:
                         return

@@ -70,7 +70,7 @@ from dask_dml._jobs.pickling import RANDOM_STATE_KEY
 from dask_dml._jobs.replicas import Replicas, compute_changes
 from dask_dml._supervision.fault_events import FaultEvent
 from dask_dml._utils.config import resolve_path
-from dask_dml._utils.job_statuses import FAILED, FINISHED, RUNNING
+from dask_dml._utils.job_statuses import CANCELLED, FAILED, FINISHED, RUNNING
 from dask_dml._utils.threads import repeating
 from dask_dml._utils.version import __version__
 from dask_dml.errors import IncompatibleError, StoreError, StoreExistsError, StoreVersionError
@@ -144,7 +144,7 @@ class Output:
         if stored is None:
             self._check_unused(names)
             return None
-        if stored.status == FAILED and not self._has_work():
+        if stored.status in (FAILED, CANCELLED) and not self._has_work():
             return None  # A mistake in the call should not use up its output.
         self._check_same_job(stored)
         return stored

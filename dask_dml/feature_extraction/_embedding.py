@@ -42,7 +42,9 @@ Vectors = NDArray[np.float32]
 # ONNX file, the tokenizer, and the optional configuration files.
 _MODELS = ("onnx/model.onnx", "model.onnx")
 _TOKENIZER = "tokenizer.json"
-_SETTINGS = ("config.json", "tokenizer_config.json", "1_Pooling/config.json")
+_POOLING = "1_Pooling/config.json"
+_SETTINGS = ("config.json", "tokenizer_config.json", _POOLING)
+_DEFAULT_MODEL = "Xenova/all-MiniLM-L6-v2"  # It has no file for its pooling.
 # Number of texts per inference batch. Larger batches use more memory and are no faster on a CPU.
 _BATCH_SIZE = 16
 
@@ -98,7 +100,7 @@ class TextEmbedder(  # type: ignore[call-arg]
     array([0.5, 0.1], dtype=float32)
     """
 
-    model: Any = field(default="Xenova/all-MiniLM-L6-v2", kw_only=False)
+    model: Any = field(default=_DEFAULT_MODEL, kw_only=False)
     max_tokens: Count = 256
 
     def fit(self, X: Any, y: object = None) -> Self:
@@ -282,6 +284,7 @@ def _fetch_model_files(model: str, revision: str) -> Path:
                 folder = Path(download(local_files_only=True))
             if not _is_complete(folder):
                 folder = Path(download())
+            _fetch_missing_settings(model, folder)
         except (OSError, ValueError) as error:
             raise ModelError(
                 f"TextEmbedder(model={model!r}) is not a local folder, and could not be downloaded "
@@ -295,6 +298,29 @@ def _fetch_model_files(model: str, revision: str) -> Path:
             "`optimum-cli export onnx`"
         )
     return folder
+
+
+def _fetch_missing_settings(model: str, snapshot: Path) -> None:
+    """Download the settings that a model has and its cached copy lacks; only the hub can tell."""
+    from huggingface_hub import hf_hub_download, model_info
+
+    commit = snapshot.name
+    for name in _SETTINGS:
+        # This is how the hub's cache remembers that a model has no such file.
+        absence_marker = snapshot.parents[1] / ".no_exist" / commit / name
+        is_absent = absence_marker.exists() or (model, name) == (_DEFAULT_MODEL, _POOLING)
+        if is_absent or (snapshot / name).exists():
+            continue
+        try:
+            files = model_info(model, revision=commit).siblings or []
+        except Exception as error:  # The errors of its HTTP library are no OSErrors.
+            raise OSError(f"the cache lacks {name} ({error})") from error
+        if any(file.rfilename == name for file in files):
+            hf_hub_download(model, name, revision=commit)
+            continue
+        with suppress(OSError):  # The cache may be read-only.
+            absence_marker.parent.mkdir(parents=True, exist_ok=True)
+            absence_marker.touch()
 
 
 def _is_complete(folder: Path) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import sys
 from pathlib import Path
 
@@ -19,6 +20,7 @@ from support.requirements import skip_unless_in_ci
 import dask_dml as dml
 from dask_dml.compose import make_column_transformer
 from dask_dml.errors import DataError, ModelError
+from dask_dml.feature_extraction._embedding import _fetch_model_files
 from dask_dml.feature_extraction.text import TextEmbedder
 from dask_dml.linear_model import LogisticRegression
 
@@ -132,3 +134,18 @@ def test_embeddings_stand_beside_other_columns(vectors, tmp_path):
     rows = dml.load_model(tmp_path / "columns.zarr").transform(frame).compute()
     np.testing.assert_allclose(rows, np.column_stack([vectors, table["stars"]]), atol=1e-5)
     assert [*rows.columns] == [*columns.fit_transform(table).columns]
+
+
+@pytest.mark.slow
+def test_settings_that_a_cache_lacks_are_fetched_and_never_guessed(folder, tmp_path, monkeypatch):
+    repository = folder.parents[1]
+    copy = shutil.copytree(repository, tmp_path / repository.name, symlinks=True)
+    settings = copy / "snapshots" / folder.name / "tokenizer_config.json"
+    settings.unlink()
+    monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_CACHE", str(tmp_path))
+    with monkeypatch.context() as offline:
+        offline.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)
+        with pytest.raises(ModelError, match="could not be downloaded"):
+            _fetch_model_files(TextEmbedder().model, revision="")
+    _fetch_model_files(TextEmbedder().model, revision="")
+    assert settings.exists()

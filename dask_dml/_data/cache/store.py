@@ -104,6 +104,7 @@ class BlockStore:
         self._file_bytes: dict[str, int] = {}
         self._other_stores_bytes = 0  # what this process caches for other calls, such as a search
         self._held: dict[str, Sequence[Any]] = {}
+        self._held_bytes: dict[str, int] = {}
         self._spare_memory_bytes = memory_bytes
         self._pool = BufferPool()
         self._lock = threading.Lock()
@@ -154,7 +155,8 @@ class BlockStore:
         nbytes = sum(matrix_nbytes(value) if is_csr(value) else sizeof(value) for value in values)
         with self._lock:
             if nbytes < self._spare_memory_bytes and not self._is_closed:
-                self._spare_memory_bytes -= nbytes
+                self._spare_memory_bytes -= nbytes - self._held_bytes.get(name, 0)
+                self._held_bytes[name] = nbytes
                 self._held[name] = values
                 return
         self.write(name, values)
@@ -171,7 +173,9 @@ class BlockStore:
 
     def release(self, name: str) -> None:
         """Free the space of a chunk that was passed to `hold`."""
-        self._held.pop(name, None)
+        with self._lock:
+            self._held.pop(name, None)
+            self._spare_memory_bytes += self._held_bytes.pop(name, 0)
         self._discard(name)
 
     def get_lock(self, name: str) -> threading.Lock:

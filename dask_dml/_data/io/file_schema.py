@@ -51,7 +51,10 @@ SUFFIXES: dict[str, Format] = {
     ".svmlight": "svmlight",
     ".libsvm": "svmlight",
 }
-_PASS_FORMAT = "pass format='csv', format='parquet' or format='svmlight'"
+_PASS_FORMAT = (
+    "give the files a suffix such as .csv or .parquet, or convert them with dask_dml.ingest, which "
+    "takes format='csv', 'parquet' or 'svmlight'"
+)
 # Hive, Spark and pandas use this directory name for rows whose partition value is missing.
 _NO_VALUE = "__HIVE_DEFAULT_PARTITION__"
 COMPRESSIONS = (".gz", ".bz2", ".xz", ".zst", ".zip")

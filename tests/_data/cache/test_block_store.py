@@ -118,3 +118,11 @@ def test_a_bad_setting_is_named(name, value):
     setting = f"dml.cache.{name}"
     with dask.config.set({setting: value}), pytest.raises(ValueError, match=setting):
         CacheSettings.from_config(is_shared=True)
+
+
+def test_the_memory_of_a_chunk_that_was_taken_is_used_again(tmp_path):
+    store = BlockStore(CacheSettings.from_config(is_shared=False), tmp_path, memory_bytes=1_000)
+    for name in "abc":
+        store.hold(name, [np.ones(100)])
+        assert not list(tmp_path.iterdir())
+        assert store.take(name)[0].sum() == 100

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import json
+import math
 import threading
 
 import dask
@@ -317,3 +318,12 @@ def test_a_calibrated_model_is_written_and_predicts_on_the_cluster(threaded, out
     dml.submit(ParallelPostFit(model), frame[[*"abc"]], frame["y"], output=output).result()
     expected = model.fit(table[[*"abc"]], table["y"]).predict_proba(table)
     np.testing.assert_allclose(dml.load_model(output).predict_proba(frame).compute(), expected)
+
+
+@pytest.mark.usefixtures("threaded")
+def test_a_job_that_was_cancelled_before_it_had_a_state_frees_its_output(output, monkeypatch):
+    monkeypatch.setattr(checkpoint, "_REPLICA_S", math.inf)
+    submit_endless(output).cancel()
+    wait_until(lambda: read_status(output)["status"] == "cancelled", "the end is written")
+    dml.submit(Ridge(), X, Y, output=output).result(DEADLINE_S)
+    assert isinstance(dml.load_model(output), Ridge)
