@@ -14,6 +14,7 @@ from sklearn.exceptions import ConvergenceWarning
 
 from dask_dml import linear_model, preprocessing
 from dask_dml._data.compute import Worker
+from dask_dml._utils.worker_memory import MemoryBudget
 from dask_dml.cluster import KMeans
 from dask_dml.decomposition import PCA, TruncatedSVD
 from dask_dml.ensemble import HistGradientBoostingRegressor
@@ -41,7 +42,7 @@ SUMS = [
 @pytest.fixture
 def tiny_memory(monkeypatch):
     """Shrink all sizes, so that the rows of X are too large to be joined."""
-    workers = [Worker("a worker", n_threads=1, memory_bytes=2_000)]
+    workers = [Worker("a worker", n_threads=1, memory=MemoryBudget(2_000))]
     monkeypatch.setattr("dask_dml._data.dask_arrays.current_workers", lambda: workers)
     monkeypatch.setattr("dask_dml._data.dask_arrays.BLOCK_BYTES", 1_000)
     monkeypatch.setattr("dask_dml.preprocessing._base.BLOCK_BYTES", 1_000)

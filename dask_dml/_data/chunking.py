@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import heapq
 import math
+import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from html import escape
@@ -49,9 +50,8 @@ PART_BYTES = 2**25
 # The thresholds of `advise` follow.
 _MANY_BLOCKS = 64
 _MAX_IMBALANCE = 1.2
-# For an out-of-core fit, six blocks per thread must fit within half of a worker's memory.
+# For an out-of-core fit, six blocks per thread must fit in a worker's memory.
 _BLOCKS_PER_THREAD = 6
-_MEMORY_FRACTION = 0.5
 # Data is wide above this many columns, and narrow from this many rows per column on.
 _WIDE_COLUMNS = 2_000
 _NARROW_RATIO = 10
@@ -365,11 +365,12 @@ def _advise_on_block_size(
     grid: BlockGrid, layout: Layout, sizes: Sequence[float], workers: Sequence[Worker]
 ) -> str | None:
     """Suggest other chunks if the blocks, whose ``sizes`` are in bytes, are tiny or too large."""
-    thread_bytes = int(min(worker.memory_bytes / worker.n_threads for worker in workers))
+    smallest = min(workers, key=lambda worker: worker.memory.limit_bytes / worker.n_threads)
+    thread_bytes = int(min(smallest.memory.limit_bytes / smallest.n_threads, sys.maxsize))
     if len(sizes) > _MANY_BLOCKS and sum(sizes) < len(sizes) * SMALL_BLOCK_BYTES:
         mean = format_bytes(int(sum(sizes) / len(sizes)))
         problem = f"{len(sizes):,} blocks of {mean} on average are too many and too small"
-    elif max(sizes) * _BLOCKS_PER_THREAD > _MEMORY_FRACTION * thread_bytes:
+    elif max(sizes) * _BLOCKS_PER_THREAD * smallest.n_threads > smallest.memory.resident_bytes:
         problem = (
             f"blocks of {format_bytes(int(max(sizes)))} are too large for workers with "
             f"{format_bytes(thread_bytes)} per thread"

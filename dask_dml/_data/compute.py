@@ -21,8 +21,9 @@ from dask.typing import Key
 from dask_dml._compat.distributed import fetch_workers
 from dask_dml._data.packing import packed_tasks
 from dask_dml._supervision.client import cluster_client
-from dask_dml._supervision.scope import using_cluster
-from dask_dml._utils.resources import free_memory_bytes, n_cores
+from dask_dml._supervision.scope import get_memory_budgets, using_cluster
+from dask_dml._utils.resources import n_cores
+from dask_dml._utils.worker_memory import MemoryBudget
 
 T = TypeVar("T")
 
@@ -52,28 +53,21 @@ THIS_PROCESS = "this process"
 
 @dataclass(frozen=True)
 class Worker:
-    """A process that runs tasks. ``name`` is a Dask worker's address, or "this process".
-
-    ``memory_bytes`` is the worker's memory limit. For this process, or a worker without a limit,
-    it is the free memory of this machine.
-    """
+    """A process that runs tasks. ``name`` is a Dask worker's address, or "this process"."""
 
     name: str
     n_threads: int
-    memory_bytes: int
+    memory: MemoryBudget
 
 
 def current_workers() -> list[Worker]:
     """Return the current client's workers sorted by address, or this process if there is none."""
-    free_bytes = free_memory_bytes()
     client = cluster_client()
     if client is None:
-        return [Worker(THIS_PROCESS, n_cores(), free_bytes)]
-    return [
-        # Dask reports a memory limit of 0 for a worker that has none.
-        Worker(address, int(worker["nthreads"]), int(worker["memory_limit"]) or free_bytes)
-        for address, worker in sorted(fetch_workers(client).items())
-    ]
+        return [Worker(THIS_PROCESS, n_cores(), MemoryBudget.of_this_process())]
+    workers = sorted(fetch_workers(client).items())
+    budgets = get_memory_budgets({address: info["memory_limit"] for address, info in workers})
+    return [Worker(address, info["nthreads"], budgets[address]) for address, info in workers]
 
 
 def is_cluster(workers: Sequence[Worker]) -> bool:

@@ -33,9 +33,6 @@ from dask_dml.errors import DataError, IncompatibleError
 # If the chunks of an on-disk array are smaller than this, one task reads several of them, because
 # each task has an overhead of about a millisecond.
 _PIECE_BYTES = 2_000_000
-# Column chunks that are being joined may take this fraction of a worker's memory. Joining holds
-# them twice, and the function that gets the rows may copy them again.
-_JOINED_FRACTION = 0.25
 
 
 def as_chunked_array(values: Any, chunks: tuple[int, ...] | None = None) -> da.Array:
@@ -110,11 +107,11 @@ def _check_joined_chunks_fit(X: da.Array) -> None:
         return
     for worker in current_workers():
         n_at_once = min(worker.n_threads, X.numblocks[0])
-        if n_at_once * nbytes > _JOINED_FRACTION * worker.memory_bytes:
+        if n_at_once * nbytes > worker.memory.copyable_bytes:
             raise IncompatibleError(
                 f"this call needs whole rows, but X is chunked along its columns. Joining them "
                 f"makes chunks of {nbytes / 1e9:.3g} GB, which are too large for the "
-                f"{worker.memory_bytes / 1e9:.3g} GB of {worker.name}: "
+                f"{worker.memory.limit_bytes / 1e9:.3g} GB of {worker.name}: "
                 f"{advise_rechunking(nbytes / max(X.chunks[0]))}"
             )
 

@@ -17,7 +17,7 @@ from dask_dml._distributed.audits import ClusterAudits
 from dask_dml._distributed.block_manager import BlockManager
 from dask_dml._distributed.context import get_driver_host, open_context
 from dask_dml._distributed.load_balancer import MAX_SHARDS, USUAL_ROUNDS
-from dask_dml._distributed.memory import BlockLayout, MemoryBudget
+from dask_dml._distributed.memory import BlockLayout, BlockMemory
 from dask_dml._distributed.network import open_cluster_network
 from dask_dml._distributed.placement import BlockPlacement
 from dask_dml._distributed.rebalancer import Rebalancer
@@ -104,7 +104,7 @@ class ClusterExecutor(Executor):
                 faulty=faulty or (),
             )
             opened.callback(workers.close)
-            memory = MemoryBudget(source, layout, workers)
+            memory = BlockMemory(source, layout, workers)
             self.is_resident = memory.is_resident
 
             context = opened.enter_context(open_context(client, run_id, self._scope, workers))

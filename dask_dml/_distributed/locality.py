@@ -43,6 +43,7 @@ from dask_dml._supervision.scope import using_cluster
 from dask_dml._supervision.shortage import WORKER_WAIT_S
 from dask_dml._utils.config import read_setting
 from dask_dml._utils.resources import free_memory_bytes
+from dask_dml._utils.worker_memory import MemoryBudget
 from dask_dml.errors import IncompatibleError
 
 logger = logging.getLogger(__name__)
@@ -58,8 +59,6 @@ _ROUNDS = 50
 # If the data stays split by columns, workers exchange this many bytes per row in every round: one
 # raw prediction and one residual.
 _ROW_BYTES = 16
-# Fraction of worker memory that column-partitioned data may occupy while it is joined into rows.
-_RESIDENT_FRACTION = 0.35
 # If the data does not fit in memory, it is read one block at a time. One block with all its columns
 # may take this fraction of a worker's memory. It is small because further blocks are prefetched.
 _READ_FRACTION = 0.1
@@ -175,7 +174,9 @@ def arrange(source: DaskSource, fleet: Fleet, needs_rows: str) -> Arrangement:
     n_row_chunks = len(source.row_chunks)
     nbytes = sum(source.block_nbytes)
     largest_nbytes = max(source.block_nbytes)
-    fits_in_memory = nbytes <= _RESIDENT_FRACTION * fleet.n_workers * fleet.memory_bytes
+    # While they are joined, the values exist twice.
+    room_bytes = fleet.n_workers * MemoryBudget(fleet.memory_bytes).get_room_below("spill")
+    fits_in_memory = 2 * nbytes <= room_bytes
     can_stream = not source.is_on_cluster and largest_nbytes <= _READ_FRACTION * fleet.memory_bytes
     can_join = fits_in_memory or can_stream
     has_few_chunks = n_row_chunks < max(MIN_PARTS, fleet.n_workers)

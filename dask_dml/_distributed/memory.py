@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import math
+from dataclasses import replace
 
 from dask_dml._data.block_source import READ_AHEAD, ArraySource, DaskSource, Source
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._engine.residency import check_state_fits
+from dask_dml._supervision.scope import get_memory_budgets
+from dask_dml._utils.worker_memory import PROCESS_BYTES, MemoryBudget
 from dask_dml.errors import ClusterError
 
-# Fraction of a worker's memory that may be used to keep blocks. Dask spills to disk above 0.6.
-RESIDENT_FRACTION = 0.5
-# Baseline memory of a worker process that has loaded this package and its compiled kernels.
-PROCESS_BYTES = 450_000_000
 # Reading a partition of a table needs memory for this many copies of it: the file content, the
 # dataframe and the encoded features.
 COPIES_READ = 3
@@ -38,7 +36,7 @@ class BlockLayout:
         return self.columns.in_block(block)[self.columns.target_part]
 
 
-class MemoryBudget:
+class BlockMemory:
     """The workers' memory for blocks. ``is_resident`` says whether all blocks fit into it.
 
     Raises `ClusterError` if they do not fit, and cannot be read in parts either.
@@ -52,6 +50,10 @@ class MemoryBudget:
         self.is_resident = self._fits_in_memory()
 
     @property
+    def _budgets(self) -> dict[str, MemoryBudget]:
+        return get_memory_budgets(self._workers.memory_limits())
+
+    @property
     def has_streamed_state(self) -> bool:
         """Whether the model keeps a state for each row of blocks that are not all in memory."""
         return self._source.state_row_bytes > 0 and not self.is_resident
@@ -63,12 +65,11 @@ class MemoryBudget:
         """
         # Reserve memory for reading a partition of a table, which is larger before it is encoded.
         read_nbytes = 0.0 if self._is_on_cluster else self._source.read_nbytes
-        reserved_bytes = (PROCESS_BYTES + COPIES_READ * read_nbytes) if read_nbytes else 0.0
-        room_bytes = {}
-        for worker, limit_bytes in self._workers.memory_limits().items():
-            free_bytes = min(RESIDENT_FRACTION * limit_bytes, limit_bytes - reserved_bytes)
-            room_bytes[worker] = max(free_bytes, 1.0) if limit_bytes else math.inf
-        return room_bytes
+        reading_bytes = (PROCESS_BYTES + COPIES_READ * read_nbytes) if read_nbytes else 0.0
+        return {
+            worker: max(min(budget.resident_bytes, budget.limit_bytes - reading_bytes), 1.0)
+            for worker, budget in self._budgets.items()
+        }
 
     def compute_streaming_room(self, read_nbytes: float) -> dict[str, float]:
         """Return how many bytes of blocks each worker may keep, if not all blocks fit in memory.
@@ -80,10 +81,10 @@ class MemoryBudget:
         # freed memory is not returned to the system immediately.
         bytes_per_thread = 2 * (READ_AHEAD + 1) * read_nbytes
         room_bytes = {}
-        for worker, limit_bytes in self._workers.memory_limits().items():
+        for worker, budget in self._budgets.items():
             if n_threads := self._workers.threads.get(worker):
-                usable_bytes = RESIDENT_FRACTION * (limit_bytes - PROCESS_BYTES)
-                room_bytes[worker] = max(usable_bytes - n_threads * bytes_per_thread, 0.0)
+                usable = replace(budget, limit_bytes=budget.limit_bytes - PROCESS_BYTES)
+                room_bytes[worker] = max(usable.resident_bytes - n_threads * bytes_per_thread, 0.0)
         return room_bytes
 
     def _fits_in_memory(self) -> bool:
@@ -113,5 +114,5 @@ class MemoryBudget:
                 "write it with dask_dml.write_dataset and fit on the dataset, which is read in "
                 "parts, or fit locally with Runtime(client='local')"
             )
-        total_bytes = sum(self._workers.memory_limits().values())
-        check_state_fits(self._source, RESIDENT_FRACTION * total_bytes)
+        total_bytes = sum(budget.resident_bytes for budget in self._budgets.values())
+        check_state_fits(self._source, total_bytes)

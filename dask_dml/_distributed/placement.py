@@ -13,7 +13,7 @@ from dask_dml._distributed.load_balancer import (
     cut_shards,
     limit_capacity,
 )
-from dask_dml._distributed.memory import BlockLayout, MemoryBudget
+from dask_dml._distributed.memory import BlockLayout, BlockMemory
 from dask_dml._distributed.tasks import Shard, TaskRecord
 from dask_dml._distributed.worker_registry import WorkerRegistry
 
@@ -38,7 +38,7 @@ class BlockPlacement:
     def __init__(
         self,
         layout: BlockLayout,
-        memory: MemoryBudget,
+        memory: BlockMemory,
         workers: WorkerRegistry,
         expected_rounds: int,
     ) -> None:

@@ -10,26 +10,24 @@ from distributed import Client, futures_of, wait
 from distributed.comm import get_address_host
 
 from dask_dml._data.block_source import ArraySource, DaskSource, Source, dask_source
-from dask_dml._data.cache.fit_cache import HELD_FRACTION, FitCache
+from dask_dml._data.cache.fit_cache import FitCache
 from dask_dml._data.dask_arrays import as_chunked_array
 from dask_dml._data.packing import packed_tasks
 from dask_dml._data.shuffle.by_tasks import shuffle_by_tasks
 from dask_dml._data.shuffle.in_memory import shuffle_in_memory
 from dask_dml._data.shuffle.plan import ShufflePlan
 from dask_dml._data.shuffle.through_cache import shuffle_through_cache
-from dask_dml._distributed.memory import COPIES_READ, PROCESS_BYTES
+from dask_dml._distributed.memory import COPIES_READ
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._matrix.operations import is_memory_mapped
 from dask_dml._supervision.policy import annotations_of
-from dask_dml._supervision.scope import current_policy, using_cluster
+from dask_dml._supervision.scope import current_policy, get_memory_budgets, using_cluster
 from dask_dml._utils.call_site import warn_at_call_site
-from dask_dml._utils.resources import free_memory_bytes
+from dask_dml._utils.worker_memory import PROCESS_BYTES, MemoryBudget
 from dask_dml.errors import PerformanceWarning
 
 # While workers exchange rows, they hold about this many copies of them.
 _COPIES_EXCHANGED = 2
-# Dask spills a worker's data to disk once its process takes this fraction of its memory.
-_SPILL_FRACTION = 0.7
 
 
 def open_shuffled(
@@ -41,7 +39,7 @@ def open_shuffled(
     workers take no part in the shuffle.
     """
     client = cache.client
-    exceeds_local_memory = sum(source.block_nbytes) > HELD_FRACTION * free_memory_bytes()
+    exceeds_local_memory = sum(source.block_nbytes) > MemoryBudget.of_this_process().copyable_bytes
     may_stream = exceeds_local_memory and client is None
     if may_stream and isinstance(source, ArraySource) and is_memory_mapped(source.X):
         source = _as_lazy(source)  # The file can then be shuffled chunk by chunk.
@@ -96,11 +94,9 @@ def _as_lazy(source: ArraySource) -> DaskSource:
 
 def _has_room_to_exchange(source: DaskSource, workers: WorkerRegistry) -> bool:
     """Whether the workers can shuffle all rows in memory, without Dask spilling any to disk."""
-    limits_bytes = workers.memory_limits().values()
-    if not all(limits_bytes):  # Some worker has no limit.
-        return True
+    budgets = get_memory_budgets(workers.memory_limits()).values()
     in_use_bytes = PROCESS_BYTES + COPIES_READ * source.read_nbytes
-    room_bytes = sum(max(_SPILL_FRACTION * limit - in_use_bytes, 0.0) for limit in limits_bytes)
+    room_bytes = sum(max(each.get_room_below("spill") - in_use_bytes, 0.0) for each in budgets)
     return _COPIES_EXCHANGED * sum(source.block_nbytes) <= room_bytes
 
 

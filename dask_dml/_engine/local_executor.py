@@ -22,8 +22,9 @@ from dask_dml._engine.query import Block, Query, ShardResult, Step, list_needed_
 from dask_dml._engine.residency import check_state_fits, choose_resident, group_reads
 from dask_dml._engine.sums import Summable, TreeSum
 from dask_dml._supervision.fault_events import FaultEvent
-from dask_dml._utils.resources import free_memory_bytes, n_cores
+from dask_dml._utils.resources import n_cores
 from dask_dml._utils.stopwatch import Stopwatch
+from dask_dml._utils.worker_memory import MemoryBudget
 
 logger = logging.getLogger(__name__)
 
@@ -63,7 +64,7 @@ class LocalExecutor(Executor):
         self._loaders = source.loaders()
         self._read_with_previous = list_continuations(self._loaders)
         if memory_bytes is None:
-            memory_bytes = free_memory_bytes() // 2
+            memory_bytes = int(MemoryBudget.of_this_process().resident_bytes)
         self._resident = self._choose_resident(memory_bytes)
         self.is_resident = len(self._resident) == self._n_blocks
         self._cache = cache

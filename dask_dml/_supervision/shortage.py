@@ -8,12 +8,12 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-import dask
 from distributed import Client
 
 from dask_dml._compat.distributed import address_of, count_running_tasks, fetch_workers
 from dask_dml._supervision.claim import submit_keepalive
 from dask_dml._supervision.fault_events import FaultEvent, make_fault_event
+from dask_dml._utils.worker_memory import RESIDENT_FRACTION, read_threshold
 from dask_dml.errors import NoWorkersError
 
 logger = logging.getLogger(__name__)
@@ -23,9 +23,6 @@ WORKER_WAIT_S = 300.0
 _POLL_S = 0.1
 # Statuses of workers that may be given work. A worker paused for memory is expected to resume.
 USABLE_STATUSES = ("init", "running", "paused")
-# When all workers are paused, the error message suggests a memory_limit at which they would use
-# this fraction of their memory. That is well below the 80 % at which Dask pauses a worker.
-_TARGET_MEMORY_FRACTION = 0.5
 
 
 class Shortage(NamedTuple):
@@ -64,8 +61,8 @@ def _describe_paused(
     """Say that all workers are paused, and what memory limit they would need."""
     limits_bytes = [int(worker["memory_limit"] or 0) for worker in workers]
     used_bytes = [int(worker.get("metrics", {}).get("memory", 0)) for worker in workers]
-    pause_fraction = float(dask.config.get("distributed.worker.memory.pause", 0.8) or 1.0)
-    needed_bytes = (max(used_bytes) + data_bytes / len(workers)) / _TARGET_MEMORY_FRACTION
+    pause_fraction = read_threshold("pause")
+    needed_bytes = (max(used_bytes) + data_bytes / len(workers)) / RESIDENT_FRACTION
     return Shortage(
         "workers-paused",
         f"all {len(workers)} workers of the cluster at {scheduler} are paused by Dask, as they "

@@ -1,13 +1,72 @@
-"""The advice for workers that die at their memory limit."""
+"""How much of a process's memory our data may take, and the advice for too small workers."""
 
 from __future__ import annotations
 
 from collections.abc import Collection
+from dataclasses import dataclass
+from typing import Literal, Self
+
+import dask
+
+from dask_dml._utils.resources import free_memory_bytes
 
 # Libraries and compiled kernels alone fill about half of a worker of this size.
 MIN_WORKER_BYTES = 1_000_000_000
 # Libraries alone can fill such a worker, so it is too small even if it finishes some blocks.
 TINY_WORKER_BYTES = MIN_WORKER_BYTES // 2
+# Baseline memory of a worker process that has loaded this package and its compiled kernels.
+PROCESS_BYTES = 450_000_000
+# Blocks may take this fraction of the memory, or less if Dask's thresholds have been lowered.
+RESIDENT_FRACTION = 0.5
+
+Threshold = Literal["target", "spill", "pause", "terminate"]
+# The defaults of ``distributed.worker.memory``, in the order in which a worker reaches them.
+DEFAULT_THRESHOLDS: dict[Threshold, float] = {
+    "target": 0.6,
+    "spill": 0.7,
+    "pause": 0.8,
+    "terminate": 0.95,
+}
+
+
+def read_threshold(name: Threshold) -> float:
+    """Return the fraction of a worker's memory at which Dask takes a measure, or a harsher one.
+
+    A threshold that is switched off counts with its default, since the memory is no larger.
+    """
+    return min(
+        float(dask.config.get(f"distributed.worker.memory.{other}", None) or default)
+        for other, default in DEFAULT_THRESHOLDS.items()
+        if default >= DEFAULT_THRESHOLDS[name]
+    )
+
+
+@dataclass(frozen=True)
+class MemoryBudget:
+    """The memory of one process, from which all answers to "does it fit?" follow."""
+
+    limit_bytes: float  # inf for a worker without a limit
+    reserved_bytes: float = 0.0  # what enclosing calls keep there, such as the data of a search
+
+    @classmethod
+    def of_this_process(cls) -> Self:
+        """Return the free memory, from which all that this process keeps is already missing."""
+        return cls(free_memory_bytes())
+
+    def get_room_below(self, threshold: Threshold) -> float:
+        """Return the bytes that may be in use before Dask takes a measure."""
+        return max(read_threshold(threshold) * self.limit_bytes - self.reserved_bytes, 0.0)
+
+    @property
+    def resident_bytes(self) -> float:
+        """How much data may stay in memory for a whole call."""
+        lowering = min(read_threshold("target") / DEFAULT_THRESHOLDS["target"], 1.0)
+        return max(lowering * RESIDENT_FRACTION * self.limit_bytes - self.reserved_bytes, 0.0)
+
+    @property
+    def copyable_bytes(self) -> float:
+        """How much data may be in memory if a copy has to fit beside it."""
+        return self.resident_bytes / 2
 
 
 def explain_small_workers(limits_bytes: Collection[int]) -> str:

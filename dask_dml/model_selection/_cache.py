@@ -31,11 +31,8 @@ from dask_dml._data.dask_frames import (
 from dask_dml._data.inputs import open_rows
 from dask_dml._data.masks import fill_masked, unfilled_if_persisted
 from dask_dml._supervision.client import is_in_task
-from dask_dml._supervision.scope import using_cluster
+from dask_dml._supervision.scope import Scope, using_cluster
 
-# Cached data may fill this fraction of the memory. The rest is left for the fits, whose transformed
-# copy of the data can be as large as the cache.
-_CACHE_FRACTION = 0.25
 # A part that needs more than this fraction of all tasks has probably been shuffled.
 _MAX_TASK_FRACTION = 0.25
 
@@ -50,21 +47,21 @@ def cache_data(X: Any, *aligned: Any) -> Iterator[list[Any]]:
     rows = open_rows(X)
     rows.require_poolable("splitting into folds")
     dataset = rows.dataset
-    with ExitStack() as cleanup:
+    with Scope() as scope, ExitStack() as cleanup:
         if dataset is None:
-            yield _cache_collections([X, *aligned], cleanup)
+            yield _cache_collections([X, *aligned], scope, cleanup)
         else:
             fields = ("X", "y", "sample_weight")
             names = [name for name in fields if getattr(dataset, name) is not None]
             arrays = [getattr(dataset, name) for name in names]
-            cached = _cache_collections([*arrays, *aligned], cleanup)
+            cached = _cache_collections([*arrays, *aligned], scope, cleanup)
             # The first cached arrays replace the dataset's own, in a copy. The rest are `aligned`.
             dataset = copy(dataset)
             vars(dataset).update(zip(names, cached[: len(names)], strict=True))
             yield [dataset, *cached[len(names) :]]
 
 
-def _cache_collections(inputs: list[Any], cleanup: ExitStack) -> list[Any]:
+def _cache_collections(inputs: list[Any], scope: Scope, cleanup: ExitStack) -> list[Any]:
     """Replace the lazy inputs with cached ones. ``cleanup`` ends the cache."""
     warn_of_order(*inputs)
     check_partition_sizes(*filter(is_dask_frame, inputs))
@@ -76,7 +73,7 @@ def _cache_collections(inputs: list[Any], cleanup: ExitStack) -> list[Any]:
         for position, values in enumerate(opened)
         if is_dask_collection(values)
     }
-    cached_parts = iter(_cache_parts(opened, grids, cleanup))
+    cached_parts = iter(_cache_parts(opened, grids, scope, cleanup))
 
     # Put the cached parts back into the grids, in the order in which they were taken out.
     cached = list(inputs)
@@ -88,11 +85,12 @@ def _cache_collections(inputs: list[Any], cleanup: ExitStack) -> list[Any]:
 
 
 def _cache_parts(
-    opened: list[Any], grids: Mapping[int, NDArray[Any]], cleanup: ExitStack
+    opened: list[Any], grids: Mapping[int, NDArray[Any]], scope: Scope, cleanup: ExitStack
 ) -> Sequence[Delayed]:
     """Cache the parts of all grids, in memory or else in files, and return them in order.
 
-    ``grids[position]`` holds the chunks or partitions of ``opened[position]``.
+    ``grids[position]`` holds the chunks or partitions of ``opened[position]``. What stays in
+    memory is reserved in ``scope``.
     """
     parts = [part for grid in grids.values() for part in grid.ravel()]
     with using_cluster() as client:
@@ -102,8 +100,11 @@ def _cache_parts(
         must_persist = client is not None and (
             needs_cluster(graph) or _is_shuffled(graph, grids.values())
         )
-        if must_persist or _fits_in_memory(estimates):
-            return cleanup.enter_context(_persist_parts(parts))
+        # Each input has a few estimates of its size, of which the largest counts.
+        if must_persist or _fits_in_memory(sum(map(max, compute_tasks(estimates, is_local=False)))):
+            persisted, nbytes = cleanup.enter_context(_persist_parts(parts))
+            scope.reserved_bytes += nbytes
+            return persisted
         cache = cleanup.enter_context(closing(FitCache(client, is_shared=True)))
         return _write_parts(parts, graph, cache) if cache.uses_disk else parts
 
@@ -118,27 +119,21 @@ def _open_collection(values: Any) -> Any:
     return unfilled_if_persisted(values) if isinstance(values, da.Array) else values
 
 
-def _fits_in_memory(estimates: list[list[Any]]) -> bool:
-    """Whether all inputs fit in the share of the workers' memory that the cache may use.
-
-    Each input has a list of possibly lazy ``estimates`` of its bytes, of which the largest counts.
-    """
-    budget_bytes = _CACHE_FRACTION * sum(worker.memory_bytes for worker in current_workers())
-    total_bytes = sum(max(sizes) for sizes in compute_tasks(estimates, is_local=False))
-    return bool(total_bytes <= budget_bytes)
+def _fits_in_memory(nbytes: float) -> bool:
+    """Whether the data fits beside the transformed copy that a fit may make of it."""
+    return nbytes <= sum(worker.memory.copyable_bytes for worker in current_workers())
 
 
 @contextmanager
-def _persist_parts(parts: Sequence[Delayed]) -> Iterator[Sequence[Delayed]]:
-    """Load chunks or partitions, and release them if the context ends with an error.
+def _persist_parts(parts: Sequence[Delayed]) -> Iterator[tuple[Sequence[Delayed], int]]:
+    """Yield loaded parts and their bytes, and release them if the context ends with an error.
 
     This waits for them, so that a failed read does not fail every fit anew.
     """
     persisted: Sequence[Delayed] = dask.persist(*parts)
     try:
-        # Calling `id` waits for each part without fetching it.
-        compute_tasks([delayed(id, pure=False)(part) for part in persisted], is_local=False)
-        yield persisted
+        sizes = [delayed(_measure_nbytes, pure=False)(part, n_parts=1) for part in persisted]
+        yield persisted, sum(compute_tasks(sizes, is_local=False))
     except BaseException:
         for future in futures_of(persisted):  # The traceback would keep them.
             future.release()

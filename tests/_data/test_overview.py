@@ -19,10 +19,11 @@ from dask_dml._data.chunking import (
     choose_grid,
 )
 from dask_dml._data.compute import THIS_PROCESS, Worker, current_workers, is_cluster
+from dask_dml._utils.worker_memory import MemoryBudget
 
 MB = 10**6
 GB = 10**9
-HERE = [Worker(THIS_PROCESS, 2, 16 * GB)]
+HERE = [Worker(THIS_PROCESS, 2, MemoryBudget(16 * GB))]
 
 
 def nbytes(grid: BlockGrid, itemsize: int = 8) -> list[int]:
@@ -30,7 +31,7 @@ def nbytes(grid: BlockGrid, itemsize: int = 8) -> list[int]:
 
 
 def fleet(n: int, n_threads: int = 1, memory_bytes: int = 4 * GB) -> list[Worker]:
-    return [Worker(f"tcp://10.0.0.{i}", n_threads, memory_bytes) for i in range(n)]
+    return [Worker(f"tcp://10.0.0.{i}", n_threads, MemoryBudget(memory_bytes)) for i in range(n)]
 
 
 def advice(grid, layout="horizontal", workers=HERE, itemsize=8) -> list[str]:
@@ -52,7 +53,7 @@ def rows(*chunks: int) -> BlockGrid:
     return BlockGrid(chunks, (10,))
 
 
-FOUR_THREADS = [Worker(THIS_PROCESS, 4, 16 * GB)]
+FOUR_THREADS = [Worker(THIS_PROCESS, 4, MemoryBudget(16 * GB))]
 # Cases at both sides of each threshold: grid, workers, and the advice or nothing.
 CASES = [
     (rows(*[1_000] * 64), HERE, ""),
@@ -162,11 +163,11 @@ def test_current_workers_describes_the_cluster(client):
     found = current_workers()
     assert is_cluster(found)
     assert [worker.n_threads for worker in found] == [1, 1]
-    assert all(worker.memory_bytes > MB for worker in found)
+    assert all(worker.memory.limit_bytes > MB for worker in found)
 
 
 def test_this_process_computes_where_there_is_no_client():
     (found,) = current_workers()
     assert found.name == THIS_PROCESS
     assert not is_cluster([found])
-    assert found.memory_bytes > MB
+    assert found.memory.limit_bytes > MB

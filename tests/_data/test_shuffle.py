@@ -99,8 +99,7 @@ def test_data_beyond_memory_is_read_once_and_gives_the_same_model(limit, monkeyp
     model = SGDRegressor(max_iter=3, tol=None, runtime=dml.Runtime("local"))
     expected = model.fit(lazy, X[:, 0]).coef_
     reads.clear()
-    for module in ("_engine.local_executor", "_data.cache.fit_cache", "_distributed.shuffling"):
-        monkeypatch.setattr(f"dask_dml.{module}.free_memory_bytes", lambda: 20_000)
+    monkeypatch.setattr("dask_dml._utils.worker_memory.free_memory_bytes", lambda: 20_000)
     with dask.config.set({"dml.cache.directory": str(tmp_path), "dml.cache.limit": limit}):
         if limit == "auto":
             model.fit(lazy, X[:, 0])

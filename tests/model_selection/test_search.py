@@ -83,8 +83,8 @@ def test_a_search_reads_its_data_once(rows, is_in_memory, monkeypatch):
     X, y = rows
     n_loaded = []
     if not is_in_memory:
-        monkeypatch.setattr(_cache, "_CACHE_FRACTION", 0.0)
-        monkeypatch.setattr("dask_dml._engine.local_executor.free_memory_bytes", lambda: 1_000)
+        monkeypatch.setattr(_cache, "_fits_in_memory", lambda _: False)
+        monkeypatch.setattr("dask_dml._utils.worker_memory.free_memory_bytes", lambda: 1_000)
         read = _cache._CachedPart.read
         monkeypatch.setattr(
             _cache._CachedPart, "read", lambda part: n_loaded.append(1) or read(part)

@@ -28,7 +28,7 @@ from dask_dml._data.cache.store import BlockStore, CacheSettings
 from dask_dml._supervision.claim import submit_keepalive
 from dask_dml._supervision.client import is_in_task
 from dask_dml._utils.call_site import warn_at_call_site
-from dask_dml._utils.resources import free_memory_bytes
+from dask_dml._utils.worker_memory import MemoryBudget
 from dask_dml.errors import PerformanceWarning
 
 # A function that returns the store of the process in which it is called.
@@ -38,8 +38,6 @@ GetStore = Callable[[], BlockStore]
 _LEASE_S = 1.0
 # A fit waits at most this many seconds for the workers to remove their files.
 _CLOSE_S = 2.0
-# Fraction of the free memory that a fit without a cluster may use for `BlockStore.hold`.
-HELD_FRACTION = 0.25
 
 
 class FitCache:
@@ -102,7 +100,7 @@ def _create_store(settings: CacheSettings) -> BlockStore:
 
     Only a store outside a Dask task may also hold chunks in memory.
     """
-    memory_bytes = 0 if is_in_task() else int(HELD_FRACTION * free_memory_bytes())
+    memory_bytes = 0 if is_in_task() else int(MemoryBudget.of_this_process().copyable_bytes)
     if settings.directory is None and is_in_task():
         # The local directories of a machine's workers are siblings.
         return BlockStore(settings, Path(get_worker().local_directory), neighbors="../*")

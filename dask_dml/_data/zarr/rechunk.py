@@ -42,6 +42,7 @@ from dask_dml._data.zarr.store import (
 from dask_dml._matrix.operations import stack_rows
 from dask_dml._supervision.scope import using_cluster
 from dask_dml._utils.config import DELAY_S, shows_progress_bars
+from dask_dml._utils.worker_memory import MemoryBudget
 from dask_dml.errors import DaskDMLError, DataError, StoreError
 
 
@@ -61,10 +62,6 @@ ProgressCallback = Callable[[CopyProgress], object]
 
 # Extra memory that a task needs while it compresses a chunk, as a multiple of the chunk size.
 _CHUNK_COPIES = 3
-_FREE_MEMORY_FRACTION = 0.5
-# Fraction of a worker's memory limit that copying may use by default. The worker also holds other
-# data, and it starts spilling to disk at 60 % of the limit.
-_WORKER_LIMIT_FRACTION = 0.3
 _ID_BYTES = 64  # the assumed size of a string in memory
 _BATCH_PER_THREAD = 4
 # Larger copy tasks reread fewer source chunks, but take more memory and leave threads idle. To keep
@@ -177,8 +174,13 @@ def plan_budget(
     """
     n_threads = max(worker.n_threads for worker in workers)
     if memory_bytes is None:
-        fraction = _FREE_MEMORY_FRACTION if is_local else _WORKER_LIMIT_FRACTION
-        memory_bytes = int(fraction * min(worker.memory_bytes for worker in workers))
+        memory = min((worker.memory for worker in workers), key=lambda each: each.limit_bytes)
+        if memory.limit_bytes == math.inf:  # A window must not grow with the dataset.
+            memory = MemoryBudget.of_this_process()
+        # Half of a worker's room is left for its other data.
+        memory_bytes = int(
+            memory.resident_bytes if is_local else memory.get_room_below("target") / 2
+        )
     elif isinstance(memory_bytes, bool) or not isinstance(memory_bytes, int | np.integer):
         raise DataError(f"memory_bytes must be a number of bytes, found {memory_bytes!r}")
     compression_bytes = _CHUNK_COPIES * chunk_bytes

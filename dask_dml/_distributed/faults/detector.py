@@ -32,6 +32,7 @@ from numpy.typing import NDArray
 from scipy.special import log_ndtr
 
 from dask_dml._supervision.policy import FaultPolicy
+from dask_dml._utils.worker_memory import DEFAULT_THRESHOLDS, read_threshold
 
 # Interval between calls to `FailureDetector.tick`, in seconds.
 TICK_S = 0.25
@@ -61,8 +62,8 @@ _WINDOW = 1000
 # and how much that fraction grows per second.
 FEATURES = ("memory_share", "memory_slope")
 HORIZON_S = 30.0  # how far ahead losses are predicted
-KILLED_FRACTION = 0.95  # distributed.worker.memory.terminate
-_PAUSED_FRACTION = 0.80  # distributed.worker.memory.pause
+# The predictor has learned with Dask's default thresholds, to which `MemoryGauge` rescales.
+KILLED_FRACTION = DEFAULT_THRESHOLDS["terminate"]
 # The predictor's inputs are clipped to these values.
 _MAX_LEFT_S = 120.0
 _MAX_SLOPE = 0.1
@@ -552,13 +553,14 @@ class MemoryGauge:
 
     def __init__(self) -> None:
         self._readings: deque[_MemoryReading] = deque()
+        self._scale = KILLED_FRACTION / read_threshold("terminate")
 
     def read(self, time_s: float, memory: float, memory_limit: int) -> tuple[float, float]:
         """Record the memory usage in bytes, and return the fraction in use and its slope.
 
         The slope is the growth per second. Both values are 0 if the worker has no memory limit.
         """
-        fraction = memory / memory_limit if memory_limit else 0.0
+        fraction = self._scale * memory / memory_limit if memory_limit else 0.0
         readings = self._readings
         # After a large drop, the older readings would hide how fast the usage is growing again.
         if readings and fraction < readings[-1].fraction - _RELEASED_FRACTION:
@@ -589,7 +591,7 @@ def time_left_s(X: Array) -> Array:
 def expand(X: Array) -> Array:
     """Turn memory usage and its growth rate into the features of `MemoryPredictor`."""
     fraction, slope = np.clip(X, [0.0, -_MAX_SLOPE], [1.0, _MAX_SLOPE]).T
-    beyond_pause = np.maximum(fraction - _PAUSED_FRACTION, 0.0)
+    beyond_pause = np.maximum(fraction - DEFAULT_THRESHOLDS["pause"], 0.0)
     growing_high = np.maximum(slope, 0.0) * fraction**2
     return np.column_stack([fraction, slope, np.log1p(time_left_s(X)), beyond_pause, growing_high])
 

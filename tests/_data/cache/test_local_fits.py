@@ -48,7 +48,7 @@ def folder(tmp_path):
 
 def stream_all_blocks(monkeypatch):
     monkeypatch.setattr("dask_dml._engine.local_executor.choose_resident", lambda *_: set())
-    monkeypatch.setattr("dask_dml._data.cache.fit_cache.free_memory_bytes", lambda: 0)
+    monkeypatch.setattr("dask_dml._utils.worker_memory.MemoryBudget.copyable_bytes", 0)
     monkeypatch.setattr("dask_dml._engine.block_stream._BATCH_BYTES", 1)
 
 
@@ -114,7 +114,7 @@ def test_an_interrupted_fit_removes_its_files(rows, folder, monkeypatch):
 @pytest.fixture
 def no_memory(monkeypatch):
     stream_all_blocks(monkeypatch)
-    monkeypatch.setattr("dask_dml.model_selection._cache._CACHE_FRACTION", 0.0)
+    monkeypatch.setattr("dask_dml.model_selection._cache._fits_in_memory", lambda _: False)
 
 
 def search(rows, callback=lambda event: None):

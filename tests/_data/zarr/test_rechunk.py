@@ -22,6 +22,7 @@ from zarr.storage import MemoryStore
 from dask_dml import Dataset, ingest, open_dataset, write_dataset
 from dask_dml._data.compute import Worker
 from dask_dml._data.zarr.rechunk import plan_budget
+from dask_dml._utils.worker_memory import MemoryBudget
 from dask_dml.errors import (
     CorruptChunkError,
     DataError,
@@ -373,7 +374,7 @@ def test_a_dataset_is_repartitioned_on_an_object_store(tmp_path, s3):
 # -- memory ---------------------------------------------------------------------------------------
 
 MB = 1_000_000
-HERE = [Worker("this process", 4, 1_000 * MB)]
+HERE = [Worker("this process", 4, MemoryBudget(1_000 * MB))]
 
 
 @pytest.mark.parametrize(
@@ -387,7 +388,7 @@ def test_the_memory_budget_limits_the_number_of_threads(memory_bytes, n_tasks):
 
 
 def test_the_smallest_worker_sets_the_memory_budget():
-    workers = [Worker("a", 2, 1_000 * MB), Worker("b", 4, 2_000 * MB)]
+    workers = [Worker("a", 2, MemoryBudget(1_000 * MB)), Worker("b", 4, MemoryBudget(2_000 * MB))]
     assert plan_budget(workers, False, None, 10 * MB) == (6, 300 * MB // 4 - 30 * MB)
 
 

@@ -18,7 +18,7 @@ from dask_dml._data.cache.fit_cache import FitCache
 from dask_dml._distributed import streaming
 from dask_dml._distributed.block_manager import BlockManager
 from dask_dml._distributed.executor import ClusterExecutor
-from dask_dml._distributed.memory import MemoryBudget
+from dask_dml._distributed.memory import BlockMemory
 from dask_dml._distributed.retries import RoundRecovery
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml.ensemble import HistGradientBoostingClassifier
@@ -35,8 +35,8 @@ each_model = pytest.mark.parametrize(
 
 @pytest.fixture
 def rows(client, tmp_path, monkeypatch):
-    monkeypatch.setattr(MemoryBudget, "_fits_in_memory", lambda _: False)
-    monkeypatch.setattr(MemoryBudget, "compute_streaming_room", lambda *_: {})
+    monkeypatch.setattr(BlockMemory, "_fits_in_memory", lambda _: False)
+    monkeypatch.setattr(BlockMemory, "compute_streaming_room", lambda *_: {})
     return CountedRows(tmp_path)
 
 

@@ -54,7 +54,7 @@ def test_dask_arrays_of_sparse_blocks(client, problem, local, same_bits, sparse,
 @pytest.mark.slow
 @pytest.mark.parametrize("resident", [0.5, 0.0], ids=["held", "streamed"])
 def test_a_store(client, problem, local, same_bits, sparse, tmp_path, monkeypatch, resident):
-    monkeypatch.setattr("dask_dml._distributed.memory.RESIDENT_FRACTION", resident)
+    monkeypatch.setattr("dask_dml._utils.worker_memory.RESIDENT_FRACTION", resident)
     rows = da.from_array(sparse, chunks=(100, -1), asarray=False)
     dataset = dml.write_dataset(tmp_path / "a.zarr", rows, problem.three, chunks=(128, -1))
     fitted = LogisticRegression().fit(dataset)
@@ -65,7 +65,7 @@ def test_a_store(client, problem, local, same_bits, sparse, tmp_path, monkeypatc
 @pytest.mark.slow
 @pytest.mark.parametrize("resident", [0.5, 0.0], ids=["held", "streamed"])
 def test_a_store_of_categories(client, problem, local, same_bits, tmp_path, monkeypatch, resident):
-    monkeypatch.setattr("dask_dml._distributed.memory.RESIDENT_FRACTION", resident)
+    monkeypatch.setattr("dask_dml._utils.worker_memory.RESIDENT_FRACTION", resident)
     frame = pd.DataFrame(problem.X[:, :2], columns=["a", "b"])
     frame["group"] = np.arange(len(frame)) * 7 % 11
     frame["y"] = problem.two

@@ -14,7 +14,7 @@ import dask_dml as dml
 from dask_dml._compat.distributed import fetch_workers
 from dask_dml._data.block_source import dask_source
 from dask_dml._distributed.executor import ClusterExecutor
-from dask_dml._distributed.memory import MemoryBudget
+from dask_dml._distributed.memory import BlockMemory
 from dask_dml.errors import ClusterError
 from dask_dml.linear_model import LogisticRegression, Ridge
 
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.usefixtures("quiet")
 
 @pytest.fixture
 def streamed(monkeypatch):
-    monkeypatch.setattr("dask_dml._distributed.memory.RESIDENT_FRACTION", 0.0)
+    monkeypatch.setattr("dask_dml._utils.worker_memory.RESIDENT_FRACTION", 0.0)
 
 
 @pytest.mark.slow
@@ -81,10 +81,10 @@ def test_every_pass_reads_a_chunk_of_several_blocks_once(client, problem, reads,
 def half_stays(client, problem, monkeypatch):
     """Workers on which there is room for two of their four blocks."""
     source = dask_source(problem.lazy(problem.X), problem.lazy(problem.number), None, None)
-    monkeypatch.setattr("dask_dml._distributed.memory.RESIDENT_FRACTION", 0.0)
+    monkeypatch.setattr("dask_dml._utils.worker_memory.RESIDENT_FRACTION", 0.0)
     workers = fetch_workers(client)
     memory_bytes = dict.fromkeys(workers, 2.5 * max(source.block_nbytes))
-    monkeypatch.setattr(MemoryBudget, "compute_streaming_room", lambda *_: memory_bytes)
+    monkeypatch.setattr(BlockMemory, "compute_streaming_room", lambda *_: memory_bytes)
 
 
 @pytest.mark.slow
@@ -163,7 +163,7 @@ def test_at_most_three_blocks_are_held_at_a_time(client, problem):
 @pytest.mark.parametrize(("size", "stays"), [(0.9, True), (1.1, False)])
 def test_blocks_stay_up_to_a_fraction_of_the_memory(client, monkeypatch, size, stays):
     share = 1e-4
-    monkeypatch.setattr("dask_dml._distributed.memory.RESIDENT_FRACTION", share)
+    monkeypatch.setattr("dask_dml._utils.worker_memory.RESIDENT_FRACTION", share)
     workers = fetch_workers(client).values()
     rows = int(size * share * sum(worker["memory_limit"] for worker in workers) / 8)
     X = da.zeros((rows, 1), chunks=rows // 4 + 1)
@@ -183,6 +183,6 @@ def test_persisted_data_is_not_read_again(client, problem):
 
 
 def test_in_memory_rows_that_do_not_fit_are_refused(client, problem, monkeypatch):
-    monkeypatch.setattr("dask_dml._distributed.memory.RESIDENT_FRACTION", 1e-6)
+    monkeypatch.setattr("dask_dml._utils.worker_memory.RESIDENT_FRACTION", 1e-6)
     with pytest.raises(ClusterError, match=r"write_dataset.*client='local'"):
         LogisticRegression().fit(problem.X, problem.two)

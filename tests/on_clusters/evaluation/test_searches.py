@@ -116,7 +116,7 @@ def test_rows_beyond_memory_are_read_once_and_kept_in_files(
     seen = []
     search = GridSearchCV(model, {"C": [1e-4, 1.0]}, cv=2, scoring=score)
     expected = clone(search).fit(rows, rows.sum(axis=1) > 0.3).cv_results_["mean_test_score"]
-    monkeypatch.setattr(keeping, "_CACHE_FRACTION", 0.0)
+    monkeypatch.setattr(keeping, "_fits_in_memory", lambda _: False)
     np.testing.assert_allclose(search.fit(X, y).cv_results_["mean_test_score"], expected)
     assert len([*tmp_path.iterdir()]) <= 8 + 3  # three parts of a frame are read for its size
     assert seen[-1] == 2 * 8
@@ -136,7 +136,7 @@ def test_several_jobs_share_the_rows_that_workers_keep():
 def test_shuffled_rows_beyond_memory_are_left_to_dask(client, monkeypatch):
     table = pd.DataFrame(np.random.default_rng(0).normal(size=(2_000, 2)), columns=["a", "b"])
     X = dd.from_pandas(table, npartitions=4).shuffle("b")
-    monkeypatch.setattr(keeping, "_CACHE_FRACTION", 0.0)
+    monkeypatch.setattr(keeping, "_fits_in_memory", lambda _: False)
     monkeypatch.delattr(keeping, "_write_parts")
     assert GridSearchCV(GaussianNB(), {}, cv=2).fit(X, X["a"] > 0.0).best_score_ > 0.8
 

@@ -59,7 +59,7 @@ def test_a_corrupt_chunk_is_named(client, problem, tmp_path, monkeypatch, reside
     store = tmp_path / "rows.zarr"
     dataset = dml.write_dataset(store, problem.X, problem.two, chunks=(128, 6))
     if not resident:
-        monkeypatch.setattr("dask_dml._distributed.memory.RESIDENT_FRACTION", 0.0)
+        monkeypatch.setattr("dask_dml._utils.worker_memory.RESIDENT_FRACTION", 0.0)
     (chunk,) = (path for path in store.rglob("*") if path.as_posix().endswith("X/c/5/0"))
     content = bytearray(chunk.read_bytes())
     content[len(content) // 2] ^= 1
@@ -198,7 +198,7 @@ def test_an_exception_in_a_block(client, problem):
 
 @pytest.mark.usefixtures("no_disk")
 def test_an_exception_in_a_later_round(client, problem, descent, on_round, monkeypatch):
-    monkeypatch.setattr("dask_dml._distributed.memory.RESIDENT_FRACTION", 0.0)
+    monkeypatch.setattr("dask_dml._utils.worker_memory.RESIDENT_FRACTION", 0.0)
     gone = ClusterEvent(f"gone-{uuid.uuid4()}", client)
     name = gone.name
 

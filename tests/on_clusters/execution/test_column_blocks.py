@@ -149,7 +149,7 @@ def test_more_than_fits_is_read_again_and_gives_an_identical_result(
     model = LogisticRegression(solver="block-newton")
     here = fit(model, local, dataset)
     for share in (0.0, 1e-12):
-        monkeypatch.setattr("dask_dml._distributed.memory.RESIDENT_FRACTION", share)
+        monkeypatch.setattr("dask_dml._utils.worker_memory.RESIDENT_FRACTION", share)
         same_bits(fit(model, None, dataset), here)
 
 

@@ -70,7 +70,7 @@ def test_workers_are_killed_stopped_and_slowed_down(
     if kind == "persisted":
         data = client.persist(data)
     elif kind == "streamed":
-        monkeypatch.setattr("dask_dml._distributed.memory.RESIDENT_FRACTION", 0.0)
+        monkeypatch.setattr("dask_dml._utils.worker_memory.RESIDENT_FRACTION", 0.0)
     elif kind in LAYOUTS:
         store = tmp_path / "rows.zarr"
         arrays = problem.X, problem.two

@@ -44,7 +44,7 @@ def make_killer(folder, n_kills):
 @pytest.fixture
 def streamed(monkeypatch, no_disk):
     """Load the blocks again in every round."""
-    monkeypatch.setattr("dask_dml._distributed.memory.RESIDENT_FRACTION", 0.0)
+    monkeypatch.setattr("dask_dml._utils.worker_memory.RESIDENT_FRACTION", 0.0)
 
 
 def run_wave(cluster, wave):

@@ -160,7 +160,7 @@ def test_a_worker_killed_in_the_middle_of_a_round(
         armed.set()
     else:
         # Blocks are read anew every round.
-        monkeypatch.setattr("dask_dml._distributed.memory.RESIDENT_FRACTION", 0.0)
+        monkeypatch.setattr("dask_dml._utils.worker_memory.RESIDENT_FRACTION", 0.0)
         callbacks.append(on_round(4, armed.set))
     data = X, problem.lazy(problem.three), problem.lazy(problem.weight)
     fitted = descent(callbacks=callbacks).fit(*data)

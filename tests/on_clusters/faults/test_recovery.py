@@ -65,7 +65,7 @@ def test_a_fit_goes_on_without_a_worker_that_is_stopped(
     }[kind]
     undisturbed = descent(runtime=local).fit(*data)
     if kind == "streamed":
-        monkeypatch.setattr("dask_dml._distributed.memory.RESIDENT_FRACTION", 0.0)
+        monkeypatch.setattr("dask_dml._utils.worker_memory.RESIDENT_FRACTION", 0.0)
     if kind == "persisted":
         data = dask.persist(*data)
         wait(data)
@@ -131,7 +131,7 @@ def test_a_straggler_is_duplicated_and_not_waited_for(
     client, problem, descent, local, same_bits, monkeypatch
 ):
     """The first task that reads block 0 hangs until the fit has ended."""
-    monkeypatch.setattr("dask_dml._distributed.memory.RESIDENT_FRACTION", 0.0)
+    monkeypatch.setattr("dask_dml._utils.worker_memory.RESIDENT_FRACTION", 0.0)
     taken = ClusterEvent("taken", client)
     go_on = ClusterEvent("go-on", client)
 

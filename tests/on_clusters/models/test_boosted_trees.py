@@ -74,6 +74,6 @@ def test_trees_are_identical_while_workers_are_killed_and_stopped(client, rows, 
 @pytest.mark.slow
 @pytest.mark.usefixtures("client")
 def test_rows_that_do_not_fit_into_memory_are_refused(rows, monkeypatch):
-    monkeypatch.setattr("dask_dml._distributed.memory.RESIDENT_FRACTION", 0.0)
+    monkeypatch.setattr("dask_dml._utils.worker_memory.RESIDENT_FRACTION", 0.0)
     with pytest.raises(IncompatibleError, match="more than is available: add workers"):
         fit(rows)

@@ -39,7 +39,7 @@ def expected(rows):
 @pytest.mark.usefixtures("client")
 @pytest.mark.parametrize("share", [0.5, 0.0])
 def test_models_are_identical_in_and_beyond_the_workers_memory(expected, rows, share, monkeypatch):
-    monkeypatch.setattr("dask_dml._distributed.memory.RESIDENT_FRACTION", share)
+    monkeypatch.setattr("dask_dml._utils.worker_memory.RESIDENT_FRACTION", share)
     assert same_bits(learn(rows), expected)
 
 

@@ -88,7 +88,7 @@ def test_no_row_leaves_its_party(
     expected = type(model)(**model.get_params() | {"runtime": local}).fit(*whole(target))
     monkeypatch.setattr("dask_dml.linear_model._fit._MIN_VALUES", 0)
     if not fits_in_memory:
-        budget = "dask_dml._distributed.memory.MemoryBudget"
+        budget = "dask_dml._distributed.memory.BlockMemory"
         monkeypatch.setattr(f"{budget}._fits_in_memory", lambda _: False)
         monkeypatch.setattr(f"{budget}.compute_streaming_room", lambda *_: {})
     dataset = dml.open_dataset(stores[target], join="rows", owners=[*ROWS])
