@@ -14,14 +14,7 @@ The first result for a block is used, and later ones are discarded. After the ro
 
 A *poison block* kills any worker that evaluates it, for example by using too much memory. To
 identify such a block, a shard is split once two workers have died on it, and each of its blocks is
-retried in isolation on an idle worker. Counting deaths is not enough, because a wave of preemptions
-also kills one worker after another, whichever block they hold. But a wave goes on while the block
-is held back. A death is therefore *conclusive* only if the cluster had been calm for `CALM_S`
-seconds when the attempt started, the worker ran nothing else, and no worker died without the block.
-
-A block is declared poison once `FaultPolicy.poison_deaths` workers have died on it in succession,
-the last of them conclusively. A block that has been computed before is probably innocent, so it
-takes two more deaths, and two conclusive ones.
+retried in isolation on an idle worker, when `PoisonJudge` says so.
 
 If workers die at their memory limit whatever the block, and so do their replacements, no block is
 blamed: the workers are too small.
@@ -42,7 +35,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import combinations, count
 
-from dask_dml._distributed.deaths import Death, DeathLog
+from dask_dml._distributed.poison import REST_S, Death, PoisonJudge
 from dask_dml._supervision.policy import FaultPolicy
 from dask_dml._utils.worker_memory import TINY_WORKER_BYTES, explain_small_workers
 
@@ -50,19 +43,9 @@ from dask_dml._utils.worker_memory import TINY_WORKER_BYTES, explain_small_worke
 _QUORUM = 0.75
 # A task that is late by fewer seconds than this is not worth a speculative copy.
 _STRAGGLER_S = 0.5
-# A block that may be killing workers is retried on its own only after no worker has died for this
-# many seconds. Deaths that are closer together may have a common cause other than the block.
-REST_S = 2.0
-# A wave of preemptions is taken to be over once no worker has died or joined for this many seconds.
-CALM_S = 7.0
-# A large cluster may never be calm, so suspected blocks are held back no longer than this.
-MAX_HOLD_S = 30.0
 # Seconds to wait before retrying a failed task. If a worker's death caused the failure, the report
 # of that death may arrive slightly later than the failure itself.
 SETTLE_S = 0.1
-# After this many workers have died on the same group of blocks, each block is retried separately to
-# find the culprit. This happens sooner if `FaultPolicy.poison_deaths` is low.
-DEATHS_TO_SPLIT = 2
 _MAX_LISTED_BLOCKS = 8
 
 # Identifies one `Attempt`: the index of its shard (group of blocks), and the index of the attempt.
@@ -123,13 +106,6 @@ class _Shard:
     # Whether this shard is a single block that is suspected of killing workers. Such a block is
     # retried on its own, on an idle worker.
     is_isolated: bool = False
-    # When the latest isolated attempt started, or None if the cluster was not calm at that time.
-    calm_start_s: float | None = None
-    # Whether a worker died while running only that attempt, which suggests that it was the cause.
-    has_killed: bool = False
-    n_conclusive_deaths: int = 0
-    # Whether a worker died while running this shard, but something else may have been the cause.
-    is_in_doubt: bool = False
 
     @property
     def workers(self) -> set[str]:
@@ -165,19 +141,11 @@ class RoundRecovery:
         self._open_shards: dict[int, _Shard] = {}
         self._shard_numbers = count()
         self._finished_by_worker: dict[str, list[Attempt]] = {}
-        self._deaths = DeathLog()
+        self._judge = PoisonJudge(policy.poison_deaths, is_computed_before)
         # The workers, other than the original ones, that have frozen since the last result.
         self._frozen_replacements: list[str] = []
         self._original_workers: set[str] = set()  # those that had a shard when the round began
         self._out_of_memory: Mapping[str, int] = {}  # the limit of each worker that died at it
-        # The evidence that it takes to declare a block poison.
-        self._deaths_for_verdict = policy.poison_deaths + (2 if is_computed_before else 0)
-        self._conclusive_deaths_for_verdict = 2 if is_computed_before else 1
-        # Whether some block is close to being declared poison. All isolated blocks then wait for a
-        # calm cluster, since a death proves nothing while other workers are dying too.
-        self._needs_calm = False
-        # When the isolated blocks began to wait for calm, which they do for `MAX_HOLD_S` at most.
-        self._held_since_s = -math.inf
 
     @property
     def is_complete(self) -> bool:
@@ -230,6 +198,8 @@ class RoundRecovery:
         self._frozen_replacements.clear()  # Only freezes with no result between them stop the fit.
         self._finished_by_worker.setdefault(attempt.worker, []).append(attempt)
         del self._open_shards[shard_number]
+        if shard.is_isolated:
+            self._judge.forget(shard.blocks[0])
         return True, [other.key for other in shard.live.values()]
 
     def record_death(self, worker: str, keys: Collection[AttemptKey], now_s: float) -> None:
@@ -246,7 +216,7 @@ class RoundRecovery:
         suspect_blocks = frozenset(
             block for attempt in suspect_attempts for block in attempt.blocks
         )
-        self._deaths.record_death(worker, suspect_blocks, now_s)
+        self._judge.record_death(worker, suspect_blocks, now_s)
         self._blame_isolated(worker, suspect_attempts)
 
     def _blame_isolated(self, worker: str, suspect_attempts: list[Attempt]) -> None:
@@ -255,12 +225,8 @@ class RoundRecovery:
         shards_on_worker = {attempt.shard for attempt in suspect_attempts + assigned}
         for attempt in suspect_attempts:
             shard = self._open_shards.get(attempt.shard)
-            if shard is None or not shard.is_isolated:
-                continue
-            if len(shards_on_worker) == 1:
-                shard.has_killed = True
-            else:
-                shard.is_in_doubt = True
+            if shard is not None and shard.is_isolated:
+                self._judge.blame_trial(shard.blocks[0], was_alone=len(shards_on_worker) == 1)
 
     def record_eviction(self, worker: str) -> None:
         """Count the removal of a frozen worker, unless it had a shard when the round began.
@@ -299,7 +265,7 @@ class RoundRecovery:
         shard.failure = reason
         shard.not_before_s = max(shard.not_before_s, now_s + SETTLE_S)
         if shard.is_isolated:
-            self._held_since_s = now_s
+            self._judge.hold(shard.blocks[0], now_s)
 
     def plan_attempts(
         self,
@@ -316,10 +282,7 @@ class RoundRecovery:
         - ``computed``: attempts that have finished and whose result is being fetched. Duplicating
           them would not save time.
         """
-        self._deaths.record_workers(threads, now_s)
-        if not threads:  # The limit `MAX_HOLD_S` starts over once there are workers again.
-            self._held_since_s = now_s
-        self._needs_calm = any(map(self._is_close_to_verdict, self._open_shards.values()))
+        self._judge.record_workers(threads, now_s)
         healthy = {worker: n for worker, n in threads.items() if worker not in unavailable}
         if self._are_workers_too_small(healthy):
             return [self._blame_workers()]
@@ -413,13 +376,9 @@ class RoundRecovery:
         shard = self._open_shards[shard_number]
         if now_s < shard.not_before_s:
             return []
-        # An isolated block is held back while workers are dying, but not forever.
-        may_hold = shard.is_isolated and now_s < self._held_since_s + MAX_HOLD_S
-        is_death_recent = now_s < self._deaths.last_death_s + REST_S
-        if may_hold and is_death_recent:
+        if shard.is_isolated and self._judge.is_resting(now_s):
             return []
 
-        self._weigh_last_death(shard)
         stop = self._check_poison(shard) or self._check_retries(shard)
         if stop is not None:
             shard.not_before_s = math.inf  # It is never retried.
@@ -429,13 +388,10 @@ class RoundRecovery:
             return []
 
         if shard.is_isolated:
-            # A death is conclusive only on an idle worker of a calm cluster.
-            is_calm = now_s >= self._deaths.calm_since_s + CALM_S
-            if may_hold and self._needs_calm and not is_calm:
+            shards = self._open_shards.values()
+            on_trial = [other.blocks[0] for other in shards if other.is_isolated and other.live]
+            if not (loads.has_idle and self._judge.start_trial(shard.blocks[0], on_trial, now_s)):
                 return []
-            if not loads.has_idle or self._must_take_turns(shard):
-                return []
-            shard.calm_start_s = now_s if is_calm else None
 
         worker = loads.select_least_busy(excluded=())
         if not worker:
@@ -450,64 +406,28 @@ class RoundRecovery:
         """Whether so many workers have died on a shard that its blocks should be tried singly."""
         if shard.is_isolated or self._is_collective:
             return False
-        n_deaths = max((len(self._deaths.list_on(block)) for block in shard.blocks), default=0)
-        if n_deaths == 0:
-            return False
-        # A block is declared poison only after a death in isolation, so we split before the last
-        # death that the policy allows.
-        is_next_death_last = n_deaths + 1 >= self._policy.poison_deaths
-        return n_deaths >= DEATHS_TO_SPLIT or is_next_death_last
+        return any(map(self._judge.is_suspect, shard.blocks))
 
     def _split(self, shard_number: int, now_s: float) -> None:
         """Replace a shard with an isolated shard for each of its blocks."""
         shard = self._open_shards.pop(shard_number)
-        self._held_since_s = now_s
         # The new shards inherit `n_attempts`, so that their attempts are not numbered from 0.
         # Dask automatically retries attempt 0, and these retries must stay under our control.
         for block in shard.blocks:
+            self._judge.hold(block, now_s)
             self._open_shards[next(self._shard_numbers)] = replace(
                 shard, blocks=(block,), live={}, not_before_s=now_s + REST_S, is_isolated=True
             )
-
-    def _must_take_turns(self, shard: _Shard) -> bool:
-        """Whether another suspected block is running, and it is unclear which one kills workers."""
-        running = [
-            other for other in self._open_shards.values() if other.is_isolated and other.live
-        ]
-        return bool(running) and any(suspect.is_in_doubt for suspect in (shard, *running))
-
-    def _is_close_to_verdict(self, shard: _Shard) -> bool:
-        """Whether an isolated block could be declared poison if its next deaths are conclusive."""
-        if not shard.is_isolated:
-            return False
-        n_deaths = self._deaths.count_successive(shard.blocks[0])
-        return n_deaths + self._conclusive_deaths_for_verdict >= self._deaths_for_verdict
-
-    def _weigh_last_death(self, shard: _Shard) -> None:
-        """Count the death that ended an isolated attempt, if any, as conclusive or as doubtful.
-
-        It is conclusive if the attempt began on a calm cluster, and every worker that has died
-        since had the block.
-        """
-        if shard.has_killed and shard.calm_start_s is not None:
-            if self._deaths.is_only_suspect(shard.blocks[0], since_s=shard.calm_start_s):
-                shard.n_conclusive_deaths += 1
-            else:
-                shard.is_in_doubt = True
-        shard.has_killed = False
-        shard.calm_start_s = None
 
     def _check_poison(self, shard: _Shard) -> Stop | None:
         """Return a `Stop` if there is enough evidence that the shard's block kills workers.
 
         The workers are blamed instead if the last ran out of memory and no block has a result.
         """
-        block = shard.blocks[0]  # Only isolated shards, of one block, have conclusive deaths.
-        if shard.n_conclusive_deaths < self._conclusive_deaths_for_verdict:
+        block = shard.blocks[0]
+        if not (shard.is_isolated and self._judge.convict(block)):
             return None
-        if self._deaths.count_successive(block) < self._deaths_for_verdict:
-            return None
-        workers = tuple(death.worker for death in self._deaths.list_on(block))
+        workers = tuple(self._judge.list_victims(block))
         reason = (
             f"block {block} of {self._n_blocks} is poison: {len(workers)} workers died one "
             f"after the other while evaluating it ({', '.join(workers)}), even when they ran "
@@ -520,16 +440,20 @@ class RoundRecovery:
             reason += f": the last worker died at its memory limit of {limit_bytes / 1e6:.0f} MB"
         return Stop("poison-block", shard.blocks, workers, reason)
 
+    def _list_memory_deaths(self) -> list[Death]:
+        deaths = self._judge.deaths.values()
+        return [death for death in deaths if death.worker in self._out_of_memory]
+
     def _are_workers_too_small(self, healthy: Collection[str]) -> bool:
         """Whether workers and their replacements die at their memory limit whatever the block."""
-        deaths = self._deaths.list_of(self._out_of_memory)
+        deaths = self._list_memory_deaths()
         # The original workers alone prove nothing, since earlier work may have filled them up.
         replacement_deaths = [
             death for death in deaths if death.worker not in self._original_workers
         ]
         if not replacement_deaths or len(deaths) < self._policy.poison_deaths:
             return False
-        if any(self._deaths.has_outlived(worker, deaths[0]) for worker in healthy):
+        if any(self._judge.has_outlived(worker, deaths[0]) for worker in healthy):
             return False  # That worker may be large enough to finish the round.
         are_replacements_tiny = all(
             self._out_of_memory[death.worker] <= TINY_WORKER_BYTES for death in replacement_deaths
@@ -543,14 +467,14 @@ class RoundRecovery:
         futile_deaths = [
             death for death in replacement_deaths if death.worker not in self._finished_by_worker
         ]
-        block_sets = [death.blocks for death in futile_deaths if death.blocks]
+        block_sets = [death.keys for death in futile_deaths if death.keys]
         blocks_differ = any(one.isdisjoint(other) for one, other in combinations(block_sets, 2))
         most_are_missing = 2 * len(self.missing) > self._n_blocks
         return blocks_differ and most_are_missing
 
     def _blame_workers(self) -> Stop:
         """Return a `Stop` that names the workers that ran out of memory as too small."""
-        workers = tuple(death.worker for death in self._deaths.list_of(self._out_of_memory))
+        workers = tuple(death.worker for death in self._list_memory_deaths())
         reason = explain_small_workers([self._out_of_memory[worker] for worker in workers])
         return Stop("workers-too-small", self.missing, workers, reason)
 

@@ -51,8 +51,8 @@ class FaultPolicy:
         ran out of memory. One more failure raises a `FitError`. Duplicates of straggling tasks do
         not count as retries.
     poison_deaths : int
-        The fit fails if this many workers in a row die while evaluating the same block, and
-        the deaths stop while the block is held back. After the first pass over the data, it takes
+        A call fails if this many workers in a row die while computing the same block or task, and
+        the deaths stop while that work is held back. After the first pass over the data, it takes
         two more deaths.
     replicas : int
         Number of copies to keep of data sent with `Client.scatter`, which Dask cannot recompute.

@@ -8,15 +8,8 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from dask_dml._distributed.retries import (
-    CALM_S,
-    MAX_HOLD_S,
-    REST_S,
-    SETTLE_S,
-    Attempt,
-    RoundRecovery,
-    Stop,
-)
+from dask_dml._distributed.poison import CALM_S, MAX_HOLD_S, REST_S
+from dask_dml._distributed.retries import SETTLE_S, Attempt, RoundRecovery, Stop
 from dask_dml._supervision.policy import FaultPolicy
 
 TICK_S = 0.1

@@ -212,24 +212,26 @@ class GraphRecovery:
     @property
     def trial_workers(self) -> set[WorkerState]:
         """The workers that run a task which is suspected of killing workers."""
+        return set(self._locate_trials().values())
+
+    def _locate_trials(self) -> dict[Key, WorkerState]:
         tasks = filter(None, map(self._scheduler.tasks.get, self.quarantine.suspects))
-        return {task.processing_on for task in tasks if task.processing_on is not None}
+        return {task.key: task.processing_on for task in tasks if task.processing_on is not None}
 
     def judge_held(self) -> None:
         """Fail the held tasks that have proved to be poison, and start trials of the others."""
-        for key in list(self._held):
-            # Failing one task makes Dask release the others of its graph, which we then forget.
-            # `_has_inputs` comes first because it is False for them.
-            if self._has_inputs(key) and self.quarantine.is_poison(key):
-                self._fail(self._scheduler.tasks[key])
         now_s = monotonic()
-        if not self._scheduler.workers:
-            self.quarantine.record_outage(now_s)
-        # In a trial, a task runs apart from other suspects, so that a death points to it.
-        if self._held and self.quarantine.is_time_for_trials(now_s, self.out_of_memory):
-            for key in self.quarantine.order_trials(self._held):
-                if self._has_inputs(key):
-                    self._start_trial(self._scheduler.tasks[key])
+        self.quarantine.judge.record_workers(self._scheduler.workers, now_s)
+        for key in self.quarantine.order_trials(self._held):
+            # Failing one task makes Dask release the others of its graph, which we then forget.
+            if key not in self._held or not self._has_inputs(key):
+                continue
+            task = self._scheduler.tasks[key]
+            on_trial = self._locate_trials()
+            if self.quarantine.should_fail(key, now_s):
+                self._fail(task)
+            elif self.quarantine.start_trial(key, on_trial, now_s):
+                self._start_trial(task)
 
     def _has_inputs(self, key: Key) -> bool:
         """Whether a held task has its inputs, which may have been lost with its worker.
@@ -264,7 +266,7 @@ class GraphRecovery:
 
     def _fail(self, task: TaskState) -> None:
         """Fail a poison task and its dependents with a `PoisonTaskError`."""
-        victims = self.quarantine.list_victims(task.key)
+        victims = self.quarantine.judge.list_victims(task.key)
         message = _explain_poison(describe_task(task), victims, self.out_of_memory)
         self._publish("poison-block", victims[-1], message, "the computation was stopped")
         last_worker = self._held[task.key].last_worker

@@ -355,7 +355,7 @@ class FaultMonitor(SchedulerPlugin):
             policies = (run.policy for name, run in self._runs.items() if name not in overridden)
             policy = reduce(FaultPolicy.most_patient, policies)
             self._policy = replace(policy, predictor=policy.predictor or packaged_predictor())
-        self._graphs.quarantine.policy = self._policy
+        self._graphs.quarantine.adapt(self._policy)
         self._detector.adapt(self._policy, heartbeat_interval(len(self._scheduler.workers)))
 
     # -- hooks of the scheduler -------------------------------------------------------------

@@ -233,7 +233,8 @@ def test_a_shuffle_survives(own_client, tmp_path, fault):
 
 @pytest.fixture
 def short_calm(monkeypatch):
-    monkeypatch.setattr("dask_dml._distributed.faults.quarantine.CALM_S", 0.5)
+    monkeypatch.setattr("dask_dml._distributed.poison.CALM_S", 0.5)
+    monkeypatch.setattr("dask_dml._distributed.poison.REST_S", 0.25)
 
 
 @pytest.mark.slow
