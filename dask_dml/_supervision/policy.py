@@ -42,7 +42,8 @@ class FaultPolicy:
         The model that predicts the probability of losing a worker. It must have a `probabilities`
         method. By default, a pretrained model that ships with the package is used.
     restart : bool
-        Whether the nanny of an evicted worker starts a new one.
+        Whether the nanny of an evicted worker starts a new one, and whether a worker that Dask has
+        paused because a task leaks memory is restarted.
     speculation_factor : float
         A slow task is duplicated on another worker once it has run for ``speculation_factor`` times
         the median task duration, plus the time needed to send its blocks to that worker.

@@ -314,6 +314,21 @@ def list_unfinished(tasks: Iterable[TaskState]) -> set[TaskState]:
     return unfinished
 
 
+def can_recompute_data(worker: WorkerState) -> bool:
+    """Whether no scattered data would be needed in vain if a worker lost all that it holds."""
+    seen: set[TaskState] = set()
+    pending = list(worker.has_what)
+    while pending:
+        task = pending.pop()
+        if task in seen or (task.who_has or set()) - {worker}:
+            continue
+        if task.run_spec is None or task.has_lost_dependencies:
+            return False
+        seen.add(task)
+        pending += task.dependencies
+    return True
+
+
 def describe_task(task: TaskState) -> str:
     """Name the file or partition that a task works on, from its key or that of an input."""
     pending = deque([task])

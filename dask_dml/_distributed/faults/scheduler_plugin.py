@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
@@ -50,7 +51,7 @@ from dask_dml._distributed.faults.detector import (
     Suspect,
     packaged_predictor,
 )
-from dask_dml._distributed.faults.graphs import GraphRecovery
+from dask_dml._distributed.faults.graphs import GraphRecovery, can_recompute_data
 from dask_dml._distributed.faults.worker_plugins import FAILURES_TOPIC, Helpers, run_in_background
 from dask_dml._distributed.tasks import attempt_of, is_dml_key, task_kind_of
 from dask_dml._supervision.fault_events import (
@@ -63,6 +64,7 @@ from dask_dml._supervision.fault_events import (
 from dask_dml._supervision.policy import FaultPolicy, Restriction
 from dask_dml._supervision.shortage import detect_shortage
 from dask_dml._utils.version import __version__
+from dask_dml._utils.worker_memory import MemoryBudget
 from dask_dml.errors import ClusterError
 
 logger = logging.getLogger(__name__)
@@ -115,6 +117,8 @@ class _WatchedWorker:
     # The kinds of task (`task_kind_of`) that this worker has completed. It has already imported and
     # compiled the code for these.
     known_kinds: set[str] = field(default_factory=set)
+    # Whether it has finished a task that no worker had finished before, and not just lost work.
+    has_progressed: bool = False
     has_notice: bool = False  # whether the cloud has announced that the machine will be preempted
     # Whether the monitor has paused the worker. This is False if the worker has paused itself
     # because its memory is full.
@@ -160,6 +164,9 @@ class FaultMonitor(SchedulerPlugin):
         self._removals: dict[str, tuple[bool, Iterable[Key]]] = {}
         # This includes lost workers, since a nanny may report the cause after the loss.
         self._memory_limits_bytes: dict[str, int] = {}
+        self._leaking: set[str] = set()  # the workers that are being restarted for a leak
+        # Hashes of the tasks that have finished since the first such restart; None before it.
+        self._finished: set[int] | None = None
         self._policy = FaultPolicy()
         self._detector = FailureDetector(self._policy, is_starting=self._is_starting)
         self._helpers = Helpers(scheduler, self._report_task_failure)
@@ -342,6 +349,7 @@ class FaultMonitor(SchedulerPlugin):
             for worker in self._workers:
                 self._resume(worker)
             self._graphs.release_all()
+            self._finished = None
             self._schedule_uninstall()
 
     def _update_thresholds(self) -> None:
@@ -475,8 +483,18 @@ class FaultMonitor(SchedulerPlugin):
         has_succeeded = start == "processing" and finish == "memory"
         if finish == "processing":
             self._limit_retries(key)
-        elif has_succeeded and is_dml_key(key) and kwargs["worker"] in self._workers:
-            self._workers[kwargs["worker"]].known_kinds.add(task_kind_of(key))
+        elif has_succeeded and kwargs["worker"] in self._workers:
+            self._record_success(key, self._workers[kwargs["worker"]])
+
+    def _record_success(self, key: Key, watched: _WatchedWorker) -> None:
+        if is_dml_key(key):
+            watched.known_kinds.add(task_kind_of(key))
+            if attempt_of(key) is None:
+                return  # Loading a block is no progress, since every new worker does it again.
+        if self._finished is None or hash(key) not in self._finished:
+            watched.has_progressed = True
+        if self._finished is not None:
+            self._finished.add(hash(key))
 
     def _limit_retries(self, key: Key) -> None:
         """Let Dask retry the task of a shard's first attempt once, and later attempts never.
@@ -530,7 +548,7 @@ class FaultMonitor(SchedulerPlugin):
         """Correct Dask's view of a removal: a preemption is planned, and an eviction is not."""
         if (watched := self._workers.get(worker)) is None:
             return is_expected
-        if watched.has_notice:
+        if watched.has_notice or (is_expected and worker in self._leaking):
             return True
         if watched.is_condemned:  # It was failing, even if Dask expected our removal of it.
             return False
@@ -593,7 +611,8 @@ class FaultMonitor(SchedulerPlugin):
     def _relieve_paused(self) -> None:
         """Move the queued tasks of workers that have been paused or retiring for a while.
 
-        A paused worker that holds up a shuffle for too long is evicted.
+        A paused worker that holds up a shuffle for too long is evicted, and one that has leaked its
+        memory is restarted.
         """
         now_s = time.monotonic()
         for worker, watched in self._workers.items():
@@ -621,12 +640,39 @@ class FaultMonitor(SchedulerPlugin):
         if halted_s >= self._policy.confirm_s:
             self._graphs.move_queued(worker_state, evidence)
 
+        if idle_s >= self._policy.confirm_s and self._may_restart_for_leak(worker_state):
+            self._leaking.add(worker_state.address)
+            self._helpers.spawn(self._restart_for_leak(worker_state, evidence))
+            return
         if not self._scheduler.running:
             return  # If all workers are paused, they are too small, and so would new ones be.
         is_stuck = worker_state.status == Status.paused and idle_s >= self._policy.unreachable_s
         if is_stuck and self._graphs.is_blocking_shuffle(worker_state, self._clients):
             eviction = Evict(worker_state.address, f"{evidence}, and a shuffle is waiting for it")
             self._execute([eviction])
+
+    def _may_restart_for_leak(self, worker: WorkerState) -> bool:
+        """Whether a paused worker is full of memory that Dask cannot spill, and can be replaced."""
+        budget = MemoryBudget(worker.memory_limit or math.inf)
+        has_leaked = (
+            worker.status == Status.paused and worker.memory.unmanaged > budget.resident_bytes
+        )
+        can_restart = self._policy.restart and worker.nanny and not worker.actors
+        if not (has_leaked and can_restart and self._workers[worker.address].has_progressed):
+            return False
+        if self._scheduler.running:
+            return worker.address not in self._leaking
+        # No worker can take its data. One gives its data up, and can then take that of the others.
+        return not self._leaking
+
+    async def _restart_for_leak(self, worker: WorkerState, evidence: str) -> None:
+        evidence += f", with {worker.memory.unmanaged / 1e6:.0f} MB that Dask cannot spill"
+        self._finished = self._finished or set()
+        try:
+            if self._scheduler.running or can_recompute_data(worker):
+                await self._drain(worker.address, evidence, left_s=math.inf)
+        finally:
+            self._leaking.discard(worker.address)
 
     def _is_starting(self, worker: str) -> bool:
         """Whether a worker may be busy importing modules and compiling kernels.
@@ -779,25 +825,31 @@ class FaultMonitor(SchedulerPlugin):
             return
 
         watched.is_condemned = True
-        consequence = (
-            f"its data is copied to other workers, then it is retired; {left_s:.0f} s are left"
-        )
+        drops_data = worker in self._leaking and not scheduler.running
+        fate = "computed again" if drops_data else "copied to other workers"
+        consequence = f"its data is {fate}, and it is retired"
+        if left_s < math.inf:
+            consequence += f"; {left_s:.0f} s are left"
         self.publish("worker-draining", worker, evidence, consequence)
         stream = scheduler.stream_comms.get(worker)
         previous_reason = watched.reason
         watched.reason = ("worker-left", f"drained: {evidence}")
         has_notice = watched.has_notice
-        retired = await scheduler.retire_workers(
+        if drops_data:
+            await scheduler.remove_worker(
+                worker, stimulus_id="dml-leak", expected=True, close=False
+            )
+        is_retired = drops_data or worker in await scheduler.retire_workers(
             workers=[worker], close_workers=has_notice, remove=True
         )
 
-        if worker in retired and not has_notice:
+        if is_retired and not has_notice:
             # The restart must come before we abort the connection, because a worker that loses its
             # connection also shuts down its nanny.
             await self._restart(worker, worker_state.nanny)
             if stream is not None:
                 stream.abort()
-        elif worker not in retired and worker in self._workers:  # Draining failed, so it stays.
+        elif not is_retired and worker in self._workers:  # Draining failed, so it stays.
             watched.reason = previous_reason
             watched.is_condemned = False
             self._clear_verdicts(worker)
