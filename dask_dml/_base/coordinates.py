@@ -30,13 +30,13 @@ def remember_coordinates(model: object, coordinates: list[str] | None) -> None:
             receiver._coordinates = coordinates
 
 
-def check_coordinates(model: object, X: object, argument: str = "X") -> None:
+def check_coordinates(model: object, X: object) -> None:
     """Raise DataError if X labels its columns differently from the model's training data.
 
     Coordinates are compared with coordinates or with column names. Comparing names with names is
     left to the model, and columns without any label are matched by position.
     """
-    coordinates = read_coordinates(X, argument)
+    coordinates = read_coordinates(X)
     for receiver in _iter_receivers(model):
         fitted_coordinates = receiver._coordinates if _keeps_coordinates(receiver) else None
         if coordinates is None and fitted_coordinates is None:
@@ -44,7 +44,7 @@ def check_coordinates(model: object, X: object, argument: str = "X") -> None:
         compare_labels(
             coordinates or _get_names(X),
             fitted_coordinates or getattr(receiver, "feature_names_in_", None),
-            argument=argument,
+            argument="X",
             reference=f"the training data of {type(receiver).__name__}",
         )
 

@@ -16,7 +16,7 @@ from sklearn.pipeline import Pipeline
 from sklearn.utils.validation import has_fit_parameter
 
 from dask_dml._data.base_dataset import BaseDataset
-from dask_dml._data.compute import compute_tasks
+from dask_dml._data.compute import compute_tasks, to_parts
 from dask_dml._data.conversion import unwrap_if_array
 from dask_dml._data.dask_frames import freeze_frames, is_dask_frame
 from dask_dml._data.inputs import open_rows
@@ -64,7 +64,7 @@ def to_memory(*given: Any) -> list[Any]:
     """
     opened = [_open(values) for values in given]
     lazy_indices = [index for index, values in enumerate(opened) if is_dask_collection(values)]
-    task_lists = [_list_tasks(opened[index]) for index in lazy_indices]
+    task_lists = [to_parts(opened[index]).tolist() for index in lazy_indices]
     # Values in memory only need their masks filled. The lazy ones are replaced in the loop below.
     results = [widen_and_fill(values) for values in given]
     if not task_lists:
@@ -79,12 +79,6 @@ def to_memory(*given: Any) -> list[Any]:
             names = None if rows.dataset is None else rows.names
             results[index] = as_standard(_join(blocks, axis=0), names)
     return results
-
-
-def _list_tasks(collection: Any) -> object:
-    """Return a Delayed for each block or partition, in nested lists with one level per axis."""
-    # Graph optimization is disabled, so that tasks shared between collections run only once.
-    return np.array(collection.to_delayed(optimize_graph=False)).tolist()
 
 
 def as_standard(X: Any, names: Any = None) -> Any:

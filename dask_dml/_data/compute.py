@@ -12,11 +12,13 @@ from typing import Any, TypeVar
 
 import cloudpickle
 import dask
+import numpy as np
 from dask.base import get_scheduler, is_dask_collection, unpack_collections
 from dask.delayed import Delayed, delayed
 from dask.highlevelgraph import HighLevelGraph
 from dask.task_spec import List, Task, TaskRef
 from dask.typing import Key
+from numpy.typing import NDArray
 
 from dask_dml._compat.distributed import fetch_workers
 from dask_dml._data.packing import packed_tasks
@@ -113,9 +115,9 @@ def key_about(name: str, subject: str) -> tuple[str, ...]:
     return f"{name}-{uuid.uuid4().hex}", "about", subject
 
 
-def compute_sum(parts: Sequence[Any], is_local: bool = False) -> Any:
+def compute_sum(parts: Sequence[Delayed]) -> Any:
     """Compute delayed tasks and sum their results in a fixed order, using a tree reduction."""
-    return compute_tasks([add_in_tree(parts)], is_local)[0]
+    return compute_tasks([add_in_tree(parts)], is_local=False)[0]
 
 
 def add_in_tree(parts: Sequence[Delayed], additions_per_task: int = _ADDITIONS_PER_TASK) -> Delayed:
@@ -164,3 +166,11 @@ class TaskGraph:
         """Return a task's result as a Delayed object."""
         graph = HighLevelGraph.from_collections(self._token, self.tasks, self.sources)
         return Delayed(result.key, graph, layer=self._token)
+
+
+def to_parts(collection: Any) -> NDArray[Any]:
+    """Return the chunks or partitions as an array of Delayed objects, laid out like the chunks.
+
+    Their graphs are left unoptimized, so that a task shared by X and y runs only once.
+    """
+    return np.array(collection.to_delayed(optimize_graph=False))

@@ -9,7 +9,7 @@ import numpy as np
 from dask.base import is_dask_collection
 from dask.delayed import Delayed, delayed
 
-from dask_dml._data.compute import compute_tasks
+from dask_dml._data.compute import compute_tasks, to_parts
 from dask_dml._data.conversion import unwrap_array
 from dask_dml._data.dask_frames import check_partition_sizes, is_dask_frame
 from dask_dml._data.inputs import open_rows
@@ -55,7 +55,4 @@ def _flatten(value: object) -> Iterator[object]:
 
 def _list_parts(values: Any) -> list[Delayed]:
     """Return the chunks or partitions of a Dask collection as a flat list."""
-    if isinstance(values, Delayed):
-        return [values]
-    # The graphs are left unoptimized, so that a task shared by X and y runs only once.
-    return list(np.array(values.to_delayed(optimize_graph=False)).ravel())
+    return [values] if isinstance(values, Delayed) else list(to_parts(values).flat)

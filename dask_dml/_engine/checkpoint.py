@@ -285,7 +285,7 @@ class StateKeeper:
         import pandas as pd
 
         self._log.rows[:] = record["history"]
-        self._earlier_workers = record.get("workers", ())
+        self._earlier_workers = record["workers"]
         if not self._is_rollback:  # After a rollback, the log already has the earlier faults.
             saved_faults = [{**row, "when": pd.Timestamp(row["when"])} for row in record["faults"]]
             failed_audits = [row for row in self._log.faults if row["kind"] == FAULTY]
@@ -350,7 +350,7 @@ class StateKeeper:
 
 
 def _has_work_of(workers: Collection[str], record: Record) -> bool:
-    return not set(workers).isdisjoint(record.get("workers", ()))
+    return not set(workers).isdisjoint(record["workers"])
 
 
 class ReplicaStore(RecordStore, Protocol):

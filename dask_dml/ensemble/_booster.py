@@ -284,7 +284,6 @@ class BoostingSolver(EnsembleSolver):
         losses = row[LOSSES]
         return replace(
             state,
-            sums=sums.gradient_stats,
             curve=curve,
             value=float(losses[TRAINING]),
             validation_loss=float(losses[VALIDATION]),

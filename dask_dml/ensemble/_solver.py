@@ -44,8 +44,7 @@ class EnsembleState(State):
 
     trees: Trees
     baseline: Array  # raw prediction before the first tree, shape (K,)
-    # Sums over the samples that the blocks last returned. They reveal a checkpoint of other data.
-    sums: Array
+    sums: Array  # for a forest, the last out-of-bag sums; empty for boosting
     curve: Array  # for boosting, see `_early_stopping`; empty for a forest
 
 

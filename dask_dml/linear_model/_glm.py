@@ -435,7 +435,6 @@ class QuantileRegressor(SolverParameters, LinearRegressor):
             goal,
             l1_weights=problem.absolute_weights,
             quantile=float(self.quantile),
-            weight=1.0,  # The objective is the mean loss.
             n_rows=problem.summary.n_rows,
             mean_row=mean_row / problem.scale,
         )

@@ -12,7 +12,6 @@ from sklearn.calibration import calibration_curve
 from sklearn.metrics import confusion_matrix, roc_auc_score, roc_curve
 
 from dask_dml._data.conversion import compute_known_columns
-from dask_dml._utils.typing import Array
 from dask_dml.metrics._labels import Label, get_positive_index, is_guess, warn_of_guess
 
 if TYPE_CHECKING:
@@ -127,11 +126,6 @@ def _mark_faults(ax: Axes, faults: pd.DataFrame, last_round: int) -> None:
         )
 
 
-def roc_points(y: NDArray[Any], score: NDArray[Any], weight: Array | None = None) -> Array:
-    """Return the false and true positive rates, shape (m, 2), for a boolean y."""
-    return np.column_stack(roc_curve(y, score, sample_weight=weight)[:2])
-
-
 def calibration_points(y: NDArray[Any], probability: NDArray[Any]) -> NDArray[np.float64]:
     """Return the mean predicted probability and the fraction of positives in ten quantile bins.
 
@@ -189,7 +183,7 @@ def plot_roc(
         ylabel="true positive rate",
     )
     area = roc_auc_score(is_positive, score)
-    fpr, tpr = roc_points(is_positive, score).T
+    fpr, tpr, _ = roc_curve(is_positive, score)
     ax.plot(fpr, tpr, color=LINE, linewidth=2, label=f"model, AUC {area:.4f}")
     ax.legend(loc="lower right", frameon=False)
     return ax

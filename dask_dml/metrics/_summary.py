@@ -62,19 +62,17 @@ def classification_metrics(
     y: NDArray[Any],
     scores: Array,
     sample_weight: Array | None = None,
-    predicted_labels: NDArray[Any] | None = None,
     positive_index: int = 1,
 ) -> dict[str, float]:
     """Compute the metrics of a classifier whose sorted labels are ``classes``.
 
     ``scores`` holds log-odds of shape (n,) for two classes, or log-probabilities of shape (n, K).
-    ``predicted_labels`` defaults to the class with the highest score.
 
     The result has the keys n_rows, log_loss, brier, accuracy, balanced_accuracy, precision, recall
     and f1. For multiclass, precision, recall and f1 are macro averages. For two classes, the result
     also has roc_auc and average_precision, which are NaN if y contains only one class.
     """
-    rows = ScoredSamples(y, scores, sample_weight, predicted_labels)
+    rows = ScoredSamples(y, scores, sample_weight)
     outputs = Outputs(classes, has_probabilities=True, positive_index=positive_index)
     return finish_metrics(sum_metrics(Plan(), [rows], outputs), outputs)
 
@@ -209,19 +207,6 @@ def count_by_class(
     support = np.bincount(codes, weight, n_classes).astype(np.float64)
     n_predicted = np.bincount(predicted, weight, n_classes).astype(np.float64)
     return true_positives, support, n_predicted
-
-
-def regression_metrics(
-    y: NDArray[Any], predicted: Array, sample_weight: Array | None = None
-) -> dict[str, float]:
-    """Compute the metrics of a regressor.
-
-    The result has n_rows, r2, rmse, mae, mape (mean absolute percentage error), and the mean
-    Poisson and gamma deviances. R2 is NaN if y is constant, and a deviance is NaN if any target or
-    prediction is outside its domain.
-    """
-    totals = _sum_regression(ScoredSamples(y, predicted, sample_weight), quantile=None)
-    return finish_metrics(totals, Outputs())
 
 
 def _sum_regression(rows: ScoredSamples, quantile: float | None) -> dict[Any, Any]:

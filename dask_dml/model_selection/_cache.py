@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from dask_dml._data.block_source import GraphLoader, make_raw_block, merge_graphs, needs_cluster
 from dask_dml._data.cache.fit_cache import FitCache, GetStore
 from dask_dml._data.cache.loaders import CachedLoader
-from dask_dml._data.compute import compute_tasks, current_workers
+from dask_dml._data.compute import compute_tasks, current_workers, to_parts
 from dask_dml._data.conversion import unwrap_array, warn_of_order
 from dask_dml._data.dask_arrays import join_chunks, with_known_chunks
 from dask_dml._data.dask_frames import (
@@ -66,10 +66,9 @@ def _cache_collections(inputs: list[Any], scope: Scope, cleanup: ExitStack) -> l
     warn_of_order(*inputs)
     check_partition_sizes(*filter(is_dask_frame, inputs))
     opened = [_open_collection(values) for values in inputs]
-    # A grid is an array of one input's Delayed chunks or partitions. Their graphs are left
-    # unoptimized, so that a task shared by X and y runs only once.
+    # A grid is an array of one input's Delayed chunks or partitions.
     grids = {
-        position: _to_parts(values)
+        position: to_parts(values)
         for position, values in enumerate(opened)
         if is_dask_collection(values)
     }
@@ -138,11 +137,6 @@ def _persist_parts(parts: Sequence[Delayed]) -> Iterator[tuple[Sequence[Delayed]
         for future in futures_of(persisted):  # The traceback would keep them.
             future.release()
         raise
-
-
-def _to_parts(values: Any) -> NDArray[Any]:
-    """Return the chunks or partitions as an array of Delayed objects, laid out like the chunks."""
-    return np.array(values.to_delayed(optimize_graph=False))
 
 
 def _is_shuffled(graph: Mapping[Any, Any], grids: Iterable[NDArray[Any]]) -> bool:

@@ -9,7 +9,13 @@ from hypothesis import strategies as st
 from sklearn import metrics
 
 from dask_dml.errors import DataError
-from dask_dml.metrics._summary import classification_metrics, regression_metrics
+from dask_dml.metrics._plan import Plan, ScoredSamples
+from dask_dml.metrics._summary import Outputs, classification_metrics, finish_metrics, sum_metrics
+
+
+def regression_metrics(y, predicted, weight=None):
+    totals = sum_metrics(Plan(), [ScoredSamples(y, predicted, weight)], Outputs())
+    return finish_metrics(totals, Outputs())
 
 
 def weights(rng, weighted):

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -30,22 +30,12 @@ from dask_dml.linear_model._objective.likelihood import (
 from dask_dml.linear_model._objective.problem import Problem
 
 
-@dataclass(frozen=True)
-class Evaluated:
-    """The most recently evaluated point, with the objective and gradient there."""
-
-    point: Array = field(default_factory=lambda: np.empty(0))  # empty before the first round
-    gradient: Array = field(default_factory=lambda: np.empty(0))
-    value: float = np.nan
-    fraction: float = 1.0  # fraction of the rows that were evaluated
-
-
 @dataclass(frozen=True, kw_only=True)
 class MinimizationState(State):
     """State of `Minimization`."""
 
     optimizer: OptimizerState
-    last: Evaluated = Evaluated()
+    is_first: bool = True  # whether nothing has been evaluated yet
 
 
 class Minimization(Solver[MinimizationState]):
@@ -85,8 +75,7 @@ class Minimization(Solver[MinimizationState]):
     ) -> MinimizationState:
         spec = self.optimizer.ask(state.optimizer)  # `query` was built from this.
         evaluation = self.problem.evaluation(spec.point, answer, spec.terms)
-        is_first = not len(state.last.point)
-        _check_overflow(evaluation, is_first=is_first)
+        _check_overflow(evaluation, is_first=state.is_first)
         if spec.is_whole_hessian:  # Keeping it can save a pass in the checks after the fit.
             self._hessian_point = spec.point
             self._hessian_evaluation = evaluation
@@ -98,7 +87,7 @@ class Minimization(Solver[MinimizationState]):
             n_iter=updated.n_iter,
             reason=updated.reason,
             optimizer=updated,
-            last=Evaluated(spec.point, evaluation.gradient, evaluation.value, spec.fraction),
+            is_first=False,
         )
 
     def build_solution(self, problem: Problem, state: OptimizerState, passes: float) -> Solution:

@@ -84,6 +84,8 @@ class SmoothingState(LineState):
 class SmoothingNewton(Optimizer[SmoothingState]):
     r"""Minimizes :math:`\sum_i s_i \rho(r_i) + l^T |x|`, where :math:`\rho` is the pinball loss.
 
+    The sample weights s add up to 1.
+
     The loss is not differentiable at a residual of zero, so it is replaced by a quadratic in a
     region around zero. The *width* of this smoothed region shrinks in stages, until the exact
     optimum can be computed. Only rows whose residuals lie in the region contribute to the Hessian;
@@ -95,7 +97,6 @@ class SmoothingNewton(Optimizer[SmoothingState]):
     goal: Goal
     l1_weights: Array  # L1 weights of the coordinates, shape (q,)
     quantile: float
-    weight: float  # sum of the sample weights s
     n_rows: int  # number of rows in the training data
     # Weighted mean of each column of X, scaled as the optimizer sees it, shape (q,).
     mean_row: Array
@@ -257,7 +258,7 @@ class SmoothingNewton(Optimizer[SmoothingState]):
         if is_vanishing:
             # In a perfect fit the objective is pure rounding error, so measure the distance from
             # the optimum relative to the initial objective instead.
-            gap = min(gap, absolute_gap / (self.weight * state.first_width))
+            gap = min(gap, absolute_gap / state.first_width)
         width = float(state.point[-1])
         next_width = state.width_ratio * width
         is_too_narrow = next_width <= _MIN_WIDTH * state.first_width
@@ -275,7 +276,7 @@ class SmoothingNewton(Optimizer[SmoothingState]):
 
     def _vanishing_value(self, state: SmoothingState) -> float:
         """Return the rounding error of the initial objective; smaller values count as zero."""
-        return 1e-13 * self.weight * state.first_width
+        return 1e-13 * state.first_width
 
     def _restart(self, state: SmoothingState, ratio: float) -> SmoothingState:
         """Restart the stage with a smoothing width of `ratio` times the previous stage's width.
@@ -335,7 +336,7 @@ class SmoothingNewton(Optimizer[SmoothingState]):
         """
         steepest = max(self.quantile, 1.0 - self.quantile)
         # Smoothing lowers a row's loss by at most ``0.5 * width * steepest**2``.
-        max_exact_value = evaluation.value + 0.5 * width * self.weight * steepest**2
+        max_exact_value = evaluation.value + 0.5 * width * steepest**2
         # `max_residuals` is an upper bound on S(current point) + S(optimum), where S is the
         # weighted sum of absolute residuals.
         max_residuals = 2.0 * max_exact_value / min(self.quantile, 1.0 - self.quantile)
@@ -371,7 +372,7 @@ class SmoothingNewton(Optimizer[SmoothingState]):
             # prediction.
             abs_means = np.abs(self.mean_row)
             by_coefficients = float(np.max(abs_means * max_distances, initial=0.0))
-            max_shift = max_residuals / self.weight + by_coefficients
+            max_shift = max_residuals + by_coefficients
             shift_per_unit = abs_means[is_intercept]  # The optimizer's intercept is scaled.
             remaining += float(
                 np.sum(np.abs(subgradient[is_intercept]) * max_shift / shift_per_unit)
