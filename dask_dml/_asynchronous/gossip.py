@@ -7,7 +7,8 @@ from contextlib import suppress
 
 import numpy as np
 
-from dask_dml._asynchronous.membership import HOLD_S, Peer, Program, Registration, Until
+from dask_dml._asynchronous.membership import HOLD_S, Program, Registration, Until
+from dask_dml._asynchronous.rendezvous import Peer
 from dask_dml._asynchronous.topology import (
     Grouping,
     Mixing,

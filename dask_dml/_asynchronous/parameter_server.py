@@ -22,8 +22,9 @@ from collections.abc import Mapping
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._asynchronous.membership import HOLD_S, Peer, Program, Registration, Spawn, Until
+from dask_dml._asynchronous.membership import HOLD_S, Program, Registration, Spawn, Until
 from dask_dml._asynchronous.progress import SweepLog
+from dask_dml._asynchronous.rendezvous import Peer
 from dask_dml._asynchronous.transport.message import Message, decode_message, encode_message
 from dask_dml._utils import serialization
 

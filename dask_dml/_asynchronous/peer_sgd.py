@@ -18,7 +18,8 @@ from typing import Any
 import numpy as np
 
 from dask_dml._asynchronous.gossip import Exchange, Gossip, run_gossip
-from dask_dml._asynchronous.membership import Peer, Program, Registration, Responder
+from dask_dml._asynchronous.membership import Program, Registration, Responder
+from dask_dml._asynchronous.rendezvous import Peer
 from dask_dml._asynchronous.sgd_steps import take_steps
 from dask_dml._asynchronous.topology import Grouping, Mixing, count_mixings
 from dask_dml._asynchronous.transport.message import Message

@@ -28,7 +28,6 @@ from dask_dml._asynchronous.membership import (
     OnBlock,
     Program,
     Registration,
-    Rendezvous,
     Responder,
     SendMessage,
     Spawn,
@@ -36,6 +35,7 @@ from dask_dml._asynchronous.membership import (
     Until,
 )
 from dask_dml._asynchronous.progress import Heartbeat
+from dask_dml._asynchronous.rendezvous import Rendezvous
 from dask_dml._asynchronous.transport.factory import open_transport
 from dask_dml._asynchronous.transport.message import (
     Handler,

@@ -19,7 +19,7 @@ from typing import Any, TypeAlias
 import numpy as np
 from scipy.sparse import csgraph
 
-from dask_dml._asynchronous.membership import Peer
+from dask_dml._asynchronous.rendezvous import Peer
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError, PerformanceWarning

@@ -35,7 +35,8 @@ from dask_dml._distributed.retries import (
     list_blocks,
 )
 from dask_dml._distributed.rpc import RPCResult
-from dask_dml._distributed.tasks import Shard, TaskRecord, attempt_of, block_of, keep_value
+from dask_dml._distributed.task_keys import attempt_of, block_of
+from dask_dml._distributed.tasks import Shard, TaskRecord, keep_value
 from dask_dml._engine.audit.receipts import ReceiptRequest, get_receipts
 from dask_dml._engine.executor import ChainQuery
 from dask_dml._engine.query import Query, Receipt, ShardResult

@@ -1,9 +1,4 @@
-"""Submits tasks to the workers that a fit may use.
-
-Task keys have the form ("dml-NAME-RUN", numbers ...). For a task that evaluates blocks, the numbers
-are its round, shard and attempt. With vertical partitioning, an attempt consists of several tasks,
-which are distinguished by two more numbers.
-"""
+"""Submits tasks to the workers that a fit may use."""
 
 from __future__ import annotations
 
@@ -22,6 +17,7 @@ from distributed import Client, Future, futures_of
 
 from dask_dml._data.packing import CALL_PACKED, pack_call, packed_tasks
 from dask_dml._data.parties.sealed import CALL_AND_REVEAL, CALL_AND_SEAL, PartyGraph, Sealed
+from dask_dml._distributed.task_keys import KEY_PREFIX
 from dask_dml._supervision.policy import Restriction
 
 if TYPE_CHECKING:
@@ -33,9 +29,6 @@ Key = tuple[str | int, ...]
 # A worker and the blocks that it evaluates in one task.
 Shard = tuple[str, tuple[int, ...]]
 
-_PREFIX = "dml-"
-# Kinds of tasks that load, upload or move a single block.
-_BLOCK_TASKS = ("dml-load", "dml-made", "dml-send", "dml-cut", "dml-move", "dml-target")
 # Results are summed along a tree of workers, in which each worker receives from this many others.
 # With 8, four hops reach 1,000 workers. Large results use a narrower tree, so that no worker has to
 # receive many of them.
@@ -61,36 +54,6 @@ class TaskRecord(NamedTuple):
 def new_run_id() -> str:
     """Return a new unique identifier for a run."""
     return uuid.uuid4().hex[:12]
-
-
-def is_dml_key(key: Hashable) -> bool:
-    """Whether a Dask key starts with "dml-", like those of this package's tasks and data chunks."""
-    return isinstance(key, tuple) and isinstance(key[0], str) and key[0].startswith(_PREFIX)
-
-
-def task_kind_of(key: Any) -> str:
-    """Return the kind of a fit's task, which is its name without the run identifier."""
-    kind, _, _run_id = str(key[0]).rpartition("-")
-    return kind
-
-
-def attempt_of(key: Any) -> tuple[int, int] | None:
-    """Return the shard and attempt numbers of a task that evaluates blocks, or else None."""
-    if not is_dml_key(key):
-        return None
-    match key:
-        case (_name, _round, shard, attempt, *_):
-            return int(shard), int(attempt)
-    return None
-
-
-def block_of(run_id: str, key: Sequence[Any]) -> int | None:
-    """Return the number of the block that the task ``key`` loads, uploads or moves.
-
-    Returns None for other kinds of tasks, and for tasks of other runs.
-    """
-    is_of_run = str(key[0]).endswith(f"-{run_id}")
-    return int(key[1]) if is_of_run and task_kind_of(key) in _BLOCK_TASKS else None
 
 
 def keep_value(value: T) -> T:
@@ -120,7 +83,7 @@ class TaskSubmitter:
 
     def key(self, name: str, *numbers: int) -> Key:
         """Build the Dask key for a task of this run."""
-        return (f"{_PREFIX}{name}-{self._run_id}", *numbers)
+        return (f"{KEY_PREFIX}{name}-{self._run_id}", *numbers)
 
     def submit(
         self,

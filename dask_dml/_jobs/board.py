@@ -31,7 +31,7 @@ from dask_dml._compat.distributed import TaskState, call_handler, dumps, loads, 
 from dask_dml._distributed.faults.graphs import list_unfinished
 from dask_dml._distributed.faults.scheduler_plugin import FaultMonitor
 from dask_dml._distributed.faults.worker_plugins import importer, run_in_background
-from dask_dml._distributed.tasks import is_dml_key
+from dask_dml._distributed.task_keys import is_dml_key
 from dask_dml._jobs.driver import start_driver
 from dask_dml._jobs.interruption import stop_tasks
 from dask_dml._jobs.messages import (

@@ -16,8 +16,9 @@ import pandas as pd
 import pyarrow.parquet as pq
 from dask.delayed import Delayed, delayed
 
+from dask_dml._data.file_parts import CsvPart, File
 from dask_dml._data.io import csv
-from dask_dml._data.io.file_schema import VERBATIM, CsvOptions, File, list_files
+from dask_dml._data.io.file_schema import VERBATIM, CsvOptions, list_files
 from dask_dml._data.io.partition_size import check_parts_fit
 from dask_dml._data.io.read_frame import scan_files, scan_parquet
 from dask_dml._utils.paths import as_local_path
@@ -76,7 +77,7 @@ def _split_csv(file: File) -> list[Any]:
     return parts
 
 
-def _read_csv(part: csv.CsvPart, names: Sequence[str]) -> pd.DataFrame:
+def _read_csv(part: CsvPart, names: Sequence[str]) -> pd.DataFrame:
     present = [name for name in names if name in part.names or name in part.file.folders]
     return csv.read_part(part, present, dict.fromkeys(present, VERBATIM), attrs={})
 

@@ -11,8 +11,9 @@ from support.asynchronous import PLANS, make_endless_minimizer, make_endless_sgd
 from support.clusters import DEADLINE_S, wait_until
 
 import dask_dml as dml
-from dask_dml._asynchronous.membership import Registration, Rendezvous
+from dask_dml._asynchronous.membership import Registration
 from dask_dml._asynchronous.parameter_server import ServerHost
+from dask_dml._asynchronous.rendezvous import Rendezvous
 from dask_dml._asynchronous.runner import LocalNetwork, PeerRunner
 from dask_dml.callbacks import RoundEnded
 from dask_dml.errors import FitError, TransportError

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dask_dml._asynchronous.membership import Rendezvous
+from dask_dml._asynchronous.rendezvous import Rendezvous
 from dask_dml._asynchronous.transport.message import Message
 
 CLOSED = "port 4000 of 10.0.0.2: timed out"

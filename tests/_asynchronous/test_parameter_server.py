@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dask_dml._asynchronous.membership import RENDEZVOUS, Registration, Rendezvous, Spawn, Until
+from dask_dml._asynchronous.membership import RENDEZVOUS, Registration, Spawn, Until
 from dask_dml._asynchronous.parameter_server import ServerHost
+from dask_dml._asynchronous.rendezvous import Rendezvous
 from dask_dml._asynchronous.transport.message import Message
 
 

@@ -22,7 +22,7 @@ from sklearn.pipeline import make_pipeline
 from works import cluster, persisted_rows
 
 import dask_dml as dml
-from dask_dml._asynchronous.membership import Rendezvous
+from dask_dml._asynchronous.rendezvous import Rendezvous
 from dask_dml._engine.loop import RoundEnded
 from dask_dml.datasets import synthetic
 from dask_dml.linear_model import LogisticRegression, SGDClassifier

@@ -11,7 +11,7 @@ import re
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from io import SEEK_END, StringIO
 from itertools import islice, pairwise
 from typing import IO, Any
@@ -24,12 +24,12 @@ import pyarrow.csv
 from numpy.typing import NDArray
 
 from dask_dml._data.columns.parse_text import FALSE, TRUE, TextSummary, summarize_text
+from dask_dml._data.file_parts import CsvPart, File
 from dask_dml._data.io.file_schema import (
     COMPRESSIONS,
     VERBATIM,
     ColumnType,
     CsvOptions,
-    File,
     blank_missing,
     convert_column,
     unique_names,
@@ -59,34 +59,6 @@ _SEP_LINE = re.compile("sep=(.)[\r\n]+")
 # A field is probably not a column name if it is a number other than a year, or if it starts with
 # whitespace, as happens when a sentence is split at its commas.
 _NO_NAME = re.compile(r"(?!(19|20)\d\d$)[-+]?[\d.,]*\d|\s.*")
-
-
-@dataclass(frozen=True)
-class CsvPart:
-    """A byte range of a CSV file, along with the file's format and its column names in order.
-
-    - ``file_bytes``: the stored size of the whole file, or 0 if it is unknown.
-    - ``names``: the column names. The last is empty if the rows have a trailing separator.
-    - ``start``, ``end``: the part contains the lines that start between these byte offsets. An
-      ``end`` of None means the end of the file.
-    - ``is_seekable``: False if the file must be read from the beginning.
-    - ``note``: the file's first line if it comes before the header, as a title does; otherwise "".
-    """
-
-    file: File
-    file_bytes: int
-    sep: str
-    encoding: str
-    names: tuple[str, ...]
-    start: int
-    end: int | None = None
-    is_seekable: bool = True
-    note: str = ""
-
-    @property
-    def columns(self) -> list[str]:
-        """The column names, without the empty one that a trailing separator produces."""
-        return [name for name in self.names if name]
 
 
 def read_head(file: File, options: CsvOptions) -> CsvPart:

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import codecs
 import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from os import fspath
 from pathlib import PurePosixPath
-from typing import IO, Any, Literal, cast, get_args
+from typing import Any, Literal, cast, get_args
 from urllib.parse import unquote
 
 import fsspec
@@ -34,6 +34,7 @@ from dask_dml._data.columns.parse_text import (
     TextSummary,
 )
 from dask_dml._data.dtypes import NEARLY_ALL
+from dask_dml._data.file_parts import File
 from dask_dml._data.io.notation import Notation
 from dask_dml._data.parse_warnings import warn_of_data
 from dask_dml._data.zarr.locations import explain_access_errors, options_of
@@ -77,39 +78,6 @@ _MOSTLY = 0.5
 _RANGE = re.compile(r"[<>≤≥]|(?i:under|over|up to|less than|more than) \d|\d[\d.,]*[-–+ ]")
 _PLAIN_NUMBER = re.compile(r"-?[\d.]+([eE][-+]?\d+)?")
 _MAX_LISTED_NAMES = 30
-
-
-@dataclass(frozen=True)
-class File:
-    """A file on an fsspec filesystem.
-
-    ``folders`` holds the columns of Hive-style partitioning: a parent directory named ``year=2024``
-    gives the column ``year``.
-    """
-
-    filesystem: fsspec.AbstractFileSystem
-    path: str
-    url: str
-    folders: Mapping[str, str] = field(default_factory=dict)
-
-    @contextmanager
-    def open(self, compression: str | None = None) -> Iterator[IO[bytes]]:
-        """Open the file for reading; errors become an IngestError that names the file."""
-        try:
-            opened = fsspec.core.OpenFile(self.filesystem, self.path, compression=compression)
-            with opened as stream:
-                yield stream
-        except IngestError:
-            raise
-        except (pa.ArrowException, OSError, EOFError, ValueError) as error:
-            if isinstance(error, UnicodeDecodeError) or "invalid UTF8" in str(error):
-                raise IngestError(
-                    f"{self.url} cannot be read as UTF-8: name the encoding of its text, such as "
-                    "encoding='latin-1' for files of older programs"
-                ) from error
-            raise IngestError(
-                f"{self.url} cannot be read, it may be cut off or malformed: {error}"
-            ) from error
 
 
 def list_files(

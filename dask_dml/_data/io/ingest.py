@@ -42,9 +42,9 @@ from dask_dml._data.dtypes import (
     category_name,
     is_sparse,
 )
+from dask_dml._data.file_parts import File
 from dask_dml._data.io.file_schema import (
     CsvOptions,
-    File,
     Format,
     describe_files,
     list_files,

@@ -21,9 +21,7 @@ from fsspec.compression import compr
 from fsspec.utils import infer_compression
 
 from dask_dml._compat.distributed import fetch_workers
-from dask_dml._data.io.csv import CsvPart
-from dask_dml._data.io.file_schema import File
-from dask_dml._data.io.parquet import ParquetPart, estimate_decoded_bytes
+from dask_dml._data.file_parts import CsvPart, File, ParquetPart, estimate_decoded_bytes
 from dask_dml._supervision.client import cluster_client
 from dask_dml._supervision.scope import record_large_input
 from dask_dml._utils.paths import without_secrets

@@ -24,13 +24,13 @@ from dask_dml._data.columns.parse_text import (
     summarize_text,
 )
 from dask_dml._data.compute import compute_sum, compute_tasks, key_about
+from dask_dml._data.file_parts import File, ParquetPart, split_file
 from dask_dml._data.io import csv as csv_files
 from dask_dml._data.io.file_schema import (
     COMPRESSIONS,
     SUFFIXES,
     ColumnType,
     CsvOptions,
-    File,
     Format,
     blank_missing,
     choose_types,
@@ -43,7 +43,6 @@ from dask_dml._data.io.file_schema import (
     shorten_list,
 )
 from dask_dml._data.io.notation import ATTRIBUTE, Notation, as_attrs
-from dask_dml._data.io.parquet import ParquetPart, split_file
 from dask_dml._data.io.partition_size import check_parts_fit
 from dask_dml._data.parse_warnings import warn_of_data
 from dask_dml._supervision.scope import using_cluster

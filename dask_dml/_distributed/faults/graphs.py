@@ -25,7 +25,7 @@ from dask_dml._compat.scheduler import (
     set_resources,
 )
 from dask_dml._distributed.faults.quarantine import Quarantine
-from dask_dml._distributed.tasks import attempt_of
+from dask_dml._distributed.task_keys import attempt_of
 from dask_dml._supervision.claim import UNAVAILABLE_RESOURCE
 from dask_dml._supervision.policy import FaultPolicy
 from dask_dml._supervision.shortage import Shortage

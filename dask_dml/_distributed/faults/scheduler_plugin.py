@@ -34,7 +34,7 @@ from distributed.active_memory_manager import (
 )
 from distributed.scheduler import WorkerState, heartbeat_interval
 
-from dask_dml._asynchronous.membership import Rendezvous
+from dask_dml._asynchronous.rendezvous import Rendezvous
 from dask_dml._asynchronous.transport.message import decode_message, encode_message
 from dask_dml._compat.distributed import dumps, loads
 from dask_dml._compat.scheduler import set_death_count, set_worker_status
@@ -53,7 +53,7 @@ from dask_dml._distributed.faults.detector import (
 )
 from dask_dml._distributed.faults.graphs import GraphRecovery, can_recompute_data
 from dask_dml._distributed.faults.worker_plugins import FAILURES_TOPIC, Helpers, run_in_background
-from dask_dml._distributed.tasks import attempt_of, is_dml_key, task_kind_of
+from dask_dml._distributed.task_keys import attempt_of, is_dml_key, task_kind_of
 from dask_dml._supervision.fault_events import (
     FEED,
     STEPS_TOPIC,

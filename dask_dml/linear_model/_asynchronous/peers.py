@@ -20,7 +20,8 @@ import numpy as np
 import scipy.linalg
 
 from dask_dml._asynchronous.gossip import Exchange, Gossip, run_gossip
-from dask_dml._asynchronous.membership import Peer, Program, Registration, Responder
+from dask_dml._asynchronous.membership import Program, Registration, Responder
+from dask_dml._asynchronous.rendezvous import Peer
 from dask_dml._asynchronous.topology import Grouping, Mixing, count_mixings, diameter
 from dask_dml._asynchronous.transport.message import Message
 from dask_dml._utils.typing import Array

@@ -14,11 +14,11 @@ from dask_dml._asynchronous.membership import (
     RENDEZVOUS,
     OnBlock,
     Program,
-    Rendezvous,
     SendMessage,
     Spawn,
     Until,
 )
+from dask_dml._asynchronous.rendezvous import Rendezvous
 from dask_dml._asynchronous.transport.message import Message
 from dask_dml._engine.data_summary import EncodedBlock
 from dask_dml._linear_sums.request import Request

@@ -12,7 +12,7 @@ import dask_dml as dml
 
 
 def test_partitions_are_limited_by_the_size_of_decoded_values(tmp_path, monkeypatch):
-    monkeypatch.setattr("dask_dml._data.io.parquet.PART_BYTES", 250_000)
+    monkeypatch.setattr("dask_dml._data.file_parts.PART_BYTES", 250_000)
     table = pd.DataFrame({"id": ["a" * 100, "b" * 100] * 2500})
     table.to_parquet(tmp_path / "ids.parquet", row_group_size=1000)
     frame = dml.read_frame(tmp_path)

@@ -1,21 +1,85 @@
-"""Splits Parquet files into parts by the memory that their values take once they are decoded."""
+"""The parts of files that become partitions. Parquet is split by its decoded size."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import IO
 
+import fsspec
 import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 from numpy.typing import NDArray
 
-from dask_dml._data.io.file_schema import File
+from dask_dml.errors import IngestError
 
 # Row groups are combined into parts of at most this many decoded bytes.
 PART_BYTES = 64 * 2**20
 _OFFSET_BYTES = 8
 _PHYSICAL_BYTES = {"BOOLEAN": 1, "INT32": 4, "FLOAT": 4}
+
+
+@dataclass(frozen=True)
+class File:
+    """A file on an fsspec filesystem.
+
+    ``folders`` holds the columns of Hive-style partitioning: a parent directory named ``year=2024``
+    gives the column ``year``.
+    """
+
+    filesystem: fsspec.AbstractFileSystem
+    path: str
+    url: str
+    folders: Mapping[str, str] = field(default_factory=dict)
+
+    @contextmanager
+    def open(self, compression: str | None = None) -> Iterator[IO[bytes]]:
+        """Open the file for reading; errors become an IngestError that names the file."""
+        try:
+            opened = fsspec.core.OpenFile(self.filesystem, self.path, compression=compression)
+            with opened as stream:
+                yield stream
+        except IngestError:
+            raise
+        except (pa.ArrowException, OSError, EOFError, ValueError) as error:
+            if isinstance(error, UnicodeDecodeError) or "invalid UTF8" in str(error):
+                raise IngestError(
+                    f"{self.url} cannot be read as UTF-8: name the encoding of its text, such as "
+                    "encoding='latin-1' for files of older programs"
+                ) from error
+            raise IngestError(
+                f"{self.url} cannot be read, it may be cut off or malformed: {error}"
+            ) from error
+
+
+@dataclass(frozen=True)
+class CsvPart:
+    """A byte range of a CSV file, along with the file's format and its column names in order.
+
+    - ``file_bytes``: the stored size of the whole file, or 0 if it is unknown.
+    - ``names``: the column names. The last is empty if the rows have a trailing separator.
+    - ``start``, ``end``: the part contains the lines that start between these byte offsets. An
+      ``end`` of None means the end of the file.
+    - ``is_seekable``: False if the file must be read from the beginning.
+    - ``note``: the file's first line if it comes before the header, as a title does; otherwise "".
+    """
+
+    file: File
+    file_bytes: int
+    sep: str
+    encoding: str
+    names: tuple[str, ...]
+    start: int
+    end: int | None = None
+    is_seekable: bool = True
+    note: str = ""
+
+    @property
+    def columns(self) -> list[str]:
+        """The column names, without the empty one that a trailing separator produces."""
+        return [name for name in self.names if name]
 
 
 @dataclass(frozen=True)

@@ -1,0 +1,45 @@
+"""What the key of a task says about it.
+
+Task keys have the form ("dml-NAME-RUN", numbers ...). For a task that evaluates blocks, the numbers
+are its round, shard and attempt. With vertical partitioning, an attempt consists of several tasks,
+which are distinguished by two more numbers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Sequence
+from typing import Any
+
+KEY_PREFIX = "dml-"
+# Kinds of tasks that load, upload or move a single block.
+_BLOCK_TASKS = ("dml-load", "dml-made", "dml-send", "dml-cut", "dml-move", "dml-target")
+
+
+def is_dml_key(key: Hashable) -> bool:
+    """Whether a Dask key starts with "dml-", like those of this package's tasks and data chunks."""
+    return isinstance(key, tuple) and isinstance(key[0], str) and key[0].startswith(KEY_PREFIX)
+
+
+def task_kind_of(key: Any) -> str:
+    """Return the kind of a fit's task, which is its name without the run identifier."""
+    kind, _, _run_id = str(key[0]).rpartition("-")
+    return kind
+
+
+def attempt_of(key: Any) -> tuple[int, int] | None:
+    """Return the shard and attempt numbers of a task that evaluates blocks, or else None."""
+    if not is_dml_key(key):
+        return None
+    match key:
+        case (_name, _round, shard, attempt, *_):
+            return int(shard), int(attempt)
+    return None
+
+
+def block_of(run_id: str, key: Sequence[Any]) -> int | None:
+    """Return the number of the block that the task ``key`` loads, uploads or moves.
+
+    Returns None for other kinds of tasks, and for tasks of other runs.
+    """
+    is_of_run = str(key[0]).endswith(f"-{run_id}")
+    return int(key[1]) if is_of_run and task_kind_of(key) in _BLOCK_TASKS else None
