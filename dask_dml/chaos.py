@@ -18,7 +18,7 @@ from dask.tokenize import tokenize
 from distributed import Client
 
 from dask_dml._compat.distributed import fetch_workers, is_connected
-from dask_dml._distributed.faults.corruption import (
+from dask_dml._distributed.corruption import (
     Corruption,
     end_corruption,
     extend_corruption,

@@ -17,21 +17,11 @@ from sklearn.base import BaseEstimator, clone
 from sklearn.preprocessing import FunctionTransformer
 from sklearn.utils.validation import validate_data
 
-from dask_dml._base.set_output import in_container, names_out
-from dask_dml._data.columns.branches import (
-    BlockFormat,
-    BranchOutput,
-    has_integers,
-    has_non_numeric_values,
-    join_features,
-    stack_codes,
-    stack_frames,
-)
-from dask_dml._data.columns.encoders import NamedBlock
-from dask_dml._data.columns.summarize import Summarizer, finish, sum_partitions
-from dask_dml._data.columns.surrogate import SurrogateSample, make_summarizer
-from dask_dml._data.conversion import is_frame, open_single_target
-from dask_dml._data.dask_frames import (
+from dask_dml._monitoring.stages import track_call
+from dask_dml._numerics.matrix.categorical import CategoricalBlock, expand_codes
+from dask_dml._numerics.matrix.sampling import choose_rows, rank_rows
+from dask_dml._partitions.conversion import is_frame, open_single_target
+from dask_dml._partitions.dask_frames import (
     FrameEncoding,
     as_frame,
     as_partition_argument,
@@ -40,12 +30,22 @@ from dask_dml._data.dask_frames import (
     map_partitions,
     unchanged,
 )
-from dask_dml._data.dtypes import float_type
-from dask_dml._data.io.file_schema import CsvOptions
-from dask_dml._data.io.read_frame import get_csv_options
-from dask_dml._matrix.categorical import CategoricalBlock, expand_codes
-from dask_dml._matrix.sampling import choose_rows, rank_rows
-from dask_dml._monitoring.stages import track_call
+from dask_dml._partitions.values.dtypes import float_type
+from dask_dml._runtime.set_output import in_container, names_out
+from dask_dml._tables.encoding.branches import (
+    BlockFormat,
+    BranchOutput,
+    has_integers,
+    has_non_numeric_values,
+    join_features,
+    stack_codes,
+    stack_frames,
+)
+from dask_dml._tables.encoding.encoders import NamedBlock
+from dask_dml._tables.encoding.summarize import Summarizer, finish, sum_partitions
+from dask_dml._tables.encoding.surrogate import SurrogateSample, make_summarizer
+from dask_dml._tables.readers.file_schema import CsvOptions
+from dask_dml._tables.readers.read_frame import get_csv_options
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.pipelines import flatten_pipeline
 from dask_dml.errors import DataError, IncompatibleError

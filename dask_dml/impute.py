@@ -11,8 +11,8 @@ import sklearn.impute
 from numpy.typing import DTypeLike, NDArray
 from sklearn.utils.validation import validate_data
 
-from dask_dml._data.columns.surrogate import SurrogateSample, reduce_known
-from dask_dml._data.dtypes import as_pandas, check_numeric, float_type
+from dask_dml._partitions.values.dtypes import as_pandas, check_numeric, float_type
+from dask_dml._tables.encoding.surrogate import SurrogateSample, reduce_known
 from dask_dml.errors import IncompatibleError
 from dask_dml.preprocessing._base import LazyTransformer, as_matrix, plain_text
 

@@ -16,23 +16,23 @@ from scipy.special import logsumexp
 from sklearn import naive_bayes
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._base.coordinates import check_coordinates, remember_coordinates
-from dask_dml._base.runtime import Runtime
-from dask_dml._base.supervision import supervised
-from dask_dml._data.column_sums import ColumnSum
-from dask_dml._data.compute import compute
-from dask_dml._data.conversion import check_finite, unwrap_if_array
-from dask_dml._data.coordinates import read_coordinates
-from dask_dml._data.dask_arrays import refuse_extra_dimensions
-from dask_dml._data.dask_frames import as_predictions
-from dask_dml._data.inputs import open_rows
-from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import DataSummary, aligned_weight, compute_block_summary
 from dask_dml._engine.query import MIN_GROUP_ROWS, Block, Query
 from dask_dml._engine.sums import Payload
-from dask_dml._matrix.categorical import expand_codes
-from dask_dml._matrix.operations import BlockMatrix, sum_columns, take_rows
-from dask_dml._matrix.statistics import Moments, compute_moments
+from dask_dml._inputs.rows import open_rows
+from dask_dml._numerics.matrix.categorical import expand_codes
+from dask_dml._numerics.matrix.operations import BlockMatrix, sum_columns, take_rows
+from dask_dml._numerics.matrix.statistics import Moments, compute_moments
+from dask_dml._partitions.column_sums import ColumnSum
+from dask_dml._partitions.compute import compute
+from dask_dml._partitions.conversion import check_finite, unwrap_if_array
+from dask_dml._partitions.coordinates import read_coordinates
+from dask_dml._partitions.dask_arrays import refuse_extra_dimensions
+from dask_dml._partitions.dask_frames import as_predictions
+from dask_dml._partitions.values.targets import TargetKind
+from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
+from dask_dml._runtime.runtime import Runtime
+from dask_dml._runtime.supervision import supervised
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import NotNegative, with_parameters
 from dask_dml._utils.typing import Array

@@ -28,22 +28,25 @@ from sklearn.preprocessing import TargetEncoder
 from sklearn.utils import check_random_state, get_tags
 from sklearn.utils.metaestimators import available_if
 
-from dask_dml._base.coordinates import check_coordinates, remember_coordinates
-from dask_dml._base.interop import as_standard, route_weights, takes_lazy_data, to_memory
-from dask_dml._base.runtime import default_runtime
-from dask_dml._base.supervision import supervised
-from dask_dml._data.block_source import DaskSource, dask_source
-from dask_dml._data.compute import compute_tasks, sent_once_if_large
-from dask_dml._data.conversion import lazy_arrays
-from dask_dml._data.coordinates import read_coordinates
-from dask_dml._data.dask_arrays import (
+from dask_dml._distributed.locality import load_into_this_process
+from dask_dml._distributed.tasks import new_run_id
+from dask_dml._engine.executor import Executor
+from dask_dml._engine.local_executor import LocalExecutor
+from dask_dml._engine.query import Block
+from dask_dml._inputs.rows import Rows, open_rows
+from dask_dml._jobs.placement import FitsNearWorkers
+from dask_dml._partitions.block_source import DaskSource, dask_source
+from dask_dml._partitions.compute import compute_tasks, sent_once_if_large
+from dask_dml._partitions.conversion import lazy_arrays
+from dask_dml._partitions.coordinates import read_coordinates
+from dask_dml._partitions.dask_arrays import (
     align_row_chunks,
     delayed_chunks,
     flatten_samples,
     known_lengths,
     map_row_blocks,
 )
-from dask_dml._data.dask_frames import (
+from dask_dml._partitions.dask_frames import (
     as_partition_argument,
     as_predictions,
     is_dask_frame,
@@ -51,15 +54,12 @@ from dask_dml._data.dask_frames import (
     map_frame,
     open_blocks,
 )
-from dask_dml._data.inputs import Rows, open_rows
-from dask_dml._data.io.read_frame import are_table_files, open_for_model
-from dask_dml._data.masks import widen_and_fill
-from dask_dml._distributed.locality import load_into_this_process
-from dask_dml._distributed.tasks import new_run_id
-from dask_dml._engine.executor import Executor
-from dask_dml._engine.local_executor import LocalExecutor
-from dask_dml._engine.query import Block
-from dask_dml._jobs.placement import FitsNearWorkers
+from dask_dml._partitions.values.masks import widen_and_fill
+from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
+from dask_dml._runtime.interop import as_standard, route_weights, takes_lazy_data, to_memory
+from dask_dml._runtime.runtime import default_runtime
+from dask_dml._runtime.supervision import supervised
+from dask_dml._tables.readers.read_frame import are_table_files, open_for_model
 from dask_dml._utils.param_validation import no_effect, with_parameters
 from dask_dml._utils.pipelines import check_can_predict, get_wrapped, list_first_steps
 from dask_dml.errors import DataError, IncompatibleError

@@ -14,7 +14,7 @@ import dask.dataframe as dd
 import numpy as np
 import pandas as pd
 
-from dask_dml._data.io.read_frame import check_frame_free, write_frame
+from dask_dml._tables.readers.read_frame import check_frame_free, write_frame
 from dask_dml._utils.paths import atomic_path
 from dask_dml.preprocessing import TableVectorizer
 

@@ -22,7 +22,7 @@ from dask.delayed import delayed
 from dask.highlevelgraph import HighLevelGraph
 from numpy.typing import NDArray
 
-from dask_dml._matrix.categorical import CategoricalBlock
+from dask_dml._numerics.matrix.categorical import CategoricalBlock
 
 from .synthetic import random_generator
 

@@ -11,7 +11,7 @@ import sklearn.linear_model
 import sklearn.preprocessing
 from sklearn.base import clone
 
-from dask_dml._data import compute
+from dask_dml._partitions import compute
 from dask_dml.cluster import KMeans
 from dask_dml.compose import make_column_transformer
 from dask_dml.decomposition import PCA

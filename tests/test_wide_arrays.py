@@ -13,7 +13,7 @@ from sklearn.base import clone
 from sklearn.exceptions import ConvergenceWarning
 
 from dask_dml import linear_model, preprocessing
-from dask_dml._data.compute import Worker
+from dask_dml._partitions.compute import Worker
 from dask_dml._utils.worker_memory import MemoryBudget
 from dask_dml.cluster import KMeans
 from dask_dml.decomposition import PCA, TruncatedSVD
@@ -43,11 +43,11 @@ SUMS = [
 def tiny_memory(monkeypatch):
     """Shrink all sizes, so that the rows of X are too large to be joined."""
     workers = [Worker("a worker", n_threads=1, memory=MemoryBudget(2_000))]
-    monkeypatch.setattr("dask_dml._data.dask_arrays.current_workers", lambda: workers)
-    monkeypatch.setattr("dask_dml._data.dask_arrays.BLOCK_BYTES", 1_000)
+    monkeypatch.setattr("dask_dml._partitions.dask_arrays.current_workers", lambda: workers)
+    monkeypatch.setattr("dask_dml._partitions.dask_arrays.BLOCK_BYTES", 1_000)
     monkeypatch.setattr("dask_dml.preprocessing._base.BLOCK_BYTES", 1_000)
-    monkeypatch.setattr("dask_dml._data.column_sums._TASK_BYTES", 1)
-    monkeypatch.setattr("dask_dml._data.chunking.PART_BYTES", 400)
+    monkeypatch.setattr("dask_dml._partitions.column_sums._TASK_BYTES", 1)
+    monkeypatch.setattr("dask_dml._partitions.chunking.PART_BYTES", 400)
 
 
 @pytest.mark.slow(quick_cases=3, ci_cases=6)
@@ -134,7 +134,7 @@ def test_rows_that_do_not_fit_are_refused_with_advice_that_works(model, name, ti
 @pytest.fixture
 def field(monkeypatch):
     """Features whose Hessian does not fit in memory, and a target."""
-    monkeypatch.setattr("dask_dml._base.runtime.memory_bytes", lambda: 100_000_000)
+    monkeypatch.setattr("dask_dml._runtime.runtime.memory_bytes", lambda: 100_000_000)
     values = np.random.default_rng(0).normal(285.0, 100.0, size=(20, 3_100))
     return values, values[:, :50].mean(axis=1)
 

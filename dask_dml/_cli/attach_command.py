@@ -10,7 +10,6 @@ import click
 from distributed import Client
 from sklearn.base import BaseEstimator
 
-from dask_dml._base.persistence import save
 from dask_dml._cli.common import (
     json_option,
     overwrite_option,
@@ -19,11 +18,12 @@ from dask_dml._cli.common import (
     use_scheduler,
 )
 from dask_dml._cli.fit_command import summarize_fit
-from dask_dml._data.zarr.archive import check_model_free
 from dask_dml._jobs.estimators import get_saved_part
 from dask_dml._jobs.handle import Job
 from dask_dml._jobs.lookup import attach, jobs
 from dask_dml._jobs.messages import summarize_error
+from dask_dml._runtime.persistence import save
+from dask_dml._storage.zarr.archive import check_model_free
 from dask_dml._utils.paths import as_local_path, without_secrets
 from dask_dml.errors import DaskDMLError, FitError, StoreError
 

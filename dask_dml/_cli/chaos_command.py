@@ -15,11 +15,11 @@ import click
 import numpy as np
 from distributed import Client
 
-from dask_dml._base.runtime import Runtime
 from dask_dml._cli.common import cluster_options, json_option, use_cluster, wants_json
-from dask_dml._data.dataset import open_single_dataset
-from dask_dml._data.io.write_dataset import write_dataset
-from dask_dml._supervision.policy import FaultPolicy
+from dask_dml._faults.policy import FaultPolicy
+from dask_dml._runtime.runtime import Runtime
+from dask_dml._storage.zarr.dataset import open_single_dataset
+from dask_dml._storage.zarr.write_dataset import write_dataset
 from dask_dml.chaos import DEFAULT_KINDS, KINDS, compare
 from dask_dml.linear_model import LinearRegression, LogisticRegression
 

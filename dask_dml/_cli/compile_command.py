@@ -11,8 +11,8 @@ import click
 
 from dask_dml._cli.common import json_option, print_result, print_status
 from dask_dml._compat.numba import settings
-from dask_dml._matrix.kernels.disk_cache import is_writable, list_cache_folders
-from dask_dml._matrix.kernels.jit import AnyKernel, Kernel, KernelFamily
+from dask_dml._numerics.matrix.kernels.disk_cache import is_writable, list_cache_folders
+from dask_dml._numerics.matrix.kernels.jit import AnyKernel, Kernel, KernelFamily
 from dask_dml.errors import StoreError
 
 _REMEDY = (

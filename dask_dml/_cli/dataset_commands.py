@@ -11,7 +11,6 @@ import click
 import pandas as pd
 from dask.utils import parse_bytes
 
-from dask_dml._base.persistence import load_model
 from dask_dml._cli.common import (
     cluster_options,
     columns_option,
@@ -23,16 +22,17 @@ from dask_dml._cli.common import (
     wants_json,
 )
 from dask_dml._cli.model_text import describe_model
-from dask_dml._data.chunking import Layout
-from dask_dml._data.dataset import Dataset, open_single_dataset
-from dask_dml._data.io.file_schema import shorten_list
-from dask_dml._data.io.ingest import ingest
-from dask_dml._data.io.read_frame import are_table_files, read_frame
-from dask_dml._data.zarr.archive import open_model
-from dask_dml._data.zarr.atomic_write import load_arrays
-from dask_dml._data.zarr.job_folder import locate_model
-from dask_dml._data.zarr.overwrite import check_output_file
-from dask_dml._data.zarr.store import read_manifest
+from dask_dml._partitions.chunking import Layout
+from dask_dml._runtime.persistence import load_model
+from dask_dml._storage.zarr.archive import open_model
+from dask_dml._storage.zarr.atomic_write import load_arrays
+from dask_dml._storage.zarr.dataset import Dataset, open_single_dataset
+from dask_dml._storage.zarr.job_folder import locate_model
+from dask_dml._storage.zarr.overwrite import check_output_file
+from dask_dml._storage.zarr.store import read_manifest
+from dask_dml._tables.readers.file_schema import shorten_list
+from dask_dml._tables.readers.ingest import ingest
+from dask_dml._tables.readers.read_frame import are_table_files, read_frame
 from dask_dml._utils.paths import atomic_path, without_secrets
 from dask_dml.inspection._drift import Drift, compare
 from dask_dml.inspection._effects import SEVERITIES

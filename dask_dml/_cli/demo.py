@@ -21,12 +21,12 @@ from sklearn.base import clone
 from sklearn.linear_model import LogisticRegression as SklearnLogisticRegression
 from sklearn.pipeline import Pipeline, make_pipeline
 
-from dask_dml._base.persistence import save
-from dask_dml._base.runtime import Runtime
 from dask_dml._cli.common import open_cluster
-from dask_dml._data.compute import compute
-from dask_dml._data.zarr.archive import check_model_free
 from dask_dml._engine.loop import Callback, Event, RoundEnded
+from dask_dml._partitions.compute import compute
+from dask_dml._runtime.persistence import save
+from dask_dml._runtime.runtime import Runtime
+from dask_dml._storage.zarr.archive import check_model_free
 from dask_dml._utils.paths import atomic_path
 from dask_dml.datasets import flights
 from dask_dml.linear_model import LogisticRegression

@@ -22,15 +22,15 @@ from dask_dml._cli.common import (
     wants_json,
 )
 from dask_dml._compat.distributed import fetch_workers, get_versions
-from dask_dml._data.dataset import Dataset, open_single_dataset
-from dask_dml._data.parties.federated_dataset import require_features
 from dask_dml._distributed.link import measure_link
-from dask_dml._matrix.operations import matrix_nbytes
-from dask_dml._supervision.client import current_client
-from dask_dml._supervision.fault_events import LOSSES
-from dask_dml._supervision.monitor_client import MonitorClient
-from dask_dml._supervision.policy import FaultPolicy, Restriction
-from dask_dml._supervision.scope import Scope
+from dask_dml._faults.client import current_client
+from dask_dml._faults.fault_events import LOSSES
+from dask_dml._faults.monitor_client import MonitorClient
+from dask_dml._faults.policy import FaultPolicy, Restriction
+from dask_dml._faults.scope import Scope
+from dask_dml._numerics.matrix.operations import matrix_nbytes
+from dask_dml._storage.parties.federated_dataset import require_features
+from dask_dml._storage.zarr.dataset import Dataset, open_single_dataset
 from dask_dml._utils.resources import memory_bytes
 from dask_dml.errors import ClusterError
 

@@ -13,7 +13,7 @@ from distributed import Client
 
 from dask_dml._cli.common import json_option, open_cluster, scheduler_option, wants_json
 from dask_dml._compat.distributed import is_connected
-from dask_dml._supervision.fault_events import TOPIC, FaultEvent
+from dask_dml._faults.fault_events import TOPIC, FaultEvent
 
 # `faults --follow` polls for new events at this interval.
 _FOLLOW_S = 0.5

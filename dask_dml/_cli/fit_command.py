@@ -15,8 +15,6 @@ from sklearn.base import BaseEstimator, is_classifier
 from sklearn.pipeline import make_pipeline
 
 from dask_dml import ensemble, linear_model
-from dask_dml._base.persistence import save
-from dask_dml._base.runtime import default_runtime
 from dask_dml._cli.common import (
     Command,
     cluster_options,
@@ -30,15 +28,17 @@ from dask_dml._cli.common import (
 )
 from dask_dml._cli.inputs import open_inputs, stores_argument
 from dask_dml._compat.distributed import fetch_workers
-from dask_dml._data.compute import compute
-from dask_dml._data.dataset import count_target_numbers
-from dask_dml._data.io.read_frame import are_table_files
-from dask_dml._data.parties.federated_dataset import OwnedDataset, require_target
-from dask_dml._data.targets import count_numbers
-from dask_dml._data.zarr.archive import check_model_free
 from dask_dml._engine.loop import Event, FitStarted, RoundEnded
 from dask_dml._jobs.api import submit
 from dask_dml._monitoring.history import History
+from dask_dml._partitions.compute import compute
+from dask_dml._partitions.values.targets import count_numbers
+from dask_dml._runtime.persistence import save
+from dask_dml._runtime.runtime import default_runtime
+from dask_dml._storage.parties.federated_dataset import OwnedDataset, require_target
+from dask_dml._storage.zarr.archive import check_model_free
+from dask_dml._storage.zarr.dataset import count_target_numbers
+from dask_dml._tables.readers.read_frame import are_table_files
 from dask_dml._utils.config import shows_progress_bars
 from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.pipelines import iter_steps

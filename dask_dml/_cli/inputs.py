@@ -16,13 +16,13 @@ from dask_dml._cli.common import (
     print_status,
     shared_option,
 )
-from dask_dml._data.compute import compute
-from dask_dml._data.dataset import Dataset
-from dask_dml._data.io.read_frame import (
+from dask_dml._partitions.compute import compute
+from dask_dml._storage.parties.federated_dataset import OwnedDataset
+from dask_dml._storage.zarr.dataset import Dataset
+from dask_dml._tables.readers.read_frame import (
     are_table_files,
     open_for_model,
 )
-from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml.errors import DataError
 
 

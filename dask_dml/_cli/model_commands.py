@@ -11,7 +11,6 @@ from typing import Any
 import click
 from sklearn.base import BaseEstimator
 
-from dask_dml._base.persistence import load_model
 from dask_dml._cli.common import (
     cluster_options,
     columns_option,
@@ -22,19 +21,20 @@ from dask_dml._cli.common import (
     use_cluster,
 )
 from dask_dml._cli.inputs import open_inputs, stores_argument
-from dask_dml._data.indexing import DatasetRows
-from dask_dml._data.inputs import open_rows
-from dask_dml._data.io.file_schema import CsvOptions, list_files
-from dask_dml._data.io.read_frame import (
+from dask_dml._inputs.rows import open_rows
+from dask_dml._partitions.indexing import DatasetRows
+from dask_dml._runtime.persistence import load_model
+from dask_dml._storage.zarr.locations import resolve_location
+from dask_dml._storage.zarr.overwrite import check_free
+from dask_dml._storage.zarr.write_dataset import write_dataset
+from dask_dml._tables.readers.file_schema import CsvOptions, list_files
+from dask_dml._tables.readers.read_frame import (
     are_table_files,
     check_frame_free,
     open_tables,
     read_frame,
     write_frame,
 )
-from dask_dml._data.io.write_dataset import write_dataset
-from dask_dml._data.zarr.locations import resolve_location
-from dask_dml._data.zarr.overwrite import check_free
 from dask_dml._utils.paths import is_within, without_secrets
 from dask_dml.metrics._evaluate import evaluate
 from dask_dml.metrics._labels import Label

@@ -15,7 +15,6 @@ import numpy as np
 from sklearn.base import BaseEstimator
 from sklearn.pipeline import Pipeline
 
-from dask_dml._base.persistence import load_model
 from dask_dml._cli.common import (
     check_output_free,
     cluster_options,
@@ -27,13 +26,14 @@ from dask_dml._cli.common import (
 )
 from dask_dml._cli.inputs import open_stores, require_columns, stores_argument
 from dask_dml._cli.prediction_files import WRITERS, prediction_frame, write_frames
-from dask_dml._data.dask_frames import EncodedRows, is_dask_frame
-from dask_dml._data.io.read_frame import (
+from dask_dml._faults.client import current_client
+from dask_dml._faults.scope import using_cluster
+from dask_dml._partitions.dask_frames import EncodedRows, is_dask_frame
+from dask_dml._runtime.persistence import load_model
+from dask_dml._tables.readers.read_frame import (
     are_table_files,
     open_for_model,
 )
-from dask_dml._supervision.client import current_client
-from dask_dml._supervision.scope import using_cluster
 from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.pipelines import is_wrapper, iter_steps, walk_steps
 from dask_dml._utils.resources import n_cores

@@ -1,1 +1,1 @@
-"""All uses of other projects' private names, kept together so that they are easy to update."""
+"""All uses of other projects' private names, and all patches of their objects."""

@@ -18,7 +18,7 @@ from dask_dml._distributed.context import ClusterContext
 from dask_dml._distributed.fetch import Outcome, start_fetch
 from dask_dml._engine.audit.auditor import DRIVER, RerunFunction, RerunRequest
 from dask_dml._engine.audit.rerun import Computation, Rerun
-from dask_dml._supervision.client import require_connection
+from dask_dml._faults.client import require_connection
 from dask_dml._utils.stopwatch import Stopwatch
 
 logger = logging.getLogger(__name__)

@@ -14,7 +14,7 @@ from dask_dml._engine.audit.auditor import AuditError, Auditor, NotDeterministic
 from dask_dml._engine.audit.receipts import ReceiptRequest
 from dask_dml._engine.audit.schedule import AuditSchedule, Entry
 from dask_dml._engine.query import Query, Receipt
-from dask_dml._supervision.fault_events import NOT_DETERMINISTIC
+from dask_dml._faults.fault_events import NOT_DETERMINISTIC
 from dask_dml._utils.stopwatch import Stopwatch
 
 

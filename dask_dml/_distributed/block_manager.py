@@ -30,7 +30,20 @@ from dask.typing import Key
 from distributed import Future, futures_of, get_worker
 
 from dask_dml._compat.distributed import address_of
-from dask_dml._data.block_source import (
+from dask_dml._distributed.context import ClusterContext
+from dask_dml._distributed.placement import BlockPlacement, Holders
+from dask_dml._distributed.rpc import BlockKeys
+from dask_dml._distributed.streaming import StreamContext, StreamReaders
+from dask_dml._distributed.tasks import TaskRecord, keep_value
+from dask_dml._engine.audit.receipts import ReceiptRequest, evaluate_with_receipts
+from dask_dml._engine.audit.rerun import Computation
+from dask_dml._engine.block_stream import BlockStream
+from dask_dml._engine.compile_ahead import has_compiler_thread
+from dask_dml._engine.query import Query, Receipt, ShardResult, StaleBlockError, Step, cut_block
+from dask_dml._engine.residency import choose_resident, group_reads
+from dask_dml._engine.sums import Node
+from dask_dml._faults.client import wait_for_futures
+from dask_dml._partitions.block_source import (
     READ_AHEAD,
     WHOLE,
     BlockLoader,
@@ -49,21 +62,8 @@ from dask_dml._data.block_source import (
     slice_loader,
     slice_rows,
 )
-from dask_dml._data.cache.fit_cache import FitCache, get_problem
-from dask_dml._data.parties.sealed import PartyGraph
-from dask_dml._distributed.context import ClusterContext
-from dask_dml._distributed.placement import BlockPlacement, Holders
-from dask_dml._distributed.rpc import BlockKeys
-from dask_dml._distributed.streaming import StreamContext, StreamReaders
-from dask_dml._distributed.tasks import TaskRecord, keep_value
-from dask_dml._engine.audit.receipts import ReceiptRequest, evaluate_with_receipts
-from dask_dml._engine.audit.rerun import Computation
-from dask_dml._engine.block_stream import BlockStream
-from dask_dml._engine.compile_ahead import has_compiler_thread
-from dask_dml._engine.query import Query, Receipt, ShardResult, StaleBlockError, Step, cut_block
-from dask_dml._engine.residency import choose_resident, group_reads
-from dask_dml._engine.sums import Node
-from dask_dml._supervision.client import wait_for_futures
+from dask_dml._partitions.cache.fit_cache import FitCache, get_problem
+from dask_dml._partitions.parties.sealed import PartyGraph
 from dask_dml._utils.resources import release_arrow_memory
 from dask_dml.errors import ClusterError
 

@@ -13,9 +13,9 @@ from dask_dml._distributed.link import Link, measure_link
 from dask_dml._distributed.tasks import TaskSubmitter
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._engine.job_context import current_driver
-from dask_dml._supervision.monitor_client import FaultLog, MonitorClient
-from dask_dml._supervision.policy import FaultPolicy
-from dask_dml._supervision.scope import Scope
+from dask_dml._faults.monitor_client import FaultLog, MonitorClient
+from dask_dml._faults.policy import FaultPolicy
+from dask_dml._faults.scope import Scope
 
 
 @dataclass(frozen=True, eq=False)

@@ -10,9 +10,6 @@ from typing import Any, TypeVar
 
 from distributed import Client, Future
 
-from dask_dml._asynchronous.runner import NetworkHandle
-from dask_dml._data.block_source import Source
-from dask_dml._data.cache.fit_cache import FitCache
 from dask_dml._distributed.audits import ClusterAudits
 from dask_dml._distributed.block_manager import BlockManager
 from dask_dml._distributed.context import get_driver_host, open_context
@@ -21,22 +18,25 @@ from dask_dml._distributed.memory import BlockLayout, BlockMemory
 from dask_dml._distributed.network import open_cluster_network
 from dask_dml._distributed.placement import BlockPlacement
 from dask_dml._distributed.rebalancer import Rebalancer
-from dask_dml._distributed.retries import straggler_limit_s
 from dask_dml._distributed.round import ClusterRound
 from dask_dml._distributed.rpc import RPCClient, RPCResult
 from dask_dml._distributed.tasks import Shard, new_run_id
 from dask_dml._distributed.timings import RoundTimings
-from dask_dml._distributed.vertical import VerticalBlockManager
+from dask_dml._distributed.vertical_partitions import VerticalBlockManager
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._engine.audit.receipts import ReceiptRequest
 from dask_dml._engine.compile_ahead import BackgroundCompiler, ListKernels, list_no_kernels
 from dask_dml._engine.executor import ChainQuery, Executor, RoundResult, check_aggregate
 from dask_dml._engine.query import Block, Query, Step, list_needed_blocks
 from dask_dml._engine.sums import Summable, count_bytes
-from dask_dml._supervision.claim import claim_cluster
-from dask_dml._supervision.fault_events import FaultEvent
-from dask_dml._supervision.policy import FaultPolicy
-from dask_dml._supervision.scope import Scope, current_policy
+from dask_dml._faults.fault_events import FaultEvent
+from dask_dml._faults.policy import FaultPolicy
+from dask_dml._faults.recovery.retries import straggler_limit_s
+from dask_dml._faults.scope import Scope, current_policy
+from dask_dml._faults.worker_demand import claim_cluster
+from dask_dml._partitions.block_source import Source
+from dask_dml._partitions.cache.fit_cache import FitCache
+from dask_dml._topologies.runner import NetworkHandle
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml.errors import DaskDMLError
 

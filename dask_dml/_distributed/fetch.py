@@ -10,7 +10,7 @@ from distributed import Client, Future
 
 from dask_dml._compat.distributed import gather_shielded, in_loop
 from dask_dml._distributed.context import ClusterContext
-from dask_dml._supervision.client import wait_in_loop
+from dask_dml._faults.client import wait_in_loop
 
 # The results of some tasks, or the error of one. This is decided once, in the client's event loop,
 # since the status of a future can change between any two lines of another thread.

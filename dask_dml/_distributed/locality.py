@@ -23,7 +23,13 @@ from dask.utils import parse_bytes
 from distributed import Client
 
 from dask_dml._compat.distributed import in_loop
-from dask_dml._data.block_source import (
+from dask_dml._distributed.tasks import keep_value
+from dask_dml._distributed.worker_registry import WorkerRegistry
+from dask_dml._faults.client import current_client, is_in_task, wait_for_futures
+from dask_dml._faults.policy import Restriction, annotations_of
+from dask_dml._faults.scope import using_cluster
+from dask_dml._faults.shortage import WORKER_WAIT_S
+from dask_dml._partitions.block_source import (
     BlockLoader,
     DaskSource,
     RawBlock,
@@ -32,16 +38,10 @@ from dask_dml._data.block_source import (
     make_raw_block,
     slice_block,
 )
-from dask_dml._data.chunking import MIN_PARTS
-from dask_dml._data.dask_arrays import advise_rechunking
-from dask_dml._data.packing import packed_tasks
-from dask_dml._distributed.tasks import keep_value
-from dask_dml._distributed.worker_registry import WorkerRegistry
-from dask_dml._supervision.client import current_client, is_in_task, wait_for_futures
-from dask_dml._supervision.policy import Restriction, annotations_of
-from dask_dml._supervision.scope import using_cluster
-from dask_dml._supervision.shortage import WORKER_WAIT_S
+from dask_dml._partitions.chunking import MIN_PARTS
+from dask_dml._partitions.dask_arrays import advise_rechunking
 from dask_dml._utils.config import read_setting
+from dask_dml._utils.packing import packed_tasks
 from dask_dml._utils.resources import free_memory_bytes
 from dask_dml._utils.worker_memory import MemoryBudget
 from dask_dml.errors import IncompatibleError

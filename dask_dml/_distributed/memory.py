@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from dask_dml._data.block_source import READ_AHEAD, ArraySource, DaskSource, Source
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._engine.residency import check_state_fits
-from dask_dml._supervision.scope import get_memory_budgets
+from dask_dml._faults.scope import get_memory_budgets
+from dask_dml._partitions.block_source import READ_AHEAD, ArraySource, DaskSource, Source
 from dask_dml._utils.worker_memory import PROCESS_BYTES, MemoryBudget
 from dask_dml.errors import ClusterError
 

@@ -16,18 +16,18 @@ from dask.typing import Key
 from distributed import Client, Scheduler, SchedulerPlugin, Worker
 from distributed.comm import CommClosedError
 
-from dask_dml._data.dataset import Dataset, lock_dataset, open_single_dataset
-from dask_dml._data.packing import packed_function
-from dask_dml._data.parties.access import granting_access, party_worker_addresses
-from dask_dml._data.parties.join import PartyReader
-from dask_dml._data.parties.sealed import PartyGraph
-from dask_dml._data.zarr.locations import is_process_local, resolve_location
 from dask_dml._distributed.worker_registry import WorkerRegistry
-from dask_dml._supervision.claim import claim_cluster
-from dask_dml._supervision.client import SCHEDULER_ERRORS
-from dask_dml._supervision.policy import FaultPolicy
-from dask_dml._supervision.scope import Scope, using_cluster
-from dask_dml._supervision.shortage import wait_for_workers
+from dask_dml._faults.client import SCHEDULER_ERRORS
+from dask_dml._faults.policy import FaultPolicy
+from dask_dml._faults.scope import Scope, using_cluster
+from dask_dml._faults.shortage import wait_for_workers
+from dask_dml._faults.worker_demand import claim_cluster
+from dask_dml._partitions.parties.access import granting_access, party_worker_addresses
+from dask_dml._partitions.parties.sealed import PartyGraph
+from dask_dml._storage.parties.join import PartyReader
+from dask_dml._storage.zarr.dataset import Dataset, lock_dataset, open_single_dataset
+from dask_dml._storage.zarr.locations import is_process_local, resolve_location
+from dask_dml._utils.packing import packed_function
 from dask_dml._utils.paths import without_secrets
 from dask_dml.errors import ClusterError, DaskDMLError, StoreError
 

@@ -12,7 +12,7 @@ from dask_dml._distributed.context import ClusterContext
 from dask_dml._distributed.round import ClusterRound
 from dask_dml._distributed.tasks import TaskRecord
 from dask_dml._distributed.timings import RoundTimings
-from dask_dml._supervision.fault_events import FaultEvent
+from dask_dml._faults.fault_events import FaultEvent
 from dask_dml._utils.version import __version__
 
 # Seconds for which the list of workers is cached, as long as the fault monitor reports no events.

@@ -27,22 +27,22 @@ from dask_dml._compat.distributed import (
 from dask_dml._distributed.block_manager import BlockManager
 from dask_dml._distributed.context import ClusterContext
 from dask_dml._distributed.fetch import Outcome, start_fetch
-from dask_dml._distributed.retries import (
+from dask_dml._distributed.rpc import RPCResult
+from dask_dml._distributed.tasks import Shard, TaskRecord, keep_value
+from dask_dml._engine.audit.receipts import ReceiptRequest, get_receipts
+from dask_dml._engine.executor import ChainQuery
+from dask_dml._engine.query import Query, Receipt, ShardResult
+from dask_dml._engine.sums import Summable, TreeSum, count_bytes
+from dask_dml._faults.client import require_connection
+from dask_dml._faults.recovery.retries import (
     Action,
     Attempt,
     AttemptKey,
     RoundRecovery,
     list_blocks,
 )
-from dask_dml._distributed.rpc import RPCResult
-from dask_dml._distributed.task_keys import attempt_of, block_of
-from dask_dml._distributed.tasks import Shard, TaskRecord, keep_value
-from dask_dml._engine.audit.receipts import ReceiptRequest, get_receipts
-from dask_dml._engine.executor import ChainQuery
-from dask_dml._engine.query import Query, Receipt, ShardResult
-from dask_dml._engine.sums import Summable, TreeSum, count_bytes
-from dask_dml._supervision.client import require_connection
-from dask_dml._supervision.shortage import Shortage, ShortageTimer
+from dask_dml._faults.shortage import Shortage, ShortageTimer
+from dask_dml._faults.task_keys import attempt_of, block_of
 from dask_dml.errors import FitError, NoWorkersError
 
 A = TypeVar("A", bound=Summable)

@@ -36,13 +36,13 @@ from dask_dml._compat.distributed import (
     loads,
     task_pool,
 )
-from dask_dml._data.block_source import RowRange
-from dask_dml._data.parties.access import granting_access
-from dask_dml._data.parties.sealed import unseal
 from dask_dml._distributed.tasks import FAN_OUT, FAN_OUT_BULKY, Shard, split_branches
 from dask_dml._engine.audit.receipts import ReceiptRequest, evaluate_with_receipts
 from dask_dml._engine.query import Block, Query, ShardResult, cut_block
 from dask_dml._engine.sums import TreeSum, count_bytes
+from dask_dml._partitions.block_source import RowRange
+from dask_dml._partitions.parties.access import granting_access
+from dask_dml._partitions.parties.sealed import unseal
 
 logger = logging.getLogger(__name__)
 

@@ -9,20 +9,20 @@ import dask
 from distributed import Client, futures_of, wait
 from distributed.comm import get_address_host
 
-from dask_dml._data.block_source import ArraySource, DaskSource, Source, dask_source
-from dask_dml._data.cache.fit_cache import FitCache
-from dask_dml._data.dask_arrays import as_chunked_array
-from dask_dml._data.packing import packed_tasks
-from dask_dml._data.shuffle.by_tasks import shuffle_by_tasks
-from dask_dml._data.shuffle.in_memory import shuffle_in_memory
-from dask_dml._data.shuffle.plan import ShufflePlan
-from dask_dml._data.shuffle.through_cache import shuffle_through_cache
 from dask_dml._distributed.memory import COPIES_READ
 from dask_dml._distributed.worker_registry import WorkerRegistry
-from dask_dml._matrix.operations import is_memory_mapped
-from dask_dml._supervision.policy import annotations_of
-from dask_dml._supervision.scope import current_policy, get_memory_budgets, using_cluster
+from dask_dml._faults.policy import annotations_of
+from dask_dml._faults.scope import current_policy, get_memory_budgets, using_cluster
+from dask_dml._numerics.matrix.operations import is_memory_mapped
+from dask_dml._partitions.block_source import ArraySource, DaskSource, Source, dask_source
+from dask_dml._partitions.cache.fit_cache import FitCache
+from dask_dml._partitions.dask_arrays import as_chunked_array
+from dask_dml._partitions.shuffle.by_tasks import shuffle_by_tasks
+from dask_dml._partitions.shuffle.in_memory import shuffle_in_memory
+from dask_dml._partitions.shuffle.plan import ShufflePlan
+from dask_dml._partitions.shuffle.through_cache import shuffle_through_cache
 from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.packing import packed_tasks
 from dask_dml._utils.worker_memory import PROCESS_BYTES, MemoryBudget
 from dask_dml.errors import PerformanceWarning
 

@@ -15,7 +15,8 @@ import psutil
 from distributed import Future, get_worker
 
 from dask_dml._compat.distributed import get_pause_bytes
-from dask_dml._data.block_source import (
+from dask_dml._engine.query import StaleBlockError
+from dask_dml._partitions.block_source import (
     BlockLoader,
     DaskSource,
     GraphLoader,
@@ -23,10 +24,9 @@ from dask_dml._data.block_source import (
     make_graph_loaders,
     slice_loader,
 )
-from dask_dml._data.cache.fit_cache import FitCache, GetStore
-from dask_dml._data.cache.loaders import CachedLoader
-from dask_dml._data.shared_tasks import is_worth_sharing, select_shared_tasks
-from dask_dml._engine.query import StaleBlockError
+from dask_dml._partitions.cache.fit_cache import FitCache, GetStore
+from dask_dml._partitions.cache.loaders import CachedLoader
+from dask_dml._partitions.shared_tasks import is_worth_sharing, select_shared_tasks
 
 # A worker keeps no further states above this fraction of the memory at which Dask would pause it.
 _STATE_FRACTION = 0.95

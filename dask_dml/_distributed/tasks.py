@@ -15,10 +15,10 @@ from dask.typing import Key as DaskKey
 from dask.utils import parse_bytes
 from distributed import Client, Future, futures_of
 
-from dask_dml._data.packing import CALL_PACKED, pack_call, packed_tasks
-from dask_dml._data.parties.sealed import CALL_AND_REVEAL, CALL_AND_SEAL, PartyGraph, Sealed
-from dask_dml._distributed.task_keys import KEY_PREFIX
-from dask_dml._supervision.policy import Restriction
+from dask_dml._faults.policy import Restriction
+from dask_dml._faults.task_keys import KEY_PREFIX
+from dask_dml._partitions.parties.sealed import CALL_AND_REVEAL, CALL_AND_SEAL, PartyGraph, Sealed
+from dask_dml._utils.packing import CALL_PACKED, pack_call, packed_tasks
 
 if TYPE_CHECKING:
     from dask_dml._engine.query import Receipt

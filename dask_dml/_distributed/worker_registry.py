@@ -15,24 +15,24 @@ from dask.utils import parse_bytes
 from distributed import Client
 
 from dask_dml._compat.distributed import address_of, fetch_workers, in_loop
-from dask_dml._data.packing import packed_function
-from dask_dml._data.parties.access import party_worker_addresses
-from dask_dml._distributed.faults.worker_plugins import importer
 from dask_dml._engine.compile_ahead import (
     ListKernels,
     compile_on_worker,
     is_worker_compiling,
     list_no_kernels,
 )
-from dask_dml._supervision.client import require_synchronous
-from dask_dml._supervision.policy import Restriction
-from dask_dml._supervision.shortage import (
+from dask_dml._faults.client import require_synchronous
+from dask_dml._faults.policy import Restriction
+from dask_dml._faults.shortage import (
     USABLE_STATUSES,
     WORKER_WAIT_S,
     Shortage,
     detect_shortage,
     wait_for_workers,
 )
+from dask_dml._faults.worker_plugins import importer
+from dask_dml._partitions.parties.access import party_worker_addresses
+from dask_dml._utils.packing import packed_function
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.version import __version__
 from dask_dml.errors import NoWorkersError, WorkerPackageError

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from dask_dml._data.block_source import READ_AHEAD, BlockLoader, RawBlock, read_ahead
 from dask_dml._engine.query import Block, Step
-from dask_dml._matrix.operations import matrix_nbytes
+from dask_dml._numerics.matrix.operations import matrix_nbytes
+from dask_dml._partitions.block_source import READ_AHEAD, BlockLoader, RawBlock, read_ahead
 
 # A batch ends once its streamed blocks take this much memory.
 _BATCH_BYTES = 2**25

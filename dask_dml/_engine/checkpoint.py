@@ -28,8 +28,13 @@ from typing import Any, NamedTuple, Protocol, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._data.zarr.atomic_write import load_arrays, remove_abandoned, save_arrays
-from dask_dml._data.zarr.locations import (
+from dask_dml._engine.data_summary import DataSummary
+from dask_dml._engine.identity import FitIdentity, describe_differences
+from dask_dml._engine.records import RecordStore
+from dask_dml._engine.solver import S, Solver
+from dask_dml._faults.fault_events import FAULTY, FaultEvent
+from dask_dml._storage.zarr.atomic_write import load_arrays, remove_abandoned, save_arrays
+from dask_dml._storage.zarr.locations import (
     StoreLocation,
     check_options,
     iter_keys,
@@ -37,12 +42,7 @@ from dask_dml._data.zarr.locations import (
     remove,
     resolve_location,
 )
-from dask_dml._data.zarr.overwrite import check_checkpoint_folder, check_replaceable
-from dask_dml._engine.data_summary import DataSummary
-from dask_dml._engine.identity import FitIdentity, describe_differences
-from dask_dml._engine.records import RecordStore
-from dask_dml._engine.solver import S, Solver
-from dask_dml._supervision.fault_events import FAULTY, FaultEvent
+from dask_dml._storage.zarr.overwrite import check_checkpoint_folder, check_replaceable
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.config import resolve_path
 from dask_dml._utils.hashing import hash_value

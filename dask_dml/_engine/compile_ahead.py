@@ -15,11 +15,11 @@ from concurrent.futures import ThreadPoolExecutor
 from importlib import import_module
 from typing import TYPE_CHECKING, TypeAlias
 
-from dask_dml._data.block_source import DaskSource, Source
-from dask_dml._matrix.block_format import BlockFormat
+from dask_dml._numerics.matrix.block_format import BlockFormat
+from dask_dml._partitions.block_source import DaskSource, Source
 
 if TYPE_CHECKING:
-    from dask_dml._matrix.kernels.jit import AnyKernel
+    from dask_dml._numerics.matrix.kernels.jit import AnyKernel
 
 logger = logging.getLogger(__name__)
 

@@ -15,14 +15,14 @@ import numpy as np
 import scipy.sparse
 from numpy.typing import NDArray
 
-from dask_dml._data.targets import TEXT_ADVICE, TargetKind
 from dask_dml._engine.identity import ContentHash
 from dask_dml._engine.phases import Phase, TargetResult
 from dask_dml._engine.query import Block, Query, Step
 from dask_dml._engine.sums import Summable
-from dask_dml._matrix.categorical import CategoricalBlock, expand_codes
-from dask_dml._matrix.operations import BlockMatrix, describe_defect, longest_row
-from dask_dml._matrix.statistics import ColumnStatistics, Moments, compute_moments
+from dask_dml._numerics.matrix.categorical import CategoricalBlock, expand_codes
+from dask_dml._numerics.matrix.operations import BlockMatrix, describe_defect, longest_row
+from dask_dml._numerics.matrix.statistics import ColumnStatistics, Moments, compute_moments
+from dask_dml._partitions.values.targets import TEXT_ADVICE, TargetKind
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
 

@@ -11,10 +11,10 @@ from copy import deepcopy
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
-from dask_dml._data.block_source import Source
 from dask_dml._engine.compile_ahead import ListKernels, list_no_kernels
 from dask_dml._engine.query import A, Block, Query, Step
-from dask_dml._supervision.fault_events import FaultEvent
+from dask_dml._faults.fault_events import FaultEvent
+from dask_dml._partitions.block_source import Source
 from dask_dml.errors import IncompatibleError
 
 S = TypeVar("S")
@@ -87,7 +87,7 @@ class Executor:
         return self.inner.chain(function, state)
 
     def open_network(self, transport: str) -> AbstractContextManager[Any]:
-        """Open the network that workers use for asynchronous training; see `_asynchronous.runner`.
+        """Open the network that workers use for asynchronous training; see `_topologies.runner`.
 
         The context manager yields a `NetworkHandle`, or None for a local fit.
         """

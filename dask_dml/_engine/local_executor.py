@@ -12,16 +12,16 @@ from itertools import chain, pairwise
 from operator import call
 from typing import TypeVar
 
-from dask_dml._data.block_source import DaskSource, Source, list_continuations, read_ahead
-from dask_dml._data.cache.fit_cache import FitCache, get_problem
-from dask_dml._data.cache.loaders import cache_loaders
 from dask_dml._engine.block_stream import BlockStream
 from dask_dml._engine.compile_ahead import BackgroundCompiler, ListKernels, list_no_kernels
 from dask_dml._engine.executor import ChainQuery, Executor, RoundResult, check_aggregate
 from dask_dml._engine.query import Block, Query, ShardResult, Step, list_needed_blocks
 from dask_dml._engine.residency import check_state_fits, choose_resident, group_reads
 from dask_dml._engine.sums import Summable, TreeSum
-from dask_dml._supervision.fault_events import FaultEvent
+from dask_dml._faults.fault_events import FaultEvent
+from dask_dml._partitions.block_source import DaskSource, Source, list_continuations, read_ahead
+from dask_dml._partitions.cache.fit_cache import FitCache, get_problem
+from dask_dml._partitions.cache.loaders import cache_loaders
 from dask_dml._utils.resources import n_cores
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.worker_memory import MemoryBudget

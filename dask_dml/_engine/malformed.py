@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from dask_dml._matrix.operations import BlockMatrix, describe_defect
+from dask_dml._numerics.matrix.operations import BlockMatrix, describe_defect
 from dask_dml.errors import FitError
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from dask_dml._engine.sums import Payload, Summable
-from dask_dml._matrix.operations import BlockMatrix
+from dask_dml._numerics.matrix.operations import BlockMatrix
 from dask_dml._utils.typing import Array
 
 S_co = TypeVar("S_co", bound=Summable, covariant=True)

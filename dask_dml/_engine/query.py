@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any, Generic, NamedTuple, Self, TypeVar
 
-from dask_dml._data.block_source import RowRange, make_raw_block, slice_block
 from dask_dml._engine.blas import blas_name, blas_uses
 from dask_dml._engine.phases import Phases
 from dask_dml._engine.sums import Node, Payload, Summable, TreeSum
-from dask_dml._matrix.operations import ColumnBlocks, column_edges
+from dask_dml._numerics.matrix.operations import ColumnBlocks, column_edges
+from dask_dml._partitions.block_source import RowRange, make_raw_block, slice_block
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError

@@ -7,8 +7,8 @@ from typing import Protocol
 
 import numpy as np
 
-from dask_dml._data.zarr.atomic_write import load_arrays, save_arrays
-from dask_dml._data.zarr.locations import StoreLocation, list_names, remove
+from dask_dml._storage.zarr.atomic_write import load_arrays, save_arrays
+from dask_dml._storage.zarr.locations import StoreLocation, list_names, remove
 from dask_dml._utils.version import __version__
 from dask_dml.errors import CorruptChunkError, StoreFormatError
 

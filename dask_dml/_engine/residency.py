@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
-from dask_dml._data.block_source import Source
+from dask_dml._partitions.block_source import Source
 from dask_dml.errors import IncompatibleError
 
 

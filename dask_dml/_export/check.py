@@ -11,13 +11,13 @@ import pandas as pd
 from numpy.typing import NDArray
 from sklearn.base import BaseEstimator
 
-from dask_dml._base.interop import to_memory
-from dask_dml._data.inputs import open_rows
-from dask_dml._data.io.read_frame import are_table_files, open_for_model
 from dask_dml._export.expressions import Graph
 from dask_dml._export.pipelines import list_columns
 from dask_dml._export.runtimes import Results
-from dask_dml._matrix.operations import as_dense
+from dask_dml._inputs.rows import open_rows
+from dask_dml._numerics.matrix.operations import as_dense
+from dask_dml._runtime.interop import to_memory
+from dask_dml._tables.readers.read_frame import are_table_files, open_for_model
 from dask_dml.errors import DataError, IncompatibleError
 
 # Runtimes differ in the last bit of functions and sums, which may tip a rounding to float32.

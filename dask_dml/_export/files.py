@@ -105,7 +105,7 @@ def export(
     >>> database.close()
     """
     # Imported here because zarr is slow to import.
-    from dask_dml._data.zarr.overwrite import check_output_file
+    from dask_dml._storage.zarr.overwrite import check_output_file
 
     suffix = PurePath(os.fspath(path)).suffix.lower()
     if suffix not in (".onnx", ".sql"):

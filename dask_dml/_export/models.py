@@ -12,7 +12,6 @@ import numpy as np
 from numpy.typing import NDArray
 from sklearn.base import BaseEstimator, is_classifier
 
-from dask_dml._data.dtypes import read_codes
 from dask_dml._export.expressions import (
     MIN_TOTAL_WEIGHT,
     Expression,
@@ -49,7 +48,8 @@ from dask_dml._export.transformers import (
     multiply_centered,
     transform,
 )
-from dask_dml._matrix.categorical import NO_CATEGORY
+from dask_dml._numerics.matrix.categorical import NO_CATEGORY
+from dask_dml._partitions.values.dtypes import read_codes
 from dask_dml.cluster import KMeans
 from dask_dml.ensemble import RandomForestRegressor
 from dask_dml.ensemble._base import TreeEstimator

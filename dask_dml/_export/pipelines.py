@@ -24,7 +24,6 @@ from dask_dml._compat.sklearn import (
     TARGET_NDIM_ATTRIBUTE,
     calibrates_probabilities,
 )
-from dask_dml._data.dtypes import default_names
 from dask_dml._export.expressions import (
     Expression,
     Graph,
@@ -43,6 +42,7 @@ from dask_dml._export.expressions import (
 from dask_dml._export.features import CannotExportError, InputColumn, RawTable, StepFeatures
 from dask_dml._export.models import one_versus_rest, translate_model
 from dask_dml._export.transformers import blaming, is_identity, transform
+from dask_dml._partitions.values.dtypes import default_names
 from dask_dml._utils.pipelines import check_can_predict, flatten_pipeline, get_wrapped, iter_steps
 from dask_dml.metrics._outputs import get_threshold_and_label
 from dask_dml.wrappers import ParallelPostFit

@@ -15,10 +15,16 @@ import pandas as pd
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from dask_dml._data.dtypes import as_text, plain_column, read_floats, read_times, value_type
 from dask_dml._export.dialects import DIALECTS, quote_name
 from dask_dml._export.expressions import Graph, InputKind
 from dask_dml._export.to_sql import to_sql
+from dask_dml._partitions.values.dtypes import (
+    as_text,
+    plain_column,
+    read_floats,
+    read_times,
+    value_type,
+)
 from dask_dml._utils.lazy_import import import_extra
 from dask_dml.errors import IncompatibleError
 

@@ -21,7 +21,6 @@ from sklearn.preprocessing import FunctionTransformer
 
 from dask_dml import decomposition, preprocessing
 from dask_dml._compat.sklearn import with_default_output
-from dask_dml._data.dtypes import with_float32_keys
 from dask_dml._export.expressions import (
     Expression,
     Operand,
@@ -46,8 +45,9 @@ from dask_dml._export.features import (
 )
 from dask_dml._export.spellings import EXACT_INTEGER_LIMIT, Spelling, list_strict_spellings
 from dask_dml._export.vectorizer import translate_vectorizer
-from dask_dml._matrix.categorical import NO_CATEGORY, CategoricalBlock
-from dask_dml._matrix.operations import Csr
+from dask_dml._numerics.matrix.categorical import NO_CATEGORY, CategoricalBlock
+from dask_dml._numerics.matrix.operations import Csr
+from dask_dml._partitions.values.dtypes import with_float32_keys
 from dask_dml._utils.pipelines import flatten_pipeline
 from dask_dml.compose import ColumnTransformer
 from dask_dml.errors import IncompatibleError

@@ -12,22 +12,6 @@ import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 
-from dask_dml._data.columns import dates, encoders
-from dask_dml._data.columns.category_table import CategoryTable
-from dask_dml._data.columns.encoders import (
-    CategoryEncoder,
-    CoarseColumn,
-    FrameEncoder,
-    HighCardinalityEncoder,
-    NumberEncoder,
-    Pair,
-    TableEncoder,
-    TimeEncoder,
-)
-from dask_dml._data.columns.high_cardinality import MAX_EXPORTED_CATEGORIES, PackedNames
-from dask_dml._data.columns.parse_text import DURATION, ISO
-from dask_dml._data.columns.schema import ColumnSchema
-from dask_dml._data.dtypes import R_MISSING_INTEGER, plain_name
 from dask_dml._export.expressions import (
     Expression,
     absolute,
@@ -54,7 +38,24 @@ from dask_dml._export.features import (
     map_categories,
 )
 from dask_dml._export.spellings import list_spellings
-from dask_dml._matrix.categorical import NO_CATEGORY
+from dask_dml._numerics.matrix.categorical import NO_CATEGORY
+from dask_dml._partitions.values import dates
+from dask_dml._partitions.values.dtypes import R_MISSING_INTEGER, plain_name
+from dask_dml._partitions.values.parse_text import DURATION, ISO
+from dask_dml._tables.encoding import encoders
+from dask_dml._tables.encoding.category_table import CategoryTable
+from dask_dml._tables.encoding.encoders import (
+    CategoryEncoder,
+    CoarseColumn,
+    FrameEncoder,
+    HighCardinalityEncoder,
+    NumberEncoder,
+    Pair,
+    TableEncoder,
+    TimeEncoder,
+)
+from dask_dml._tables.encoding.high_cardinality import MAX_EXPORTED_CATEGORIES, PackedNames
+from dask_dml._tables.encoding.schema import ColumnSchema
 from dask_dml.preprocessing import TableVectorizer
 
 # An exported model knows the UTC offsets of a time zone between these dates.

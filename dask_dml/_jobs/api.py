@@ -10,17 +10,17 @@ from typing import Any
 from distributed import Client
 from sklearn.base import BaseEstimator
 
-from dask_dml._base.runtime import Runtime, get_runtime
-from dask_dml._base.supervision import open_scope
 from dask_dml._compat.distributed import fetch_idle_timeout_s
-from dask_dml._data.zarr.locations import check_options
+from dask_dml._faults.client import require_client
+from dask_dml._faults.worker_demand import claim_cluster
 from dask_dml._jobs.call import Call
 from dask_dml._jobs.estimators import check_takes_input, collect_functions
 from dask_dml._jobs.handle import Job
 from dask_dml._jobs.output import Output
 from dask_dml._jobs.submission import read_expiry_s, refuse_parties, start_job
-from dask_dml._supervision.claim import claim_cluster
-from dask_dml._supervision.client import require_client
+from dask_dml._runtime.runtime import Runtime, get_runtime
+from dask_dml._runtime.supervision import open_scope
+from dask_dml._storage.zarr.locations import check_options
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml.errors import FaultWarning, IncompatibleError
 

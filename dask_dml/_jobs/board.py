@@ -28,10 +28,11 @@ from distributed import Scheduler, SchedulerPlugin
 from distributed.scheduler import WorkerState
 
 from dask_dml._compat.distributed import TaskState, call_handler, dumps, loads, run_on_worker
-from dask_dml._distributed.faults.graphs import list_unfinished
-from dask_dml._distributed.faults.scheduler_plugin import FaultMonitor
-from dask_dml._distributed.faults.worker_plugins import importer, run_in_background
-from dask_dml._distributed.task_keys import is_dml_key
+from dask_dml._faults.policy import Restriction
+from dask_dml._faults.recovery.graphs import list_unfinished
+from dask_dml._faults.scheduler_plugin import FaultMonitor
+from dask_dml._faults.task_keys import is_dml_key
+from dask_dml._faults.worker_plugins import importer, run_in_background
 from dask_dml._jobs.driver import start_driver
 from dask_dml._jobs.interruption import stop_tasks
 from dask_dml._jobs.messages import (
@@ -48,7 +49,6 @@ from dask_dml._jobs.messages import (
 )
 from dask_dml._jobs.replicas import apply_changes, drop_copy
 from dask_dml._monitoring.dashboard import DashboardPlugin
-from dask_dml._supervision.policy import Restriction
 from dask_dml._utils.job_statuses import CANCELLED, ENDED, QUEUED, RUNNING
 from dask_dml._utils.version import __version__
 from dask_dml.errors import ClusterError, FitError, NoWorkersError, StoreError, WorkerPackageError

@@ -11,9 +11,9 @@ from typing import Any, TypeAlias, TypeVar
 import dask
 import sklearn
 
-from dask_dml._data.fingerprint import hash_data
-from dask_dml._supervision.policy import FaultPolicy
-from dask_dml._supervision.scope import Scope, current_policy
+from dask_dml._faults.policy import FaultPolicy
+from dask_dml._faults.scope import Scope, current_policy
+from dask_dml._inputs.fingerprint import hash_data
 from dask_dml._utils.config import Settings, resolve_path
 from dask_dml._utils.paths import is_url
 

@@ -41,6 +41,7 @@ from dask_dml._compat.distributed import (
 )
 from dask_dml._engine.job_context import EventForwarder, driven_by
 from dask_dml._engine.loop import Event, FitStarted, RoundEnded
+from dask_dml._faults.fault_events import FaultEvent
 from dask_dml._jobs.interruption import stop_thread
 from dask_dml._jobs.messages import (
     BoardReply,
@@ -53,7 +54,6 @@ from dask_dml._jobs.messages import (
 from dask_dml._jobs.outbox import Outbox
 from dask_dml._jobs.pickling import CallResult, ReceivedCall
 from dask_dml._jobs.replicas import Replicas, SchedulerCopy, StandbyCopy
-from dask_dml._supervision.fault_events import FaultEvent
 from dask_dml._utils.job_statuses import CANCELLED, FINISHED
 from dask_dml._utils.resources import release_arrow_memory
 from dask_dml._utils.threads import start_thread

@@ -27,8 +27,8 @@ from dask_dml._compat.distributed import (
     keep_planned_workers,
     reconnecting_for,
 )
-from dask_dml._data.zarr.job_folder import read_log, read_stored_job
-from dask_dml._data.zarr.locations import StoreLocation, resolve_location
+from dask_dml._faults.client import SCHEDULER_ERRORS, SilentSchedulerError, wait_for_reply
+from dask_dml._faults.policy import FaultPolicy
 from dask_dml._jobs.messages import (
     ClientMessage,
     EventMessage,
@@ -39,8 +39,8 @@ from dask_dml._jobs.messages import (
 )
 from dask_dml._jobs.pickling import CallResult, PickledCall, unpickle_result
 from dask_dml._monitoring.progress_bar import ProgressBar
-from dask_dml._supervision.client import SCHEDULER_ERRORS, SilentSchedulerError, wait_for_reply
-from dask_dml._supervision.policy import FaultPolicy
+from dask_dml._storage.zarr.job_folder import read_log, read_stored_job
+from dask_dml._storage.zarr.locations import StoreLocation, resolve_location
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.job_statuses import CANCELLED, ENDED, FAILED, FINISHED, QUEUED
 from dask_dml.errors import ClusterError, FaultWarning, FitError, StoreError
@@ -173,7 +173,7 @@ class Job:
         except _GONE_ERRORS as error:
             self._adopt_stored_end(error)
         # This imports scikit-learn, for which `dask dml logs` and `cancel` should not wait.
-        from dask_dml._base.persistence import load_model
+        from dask_dml._runtime.persistence import load_model
 
         return load_model(self._store, **self._functions)
 

@@ -7,10 +7,10 @@ from collections.abc import Sequence
 import pandas as pd
 from distributed import Client, Scheduler
 
+from dask_dml._faults.client import require_client, require_connection, require_synchronous
+from dask_dml._faults.scope import Scope
 from dask_dml._jobs.handle import Job, unknown_job_error
 from dask_dml._jobs.messages import JobSummary
-from dask_dml._supervision.client import require_client, require_connection, require_synchronous
-from dask_dml._supervision.scope import Scope
 
 
 def attach(name: str, client: Client | None = None) -> Job:

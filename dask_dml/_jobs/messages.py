@@ -13,7 +13,7 @@ import cloudpickle
 from dask.typing import Key
 
 from dask_dml._engine.loop import Event
-from dask_dml._supervision.policy import FaultPolicy, Restriction
+from dask_dml._faults.policy import FaultPolicy, Restriction
 from dask_dml._utils.job_statuses import FAILED, FINISHED
 from dask_dml._utils.paths import without_secrets
 from dask_dml.errors import ClusterError

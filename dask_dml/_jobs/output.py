@@ -25,34 +25,10 @@ import pandas as pd
 from sklearn.base import BaseEstimator
 from zarr.buffer.cpu import Buffer
 
-from dask_dml._base.fit_identity import get_warm_start, identify_fit
-from dask_dml._base.persistence import load_model, save
 from dask_dml._compat.zarr import sync
-from dask_dml._data.zarr.archive import is_archive
-from dask_dml._data.zarr.atomic_write import describe_this_process, is_running
-from dask_dml._data.zarr.job_folder import (
-    LOG_FILE,
-    MODEL_FOLDER,
-    SCORES_FILE,
-    STATE_FOLDER,
-    STATUS_FILE,
-    StoredJob,
-    has_model,
-    read_log,
-    read_stored_job,
-)
-from dask_dml._data.zarr.locations import (
-    StoreLocation,
-    is_file,
-    is_process_local,
-    list_names,
-    list_secrets,
-    remove,
-    resolve_location,
-)
-from dask_dml._data.zarr.overwrite import SYSTEM_FILE, check_outside_stores
 from dask_dml._engine.identity import FitIdentity, describe_differences
 from dask_dml._engine.records import ZarrRecords
+from dask_dml._faults.fault_events import FaultEvent
 from dask_dml._jobs.estimators import (
     check_saved_part,
     collect_functions,
@@ -68,7 +44,31 @@ from dask_dml._jobs.messages import (
 from dask_dml._jobs.outbox import Outbox
 from dask_dml._jobs.pickling import RANDOM_STATE_KEY
 from dask_dml._jobs.replicas import Replicas, compute_changes
-from dask_dml._supervision.fault_events import FaultEvent
+from dask_dml._runtime.fit_identity import get_warm_start, identify_fit
+from dask_dml._runtime.persistence import load_model, save
+from dask_dml._storage.zarr.archive import is_archive
+from dask_dml._storage.zarr.atomic_write import describe_this_process, is_running
+from dask_dml._storage.zarr.job_folder import (
+    LOG_FILE,
+    MODEL_FOLDER,
+    SCORES_FILE,
+    STATE_FOLDER,
+    STATUS_FILE,
+    StoredJob,
+    has_model,
+    read_log,
+    read_stored_job,
+)
+from dask_dml._storage.zarr.locations import (
+    StoreLocation,
+    is_file,
+    is_process_local,
+    list_names,
+    list_secrets,
+    remove,
+    resolve_location,
+)
+from dask_dml._storage.zarr.overwrite import SYSTEM_FILE, check_outside_stores
 from dask_dml._utils.config import resolve_path
 from dask_dml._utils.job_statuses import CANCELLED, FAILED, FINISHED, RUNNING
 from dask_dml._utils.threads import repeating

@@ -25,12 +25,12 @@ from dask.base import is_dask_collection
 from dask.typing import Key
 from distributed import Client, Future, futures_of
 
-from dask_dml._data.dask_arrays import LazyRows
-from dask_dml._data.dask_frames import EncodedRows, is_dask_frame
-from dask_dml._data.parties.access import Locked, access_error
 from dask_dml._engine.job_context import ignore_event
 from dask_dml._engine.loop import Callback
 from dask_dml._engine.records import RecordStore
+from dask_dml._partitions.dask_arrays import LazyRows
+from dask_dml._partitions.dask_frames import EncodedRows, is_dask_frame
+from dask_dml._partitions.parties.access import Locked, access_error
 from dask_dml._utils.serialization import from_bytes, to_bytes
 
 RANDOM_STATE_KEY = "random-state"

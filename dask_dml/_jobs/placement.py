@@ -18,24 +18,24 @@ from dask.sizeof import sizeof
 from distributed import Client
 from sklearn.base import BaseEstimator
 
-from dask_dml._base.rollback import call_with_rollback
-from dask_dml._base.runtime import Runtime, get_runtime
-from dask_dml._base.supervision import open_scope
 from dask_dml._compat.distributed import is_connected, runs_its_workers
-from dask_dml._data.base_dataset import BaseDataset
-from dask_dml._data.inputs import get_parties
 from dask_dml._distributed.link import measure_link
 from dask_dml._distributed.locality import read_small_bytes
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._engine.job_context import current_driver
+from dask_dml._faults.client import cluster_client, current_client, is_in_task, require_client
+from dask_dml._faults.scope import Scope, current_policy
+from dask_dml._faults.shortage import fetch_shortage, wait_for_workers
+from dask_dml._faults.worker_demand import claim_cluster
+from dask_dml._inputs.rows import get_parties
 from dask_dml._jobs.call import Call, ResultParts, names_files
 from dask_dml._jobs.handle import DisconnectedError
 from dask_dml._jobs.messages import CannotDriveError
 from dask_dml._jobs.submission import refuse_parties, start_job
-from dask_dml._supervision.claim import claim_cluster
-from dask_dml._supervision.client import cluster_client, current_client, is_in_task, require_client
-from dask_dml._supervision.scope import Scope, current_policy
-from dask_dml._supervision.shortage import fetch_shortage, wait_for_workers
+from dask_dml._partitions.base_dataset import BaseDataset
+from dask_dml._runtime.rollback import call_with_rollback
+from dask_dml._runtime.runtime import Runtime, get_runtime
+from dask_dml._runtime.supervision import open_scope
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml.errors import PerformanceWarning
 

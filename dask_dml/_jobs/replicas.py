@@ -17,8 +17,8 @@ from dask.utils import format_bytes
 from distributed import Worker
 
 from dask_dml._compat.distributed import in_loop, run_on_worker
+from dask_dml._faults.fault_events import FaultEvent
 from dask_dml._jobs.messages import Changes
-from dask_dml._supervision.fault_events import FaultEvent
 
 logger = logging.getLogger(__name__)
 

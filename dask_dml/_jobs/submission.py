@@ -18,16 +18,16 @@ from dask.utils import parse_bytes, parse_timedelta
 from distributed import Client
 
 from dask_dml._compat.distributed import address_of, dumps, fetch_workers
-from dask_dml._data.inputs import get_parties
 from dask_dml._engine.job_context import current_driver
+from dask_dml._faults.client import SCHEDULER_ERRORS, SilentSchedulerError, import_on_scheduler
+from dask_dml._faults.policy import Restriction
+from dask_dml._inputs.rows import get_parties
 from dask_dml._jobs.board import NAME, JobBoard
 from dask_dml._jobs.call import Call
 from dask_dml._jobs.handle import DisconnectedError, Job
 from dask_dml._jobs.messages import CannotDriveError, JobSettings
 from dask_dml._jobs.output import Output
 from dask_dml._jobs.pickling import PickledCall, pickle_call
-from dask_dml._supervision.client import SCHEDULER_ERRORS, SilentSchedulerError, import_on_scheduler
-from dask_dml._supervision.policy import Restriction
 from dask_dml._utils.config import read_setting
 from dask_dml._utils.paths import as_local_path
 from dask_dml._utils.version import __version__

@@ -16,8 +16,8 @@ from distributed import Scheduler, SchedulerPlugin
 from tornado.web import Application, RequestHandler
 
 from dask_dml._compat.distributed import extend_metrics
+from dask_dml._faults.fault_events import FAULTY, STEPS_TOPIC, TOPIC
 from dask_dml._monitoring.job_list import JobList
-from dask_dml._supervision.fault_events import FAULTY, STEPS_TOPIC, TOPIC
 from dask_dml._utils.version import __version__
 
 if TYPE_CHECKING:

@@ -11,8 +11,8 @@ from weakref import WeakSet
 from distributed import Client
 
 from dask_dml._compat.distributed import call_scheduler, in_loop, is_connected
+from dask_dml._faults.client import SCHEDULER_ERRORS, import_on_scheduler
 from dask_dml._monitoring.history import History
-from dask_dml._supervision.client import SCHEDULER_ERRORS, import_on_scheduler
 from dask_dml._utils.version import __version__
 
 logger = logging.getLogger(__name__)

@@ -9,14 +9,14 @@ from typing import Any, NamedTuple
 
 import pandas as pd
 
-from dask_dml._asynchronous.topology import TrainingPlan
-from dask_dml._supervision.fault_events import (
+from dask_dml._faults.fault_events import (
     FAULTY,
     LOSSES,
     NOT_DETERMINISTIC,
     TOO_FAR,
     TOO_LATE,
 )
+from dask_dml._topologies.topology import TrainingPlan
 
 # `diagnose` reports a delay only if it lasts at least `_MIN_LOST_S` seconds and takes at least
 # `_MIN_LOST_FRACTION` of the fit's time.

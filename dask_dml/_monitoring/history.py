@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from dask_dml._engine.environment import describe_environment
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.loop import Event, FitEnded, FitStarted, RoundEnded, RunSpec, StageStarted
-from dask_dml._supervision.fault_events import FaultEvent
+from dask_dml._faults.fault_events import FaultEvent
 from dask_dml._utils.display import plain_json
 
 HISTORY_COLUMNS = {

@@ -25,7 +25,7 @@ _STAGE_FORMAT = "{desc}: {elapsed}{postfix}"
 _ROUNDS_FORMAT = "{desc}: {percentage:3.0f}%|{bar:20}| {elapsed}{postfix}"
 _FIT_LOGGERS = [
     logging.getLogger(f"dask_dml.{name}")
-    for name in ("_engine", "_distributed", "_asynchronous", "_supervision")
+    for name in ("_engine", "_distributed", "_topologies", "_transport", "_faults")
 ]
 _DASK_LOGGERS = tuple(map(logging.getLogger, ("distributed.scheduler", "distributed.nanny")))
 # These Dask warnings about lost workers are suppressed, because the fit logs a shorter version.

@@ -18,15 +18,15 @@ from weakref import WeakSet, ref
 
 from distributed import Client
 
-from dask_dml._distributed.faults.worker_plugins import COMPILING, COMPILING_LOGGER
 from dask_dml._distributed.tasks import new_run_id
 from dask_dml._engine.job_context import EventForwarder, current_driver
 from dask_dml._engine.loop import Callback, Event, FitEnded, RunSpec, StageStarted
+from dask_dml._faults.client import current_client, is_in_task
+from dask_dml._faults.scope import Scope
+from dask_dml._faults.worker_plugins import COMPILING, COMPILING_LOGGER
 from dask_dml._monitoring.dashboard_client import shown_on_dashboard
 from dask_dml._monitoring.history import DONE, History
 from dask_dml._monitoring.progress_bar import ProgressBar
-from dask_dml._supervision.client import current_client, is_in_task
-from dask_dml._supervision.scope import Scope
 from dask_dml._utils.config import shows_progress_bars
 
 P = ParamSpec("P")

@@ -1,6 +1,6 @@
 """Numba kernels that assign samples to their nearest centers.
 
-They follow the conventions described in `_matrix.kernels`.
+They follow the conventions described in `_numerics.matrix.kernels`.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
-from dask_dml._matrix.kernels.arrays import empty, zeros
-from dask_dml._matrix.kernels.jit import (
+from dask_dml._numerics.matrix.kernels.arrays import empty, zeros
+from dask_dml._numerics.matrix.kernels.jit import (
     FLOATS,
     borrowing,
     lazy_jit_variants,
@@ -21,11 +21,15 @@ from dask_dml._matrix.kernels.jit import (
     record,
     writable,
 )
-from dask_dml._matrix.kernels.moments import dense_pieces
-from dask_dml._matrix.kernels.nearest import PANEL_CENTERS, TILE_ROWS, find_two_lowest_scores
-from dask_dml._matrix.kernels.simd import LANES, blend, load, splat, store, total
-from dask_dml._matrix.kernels.sparse import csr_kernel
-from dask_dml._matrix.operations import Csr, implicit_rows, split_center
+from dask_dml._numerics.matrix.kernels.moments import dense_pieces
+from dask_dml._numerics.matrix.kernels.nearest import (
+    PANEL_CENTERS,
+    TILE_ROWS,
+    find_two_lowest_scores,
+)
+from dask_dml._numerics.matrix.kernels.simd import LANES, blend, load, splat, store, total
+from dask_dml._numerics.matrix.kernels.sparse import csr_kernel
+from dask_dml._numerics.matrix.operations import Csr, implicit_rows, split_center
 from dask_dml._utils.typing import Array
 
 _FLOAT32_EPS = float(np.finfo(np.float32).eps)

@@ -19,8 +19,8 @@ from dask_dml._engine.malformed import check_sampled_rows, is_malformed
 from dask_dml._engine.query import MIN_GROUP_ROWS, Block, Query
 from dask_dml._engine.solver import Solver, State, check_convergence
 from dask_dml._engine.sums import SumRecord
-from dask_dml._matrix.block_format import BlockFormat
-from dask_dml._matrix.operations import (
+from dask_dml._numerics.matrix.block_format import BlockFormat
+from dask_dml._numerics.matrix.operations import (
     BlockMatrix,
     as_csr,
     as_dense,
@@ -28,12 +28,12 @@ from dask_dml._matrix.operations import (
     stack_rows,
     take_rows,
 )
-from dask_dml._matrix.sampling import rank_rows
+from dask_dml._numerics.matrix.sampling import rank_rows
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
 
 if TYPE_CHECKING:
-    from dask_dml._matrix.kernels.jit import AnyKernel
+    from dask_dml._numerics.matrix.kernels.jit import AnyKernel
 
 _ROWS = frozenset({"X", "sample_weight"})
 
@@ -118,7 +118,7 @@ class Nearest:
 
 def list_kmeans_kernels(blocks: BlockFormat) -> list[AnyKernel]:
     """Return the kernels of a data summary and of `Nearest`."""
-    from dask_dml._matrix.kernels.sparse import count_rows
+    from dask_dml._numerics.matrix.kernels.sparse import count_rows
     from dask_dml.cluster._kernel import assign_csr, assign_dense
 
     summary = blocks.list_summary_kernels()

@@ -16,20 +16,20 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._base.coordinates import check_coordinates
-from dask_dml._base.fit_identity import identify_fit
-from dask_dml._base.rollback import call_with_rollback
-from dask_dml._data.dask_arrays import flatten_samples
-from dask_dml._data.dask_frames import as_predictions
-from dask_dml._data.inputs import Rows, open_rows
-from dask_dml._data.targets import TargetKind
 from dask_dml._engine.checkpoint import CheckpointManager
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
 from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.query import A, Block, Query, Step
 from dask_dml._engine.solver import S, Solver
 from dask_dml._engine.sums import rebuild_sequence
-from dask_dml._matrix.operations import BlockMatrix, as_csr, is_csr
+from dask_dml._inputs.rows import Rows, open_rows
+from dask_dml._numerics.matrix.operations import BlockMatrix, as_csr, is_csr
+from dask_dml._partitions.dask_arrays import flatten_samples
+from dask_dml._partitions.dask_frames import as_predictions
+from dask_dml._partitions.values.targets import TargetKind
+from dask_dml._runtime.coordinates import check_coordinates
+from dask_dml._runtime.fit_identity import identify_fit
+from dask_dml._runtime.rollback import call_with_rollback
 from dask_dml.core._estimator import Estimator
 from dask_dml.errors import DataError, IncompatibleError
 

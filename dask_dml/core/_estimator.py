@@ -25,35 +25,6 @@ from sklearn.base import ClassifierMixin
 from sklearn.utils import Tags, check_random_state
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._asynchronous.topology import TrainingPlan
-from dask_dml._base.coordinates import check_coordinates
-from dask_dml._base.persistence import Storable
-from dask_dml._base.rollback import get_rollback
-from dask_dml._base.runtime import (
-    Arrange,
-    ColumnRequest,
-    Runtime,
-    check_runtime_and_callbacks,
-    default_runtime,
-)
-from dask_dml._base.set_output import RowTransformer
-from dask_dml._base.supervision import open_scope
-from dask_dml._data.block_source import Source
-from dask_dml._data.cache.fit_cache import FitCache
-from dask_dml._data.column_sums import ColumnSum
-from dask_dml._data.dask_arrays import (
-    has_column_chunks,
-    map_row_blocks,
-    mean_of_rows,
-    refuse_calibration,
-    with_whole_samples,
-)
-from dask_dml._data.dask_frames import has_partitions, is_of_frame, map_frame
-from dask_dml._data.inputs import Rows, get_parties, open_rows
-from dask_dml._data.integer_features import widen_integers
-from dask_dml._data.parties.federated_dataset import JoinedRows, OwnedDataset, TransformedRows
-from dask_dml._data.shuffle.plan import ShufflePlan
-from dask_dml._data.targets import TargetKind
 from dask_dml._distributed.load_balancer import USUAL_ROUNDS
 from dask_dml._engine.checkpoint import (
     Checkpoint,
@@ -61,9 +32,38 @@ from dask_dml._engine.checkpoint import (
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.loop import Callback
 from dask_dml._engine.query import A, Query, Step
+from dask_dml._inputs.rows import Rows, get_parties, open_rows
 from dask_dml._jobs.placement import FitsNearWorkers
 from dask_dml._monitoring.diagnosis import Diagnosis, diagnose
 from dask_dml._monitoring.stages import TrackedCall, track_call
+from dask_dml._partitions.block_source import Source
+from dask_dml._partitions.cache.fit_cache import FitCache
+from dask_dml._partitions.column_sums import ColumnSum
+from dask_dml._partitions.dask_arrays import (
+    has_column_chunks,
+    map_row_blocks,
+    mean_of_rows,
+    refuse_calibration,
+    with_whole_samples,
+)
+from dask_dml._partitions.dask_frames import has_partitions, is_of_frame, map_frame
+from dask_dml._partitions.integer_features import widen_integers
+from dask_dml._partitions.shuffle.plan import ShufflePlan
+from dask_dml._partitions.values.targets import TargetKind
+from dask_dml._runtime.coordinates import check_coordinates
+from dask_dml._runtime.persistence import Storable
+from dask_dml._runtime.rollback import get_rollback
+from dask_dml._runtime.runtime import (
+    Arrange,
+    ColumnRequest,
+    Runtime,
+    check_runtime_and_callbacks,
+    default_runtime,
+)
+from dask_dml._runtime.set_output import RowTransformer
+from dask_dml._runtime.supervision import open_scope
+from dask_dml._storage.parties.federated_dataset import JoinedRows, OwnedDataset, TransformedRows
+from dask_dml._topologies.topology import TrainingPlan
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.param_validation import check_parameters, with_parameters, wrong_argument
 from dask_dml._utils.paths import without_secrets

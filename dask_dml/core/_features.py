@@ -7,12 +7,12 @@ import pandas as pd
 from numpy.typing import NDArray
 from sklearn.utils.validation import validate_data
 
-from dask_dml._base.coordinates import remember_coordinates
-from dask_dml._base.persistence import Storable
-from dask_dml._data.base_dataset import BaseDataset
-from dask_dml._data.dtypes import default_names
-from dask_dml._data.inputs import Rows
-from dask_dml._data.parties.federated_dataset import OwnedDataset
+from dask_dml._inputs.rows import Rows
+from dask_dml._partitions.base_dataset import BaseDataset
+from dask_dml._partitions.values.dtypes import default_names
+from dask_dml._runtime.coordinates import remember_coordinates
+from dask_dml._runtime.persistence import Storable
+from dask_dml._storage.parties.federated_dataset import OwnedDataset
 from dask_dml.errors import DataError
 
 # This is appended to errors about mismatched features. A common cause is passing untransformed data

@@ -8,9 +8,6 @@ from pathlib import Path
 
 import numpy as np
 
-from dask_dml._base.fit_identity import identify_fit
-from dask_dml._base.persistence import Storable
-from dask_dml._data.block_source import Source
 from dask_dml._engine.checkpoint import (
     Checkpoint,
     CheckpointManager,
@@ -21,6 +18,9 @@ from dask_dml._engine.checkpoint import (
 from dask_dml._engine.identity import FitIdentity
 from dask_dml._engine.job_context import current_driver
 from dask_dml._monitoring.history import History
+from dask_dml._partitions.block_source import Source
+from dask_dml._runtime.fit_identity import identify_fit
+from dask_dml._runtime.persistence import Storable
 from dask_dml._utils.hashing import hash_value
 from dask_dml.errors import IncompatibleError
 

@@ -8,17 +8,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-from dask_dml._asynchronous.topology import TrainingPlan
-from dask_dml._base.rollback import Rollback
-from dask_dml._base.runtime import (
-    ColumnRequest,
-    Runtime,
-)
-from dask_dml._data.block_source import Source
-from dask_dml._data.cache.fit_cache import FitCache
-from dask_dml._data.shuffle.in_memory import shuffle_in_memory
-from dask_dml._data.shuffle.plan import ShufflePlan
-from dask_dml._data.targets import TargetKind
 from dask_dml._distributed.locality import load_into_this_process
 from dask_dml._distributed.tasks import new_run_id
 from dask_dml._engine.checkpoint import (
@@ -32,9 +21,20 @@ from dask_dml._engine.loop import Callback, RunSpec, run_solver
 from dask_dml._engine.query import A, Query
 from dask_dml._engine.sgd.local_sgd import DescentState, LocalSGD, Q
 from dask_dml._engine.solver import S, Solver
+from dask_dml._faults.scope import Scope
 from dask_dml._monitoring.history import History
 from dask_dml._monitoring.stages import TrackedCall
-from dask_dml._supervision.scope import Scope
+from dask_dml._partitions.block_source import Source
+from dask_dml._partitions.cache.fit_cache import FitCache
+from dask_dml._partitions.shuffle.in_memory import shuffle_in_memory
+from dask_dml._partitions.shuffle.plan import ShufflePlan
+from dask_dml._partitions.values.targets import TargetKind
+from dask_dml._runtime.rollback import Rollback
+from dask_dml._runtime.runtime import (
+    ColumnRequest,
+    Runtime,
+)
+from dask_dml._topologies.topology import TrainingPlan
 from dask_dml.core._resumption import Resumption
 from dask_dml.errors import DataError
 
@@ -144,7 +144,7 @@ class Run:
             state, _ = self.train(descent, spec, summary)
             return state
         # Imported lazily, because most fits are synchronous.
-        from dask_dml._asynchronous.sgd import run_sgd_on_workers
+        from dask_dml._topologies.sgd import run_sgd_on_workers
 
         return run_sgd_on_workers(
             self.plan, descent, self.executor, spec, summary=summary, callbacks=self.callbacks

@@ -10,8 +10,8 @@ from numpy.typing import ArrayLike
 from sklearn.base import is_classifier
 
 from dask_dml import metrics
-from dask_dml._data.compute import compute_number
-from dask_dml._data.inputs import get_parties
+from dask_dml._inputs.rows import get_parties
+from dask_dml._partitions.compute import compute_number
 from dask_dml.core._estimator import Estimator
 
 

@@ -26,22 +26,22 @@ import numpy as np
 import scipy.linalg
 from numpy.typing import NDArray
 
-from dask_dml._data.block_source import RawBlock, RowRange, slice_block
 from dask_dml._engine.data_summary import aligned_weight
 from dask_dml._engine.phases import Phase, TargetResult
 from dask_dml._engine.query import Block, Query, evaluate_in_phases
 from dask_dml._engine.solver import Solver, State, check_convergence
 from dask_dml._engine.sums import SumRecord
-from dask_dml._linear_sums.block_sums import list_sum_kernels
-from dask_dml._linear_sums.column_blocks import StatisticsPhases
-from dask_dml._linear_sums.request import Request
-from dask_dml._loss.losses import SquaredLoss
-from dask_dml._matrix.block_format import BlockFormat
-from dask_dml._matrix.operations import ColumnBlocks, take_columns
+from dask_dml._numerics.loss.losses import SquaredLoss
+from dask_dml._numerics.matrix.block_format import BlockFormat
+from dask_dml._numerics.matrix.operations import ColumnBlocks, take_columns
+from dask_dml._partitions.block_source import RawBlock, RowRange, slice_block
+from dask_dml._solvers.linear_sums.block_sums import list_sum_kernels
+from dask_dml._solvers.linear_sums.column_blocks import StatisticsPhases
+from dask_dml._solvers.linear_sums.request import Request
 from dask_dml._utils.typing import Array
 
 if TYPE_CHECKING:
-    from dask_dml._matrix.kernels.jit import AnyKernel
+    from dask_dml._numerics.matrix.kernels.jit import AnyKernel
 
 MAX_GRAM_FEATURES = 2000
 # Eigenvalues below this fraction of the largest one have fewer than eight correct digits.
@@ -94,7 +94,7 @@ class Projection(Query[ProjectedSums]):
 
 def list_projection_kernels(blocks: BlockFormat) -> list[AnyKernel]:
     """Return the kernels of a data summary and of `Projection`."""
-    from dask_dml._matrix.kernels.products import add_product
+    from dask_dml._numerics.matrix.kernels.products import add_product
 
     return [*list_sum_kernels(replace(blocks, has_whole_rows=False)), add_product]
 
@@ -118,7 +118,7 @@ class ScoresGram(Phase):
     """
 
     def __call__(self, rows: Block, scores: Array, /) -> TargetResult:
-        from dask_dml._matrix.kernels.products import product
+        from dask_dml._numerics.matrix.kernels.products import product
 
         weight = aligned_weight(rows.sample_weight)
         weighted = scores if weight is None else scores * weight[:, None]

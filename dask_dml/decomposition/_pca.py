@@ -16,25 +16,14 @@ from sklearn.utils import Tags
 from sklearn.utils.extmath import svd_flip
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._base.runtime import Arrange, ColumnRequest
-from dask_dml._base.set_output import RowTransformer, like_rows
-from dask_dml._base.supervision import supervised
 from dask_dml._compat.sklearn import infer_dimension
-from dask_dml._data.column_sums import ColumnSum
-from dask_dml._data.conversion import check_finite
-from dask_dml._data.dask_arrays import map_row_blocks, with_whole_samples
-from dask_dml._data.dask_frames import has_partitions, map_frame
-from dask_dml._data.inputs import Rows, open_rows
-from dask_dml._data.parties.federated_dataset import OwnedDataset
-from dask_dml._data.targets import TargetKind
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.compile_ahead import describe_blocks
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.executor import PrecomputedSums
-from dask_dml._linear_sums.block_sums import list_sum_kernels
-from dask_dml._linear_sums.summary import LinearDataSummary, LinearDataSummaryQuery
-from dask_dml._loss.losses import SquaredLoss
-from dask_dml._matrix.operations import (
+from dask_dml._inputs.rows import Rows, open_rows
+from dask_dml._numerics.loss.losses import SquaredLoss
+from dask_dml._numerics.matrix.operations import (
     BlockMatrix,
     as_csr,
     design_blocks,
@@ -42,7 +31,18 @@ from dask_dml._matrix.operations import (
     score_blocks,
     split_center,
 )
-from dask_dml._matrix.statistics import Moments
+from dask_dml._numerics.matrix.statistics import Moments
+from dask_dml._partitions.column_sums import ColumnSum
+from dask_dml._partitions.conversion import check_finite
+from dask_dml._partitions.dask_arrays import map_row_blocks, with_whole_samples
+from dask_dml._partitions.dask_frames import has_partitions, map_frame
+from dask_dml._partitions.values.targets import TargetKind
+from dask_dml._runtime.runtime import Arrange, ColumnRequest
+from dask_dml._runtime.set_output import RowTransformer, like_rows
+from dask_dml._runtime.supervision import supervised
+from dask_dml._solvers.linear_sums.block_sums import list_sum_kernels
+from dask_dml._solvers.linear_sums.summary import LinearDataSummary, LinearDataSummaryQuery
+from dask_dml._storage.parties.federated_dataset import OwnedDataset
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import (

@@ -2,7 +2,7 @@
 
 `_booster` runs the training loop, `_grower` grows one tree, and `_block_state` builds histograms on
 each block of data. A leaf's value is computed by `_compute_leaf_value` in `_kernels/splits.py`.
-Gradients, baselines and link functions come from the losses in `dask_dml._loss`.
+Gradients, baselines and link functions come from the losses in `dask_dml._numerics.loss`.
 """
 
 from dask_dml._utils.lazy_import import attach_stub

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from dask_dml._engine.query import Block, Query
 from dask_dml._engine.solver import check_convergence
 from dask_dml._engine.sums import SumRecord
-from dask_dml._matrix.operations import BlockMatrix
+from dask_dml._numerics.matrix.operations import BlockMatrix
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble import _solver
 from dask_dml.ensemble._block_state import (

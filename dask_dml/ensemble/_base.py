@@ -15,31 +15,31 @@ from sklearn.base import ClassifierMixin, RegressorMixin
 from sklearn.utils import check_random_state
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._base.coordinates import check_coordinates
-from dask_dml._base.supervision import supervised
 from dask_dml._compat.sklearn import check_monotonic_cst
-from dask_dml._data.block_source import ArraySource, Source
-from dask_dml._data.cache.loaders import tee_source
-from dask_dml._data.columns.category_codes import (
-    FrameCategories,
-    detect_categorical_features,
-    get_table_meta,
-)
-from dask_dml._data.conversion import lazy_arrays, unwrap_array
-from dask_dml._data.dask_arrays import align_row_chunks, map_row_blocks, with_whole_samples
-from dask_dml._data.dask_frames import (
+from dask_dml._engine.compile_ahead import describe_blocks
+from dask_dml._engine.data_summary import DataSummary, EncodeTarget
+from dask_dml._engine.query import Block
+from dask_dml._inputs.rows import Rows, check_offset, open_rows
+from dask_dml._numerics.loss.losses import Link, Loss
+from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense
+from dask_dml._partitions.block_source import ArraySource, Source
+from dask_dml._partitions.cache.loaders import tee_source
+from dask_dml._partitions.conversion import lazy_arrays, unwrap_array
+from dask_dml._partitions.dask_arrays import align_row_chunks, map_row_blocks, with_whole_samples
+from dask_dml._partitions.dask_frames import (
     as_predictions,
     is_dask_frame,
     map_frame,
     map_paired_partitions,
 )
-from dask_dml._data.inputs import Rows, check_offset, open_rows
-from dask_dml._data.targets import TargetKind
-from dask_dml._engine.compile_ahead import describe_blocks
-from dask_dml._engine.data_summary import DataSummary, EncodeTarget
-from dask_dml._engine.query import Block
-from dask_dml._loss.losses import Link, Loss
-from dask_dml._matrix.operations import BlockMatrix, as_dense
+from dask_dml._partitions.values.targets import TargetKind
+from dask_dml._runtime.coordinates import check_coordinates
+from dask_dml._runtime.supervision import supervised
+from dask_dml._tables.encoding.category_codes import (
+    FrameCategories,
+    detect_categorical_features,
+    get_table_meta,
+)
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.param_validation import (
     BinCount,

@@ -15,13 +15,11 @@ import numpy as np
 import scipy.sparse
 from numpy.typing import NDArray
 
-from dask_dml._data.block_source import ArraySource, DaskSource, Source, merge_column_blocks
-from dask_dml._data.compute import sent_once_if_large
-from dask_dml._data.inputs import check_offset
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
 from dask_dml._engine.malformed import check_sampled_rows, is_malformed
 from dask_dml._engine.query import Block, Query
-from dask_dml._matrix.operations import (
+from dask_dml._inputs.rows import check_offset
+from dask_dml._numerics.matrix.operations import (
     BlockMatrix,
     Csr,
     as_csr,
@@ -33,7 +31,9 @@ from dask_dml._matrix.operations import (
     stack_rows,
     take_rows,
 )
-from dask_dml._matrix.sampling import is_sampled
+from dask_dml._numerics.matrix.sampling import is_sampled
+from dask_dml._partitions.block_source import ArraySource, DaskSource, Source, merge_column_blocks
+from dask_dml._partitions.compute import sent_once_if_large
 from dask_dml._utils.resources import n_cores
 from dask_dml._utils.serialization import check_arrays, require
 from dask_dml._utils.typing import Array

@@ -23,9 +23,9 @@ from dask_dml._engine.block_stream import StreamedBlock, take_batch
 from dask_dml._engine.data_summary import EncodeTarget
 from dask_dml._engine.query import A, Block, Query, ShardResult, StaleBlockError, Step
 from dask_dml._engine.sums import TreeSum
-from dask_dml._matrix.buffer_pool import BufferPool
-from dask_dml._matrix.operations import BlockMatrix
-from dask_dml._matrix.sampling import is_sampled
+from dask_dml._numerics.matrix.buffer_pool import BufferPool
+from dask_dml._numerics.matrix.operations import BlockMatrix
+from dask_dml._numerics.matrix.sampling import is_sampled
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._binning import STATE_ROW_BYTES, BinLayout, split_offset

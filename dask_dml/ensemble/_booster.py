@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from dask_dml._engine.query import Block, Query
 from dask_dml._engine.solver import check_convergence
-from dask_dml._matrix.sampling import rank_rows
+from dask_dml._numerics.matrix.sampling import rank_rows
 from dask_dml._utils.resources import free_memory_bytes
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble import _solver

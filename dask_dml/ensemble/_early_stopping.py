@@ -21,8 +21,8 @@ from numpy.typing import NDArray
 from sklearn.base import BaseEstimator, ClassifierMixin, RegressorMixin
 
 from dask_dml._compat.sklearn import get_metric, with_metric
-from dask_dml._loss.losses import Loss
-from dask_dml._matrix.sampling import is_sampled
+from dask_dml._numerics.loss.losses import Loss
+from dask_dml._numerics.matrix.sampling import is_sampled
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._block_state import BlockSamples
 from dask_dml.ensemble._kernels.scores import TRAINING, VALIDATION

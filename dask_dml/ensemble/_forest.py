@@ -15,12 +15,12 @@ from numpy.typing import NDArray
 from sklearn.base import is_classifier
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._data.block_source import ArraySource, DaskSource
-from dask_dml._data.compute import compute, sent_once_if_large
-from dask_dml._data.dask_arrays import map_row_blocks
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
-from dask_dml._loss.losses import BrierLoss, Loss, SquaredLoss
-from dask_dml._matrix.operations import BlockMatrix
+from dask_dml._numerics.loss.losses import BrierLoss, Loss, SquaredLoss
+from dask_dml._numerics.matrix.operations import BlockMatrix
+from dask_dml._partitions.block_source import ArraySource, DaskSource
+from dask_dml._partitions.compute import compute, sent_once_if_large
+from dask_dml._partitions.dask_arrays import map_row_blocks
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.param_validation import (
     Count,

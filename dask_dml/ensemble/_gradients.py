@@ -10,9 +10,9 @@ from typing import Any, NamedTuple, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._loss.losses import Loss
-from dask_dml._matrix.operations import BlockMatrix
-from dask_dml._matrix.sampling import is_sampled
+from dask_dml._numerics.loss.losses import Loss
+from dask_dml._numerics.matrix.operations import BlockMatrix
+from dask_dml._numerics.matrix.sampling import is_sampled
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._block_state import BlockSamples, HistogramQuery, TreeBlockState
 from dask_dml.ensemble._early_stopping import BlockScorer
@@ -167,7 +167,7 @@ class BoostingBlockState(TreeBlockState):
         self, objective: BoostingObjective, is_drawn: NDArray[np.bool_]
     ) -> BoostingSums:
         """Store the gradients and hessians of the drawn samples, and sum up the losses of all."""
-        from dask_dml._loss.kernels import make_loss_evaluator
+        from dask_dml._numerics.loss.kernels import make_loss_evaluator
 
         samples = self.samples
         n_trees, n_rows = self.raw_predictions.shape

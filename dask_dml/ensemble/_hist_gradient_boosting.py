@@ -19,16 +19,11 @@ from sklearn.base import is_classifier
 from sklearn.metrics import get_scorer, get_scorer_names
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._base.supervision import supervised
 from dask_dml._compat.sklearn import get_metric, is_passthrough_scorer, safe_indexing
-from dask_dml._data.block_source import Source
-from dask_dml._data.conversion import unwrap_array
-from dask_dml._data.coordinates import check_same_coordinates
-from dask_dml._data.dask_frames import as_predictions
-from dask_dml._data.inputs import Rows, check_offset, open_rows
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.query import Block
-from dask_dml._loss.losses import (
+from dask_dml._inputs.rows import Rows, check_offset, open_rows
+from dask_dml._numerics.loss.losses import (
     CustomLoss,
     DevianceLoss,
     Loss,
@@ -36,7 +31,12 @@ from dask_dml._loss.losses import (
     make_log_loss,
     make_regression_loss,
 )
-from dask_dml._matrix.sampling import rank_rows
+from dask_dml._numerics.matrix.sampling import rank_rows
+from dask_dml._partitions.block_source import Source
+from dask_dml._partitions.conversion import unwrap_array
+from dask_dml._partitions.coordinates import check_same_coordinates
+from dask_dml._partitions.dask_frames import as_predictions
+from dask_dml._runtime.supervision import supervised
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.param_validation import (
     Count,

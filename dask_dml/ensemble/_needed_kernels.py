@@ -6,10 +6,10 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from dask_dml._loss.kernels import list_evaluator_kernels
-from dask_dml._loss.losses import Loss
-from dask_dml._matrix.block_format import BlockFormat
-from dask_dml._matrix.kernels.jit import AnyKernel
+from dask_dml._numerics.loss.kernels import list_evaluator_kernels
+from dask_dml._numerics.loss.losses import Loss
+from dask_dml._numerics.matrix.block_format import BlockFormat
+from dask_dml._numerics.matrix.kernels.jit import AnyKernel
 from dask_dml.ensemble._kernels import (
     bins,
     histograms,

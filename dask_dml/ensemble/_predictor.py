@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._matrix.operations import BlockMatrix, Csr
+from dask_dml._numerics.matrix.operations import BlockMatrix, Csr
 from dask_dml._utils.serialization import check_arrays, require
 from dask_dml._utils.threads import map_row_batches
 from dask_dml._utils.typing import Array

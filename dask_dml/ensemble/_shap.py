@@ -6,7 +6,7 @@ import math
 
 import numpy as np
 
-from dask_dml._matrix.operations import BlockMatrix
+from dask_dml._numerics.matrix.operations import BlockMatrix
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._predictor import Ensemble
 
@@ -47,7 +47,7 @@ def compute_shap_values(ensemble: Ensemble, X: BlockMatrix) -> Array:
     Lundberg et al. 2020, "From local explanations to global understanding with explainable AI for
     trees".
     """
-    from dask_dml._matrix.kernels.simd import LANES
+    from dask_dml._numerics.matrix.kernels.simd import LANES
     from dask_dml.ensemble._kernels.shapley import (
         FeaturePaths,
         add_shap_values,

@@ -14,7 +14,7 @@ from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.executor import Executor
 from dask_dml._engine.query import Query, Step
 from dask_dml._engine.solver import Solver, State
-from dask_dml._matrix.sampling import rank_rows
+from dask_dml._numerics.matrix.sampling import rank_rows
 from dask_dml._utils.serialization import Encoded, decode
 from dask_dml._utils.threads import HelperThreads
 from dask_dml._utils.typing import Array

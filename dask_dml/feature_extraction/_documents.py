@@ -20,17 +20,17 @@ import numpy as np
 import pandas as pd
 from dask.delayed import Delayed, delayed
 
-from dask_dml._data.conversion import unwrap_array
-from dask_dml._data.dask_arrays import known_lengths, with_whole_samples
-from dask_dml._data.dask_frames import (
+from dask_dml._numerics.matrix.operations import max_row_nbytes
+from dask_dml._partitions.conversion import unwrap_array
+from dask_dml._partitions.dask_arrays import known_lengths, with_whole_samples
+from dask_dml._partitions.dask_frames import (
     EncodedRows,
     FrameEncoding,
     compose_converters,
     is_dask_frame,
     unchanged,
 )
-from dask_dml._data.dtypes import is_missing_value, value_type
-from dask_dml._matrix.operations import max_row_nbytes
+from dask_dml._partitions.values.dtypes import is_missing_value, value_type
 from dask_dml.errors import DataError
 
 if TYPE_CHECKING:

@@ -22,10 +22,10 @@ from numpy.typing import NDArray
 from sklearn.base import BaseEstimator, ClassNamePrefixFeaturesOutMixin, TransformerMixin
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._base.persistence import SavedWhole
-from dask_dml._base.set_output import in_container
 from dask_dml._compat.sklearn import enable_set_output
-from dask_dml._data.dask_frames import FrameEncoding
+from dask_dml._partitions.dask_frames import FrameEncoding
+from dask_dml._runtime.persistence import SavedWhole
+from dask_dml._runtime.set_output import in_container
 from dask_dml._utils.param_validation import (
     Count,
     check_parameters,

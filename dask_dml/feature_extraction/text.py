@@ -23,9 +23,6 @@ from scipy.sparse import csr_matrix
 from sklearn.base import BaseEstimator
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._base.coordinates import check_coordinates, remember_coordinates
-from dask_dml._base.persistence import SavedWhole
-from dask_dml._base.supervision import supervised
 from dask_dml._compat.sklearn import (
     check_vocabulary,
     get_tfidf_transformer,
@@ -33,13 +30,20 @@ from dask_dml._compat.sklearn import (
     set_tfidf_transformer,
     validate_params,
 )
-from dask_dml._data.columns.summarize import Summarizer, sum_partitions
-from dask_dml._data.compute import compute_sum
-from dask_dml._data.dask_arrays import delayed_chunks, refuse_extra_dimensions, with_whole_samples
-from dask_dml._data.dask_frames import EncodedRows, FrameEncoding
-from dask_dml._data.distinct_values import CodeLookup
-from dask_dml._data.inputs import open_rows
+from dask_dml._inputs.rows import open_rows
 from dask_dml._jobs.placement import FitsNearWorkers
+from dask_dml._partitions.compute import compute_sum
+from dask_dml._partitions.dask_arrays import (
+    delayed_chunks,
+    refuse_extra_dimensions,
+    with_whole_samples,
+)
+from dask_dml._partitions.dask_frames import EncodedRows, FrameEncoding
+from dask_dml._partitions.values.distinct_values import CodeLookup
+from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
+from dask_dml._runtime.persistence import SavedWhole
+from dask_dml._runtime.supervision import supervised
+from dask_dml._tables.encoding.summarize import Summarizer, sum_partitions
 from dask_dml._utils.dask_ml_names import refuse_dask_ml_name
 from dask_dml.errors import DataError
 from dask_dml.feature_extraction._documents import (

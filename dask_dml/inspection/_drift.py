@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pandas as pd
 
-from dask_dml._data.block_statistics import (
-    MEDIAN_RANK,
-    Columns,
-)
-from dask_dml._data.io.file_schema import shorten_list
-from dask_dml._matrix.statistics import (
+from dask_dml._numerics.matrix.statistics import (
     Counts,
     Quantiles,
     indicator_statistics,
 )
+from dask_dml._tables.block_statistics import (
+    MEDIAN_RANK,
+    Columns,
+)
+from dask_dml._tables.readers.file_schema import shorten_list
 from dask_dml._utils.display import Printed
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError

@@ -23,14 +23,15 @@ from numpy.typing import NDArray
 from sklearn.base import BaseEstimator, is_classifier
 from sklearn.utils import check_consistent_length
 
-from dask_dml._base.interop import as_standard
 from dask_dml._compat.sklearn import safe_indexing
-from dask_dml._data.columns.category_codes import as_table
-from dask_dml._data.columns.encoders import NamedBlock
-from dask_dml._data.conversion import lazy_arrays
-from dask_dml._data.dask_arrays import align_row_chunks
-from dask_dml._data.dask_frames import open_blocks, unchanged
-from dask_dml._data.dtypes import (
+from dask_dml._inputs.rows import Rows
+from dask_dml._numerics.matrix.categorical import CategoricalBlock
+from dask_dml._numerics.matrix.operations import as_dense
+from dask_dml._partitions.conversion import lazy_arrays
+from dask_dml._partitions.dask_arrays import align_row_chunks
+from dask_dml._partitions.dask_frames import open_blocks, unchanged
+from dask_dml._partitions.integer_features import widen_integers
+from dask_dml._partitions.values.dtypes import (
     NUMBER,
     TIME,
     category_name,
@@ -41,11 +42,10 @@ from dask_dml._data.dtypes import (
     read_floats,
     read_times,
 )
-from dask_dml._data.inputs import Rows
-from dask_dml._data.integer_features import widen_integers
-from dask_dml._data.parties.federated_dataset import OwnedDataset
-from dask_dml._matrix.categorical import CategoricalBlock
-from dask_dml._matrix.operations import as_dense
+from dask_dml._runtime.interop import as_standard
+from dask_dml._storage.parties.federated_dataset import OwnedDataset
+from dask_dml._tables.encoding.category_codes import as_table
+from dask_dml._tables.encoding.encoders import NamedBlock
 from dask_dml._utils.pipelines import list_first_steps
 from dask_dml._utils.resources import n_cores
 from dask_dml._utils.sizes import SizedByAttributes

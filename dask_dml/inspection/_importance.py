@@ -22,7 +22,7 @@ from sklearn.metrics import mean_pinball_loss
 from sklearn.utils.validation import has_fit_parameter
 
 from dask_dml._compat.sklearn import safe_indexing
-from dask_dml._data.dtypes import category_name, default_names, factorize
+from dask_dml._partitions.values.dtypes import category_name, default_names, factorize
 from dask_dml._utils.typing import Array
 from dask_dml.inspection._evaluation_pass import MISSING, EvaluationSample, FittedSteps
 from dask_dml.metrics._evaluate import compute_scores

@@ -10,20 +10,20 @@ import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 
-from dask_dml._data.block_statistics import (
+from dask_dml._inputs.rows import open_rows
+from dask_dml._numerics.matrix.statistics import (
+    ColumnStatistics,
+    indicator_statistics,
+)
+from dask_dml._storage.zarr.dataset import open_single_dataset
+from dask_dml._storage.zarr.write_dataset import read_rows
+from dask_dml._tables.block_statistics import (
     RANKS,
     SHOWN_RANKS,
     Columns,
     StatisticsTable,
     count_classes,
     summarize,
-)
-from dask_dml._data.dataset import open_single_dataset
-from dask_dml._data.inputs import open_rows
-from dask_dml._data.io.write_dataset import read_rows
-from dask_dml._matrix.statistics import (
-    ColumnStatistics,
-    indicator_statistics,
 )
 from dask_dml._utils.display import Printed
 from dask_dml._utils.paths import without_secrets

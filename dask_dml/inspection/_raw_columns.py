@@ -10,27 +10,33 @@ from typing import Any, Literal
 import numpy as np
 import pandas as pd
 
-from dask_dml._data.columns.dates import as_days
-from dask_dml._data.columns.encoders import (
+from dask_dml._numerics.matrix.statistics import ColumnStatistics
+from dask_dml._partitions.conversion import column_names, is_frame
+from dask_dml._partitions.dask_frames import is_dask_frame, map_partitions
+from dask_dml._partitions.values.dates import as_days
+from dask_dml._partitions.values.dtypes import (
+    ANY_FORM,
+    plain_column,
+    plain_name,
+    read_floats,
+    read_times,
+)
+from dask_dml._partitions.values.parse_text import ISO, guess_number_format
+from dask_dml._tables.encoding.encoders import (
     WEEKDAYS,
     CategoryEncoder,
     HighCardinalityEncoder,
     NumberEncoder,
     TimeEncoder,
 )
-from dask_dml._data.columns.parse_text import ISO, guess_number_format
-from dask_dml._data.columns.select_encoder import (
+from dask_dml._tables.encoding.select_encoder import (
     EncoderChoice,
     EncoderOptions,
     choose_encoders,
     resembles_row_numbers,
 )
-from dask_dml._data.columns.summaries import TableSummary
-from dask_dml._data.columns.summarize import summarize_table
-from dask_dml._data.conversion import column_names, is_frame
-from dask_dml._data.dask_frames import is_dask_frame, map_partitions
-from dask_dml._data.dtypes import ANY_FORM, plain_column, plain_name, read_floats, read_times
-from dask_dml._matrix.statistics import ColumnStatistics
+from dask_dml._tables.encoding.summaries import TableSummary
+from dask_dml._tables.encoding.summarize import summarize_table
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
 

@@ -13,10 +13,10 @@ import numpy as np
 from sklearn.base import BaseEstimator
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._data.dtypes import default_names
 from dask_dml._jobs.placement import near_workers
-from dask_dml._matrix.operations import as_dense
 from dask_dml._monitoring.dashboard import Board, fill_page
+from dask_dml._numerics.matrix.operations import as_dense
+from dask_dml._partitions.values.dtypes import default_names
 from dask_dml._utils.display import plain_json
 from dask_dml._utils.paths import atomic_path
 from dask_dml._utils.version import __version__
@@ -105,7 +105,7 @@ def write_report(
     ...     dml.write_report(model, f"{folder}/fit.html", X, y, title="A first try")
     """
     # Imported here because zarr is slow to import.
-    from dask_dml._data.zarr.overwrite import check_output_file
+    from dask_dml._storage.zarr.overwrite import check_output_file
 
     check_output_file(path)
     last = split_model(model).predictor

@@ -13,21 +13,21 @@ from numpy.typing import DTypeLike, NDArray
 from sklearn.base import ClassifierMixin, RegressorMixin
 from sklearn.exceptions import ConvergenceWarning
 
-from dask_dml._asynchronous.topology import TrainingPlan
-from dask_dml._base.runtime import Arrange, ColumnRequest
-from dask_dml._data.block_source import Source
-from dask_dml._data.inputs import open_rows
-from dask_dml._data.parties.federated_dataset import OwnedDataset
-from dask_dml._data.parties.ownership import Ownership
-from dask_dml._data.targets import TargetKind
 from dask_dml._engine.compile_ahead import ListKernels, describe_blocks, list_no_kernels
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.solver import BIASED, CONVERGED, STALLED, VANISHED
-from dask_dml._linear_sums.block_sums import list_sum_kernels
-from dask_dml._linear_sums.summary import LinearDataSummary, LinearDataSummaryQuery
-from dask_dml._matrix.block_format import BlockFormat
-from dask_dml._optimize.protocol import Optimizer, OptimizerState
+from dask_dml._inputs.rows import open_rows
+from dask_dml._numerics.matrix.block_format import BlockFormat
+from dask_dml._partitions.block_source import Source
+from dask_dml._partitions.values.targets import TargetKind
+from dask_dml._runtime.runtime import Arrange, ColumnRequest
+from dask_dml._solvers.linear_sums.block_sums import list_sum_kernels
+from dask_dml._solvers.linear_sums.summary import LinearDataSummary, LinearDataSummaryQuery
+from dask_dml._solvers.protocol import Optimizer, OptimizerState
+from dask_dml._storage.parties.federated_dataset import OwnedDataset
+from dask_dml._storage.parties.ownership import Ownership
+from dask_dml._topologies.topology import TrainingPlan
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.param_validation import Count, PositiveOrInf, with_parameters
 from dask_dml._utils.typing import Array

@@ -9,14 +9,14 @@ from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
-from dask_dml._data.block_source import Source
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.solver import CONVERGED, MAX_ITER, SequentialSolver, SequentialState, Solver
-from dask_dml._linear_sums.summary import LinearDataSummary
-from dask_dml._optimize.newton import Newton
-from dask_dml._optimize.protocol import EvaluationSpec, OptimizerState
-from dask_dml._optimize.proximal_newton import ProximalNewton
+from dask_dml._partitions.block_source import Source
+from dask_dml._solvers.linear_sums.summary import LinearDataSummary
+from dask_dml._solvers.newton import Newton
+from dask_dml._solvers.protocol import EvaluationSpec, OptimizerState
+from dask_dml._solvers.proximal_newton import ProximalNewton
 from dask_dml._utils.typing import Array
 from dask_dml.core._run import Run
 from dask_dml.errors import IncompatibleError

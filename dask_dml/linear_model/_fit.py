@@ -20,17 +20,17 @@ from typing import Any
 
 import numpy as np
 
-from dask_dml._data.block_source import ArraySource
 from dask_dml._engine.data_summary import EncodeTarget
 from dask_dml._engine.executor import Executor, PrecomputedSums, RoundResult
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.loop import RunSpec
 from dask_dml._engine.malformed import check_sampled_rows
-from dask_dml._linear_sums.request import Request
-from dask_dml._linear_sums.summary import LinearDataSummary
-from dask_dml._matrix.operations import stack_rows
-from dask_dml._optimize.newton import Newton
-from dask_dml._optimize.protocol import EvaluationSpec, Optimizer, subsample_tolerance
+from dask_dml._numerics.matrix.operations import stack_rows
+from dask_dml._partitions.block_source import ArraySource
+from dask_dml._solvers.linear_sums.request import Request
+from dask_dml._solvers.linear_sums.summary import LinearDataSummary
+from dask_dml._solvers.newton import Newton
+from dask_dml._solvers.protocol import EvaluationSpec, Optimizer, subsample_tolerance
 from dask_dml._utils.typing import Array
 from dask_dml.core._run import Run
 from dask_dml.linear_model._objective.problem import SMALL_HESSIAN_COORDINATES, Problem
@@ -190,7 +190,7 @@ def solve(
     """Solve the problem for one column of y.
 
     - ``start``: the initial point in the problem's coordinates, shape (d,).
-    - ``method``: an optimizer, or one of the names in `_base.OWN_SOLVERS`.
+    - ``method``: an optimizer, or one of the names in `_runtime.OWN_SOLVERS`.
     - ``sample_fraction``: the fraction of the rows in ``summary``'s subsample, or 0 if it has none.
     - ``passes``: the number of passes over the data so far.
     """

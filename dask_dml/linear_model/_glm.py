@@ -11,12 +11,12 @@ import numpy as np
 from numpy.typing import DTypeLike
 from sklearn.utils import Tags
 
-from dask_dml._data.compute import compute_number
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.solver import NO_OPTIMUM
-from dask_dml._loss import losses
-from dask_dml._optimize.lbfgs import LBFGS
-from dask_dml._optimize.protocol import Optimizer
+from dask_dml._numerics.loss import losses
+from dask_dml._partitions.compute import compute_number
+from dask_dml._solvers.lbfgs import LBFGS
+from dask_dml._solvers.protocol import Optimizer
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import (
     AtLeastOne,

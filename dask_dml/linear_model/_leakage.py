@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._matrix.categorical import CategoricalBlock
-from dask_dml._matrix.operations import as_dense
+from dask_dml._numerics.matrix.categorical import CategoricalBlock
+from dask_dml._numerics.matrix.operations import as_dense
 
 # The check inspects at most `_MAX_ROWS` rows. It is skipped as inconclusive if there are fewer than
 # `_MIN_ROWS` rows in total, or fewer than `_MIN_CLASS_ROWS` in either class.

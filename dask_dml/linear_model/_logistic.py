@@ -10,12 +10,12 @@ from typing import Any, ClassVar, Literal
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from dask_dml._base.supervision import supervised
-from dask_dml._data.block_source import Source
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.solver import NO_OPTIMUM, Solver
-from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, make_log_loss
-from dask_dml._optimize.protocol import OptimizerState
+from dask_dml._numerics.loss.losses import LogisticLoss, MultinomialLoss, make_log_loss
+from dask_dml._partitions.block_source import Source
+from dask_dml._runtime.supervision import supervised
+from dask_dml._solvers.protocol import OptimizerState
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import (

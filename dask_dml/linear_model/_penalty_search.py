@@ -16,12 +16,12 @@ import numpy as np
 from numpy.typing import NDArray
 from sklearn.base import clone
 
-from dask_dml._data.conversion import compute_known_columns
-from dask_dml._data.inputs import open_rows
 from dask_dml._engine.data_summary import DataSummary, EncodedBlock, EncodedQuery, EncodeTarget
 from dask_dml._engine.solver import CONVERGED
-from dask_dml._linear_sums.block_sums import take_encoded_rows
-from dask_dml._matrix.statistics import compute_moments
+from dask_dml._inputs.rows import open_rows
+from dask_dml._numerics.matrix.statistics import compute_moments
+from dask_dml._partitions.conversion import compute_known_columns
+from dask_dml._solvers.linear_sums.block_sums import take_encoded_rows
 from dask_dml._utils.typing import Array
 from dask_dml.core._run import Run
 from dask_dml.errors import FitError, IncompatibleError

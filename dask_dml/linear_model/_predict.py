@@ -18,14 +18,14 @@ from numpy.typing import DTypeLike, NDArray
 from sklearn.base import RegressorMixin
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._base.supervision import supervised
-from dask_dml._data.base_dataset import Parties
-from dask_dml._data.column_sums import ColumnSum
-from dask_dml._data.conversion import check_finite
-from dask_dml._data.dask_arrays import has_column_chunks, map_row_blocks
-from dask_dml._data.dask_frames import as_predictions, has_partitions
-from dask_dml._data.parties.federated_dataset import OwnedDataset
-from dask_dml._data.targets import TargetKind
+from dask_dml._partitions.base_dataset import Parties
+from dask_dml._partitions.column_sums import ColumnSum
+from dask_dml._partitions.conversion import check_finite
+from dask_dml._partitions.dask_arrays import has_column_chunks, map_row_blocks
+from dask_dml._partitions.dask_frames import as_predictions, has_partitions
+from dask_dml._partitions.values.targets import TargetKind
+from dask_dml._runtime.supervision import supervised
+from dask_dml._storage.parties.federated_dataset import OwnedDataset
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import Estimator
 from dask_dml.core._scoring import compute_explained_deviance

@@ -15,11 +15,7 @@ from scipy.special import expit
 from sklearn.exceptions import ConvergenceWarning
 from sklearn.utils.metaestimators import available_if
 
-from dask_dml._asynchronous.topology import TrainingPlan
 from dask_dml._compat.sklearn import Interval, check_partial_fit_first_call, validate_params_like
-from dask_dml._data.block_source import Source
-from dask_dml._data.inputs import open_rows
-from dask_dml._data.shuffle.plan import ShufflePlan
 from dask_dml._engine.compile_ahead import ListKernels
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.executor import RoundResult
@@ -27,8 +23,12 @@ from dask_dml._engine.sgd.local_sgd import DescentProgress, LocalSGD
 from dask_dml._engine.sgd.schedule import BlockSchedule
 from dask_dml._engine.sgd.shortfall import ObjectiveCheck, measure_change, measure_outcome
 from dask_dml._engine.solver import MAX_ITER, NotFiniteError
-from dask_dml._matrix.block_format import BlockFormat
-from dask_dml._supervision.fault_events import TOO_FAR, FaultEvent
+from dask_dml._faults.fault_events import TOO_FAR, FaultEvent
+from dask_dml._inputs.rows import open_rows
+from dask_dml._numerics.matrix.block_format import BlockFormat
+from dask_dml._partitions.block_source import Source
+from dask_dml._partitions.shuffle.plan import ShufflePlan
+from dask_dml._topologies.topology import TrainingPlan
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.param_validation import no_effect, with_parameters
 from dask_dml._utils.typing import Array

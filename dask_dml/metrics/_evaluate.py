@@ -10,13 +10,13 @@ import numpy as np
 from numpy.typing import NDArray
 from sklearn.base import BaseEstimator, is_classifier, is_clusterer
 
-from dask_dml._base.coordinates import check_coordinates
-from dask_dml._base.runtime import default_runtime, get_runtime
-from dask_dml._base.supervision import supervised
-from dask_dml._data.conversion import compute_known_columns
-from dask_dml._data.inputs import Rows, open_rows, open_with_target
-from dask_dml._data.io.read_frame import are_table_files, open_for_model
-from dask_dml._data.parties.federated_dataset import OwnedDataset
+from dask_dml._inputs.rows import Rows, open_rows, open_with_target
+from dask_dml._partitions.conversion import compute_known_columns
+from dask_dml._runtime.coordinates import check_coordinates
+from dask_dml._runtime.runtime import default_runtime, get_runtime
+from dask_dml._runtime.supervision import supervised
+from dask_dml._storage.parties.federated_dataset import OwnedDataset
+from dask_dml._tables.readers.read_frame import are_table_files, open_for_model
 from dask_dml._utils.pipelines import iter_steps, list_first_steps
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.metrics._blockwise import adapt_to_input

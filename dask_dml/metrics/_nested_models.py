@@ -11,8 +11,8 @@ from sklearn.base import BaseEstimator
 from sklearn.frozen import FrozenEstimator
 from sklearn.model_selection import FixedThresholdClassifier, TunedThresholdClassifierCV
 
-from dask_dml._base.runtime import Runtime
-from dask_dml._data.dask_frames import is_dask_frame
+from dask_dml._partitions.dask_frames import is_dask_frame
+from dask_dml._runtime.runtime import Runtime
 from dask_dml._utils.pipelines import (
     flatten_pipeline,
     get_wrapped,

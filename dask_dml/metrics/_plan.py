@@ -26,13 +26,13 @@ from dask.task_spec import TaskRef
 from dask.utils import funcname
 from numpy.typing import NDArray
 
-from dask_dml._data.compute import TaskGraph, compute_tasks, reduce_in_tree
-from dask_dml._data.conversion import lazy_arrays, refuse_missing, unwrap_array, warn_of_order
-from dask_dml._data.coordinates import check_same_coordinates
-from dask_dml._data.dask_arrays import delayed_chunks, known_lengths
-from dask_dml._data.dtypes import plain_values
-from dask_dml._data.parties.results import is_federated
 from dask_dml._engine.data_summary import aligned_weight
+from dask_dml._partitions.compute import TaskGraph, compute_tasks, reduce_in_tree
+from dask_dml._partitions.conversion import lazy_arrays, refuse_missing, unwrap_array, warn_of_order
+from dask_dml._partitions.coordinates import check_same_coordinates
+from dask_dml._partitions.dask_arrays import delayed_chunks, known_lengths
+from dask_dml._partitions.parties.results import is_federated
+from dask_dml._partitions.values.dtypes import plain_values
 from dask_dml.errors import DataError
 
 T = TypeVar("T")

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from sklearn.calibration import calibration_curve
 from sklearn.metrics import confusion_matrix, roc_auc_score, roc_curve
 
-from dask_dml._data.conversion import compute_known_columns
+from dask_dml._partitions.conversion import compute_known_columns
 from dask_dml.metrics._labels import Label, get_positive_index, is_guess, warn_of_guess
 
 if TYPE_CHECKING:

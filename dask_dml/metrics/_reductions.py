@@ -18,7 +18,7 @@ import pandas as pd
 import sklearn.metrics
 from numpy.typing import NDArray
 
-from dask_dml._matrix.statistics import Moments
+from dask_dml._numerics.matrix.statistics import Moments
 from dask_dml._utils.typing import Array
 from dask_dml.metrics._plan import Plan, ScoredSamples, concatenate_samples, record_warnings
 from dask_dml.metrics._ranking import (

@@ -14,7 +14,6 @@ from dask.delayed import Delayed, delayed
 from sklearn.base import BaseEstimator
 from sklearn.utils.metadata_routing import get_routing_for_object
 
-from dask_dml._base.interop import to_memory
 from dask_dml._compat.sklearn import (
     ScorerWrapper,
     get_metric,
@@ -24,8 +23,9 @@ from dask_dml._compat.sklearn import (
     with_metric,
     with_scorers,
 )
-from dask_dml._data.conversion import compute_columns, compute_known_columns
-from dask_dml._data.parties.results import refuse_party_results
+from dask_dml._partitions.conversion import compute_columns, compute_known_columns
+from dask_dml._partitions.parties.results import refuse_party_results
+from dask_dml._runtime.interop import to_memory
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.dask_ml_names import accepts_dask_ml_arguments
 from dask_dml.metrics._plan import (

@@ -17,17 +17,17 @@ from numpy.typing import NDArray
 from sklearn.metrics import pairwise
 from sklearn.utils import check_random_state
 
-from dask_dml._data.compute import compute_tasks
-from dask_dml._data.conversion import lazy_arrays
-from dask_dml._data.coordinates import check_same_coordinates
-from dask_dml._data.dask_arrays import (
+from dask_dml._inputs.rows import Rows, open_rows
+from dask_dml._numerics.matrix.sampling import draw_sample
+from dask_dml._partitions.compute import compute_tasks
+from dask_dml._partitions.conversion import lazy_arrays
+from dask_dml._partitions.coordinates import check_same_coordinates
+from dask_dml._partitions.dask_arrays import (
     align_row_chunks,
     map_row_blocks,
     with_known_chunks,
     with_whole_samples,
 )
-from dask_dml._data.inputs import Rows, open_rows
-from dask_dml._matrix.sampling import draw_sample
 from dask_dml._utils.dask_ml_names import accepts_dask_ml_arguments
 from dask_dml.errors import IncompatibleError
 from dask_dml.metrics._docstrings import with_example

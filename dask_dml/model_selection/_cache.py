@@ -16,22 +16,27 @@ from dask.sizeof import sizeof
 from distributed import futures_of
 from numpy.typing import NDArray
 
-from dask_dml._data.block_source import GraphLoader, make_raw_block, merge_graphs, needs_cluster
-from dask_dml._data.cache.fit_cache import FitCache, GetStore
-from dask_dml._data.cache.loaders import CachedLoader
-from dask_dml._data.compute import compute_tasks, current_workers, to_parts
-from dask_dml._data.conversion import unwrap_array, warn_of_order
-from dask_dml._data.dask_arrays import join_chunks, with_known_chunks
-from dask_dml._data.dask_frames import (
+from dask_dml._faults.client import is_in_task
+from dask_dml._faults.scope import Scope, using_cluster
+from dask_dml._inputs.rows import open_rows
+from dask_dml._partitions.block_source import (
+    GraphLoader,
+    make_raw_block,
+    merge_graphs,
+    needs_cluster,
+)
+from dask_dml._partitions.cache.fit_cache import FitCache, GetStore
+from dask_dml._partitions.cache.loaders import CachedLoader
+from dask_dml._partitions.compute import compute_tasks, current_workers, to_parts
+from dask_dml._partitions.conversion import unwrap_array, warn_of_order
+from dask_dml._partitions.dask_arrays import join_chunks, with_known_chunks
+from dask_dml._partitions.dask_frames import (
     check_partition_sizes,
     freeze_frames,
     is_dask_frame,
     unchanged,
 )
-from dask_dml._data.inputs import open_rows
-from dask_dml._data.masks import fill_masked, unfilled_if_persisted
-from dask_dml._supervision.client import is_in_task
-from dask_dml._supervision.scope import Scope, using_cluster
+from dask_dml._partitions.values.masks import fill_masked, unfilled_if_persisted
 
 # A part that needs more than this fraction of all tasks has probably been shuffled.
 _MAX_TASK_FRACTION = 0.25

@@ -18,8 +18,6 @@ from sklearn.base import BaseEstimator, clone
 from sklearn.pipeline import Pipeline
 from sklearn.utils import check_random_state
 
-from dask_dml._base.fit_identity import identify_fit
-from dask_dml._base.interop import takes_lazy_data
 from dask_dml._compat.sklearn import (
     fit_and_score,
     get_scorers,
@@ -29,8 +27,10 @@ from dask_dml._compat.sklearn import (
     safe_indexing,
     score_fitted,
 )
-from dask_dml._data.inputs import open_rows
 from dask_dml._engine.identity import FitIdentity
+from dask_dml._inputs.rows import open_rows
+from dask_dml._runtime.fit_identity import identify_fit
+from dask_dml._runtime.interop import takes_lazy_data
 from dask_dml.linear_model._penalty_search import (
     Split,
     get_penalty_parameters,

@@ -14,11 +14,11 @@ from sklearn.base import BaseEstimator, clone, is_classifier, is_regressor
 from sklearn.exceptions import FitFailedWarning
 from sklearn.model_selection import GroupKFold, StratifiedGroupKFold, check_cv
 
-from dask_dml._base.interop import takes_lazy_data, to_memory
 from dask_dml._compat.sklearn import safe_indexing
-from dask_dml._data.conversion import compute_known_columns
-from dask_dml._data.inputs import open_rows, open_with_target
+from dask_dml._inputs.rows import open_rows, open_with_target
 from dask_dml._jobs.placement import near_workers
+from dask_dml._partitions.conversion import compute_known_columns
+from dask_dml._runtime.interop import takes_lazy_data, to_memory
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml.errors import DataError, DataWarning, IncompatibleError
 from dask_dml.linear_model._penalty_search import Split

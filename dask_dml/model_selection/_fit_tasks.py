@@ -15,12 +15,12 @@ from distributed import Client, Future, KilledWorker, as_completed
 from sklearn import config_context, get_config
 
 from dask_dml._compat.stdlib import redirect_warnings
-from dask_dml._data.compute import key_about
-from dask_dml._data.dask_frames import unchanged
-from dask_dml._data.packing import pack_call
 from dask_dml._engine.job_context import current_driver
-from dask_dml._supervision.scope import using_cluster
+from dask_dml._faults.scope import using_cluster
+from dask_dml._partitions.compute import key_about
+from dask_dml._partitions.dask_frames import unchanged
 from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.packing import pack_call
 from dask_dml.errors import ClusterError
 from dask_dml.model_selection._candidate_fits import (
     CandidateFit,

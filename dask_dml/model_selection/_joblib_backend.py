@@ -28,7 +28,7 @@ from dask_dml._compat.sklearn import (
     is_fit_and_score,
 )
 from dask_dml._engine.job_context import current_driver
-from dask_dml._supervision.client import cluster_client, is_in_task
+from dask_dml._faults.client import cluster_client, is_in_task
 from dask_dml.model_selection._candidate_fits import (
     CandidateFit,
     get_split_key,

@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from dask_dml._data.fingerprint import hash_data
-from dask_dml._data.zarr.locations import resolve_location
-from dask_dml._data.zarr.overwrite import check_checkpoint_folder
 from dask_dml._engine.checkpoint import Checkpoint
 from dask_dml._engine.identity import FitIdentity
 from dask_dml._engine.records import RecordStore, ZarrRecords
+from dask_dml._inputs.fingerprint import hash_data
+from dask_dml._storage.zarr.locations import resolve_location
+from dask_dml._storage.zarr.overwrite import check_checkpoint_folder
 from dask_dml._utils.config import resolve_path
 from dask_dml._utils.hashing import hash_value
 from dask_dml._utils.serialization import from_bytes, to_bytes

@@ -22,25 +22,25 @@ from sklearn.model_selection import ParameterSampler, ShuffleSplit, check_cv
 from sklearn.utils import check_random_state
 from sklearn.utils.metaestimators import available_if
 
-from dask_dml._base.coordinates import check_coordinates, remember_coordinates
-from dask_dml._base.interop import route_weights, takes_lazy_data, to_memory
-from dask_dml._base.supervision import supervised
 from dask_dml._compat.sklearn import (
     get_search_base,
     num_samples,
     pad_missing_classes,
     safe_indexing,
 )
-from dask_dml._data.compute import compute
-from dask_dml._data.conversion import compute_columns, unwrap_if_array
-from dask_dml._data.coordinates import read_coordinates
-from dask_dml._data.inputs import open_rows
-from dask_dml._data.masks import widen_and_fill
-from dask_dml._data.parse_warnings import warned_once
 from dask_dml._engine.checkpoint import Checkpoint
 from dask_dml._engine.job_context import current_driver
+from dask_dml._inputs.rows import open_rows
 from dask_dml._jobs.placement import FitsNearWorkers, near_workers
-from dask_dml._matrix.operations import stack_rows
+from dask_dml._numerics.matrix.operations import stack_rows
+from dask_dml._partitions.compute import compute
+from dask_dml._partitions.conversion import compute_columns, unwrap_if_array
+from dask_dml._partitions.coordinates import read_coordinates
+from dask_dml._partitions.values.masks import widen_and_fill
+from dask_dml._partitions.values.parse_warnings import warned_once
+from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
+from dask_dml._runtime.interop import route_weights, takes_lazy_data, to_memory
+from dask_dml._runtime.supervision import supervised
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import (
     AboveOne,

@@ -21,8 +21,6 @@ from sklearn.pipeline import Pipeline
 from sklearn.utils import get_tags
 
 from dask_dml import compose, decomposition, impute, preprocessing
-from dask_dml._base.interop import takes_lazy_data, to_memory
-from dask_dml._base.rollback import call_with_rollback
 from dask_dml._compat.sklearn import (
     index_metadata,
     is_passthrough_scorer,
@@ -30,10 +28,12 @@ from dask_dml._compat.sklearn import (
     safe_indexing,
     score_fitted,
 )
-from dask_dml._data.dask_arrays import with_known_chunks
-from dask_dml._data.indexing import DatasetRows, select_rows
-from dask_dml._data.inputs import open_rows
-from dask_dml._matrix.operations import stack_rows
+from dask_dml._inputs.rows import open_rows
+from dask_dml._numerics.matrix.operations import stack_rows
+from dask_dml._partitions.dask_arrays import with_known_chunks
+from dask_dml._partitions.indexing import DatasetRows, select_rows
+from dask_dml._runtime.interop import takes_lazy_data, to_memory
+from dask_dml._runtime.rollback import call_with_rollback
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DaskDMLError
 from dask_dml.feature_extraction import text

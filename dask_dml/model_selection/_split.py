@@ -26,16 +26,21 @@ from dask.delayed import delayed
 from numpy.typing import NDArray
 from sklearn.utils import check_consistent_length, check_random_state
 
-from dask_dml._data.compute import compute_tasks
-from dask_dml._data.conversion import compute_columns, lazy_arrays, unwrap_array, warn_of_order
-from dask_dml._data.coordinates import read_coordinates
-from dask_dml._data.dask_arrays import known_lengths, with_known_chunks
-from dask_dml._data.dask_frames import count_rows, freeze_frames, is_dask_frame
-from dask_dml._data.dtypes import SortKey, category_name, factorize, infer_sort_key
-from dask_dml._data.indexing import take_partitions
-from dask_dml._data.inputs import open_rows
-from dask_dml._data.parties.federated_dataset import JoinedDataset
-from dask_dml._supervision.scope import Scope
+from dask_dml._faults.scope import Scope
+from dask_dml._inputs.rows import open_rows
+from dask_dml._partitions.compute import compute_tasks
+from dask_dml._partitions.conversion import (
+    compute_columns,
+    lazy_arrays,
+    unwrap_array,
+    warn_of_order,
+)
+from dask_dml._partitions.coordinates import read_coordinates
+from dask_dml._partitions.dask_arrays import known_lengths, with_known_chunks
+from dask_dml._partitions.dask_frames import count_rows, freeze_frames, is_dask_frame
+from dask_dml._partitions.indexing import take_partitions
+from dask_dml._partitions.values.dtypes import SortKey, category_name, factorize, infer_sort_key
+from dask_dml._storage.parties.federated_dataset import JoinedDataset
 from dask_dml._utils.dask_ml_names import accepts_dask_ml_arguments
 from dask_dml.errors import DataError, IncompatibleError
 

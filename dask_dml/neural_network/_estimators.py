@@ -16,11 +16,6 @@ from sklearn.base import ClassifierMixin, RegressorMixin, is_classifier
 from sklearn.exceptions import ConvergenceWarning
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._base.supervision import supervised
-from dask_dml._data.block_source import DaskSource, Source, merge_column_blocks
-from dask_dml._data.inputs import Rows, open_rows
-from dask_dml._data.shuffle.plan import USUAL_BLOCKS, ShufflePlan
-from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.sgd.local_sgd import DescentProgress, LocalSGD
@@ -31,6 +26,11 @@ from dask_dml._engine.sgd.shortfall import (
     falls_without_end,
     has_barely_begun,
 )
+from dask_dml._inputs.rows import Rows, open_rows
+from dask_dml._partitions.block_source import DaskSource, Source, merge_column_blocks
+from dask_dml._partitions.shuffle.plan import USUAL_BLOCKS, ShufflePlan
+from dask_dml._partitions.values.targets import TargetKind
+from dask_dml._runtime.supervision import supervised
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.param_validation import (
     Count,

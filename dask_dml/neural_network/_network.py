@@ -17,7 +17,7 @@ from typing import Any, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._matrix.operations import as_dense
+from dask_dml._numerics.matrix.operations import as_dense
 from dask_dml._utils.lazy_import import import_extra
 from dask_dml.errors import DataError, IncompatibleError
 

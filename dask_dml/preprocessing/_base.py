@@ -59,18 +59,17 @@ from sklearn.base import BaseEstimator, OneToOneFeatureMixin
 from sklearn.utils.metaestimators import available_if
 from sklearn.utils.validation import check_is_fitted, validate_data
 
-from dask_dml._base.coordinates import check_coordinates, remember_coordinates
-from dask_dml._base.persistence import SavedWhole
-from dask_dml._base.set_output import in_container, like_rows, names_out
 from dask_dml._compat.sklearn import default_output, with_default_output
-from dask_dml._data.chunking import BLOCK_BYTES
-from dask_dml._data.columns.summaries import TableSummary
-from dask_dml._data.columns.summarize import Summarizer, sum_partitions
-from dask_dml._data.columns.surrogate import SurrogateSample, make_summarizer
-from dask_dml._data.compute import sent_once_if_large
-from dask_dml._data.conversion import column_names, is_frame, unwrap_array, unwrap_if_array
-from dask_dml._data.coordinates import is_data_array, read_coordinates
-from dask_dml._data.dask_arrays import (
+from dask_dml._inputs.rows import Rows, open_rows
+from dask_dml._jobs.placement import FitsNearWorkers
+from dask_dml._monitoring.stages import track_call
+from dask_dml._numerics.matrix.categorical import CategoricalBlock, CodedMatrix
+from dask_dml._numerics.matrix.operations import as_csr, as_dense, is_csr, max_row_nbytes
+from dask_dml._partitions.chunking import BLOCK_BYTES
+from dask_dml._partitions.compute import sent_once_if_large
+from dask_dml._partitions.conversion import column_names, is_frame, unwrap_array, unwrap_if_array
+from dask_dml._partitions.coordinates import is_data_array, read_coordinates
+from dask_dml._partitions.dask_arrays import (
     count_joined_bytes,
     has_column_chunks,
     known_lengths,
@@ -78,7 +77,7 @@ from dask_dml._data.dask_arrays import (
     refuse_extra_dimensions,
     with_whole_samples,
 )
-from dask_dml._data.dask_frames import (
+from dask_dml._partitions.dask_frames import (
     EncodedRows,
     FrameEncoding,
     bind_converter,
@@ -87,15 +86,16 @@ from dask_dml._data.dask_frames import (
     map_frame,
     unchanged,
 )
-from dask_dml._data.dtypes import check_numeric, float_type, type_of
-from dask_dml._data.inputs import Rows, open_rows
-from dask_dml._data.io.file_schema import CsvOptions
-from dask_dml._data.io.notation import get_decimals
-from dask_dml._data.io.read_frame import are_table_files, open_for_model
-from dask_dml._jobs.placement import FitsNearWorkers
-from dask_dml._matrix.categorical import CategoricalBlock, CodedMatrix
-from dask_dml._matrix.operations import as_csr, as_dense, is_csr, max_row_nbytes
-from dask_dml._monitoring.stages import track_call
+from dask_dml._partitions.values.dtypes import check_numeric, float_type, type_of
+from dask_dml._partitions.values.notation import get_decimals
+from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
+from dask_dml._runtime.persistence import SavedWhole
+from dask_dml._runtime.set_output import in_container, like_rows, names_out
+from dask_dml._tables.encoding.summaries import TableSummary
+from dask_dml._tables.encoding.summarize import Summarizer, sum_partitions
+from dask_dml._tables.encoding.surrogate import SurrogateSample, make_summarizer
+from dask_dml._tables.readers.file_schema import CsvOptions
+from dask_dml._tables.readers.read_frame import are_table_files, open_for_model
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.preprocessing._column_chunks import fit_chunks, map_chunks, transform_chunks
 

@@ -17,23 +17,28 @@ from numpy.typing import ArrayLike, NDArray
 from sklearn.base import BaseEstimator, TransformerMixin
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._base.persistence import SavedWhole
-from dask_dml._base.set_output import in_container
-from dask_dml._data.columns.category_keys import ABSENT
-from dask_dml._data.compute import compute_sum, sent_once_if_large
-from dask_dml._data.conversion import (
+from dask_dml._faults.scope import using_cluster
+from dask_dml._jobs.placement import FitsNearWorkers
+from dask_dml._partitions.compute import compute_sum, sent_once_if_large
+from dask_dml._partitions.conversion import (
     column_names,
     is_frame,
     lazy_arrays,
     refuse_missing,
     unwrap_array,
 )
-from dask_dml._data.dask_arrays import delayed_chunks, ravel_column
-from dask_dml._data.dask_frames import is_dask_frame, map_partitions
-from dask_dml._data.distinct_values import CodeLookup, PartialCounts, factorize_values, pack_values
-from dask_dml._data.dtypes import as_pandas
-from dask_dml._jobs.placement import FitsNearWorkers
-from dask_dml._supervision.scope import using_cluster
+from dask_dml._partitions.dask_arrays import delayed_chunks, ravel_column
+from dask_dml._partitions.dask_frames import is_dask_frame, map_partitions
+from dask_dml._partitions.values.category_keys import ABSENT
+from dask_dml._partitions.values.distinct_values import (
+    CodeLookup,
+    PartialCounts,
+    factorize_values,
+    pack_values,
+)
+from dask_dml._partitions.values.dtypes import as_pandas
+from dask_dml._runtime.persistence import SavedWhole
+from dask_dml._runtime.set_output import in_container
 from dask_dml.errors import DataError
 
 

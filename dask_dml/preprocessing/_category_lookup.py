@@ -13,9 +13,9 @@ import pandas as pd
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from dask_dml._data.columns.category_keys import ABSENT, hash_names
-from dask_dml._data.distinct_values import CodeLookup, Values, are_numbers, pack_values
-from dask_dml._data.dtypes import list_float32_aliases, read_categories
+from dask_dml._partitions.values.category_keys import ABSENT, hash_names
+from dask_dml._partitions.values.distinct_values import CodeLookup, Values, are_numbers, pack_values
+from dask_dml._partitions.values.dtypes import list_float32_aliases, read_categories
 
 
 class CategoryLookup:

@@ -17,15 +17,15 @@ from numpy.typing import DTypeLike, NDArray
 from sklearn.base import clone
 from sklearn.utils.validation import validate_data
 
-from dask_dml._base.coordinates import remember_coordinates
 from dask_dml._compat.sklearn import with_default_output
-from dask_dml._data.columns.summaries import SummaryOptions
-from dask_dml._data.columns.summarize import PartialSummary, summarize_partition
-from dask_dml._data.columns.surrogate import SurrogateSample, choose_options
-from dask_dml._data.compute import add_in_tree, compute_tasks
-from dask_dml._data.dtypes import float_type
-from dask_dml._matrix.operations import column_edges
 from dask_dml._monitoring.stages import track_call
+from dask_dml._numerics.matrix.operations import column_edges
+from dask_dml._partitions.compute import add_in_tree, compute_tasks
+from dask_dml._partitions.values.dtypes import float_type
+from dask_dml._runtime.coordinates import remember_coordinates
+from dask_dml._tables.encoding.summaries import SummaryOptions
+from dask_dml._tables.encoding.summarize import PartialSummary, summarize_partition
+from dask_dml._tables.encoding.surrogate import SurrogateSample, choose_options
 
 
 class ColumnwiseStep(Protocol):

@@ -15,15 +15,15 @@ from numpy.typing import DTypeLike, NDArray
 from sklearn.utils.validation import validate_data
 
 from dask_dml._compat.sklearn import with_default_output
-from dask_dml._data.columns.category_keys import ABSENT
-from dask_dml._data.columns.encoders import NamedBlock
-from dask_dml._data.columns.summaries import MAX_COUNTED_CATEGORIES
-from dask_dml._data.columns.surrogate import SurrogateSample
-from dask_dml._data.conversion import is_frame
-from dask_dml._data.dask_frames import compose_converters
-from dask_dml._data.dtypes import as_pandas, category_name
-from dask_dml._matrix.categorical import NO_CATEGORY, CategoricalBlock
-from dask_dml._matrix.operations import as_dense
+from dask_dml._numerics.matrix.categorical import NO_CATEGORY, CategoricalBlock
+from dask_dml._numerics.matrix.operations import as_dense
+from dask_dml._partitions.conversion import is_frame
+from dask_dml._partitions.dask_frames import compose_converters
+from dask_dml._partitions.values.category_keys import ABSENT
+from dask_dml._partitions.values.dtypes import as_pandas, category_name
+from dask_dml._tables.encoding.encoders import NamedBlock
+from dask_dml._tables.encoding.summaries import MAX_COUNTED_CATEGORIES
+from dask_dml._tables.encoding.surrogate import SurrogateSample
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml.errors import DataError, DataWarning

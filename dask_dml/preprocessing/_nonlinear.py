@@ -16,13 +16,13 @@ from numpy.typing import DTypeLike
 from sklearn.base import BaseEstimator, TransformerMixin
 from sklearn.utils.validation import check_array, has_fit_parameter
 
-from dask_dml._base.coordinates import check_coordinates, remember_coordinates
-from dask_dml._data.columns.surrogate import SurrogateSample
-from dask_dml._data.conversion import unwrap_if_array
-from dask_dml._data.coordinates import is_data_array, read_coordinates
-from dask_dml._data.dask_arrays import map_row_blocks, with_whole_samples
-from dask_dml._data.dask_frames import FrameEncoding, is_dask_frame, map_partitions
-from dask_dml._matrix.operations import empty_csr
+from dask_dml._numerics.matrix.operations import empty_csr
+from dask_dml._partitions.conversion import unwrap_if_array
+from dask_dml._partitions.coordinates import is_data_array, read_coordinates
+from dask_dml._partitions.dask_arrays import map_row_blocks, with_whole_samples
+from dask_dml._partitions.dask_frames import FrameEncoding, is_dask_frame, map_partitions
+from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
+from dask_dml._tables.encoding.surrogate import SurrogateSample
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml.preprocessing._base import NumberTransformer
 

@@ -14,13 +14,13 @@ import sklearn.preprocessing
 from scipy.special import ndtri
 from sklearn.utils.validation import FLOAT_DTYPES, check_array, validate_data
 
-from dask_dml._base.coordinates import check_coordinates, remember_coordinates
-from dask_dml._base.supervision import supervised
-from dask_dml._data.columns.surrogate import SurrogateSample, reduce_known
-from dask_dml._data.conversion import compute_known_columns, unwrap_if_array
-from dask_dml._data.coordinates import read_coordinates
-from dask_dml._data.dask_arrays import refuse_extra_dimensions
-from dask_dml._data.dask_frames import FrameEncoding
+from dask_dml._partitions.conversion import compute_known_columns, unwrap_if_array
+from dask_dml._partitions.coordinates import read_coordinates
+from dask_dml._partitions.dask_arrays import refuse_extra_dimensions
+from dask_dml._partitions.dask_frames import FrameEncoding
+from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
+from dask_dml._runtime.supervision import supervised
+from dask_dml._tables.encoding.surrogate import SurrogateSample, reduce_known
 from dask_dml.preprocessing._base import NumberTransformer, as_matrix
 
 

@@ -20,15 +20,37 @@ from sklearn.utils.validation import (
     column_or_1d,
 )
 
-from dask_dml._base.coordinates import check_coordinates, remember_coordinates
-from dask_dml._base.persistence import SavedWhole
-from dask_dml._base.set_output import RowTransformer
-from dask_dml._data.columns.cross_fitting import (
+from dask_dml._faults.client import cluster_client
+from dask_dml._inputs.rows import Rows, open_rows
+from dask_dml._jobs.placement import FitsNearWorkers
+from dask_dml._monitoring.stages import track_call
+from dask_dml._partitions.conversion import (
+    column_names,
+    compute_columns,
+    compute_known_columns,
+    open_single_target,
+    unwrap_array,
+)
+from dask_dml._partitions.coordinates import read_coordinates
+from dask_dml._partitions.dask_arrays import (
+    known_lengths,
+    refuse_extra_dimensions,
+    with_whole_samples,
+)
+from dask_dml._partitions.dask_frames import EncodedRows, FrameEncoding, is_dask_frame
+from dask_dml._partitions.values.dtypes import are_named_rows, default_names
+from dask_dml._partitions.values.notation import get_decimals, get_notations
+from dask_dml._partitions.values.parse_text import ISO
+from dask_dml._partitions.values.parse_warnings import warn_of_columns
+from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
+from dask_dml._runtime.persistence import SavedWhole
+from dask_dml._runtime.set_output import RowTransformer
+from dask_dml._tables.encoding.cross_fitting import (
     summarize_by_random_groups,
     with_random_groups,
     with_value_groups,
 )
-from dask_dml._data.columns.encoders import (
+from dask_dml._tables.encoding.encoders import (
     FEW_ROWS,
     Encoder,
     FrameEncoder,
@@ -38,44 +60,26 @@ from dask_dml._data.columns.encoders import (
     TableEncoder,
     TimeEncoder,
 )
-from dask_dml._data.columns.high_cardinality import MAX_CLASSES, N_FOLDS, TargetMeans
-from dask_dml._data.columns.interactions import choose_pairs
-from dask_dml._data.columns.parse_text import ISO
-from dask_dml._data.columns.schema import (
+from dask_dml._tables.encoding.high_cardinality import MAX_CLASSES, N_FOLDS, TargetMeans
+from dask_dml._tables.encoding.interactions import choose_pairs
+from dask_dml._tables.encoding.schema import (
     BatchCheck,
     encode_table,
     learn_schema,
     reconcile,
     watch_unusable_columns,
 )
-from dask_dml._data.columns.select_encoder import EncoderChoice, EncoderOptions, choose_encoders
-from dask_dml._data.columns.summaries import SummaryOptions, TableSummary
-from dask_dml._data.columns.summarize import (
+from dask_dml._tables.encoding.select_encoder import EncoderChoice, EncoderOptions, choose_encoders
+from dask_dml._tables.encoding.summaries import SummaryOptions, TableSummary
+from dask_dml._tables.encoding.summarize import (
     Summarizer,
     has_text_columns,
     summarize_partition,
     summarize_table,
 )
-from dask_dml._data.columns.trends import choose_trends
-from dask_dml._data.conversion import (
-    column_names,
-    compute_columns,
-    compute_known_columns,
-    open_single_target,
-    unwrap_array,
-)
-from dask_dml._data.coordinates import read_coordinates
-from dask_dml._data.dask_arrays import known_lengths, refuse_extra_dimensions, with_whole_samples
-from dask_dml._data.dask_frames import EncodedRows, FrameEncoding, is_dask_frame
-from dask_dml._data.dtypes import are_named_rows, default_names
-from dask_dml._data.inputs import Rows, open_rows
-from dask_dml._data.io.file_schema import CsvOptions, list_files
-from dask_dml._data.io.notation import get_decimals, get_notations
-from dask_dml._data.io.read_frame import are_table_files, open_for_model, open_tables
-from dask_dml._data.parse_warnings import warn_of_columns
-from dask_dml._jobs.placement import FitsNearWorkers
-from dask_dml._monitoring.stages import track_call
-from dask_dml._supervision.client import cluster_client
+from dask_dml._tables.encoding.trends import choose_trends
+from dask_dml._tables.readers.file_schema import CsvOptions, list_files
+from dask_dml._tables.readers.read_frame import are_table_files, open_for_model, open_tables
 from dask_dml._utils.param_validation import check_choice, with_parameters
 from dask_dml.errors import DataError
 

@@ -16,23 +16,23 @@ from sklearn.model_selection import KFold, StratifiedKFold
 from sklearn.utils.multiclass import type_of_target
 
 from dask_dml._compat.sklearn import validate_params
-from dask_dml._data.columns.cross_fitting import with_random_groups
-from dask_dml._data.columns.encoders import GROUP_COLUMN
-from dask_dml._data.columns.surrogate import ColumnValues, SurrogateSample
-from dask_dml._data.columns.target_sums import (
+from dask_dml._partitions.dask_frames import (
+    EncodedRows,
+    FrameEncoding,
+    as_frame,
+    unchanged,
+)
+from dask_dml._partitions.values.parse_warnings import warn_of_columns
+from dask_dml._tables.encoding.cross_fitting import with_random_groups
+from dask_dml._tables.encoding.encoders import GROUP_COLUMN
+from dask_dml._tables.encoding.surrogate import ColumnValues, SurrogateSample
+from dask_dml._tables.encoding.target_sums import (
     MAX_TARGET_CLASSES,
     N_GROUPS,
     TargetSums,
     select_training_groups,
     shrink_means,
 )
-from dask_dml._data.dask_frames import (
-    EncodedRows,
-    FrameEncoding,
-    as_frame,
-    unchanged,
-)
-from dask_dml._data.parse_warnings import warn_of_columns
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError, DataWarning, IncompatibleError

@@ -17,18 +17,23 @@ from sklearn.base import ClassifierMixin, RegressorMixin
 from sklearn.utils import Bunch
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._base.persistence import Storable
-from dask_dml._base.rollback import Rollback
-from dask_dml._base.runtime import Runtime, check_runtime_and_callbacks, default_runtime
-from dask_dml._base.supervision import open_scope, supervised
-from dask_dml._data.conversion import is_frame
-from dask_dml._data.dask_frames import EncodedRows, FrameEncoding, as_predictions, is_dask_frame
-from dask_dml._data.inputs import open_rows, open_with_target
 from dask_dml._engine.audit.auditor import AuditError
 from dask_dml._engine.environment import describe_environment
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.loop import Callback, RunSpec, run_solver
+from dask_dml._inputs.rows import open_rows, open_with_target
 from dask_dml._monitoring.stages import track_call
+from dask_dml._partitions.conversion import is_frame
+from dask_dml._partitions.dask_frames import (
+    EncodedRows,
+    FrameEncoding,
+    as_predictions,
+    is_dask_frame,
+)
+from dask_dml._runtime.persistence import Storable
+from dask_dml._runtime.rollback import Rollback
+from dask_dml._runtime.runtime import Runtime, check_runtime_and_callbacks, default_runtime
+from dask_dml._runtime.supervision import open_scope, supervised
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.param_validation import (
     Positive,

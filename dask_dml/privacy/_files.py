@@ -16,11 +16,11 @@ import pandas as pd
 import pyarrow.parquet as pq
 from dask.delayed import Delayed, delayed
 
-from dask_dml._data.file_parts import CsvPart, File
-from dask_dml._data.io import csv
-from dask_dml._data.io.file_schema import VERBATIM, CsvOptions, list_files
-from dask_dml._data.io.partition_size import check_parts_fit
-from dask_dml._data.io.read_frame import scan_files, scan_parquet
+from dask_dml._partitions.file_parts import CsvPart, File
+from dask_dml._partitions.partition_size import check_parts_fit
+from dask_dml._tables.readers import csv
+from dask_dml._tables.readers.file_schema import VERBATIM, CsvOptions, list_files
+from dask_dml._tables.readers.read_frame import scan_files, scan_parquet
 from dask_dml._utils.paths import as_local_path
 from dask_dml.errors import IngestError
 

@@ -2,7 +2,8 @@
 
 A value is encoded without looking at any other value, and no value raises an error or a warning,
 except an id that has been a float.
-The converters in `_data.dtypes` are not used, because they infer formats from whole columns.
+The converters in `_partitions.values.dtypes` are not used, because they infer formats from whole
+columns.
 """
 
 from __future__ import annotations
@@ -20,7 +21,13 @@ import numpy as np
 import pandas as pd
 from numpy.typing import DTypeLike, NDArray
 
-from dask_dml._data.columns.parse_text import (
+from dask_dml._partitions.values.dtypes import (
+    category_name,
+    is_missing_value,
+    plain_name,
+    value_type,
+)
+from dask_dml._partitions.values.parse_text import (
     BOOLEANS,
     FALSE,
     MISSING_MARKS,
@@ -28,7 +35,6 @@ from dask_dml._data.columns.parse_text import (
     NumberFormat,
     parse_number,
 )
-from dask_dml._data.dtypes import category_name, is_missing_value, plain_name, value_type
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError, IncompatibleError
 

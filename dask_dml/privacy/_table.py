@@ -20,11 +20,11 @@ import pandas as pd
 from dask.delayed import delayed
 from distributed import Client
 
-from dask_dml._data.block_source import ArraySource, DaskSource, Source
-from dask_dml._data.chunking import choose_grid
-from dask_dml._data.conversion import is_frame, unwrap_array
-from dask_dml._data.dask_arrays import join_chunks, with_known_chunks
-from dask_dml._data.dask_frames import EncodedRows, delayed_partitions, is_dask_frame
+from dask_dml._partitions.block_source import ArraySource, DaskSource, Source
+from dask_dml._partitions.chunking import choose_grid
+from dask_dml._partitions.conversion import is_frame, unwrap_array
+from dask_dml._partitions.dask_arrays import join_chunks, with_known_chunks
+from dask_dml._partitions.dask_frames import EncodedRows, delayed_partitions, is_dask_frame
 from dask_dml._utils.paths import as_local_path, refuse_url, without_secrets
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError

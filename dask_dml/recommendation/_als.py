@@ -19,14 +19,14 @@ from numpy.typing import NDArray
 from scipy.sparse import csr_array
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._base.supervision import supervised
-from dask_dml._data.compute import compute, sent_once_if_large
-from dask_dml._data.dask_arrays import join_chunks
-from dask_dml._data.dask_frames import as_partition_argument, is_dask_frame
-from dask_dml._data.inputs import Rows
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import DataSummaryQuery
-from dask_dml._matrix.operations import empty_csr
+from dask_dml._inputs.rows import Rows
+from dask_dml._numerics.matrix.operations import empty_csr
+from dask_dml._partitions.compute import compute, sent_once_if_large
+from dask_dml._partitions.dask_arrays import join_chunks
+from dask_dml._partitions.dask_frames import as_partition_argument, is_dask_frame
+from dask_dml._runtime.supervision import supervised
 from dask_dml._utils.param_validation import Count, Positive, with_parameters
 from dask_dml._utils.serialization import check_arrays, require
 from dask_dml._utils.typing import Array

@@ -15,11 +15,11 @@ from numpy.typing import NDArray
 from pandas.api.types import is_integer_dtype, is_numeric_dtype
 from scipy.sparse import csr_array
 
-from dask_dml._data.compute import compute_sum
-from dask_dml._data.conversion import is_frame
-from dask_dml._data.dask_frames import delayed_partitions, is_dask_frame
-from dask_dml._data.distinct_values import Values, concatenate_values, pack_values
-from dask_dml._data.inputs import open_rows
+from dask_dml._inputs.rows import open_rows
+from dask_dml._partitions.compute import compute_sum
+from dask_dml._partitions.conversion import is_frame
+from dask_dml._partitions.dask_frames import delayed_partitions, is_dask_frame
+from dask_dml._partitions.values.distinct_values import Values, concatenate_values, pack_values
 from dask_dml._utils.sizes import SizedByAttributes
 from dask_dml.errors import DataError
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._matrix.kernels.arrays import empty
-from dask_dml._matrix.kernels.jit import (
+from dask_dml._numerics.matrix.kernels.arrays import empty
+from dask_dml._numerics.matrix.kernels.jit import (
     borrowing,
     lazy_jit,
     read_only,
     writable,
 )
-from dask_dml._matrix.kernels.simd import LANES, load, prefetch, splat, store, total
+from dask_dml._numerics.matrix.kernels.simd import LANES, load, prefetch, splat, store, total
 from dask_dml._utils.typing import Array
 
 _F32 = np.dtype(np.float32)

@@ -12,9 +12,9 @@ from numpy.typing import NDArray
 from pandas.api.types import is_numeric_dtype, is_object_dtype
 from scipy.sparse import csr_array
 
-from dask_dml._data.compute import compute
-from dask_dml._data.dask_frames import is_dask_frame
 from dask_dml._engine.blas import single_threaded_blas
+from dask_dml._partitions.compute import compute
+from dask_dml._partitions.dask_frames import is_dask_frame
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml.errors import DataError, DataWarning
 from dask_dml.recommendation._interactions import open_interactions

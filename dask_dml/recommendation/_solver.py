@@ -24,7 +24,7 @@ from dask_dml._utils.typing import Array
 from dask_dml.errors import FitError
 
 if TYPE_CHECKING:
-    from dask_dml._matrix.kernels.jit import AnyKernel
+    from dask_dml._numerics.matrix.kernels.jit import AnyKernel
 
 # The L2 penalty on a bias shrinks it as much as this many extra ratings equal to the mean would.
 _BIAS_PENALTY = 5.0

@@ -16,7 +16,7 @@ from support.tiers import soak
 import dask_dml
 from dask_dml._cli import compile_command
 from dask_dml._compat.numba import settings
-from dask_dml._matrix.kernels.sparse import count_rows
+from dask_dml._numerics.matrix.kernels.sparse import count_rows
 
 PACKAGE = Path(dask_dml.__file__).parent
 ROOT = Path(__file__).parents[2]
@@ -68,7 +68,7 @@ def test_no_kernel_of_the_package_is_overlooked():
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("uncached", ["dask_dml._matrix.kernels.codes", soak("dask_dml")])
+@pytest.mark.parametrize("uncached", ["dask_dml._numerics.matrix.kernels.codes", soak("dask_dml")])
 def test_after_the_command_the_pipelines_of_the_readme_compile_nothing(tmp_path, uncached):
     # Compiling all kernels takes minutes, so the others are copied from the cache of the tests.
     for kernel in compile_command.list_all_kernels():

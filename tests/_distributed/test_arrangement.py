@@ -5,9 +5,9 @@ from types import SimpleNamespace
 import dask.array as da
 import pytest
 
-from dask_dml._base.runtime import Arrange, ColumnRequest, Runtime
-from dask_dml._data.block_source import dask_source
 from dask_dml._distributed.locality import Fleet, arrange
+from dask_dml._partitions.block_source import dask_source
+from dask_dml._runtime.runtime import Arrange, ColumnRequest, Runtime
 from dask_dml.errors import IncompatibleError
 
 MILLION = 1_000_000

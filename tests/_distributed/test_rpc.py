@@ -12,14 +12,14 @@ import pytest
 from distributed import Status
 from distributed.protocol.pickle import dumps
 
-from dask_dml._data.block_source import WHOLE
 from dask_dml._distributed.rpc import BlockKeys, RoundRequest, evaluate_resident
 from dask_dml._engine.data_summary import EncodedTarget
 from dask_dml._engine.query import Query
 from dask_dml._engine.sums import TreeSum
-from dask_dml._linear_sums.block_sums import block_statistics
-from dask_dml._linear_sums.request import Request
-from dask_dml._loss.losses import LogisticLoss
+from dask_dml._numerics.loss.losses import LogisticLoss
+from dask_dml._partitions.block_source import WHOLE
+from dask_dml._solvers.linear_sums.block_sums import block_statistics
+from dask_dml._solvers.linear_sums.request import Request
 
 N_BLOCKS = 4
 REQUEST = Request(LogisticLoss(), np.full((1, 4), 0.25), np.zeros(3), 2)

@@ -11,7 +11,7 @@ from support.simulation.machines import BLOCK_S
 from support.simulation.schedule import Fault, Schedule, add_corruption, draw_schedule
 from support.tiers import soak
 
-from dask_dml._supervision.policy import FaultPolicy
+from dask_dml._faults.policy import FaultPolicy
 
 BLOCKS_A_WORKER = 4
 

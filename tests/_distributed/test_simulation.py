@@ -11,7 +11,7 @@ from support.simulation import Noise, simulate, watch_fleet
 from support.simulation.schedule import KINDS, PARTITIONS, Fault, Schedule, draw_wave
 from support.tiers import soak
 
-from dask_dml._supervision.policy import FaultPolicy
+from dask_dml._faults.policy import FaultPolicy
 
 HITS = {"worker-evicted", "work-resubmitted", "work-duplicated"}
 QUIET = Noise(holds_per_h=0.0, freezes_per_h=0.0)

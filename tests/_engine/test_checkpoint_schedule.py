@@ -5,10 +5,10 @@ from __future__ import annotations
 import numpy as np
 
 import dask_dml as dml
-from dask_dml._data.zarr import atomic_write as drafts
 from dask_dml._engine.checkpoint import CheckpointManager, Progress
 from dask_dml._monitoring.history import History
-from dask_dml._optimize.line_search import LineState
+from dask_dml._solvers.line_search import LineState
+from dask_dml._storage.zarr import atomic_write as drafts
 
 
 class Clock:

@@ -15,8 +15,8 @@ from sklearn.base import clone
 from dask_dml import cluster, decomposition, ensemble, linear_model
 from dask_dml._cli.compile_command import list_all_kernels
 from dask_dml._engine.local_executor import LocalExecutor
-from dask_dml._matrix.categorical import CategoricalBlock
-from dask_dml._matrix.kernels.jit import Kernel
+from dask_dml._numerics.matrix.categorical import CategoricalBlock
+from dask_dml._numerics.matrix.kernels.jit import Kernel
 from dask_dml.recommendation import ALS
 
 pytestmark = pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dask_dml._supervision.fault_events import KINDS, FaultEvent
+from dask_dml._faults.fault_events import KINDS, FaultEvent
 
 numbers = st.floats(allow_nan=False, allow_infinity=False)
 events = st.builds(

@@ -9,17 +9,17 @@ import pytest
 import scipy.sparse
 from support.bits import same_bits
 
-from dask_dml._data.block_source import ArraySource, RawBlock
-from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import DataSummaryQuery, EncodeTarget, compute_block_summary
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.loop import RunSpec
 from dask_dml._engine.query import Block
 from dask_dml._engine.sums import TreeSum
-from dask_dml._linear_sums.block_sums import block_statistics
-from dask_dml._linear_sums.request import Request
-from dask_dml._loss.losses import LogisticLoss, SquaredLoss
-from dask_dml._optimize.newton import Newton
+from dask_dml._numerics.loss.losses import LogisticLoss, SquaredLoss
+from dask_dml._partitions.block_source import ArraySource, RawBlock
+from dask_dml._partitions.values.targets import TargetKind
+from dask_dml._solvers.linear_sums.block_sums import block_statistics
+from dask_dml._solvers.linear_sums.request import Request
+from dask_dml._solvers.newton import Newton
 from dask_dml.errors import DataError, FitError
 from dask_dml.linear_model._objective.folds import FoldEncoder, FoldRequest, consecutive_folds
 from dask_dml.linear_model._objective.penalties import L2Penalty

@@ -16,8 +16,8 @@ from sklearn.pipeline import make_pipeline
 from sklearn.tree import DecisionTreeRegressor
 
 import dask_dml as dml
-from dask_dml._base.fit_identity import identify_fit
 from dask_dml._jobs.estimators import check_saved_part, collect_functions
+from dask_dml._runtime.fit_identity import identify_fit
 from dask_dml.cluster import KMeans
 from dask_dml.compose import make_column_selector, make_column_transformer
 from dask_dml.errors import IncompatibleError

@@ -6,9 +6,9 @@ import json
 
 import pytest
 
+from dask_dml._faults.fault_events import FaultEvent
 from dask_dml._monitoring.dashboard import Board
 from dask_dml._monitoring.history import History
-from dask_dml._supervision.fault_events import FaultEvent
 
 
 def describe(run="a", first=0, n_rounds=3, **changed):

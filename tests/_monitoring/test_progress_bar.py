@@ -66,7 +66,7 @@ def test_epochs_are_counted_without_a_tolerance(shown, rows):
 def test_warnings_of_the_fit_appear_once_beside_the_bar(shown, rows):
     def warn(event):
         if isinstance(event, RoundEnded) and event.round == 0:
-            logging.getLogger("dask_dml._supervision.monitor_client").warning("one was lost")
+            logging.getLogger("dask_dml._faults.monitor_client").warning("one was lost")
             logging.getLogger("distributed.nanny").warning("Restarting worker")
 
     LogisticRegression(callbacks=[warn]).fit(*rows)

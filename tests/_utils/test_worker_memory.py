@@ -6,7 +6,7 @@ import dask
 import dask.array as da
 import pytest
 
-from dask_dml._supervision.scope import get_memory_budgets
+from dask_dml._faults.scope import get_memory_budgets
 from dask_dml._utils.worker_memory import DEFAULT_THRESHOLDS, MemoryBudget
 from dask_dml.model_selection._cache import cache_data
 

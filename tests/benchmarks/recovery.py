@@ -22,8 +22,8 @@ from sklearn.pipeline import make_pipeline
 from works import cluster, persisted_rows
 
 import dask_dml as dml
-from dask_dml._asynchronous.rendezvous import Rendezvous
 from dask_dml._engine.loop import RoundEnded
+from dask_dml._transport.rendezvous import Rendezvous
 from dask_dml.datasets import synthetic
 from dask_dml.linear_model import LogisticRegression, SGDClassifier
 from dask_dml.metrics import accuracy_score
@@ -85,7 +85,7 @@ def bench_recovery(scale: float) -> Part:
 
 def note_updates() -> None:
     """Have this worker note when it takes updates of the parameter server."""
-    from dask_dml._asynchronous import parameter_server as server
+    from dask_dml._topologies.parameter_server import server
 
     take = server.ServerState.update
     server.taken_s = []  # type: ignore[attr-defined]
@@ -101,7 +101,7 @@ def note_updates() -> None:
 
 def noted_updates() -> list[float]:
     """Return the times that this worker has noted."""
-    from dask_dml._asynchronous import parameter_server as server
+    from dask_dml._topologies.parameter_server import server
 
     return getattr(server, "taken_s", [])
 

@@ -24,7 +24,6 @@ from distributed.core import ConnectionPool, Server
 from distributed.utils import LoopRunner
 from figures import Figure, Part
 
-from dask_dml._data.block_source import WHOLE, ArraySource
 from dask_dml._distributed import context
 from dask_dml._distributed import executor as execution
 from dask_dml._distributed.link import Link
@@ -36,10 +35,11 @@ from dask_dml._distributed.rpc import (
     merge_rpc_results,
 )
 from dask_dml._distributed.timings import RoundTimings
-from dask_dml._linear_sums.block_sums import Statistics
-from dask_dml._linear_sums.request import Request
-from dask_dml._loss.losses import LogisticLoss
-from dask_dml._supervision.policy import FaultPolicy, Restriction
+from dask_dml._faults.policy import FaultPolicy, Restriction
+from dask_dml._numerics.loss.losses import LogisticLoss
+from dask_dml._partitions.block_source import WHOLE, ArraySource
+from dask_dml._solvers.linear_sums.block_sums import Statistics
+from dask_dml._solvers.linear_sums.request import Request
 
 N_WORKERS = 1_000
 N_BLOCKS = 10_000

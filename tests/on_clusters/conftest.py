@@ -26,11 +26,11 @@ import dask_dml as dml
 # Imported before any test, since it would keep the limit that `ignored_stragglers` patches.
 import dask_dml._distributed.executor
 from dask_dml._compat.distributed import fetch_workers
-from dask_dml._data.chunking import BlockGrid
 from dask_dml._distributed.audits import ClusterAudits
 from dask_dml._distributed.load_balancer import WorkerSpeeds
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._engine.loop import RoundEnded
+from dask_dml._partitions.chunking import BlockGrid
 from dask_dml.linear_model import LogisticRegression
 
 N_WORKERS = 2
@@ -64,7 +64,7 @@ def ignored_stragglers(request: pytest.FixtureRequest) -> Iterator[None]:
     # Not the fixture `monkeypatch`, which would then be undone after the client is closed.
     with pytest.MonkeyPatch.context() as patch:
         if "stragglers" not in request.keywords:
-            recovery = "dask_dml._distributed.retries"
+            recovery = "dask_dml._faults.recovery.retries"
             patch.setattr(f"{recovery}.straggler_limit_s", lambda *_: math.inf)
             patch.setattr(WorkerSpeeds, "is_uneven", lambda *_: False)
         yield
@@ -215,13 +215,13 @@ def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     def choose(n_rows: int, n_columns: int, itemsize: int, **_: Any) -> BlockGrid:
         return BlockGrid.regular(n_rows, n_columns, 128, n_columns)
 
-    monkeypatch.setattr("dask_dml._data.inputs.choose_grid", choose)
+    monkeypatch.setattr("dask_dml._inputs.rows.choose_grid", choose)
 
 
 @pytest.fixture
 def split(monkeypatch: pytest.MonkeyPatch) -> None:
     """Split chunks into blocks, however small they are."""
-    monkeypatch.setattr("dask_dml._data.chunking.SMALL_BLOCK_BYTES", 1)
+    monkeypatch.setattr("dask_dml._partitions.chunking.SMALL_BLOCK_BYTES", 1)
 
 
 class Problem:

@@ -17,7 +17,7 @@ from distributed import Client, LocalCluster, get_worker
 from sklearn.exceptions import ConvergenceWarning
 
 import dask_dml as dml
-from dask_dml._distributed.faults.corruption import Corruption, end_corruption, start_corruption
+from dask_dml._distributed.corruption import Corruption, end_corruption, start_corruption
 from dask_dml.callbacks import RoundEnded
 from dask_dml.cluster import KMeans
 from dask_dml.decomposition import PCA

@@ -12,8 +12,8 @@ import google_crc32c
 import numpy as np
 import zarr
 
-from dask_dml._data.zarr.locations import resolve_location
-from dask_dml._data.zarr.store import read_manifest, write_manifest, write_whole
+from dask_dml._storage.zarr.locations import resolve_location
+from dask_dml._storage.zarr.store import read_manifest, write_manifest, write_whole
 
 
 def zip_folder(folder, replaced=None, method=zipfile.ZIP_DEFLATED):

@@ -11,10 +11,10 @@ from numba.core.registry import cpu_target
 
 MODULES = [
     "dask_dml._distributed.executor",
-    "dask_dml._distributed.faults.worker_plugins",
+    "dask_dml._faults.worker_plugins",
     "dask_dml._jobs.driver",
-    "dask_dml._linear_sums.kernels",
-    "dask_dml._matrix.kernels.codes",
+    "dask_dml._solvers.linear_sums.kernels",
+    "dask_dml._numerics.matrix.kernels.codes",
     "dask_dml.ensemble._hist_gradient_boosting",
     "dask_dml.linear_model._kernels.steps",
     "dask_dml.linear_model._least_squares",

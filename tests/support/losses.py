@@ -8,9 +8,8 @@ import numpy as np
 from scipy.special import xlogy
 
 from dask_dml._engine.data_summary import EncodedBlock
-from dask_dml._linear_sums.block_sums import sum_by_blas
-from dask_dml._loss.kernels import make_loss_evaluator
-from dask_dml._loss.losses import (
+from dask_dml._numerics.loss.kernels import make_loss_evaluator
+from dask_dml._numerics.loss.losses import (
     MAX_RAW_PREDICTION,
     GammaLoss,
     HuberLoss,
@@ -23,6 +22,7 @@ from dask_dml._loss.losses import (
     SquaredLoss,
     TweedieLoss,
 )
+from dask_dml._solvers.linear_sums.block_sums import sum_by_blas
 
 
 def evaluate(loss, scores, target, order):

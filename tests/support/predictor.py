@@ -1,6 +1,6 @@
 """Makes the weights of the predictor of lost workers.
 
-``PYTHONPATH=tests python -m support.predictor dask_dml/_distributed/faults/predictor.json``
+``PYTHONPATH=tests python -m support.predictor dask_dml/_faults/detection/predictor.json``
 takes 10 minutes.
 
 It records processes that use memory as workers do, and kills them at 95 % of a limit, as a
@@ -25,7 +25,7 @@ import numpy as np
 import pandas as pd
 import psutil
 
-from dask_dml._distributed.faults.detector import (
+from dask_dml._faults.detection.failure_detector import (
     FEATURES,
     HORIZON_S,
     KILLED_FRACTION,
@@ -34,7 +34,7 @@ from dask_dml._distributed.faults.detector import (
     expand,
     time_left_s,
 )
-from dask_dml._supervision.policy import FaultPolicy
+from dask_dml._faults.policy import FaultPolicy
 from dask_dml.linear_model import LogisticRegression
 
 N_PROCESSES = 12

@@ -17,7 +17,7 @@ import numpy as np
 import pytest
 from filelock import FileLock
 
-from dask_dml._matrix.kernels import jit
+from dask_dml._numerics.matrix.kernels import jit
 
 # An unmarked test should take about a second. The limits leave room for a slow and busy machine.
 MAX_CPU_S = 15.0

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 
-from dask_dml._asynchronous.transport.message import (
+from dask_dml._transport.message import (
     Handler,
     Message,
     decode_message,

@@ -8,7 +8,7 @@ from functools import partial
 
 from distributed.scheduler import heartbeat_interval
 
-from dask_dml._distributed.faults.detector import (
+from dask_dml._faults.detection.failure_detector import (
     PROBE_S,
     TICK_S,
     Drain,
@@ -17,7 +17,7 @@ from dask_dml._distributed.faults.detector import (
     Inquire,
     Suspect,
 )
-from dask_dml._supervision.policy import FaultPolicy
+from dask_dml._faults.policy import FaultPolicy
 
 POLICY = FaultPolicy()
 STEP_S = 0.05

@@ -5,5 +5,5 @@
 3. Another worker reads each of these blocks and *reruns* the query (`rerun`, `auditor`).
 4. If the checksums differ, several workers rerun it, and the majority decides (`verdict`).
 
-What the fit then does is up to `dask_dml._base.rollback`.
+What the fit then does is up to `dask_dml._runtime.rollback`.
 """

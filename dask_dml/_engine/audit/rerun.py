@@ -11,8 +11,6 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from dask_dml._data.block_source import BlockLoader, RawBlock, read_ahead
-from dask_dml._data.cache.loaders import bypassing_cache
 from dask_dml._engine.audit.answers import (
     Arrays,
     estimate_tolerances,
@@ -27,6 +25,8 @@ from dask_dml._engine.audit.receipts import (
     write_receipt,
 )
 from dask_dml._engine.query import Block, Query, Receipt, Step
+from dask_dml._partitions.block_source import BlockLoader, RawBlock, read_ahead
+from dask_dml._partitions.cache.loaders import bypassing_cache
 from dask_dml._utils.stopwatch import Stopwatch
 
 # After this many seconds, a worker repeats a computation no more than `_MIN_REPEATS` times.

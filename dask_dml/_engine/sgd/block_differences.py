@@ -16,7 +16,7 @@ import numpy as np
 from dask_dml._engine.data_summary import DataSummary, aligned_weight
 from dask_dml._engine.query import Block, Query
 from dask_dml._engine.sums import SumRecord
-from dask_dml._matrix.statistics import compute_moments
+from dask_dml._numerics.matrix.statistics import compute_moments
 from dask_dml._utils.typing import Array
 
 # Blocks differ in a quantity if this fraction of its variance, beyond chance, lies between them.

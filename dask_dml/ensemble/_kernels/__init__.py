@@ -1,4 +1,4 @@
-"""Numba kernels for binned data. They follow the conventions described in `_matrix.kernels`.
+"""Numba kernels for binned data. They follow the conventions of `_numerics.matrix.kernels`.
 
 Dense binned data is a uint8 array of shape (n, width), where ``width`` is the number of bytes per
 sample. The first ``n_narrow`` features are *narrow* and take one byte each. The remaining features

@@ -6,8 +6,8 @@ import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
-from dask_dml._matrix.kernels.arrays import empty, zeros
-from dask_dml._matrix.kernels.jit import (
+from dask_dml._numerics.matrix.kernels.arrays import empty, zeros
+from dask_dml._numerics.matrix.kernels.jit import (
     borrowing,
     lazy_jit,
     read_only,

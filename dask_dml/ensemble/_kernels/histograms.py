@@ -19,8 +19,8 @@ import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
-from dask_dml._matrix.kernels.arrays import array_at, empty, view, zeros
-from dask_dml._matrix.kernels.jit import (
+from dask_dml._numerics.matrix.kernels.arrays import array_at, empty, view, zeros
+from dask_dml._numerics.matrix.kernels.jit import (
     INTEGERS,
     inlined,
     lazy_jit,
@@ -29,7 +29,7 @@ from dask_dml._matrix.kernels.jit import (
     record_dtype,
     writable,
 )
-from dask_dml._matrix.kernels.simd import prefetch
+from dask_dml._numerics.matrix.kernels.simd import prefetch
 from dask_dml.ensemble._kernels.nodes import mix_bits
 from dask_dml.ensemble._kernels.partition import BLOCK_ADDRESSES, IN_BAG, UNBOUNDED
 

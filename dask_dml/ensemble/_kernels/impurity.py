@@ -12,9 +12,9 @@ import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
-from dask_dml._matrix.kernels.arrays import empty, zeros
-from dask_dml._matrix.kernels.elementary import log
-from dask_dml._matrix.kernels.jit import (
+from dask_dml._numerics.matrix.kernels.arrays import empty, zeros
+from dask_dml._numerics.matrix.kernels.elementary import log
+from dask_dml._numerics.matrix.kernels.jit import (
     borrowing,
     inlined,
     lazy_jit_variants,

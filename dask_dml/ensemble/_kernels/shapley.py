@@ -8,15 +8,15 @@ import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
-from dask_dml._matrix.kernels.arrays import empty, zeros
-from dask_dml._matrix.kernels.jit import (
+from dask_dml._numerics.matrix.kernels.arrays import empty, zeros
+from dask_dml._numerics.matrix.kernels.jit import (
     inlined,
     lazy_jit,
     read_only,
     record,
     writable,
 )
-from dask_dml._matrix.kernels.simd import LANES, load, splat, store, total
+from dask_dml._numerics.matrix.kernels.simd import LANES, load, splat, store, total
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._kernels.bins import get_bin
 from dask_dml.ensemble._kernels.predictions import TREE_ARRAYS, TreeArrays

@@ -18,9 +18,9 @@ import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
-from dask_dml._matrix.kernels.arrays import array_at, empty, zeros
-from dask_dml._matrix.kernels.elementary import exp
-from dask_dml._matrix.kernels.jit import (
+from dask_dml._numerics.matrix.kernels.arrays import array_at, empty, zeros
+from dask_dml._numerics.matrix.kernels.elementary import exp
+from dask_dml._numerics.matrix.kernels.jit import (
     borrowing,
     lazy_jit,
     lazy_jit_variants,
@@ -28,7 +28,7 @@ from dask_dml._matrix.kernels.jit import (
     record,
     writable,
 )
-from dask_dml._matrix.kernels.simd import lowest_set_bit
+from dask_dml._numerics.matrix.kernels.simd import lowest_set_bit
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._kernels.nodes import ALL_BITS, flip_bit, mix_bits
 from dask_dml.ensemble._kernels.partition import (

@@ -12,8 +12,8 @@ import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
-from dask_dml._matrix.kernels.arrays import empty, view
-from dask_dml._matrix.kernels.jit import (
+from dask_dml._numerics.matrix.kernels.arrays import empty, view
+from dask_dml._numerics.matrix.kernels.jit import (
     INTEGERS,
     borrowing,
     inlined,

@@ -19,11 +19,11 @@ from zlib import crc32
 import numpy as np
 import scipy.linalg
 
-from dask_dml._asynchronous.membership import OnBlock, Program, Registration, Responder
-from dask_dml._asynchronous.parameter_server import ServerClient, ServerHost, ServerState
-from dask_dml._asynchronous.progress import SweepLog
-from dask_dml._asynchronous.transport.message import Message
-from dask_dml._optimize.protocol import EvaluationSpec
+from dask_dml._solvers.protocol import EvaluationSpec
+from dask_dml._topologies.membership import OnBlock, Program, Registration, Responder
+from dask_dml._topologies.parameter_server.server import ServerClient, ServerHost, ServerState
+from dask_dml._transport.message import Message
+from dask_dml._transport.progress import SweepLog
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._asynchronous.block_gradients import BlockEvaluation, evaluate_block
 from dask_dml.linear_model._objective.problem import Problem

@@ -19,11 +19,11 @@ from typing import NamedTuple
 import numpy as np
 import scipy.linalg
 
-from dask_dml._asynchronous.gossip import Exchange, Gossip, run_gossip
-from dask_dml._asynchronous.membership import Program, Registration, Responder
-from dask_dml._asynchronous.rendezvous import Peer
-from dask_dml._asynchronous.topology import Grouping, Mixing, count_mixings, diameter
-from dask_dml._asynchronous.transport.message import Message
+from dask_dml._topologies.membership import Program, Registration, Responder
+from dask_dml._topologies.peers.gossip import Exchange, Gossip, run_gossip
+from dask_dml._topologies.topology import Grouping, Mixing, count_mixings, diameter
+from dask_dml._transport.message import Message
+from dask_dml._transport.rendezvous import Peer
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._asynchronous.block_gradients import evaluate_block
 from dask_dml.linear_model._objective.problem import Problem

@@ -1,7 +1,8 @@
-"""Numba kernels for linear models, which follow the conventions of `_matrix.kernels`.
+"""Numba kernels for linear models, which follow the conventions of `_numerics.matrix.kernels`.
 
 `steps` is the inner loop of stochastic gradient descent. The loss, gradient and Gram matrix are
-summed by `_linear_sums.kernels`.
+summed by `_solvers.linear_sums.kernels`.
 
-The loss functions are in the `_loss` package, whose docstring explains how to add a new loss.
+The loss functions are in the `_numerics.loss` package, whose docstring explains how to add a new
+loss.
 """

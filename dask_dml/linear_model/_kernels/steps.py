@@ -16,9 +16,9 @@ import numpy as np
 from numba import types
 from numpy.typing import DTypeLike, NDArray
 
-from dask_dml._matrix.kernels.arrays import empty, zeros
-from dask_dml._matrix.kernels.elementary import exp, log, twice_artanh
-from dask_dml._matrix.kernels.jit import (
+from dask_dml._numerics.matrix.kernels.arrays import empty, zeros
+from dask_dml._numerics.matrix.kernels.elementary import exp, log, twice_artanh
+from dask_dml._numerics.matrix.kernels.jit import (
     FLOATS,
     INTEGERS,
     inlined,
@@ -27,7 +27,7 @@ from dask_dml._matrix.kernels.jit import (
     record,
     writable,
 )
-from dask_dml._matrix.kernels.simd import (
+from dask_dml._numerics.matrix.kernels.simd import (
     LANES,
     LINE_BYTES,
     load,
@@ -103,7 +103,8 @@ def _loss(kind: int, score: float, y: float, width: float) -> tuple[float, float
     if kind == LOG:
         margin = y * score
         tail = exp(-abs(margin))
-        # One division gives both ``1 / (1 + tail)`` and ``1 / (2 + tail)``, as in `_loss.kernels`.
+        # One division gives both ``1 / (1 + tail)`` and ``1 / (2 + tail)``, as in
+        # `_numerics.loss.kernels`.
         one_plus_tail = 1.0 + tail
         two_plus_tail = 2.0 + tail
         inverse = 1.0 / (one_plus_tail * two_plus_tail)

@@ -19,7 +19,6 @@ from typing import Any, ClassVar, NamedTuple, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._data.block_source import ArraySource, Source
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import (
     TARGET,
@@ -33,10 +32,16 @@ from dask_dml._engine.data_summary import (
 )
 from dask_dml._engine.query import Block, Step
 from dask_dml._engine.sums import SumRecord
-from dask_dml._linear_sums.block_sums import Statistics, take_encoded_rows
-from dask_dml._linear_sums.request import Request
-from dask_dml._loss.losses import LossTerms, make_log_loss
-from dask_dml._matrix.operations import BlockMatrix, design_blocks, multiply_rows, score_blocks
+from dask_dml._numerics.loss.losses import LossTerms, make_log_loss
+from dask_dml._numerics.matrix.operations import (
+    BlockMatrix,
+    design_blocks,
+    multiply_rows,
+    score_blocks,
+)
+from dask_dml._partitions.block_source import ArraySource, Source
+from dask_dml._solvers.linear_sums.block_sums import Statistics, take_encoded_rows
+from dask_dml._solvers.linear_sums.request import Request
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError, DataWarning, IncompatibleError
@@ -383,7 +388,7 @@ class FoldMetric:
 
     def sums(self, raw_prediction: Array, target: NDArray[np.generic], weight: Array) -> Array:
         """Sum the weighted per-row values for each of m models, giving shape (m, n_sums)."""
-        from dask_dml._matrix.kernels.moments import column_moments
+        from dask_dml._numerics.matrix.kernels.moments import column_moments
 
         weight = np.require(weight, np.float64, ["C"])
         # The column of ones gives the total weight.
@@ -434,7 +439,7 @@ def _evaluate_log_loss(raw_prediction: Array, target: NDArray[np.generic]) -> Lo
 
     The results are flattened: all models for the first row, then all for the second, and so on.
     """
-    from dask_dml._loss.kernels import make_loss_evaluator
+    from dask_dml._numerics.loss.kernels import make_loss_evaluator
 
     n_models, n_outputs = raw_prediction.shape[1:]
     n_classes = max(n_outputs, 2)  # Two classes have a single output.

@@ -15,14 +15,14 @@ from dask_dml._engine.data_summary import TARGET, DataSummary, EncodedBlock, Enc
 from dask_dml._engine.query import Block, Query
 from dask_dml._engine.sgd.local_sgd import LocalSteps, StepSums
 from dask_dml._engine.sgd.shortfall import MAX_WHITENED, whiten
-from dask_dml._matrix.block_format import BlockFormat
-from dask_dml._matrix.categorical import expand_codes
-from dask_dml._matrix.operations import BlockMatrix, as_csr, as_dense
+from dask_dml._numerics.matrix.block_format import BlockFormat
+from dask_dml._numerics.matrix.categorical import expand_codes
+from dask_dml._numerics.matrix.operations import BlockMatrix, as_csr, as_dense
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.step_rule import StepRule
 
 if TYPE_CHECKING:
-    from dask_dml._matrix.kernels.jit import AnyKernel
+    from dask_dml._numerics.matrix.kernels.jit import AnyKernel
 
 _SAMPLED_ROWS = 2_000
 _UNWEIGHTED, _WEIGHTED = range(2)  # the rows of the kernel's losses

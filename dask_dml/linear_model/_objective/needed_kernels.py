@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from dask_dml._linear_sums.block_sums import list_sum_kernels
-from dask_dml._loss.losses import Loss
-from dask_dml._matrix.block_format import BlockFormat
+from dask_dml._numerics.loss.losses import Loss
+from dask_dml._numerics.matrix.block_format import BlockFormat
+from dask_dml._solvers.linear_sums.block_sums import list_sum_kernels
 
 if TYPE_CHECKING:
-    from dask_dml._matrix.kernels.jit import AnyKernel
+    from dask_dml._numerics.matrix.kernels.jit import AnyKernel
 
 
 @dataclass(frozen=True)
@@ -26,7 +26,7 @@ class ProblemKernels:
     scores_folds: bool  # whether many models are scored at once, for cross-validation
 
     def __call__(self) -> list[AnyKernel]:
-        from dask_dml._matrix.kernels.products import add_product
+        from dask_dml._numerics.matrix.kernels.products import add_product
 
         kernels = list_sum_kernels(self.blocks, self.loss_type, self.n_outputs)
         if self.copies_wide_rows:

@@ -12,14 +12,14 @@ import numpy as np
 from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.loop import join_results
 from dask_dml._engine.query import Query
-from dask_dml._linear_sums.column_blocks import (
+from dask_dml._solvers.linear_sums.column_blocks import (
     HessianPhases,
     PhaseQuery,
     PreconditionedPhases,
     factor_hessian,
 )
-from dask_dml._linear_sums.request import Request
-from dask_dml._linear_sums.spec import Preconditioner
+from dask_dml._solvers.linear_sums.request import Request
+from dask_dml._solvers.linear_sums.spec import Preconditioner
 from dask_dml._utils.typing import Array
 from dask_dml.errors import PreconditionerLostError
 

@@ -18,9 +18,9 @@ from dask_dml._engine.solver import (
     VANISHED,
     check_convergence,
 )
-from dask_dml._linear_sums.block_sums import Statistics
-from dask_dml._optimize.gap import certify_newton_step, nearly_collinear, null_directions
-from dask_dml._optimize.protocol import Evaluation, EvaluationSpec, Goal, OptimizerState
+from dask_dml._solvers.gap import certify_newton_step, nearly_collinear, null_directions
+from dask_dml._solvers.linear_sums.block_sums import Statistics
+from dask_dml._solvers.protocol import Evaluation, EvaluationSpec, Goal, OptimizerState
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.likelihood import (
     ExpectedHessian,

@@ -21,15 +21,15 @@ from numpy.typing import NDArray
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import EncodedBlock, EncodedQuery
 from dask_dml._engine.executor import Executor
-from dask_dml._linear_sums.block_sums import Statistics, sum_block
-from dask_dml._linear_sums.request import Request
-from dask_dml._loss.losses import SquaredLoss
-from dask_dml._matrix.column_groups import (
+from dask_dml._numerics.loss.losses import SquaredLoss
+from dask_dml._numerics.matrix.column_groups import (
     NO_COLUMN,
     label_groups,
     merge_columns,
 )
-from dask_dml._matrix.operations import Csr, is_csr, row_counts
+from dask_dml._numerics.matrix.operations import Csr, is_csr, row_counts
+from dask_dml._solvers.linear_sums.block_sums import Statistics, sum_block
+from dask_dml._solvers.linear_sums.request import Request
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.problem import Problem
 

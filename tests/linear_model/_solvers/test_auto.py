@@ -6,17 +6,17 @@ import numpy as np
 import pytest
 from support.solving import Case
 
-from dask_dml._data.targets import TargetKind
 from dask_dml._engine.data_summary import compute_block_summary
 from dask_dml._engine.solver import CONVERGED
-from dask_dml._loss.losses import LogisticLoss, MultinomialLoss
-from dask_dml._matrix.categorical import CategoricalBlock
-from dask_dml._optimize.chain import OptimizerChain
-from dask_dml._optimize.gap_certificate import GapCertificate
-from dask_dml._optimize.gradient_descent import GradientDescent
-from dask_dml._optimize.lbfgs import LBFGS, BlockNewton
-from dask_dml._optimize.newton import Newton
-from dask_dml._optimize.proximal_lbfgs import ProximalLBFGS
+from dask_dml._numerics.loss.losses import LogisticLoss, MultinomialLoss
+from dask_dml._numerics.matrix.categorical import CategoricalBlock
+from dask_dml._partitions.values.targets import TargetKind
+from dask_dml._solvers.chain import OptimizerChain
+from dask_dml._solvers.gap_certificate import GapCertificate
+from dask_dml._solvers.gradient_descent import GradientDescent
+from dask_dml._solvers.lbfgs import LBFGS, BlockNewton
+from dask_dml._solvers.newton import Newton
+from dask_dml._solvers.proximal_lbfgs import ProximalLBFGS
 from dask_dml.linear_model._objective.penalties import ElasticNetPenalty, L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._solvers import auto as choice

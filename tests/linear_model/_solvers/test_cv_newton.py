@@ -10,9 +10,9 @@ import pytest
 from support.solving import Case
 
 from dask_dml._engine.data_summary import EncodedBlock, EncodeTarget, FoldAssignment
-from dask_dml._loss.losses import LogisticLoss, MultinomialLoss, SquaredLoss
-from dask_dml._optimize.newton import Newton
-from dask_dml._optimize.protocol import EvaluationSpec
+from dask_dml._numerics.loss.losses import LogisticLoss, MultinomialLoss, SquaredLoss
+from dask_dml._solvers.newton import Newton
+from dask_dml._solvers.protocol import EvaluationSpec
 from dask_dml.linear_model._objective.folds import FoldEncoder, FoldRequest, NegativeLogLoss
 from dask_dml.linear_model._objective.penalties import ElasticNetPenalty, L2Penalty
 from dask_dml.linear_model._solvers.builders import build_proximal_newton

@@ -18,8 +18,8 @@ from support.namespaces import ip, network_namespace
 from support.tiers import seeds
 
 import dask_dml as dml
-from dask_dml._asynchronous.rendezvous import Rendezvous
-from dask_dml._asynchronous.transport.nats_broker import LocalBroker
+from dask_dml._transport.nats_broker import LocalBroker
+from dask_dml._transport.rendezvous import Rendezvous
 from dask_dml.chaos import Chaos
 from dask_dml.errors import TransportError
 from dask_dml.linear_model import LogisticRegression, SGDClassifier

@@ -13,14 +13,14 @@ from support.clusters import kill, wait_until, workers_of
 from support.counted_reads import N_CHUNKS, CountedRows, damage_three, list_cache_files
 
 import dask_dml as dml
-from dask_dml._data.block_source import dask_source
-from dask_dml._data.cache.fit_cache import FitCache
 from dask_dml._distributed import streaming
 from dask_dml._distributed.block_manager import BlockManager
 from dask_dml._distributed.executor import ClusterExecutor
 from dask_dml._distributed.memory import BlockMemory
-from dask_dml._distributed.retries import RoundRecovery
 from dask_dml._distributed.worker_registry import WorkerRegistry
+from dask_dml._faults.recovery.retries import RoundRecovery
+from dask_dml._partitions.block_source import dask_source
+from dask_dml._partitions.cache.fit_cache import FitCache
 from dask_dml.ensemble import HistGradientBoostingClassifier
 from dask_dml.linear_model import LogisticRegression
 

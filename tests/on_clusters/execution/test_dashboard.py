@@ -22,8 +22,8 @@ from support.clusters import wait_until
 from support.jobs import check_nothing_stays, make_waiter, submit_function
 
 import dask_dml as dml
-from dask_dml._base.runtime import Runtime
 from dask_dml._engine.loop import StageStarted
+from dask_dml._runtime.runtime import Runtime
 from dask_dml.errors import DataError
 from dask_dml.linear_model import LogisticRegression
 from dask_dml.preprocessing import TableVectorizer

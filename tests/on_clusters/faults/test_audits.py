@@ -34,7 +34,7 @@ from support.tiers import soak
 
 import dask_dml as dml
 from dask_dml import privacy
-from dask_dml._distributed.faults.corruption import Corruption
+from dask_dml._distributed.corruption import Corruption
 from dask_dml._engine.audit.auditor import Auditor
 from dask_dml.callbacks import FitStarted, RoundEnded
 from dask_dml.errors import DataError, FitError

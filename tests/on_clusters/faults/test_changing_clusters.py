@@ -13,7 +13,7 @@ from distributed import Adaptive, Client, LocalCluster, Status
 
 import dask_dml as dml
 from dask_dml._compat.distributed import restore_workers
-from dask_dml._supervision.claim import claim_cluster
+from dask_dml._faults.worker_demand import claim_cluster
 from dask_dml.errors import NoWorkersError
 from dask_dml.linear_model import Ridge
 

@@ -23,7 +23,7 @@ from support.tiers import seeds
 
 import dask_dml as dml
 from dask_dml import chaos
-from dask_dml._data.packing import FIRST_IMPORTED
+from dask_dml._utils.packing import FIRST_IMPORTED
 from dask_dml.chaos import compare
 from dask_dml.errors import ClusterError
 

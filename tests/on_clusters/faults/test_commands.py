@@ -17,7 +17,7 @@ from support.commands import MODEL_LIBRARIES, trace_imports
 
 import dask_dml as dml
 from dask_dml._cli import main
-from dask_dml._supervision.fault_events import FAULTY, TOPIC, FaultEvent
+from dask_dml._faults.fault_events import FAULTY, TOPIC, FaultEvent
 
 DEADLINE_S = 60.0
 

@@ -21,7 +21,7 @@ from support.entry_points import ENTRY_POINTS, READS_NO_DATA, assert_same, call_
 from support.tripwire import FAULTS, Source
 
 import dask_dml as dml
-from dask_dml._supervision.scope import _current_scope
+from dask_dml._faults.scope import _current_scope
 from dask_dml.errors import NoWorkersError
 from dask_dml.linear_model import Ridge
 
@@ -171,7 +171,7 @@ def test_a_route_survives_a_fault(own_client, tmp_path, undisturbed, name, fault
 
 @pytest.mark.parametrize("name", list_entry_points(quick="write_dataset"))
 def test_an_entry_point_gives_up_if_no_worker_comes(tmp_path, monkeypatch, name):
-    monkeypatch.setattr("dask_dml._supervision.client._PING_S", 0.1)
+    monkeypatch.setattr("dask_dml._faults.client._PING_S", 0.1)
     with Client(n_workers=0, processes=False, dashboard_address=":0") as client:
         with (
             dml.supervise(faults=dml.FaultPolicy(wait_for_workers_s=0.1)),

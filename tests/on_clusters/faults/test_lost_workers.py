@@ -20,8 +20,8 @@ from support.clusters import workers_of
 import dask_dml as dml
 from dask_dml._distributed.round import ClusterRound
 from dask_dml._engine.loop import RoundEnded
-from dask_dml._supervision.client import wait_for_futures
-from dask_dml._supervision.fault_events import TOPIC
+from dask_dml._faults.client import wait_for_futures
+from dask_dml._faults.fault_events import TOPIC
 
 
 @pytest.fixture

@@ -20,10 +20,10 @@ from distributed import Client, Event, KilledWorker, LocalCluster
 from support.clusters import workers_of
 from support.metadata import StandInMetadata
 
-from dask_dml._distributed.faults.scheduler_plugin import NAME, FaultMonitor
-from dask_dml._supervision.fault_events import LOSSES, TOPIC, FaultEvent
-from dask_dml._supervision.monitor_client import MonitorClient
-from dask_dml._supervision.policy import FaultPolicy
+from dask_dml._faults.fault_events import LOSSES, TOPIC, FaultEvent
+from dask_dml._faults.monitor_client import MonitorClient
+from dask_dml._faults.policy import FaultPolicy
+from dask_dml._faults.scheduler_plugin import NAME, FaultMonitor
 from dask_dml.errors import ClusterError
 
 N_WORKERS = 2
@@ -480,7 +480,7 @@ def test_nothing_is_left_when_the_last_fit_is_gone(until):
 
 
 def test_a_scheduler_of_another_version_is_named(chief, monkeypatch):
-    monkeypatch.setattr("dask_dml._supervision.monitor_client.__version__", "0.0.0")
+    monkeypatch.setattr("dask_dml._faults.monitor_client.__version__", "0.0.0")
     with pytest.raises(ClusterError, match=r"run old comes from 0\.0\.0"):
         MonitorClient(chief, FaultPolicy(), "old")
 

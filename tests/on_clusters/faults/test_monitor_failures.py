@@ -6,12 +6,12 @@ import pytest
 from distributed import Client, LocalCluster
 
 from dask_dml._compat.distributed import fetch_workers
-from dask_dml._distributed.faults import worker_plugins
-from dask_dml._distributed.faults.detector import FailureDetector, Suspect
-from dask_dml._distributed.faults.preemption import PreemptionWatch
-from dask_dml._distributed.faults.scheduler_plugin import FaultMonitor
-from dask_dml._supervision.monitor_client import MonitorClient, _monitors_of
-from dask_dml._supervision.policy import FaultPolicy
+from dask_dml._faults import worker_plugins
+from dask_dml._faults.detection.failure_detector import FailureDetector, Suspect
+from dask_dml._faults.detection.preemption import PreemptionWatch
+from dask_dml._faults.monitor_client import MonitorClient, _monitors_of
+from dask_dml._faults.policy import FaultPolicy
+from dask_dml._faults.scheduler_plugin import FaultMonitor
 from dask_dml.errors import FaultWarning
 from dask_dml.linear_model import Ridge
 

@@ -9,7 +9,7 @@ import pytest
 from sklearn.base import clone
 from support.clusters import workers_of
 
-from dask_dml._matrix.kernels.jit import Kernel
+from dask_dml._numerics.matrix.kernels.jit import Kernel
 from dask_dml.cluster import KMeans
 from dask_dml.ensemble import HistGradientBoostingClassifier
 from dask_dml.linear_model import LogisticRegression, SGDClassifier

@@ -25,8 +25,8 @@ from support.tripwire import TABLE, Source, fail, make_partition
 
 import dask_dml as dml
 from dask_dml._cli import main
-from dask_dml._data.file_parts import File
-from dask_dml._data.io.read_frame import scan_files
+from dask_dml._partitions.file_parts import File
+from dask_dml._tables.readers.read_frame import scan_files
 from dask_dml.errors import ClusterError, FitError, NoWorkersError
 from dask_dml.linear_model import Ridge
 from dask_dml.metrics import evaluate, mean_squared_error
@@ -147,7 +147,7 @@ def test_the_client_stops_calling_a_worker_that_is_reported_dead(own_client):
 
 
 def test_events_of_a_scheduler_elsewhere_are_logged_here(threaded, monkeypatch, caplog):
-    monkeypatch.setattr("dask_dml._distributed.faults.scheduler_plugin.log_fault", lambda _: None)
+    monkeypatch.setattr("dask_dml._faults.scheduler_plugin.log_fault", lambda _: None)
     with Client(threaded.scheduler.address), dml.supervise() as scope:
         threaded.loop.add_callback(monitor_of(threaded).publish, "worker-lost", "w", "gone", "none")
         wait_until(lambda: "worker-lost" in scope.faults["kind"].tolist(), "the event has arrived")
@@ -233,8 +233,8 @@ def test_a_shuffle_survives(own_client, tmp_path, fault):
 
 @pytest.fixture
 def short_calm(monkeypatch):
-    monkeypatch.setattr("dask_dml._distributed.poison.CALM_S", 0.5)
-    monkeypatch.setattr("dask_dml._distributed.poison.REST_S", 0.25)
+    monkeypatch.setattr("dask_dml._faults.recovery.poison.CALM_S", 0.5)
+    monkeypatch.setattr("dask_dml._faults.recovery.poison.REST_S", 0.25)
 
 
 @pytest.mark.slow

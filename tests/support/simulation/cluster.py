@@ -21,8 +21,8 @@ from typing import Any
 
 from distributed.scheduler import heartbeat_interval
 
-from dask_dml._distributed.faults.corruption import Corruption, end_corruption, start_corruption
-from dask_dml._distributed.faults.detector import (
+from dask_dml._distributed.corruption import Corruption, end_corruption, start_corruption
+from dask_dml._faults.detection.failure_detector import (
     PROBE_S,
     TICK_S,
     Action,
@@ -33,7 +33,7 @@ from dask_dml._distributed.faults.detector import (
     Recover,
     Suspect,
 )
-from dask_dml._supervision.policy import FaultPolicy
+from dask_dml._faults.policy import FaultPolicy
 from support.simulation.clock import Noise, VirtualClock
 from support.simulation.machines import RESTART_S, Machine, Network, Process, Task, TaskKey
 from support.simulation.schedule import PARTITIONS, Fault

@@ -10,18 +10,18 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._data.block_source import RawBlock
-from dask_dml._distributed.retries import (
-    Action,
-    Attempt,
-    RoundRecovery,
-)
 from dask_dml._engine.audit.auditor import AuditError, NotDeterministicError
 from dask_dml._engine.audit.receipts import evaluate_with_receipts
 from dask_dml._engine.query import Block, Query, ShardResult
 from dask_dml._engine.sums import Node, TreeSum
-from dask_dml._supervision.fault_events import FAULTY, FaultEvent
-from dask_dml._supervision.policy import FaultPolicy
+from dask_dml._faults.fault_events import FAULTY, FaultEvent
+from dask_dml._faults.policy import FaultPolicy
+from dask_dml._faults.recovery.retries import (
+    Action,
+    Attempt,
+    RoundRecovery,
+)
+from dask_dml._partitions.block_source import RawBlock
 from support.simulation.audits import SimulatedAudits, SimulatedWorkers, narrow_request
 from support.simulation.clock import Noise, VirtualClock
 from support.simulation.cluster import SimulatedCluster

@@ -6,8 +6,8 @@ import math
 import random
 from dataclasses import replace
 
-from dask_dml._distributed.faults.detector import PROBE_S
-from dask_dml._supervision.policy import FaultPolicy
+from dask_dml._faults.detection.failure_detector import PROBE_S
+from dask_dml._faults.policy import FaultPolicy
 from support.simulation.clock import Noise, VirtualClock
 from support.simulation.cluster import SimulatedCluster
 

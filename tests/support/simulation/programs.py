@@ -10,7 +10,10 @@ import random
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from dask_dml._asynchronous.membership import (
+from dask_dml._engine.data_summary import EncodedBlock
+from dask_dml._solvers.linear_sums.request import Request
+from dask_dml._solvers.protocol import EvaluationSpec
+from dask_dml._topologies.membership import (
     RENDEZVOUS,
     OnBlock,
     Program,
@@ -18,11 +21,8 @@ from dask_dml._asynchronous.membership import (
     Spawn,
     Until,
 )
-from dask_dml._asynchronous.rendezvous import Rendezvous
-from dask_dml._asynchronous.transport.message import Message
-from dask_dml._engine.data_summary import EncodedBlock
-from dask_dml._linear_sums.request import Request
-from dask_dml._optimize.protocol import EvaluationSpec
+from dask_dml._transport.message import Message
+from dask_dml._transport.rendezvous import Rendezvous
 from dask_dml.linear_model._asynchronous.block_gradients import BlockEvaluation
 from dask_dml.linear_model._solvers.subsampled import GRAM_COST
 from support.simulation.clock import VirtualClock

@@ -1,1 +1,0 @@
-"""Training in which workers coordinate themselves, through a parameter server or peer to peer."""

@@ -1,1 +1,0 @@
-"""Code shared by estimators and transformers: the runtime, persistence and `set_output`."""

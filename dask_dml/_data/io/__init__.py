@@ -1,1 +1,0 @@
-"""Reads files into DataFrames, and writes files, DataFrames and arrays to datasets."""

@@ -1,1 +1,0 @@
-"""Federated data, whose columns or rows belong to several parties."""

@@ -1,1 +1,0 @@
-"""Zarr stores: reading, writing and replacing them."""

@@ -1,0 +1,554 @@
+"""Training on vertically partitioned data, where different workers hold different columns.
+
+A *column part* is a range of columns. A *column block* is one column part of one block of rows. A
+shard, which is a group of blocks, is evaluated by three kinds of tasks:
+
+1. `evaluate_scores`, on each worker, computes its columns' contribution to the scores (the raw
+   predictions).
+2. `evaluate_targets`, on the worker that holds the targets, sums the scores and evaluates the loss.
+3. `evaluate_sums`, on each worker, computes the gradient or Hessian for its columns.
+
+`join_sums` then assembles the sums of all parts. One task covers all of a shard's column blocks on
+a worker, so scores and residuals pass between any two workers only once. Large arrays that a part
+needs in every round, such as the Cholesky factor of a preconditioner, remain on the workers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, TypeVar
+
+from distributed import Future, get_worker
+
+from dask_dml._distributed.block_manager import RECOMPUTE_S, BlockManager, SubmitTask
+from dask_dml._distributed.context import ClusterContext
+from dask_dml._distributed.phase_queries import PhaseRunner, ScoresQuery, SumsQuery, TargetQuery
+from dask_dml._distributed.placement import BlockPlacement
+from dask_dml._distributed.streaming import StreamContext
+from dask_dml._distributed.tasks import TaskRecord
+from dask_dml._engine.audit.receipts import ReceiptRequest
+from dask_dml._engine.audit.rerun import Computation
+from dask_dml._engine.compile_ahead import has_compiler_thread
+from dask_dml._engine.phases import Phases
+from dask_dml._engine.query import Block, Query, Receipt, cut_block
+from dask_dml._engine.sums import Node, Summable, TreeSum, count_bytes
+from dask_dml._faults.client import wait_for_futures
+from dask_dml._partitions.block_source import Source, make_raw_block, read_ahead
+from dask_dml._partitions.cache.fit_cache import FitCache, get_problem
+from dask_dml._utils.stopwatch import Stopwatch
+from dask_dml._utils.typing import Array
+from dask_dml.errors import PreconditionerLostError
+
+S = TypeVar("S", bound=Summable)
+
+# Identifies a piece of X by the number of its block of rows and the number of its range of columns.
+ColumnBlock = tuple[int, int]
+# Sums are keyed by the number of their column part. Sums that belong to no columns, such as the
+# loss, use this key instead.
+_TARGET = -1
+# These numbers tell the tasks of one attempt apart in their keys.
+_SCORES_TASK = 0
+_TARGETS_TASK = 1
+_SUMS_TASK = 2
+_DROP_TASK = 3
+
+
+@dataclass
+class _PhaseInputs:
+    """What the tasks of one attempt were given, so that an audit can repeat each phase alone."""
+
+    scores_phases: dict[int, Any] = field(default_factory=dict)  # by column part
+    scored: list[Future[PhaseResult]] = field(default_factory=list)
+    target_phase: Any = None
+    target_result: Future[PhaseResult] | None = None
+    sums_phases: dict[int, Any] = field(default_factory=dict)
+
+
+class VerticalBlockManager(BlockManager):
+    """Manages the blocks of vertically partitioned data; see `BlockManager`."""
+
+    has_column_parts = True
+
+    def __init__(
+        self,
+        context: ClusterContext,
+        source: Source,
+        placement: BlockPlacement,
+        cache: FitCache | None,
+    ) -> None:
+        super().__init__(context, source, placement, cache)
+        # `reduce_parts` stores its result for each column part in `_part_values`, and the worker
+        # that holds the result in `_value_workers`. `_values_name` is the name passed to
+        # `reduce_parts`.
+        self._part_values: dict[int, Future[Any]] = {}
+        self._value_workers: dict[int, str] = {}
+        self._values_name = ""
+        # Futures of the sums that stay on the workers until `reduce_parts` is called.
+        # `_submitted_sums` maps task keys to futures for all attempts, including retries and
+        # duplicates. `_accepted_sums` lists, for each column part, only the futures of the attempts
+        # that were accepted.
+        self._submitted_sums: dict[Hashable, Future[PhaseResult]] = {}
+        self._accepted_sums: dict[int, list[Future[PhaseResult]]] = {}
+        # For audits: the inputs of this round's attempts, and the receipts of the accepted ones.
+        self._attempt_inputs: list[_PhaseInputs] = []
+        self._matched_receipts: list[tuple[Receipt, Computation]] = []
+
+    def submit(
+        self,
+        numbers: Sequence[int],
+        query: Query[Any],
+        payload: Query[Any] | Future[Query[Any]],
+        submit: SubmitTask,
+        receipt_request: ReceiptRequest | None,
+    ) -> list[Future[Any]]:
+        """Submit the three phases of a query, and return the future of each worker's sums.
+
+        ``payload`` is not used, since each task is sent only its own phases.
+        """
+        phases: Phases[Any] = query.phases(self._columns.edges)
+        by_worker = self._group_by_worker(numbers)
+        inputs = _PhaseInputs()
+
+        # 1. Every worker computes its columns' part of the scores.
+        if phases.has_scores:
+            inputs.scored, inputs.scores_phases = self._submit_scores(
+                by_worker, phases, submit, receipt_request
+            )
+
+        # 2. The worker with the targets evaluates the loss.
+        inputs.target_phase = phases.target_phase()
+        get_target = self.layout.get_target_column_block
+        reads = query.reads - {"X"}
+        targets = {get_target(block): self._select_parts(block, reads) for block in numbers}
+        # The results carry this index, so that an audit can find the `inputs` behind a receipt.
+        attempt_index = len(self._attempt_inputs)
+        inputs.target_result = submit(
+            evaluate_targets,
+            TargetQuery(inputs.target_phase, inputs.scored, self._columns.n_parts),
+            targets,
+            self._n_blocks,
+            receipt_request,
+            attempt_index,
+            name=(_TARGETS_TASK, 0),
+            worker=self.placed[get_target(numbers[0])],
+            is_owned=bool(self._columns.parties[self._columns.target_part]),
+            nbytes=inputs.target_phase.nbytes,
+        )
+        if receipt_request is not None:
+            self._attempt_inputs.append(inputs)
+            self._run_futures.update([*inputs.scored, inputs.target_result])
+
+        # 3. Every worker computes its columns' sums.
+        futures, inputs.sums_phases = self._submit_sums(
+            by_worker, phases, inputs.target_result, submit, receipt_request, query.keeps_parts
+        )
+        return futures
+
+    def _submit_scores(
+        self,
+        by_worker: Mapping[str, Sequence[ColumnBlock]],
+        phases: Phases[Any],
+        submit: SubmitTask,
+        receipt_request: ReceiptRequest | None,
+    ) -> tuple[list[Future[Any]], dict[int, Any]]:
+        """Return the future of each worker's scores, and the phase sent for each column part."""
+        futures = []
+        sent_phases: dict[int, Any] = {}
+        for index, (worker, column_blocks) in enumerate(by_worker.items()):
+            task, options = self._prepare(worker, column_blocks, phases.scores_phase)
+            sent_phases |= task.phases
+            name = (_SCORES_TASK, index)
+            futures.append(submit(evaluate_scores, task, receipt_request, name=name, **options))
+        return futures, sent_phases
+
+    def _submit_sums(
+        self,
+        by_worker: Mapping[str, Sequence[ColumnBlock]],
+        phases: Phases[Any],
+        target_result: Future[PhaseResult],
+        submit: SubmitTask,
+        receipt_request: ReceiptRequest | None,
+        keeps_parts: bool,
+    ) -> tuple[list[Future[Any]], dict[int, Any]]:
+        """Return the future of each worker's sums, and the phase sent for each column part."""
+        futures = []
+        sent_phases: dict[int, Any] = {}
+        for index, (worker, column_blocks) in enumerate(by_worker.items()):
+            task, options = self._prepare(worker, column_blocks, phases.sums_phase)
+            sent_phases |= task.phases
+            with_target = index == 0  # Just one task passes on the loss.
+            name = (_SUMS_TASK, index)
+            sums = submit(
+                evaluate_sums,
+                task,
+                target_result,
+                with_target,
+                receipt_request,
+                name=name,
+                **options,
+            )
+            if keeps_parts:  # The columns' sums stay on the worker, for `reduce_parts`.
+                self._submitted_sums[sums.key] = sums
+                self._run_futures.add(sums)
+                options["nbytes"] = 0  # This task is sent no phases.
+                sums = submit(drop_part_sums, sums, sums.key, name=(_DROP_TASK, index), **options)
+            futures.append(sums)
+        return futures, sent_phases
+
+    def _group_by_worker(self, blocks: Sequence[int]) -> dict[str, list[ColumnBlock]]:
+        by_worker: dict[str, list[ColumnBlock]] = {}
+        for block in blocks:
+            for part, number in enumerate(self._columns.in_block(block)):
+                by_worker.setdefault(self.placed[number], []).append((block, part))
+        return by_worker
+
+    def _prepare(
+        self, worker: str, column_blocks: Sequence[ColumnBlock], phase_of: Callable[[int], Any]
+    ) -> tuple[ColumnTask, dict[str, Any]]:
+        """Build the task for one worker's column blocks, and the options for submitting it."""
+        parts = sorted({part for _, part in column_blocks})
+        phases = {part: phase_of(part) for part in parts}
+        nbytes = sum(phase.nbytes for phase in phases.values())
+        filled_phases = {part: self._fill_in_value(part, phase) for part, phase in phases.items()}
+        task = ColumnTask(
+            column_blocks=tuple(column_blocks),
+            X=[self._get_future_or_reader(block, part) for block, part in column_blocks],
+            phases=filled_phases,
+            n_parts=self._columns.n_parts,
+            n_blocks=self._n_blocks,
+            context=self._describe_stream(worker),
+        )
+        is_owned = any(self._columns.parties[part] for part in parts)
+        return task, {"worker": worker, "is_owned": is_owned, "nbytes": nbytes}
+
+    def _fill_in_value(self, part: int, phase: Any) -> Any:
+        """Give a phase the value that `reduce_parts` left on the worker of its column part.
+
+        A future of that value, such as a Cholesky factor, goes into the field whose name is
+        ``phase.own_field``. A phase that names no field is returned unchanged.
+        """
+        if not phase.own_field:
+            return phase
+        if self._is_value_lost:
+            raise PreconditionerLostError(
+                "the values computed from a party's columns were lost with its worker"
+            )
+        return replace(phase, **{phase.own_field: self._part_values[part]})
+
+    def _get_future_or_reader(self, block: int, part: int) -> object:
+        number = self._columns.in_block(block)[part]
+        X = self._data[number].X
+        is_streamed = callable(X)
+        return self._choose_reader(number, may_miss=False) if is_streamed else X
+
+    def read_results(
+        self, numbers: Sequence[int], query: Query[Any], results: Sequence[Any]
+    ) -> tuple[Sequence[tuple[Node, Any]], Sequence[TaskRecord], int]:
+        """Join the workers' sums, and return them with the tasks' records and the bytes sent.
+
+        Sums that stay on the workers are noted for `reduce_parts`, and receipts for
+        `match_receipts`.
+        """
+        for result in results:
+            for part, key in result.kept.items():
+                self._accepted_sums.setdefault(part, []).append(self._submitted_sums[key])
+        nodes = join_sums(self._n_blocks, query.phases(self._columns.edges), results)
+        records = [record for result in results for record in result.records]
+        holders = frozenset(record.worker for record in records)
+        for result in results:
+            self._keep_receipts(result, holders)
+        return nodes, records, sum(result.nbytes + result.moved_nbytes for result in results)
+
+    def _keep_receipts(self, result: PhaseResult, input_holders: frozenset[str]) -> None:
+        """Pair each receipt of a result with the computation that an audit would repeat."""
+        for query_class, receipt in result.receipts:
+            inputs = self._attempt_inputs[result.attempt]
+            computation = Computation(
+                self._rebuild_query(query_class, receipt.block, inputs),
+                receipt.block,
+                steps=(),
+                input_holders=input_holders,
+                is_confidential=self._columns.is_owned,
+            )
+            self._matched_receipts.append((receipt, computation))
+
+    def _rebuild_query(
+        self, query_class: type, column_block: int, inputs: _PhaseInputs
+    ) -> Query[Any]:
+        """Return the query that one phase ran on a column block, for an audit to repeat."""
+        n_parts = self._columns.n_parts
+        block, part = divmod(column_block, n_parts)
+        if query_class is ScoresQuery:
+            return ScoresQuery(inputs.scores_phases[part])
+        if query_class is SumsQuery:
+            return SumsQuery(inputs.sums_phases[part], inputs.target_result, n_parts)
+        steps = [step.for_block(block) for step in self._steps]
+        return TargetQuery(inputs.target_phase, inputs.scored, n_parts, steps)
+
+    def count_answers(self, query: Query[Any], n_column_blocks: int) -> int:
+        """Count the answers of all three phases, since each is audited by itself."""
+        n_scores = n_column_blocks if query.phases(self._columns.edges).has_scores else 0
+        n_targets = n_column_blocks // self._columns.n_parts
+        n_sums = n_column_blocks
+        return n_scores + n_targets + n_sums
+
+    def match_receipts(
+        self, query: Query[Any], receipts: Sequence[Receipt]
+    ) -> list[tuple[Receipt, Computation]]:
+        """Return and forget the receipts that `read_results` has paired with computations.
+
+        The arguments are not needed, since each phase has a query and receipts of its own.
+        """
+        answers = self._matched_receipts
+        self._matched_receipts = []
+        self._attempt_inputs = []
+        return answers
+
+    def reduce_parts(self, name: str, functions: Sequence[Callable[[Any], Any]]) -> None:
+        """Total the sums kept for each column part, and apply that part's function to the total.
+
+        The result, such as a Cholesky factor, stays on the worker. Later queries receive it in the
+        field named by `Phase.own_field`. Use `has_values` to check that it still exists.
+        """
+        self._part_values = {}
+        for part, kept in sorted(self._accepted_sums.items()):
+            first_column_block = self._columns.in_block(0)[part]
+            worker = self.placed[first_column_block]
+            self._part_values[part] = self._tasks.submit(
+                reduce_part,
+                part,
+                self._n_blocks,
+                kept,
+                functions[part],
+                key=self._tasks.key("value", part, next(self._serial)),
+                worker=worker,
+                is_owned=self._columns.is_owned,
+            )
+            self._run_futures.add(self._part_values[part])
+            self._value_workers[part] = worker
+        self._values_name = name
+        self._submitted_sums = {}
+        self._accepted_sums = {}
+        wait_for_futures(self._client, list(self._part_values.values()), RECOMPUTE_S)
+
+    def has_values(self, name: str) -> bool:
+        """Whether the workers still hold all results of the `reduce_parts` call with this name."""
+        are_finished = all(value.status == "finished" for value in self._part_values.values())
+        return self._values_name == name and are_finished and not self._is_value_lost
+
+    @property
+    def _is_value_lost(self) -> bool:
+        """Whether a worker that held a party's `reduce_parts` result has left."""
+        for part, worker in self._value_workers.items():
+            party = self._columns.parties[part]
+            if party and worker not in self._workers_of(party):
+                return True
+        return False
+
+
+@dataclass(frozen=True, slots=True)
+class ColumnTask:
+    """The column blocks that one task processes, and the functions that it applies to them."""
+
+    column_blocks: tuple[ColumnBlock, ...]
+    X: Sequence[Any]  # for each column block, its matrix or a function that loads it
+    phases: Mapping[int, Any]  # maps each column part to the function that is applied to it
+    # Total numbers of column parts and of blocks in the dataset.
+    n_parts: int
+    n_blocks: int
+    context: StreamContext
+
+    def number_of(self, block: int, part: int) -> int:
+        """Return the row-major index of a column block."""
+        return block * self.n_parts + part
+
+    def read(self) -> Iterator[tuple[int, int, Any, Any]]:
+        """Yield (block, part, function, values) for each column block, loading it if needed."""
+        # An item of `X` is either an array in memory, or a function that reads a streamed block.
+        blocks_or_readers = (x if callable(x) else make_raw_block([x]) for x in self.X)
+        loaded: Iterator[Any] = read_ahead(blocks_or_readers, self.context.n_ahead)
+        for block, part in self.column_blocks:
+            # Binding the values to a variable would keep them in memory during the next read.
+            yield block, part, self.phases[part], next(loaded).X
+
+
+@dataclass(frozen=True, slots=True)
+class PhaseResult:
+    """The result of an `evaluate_scores`, `evaluate_targets` or `evaluate_sums` task."""
+
+    # Partial sums, as `TreeSum` nodes. Raw predictions are summed over column parts, and their key
+    # is the block number. Everything else is summed over blocks, and its key is the number of the
+    # column part, or `_TARGET` for sums such as the loss.
+    nodes: Mapping[int, list[tuple[Node, Any]]]
+    records: list[TaskRecord]
+    moved_nbytes: int = 0  # bytes received from other workers
+    # For each block, the per-row values that `evaluate_sums` needs, such as residuals.
+    row_values: Mapping[int, Array | None] = field(default_factory=dict)
+    # For each column part whose sums were left on the worker, the Dask key under which they are
+    # stored.
+    kept: Mapping[int, Hashable] = field(default_factory=dict)
+    # For audits: each receipt with the class of its query, and the index of their `_PhaseInputs`.
+    receipts: Sequence[tuple[type, Receipt]] = ()
+    attempt: int = 0
+
+    @property
+    def worker(self) -> str:
+        """The worker that computed this result. Its record precedes those of earlier phases."""
+        return self.records[0].worker
+
+    @property
+    def nbytes(self) -> int:
+        """Total size of all arrays in bytes."""
+        return count_bytes([self.nodes, self.records, self.row_values, self.kept])
+
+    def __sizeof__(self) -> int:
+        """Report the size to Dask's memory accounting."""
+        return self.nbytes
+
+
+def evaluate_scores(task: ColumnTask, request: ReceiptRequest | None) -> PhaseResult:
+    """Compute the contribution of this worker's columns to each row's raw prediction."""
+    watch = Stopwatch()
+    runner = PhaseRunner(task.n_blocks * task.n_parts, request)
+    totals: dict[int, TreeSum[Array]] = {}
+    for block, part, phase, columns in task.read():
+        scores = runner.run(ScoresQuery(phase), Block(task.number_of(block, part), columns))
+        leaf = (0, part)  # (level, index) in the tree
+        totals.setdefault(block, TreeSum(task.n_parts)).add(leaf, scores)
+        del columns  # free the memory before the next column block is read
+    nodes = {block: total.nodes for block, total in totals.items()}
+    records = [TaskRecord(get_worker().address, column_blocks=(), busy_s=watch.seconds, blas="")]
+    return PhaseResult(nodes, records, receipts=runner.receipts)
+
+
+def evaluate_targets(
+    query: TargetQuery,
+    targets: Mapping[int, tuple[Any, ...]],
+    n_blocks: int,
+    request: ReceiptRequest | None,
+    attempt: int,
+) -> PhaseResult:
+    """Add up the column parts' contributions to the raw predictions, and evaluate the loss.
+
+    - ``targets``: for each column block with a target, the arguments for `cut_block`, with None in
+      place of X.
+    - ``n_blocks``: the number of blocks in the whole dataset.
+    - ``attempt``: is handed back, so that the driver can match the receipts with their inputs.
+
+    Returns the sums over the rows, and the per-row values that `evaluate_sums` needs.
+    """
+    watch = Stopwatch()
+    address = get_worker().address
+    runner = PhaseRunner(n_blocks * query.n_parts, request)
+    total: TreeSum[Summable] = TreeSum(n_blocks)
+    row_values: dict[int, Array | None] = {}
+    for column_block, arguments in targets.items():
+        block = column_block // query.n_parts
+        sums, row_values[block] = runner.run(query, cut_block(column_block, *arguments))
+        leaf = (0, block)  # (level, index) in the tree
+        total.add(leaf, sums)
+
+    # The driver never fetches the scores, so their receipts and records travel with this result.
+    receipts = runner.receipts
+    records = [TaskRecord(address, column_blocks=(), busy_s=watch.seconds, blas="")]
+    moved_nbytes = 0
+    for worker_scores in query.scored:
+        receipts += worker_scores.receipts
+        records += worker_scores.records
+        if worker_scores.worker != address:
+            moved_nbytes += worker_scores.nbytes
+    return PhaseResult(
+        nodes={_TARGET: total.nodes},
+        records=records,
+        moved_nbytes=moved_nbytes,
+        row_values=row_values,
+        receipts=receipts,
+        attempt=attempt,
+    )
+
+
+def evaluate_sums(
+    task: ColumnTask, target_result: PhaseResult, with_target: bool, request: ReceiptRequest | None
+) -> PhaseResult:
+    """Compute sums over rows, such as the gradient, for the column blocks on this worker.
+
+    ``target_result`` comes from `evaluate_targets`. If ``with_target`` is true, its sums (such as
+    the loss) are included in the return value. That holds for only one task per shard, so that
+    those sums are counted once.
+    """
+    watch = Stopwatch()
+    was_compiling = has_compiler_thread()
+    address = get_worker().address
+    runner = PhaseRunner(task.n_blocks * task.n_parts, request)
+    totals: dict[int, TreeSum[Summable]] = {}
+    for block, part, phase, columns in task.read():
+        total = totals.setdefault(part, TreeSum(task.n_blocks))
+        query = SumsQuery(phase, target_result, task.n_parts)
+        number = task.number_of(block, part)
+        leaf = (0, block)  # (level, index) in the tree
+        total.add(leaf, runner.run(query, Block(number, columns)))
+        del columns  # free the memory before the next column block is read
+    nodes = {part: total.nodes for part, total in totals.items()}
+
+    numbers = tuple(task.number_of(block, part) for block, part in task.column_blocks)
+    record = TaskRecord(
+        worker=address,
+        column_blocks=numbers,
+        busy_s=watch.seconds,
+        blas="",
+        cache_problem=get_problem(task.context.get_store),
+        was_compiling=was_compiling,
+    )
+    records = [record]
+    moved_nbytes = 0
+    if target_result.worker != address:
+        blocks = {block for block, _ in task.column_blocks}
+        moved_nbytes = count_bytes([target_result.row_values[block] for block in blocks])
+    receipts = runner.receipts
+    if with_target:
+        receipts += target_result.receipts
+        nodes |= target_result.nodes
+        records += target_result.records
+        moved_nbytes += target_result.moved_nbytes
+    return PhaseResult(
+        nodes, records, moved_nbytes, receipts=receipts, attempt=target_result.attempt
+    )
+
+
+def drop_part_sums(sums: PhaseResult, key: Hashable) -> PhaseResult:
+    """Return a small copy of ``sums`` for the driver, without the sums of the column parts.
+
+    The full result stays on the worker under the Dask key ``key``, which the copy records.
+    """
+    target_nodes = {part: nodes for part, nodes in sums.nodes.items() if part == _TARGET}
+    kept = {part: key for part in sums.nodes if part != _TARGET}
+    return replace(sums, nodes=target_nodes, kept=kept)
+
+
+def reduce_part(
+    part: int, n_blocks: int, kept: Sequence[PhaseResult], function: Callable[[Any], Any]
+) -> Any:
+    """Add up the stored sums of one column part, and apply a function to the total."""
+    total: TreeSum[Any] = TreeSum(n_blocks)
+    for sums in kept:
+        total.update(sums.nodes[part])
+    return function(total.value)
+
+
+def join_sums(
+    n_blocks: int, phases: Phases[S], results: Sequence[PhaseResult]
+) -> list[tuple[Node, S]]:
+    """Combine the sums of all column parts into results for all columns, as `TreeSum` nodes."""
+    totals: dict[int, TreeSum[Any]] = {}
+    for result in results:
+        for part, nodes in result.nodes.items():
+            totals.setdefault(part, TreeSum(n_blocks)).update(nodes)
+    target_nodes = totals.pop(_TARGET).nodes
+    # All parts cover the same blocks, so their trees have the same nodes.
+    nodes_by_part = [dict(totals[part].nodes) for part in sorted(totals)]
+    joined = []
+    for node, target_sums in target_nodes:
+        part_sums = [part_nodes[node] for part_nodes in nodes_by_part]
+        joined.append((node, phases.merge(target_sums, part_sums)))
+    return joined

@@ -1,0 +1,409 @@
+"""The helper plugins that the fault monitor installs on workers and their nannies."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+import time
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from dataclasses import asdict
+from typing import Any
+
+import dask
+import psutil
+from distributed import Nanny, NannyPlugin, Scheduler, Status, Worker, WorkerPlugin
+
+from dask_dml._compat.distributed import call_handler, dumps
+from dask_dml._faults.client import make_interrupt_guard
+from dask_dml._faults.detection.preemption import PreemptionWatch
+from dask_dml._utils.packing import FIRST_IMPORTED
+from dask_dml._utils.version import __version__
+
+logger = logging.getLogger(__name__)
+
+# Interval at which a nanny inspects its worker's process, in seconds.
+_INSPECT_S = 0.5
+# Grace period for a worker process to exit by itself, in seconds. A stopped process never does.
+_KILL_S = 1.0
+# Interval at which a worker polls the cloud's metadata service, in seconds.
+_NOTICE_S = 2.0
+# Timeout for adding or removing a plugin, in seconds. It is long because the first import is slow.
+_INSTALL_S = 60.0
+_INSTALL_TIMES = 3
+_RETRY_S = 3.0
+_POLL_S = 0.05
+# Maximum number of workers and nannies on which plugins are installed concurrently.
+_MAX_CONCURRENT_INSTALLS = 32
+# The Dask event topic on which workers report JIT compilation, and the name of the logger whose
+# messages are forwarded to that topic.
+COMPILING = "dml-compiling"
+COMPILING_LOGGER = "dask_dml._numerics.matrix.kernels.jit"
+# The topic on which workers and nannies tell the fault monitor that a background loop has failed.
+FAILURES_TOPIC = "dml-plugin-failures"
+_PROCESS_STATES = {
+    psutil.STATUS_ZOMBIE: "gone",
+    psutil.STATUS_DEAD: "gone",
+    psutil.STATUS_TRACING_STOP: "traced",
+    psutil.STATUS_STOPPED: "stopped",
+}
+
+
+def run_in_background(
+    work: Coroutine[Any, Any, object], on_failure: Callable[[str], None]
+) -> asyncio.Task[object]:
+    """Start a coroutine. If it raises, log the traceback and pass a summary to ``on_failure``."""
+
+    def check(task: asyncio.Task[object]) -> None:
+        if task.cancelled():
+            return
+        error = task.exception()
+        if error is not None:
+            name = getattr(work, "__qualname__", "a background task")
+            evidence = f"{name} raised {type(error).__name__}: {error}"
+            logger.error("%s", evidence, exc_info=error)
+            on_failure(evidence)
+
+    task = asyncio.get_running_loop().create_task(work)
+    task.add_done_callback(check)
+    return task
+
+
+class Helpers:
+    """Runs on the scheduler, installs our worker and nanny plugins, and calls their handlers.
+
+    The plugins are not registered with the scheduler in the usual way, because a worker that lacks
+    this package, or has a different version, would then be unable to join the cluster.
+
+    ``equipped`` holds the addresses of the workers and nannies whose plugin is installed.
+    ``on_failure`` receives the description of any error in a background task.
+    """
+
+    def __init__(self, scheduler: Scheduler, on_failure: Callable[[str], None]) -> None:
+        self._scheduler = scheduler
+        self._on_failure = on_failure
+        # The plugin names get a random suffix, so that they cannot clash with those of a previous
+        # fault monitor that is still removing its own plugins.
+        suffix = secrets.token_hex(4)
+        self._worker_helper = WorkerHelper(f"dml-worker-{suffix}")
+        self._nanny_helper = NannyHelper(f"dml-nanny-{suffix}")
+        self._install_slots = asyncio.Semaphore(_MAX_CONCURRENT_INSTALLS)
+        self._tasks: set[asyncio.Task[object]] = set()
+        self._is_leaving = False
+        self.equipped: set[str] = set()  # the workers and nannies that have our plugin
+
+    def spawn(self, work: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
+        """Run a coroutine in the background. It is cancelled if `stop` is called."""
+        task = run_in_background(work, self._on_failure)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    def stop(self) -> None:
+        """Cancel all background tasks."""
+        for task in self._tasks:
+            task.cancel()
+
+    async def call(self, server: str, op: str, limit_s: float, /, **message: Any) -> Any:
+        """Call a handler of a worker or nanny; see `call_handler`."""
+        return await call_handler(self._scheduler.rpc, server, op, limit_s, **message)
+
+    def install(self, worker: str, nanny: str | None) -> None:
+        """Install the plugins on a worker and its nanny, in the background."""
+        # Dask spells the names of these handlers differently on workers and on nannies.
+        self.spawn(self._install(worker, worker, "plugin-add", self._worker_helper))
+        if nanny:
+            self.spawn(self._install(worker, nanny, "plugin_add", self._nanny_helper))
+
+    def remove_all(self) -> None:
+        """Remove the plugins. Any that are still being installed are removed once that is done."""
+        self._is_leaving = True
+        for server in self.equipped:
+            self.spawn(self._remove(server))
+
+    async def _install(
+        self, worker: str, server: str, op: str, plugin: WorkerHelper | NannyHelper
+    ) -> None:
+        """Install a plugin on ``server``, which is either ``worker`` itself or its nanny."""
+        workers = self._scheduler.workers
+        # Importing this package while the worker is still importing its own modules can deadlock,
+        # and the nanny would then wait for the worker forever.
+        while worker in workers and workers[worker].status == Status.init:
+            await asyncio.sleep(_POLL_S)
+        for _ in range(_INSTALL_TIMES):
+            async with self._install_slots:
+                # Unpickling the plugin imports this module on the event loop. A thread would not
+                # block the loop, but its imports could collide with those of arriving tasks.
+                reply = await self.call(
+                    server, op, _INSTALL_S, plugin=dumps(plugin), name=plugin.name
+                )
+            if worker not in workers:
+                return
+            if isinstance(reply, dict) and reply.get("status") == "OK":
+                self.equipped.add(server)
+                if self._is_leaving:  # `remove_all` was called during the installation.
+                    await self._remove(server)
+                return
+            await asyncio.sleep(_RETRY_S)
+        logger.warning(
+            "%s did not accept plugin %s (%r): worker %s is watched by heartbeats and probes only",
+            server,
+            plugin.name,
+            reply,
+            worker,
+        )
+
+    async def _remove(self, server: str) -> None:
+        """Remove our plugin from a worker or a nanny, which spell the handler differently."""
+        if server in self._scheduler.workers:
+            op = "plugin-remove"
+            plugin_name = self._worker_helper.name
+        else:
+            op = "plugin_remove"
+            plugin_name = self._nanny_helper.name
+        reply = await self.call(server, op, _INSTALL_S, name=plugin_name)
+        if isinstance(reply, BaseException):
+            logger.info("%s could not remove plugin %s: %r", server, plugin_name, reply)
+
+
+class NannyHelper(NannyPlugin):
+    """Inspects and restarts the worker process, and notifies the scheduler if it is stopped.
+
+    Inspecting the process shows whether a silent worker was stopped by a signal or is merely busy.
+    """
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+    def setup(self, nanny: Nanny) -> None:
+        """Register the handlers and start monitoring the process."""
+        self._nanny = nanny
+        self._handlers = {"dml_inspect": self.inspect_worker, "dml_restart": self.restart_worker}
+        nanny.handlers.update(self._handlers)
+        self._reporting = run_in_background(self._report_stops(), self._report_failure)
+
+    def teardown(self, nanny: Nanny) -> None:
+        """Stop monitoring the process and remove the handlers."""
+        self._reporting.cancel()
+        _remove_handlers(nanny, self._handlers)
+
+    def _report_failure(self, evidence: str) -> None:
+        effect = "a stopped worker process is now detected by its missing heartbeats only"
+        failure = {"worker": self._nanny.worker_address, "evidence": evidence, "effect": effect}
+        self._nanny.log_event(FAILURES_TOPIC, failure)
+
+    async def _report_stops(self) -> None:
+        """While the process is stopped, report twice a second how long it has been stopped.
+
+        If the process has used CPU time since the last check, the duration is reset to zero.
+        """
+        last_reading = None
+        last_active_s = 0.0
+        # The nanny sets up its plugins again for each new worker process. If that replaces this
+        # instance with another one, the loop ends.
+        while self._nanny.plugins.get(self.name) is self:
+            await asyncio.sleep(_INSPECT_S)
+            pid = self._nanny.pid
+            now_s = time.monotonic()
+            state, cpu_s = inspect_process(pid)
+            has_run = (pid, cpu_s) != last_reading
+            if state != "stopped" or has_run:
+                last_reading = (pid, cpu_s)
+                last_active_s = now_s
+                continue
+            try:
+                await self._nanny.scheduler.dml_stopped(
+                    worker=self._nanny.worker_address, stopped_s=now_s - last_active_s
+                )
+            except OSError as error:
+                logger.info("a stopped worker could not be reported to the scheduler: %r", error)
+
+    def inspect_worker(self, worker: str) -> str:
+        """Return the state of a worker's process, or "unknown" while a new one is starting."""
+        if self._is_starting:
+            # The nanny still holds the previous worker's address until the new worker is up.
+            return "unknown"
+        if self._nanny.worker_address != worker:  # The worker has been replaced.
+            return "gone"
+        state, _ = inspect_process(self._nanny.pid)
+        return state
+
+    async def restart_worker(self, worker: str) -> str:
+        """Replace the process of a worker, unless that has happened already.
+
+        Returns the address of the new worker.
+        """
+        if self._nanny.worker_address == worker:
+            if not self._is_starting:
+                await self._kill_worker()
+            await self._nanny.instantiate()
+        return str(self._nanny.worker_address)
+
+    async def _kill_worker(self) -> None:
+        """Kill the worker's process, but keep its nanny running."""
+        nanny = self._nanny
+        # In this status, the nanny would close itself as soon as its worker exits.
+        if nanny.status == Status.closing_gracefully:
+            nanny.status = Status.running
+        # We send SIGKILL before `nanny.kill`, which allows a grace period. If a stopped process
+        # resumed during that period, it would find that the scheduler had removed it and would shut
+        # down its nanny. That would also kill the replacement worker.
+        with suppress(psutil.NoSuchProcess):
+            if nanny.pid is not None:
+                psutil.Process(nanny.pid).kill()
+        await nanny.kill(timeout=_KILL_S, reason="dml-worker-evicted")
+
+    @property
+    def _is_starting(self) -> bool:
+        return getattr(self._nanny.process, "status", None) == Status.starting
+
+
+def inspect_process(pid: int | None) -> tuple[str, float]:
+    """Return the state of a process and the CPU seconds that it has used.
+
+    The state is one of "running" (which includes idle), "swapping", "stopped" (by a signal),
+    "traced" (by a debugger), "gone" and "unknown".
+    """
+    if pid is None:
+        return "gone", 0.0
+    try:
+        process = psutil.Process(pid)
+        status = process.status()
+        cpu = process.cpu_times()
+    except psutil.NoSuchProcess:
+        return "gone", 0.0
+    except psutil.AccessDenied:
+        return "unknown", 0.0
+    state = _PROCESS_STATES.get(status, "running")
+    if status == psutil.STATUS_DISK_SLEEP and psutil.swap_memory().used > 0:
+        state = "swapping"
+    return state, cpu.user + cpu.system
+
+
+class WorkerHelper(WorkerPlugin):
+    """A worker plugin that pings other workers and reports cloud preemption notices.
+
+    The worker's Dask configuration may set ``dml.preemption.provider``, ``dml.preemption.url`` and
+    ``dml.preemption.heed-rebalance``; see `PreemptionWatch`.
+    """
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+    def setup(self, worker: Worker) -> None:
+        """Register the handlers and start polling for preemption notices.
+
+        The worker then also ignores Ctrl-C, and forwards messages about compiling to the client.
+        """
+        self._worker = worker
+        self._handlers: dict[str, Callable[..., Any]] = {
+            "dml_probe": self.probe,
+            "dml_state": self.read_status,
+        }
+        worker.handlers.update(self._handlers)
+        ignore_interrupts = make_interrupt_guard()
+        ignore_interrupts(worker)
+        # A worker without a nanny may be running inside the client's process.
+        if getattr(worker, "nanny", None) is not None:
+            logging.getLogger(COMPILING_LOGGER).addFilter(self._forward_to_client)
+        watch = PreemptionWatch(
+            # Dask parses the value "none" of an environment variable as None.
+            dask.config.get("dml.preemption.provider", "auto") or "none",
+            dask.config.get("dml.preemption.url", None),
+            heed_rebalance=bool(dask.config.get("dml.preemption.heed-rebalance", False)),
+        )
+        self._reporting = run_in_background(self._report_notices(watch), self._report_failure)
+
+    def teardown(self, worker: Worker) -> None:
+        """Stop polling and remove the handlers."""
+        self._reporting.cancel()
+        logging.getLogger(COMPILING_LOGGER).removeFilter(self._forward_to_client)
+        _remove_handlers(worker, self._handlers)
+
+    def _forward_to_client(self, record: logging.LogRecord) -> bool:
+        """Redirect a log record to the client, since every worker would log the same message.
+
+        As a logging filter, it returns False to keep the record out of the local log.
+        """
+        self._worker.log_event(COMPILING, record.getMessage())
+        return False
+
+    async def probe(self, address: str, timeout_s: float) -> bool:
+        """Ping another worker on behalf of the scheduler."""
+        return bool(await call_handler(self._worker.rpc, address, "ping", timeout_s) == b"pong")
+
+    def read_status(self) -> str:
+        """Return the worker's own status, which may differ from the scheduler's record."""
+        return str(self._worker.status.name)
+
+    def _report_failure(self, evidence: str) -> None:
+        effect = "the worker will not be drained before its machine is preempted"
+        failure = {"worker": self._worker.address, "evidence": evidence, "effect": effect}
+        self._worker.log_event(FAILURES_TOPIC, failure)
+
+    async def _report_notices(self, watch: PreemptionWatch) -> None:
+        """Report each new preemption notice, repeating it until the scheduler acknowledges it."""
+        acknowledged_detail = ""
+        while True:
+            notice = await watch.poll()
+            if notice is not None and notice.detail != acknowledged_detail:
+                report = {"worker": self._worker.address, **asdict(notice)}
+                try:
+                    if await self._worker.scheduler.dml_notice(**report):
+                        acknowledged_detail = notice.detail
+                except OSError as error:
+                    logger.info(
+                        "the notice %s could not be reported to the scheduler: %r", notice, error
+                    )
+            await asyncio.sleep(_NOTICE_S)
+
+
+def _remove_handlers(server: Nanny | Worker, handlers: dict[str, Callable[..., Any]]) -> None:
+    """Remove a plugin's handlers, unless a newer plugin has already replaced them."""
+    for name, handler in handlers.items():
+        if server.handlers.get(name) == handler:
+            del server.handlers[name]
+
+
+def importer(run_id: str = "") -> Callable[..., Coroutine[Any, Any, str]]:
+    """Create a function that imports this package on a worker and prepares the worker for fits.
+
+    The worker then ignores Ctrl-C and, if a ``run_id`` is given, answers that run's RPCs.
+
+    The function is defined locally so that it is pickled by value, and can therefore be sent to
+    workers that lack the package. The import runs in a dedicated thread rather than in asyncio's
+    thread pool. A worker waits for that pool when it exits, and a slow import could delay the exit
+    for longer than the nanny allows.
+
+    Returns a coroutine function that needs no arguments and returns the package version.
+    """
+    ignore_interrupts = make_interrupt_guard()
+    module_names = FIRST_IMPORTED
+    driver_version = __version__
+
+    async def import_package(dask_worker: Any = None) -> str:
+        import asyncio
+        import importlib
+        from contextlib import suppress
+
+        from distributed.threadpoolexecutor import ThreadPoolExecutor
+
+        ignore_interrupts(dask_worker)
+        loop = asyncio.get_running_loop()
+        thread: Any = ThreadPoolExecutor(1, thread_name_prefix="dml-import")
+        try:
+            # The event loop imports `dask.array` when it unpickles tasks. If our thread did so at
+            # the same time, one of them could see a half-initialized module, so we do it first.
+            with suppress(ImportError):
+                importlib.import_module("dask.array")
+            for name in module_names:
+                await loop.run_in_executor(thread, importlib.import_module, name)
+        finally:
+            thread.shutdown(wait=False)
+        installed_version = str(importlib.import_module("dask_dml").__version__)
+        if run_id and installed_version == driver_version:
+            importlib.import_module("dask_dml._distributed.rpc").serve_rpcs(dask_worker, run_id)
+        return installed_version
+
+    return import_package

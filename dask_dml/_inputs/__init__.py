@@ -1,0 +1,1 @@
+"""The one entry point for data, which takes tables, stores and arrays alike."""

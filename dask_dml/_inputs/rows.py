@@ -1,0 +1,486 @@
+"""The single entry point for input data: `open_rows` opens features, targets and weights."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+from typing import Any, Protocol
+
+import dask.array as da
+import numpy as np
+from dask.base import is_dask_collection
+from numpy.typing import NDArray
+from sklearn.utils.validation import check_array, check_X_y
+
+from dask_dml._compat.dask import register_row_indexer
+from dask_dml._numerics.matrix.operations import BlockMatrix, as_csr, is_csr, matrix_nbytes
+from dask_dml._partitions.base_dataset import BaseDataset, Parties
+from dask_dml._partitions.block_source import ArraySource, DaskSource, Source, dask_source
+from dask_dml._partitions.chunking import choose_grid
+from dask_dml._partitions.conversion import (
+    column_names,
+    is_frame,
+    lazy_arrays,
+    read_local_features,
+    refuse_missing,
+    unwrap_array,
+)
+from dask_dml._partitions.coordinates import read_coordinates
+from dask_dml._partitions.dask_arrays import (
+    align_row_chunks,
+    as_chunked_array,
+    known_lengths,
+    map_row_blocks,
+    ravel_column,
+    refuse_extra_dimensions,
+)
+from dask_dml._partitions.dask_frames import EncodedRows, estimate_read_bytes, is_dask_frame
+from dask_dml._partitions.indexing import PositionalIndexer
+from dask_dml._partitions.integer_features import widen_integers
+from dask_dml._partitions.parties.access import access_error
+from dask_dml._partitions.parties.results import refuse_party_results
+from dask_dml._partitions.values.dtypes import default_names, float_type, plain_values
+from dask_dml._partitions.values.targets import TEXT_ADVICE, TargetKind
+from dask_dml._storage.parties.federated_dataset import (
+    OwnedDataset,
+    TransformedRows,
+    require_features,
+    require_target,
+)
+from dask_dml._tables.encoding.encoders import NamedBlock
+from dask_dml.errors import DataError, IncompatibleError
+
+# The memory budget that is passed to `choose_grid`. Blocks get at most 1/32 of it, which is 8 MB.
+# Blocks of NumPy input are sent to workers inside tasks, and Dask warns about tasks over 10 MB.
+_GRID_BYTES = 32 * 8_000_000
+_FLOATS = (np.float64, np.float32)
+# Arguments for scikit-learn's input validation. We skip its check for NaN and infinity, because
+# they are detected later, in the first pass over the data or during prediction.
+_CHECKS: dict[str, Any] = {"accept_sparse": "csr", "dtype": _FLOATS, "ensure_all_finite": False}
+
+# Add `take` and `iloc` to dask frames, so that scikit-learn can select their rows. The call is here
+# because every estimator imports this module, but workers do not import it at start-up. Workers are
+# therefore spared the slow import of dask.dataframe.
+register_row_indexer(PositionalIndexer)
+
+
+class TargetConsumer(Protocol):
+    """An estimator, as far as it says which targets it accepts."""
+
+    @property
+    def _target_kind(self) -> TargetKind: ...
+    @property
+    def _is_multi_output(self) -> bool: ...
+
+
+def open_rows(
+    X: object,
+    y: object = None,
+    sample_weight: object = None,
+    *,
+    argument: str = "X",
+    reads_files: bool = False,
+) -> Rows:
+    """Open features together with their target and weights, without reading any data.
+
+    Parameters
+    ----------
+    X : array-like, sparse matrix, DataFrame, dask array or DataFrame, Dataset, path, URL or store
+        xarray, HDF5 and Zarr arrays stay lazy, as do memory maps that need a dtype conversion.
+    y, sample_weight : array-like, dask array or Series, optional
+    argument : str
+        Name to use for X in error messages.
+    reads_files : bool
+        Whether X may name CSV or Parquet files, which are opened as a dask DataFrame.
+
+    Raises
+    ------
+    DataError
+        If the user must convert an input first, such as a dask Bag.
+    StoreError
+        If X names a store that cannot be opened.
+    """
+    coordinates = read_coordinates(X, argument)
+    X = _resolve_input(X, argument, reads_files=reads_files)
+    if y is not None and isinstance(X, np.memmap) and X.dtype not in _FLOATS:
+        X = as_chunked_array(X)  # Otherwise fit or score would convert the whole array in memory.
+    if isinstance(X, BaseDataset):
+        if X.owner is not None:
+            raise access_error(X.owner)  # A lazy result would fail only when it is computed.
+        require_features(X)
+    return Rows(
+        X,
+        unwrap_array(y, "y"),
+        unwrap_array(sample_weight, "sample_weight"),
+        coordinates=coordinates,
+    )
+
+
+def _resolve_input(X: object, argument: str, *, reads_files: bool) -> object:
+    """Return the dataset, array or DataFrame that X names or wraps."""
+    if reads_files:
+        from dask_dml._tables.readers.read_frame import are_table_files, read_frame
+
+        if are_table_files(X):
+            X = read_frame(X)
+    # We recognize zarr types by their module name, to avoid importing zarr for plain arrays. A zarr
+    # object with a shape is an array of features rather than a store.
+    is_store = type(X).__module__.startswith("zarr.") and not hasattr(X, "shape")
+    if isinstance(X, str | os.PathLike) or is_store:
+        from dask_dml._storage.zarr.dataset import open_single_dataset
+
+        return open_single_dataset(X)
+    if isinstance(X, TransformedRows):
+        return X.joined
+    if isinstance(X, BaseDataset):
+        return X
+    refuse_party_results(X, argument)
+    return unwrap_array(X, argument)
+
+
+def open_with_target(X: object, y: object) -> tuple[Any, Any]:
+    """Open a table or table files, and split off the target if y is a column name."""
+    table = open_rows(X, reads_files=True).X
+    if not (isinstance(y, str) and hasattr(table, "columns")):
+        return table, y
+    if y not in table.columns:
+        raise DataError(f"X has no column {y!r}: give y the name or the values of the target")
+    return table.drop(columns=y), table[y]
+
+
+def get_parties(value: object) -> Parties | None:
+    """Return the parties on whose workers a value must stay, or None. Nothing is opened."""
+    dataset = value.joined if isinstance(value, TransformedRows) else value
+    return dataset.parties if isinstance(dataset, BaseDataset) else None
+
+
+@dataclass(frozen=True, eq=False)
+class Rows:
+    """Features, together with their target and weights if these are known.
+
+    X is a dataset, a dask array or DataFrame, or in-memory data. The fields are not validated yet,
+    so they can hold whatever a user passed; `source`, `features` and `to_score` validate them.
+    """
+
+    X: Any
+    y: Any = None
+    sample_weight: Any = None
+    offset: Any = None  # a number for each row that is added to a model's raw predictions
+    coordinates: list[str] | None = None  # the labels of a DataArray's columns
+
+    @cached_property
+    def dataset(self) -> BaseDataset | None:
+        """X if it is a `Dataset` or a subset or join of datasets, and otherwise None."""
+        return self.X if isinstance(self.X, BaseDataset) else None
+
+    @property
+    def is_lazy(self) -> bool:
+        """Whether the features are computed block by block when they are needed."""
+        return self.dataset is not None or is_dask_collection(self.X)
+
+    @property
+    def parties(self) -> Parties | None:
+        """The parties on whose workers the data must stay, or None if it may be pooled."""
+        return get_parties(self.X)
+
+    @property
+    def is_pinned(self) -> bool:
+        """Whether the data must stay on the workers of its `parties`."""
+        return self.parties is not None
+
+    def require_poolable(self, operation: str) -> None:
+        """Raise IncompatibleError, which names ``operation``, if the data must stay with parties.
+
+        This gives an early and specific error. Without it, the operation would fail when it reads
+        a party's store; see `require_access`.
+        """
+        if self.parties is not None:
+            raise IncompatibleError(
+                f"{operation} needs values of single rows, and those of {self.parties} must stay "
+                "with their parties: have each party do this on its own store and machines"
+            )
+
+    @property
+    def origin(self) -> BaseDataset | None:
+        """The dataset that X is, or that a transformer has computed X from."""
+        return self.X.dataset if isinstance(self.X, EncodedRows) else self.dataset
+
+    def collections(self, operation: str) -> Rows:
+        """Replace a dataset with its dask arrays, which any worker may compute.
+
+        Its integer features become floats. Its target and weights are used unless others were
+        given. ``operation`` names the call in the error for data that must stay with its parties.
+        """
+        self.require_poolable(operation)
+        origin = self.origin
+        if origin is None:
+            return self
+        # An X that a transformer has computed from the dataset is a dask array already.
+        X = self.X if self.dataset is None else widen_integers(origin.X)
+        y = origin.y if self.y is None else self.y
+        weight = origin.sample_weight if self.sample_weight is None else self.sample_weight
+        return replace(self, X=X, y=y, sample_weight=weight)
+
+    @property
+    def dtype(self) -> np.dtype[np.floating[Any]]:
+        """The float type of the features: float32 for float32 input, and otherwise float64."""
+        X: Any = self.X if self.dataset is None else self.dataset.X
+        if isinstance(X, list | tuple):
+            return np.dtype(np.float64)
+        if is_frame(X) or is_dask_frame(X):
+            return float_type(X.dtypes if X.ndim == 2 else [X.dtype])
+        dtype = X.dtype if hasattr(X, "dtype") else self.features().dtype
+        return np.dtype(np.float32 if dtype == np.float32 else np.float64)
+
+    @cached_property
+    def names(self) -> list[str] | None:
+        """The column names, or None if the columns are unnamed."""
+        if self.dataset is None:
+            return column_names(self.X)
+        names = self.dataset.feature_names
+        return None if names == default_names(len(names)) else names
+
+    def without_target(self) -> Rows:
+        """Return the rows with a dummy target of zeros, for unsupervised models."""
+        if self.dataset is not None and self.is_pinned:
+            X = self.dataset.X  # `features` would refuse, but only the row chunks are needed.
+        else:
+            X = self.features()
+        if lengths := known_lengths(X):
+            y = da.zeros(sum(lengths), chunks=(lengths,), dtype=np.int8)
+        else:
+            # The zeros take their lengths from the blocks, for which one column chunk is enough.
+            template = X.blocks[:, :1] if self.is_lazy else X
+            y = map_row_blocks(_make_zeros, template, np.int8)
+        return replace(self, y=y)
+
+    def target_and_weight(self, estimator: object) -> tuple[Any, Any]:
+        """Return the target and weights, falling back to those stored in the underlying dataset."""
+        y = self.y
+        weight = self.sample_weight
+        dataset = self.origin
+        if dataset is not None:
+            y = require_target(dataset) if y is None else y
+            weight = dataset.sample_weight if weight is None else weight
+        if y is None:
+            raise ValueError(
+                f"{type(estimator).__name__} requires y to be passed, but the target y is None"
+            )
+        return self._split_by_party(y, "y"), self._split_by_party(weight, "sample_weight")
+
+    def _split_by_party(self, values: Any, argument: str) -> Any:
+        """Chunk in-memory values like federated rows, so that a party is sent only its own.
+
+        Lazy values, scalars and None are returned unchanged, as are all values if the rows may be
+        pooled.
+        """
+        dataset = self.dataset
+        if dataset is None or not self.is_pinned:
+            return values
+        if is_dask_collection(values) or np.ndim(values) == 0:
+            return values
+        plain = plain_values(values, argument)
+        if len(plain) != dataset.n_rows:
+            return plain  # `align_row_chunks` reports this
+        return da.from_array(plain, chunks=(dataset.grid.row_chunks, *plain.shape[1:]))
+
+    def features(self, estimator: object = None) -> Any:
+        """Return the numeric features: a dask array if they are lazy, and otherwise a single block.
+
+        Blocks are NumPy arrays, CSR matrices or category codes. In-memory data is validated by
+        scikit-learn, whose errors name ``estimator``. Federated data that must stay on its parties'
+        workers is rejected, because Dask could compute the returned array on any worker.
+        """
+        refuse_extra_dimensions(self.X)
+        if self.is_lazy:
+            operation = "this function" if estimator is None else type(estimator).__name__
+            return lazy_arrays(X=self.collections(operation).X)["X"]
+        if isinstance(self.X, NamedBlock):
+            return self.X.plain
+        X = read_local_features(self.X)
+        is_float_matrix = type(X) is np.ndarray and X.ndim == 2 and X.dtype in _FLOATS
+        if is_float_matrix and X.size:
+            return X  # `check_array` would do the same, but takes longer than predicting a row.
+        return check_array(X, **_CHECKS, estimator=estimator, input_name="X")
+
+    def to_score(self, estimator: object) -> tuple[Any, Any, Any]:
+        """Return (X, y, sample_weight) for computing a score.
+
+        Either all three are in memory, or all are lazy and have the same row chunks. If X is a
+        `Dataset`, it stays one. Missing values in the target or the weights raise a DataError.
+        """
+        y, weight = self.target_and_weight(estimator)
+        X = self.X
+        if self.is_lazy:
+            if isinstance(X, EncodedRows) and not is_dask_frame(y):
+                X = X.with_lengths()  # cheaper than letting `align_row_chunks` compute X
+            features = X if self.dataset is None else self.dataset.X
+            aligned = align_row_chunks(**lazy_arrays(X=features, y=y, sample_weight=weight))
+            y = aligned["y"]
+            weight = aligned.get("sample_weight")
+            if self.dataset is None:
+                X = aligned["X"]
+        else:
+            y = plain_values(y, "y")
+            if weight is not None:
+                weight = plain_values(weight, "sample_weight")
+        return X, refuse_missing(y, "y"), refuse_missing(weight, "sample_weight")
+
+    def source(self, estimator: TargetConsumer) -> Source:
+        """Return a `Source`, which supplies the data in blocks for fitting.
+
+        ``estimator`` determines which kinds of target are accepted.
+        """
+        refuse_extra_dimensions(self.X)
+        if self.y is None and estimator._target_kind is TargetKind.NONE:
+            return self.without_target().source(estimator)
+        y, weight = self.target_and_weight(estimator)
+        if not self.is_lazy:
+            return self._local_source(y, weight, estimator)
+
+        X = self.X.with_lengths() if isinstance(self.X, EncodedRows) else self.X
+        features: da.Array | Sequence[da.Array]
+        if isinstance(X, BaseDataset):
+            arrays = lazy_arrays(y=y, sample_weight=weight, offset=self.offset)
+            features = X.parts if isinstance(X, OwnedDataset) else X.X
+        else:
+            arrays = lazy_arrays(X=X, y=y, sample_weight=weight, offset=self.offset)
+            features = arrays["X"]
+        target = arrays["y"]
+        if not _takes_target_columns(estimator):
+            target = ravel_column(target, "y")
+        source = dask_source(
+            features,
+            target,
+            sample_weight=arrays.get("sample_weight"),
+            feature_names=self.names,
+            offset=arrays.get("offset"),
+        )
+        return _with_sizes_and_parties(source, X)
+
+    def _local_source(self, y: object, weight: object, estimator: TargetConsumer) -> ArraySource:
+        """Validate in-memory data, and split it into blocks."""
+        is_numeric = estimator._target_kind is TargetKind.NUMBERS
+        target = _read_local_target(y, is_numeric)
+        check = partial(
+            check_X_y,
+            multi_output=_takes_target_columns(estimator),
+            y_numeric=is_numeric,
+            estimator=estimator,
+            **_CHECKS,
+        )
+        if isinstance(self.X, NamedBlock):
+            # The output of our encoders needs no validation. We pass a placeholder of the same
+            # length, so that the numbers of rows in X and y are still compared.
+            _, target = check(np.empty((len(self.X), 1)), target)
+            X = self.X.plain
+        else:
+            X, target = check(read_local_features(self.X), target)
+        if is_csr(X):
+            X = as_csr(X, X.dtype)  # sorts the indices and sums duplicates
+
+        n_rows, n_columns = X.shape
+        value_nbytes = matrix_nbytes(X) / (n_rows * n_columns)
+        grid = choose_grid(n_rows, n_columns, value_nbytes, memory_bytes=_GRID_BYTES)
+        return ArraySource(
+            X,
+            target,
+            feature_names=tuple(self.names or default_names(n_columns)),
+            sample_weight=None if weight is None else _read_local_weight(weight, n_rows),
+            row_chunks=grid.row_chunks,
+            offset=None if self.offset is None else check_offset(self.offset, n_rows),
+        )
+
+
+def _with_sizes_and_parties(source: DaskSource, X: Any) -> DaskSource:
+    """Add to a source what its input X knows about the sizes and the owners of its chunks."""
+    row_chunks = source.parts[0].chunks[0]
+    if isinstance(X, EncodedRows):
+        # The array's shape does not reveal how many bytes a row takes before or after encoding,
+        # so we take both sizes from `X.encoding`. A persisted array reads no raw rows.
+        encoding = X.encoding
+        raw_row_nbytes = 0.0 if X.is_persisted else encoding.raw_row_nbytes
+        encoded_nbytes = tuple(n_rows * encoding.row_nbytes for n_rows in row_chunks)
+
+        has_fixed_row_size = encoding.meta is None  # Sparse blocks come with a `meta`.
+        return replace(
+            source,
+            known_nbytes=encoded_nbytes if has_fixed_row_size else None,
+            read_nbytes=raw_row_nbytes * max(row_chunks),
+        )
+    if is_dask_frame(X):
+        return replace(source, read_nbytes=estimate_read_bytes(X, max(row_chunks)))
+    if isinstance(X, OwnedDataset):
+        return replace(
+            source,
+            # Any worker may read a part whose party is "".
+            parties=tuple(party.name if party.is_pinned else "" for party in X.owners),
+            target_part=X.owners.index(X.target_party),
+            # To estimate the size of a sparse part, an arbitrary worker would have to read it.
+            known_nbytes=X.column_block_nbytes,
+        )
+    if isinstance(X, BaseDataset):
+        # `block_nbytes` has the size of each row chunk, but `known_nbytes` that of each block.
+        has_whole_rows = len(X.grid.column_chunks) == 1
+        return replace(
+            source,
+            known_nbytes=X.block_nbytes if has_whole_rows else None,
+            chunk_parties=() if X.parties is None else X.parties.by_chunk,
+        )
+    return source
+
+
+def _read_local_target(y: object, is_numeric: bool) -> NDArray[Any]:
+    """Return an in-memory target as an array. If it must be numeric, objects become floats."""
+    target = plain_values(y, "y")
+    if target.dtype.kind == "f":  # Other dtypes are checked in the first pass over the data.
+        refuse_missing(target, "y")
+    if is_numeric and target.dtype == object:
+        try:
+            return target.astype(np.float64)
+        except (TypeError, ValueError) as error:
+            raise DataError(
+                f"Input y holds text, and numbers are needed: {error}; {TEXT_ADVICE}"
+            ) from error
+    return target
+
+
+def _read_local_weight(sample_weight: object, n_rows: int) -> NDArray[Any]:
+    """Return in-memory weights, or a single weight for all rows, with shape (n_rows,)."""
+    weight = np.asarray(plain_values(sample_weight, "sample_weight"))
+    if weight.ndim == 0:
+        return np.full(n_rows, float(weight))
+    if weight.ndim != 1:
+        raise DataError(f"sample_weight must be 1D array or scalar, got shape {weight.shape}")
+    if len(weight) != n_rows:
+        raise DataError(f"sample_weight.shape == {weight.shape}, expected ({n_rows},)!")
+    return weight
+
+
+def _takes_target_columns(estimator: TargetConsumer) -> bool:
+    """Whether the estimator accepts a 2-D target."""
+    # A custom model that declares no kind of target gets y as it is.
+    return estimator._is_multi_output or estimator._target_kind is TargetKind.NONE
+
+
+def check_offset(offset: object, n_rows: int) -> NDArray[np.float64]:
+    """Return an offset in memory as floats, or raise DataError unless it has one for each row."""
+    values = plain_values(offset, "offset")
+    if values.shape != (n_rows,) or values.dtype.kind not in "biuf":
+        raise DataError(
+            f"offset has shape {values.shape} and dtype {values.dtype}, expected {n_rows} numbers: "
+            "give one for each row of X"
+        )
+    bad = np.flatnonzero(~np.isfinite(values))
+    if len(bad):
+        raise DataError(
+            f"offset is {values[bad[0]]} in {len(bad):,} of {n_rows:,} rows, but must be finite: "
+            "leave out these rows, such as those with an exposure of 0"
+        )
+    return np.require(values, np.float64, ["C", "A"])
+
+
+def _make_zeros(X: BlockMatrix) -> NDArray[np.int8]:
+    return np.zeros(X.shape[0], np.int8)

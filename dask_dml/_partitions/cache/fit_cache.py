@@ -1,0 +1,189 @@
+"""The lifetime of a fit's cache, which has a `BlockStore` in each process that reads blocks.
+
+On a cluster, the driver holds a *lease*: a keep-alive task, which the scheduler forgets when the
+fit ends or its client dies. Workers watch the lease, so they need no word from the driver.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import tempfile
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future as ThreadFuture
+from concurrent.futures import wait
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import NamedTuple
+
+import dask
+from dask.typing import Key
+from distributed import Client, Future, Status, Worker, get_worker
+
+from dask_dml._compat.distributed import call_scheduler, in_loop, is_connected
+from dask_dml._faults.client import is_in_task
+from dask_dml._faults.worker_demand import submit_keepalive
+from dask_dml._partitions.cache.store import BlockStore, CacheSettings
+from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.worker_memory import MemoryBudget
+from dask_dml.errors import PerformanceWarning
+
+# A function that returns the store of the process in which it is called.
+GetStore = Callable[[], BlockStore]
+
+# The interval at which a worker checks the lease, in seconds.
+_LEASE_S = 1.0
+# A fit waits at most this many seconds for the workers to remove their files.
+_CLOSE_S = 2.0
+
+
+class FitCache:
+    """The driver's end of a cache. It costs nothing until `open` is called. Always call `close`.
+
+    - ``client``: the cluster that runs the fit, or None for this process.
+    - ``is_shared``: see `CacheSettings`.
+    """
+
+    def __init__(self, client: Client | None, is_shared: bool) -> None:
+        self.client = client
+        self.settings = CacheSettings.from_config(is_shared)
+        self.get_store: GetStore | None = None  # None until `open` is called
+        self.has_warned = False
+        self._lease: Future[int] | None = None
+
+    @property
+    def uses_disk(self) -> bool:
+        """Whether the user allows any files."""
+        return self.settings.limit_bytes != 0
+
+    def open(self) -> GetStore:
+        """Return the function with which the code that reads blocks gets its store.
+
+        The first call creates the store or, on a cluster, the lease that keeps the workers' stores
+        alive.
+        """
+        if self.get_store is not None:
+            return self.get_store
+        if self.client is None:
+            store = _create_store(self.settings)
+            self.get_store = lambda: store
+        else:
+            self._lease = submit_keepalive(self.client)
+            self.get_store = _WorkerStore(self.settings, self._lease.key)
+        return self.get_store
+
+    def warn_once(self, problem: str) -> None:
+        """Warn of a `BlockStore.problem`, unless it is empty or this fit has warned already."""
+        if problem and not self.has_warned:
+            self.has_warned = True
+            warn_at_call_site(problem, PerformanceWarning)
+
+    def close(self) -> None:
+        """Remove the stores. A worker that does not respond now will do so by itself."""
+        if self.client is not None and self._lease is not None:
+            self._lease.release()
+            _close_on_workers(self.client, self.settings.token)
+        elif self.get_store is not None:
+            self.get_store().close()
+
+
+def get_problem(get_store: GetStore | None) -> str:
+    """Return the `BlockStore.problem` of this process, or "" if no cache is in use."""
+    return "" if get_store is None else get_store().problem
+
+
+def _create_store(settings: CacheSettings) -> BlockStore:
+    """Create a store in the configured folder, or else in the worker's or a temporary one.
+
+    Only a store outside a Dask task may also hold chunks in memory.
+    """
+    memory_bytes = 0 if is_in_task() else int(MemoryBudget.of_this_process().copyable_bytes)
+    if settings.directory is None and is_in_task():
+        # The local directories of a machine's workers are siblings.
+        return BlockStore(settings, Path(get_worker().local_directory), neighbors="../*")
+    directory = settings.directory or dask.config.get("temporary-directory", None)
+    if not directory:
+        # Python raises this error if no folder is writable, which the first write will report.
+        with suppress(FileNotFoundError):
+            directory = tempfile.gettempdir()
+    parent = Path(directory or ".").expanduser().absolute()
+    return BlockStore(settings, parent, memory_bytes=memory_bytes)
+
+
+# -- on the workers -------------------------------------------------------------------------------
+
+
+class _LeasedStore(NamedTuple):
+    store: BlockStore
+    watching: ThreadFuture[None]
+
+
+# The open stores, by the token of the fit and the address of the worker.
+_leased_stores: dict[tuple[str, str], _LeasedStore] = {}
+_opening = threading.Lock()
+
+
+@dataclass(frozen=True)
+class _WorkerStore:
+    """The `GetStore` that is sent to workers."""
+
+    settings: CacheSettings
+    lease: Key
+
+    def __call__(self) -> BlockStore:
+        return self._store
+
+    # A task keeps the store that it got first, so one that outlives its fit opens no new one.
+    @cached_property
+    def _store(self) -> BlockStore:
+        """The worker's store. Creating it starts a task that closes it when the lease ends."""
+        worker = get_worker()
+        key = self.settings.token, worker.address
+        with _opening:
+            if key not in _leased_stores:
+                store = _create_store(self.settings)
+                _leased_stores[key] = _LeasedStore(store, in_loop(worker, self._watch(worker)))
+            return _leased_stores[key].store
+
+    async def _watch(self, worker: Worker) -> None:
+        """Close the store once the scheduler has forgotten the lease, or the worker stops."""
+        while worker.status not in (Status.closing, Status.closed, Status.failed):
+            await asyncio.sleep(_LEASE_S)
+            # A worker that has lost its scheduler for good closes itself.
+            with suppress(OSError, RuntimeError):
+                states = await call_scheduler(worker, "get_task_status", keys=[self.lease])
+                is_lease_known = any(states.values())
+                if not is_lease_known:
+                    break
+        await close_store(self.settings.token, worker.address)
+
+
+async def close_store(token: str, address: str) -> None:
+    """Remove a worker's store, if it has one. This runs in its event loop."""
+    with _opening:
+        leased = _leased_stores.pop((token, address), None)
+    if leased is not None:
+        await asyncio.to_thread(leased.store.close)
+        # This comes last, because the task that watches the lease may be our caller.
+        leased.watching.cancel()
+
+
+def _close_on_workers(client: Client, token: str) -> None:
+    """Ask all workers to remove the store of a fit. Wait only briefly, and ignore failures."""
+    module_name = __name__
+
+    # This is a local function, so that it is pickled by value for workers without the package.
+    async def close(dask_worker: Worker) -> None:
+        if (module := sys.modules.get(module_name)) is not None:
+            await module.close_store(token, dask_worker.address)
+
+    async def tell_workers() -> None:
+        with suppress(OSError, RuntimeError):  # raised if the cluster is closing
+            async with asyncio.timeout(_CLOSE_S):
+                await client.run(close, on_error="ignore")
+
+    if is_connected(client):
+        wait([in_loop(client, tell_workers())], 2 * _CLOSE_S)

@@ -1,0 +1,176 @@
+"""Run tasks on the workers of the current client, or on threads of this process."""
+
+from __future__ import annotations
+
+import operator
+import uuid
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import partial, reduce
+from typing import Any, TypeVar
+
+import cloudpickle
+import dask
+import numpy as np
+from dask.base import get_scheduler, is_dask_collection, unpack_collections
+from dask.delayed import Delayed, delayed
+from dask.highlevelgraph import HighLevelGraph
+from dask.task_spec import List, Task, TaskRef
+from dask.typing import Key
+from numpy.typing import NDArray
+
+from dask_dml._compat.distributed import fetch_workers
+from dask_dml._faults.client import cluster_client
+from dask_dml._faults.scope import get_memory_budgets, using_cluster
+from dask_dml._utils.packing import packed_tasks
+from dask_dml._utils.resources import n_cores
+from dask_dml._utils.worker_memory import MemoryBudget
+
+T = TypeVar("T")
+
+# Each node of a tree reduction adds up this many results, from left to right.
+REDUCTION_FAN_IN = 8
+# A worker holds all inputs of a task at once, so a node may take several tasks.
+_ADDITIONS_PER_TASK = 3
+# A function that pickles to at most this many bytes is copied into every task that calls it. A
+# larger one is sent once, as a task of its own.
+_SMALL_BYTES = 2**16
+
+
+def sent_once_if_large(function: Callable[..., Any]) -> Any:
+    """Wrap a function in its own task if it holds a large model, so that it is sent only once.
+
+    Small functions are returned unchanged. A separate task would be a dependency of every task
+    that calls the function, and would stop Dask from fusing those tasks with the reads of data.
+    """
+    if len(cloudpickle.dumps(function)) <= _SMALL_BYTES:
+        return function
+    # Without arguments, `partial` gives an equivalent function, which is the task's result.
+    return delayed(partial, pure=True)(function)
+
+
+THIS_PROCESS = "this process"
+
+
+@dataclass(frozen=True)
+class Worker:
+    """A process that runs tasks. ``name`` is a Dask worker's address, or "this process"."""
+
+    name: str
+    n_threads: int
+    memory: MemoryBudget
+
+
+def current_workers() -> list[Worker]:
+    """Return the current client's workers sorted by address, or this process if there is none."""
+    client = cluster_client()
+    if client is None:
+        return [Worker(THIS_PROCESS, n_cores(), MemoryBudget.of_this_process())]
+    workers = sorted(fetch_workers(client).items())
+    budgets = get_memory_budgets({address: info["memory_limit"] for address, info in workers})
+    return [Worker(address, info["nthreads"], budgets[address]) for address, info in workers]
+
+
+def is_cluster(workers: Sequence[Worker]) -> bool:
+    """Whether ``workers`` describes a cluster rather than just this process."""
+    return [worker.name for worker in workers] != [THIS_PROCESS]
+
+
+def compute_tasks(tasks: list[Any], is_local: bool) -> list[Any]:
+    """Compute delayed tasks, and make sure that none is left running after an error.
+
+    With ``is_local``, the tasks run on threads of this process. Otherwise they run on the current
+    cluster, or on threads if there is no cluster.
+    """
+    if not is_local:
+        with using_cluster() as client:
+            if client is not None:
+                collections, repack = unpack_collections(*tasks)
+                return list(repack(dask.compute(*packed_tasks(collections))))
+            if get_scheduler() is not None:  # The user has configured one of Dask's schedulers.
+                return list(dask.compute(*tasks))
+    with ThreadPoolExecutor(n_cores()) as pool:
+        return list(dask.compute(*tasks, scheduler="threads", pool=pool))
+
+
+def compute(*values: Any) -> tuple[Any, ...]:
+    """Compute those of ``values`` that are Dask collections, in a supervised scope.
+
+    Unlike `compute_tasks`, this leaves it to Dask to optimize their graphs, which DataFrames need.
+    """
+    if not any(map(is_dask_collection, values)):
+        return values
+    with using_cluster():
+        return tuple(dask.compute(*values, traverse=False))
+
+
+def compute_number(value: Any) -> float:
+    """Return a scalar as a float, and compute it first if it is lazy."""
+    return float(compute_tasks([value], is_local=False)[0] if is_dask_collection(value) else value)
+
+
+def key_about(name: str, subject: str) -> tuple[str, ...]:
+    """Return a new task key. If the task kills its workers, the error names ``subject``."""
+    return f"{name}-{uuid.uuid4().hex}", "about", subject
+
+
+def compute_sum(parts: Sequence[Delayed]) -> Any:
+    """Compute delayed tasks and sum their results in a fixed order, using a tree reduction."""
+    return compute_tasks([add_in_tree(parts)], is_local=False)[0]
+
+
+def add_in_tree(parts: Sequence[Delayed], additions_per_task: int = _ADDITIONS_PER_TASK) -> Delayed:
+    """Return the delayed sum of delayed values, which are added in a fixed order."""
+    graph = TaskGraph(parts)
+
+    def add_in_chain(total: TaskRef, *others: TaskRef) -> TaskRef:
+        for start in range(0, len(others), additions_per_task):
+            terms = List(*others[start : start + additions_per_task])
+            total = graph.add("sum", reduce, operator.add, terms, total)
+        return total
+
+    if len(parts) == 1:
+        return parts[0]
+    return graph.to_delayed(reduce_in_tree(add_in_chain, [TaskRef(part.key) for part in parts]))
+
+
+def reduce_in_tree(
+    combine: Callable[..., T], parts: Sequence[T], fan_in: int = REDUCTION_FAN_IN
+) -> T:
+    """Combine neighbors along a fixed tree, so that rounding does not depend on the workers."""
+    while len(parts) > 1:
+        starts = range(0, len(parts), fan_in)
+        parts = [combine(*parts[start : start + fan_in]) for start in starts]
+    return parts[0]
+
+
+class TaskGraph:
+    """Plain tasks that depend on each other, and on the Dask collections in ``sources``.
+
+    `dask.delayed` would merge the graphs of its arguments in each call, which takes quadratic time.
+    """
+
+    def __init__(self, sources: Iterable[Any] = (), token: str = "") -> None:
+        self.sources = list(sources)
+        self.tasks: dict[Key, Task] = {}
+        self._token = token or uuid.uuid4().hex
+
+    def add(self, name: str, function: Callable[..., object], *arguments: object) -> TaskRef:
+        """Add a task, which the dashboard shows as ``name``, and return a reference to it."""
+        key = f"{name.strip('_<>')}-{self._token}", len(self.tasks)
+        self.tasks[key] = Task(key, function, *arguments)
+        return TaskRef(key)
+
+    def to_delayed(self, result: TaskRef) -> Delayed:
+        """Return a task's result as a Delayed object."""
+        graph = HighLevelGraph.from_collections(self._token, self.tasks, self.sources)
+        return Delayed(result.key, graph, layer=self._token)
+
+
+def to_parts(collection: Any) -> NDArray[Any]:
+    """Return the chunks or partitions as an array of Delayed objects, laid out like the chunks.
+
+    Their graphs are left unoptimized, so that a task shared by X and y runs only once.
+    """
+    return np.array(collection.to_delayed(optimize_graph=False))

@@ -1,0 +1,292 @@
+"""Select rows of lazy data by position, in any order, as scikit-learn's splitters require."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
+
+import dask.array as da
+import numpy as np
+from dask.base import tokenize
+from dask.core import flatten
+from dask.delayed import delayed
+from dask.highlevelgraph import HighLevelGraph
+from dask.typing import Key
+from numpy.typing import ArrayLike, NDArray
+
+from dask_dml._numerics.matrix.operations import stack_rows
+from dask_dml._partitions.base_dataset import BaseDataset
+from dask_dml._partitions.chunking import BlockGrid, split_evenly
+from dask_dml._partitions.dask_arrays import with_whole_samples
+from dask_dml._partitions.dask_frames import DaskFrame, count_rows, freeze_frames
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class DatasetView(BaseDataset):
+    """Base class for subsets and joins of datasets, which estimators accept like a `Dataset`."""
+
+    X: da.Array
+    y: da.Array | None
+    sample_weight: da.Array | None
+    ids: da.Array | None
+    grid: BlockGrid
+    # The in-memory size of the features of each row chunk, in bytes.
+    block_nbytes: tuple[int, ...]
+    feature_names: list[str]
+    sample_shape: tuple[int, ...]
+    target: str | None  # the name of the target column
+    # The sorted distinct values of y. It is None unless y holds labels or few distinct integers.
+    classes: NDArray[Any] | None
+    url: str
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class DatasetRows(DatasetView):
+    """Selected rows of a dataset, made by `select_rows`."""
+
+    dataset: BaseDataset
+    rows: NDArray[np.int64]  # row indices into the dataset, in any order; shape (n,)
+
+    def __getitem__(self, key: Any) -> DatasetRows:
+        """Select a subset of these rows by position."""
+        return select_rows(self.dataset, select_indices(key, self.rows))
+
+
+def select_rows(
+    dataset: BaseDataset, rows: NDArray[np.int64], row_chunks: tuple[int, ...] | None = None
+) -> DatasetRows:
+    """Select rows of a dataset by position, in any order.
+
+    ``row_chunks`` gives the number of rows in each resulting block. By default, the blocks have the
+    sizes that they would have if the rows were sorted and cut at the dataset's own boundaries.
+    """
+    if row_chunks is None:
+        stored_chunks = dataset.grid.row_chunks
+        row_chunks = choose_row_chunks(np.sort(rows), stored_chunks, max(stored_chunks))
+    row_nbytes = sum(dataset.block_nbytes) / dataset.n_rows
+    take = partial(_take, rows, row_chunks)
+    return DatasetRows(
+        X=cast(da.Array, take(with_whole_samples(dataset.X))),  # Unlike y, X is never None.
+        y=take(dataset.y),
+        sample_weight=take(dataset.sample_weight),
+        ids=take(dataset.ids),
+        grid=BlockGrid(row_chunks, (dataset.n_columns,)),
+        block_nbytes=tuple(round(n_rows * row_nbytes) for n_rows in row_chunks),
+        feature_names=dataset.feature_names,
+        sample_shape=dataset.sample_shape,
+        target=dataset.target,
+        classes=dataset.classes,
+        url=dataset.url,
+        dataset=dataset,
+        rows=rows,
+    )
+
+
+def _take(
+    rows: NDArray[np.int64], row_chunks: tuple[int, ...], array: da.Array | None
+) -> da.Array | None:
+    """Select rows of a dask array and split them into ``row_chunks``; None is passed through.
+
+    The array must have a single column chunk. Its blocks may be NumPy, CSR or categorical, and the
+    result has the same block type. If the selection changes nothing, the array itself is returned.
+    """
+    if array is None:
+        return None
+    if array.chunks[0] == row_chunks and np.array_equal(rows, np.arange(array.shape[0])):
+        return array
+    name = f"dml-rows-{tokenize(array.name, rows, row_chunks)}"
+    source_keys = list(flatten(array.__dask_keys__()))
+    column_index = (0,) * (array.ndim - 1)
+    tasks: dict[Key, Any] = {}
+    for i, chunk_rows in enumerate(np.split(rows, np.cumsum(row_chunks)[:-1])):
+        block_indices, selections, order = locate_rows(chunk_rows, array.chunks[0])
+        needed_keys = [source_keys[index] for index in block_indices]
+        tasks[name, i, *column_index] = (_gather_rows, needed_keys, selections, order)
+    graph = HighLevelGraph.from_collections(name, tasks, dependencies=[cast(Any, array)])
+    return da.Array(graph, name, (row_chunks, *array.chunks[1:]), meta=array._meta)
+
+
+def select_indices(key: Any, rows: NDArray[np.int64]) -> NDArray[np.int64]:
+    """Return ``rows[key]`` as a 1-D array, where ``key`` is integers, a mask or a slice.
+
+    If ``key`` is a tuple, as in ``X[rows, ...]``, only its first element is used.
+    """
+    row_key = key[0] if isinstance(key, tuple) else key
+    selected: NDArray[np.int64] = np.atleast_1d(rows[row_key])
+    return selected
+
+
+def _gather_rows(
+    blocks: list[Any],
+    selections: Sequence[slice | NDArray[np.int32]],
+    order: NDArray[np.int32] | None,
+) -> Any:
+    """Stack the selected rows of each block, and permute them by ``order`` if it is given."""
+    stacked: Any = stack_rows(
+        [block[selection] for block, selection in zip(blocks, selections, strict=True)]
+    )
+    return stacked if order is None else stacked[order]
+
+
+def choose_row_chunks(
+    rows: NDArray[np.int64], row_chunks: Sequence[int], target_size: int
+) -> tuple[int, ...]:
+    """Return the chunk sizes for a subset of an array's rows, keeping the array's own boundaries.
+
+    ``rows`` holds the selected row indices in ascending order, and ``row_chunks`` holds the array's
+    chunk sizes. Chunks much larger than ``target_size`` rows are split into equal parts, so that
+    none exceeds 1.5 times that size. Small adjacent chunks are merged.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> choose_row_chunks(np.arange(10), [4, 4, 2], 4)
+    (4, 4, 2)
+    >>> choose_row_chunks(np.array([0, 1, 2, 5, 9]), [4, 4, 2], 4)
+    (4, 1)
+    """
+    ends = np.searchsorted(rows, np.cumsum(row_chunks))
+    new_chunks: list[int] = []
+    for n_selected in np.diff(ends, prepend=0).tolist():
+        n_parts = max(1, round(n_selected / target_size))
+        for part_rows in split_evenly(n_selected, n_parts):
+            if new_chunks and new_chunks[-1] + part_rows <= target_size:
+                new_chunks[-1] += part_rows
+            elif part_rows:
+                new_chunks.append(part_rows)
+    return tuple(new_chunks)
+
+
+class RowLocations(NamedTuple):
+    """Where some rows are in a chunked array. Indices are int32, to keep tasks small."""
+
+    blocks: list[int]  # the indices of the blocks that contain any of the rows
+    # For each of these blocks, the rows to take, counted from the block's first row.
+    selections: list[slice | NDArray[np.int32]]
+    # The permutation that puts the stacked rows in the requested order, or None if not needed.
+    order: NDArray[np.int32] | None
+
+
+def locate_rows(rows: NDArray[np.int64], row_chunks: Sequence[int]) -> RowLocations:
+    """Locate rows in the blocks of an array. ``rows`` must not be empty, but may be unsorted."""
+    edges = np.cumsum((0, *row_chunks))
+    block_of_row = np.searchsorted(edges, rows, side="right") - 1
+    sorter = np.argsort(block_of_row, kind="stable")
+    blocks, group_starts = np.unique(block_of_row[sorter], return_index=True)
+    groups = np.split(rows[sorter], group_starts[1:])
+
+    selections: list[slice | NDArray[np.int32]] = []
+    for block, group in zip(blocks, groups, strict=True):
+        positions = group - edges[block]
+        is_consecutive = np.all(np.diff(positions) == 1)
+        if is_consecutive:
+            selections.append(slice(int(positions[0]), int(positions[-1]) + 1))
+        else:
+            selections.append(positions.astype(np.int32))
+
+    is_in_block_order = np.all(np.diff(block_of_row) >= 0)
+    # Sorting a permutation inverts it, which undoes the grouping by block.
+    order = None if is_in_block_order else np.argsort(sorter).astype(np.int32)
+    return RowLocations(blocks.tolist(), selections, order)
+
+
+# -- dask DataFrames ------------------------------------------------------------------------------
+
+
+class PositionalIndexer:
+    """Implements `take` and `iloc` for dask frames, so that scikit-learn can select their rows."""
+
+    def __init__(self, frame: DaskFrame) -> None:
+        # Dask caches this accessor on the frame. We keep a copy to avoid a reference cycle, which
+        # would keep the frame's data alive.
+        self._frame = frame.copy()
+
+    def __call__(self, indices: ArrayLike, axis: int = 0) -> Any:
+        """Select rows by position, in the given order."""
+        if axis != 0:
+            raise ValueError(f"take(axis={axis}) is for rows, axis=0: use frame[[...]] for columns")
+        lengths = self._lengths
+        positions = np.asarray(indices)
+        n_rows = sum(lengths)
+        rows = np.where(positions < 0, positions + n_rows, positions)
+        if not _are_in_bounds(rows, n_rows):
+            raise IndexError(f"take needs positions from {-n_rows} to {n_rows - 1}")
+        partition_of_row = np.searchsorted(np.cumsum(lengths), rows, side="right")
+        # Partition i of the result gets as many rows as are selected from the frame's partition i.
+        row_chunks = np.bincount(partition_of_row, minlength=len(lengths))
+        return take_partitions(self._frame, lengths, rows, row_chunks.tolist())
+
+    def __getitem__(self, rows: Any) -> Any:
+        """Select rows by position, mask or slice, as in `frame.iloc[rows]`."""
+        return self(np.arange(sum(self._lengths))[rows])
+
+    @cached_property
+    def _lengths(self) -> tuple[int, ...]:
+        return count_rows(self._frame)
+
+
+def take_partitions(
+    frame: DaskFrame, lengths: Sequence[int], rows: NDArray[np.int64], row_chunks: Sequence[int]
+) -> Any:
+    """Select rows of a dask frame by position, in any order.
+
+    ``lengths`` holds the partition lengths of ``frame``, as returned by `count_rows`.
+    ``row_chunks`` holds the partition lengths that the result should have.
+    """
+    from dask_dml._compat.dask import per_partition
+
+    (frame,) = freeze_frames(frame)
+    rows_by_partition = np.split(rows, np.cumsum(row_chunks)[:-1])  # the rows of each new partition
+    if len(rows_by_partition) == len(lengths):
+        starts = np.cumsum((0, *lengths[:-1]))
+        positions = [
+            wanted - start for wanted, start in zip(rows_by_partition, starts, strict=True)
+        ]
+        if all(map(_are_in_bounds, positions, lengths)):
+            # No row leaves its partition, so Dask can fuse the selection with the read.
+            return frame.map_partitions(_take_positions, per_partition(positions), meta=frame._meta)
+    return _gather_across_partitions(frame, lengths, rows_by_partition)
+
+
+def _gather_across_partitions(
+    frame: DaskFrame, lengths: Sequence[int], rows_by_partition: Sequence[NDArray[np.int64]]
+) -> Any:
+    """Build each new partition from all partitions of a frozen frame that hold any of its rows."""
+    from dask_dml._compat.dask import join_partitions
+
+    parts = frame.to_delayed()
+    take = delayed(_take_positions, pure=True)
+    gather = delayed(_gather_parts, pure=True)
+    # An empty partition is an empty slice of the first one, which keeps the columns.
+    no_rows = RowLocations(blocks=[0], selections=[slice(0)], order=None)
+    gathered = []
+    for wanted in rows_by_partition:
+        sources, selections, order = locate_rows(wanted, lengths) if len(wanted) else no_rows
+        taken = [
+            take(parts[i], selection) for i, selection in zip(sources, selections, strict=True)
+        ]
+        gathered.append(gather(taken, order))
+    return join_partitions(gathered, frame._meta)
+
+
+def _are_in_bounds(positions: NDArray[np.int64], length: int) -> bool:
+    return bool(np.all((positions >= 0) & (positions < length)))
+
+
+def _take_positions(
+    part: pd.DataFrame, positions: slice | NDArray[np.integer[Any]]
+) -> pd.DataFrame:
+    return part.iloc[positions]
+
+
+def _gather_parts(parts: Sequence[Any], order: NDArray[np.int32] | None) -> Any:
+    """Concatenate DataFrames, and permute the rows by ``order`` if it is given."""
+    from dask.dataframe.dispatch import concat  # Unlike pandas, it unites the categories.
+
+    joined = concat(parts)
+    return joined if order is None else joined.iloc[order]

@@ -1,0 +1,154 @@
+"""Per-row results of federated data, which parties compute and only the client puts together."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Protocol, Self, TypeVar
+
+import dask
+import dask.array as da
+import numpy as np
+from dask.array.slicing import replace_ellipsis
+from dask.highlevelgraph import HighLevelGraph
+from dask.typing import Graph
+from numpy.typing import NDArray
+
+from dask_dml._faults.scope import using_cluster
+from dask_dml._partitions.block_source import needs_cluster
+from dask_dml._partitions.dask_arrays import with_whole_samples
+from dask_dml.errors import IncompatibleError
+
+Result = TypeVar("Result")
+
+# An empty layer that marks the graph of a `PartyArray`, and so of every array derived from it.
+_MARK = "dml-federated"
+
+
+class PartyAccess(Protocol):
+    """Computes things where a party's data may be read, as a `PartyReader` does."""
+
+    def run(self, party: str, function: Callable[..., Result], *arguments: object) -> Result:
+        """Call a function in one of the party's processes."""
+
+    def read(self, party: str, array: da.Array) -> NDArray[Any]:
+        """Compute an array at one party, and fetch its values."""
+
+    def pin(self, array: da.Array, chunk_parties: Sequence[str]) -> da.Array:
+        """Compute and keep each row chunk at the party that is given for it."""
+
+
+@dataclass(frozen=True)
+class Placement:
+    """Computes arrays with one row per sample on the workers of the parties that own the rows."""
+
+    reader: PartyAccess
+    chunk_parties: tuple[str, ...]  # the party of each row chunk
+
+    def pin(self, array: da.Array) -> PartyArray:
+        """Compute and keep each chunk on its party's workers. Dask may copy it from there."""
+        return PartyArray.wrap(self.reader.pin(array, self.chunk_parties), self)
+
+    def mean(self, values: da.Array, weight: da.Array | None) -> NDArray[np.float64]:
+        """Like `mean_of_rows`, but only the sum of each chunk leaves its party, for the client."""
+        if weight is None:
+            return self._sum(values) / len(values)
+        weighted_rows = (values.T * weight).T
+        return self._sum(weighted_rows) / self._sum(weight)
+
+    def _sum(self, values: da.Array) -> NDArray[np.float64]:
+        """Sum the rows of each chunk at its party, and add up those sums in this process."""
+        one_row_chunks = ((1,) * values.numblocks[0], *values.chunks[1:])
+        chunk_sums = values.map_blocks(
+            np.sum, axis=0, keepdims=True, dtype=np.float64, chunks=one_row_chunks
+        )
+        total: NDArray[np.float64] = np.asarray(PartyArray.wrap(chunk_sums, self)).sum(axis=0)
+        return total
+
+
+class PartyArray(da.Array):
+    """A dask array whose chunks belong to parties, and are concatenated in the client.
+
+    Dask itself would concatenate them in a task, on the worker of an arbitrary party.
+    """
+
+    placement: Placement
+
+    @classmethod
+    def wrap(cls, array: da.Array, placement: Placement) -> Self:
+        """Return the same array as an instance of this class."""
+        # An empty layer marks the graph as federated. Arrays derived from this one inherit it.
+        graph = HighLevelGraph.merge(array.dask, HighLevelGraph({_MARK: {}}, {_MARK: set()}))
+        wrapped = cls(graph, array.name, array.chunks, meta=array._meta)
+        wrapped.placement = placement
+        return wrapped
+
+    def compute(self, **kwargs: Any) -> NDArray[Any]:
+        """Fetch the chunks from the parties' workers, and concatenate them in this process."""
+        with using_cluster():
+            chunks = self.placement.pin(self).to_delayed(optimize_graph=False).ravel()
+            return np.concatenate(dask.compute(*chunks, **kwargs))
+
+    def persist(self, **kwargs: Any) -> Any:
+        """Compute and keep the chunks on the parties' workers."""
+        return da.Array.persist(self.placement.pin(self), **kwargs)
+
+    def __dask_postpersist__(self) -> tuple[Callable[..., PartyArray], tuple[()]]:
+        rebuild, arguments = super().__dask_postpersist__()
+
+        def rebuild_wrapped(graph: Graph, rename: Mapping[str, str] | None = None) -> PartyArray:
+            return PartyArray.wrap(rebuild(graph, *arguments, rename=rename), self.placement)
+
+        return rebuild_wrapped, ()
+
+    def __getitem__(self, index: Any) -> Any:
+        """Select values. Columns and slices of rows, such as ``[:, 1]``, stay with the parties.
+
+        Any other selection of rows gives an ordinary dask array.
+        """
+        selected = super().__getitem__(index)
+        index_by_axis = replace_ellipsis(self.ndim, np.index_exp[index])
+        row_index = index_by_axis[0] if index_by_axis else None
+        if selected is self or not isinstance(row_index, slice):
+            return selected
+        if 0 in selected.chunks[0]:  # An empty chunk has no row that would tell us its party.
+            return selected
+        placement = self._place_slice(row_index, selected.chunks[0])
+        selected = with_whole_samples(selected)
+        if is_held_by_parties(self):  # Otherwise any worker could fetch the chunks to slice them.
+            return placement.pin(selected)
+        return PartyArray.wrap(selected, placement)
+
+    def _place_slice(self, rows: slice, row_chunks: tuple[int, ...]) -> Placement:
+        """Find the party of each chunk of ``self[rows]``, whose lengths are ``row_chunks``."""
+        # Each chunk of a slice lies within one of ours, so any of its rows tells us its party.
+        positions = range(len(self))[rows]
+        last_rows = [positions[end - 1] for end in np.cumsum(row_chunks)]
+        source_chunks = np.searchsorted(np.cumsum(self.chunks[0]), last_rows, side="right")
+        parties = tuple(self.placement.chunk_parties[chunk] for chunk in source_chunks)
+        return Placement(self.placement.reader, parties)
+
+    def copy(self) -> Self:
+        """Return a copy whose chunks belong to the same parties."""
+        copied = self.wrap(self, self.placement)
+        vars(copied).update(vars(self))
+        return copied
+
+
+def is_federated(values: object) -> bool:
+    """Whether the values are a `PartyArray`, or a dask array that is derived from one."""
+    return isinstance(values, da.Array) and _MARK in values.dask.layers
+
+
+def is_held_by_parties(array: da.Array) -> bool:
+    """Whether an array is derived from results that are on the workers of parties."""
+    return is_federated(array) and needs_cluster(dict(array.dask))
+
+
+def refuse_party_results(values: object, argument: str) -> None:
+    """Raise IncompatibleError if ordinary tasks on the values would take them to other parties."""
+    if isinstance(values, da.Array) and is_held_by_parties(values):
+        raise IncompatibleError(
+            f"{argument} holds results for the rows of parties, which this call could send to "
+            "another party's workers: fetch them with compute(), and use them in this process"
+        )

@@ -1,0 +1,871 @@
+"""Infer the types of table columns, and convert their values to numbers, categories or times.
+
+Floats, integers, booleans and decimals count as numbers, even in object, categorical or nullable
+columns; missing values become NaN. Models never parse text as numbers: `frame_block` and
+`plain_values` reject it. Table encoders parse text with `read_floats`, `read_codes` and
+`read_times`. These accept a pandas Series or a short list of Python values, with identical results.
+Lists are supported because the overhead of pandas is too high for serving single rows.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from datetime import timedelta
+from decimal import Decimal
+from functools import partial
+from numbers import Real
+from typing import TYPE_CHECKING, Any, TypeAlias, cast
+
+import numpy as np
+import scipy.sparse
+from numpy.typing import DTypeLike, NDArray
+
+from dask_dml._compat.pandas import column_arrays
+from dask_dml._numerics.matrix.operations import Csr
+from dask_dml._partitions.values import parse_text
+from dask_dml._partitions.values.dates import Times
+from dask_dml._partitions.values.parse_text import BOOLEANS, ISO, NumberFormat
+from dask_dml.errors import DataError
+
+if TYPE_CHECKING:
+    import dask.dataframe as dd
+
+    # This module always imports pandas lazily, because workers import it and pandas takes 65 MB.
+    import pandas as pd
+    import pyarrow as pa
+
+Column: TypeAlias = "pd.Series[Any] | list[Any]"
+# A function that converts a column to sortable values.
+SortKey: TypeAlias = "Callable[[pd.Series[Any]], NDArray[Any]]"
+
+_REMEDIES = {
+    "text": "encode text with OneHotEncoder, TableVectorizer or ingest(..., one_hot=[...])",
+    "dates": "extract numbers from dates, such as column.dt.month",
+    "durations": "convert durations to numbers with column.dt.total_seconds()",
+}
+# The results of pandas' `infer_dtype` for which an object array is accepted as class labels. Labels
+# of mixed types pass this check, but are rejected later.
+_LABELS = ("string", "empty", "mixed", "mixed-integer")
+_OTHER_TYPES = {"U": "text", "S": "bytes", "M": "dates", "m": "durations", "c": "complex numbers"}
+# Our type name for each result of pandas' `infer_dtype` on an object column.
+_OBJECT_TYPES = {
+    "empty": "",
+    "string": "text",
+    "boolean": "bool",
+    "integer": "integer",
+    "floating": "float",
+    "mixed-integer-float": "float",
+    "decimal": "float",
+    "timedelta": "durations",
+    "datetime": "dates",
+    "datetime64": "dates",
+    "date": "dates",
+    "period": "dates",
+}
+NUMERIC = ("bool", "integer", "single", "float")
+# How a column is read: as numbers, categories or times. `kind_of` derives this from its type.
+NUMBER = "number"
+CATEGORY = "level"
+TIME = "time"
+_KINDS = dict.fromkeys((*NUMERIC, "durations"), NUMBER) | {"dates": TIME}
+# The default number format, in which a comma may be a decimal mark or a thousands separator. It is
+# used when a column that was numeric during `fit` later contains text.
+ANY_FORM = NumberFormat("")
+# A text column is treated as numbers or times if at least this fraction of its values can be
+# parsed. The remaining values may be missing-value markers.
+NEARLY_ALL = 0.95
+# R has no other way to mark a missing integer, and its tables reach Python with this value.
+R_MISSING_INTEGER = -(2**31)
+# From this magnitude on, float64 cannot tell neighboring integers apart.
+_INEXACT_INTEGER = 2**53
+# A longer exponent is the end of a hash, such as "12e45678".
+PLAIN_NUMBER = re.compile(r"[-+]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][-+]?[0-9]{1,2})?")
+# This matches all text that `plain_name` may change, other than by stripping spaces and zeros.
+_RESPELLED = rf"^(?:{PLAIN_NUMBER.pattern}|{'|'.join(BOOLEANS)})$"
+# Up to this many names are looked up faster in Python than by Arrow's kernels.
+_FEW_NAMES = 100
+# These match dates without separators. The year comes last in 052023 and 31122024, and first in
+# 202305 and 20241231.
+_YEAR_LAST = re.compile(r"\D*([0-9]{2}){1,2}(19|20)[0-9]{2}\D*")
+_YEAR_FIRST = re.compile(r"\D*(19|20)[0-9]{2}(0[1-9]|1[0-2])([0-9]{2})?\D*")
+# This matches labels of weeks, months and similar periods. They contain a single number (W05), or a
+# year and one more number (2024-W05, 05/2023).
+_PERIOD = re.compile(r"\D*([0-9]+|[0-9]{4}\D+[0-9]{1,3}|[0-9]{1,2}\D+[0-9]{4})\D*")
+
+
+def value_type(dtype: Any) -> Any:
+    """Return the underlying value dtype of a categorical, sparse or Arrow dictionary dtype."""
+    import pandas as pd
+
+    if isinstance(dtype, pd.CategoricalDtype):
+        # Dask uses this placeholder until it has read the categories.
+        is_known = dtype.categories is not None and "__UNKNOWN_CATEGORIES__" not in dtype.categories
+        return value_type(dtype.categories.dtype) if is_known else np.dtype(object)
+    if isinstance(dtype, pd.SparseDtype):
+        return dtype.subtype
+    if isinstance(dtype, pd.ArrowDtype) and str(dtype).startswith("dictionary"):
+        return pd.ArrowDtype(dtype.pyarrow_dtype.value_type)
+    return dtype
+
+
+def non_numeric_kind(dtype: Any) -> str:
+    """Return a name for a non-numeric dtype, such as "text", or "" for a numeric one.
+
+    The object dtype counts as numeric here, because it does not reveal what the values are.
+    """
+    import pandas as pd
+
+    dtype = value_type(dtype)
+    if isinstance(dtype, pd.StringDtype | pd.IntervalDtype):  # Intervals act as labels.
+        return "text"
+    if isinstance(dtype, pd.PeriodDtype | pd.DatetimeTZDtype):
+        return "dates"
+    if isinstance(dtype, pd.ArrowDtype):
+        from pyarrow import types
+
+        arrow_type = dtype.pyarrow_dtype
+        if types.is_decimal(arrow_type) or types.is_null(arrow_type):
+            return ""
+        if types.is_date(arrow_type) or types.is_timestamp(arrow_type) or types.is_time(arrow_type):
+            return "dates"
+        if dtype.kind == "O":
+            return str(arrow_type)
+    if dtype.kind in "biuf" or dtype == np.dtype(object):
+        return ""
+    return _OTHER_TYPES.get(dtype.kind, str(dtype))
+
+
+def type_of(column: pd.Series[Any]) -> str:
+    """Return the name of the type of a column's values.
+
+    The name is "bool", "integer", "single" (float32), "float", "text", "dates", "durations",
+    "mixed", or pandas' own name for the dtype. It is "" for an object column in which all values
+    are missing.
+    """
+    import pandas as pd
+
+    dtype: Any = value_type(column.dtype)
+    if column.dtype == np.dtype(object):
+        inferred = pd.api.types.infer_dtype(column, skipna=True)
+        if inferred.startswith("mixed") and all(
+            isinstance(x, Real | Decimal) for x in column.dropna()
+        ):
+            return "float"  # For example, booleans are mixed with floats.
+        return _OBJECT_TYPES.get(inferred, "mixed")
+    if type_name := non_numeric_kind(dtype):
+        return type_name
+    if dtype.kind in "biu":
+        return "bool" if dtype.kind == "b" else "integer"
+    return "single" if dtype.kind == "f" and dtype.itemsize <= 4 else "float"
+
+
+def join_types(first: str, second: str) -> str:
+    """Combine the type names (see `type_of`) that a column has in two partitions into one.
+
+    "" (no values) yields to the other type, and "mixed" prevails. Different types of numbers give
+    "float", and any other disagreement gives "text".
+    """
+    if first == "":
+        return second
+    if second in ("", first):
+        return first
+    if "mixed" in (first, second):
+        return "mixed"
+    return "float" if {first, second} <= {"integer", "single", "float"} else "text"
+
+
+def kind_of(column: pd.Series[Any]) -> str:
+    """Infer from a column's type whether to read it as numbers, categories or times."""
+    import pandas as pd
+
+    is_category = isinstance(column.dtype, pd.CategoricalDtype)
+    return CATEGORY if is_category else _KINDS.get(type_of(column), CATEGORY)
+
+
+def float_type(dtypes: Iterable[object]) -> np.dtype[Any]:
+    """Return the float dtype to which all columns of a frame are converted.
+
+    The result is float32 if the non-boolean columns are all float32 or float16 and there is at
+    least one of them. Otherwise it is float64.
+    """
+    value_types = [value_type(dtype) for dtype in dtypes]
+    non_boolean = [dtype for dtype in value_types if getattr(dtype, "kind", "O") != "b"]
+    if non_boolean and all(map(_is_short_float, non_boolean)):
+        return np.dtype(np.float32)
+    return np.dtype(np.float64)
+
+
+def _is_short_float(dtype: object) -> bool:
+    # Not all of pandas' dtypes have these attributes.
+    return getattr(dtype, "kind", "O") == "f" and getattr(dtype, "itemsize", 8) <= 4
+
+
+def is_sparse(dtypes: Iterable[object]) -> bool:
+    """Whether to store a frame as CSR: at least half its columns are sparse with fill value 0."""
+    import pandas as pd
+
+    are_sparse = [isinstance(dtype, pd.SparseDtype) and dtype.fill_value == 0 for dtype in dtypes]
+    return bool(are_sparse) and 2 * sum(are_sparse) >= len(are_sparse)
+
+
+def default_names(n_columns: int) -> list[str]:
+    """Return x0, x1, ... as names for unnamed columns."""
+    return [f"x{j}" for j in range(n_columns)]
+
+
+def are_named_rows(values: object) -> bool:
+    """Whether ``values`` is a dict or a list of dicts, the format in which services send rows."""
+    if isinstance(values, list):
+        return bool(values) and all(type(row) is dict for row in values)
+    return type(values) is dict
+
+
+def as_pandas(values: Any) -> Any:
+    """Convert polars data, PyArrow data and dicts to pandas; return anything else unchanged."""
+    if are_named_rows(values):
+        return _frame_from_named_rows(values)
+    library = type(values).__module__.partition(".")[0]
+    if library == "polars":
+        return values.to_pandas(use_pyarrow_extension_array=True)
+    if library == "pyarrow" and hasattr(values, "to_pandas"):
+        import pandas as pd
+
+        return values.to_pandas(types_mapper=pd.ArrowDtype)
+    return values
+
+
+def _frame_from_named_rows(values: dict[str, Any] | list[dict[str, Any]]) -> pd.DataFrame:
+    """Build a DataFrame from a dict of scalars, a dict of columns, or a list of rows."""
+    import pandas as pd
+
+    is_one_row = type(values) is dict and not any(map(np.ndim, values.values()))
+    rows = [values] if is_one_row else values
+    frame = pd.DataFrame(rows)
+    if len(frame) <= 1:
+        return frame
+    # pandas turns integers into floats if one is missing, which would change long ids.
+    for j, array in enumerate(column_arrays(frame)):
+        has_missing = array.dtype == np.float64 and np.isnan(array).any()
+        if has_missing and (np.abs(array) >= _INEXACT_INTEGER).any():
+            frame.isetitem(j, pd.DataFrame(rows, dtype=object).iloc[:, j].array)
+    return frame
+
+
+def check_numeric(frame: pd.DataFrame | dd.DataFrame) -> None:
+    """Raise DataError if a pandas or dask DataFrame has columns whose types are not numeric."""
+    kinds = ((name, non_numeric_kind(dtype)) for name, dtype in frame.dtypes.items())
+    _refuse_columns({name: kind for name, kind in kinds if kind})
+
+
+def _refuse_columns(non_numeric: dict[Hashable, str]) -> None:
+    """Raise a DataError that lists the given non-numeric columns, if there are any."""
+    if non_numeric:
+        named = ", ".join(f"{name!r} ({kind})" for name, kind in non_numeric.items())
+        remedies = dict.fromkeys(
+            _REMEDIES[kind] for kind in non_numeric.values() if kind in _REMEDIES
+        )
+        advice = "; ".join(["encode or drop them", *remedies])
+        raise DataError(f"some columns are not numeric: {named}; {advice}")
+
+
+def frame_block(
+    frame: pd.DataFrame, dtype: DTypeLike, is_sparse: bool = False
+) -> NDArray[Any] | Csr:
+    """Convert a DataFrame of shape (n, p) to one dense or CSR block of floats.
+
+    Raises a DataError that lists any non-numeric columns.
+    """
+    if not is_sparse and all(map(_is_numpy_number, frame.dtypes)):
+        return _convert_numpy_columns(frame, dtype)
+    columns = [frame.iloc[:, j] for j in range(frame.shape[1])]
+    types = ((column.name, type_of(column)) for column in columns)
+    _refuse_columns(
+        {name: type_name for name, type_name in types if type_name not in (*NUMERIC, "")}
+    )
+    if is_sparse:
+        return scipy.sparse.hstack([_sparse_column(c, dtype) for c in columns], format="csr")
+    block = np.empty(frame.shape, dtype)
+    for j, column in enumerate(columns):
+        block[:, j] = plain_values(_mask_missing_integers(column), "X")
+    return block
+
+
+def _convert_numpy_columns(frame: pd.DataFrame, dtype: DTypeLike) -> NDArray[Any]:
+    """Convert columns of NumPy's numbers to floats all at once. R's missing integer becomes NaN."""
+    block: NDArray[Any] = np.ascontiguousarray(frame.to_numpy(dtype=dtype))
+    for j, column_dtype in enumerate(frame.dtypes):
+        if column_dtype.kind == "i" and (block[:, j] == R_MISSING_INTEGER).any():
+            # In float32, neighboring integers match too, so we go back to the column itself.
+            block = np.require(block, requirements="W")
+            block[:, j] = _mask_missing_integers(frame.iloc[:, j])
+    return block
+
+
+def _is_numpy_number(dtype: object) -> bool:
+    return isinstance(dtype, np.dtype) and dtype.kind in "biuf"
+
+
+def object_block(values: NDArray[Any]) -> NDArray[np.float64]:
+    """Convert an array of objects of shape (n, p) to floats by the rules of `frame_block`."""
+    import pandas as pd
+
+    block: NDArray[np.float64] = frame_block(pd.DataFrame(values), np.float64)
+    return block
+
+
+def _sparse_column(column: pd.Series[Any], dtype: DTypeLike) -> scipy.sparse.coo_array:
+    """Convert a column to a COO array of shape (n, 1)."""
+    import pandas as pd
+
+    if isinstance(column.dtype, pd.SparseDtype) and column.dtype.fill_value == 0:
+        stored: Any = column.array
+        rows = stored.sp_index.indices
+        values = stored.sp_values.astype(dtype)
+        return scipy.sparse.coo_array((values, (rows, np.zeros_like(rows))), (len(column), 1))
+    return scipy.sparse.coo_array(plain_values(column, "X").astype(dtype)[:, None])
+
+
+def plain_values(values: Any, argument: str) -> NDArray[Any]:
+    """Convert a target, weights or ids to an array of booleans, integers, floats or strings.
+
+    Missing numbers become NaN, which makes the array float, and missing strings become None. Raises
+    DataError for bytes, dates and other values that no model can predict.
+    """
+    import pandas as pd
+
+    if isinstance(values, pd.DataFrame):
+        columns = [plain_values(values.iloc[:, j], argument) for j in range(values.shape[1])]
+        return np.column_stack(columns)
+    dtype = value_type(getattr(values, "dtype", None))
+    if isinstance(dtype, pd.api.extensions.ExtensionDtype) and not non_numeric_kind(dtype):
+        # These are nullable or Arrow numbers.
+        column = pd.Series(values).astype(dtype)
+        if dtype.kind in "biu" and not column.isna().any():
+            return column.to_numpy(dtype=cast(Any, dtype).numpy_dtype)
+        return column.to_numpy(dtype=np.float64, na_value=np.nan)
+    array = np.asarray(values)
+    if array.dtype.kind == "O":
+        inferred = pd.api.types.infer_dtype(array.ravel(), skipna=True)
+        array = _plain_objects(array, inferred)
+        if array.dtype == object and inferred not in _LABELS:
+            raise _unusable_values_error(argument, inferred)
+    elif array.dtype.kind == "c":
+        raise DataError(f"Complex data not supported: {argument} holds {array.dtype} values")
+    elif array.dtype.kind == "S":
+        raise _unusable_values_error(argument, "bytes")
+    elif array.dtype.kind in "mMV":  # durations, dates and records
+        raise _unusable_values_error(argument, str(array.dtype))
+    return array
+
+
+def _unusable_values_error(argument: str, type_name: str) -> DataError:
+    """Return the error for values that are neither numbers, booleans nor strings."""
+    if type_name == "bytes":
+        return DataError(
+            f"{argument} holds bytes, and numbers, booleans or strings are needed: decode them, "
+            f"for example with np.char.decode({argument}.astype(bytes))"
+        )
+    return DataError(
+        f"{argument} holds {type_name} values: numbers, booleans or strings are needed"
+    )
+
+
+def _plain_objects(values: NDArray[Any], kind: str) -> NDArray[Any]:
+    """Convert an object array to a native dtype if it holds only numbers or booleans.
+
+    Any other array keeps the object dtype, and its missing values become None. ``kind`` is the
+    result of pandas' `infer_dtype`.
+    """
+    import pandas as pd
+
+    is_missing = pd.isna(values)
+    if kind in ("boolean", "integer") and not is_missing.any():
+        return values.astype(bool if kind == "boolean" else np.int64)
+    plain = values.copy()
+    plain[is_missing] = None
+    if kind in ("string", "empty"):
+        return plain
+    if all(isinstance(value, Real | Decimal | np.bool_) for value in values[~is_missing]):
+        return plain.astype(np.float64)  # None becomes NaN.
+    return plain
+
+
+# -- reading any column as text, numbers, categories or times -------------------------------------
+
+
+def plain_column(column: pd.Series[Any]) -> Any:
+    """Convert sparse columns, and Arrow floats, dates and durations, to NumPy dtypes.
+
+    Periods become their start times, and R's missing integer becomes NaN.
+    """
+    import pandas as pd
+
+    dtype = value_type(column.dtype)
+    if isinstance(column.dtype, pd.SparseDtype):
+        return pd.Series(np.asarray(column), column.index)
+    if isinstance(dtype, pd.ArrowDtype):
+        from pyarrow import types
+
+        if types.is_temporal(dtype.pyarrow_dtype):
+            values: Any = column.array
+            converted = values.__arrow_array__().to_pandas(date_as_object=False)
+            return converted.set_axis(column.index)
+        if dtype.kind == "f":  # Arrow does not treat NaN as a missing value.
+            plain = column.to_numpy(cast(Any, dtype).numpy_dtype, na_value=np.nan)
+            return pd.Series(plain, column.index)
+    if isinstance(dtype, pd.PeriodDtype):
+        return column.astype(dtype).dt.to_timestamp()
+    return _mask_missing_integers(column)
+
+
+def _mask_missing_integers(column: pd.Series[Any]) -> pd.Series[Any]:
+    """Replace R's missing integer with NaN, which turns a column that has one into floats."""
+    if not (isinstance(column.dtype, np.dtype) and column.dtype.kind == "i"):
+        return column
+    is_missing = column.to_numpy() == R_MISSING_INTEGER
+    return column.mask(is_missing) if is_missing.any() else column
+
+
+def as_list(array: Any) -> list[Any]:
+    """Convert a short NumPy or pandas array to a list of Python values."""
+    if hasattr(array, "__arrow_array__") and array.dtype.kind in "OU" and array.dtype.type is str:
+        return list(array.__arrow_array__().to_pylist())  # five times as fast as pandas
+    if isinstance(array, np.ndarray):
+        values: list[Any] = array.tolist()
+        return values
+    return [array[i] for i in range(len(array))]
+
+
+def as_text(values: Any) -> pa.Array:
+    """Convert values to an Arrow string array, formatting non-strings with `category_name`.
+
+    Missing values become null. Arrow converts strings and whole numbers in bulk. Everything else,
+    and whatever Arrow fails on, is converted value by value.
+    """
+    import pyarrow as pa
+
+    values = getattr(values, "array", values)
+    with suppress(pa.ArrowException, OverflowError):  # e.g. infinity mixed with durations
+        array = pa.array(values, from_pandas=True)
+        if isinstance(array, pa.ChunkedArray):
+            array = array.combine_chunks()
+        if pa.types.is_string(array.type) or pa.types.is_large_string(array.type):
+            return array
+        if getattr(values, "dtype", np.dtype(object)).kind in "iuf":
+            return _format_whole_numbers(array)
+    names = [None if is_missing_value(value) else category_name(value) for value in values]
+    return pa.array(names, pa.large_string())
+
+
+def _format_whole_numbers(numbers: pa.Array) -> pa.Array:
+    """Convert integers or floats to text without decimals. Fractions raise an ArrowException.
+
+    Among integers, R's missing integer becomes null.
+    """
+    import pyarrow as pa
+    from pyarrow import compute
+
+    if pa.types.is_floating(numbers.type):
+        return numbers.cast(pa.int64()).cast(pa.large_string())
+    text = numbers.cast(pa.large_string())
+    is_missing = compute.equal(text, str(R_MISSING_INTEGER))
+    return compute.if_else(is_missing, None, text)
+
+
+def read_floats(column: Column, form: NumberFormat = ANY_FORM) -> NDArray[np.float64]:
+    """Read a column as floats. Durations become seconds, and non-numeric values become NaN.
+
+    ``form`` is the format of any numbers that are stored as text. By default, "." is the decimal
+    separator. An ambiguous value such as "1,234" then becomes NaN, unless other values in the
+    column show what the comma means.
+    """
+    if isinstance(column, list):
+        return np.array([_read_float(value, form) for value in column], np.float64)
+    import pandas as pd
+
+    floats: NDArray[np.float64]
+    series = plain_column(column)
+    if isinstance(series.dtype, pd.CategoricalDtype):
+        of_category = read_floats(series.cat.categories.to_series(), form)
+        floats = np.append(of_category, np.nan)[series.cat.codes]  # A missing value has code -1.
+    elif series.dtype.kind == "M":
+        floats = np.full(len(series), np.nan)
+    elif series.dtype.kind == "m":
+        floats = series.dt.total_seconds().to_numpy(np.float64)
+    elif series.dtype == np.dtype(object) and not _is_text(series):
+        floats = read_floats(series.tolist(), form)
+    elif kind_of(series) == NUMBER:
+        floats = series.to_numpy(np.float64, na_value=np.nan)
+    else:
+        floats = _read_text(as_text(series), form)
+    return floats
+
+
+def _is_text(series: pd.Series[Any]) -> bool:
+    import pandas as pd
+
+    return pd.api.types.infer_dtype(series, skipna=True) == "string"
+
+
+def _read_text(text: pa.Array, form: NumberFormat) -> NDArray[np.float64]:
+    """Parse text as numbers in bulk. Values that fail, such as "True", are tried one by one."""
+    if form == ANY_FORM:
+        detected = parse_text.infer_number_format(parse_text.summarize_text(text), NEARLY_ALL)
+        if detected and not detected.unit:
+            form = detected
+    floats = parse_text.parse_numbers(text, form)
+    is_unparsed = np.isnan(floats) & text.is_valid().to_numpy(zero_copy_only=False)
+    if is_unparsed.any():
+        unparsed = text.filter(is_unparsed).dictionary_encode()
+        by_value = np.array([_read_float(value, form) for value in unparsed.dictionary.to_pylist()])
+        floats[is_unparsed] = by_value[unparsed.indices.to_numpy()]
+    return floats
+
+
+def _read_float(value: Any, form: NumberFormat) -> float:
+    """Read a single value by the rules of `read_floats`."""
+    if type(value) is float:
+        return value
+    if isinstance(value, timedelta):
+        return value.total_seconds()
+    if isinstance(value, np.timedelta64):
+        return float(value / np.timedelta64(1, "s"))
+    if isinstance(value, str):
+        if value in BOOLEANS:
+            return float(BOOLEANS[value])
+        if value.isdecimal():  # This also reads "01067" as 1067.
+            return float(value)
+        return parse_text.parse_number(value, form)
+    if isinstance(value, int | np.integer) and value == R_MISSING_INTEGER:
+        return np.nan
+    try:
+        return float(value)
+    except (TypeError, ValueError, OverflowError):
+        return np.nan
+
+
+def category_name(value: object) -> str:
+    """Return the canonical name of a category, which is the same for 3, 3.0 and "3".
+
+    The float32 value 0.1 is named "0.1" even after a cast to float64, which turns it into
+    0.10000000149011612.
+    """
+    if isinstance(value, str):
+        return value
+    if isinstance(value, float | np.floating):
+        if float(value).is_integer():
+            return str(int(value))
+        with np.errstate(over="ignore"):
+            single = np.float32(value)
+        # We compare Python floats, because NumPy would first round ``value`` to single precision.
+        return str(single) if float(single) == float(value) else str(float(value))
+    return str(value)
+
+
+def list_float32_aliases(
+    categories: NDArray[np.float64],
+) -> tuple[NDArray[np.float64], NDArray[np.intp]]:
+    """Return the float32 *aliases* of fractional categories, and the category index of each.
+
+    An alias is what a category becomes when it is rounded to float32, such as 0.10000000149 for
+    0.1. Aliases that are categories themselves are left out. If several categories have the same
+    alias, the first one gets it.
+    """
+    fractional_indices = np.flatnonzero(np.floor(categories) < categories)
+    rounded = categories[fractional_indices].astype(np.float32).astype(np.float64)
+    aliases, first_occurrences = np.unique(rounded, return_index=True)
+    is_new = ~np.isin(aliases, categories)
+    return aliases[is_new], fractional_indices[first_occurrences[is_new]]
+
+
+def with_float32_keys(codes: dict[float, int]) -> dict[float, int]:
+    """Extend a map from numeric categories to codes, so that float32 input matches too.
+
+    For example, 0.10000000149 gets the code of 0.1.
+    """
+    aliases, indices = list_float32_aliases(np.array(list(codes), np.float64))
+    alias_codes = np.array(list(codes.values()))[indices]
+    return dict(zip(aliases.tolist(), alias_codes.tolist(), strict=True)) | codes
+
+
+def cast_categories(names: Sequence[str] | pa.Array, dtype: object) -> NDArray[Any]:
+    """Convert category names back to values of a column's dtype. If any fails, all stay text."""
+    values = np.array(names, dtype=object)
+    scalar_type = value_type(dtype)
+    if scalar_type.kind not in "biuf":
+        return values
+    numpy_dtype = np.dtype(getattr(scalar_type, "numpy_dtype", scalar_type))
+    if numpy_dtype.kind == "b":
+        return np.isin(values, ["1", "True"])
+    with suppress(ValueError):
+        values = values.astype(numpy_dtype)
+    return values
+
+
+def plain_name(text: str) -> str:
+    """Normalize a number or boolean written as text: "1.10" gives "1.1", "01067" gives "1067"."""
+    if text in BOOLEANS:
+        return str(BOOLEANS[text])
+    text = text.strip()
+    if text.isdecimal() and text.isascii():
+        return text.lstrip("0") or "0"
+    return category_name(float(text)) if PLAIN_NUMBER.fullmatch(text) else text
+
+
+def plain_names(names: pa.LargeStringArray) -> pa.LargeStringArray:
+    """Apply `plain_name` to an array without nulls."""
+    import pyarrow as pa
+    from pyarrow import compute
+
+    # Integers only lose their leading zeros, which Arrow can do in bulk.
+    plain = compute.utf8_trim_whitespace(names)
+    is_integer = compute.ascii_is_decimal(plain)
+    without_zeros = compute.ascii_ltrim(plain.filter(is_integer), "0")
+    integers = compute.ascii_lpad(without_zeros, width=1, padding="0")  # Zero keeps one digit.
+    # Other numbers and booleans are rare, so they are left to Python.
+    is_unusual = compute.and_not(compute.match_substring_regex(plain, _RESPELLED), is_integer)
+    respelled = [plain_name(name) for name in names.filter(is_unusual).to_pylist()]
+    unusual = pa.array(respelled, names.type)
+    for mask, replacements in ((is_integer, integers), (is_unusual, unusual)):
+        if len(replacements):
+            plain = compute.replace_with_mask(plain, mask, replacements)
+    return plain
+
+
+def factorize(column: pd.Series[Any]) -> tuple[NDArray[np.intp], Any]:
+    """Return each row's category code (-1 if missing) and the array of categories.
+
+    Values of mixed types, and unhashable ones, are first replaced by their `category_name`.
+    """
+    import pandas as pd
+
+    codes: Any
+    if isinstance(column.dtype, pd.CategoricalDtype):
+        codes = column.cat.codes.to_numpy(np.intp)
+        return codes, column.cat.categories
+    pandas_factorize: Any = pd.factorize
+    kind = pd.api.types.infer_dtype(column) if column.dtype == np.dtype(object) else ""
+    if not kind.startswith("mixed"):  # pandas would merge 0 and False in a mixed column.
+        with suppress(TypeError, NotImplementedError):  # Lists, for example, are unhashable.
+            codes, categories = pandas_factorize(column)
+            return codes, categories
+    codes, categories = pandas_factorize(
+        column.astype(object).map(category_name, na_action="ignore")
+    )
+    return codes, categories
+
+
+def read_categories(column: pd.Series[Any]) -> tuple[NDArray[np.int32], pa.LargeStringArray]:
+    """Return each row's category code (-1 if missing), and the distinct names that occur."""
+    import pandas as pd
+    import pyarrow as pa
+
+    if isinstance(column.array, pd.arrays.ArrowStringArray):
+        return _encode_names(column.array.__arrow_array__())
+    category_of_row, categories = factorize(column)
+    if isinstance(column.dtype, pd.CategoricalDtype):
+        # The dtype may list the categories of all partitions, so we find those that occur here.
+        counts = np.bincount(category_of_row + 1)[1:]  # The shift makes room for the code -1.
+        used = np.flatnonzero(counts)
+    else:
+        used = np.arange(len(categories))
+    # Several categories can have the same name, such as 1 and "1".
+    names = as_text(categories.take(used)).cast(pa.large_string())
+    code_of_used, distinct_names = _encode_names(pa.chunked_array([names]))
+    code_of_category = np.full(len(categories) + 1, -1, np.int32)  # The last entry maps -1 to -1.
+    code_of_category[used] = code_of_used
+    return code_of_category.take(category_of_row), distinct_names
+
+
+def _encode_names(text: pa.ChunkedArray) -> tuple[NDArray[np.int32], pa.LargeStringArray]:
+    """Return each string's index among the distinct strings (-1 if null), and those strings."""
+    if not len(text):  # pyarrow 24 cannot combine the chunks of an empty dictionary array.
+        return np.empty(0, np.int32), text.combine_chunks()
+    encoded = text.dictionary_encode().combine_chunks()
+    indices = encoded.indices.fill_null(-1) if encoded.null_count else encoded.indices
+    return indices.to_numpy(), encoded.dictionary
+
+
+def read_codes(
+    column: Column, codes: Mapping[str, int], other: int, missing: int
+) -> NDArray[np.int32]:
+    """Return the code of each value in a column, looked up in ``codes`` by category name.
+
+    A name that is not in ``codes`` is tried again as its `plain_name`, and otherwise gets the code
+    ``other``. Missing values get ``missing``.
+    """
+    if not isinstance(column, list):
+        indices, names = read_categories(column)
+        # A missing value has index -1, which selects the appended last entry.
+        return np.append(look_up_names(names, codes, other), np.int32(missing)).take(indices)
+    row_codes = []
+    for value in column:
+        if not isinstance(value, str) and is_missing_value(value):
+            row_codes.append(missing)
+        else:
+            name = category_name(value)
+            row_codes.append(codes[name] if name in codes else codes.get(plain_name(name), other))
+    return np.array(row_codes, np.int32)
+
+
+def look_up_names(
+    names: pa.LargeStringArray, codes: Mapping[str, int], other: int
+) -> NDArray[np.int32]:
+    """Return the code of each name, or else that of its `plain_name`, or else ``other``."""
+    import pyarrow as pa
+    from pyarrow import compute
+
+    if len(names) <= _FEW_NAMES:
+        return read_codes(names.to_pylist(), codes, other=other, missing=other)
+    categories = pa.array(list(codes), pa.large_string())
+    indices = compute.index_in(names, categories)
+    if indices.null_count:
+        is_unknown = indices.is_null()
+        second_try = compute.index_in(plain_names(names.filter(is_unknown)), categories)
+        indices = compute.replace_with_mask(indices, is_unknown, second_try)
+    positions: NDArray[np.int32] = indices.fill_null(-1).to_numpy()  # -1 selects `other`.
+    return np.array([*codes.values(), other], np.int32)[positions]
+
+
+def is_missing_value(value: object) -> bool:
+    """Whether a value is None, NaN, pandas' NA or NaT, or the missing integer of R."""
+    import pandas as pd
+
+    if isinstance(value, np.timedelta64):  # NumPy counts it as an integer.
+        return False
+    if isinstance(value, int | np.signedinteger):
+        return bool(value == R_MISSING_INTEGER)
+    is_nan = isinstance(value, float | np.floating | Decimal) and value != value
+    return value is None or value is pd.NA or value is pd.NaT or is_nan
+
+
+def read_times(column: Column, zone: str | None, form: str = ISO) -> Times:
+    """Read a column as local times in ``zone``, in microseconds. Invalid values become NaT.
+
+    Naive times are kept as they are. Timezone-aware times are converted to ``zone``, or to UTC if
+    it is None. Text may be in ISO 8601, in the column's format ``form``, such as "%d.%m.%Y", or in
+    any format in which day and month are unambiguous.
+    """
+    if isinstance(column, list):
+        return np.array([_read_time(value, zone, form) for value in column], "M8[us]")
+
+    series = plain_column(column)
+    times: Times = np.full(len(series), "NaT", "M8[us]")
+    if series.dtype.kind == "M":
+        if getattr(series.dtype, "tz", None) is not None:
+            series = series.dt.tz_convert(zone or "UTC").dt.tz_localize(None)
+        return cast(Times, series.to_numpy("M8[us]"))
+    if series.dtype.kind in "iufbm":  # Numbers and durations are no times.
+        return times
+
+    # Text is parsed in bulk, which may reveal its format.
+    if series.dtype != np.dtype(object) or _is_text(series):
+        times, form = _read_times_in_bulk(as_text(series), zone, form)
+    # What remains, such as datetime objects, is read once for each distinct value.
+    is_unread = np.isnat(times)
+    if is_unread.any():
+        codes, values = factorize(series[is_unread])
+        parsed = [_read_time(value, zone, form) for value in values]
+        by_code: Times = np.array([*parsed, "NaT"], "M8[us]")  # A missing value has code -1.
+        times[is_unread] = by_code[codes]
+    return times
+
+
+def _read_times_in_bulk(text: pa.Array, zone: str | None, form: str) -> tuple[Times, str]:
+    """Parse text in ``form``, and whatever fails in a second format.
+
+    The second format is ISO 8601. If ``form`` is ISO itself, it is inferred from the text instead.
+    Returns the times, and the inferred format or else ``form``.
+    """
+    times = parse_text.parse_times(text, form, zone)
+    is_all_parsed = np.isnat(times).sum() <= text.null_count
+    if is_all_parsed:
+        return times, form
+    if form == ISO:  # Other values in the column may disambiguate day and month.
+        inferred = parse_text.infer_time_format(parse_text.summarize_text(text), NEARLY_ALL)
+        column_form = inferred or ISO
+        second_form = column_form
+    else:
+        column_form = form
+        second_form = ISO
+    second_try = parse_text.parse_times(text, second_form, zone)
+    return np.where(np.isnat(times), second_try, times), column_form
+
+
+def _read_time(value: Any, zone: str | None, form: str) -> np.datetime64:
+    """Read a single value by the rules of `read_times`."""
+    import pandas as pd
+
+    if isinstance(value, str):
+        value = parse_text.parse_time(value, form)
+    if value is None or isinstance(value, int | float):
+        return np.datetime64("NaT", "us")
+    with suppress(TypeError, ValueError, OverflowError):
+        time = pd.Timestamp(value.to_timestamp() if isinstance(value, pd.Period) else value)
+        if time.tzinfo is not None:
+            time = time.tz_convert(zone or "UTC").tz_localize(None)
+        return time.to_datetime64()
+    return np.datetime64("NaT", "us")
+
+
+def infer_sort_key(column: pd.Series[Any]) -> SortKey | None:
+    """Return a function that converts a column to sortable values, or None if there is no order.
+
+    The column may hold ordered categories, numbers or times, even as text. Strings that differ only
+    in their digits, such as "2024-W05" or "05/2023", are sorted by year and then by the other
+    number. The result is also None if the order is ambiguous.
+    """
+    import pandas as pd
+
+    if isinstance(column.dtype, pd.CategoricalDtype) and column.cat.ordered:
+        return _read_ranks
+    kind = kind_of(column)
+    if kind == NUMBER:
+        return read_floats
+    if kind == TIME:
+        return partial(read_times, zone=None)
+    _, categories = factorize(column)
+    return _infer_text_sort_key(as_text(categories))
+
+
+def _infer_text_sort_key(names: pa.Array) -> SortKey | None:
+    """Return a function that makes a text column sortable, or None if its order is unclear.
+
+    ``names`` are its distinct values. They may be dates, numbers, or periods such as "2024-W05".
+    """
+    summary = parse_text.summarize_text(names)
+    time_form = parse_text.infer_time_format(summary, min_fraction=0.5)
+    if time_form == "":  # These are dates, but day and month cannot be told apart.
+        return None
+    if time_form is not None:
+        return partial(read_times, zone=None, form=time_form)
+    labels = names.to_pylist()
+    if all(map(_YEAR_LAST.fullmatch, labels)) and not all(map(_YEAR_FIRST.fullmatch, labels)):
+        return None  # As numbers, dates such as 31122024 would be in the wrong order.
+    number_form = parse_text.guess_number_format(summary)
+    if number_form is not None:
+        return partial(read_floats, form=number_form)
+    differ_only_in_digits = len({re.sub("[0-9]+", "0", label) for label in labels}) == 1
+    if differ_only_in_digits and all(map(_PERIOD.fullmatch, labels)):
+        return _read_period
+    return None
+
+
+def _read_period(column: pd.Series[Any]) -> NDArray[np.float64]:
+    """Convert labels such as "2024-W05" or "05/2023" to sortable numbers.
+
+    Each label contains one or two numbers. If there are two, the larger is taken to be the year.
+    """
+    numbers = column.astype("str").str.extract(r"([0-9]+)(?:[^0-9]+([0-9]+))?")
+    first, second = numbers.to_numpy(np.float64, na_value=np.nan).T
+    # These ignore NaN, so a single number serves as both, which keeps its order.
+    year = np.fmax(first, second)
+    period = np.fmin(first, second)  # has at most three digits if there is a year
+    return np.asarray(year * 1e3 + period)
+
+
+def _read_ranks(column: pd.Series[Any]) -> NDArray[Any]:
+    """Return each value's position among the ordered categories, or NaN if it is missing."""
+    return column.cat.codes.where(column.notna()).to_numpy(np.float64)

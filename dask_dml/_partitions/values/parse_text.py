@@ -1,0 +1,693 @@
+"""Format inference and parsing for numbers and datetimes that are stored as text.
+
+A column's format is inferred from the patterns of its values. A pattern replaces every digit except
+a leading zero with 9: "1,234.50" has the pattern "9,999.99", "01067" has "09999", and "0.5" has
+"0.9". A million amounts have only about a dozen distinct patterns, so the cost per row is small.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import Counter
+from collections.abc import Collection
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import datetime
+from functools import cache
+from itertools import compress, product
+from typing import TYPE_CHECKING
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dask_dml._partitions.values.dates import Times
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+# Strings that mean "missing" in a numeric or datetime column: pandas' defaults, plus a few that are
+# common in statistics. In a text column they are ordinary categories, since "NA" may be Namibia.
+MISSING_MARKS = frozenset((
+    "", "#N/A", "#N/A N/A", "#NA", "-NaN", "-nan", "<NA>", "N/A", "NA", "NULL", "NaN", "None",
+    "n/a", "nan", "null", "?", "-", "--", ".",
+))  # fmt: skip
+TRUE = ["true", "True", "TRUE"]
+FALSE = ["false", "False", "FALSE"]
+BOOLEANS = dict.fromkeys(TRUE, True) | dict.fromkeys(FALSE, False)
+# Units that may appear before or after a number. A value that contains any other letters, such as
+# the seat "12A", is treated as an identifier and not as a number.
+UNITS = frozenset("€$£¥₹%") | {"", "EUR", "USD", "GBP", "CHF", "JPY", "INR", "kg", "km"}
+# `TextSummary` counts at most this many distinct patterns (such as "9,999.99") per column. Without
+# the limit, free text could have one pattern per row.
+_MAX_PATTERNS = 1_000
+# Text longer than `MAX_TEXT_BYTES` is never parsed as a number or a datetime. It is replaced by the
+# placeholder `_LONG` before its pattern is computed.
+MAX_TEXT_BYTES = 40
+_LONG = "\N{HORIZONTAL ELLIPSIS}"
+# Lookup table that maps the byte of every digit to "9", and leaves all other bytes unchanged.
+_PATTERN_OF = np.arange(256, dtype=np.uint8)
+_PATTERN_OF[ord("0") : ord("9")] = ord("9")
+_MINUS = "\N{MINUS SIGN}"
+# For each byte, whether a leading zero in front of it is kept in the value's pattern. This is true
+# for a digit (already replaced by 9), a point and a comma, as in "01067" and "0.5".
+_AFTER_ZERO = np.isin(np.arange(256), list(b"9.,"))
+# A number's first digit may be preceded by at most this many bytes, for a sign and a unit.
+_BYTES_BEFORE_DIGITS = 5
+# The regex that matches a number, for each decimal separator. Thousands separators are allowed. A
+# leading zero marks an identifier rather than a number, except in two-digit values such as hours.
+# So does a long run of digits around a bare "e", as in the hexadecimal "12e45678".
+_NUMBERS = {
+    mark: re.compile(
+        rf"0[0-9]|[-+]?(inf|Infinity)|(?!(?=.{{8}})[0-9]+[eE][0-9]+$)[-+]?(?=\{mark}?[0-9])"
+        rf"(0|[1-9][0-9]*|[1-9][0-9]{{0,2}}(?P<group>[{other}'’\s])[0-9]{{3}}((?P=group)[0-9]{{3}})*)?"
+        rf"(\{mark}[0-9]*)?([eE][-+]?[0-9]+)?"
+    )
+    for mark, other in (".,", ",.")
+}
+_PLAIN_NUMBER = re.compile(r"[-+]?([\d.]*([eE][-+]?\d+)?|inf|Infinity)")
+_BESIDE_UNITS = re.compile(rf"[\d\s.,'’+{_MINUS}-]")
+# The contents of a regex character class: digits, the minus sign, and the letters of exponents and
+# of "Infinity". Before a number is parsed, all other characters but the decimal mark are removed.
+_KEPT = "-0-9eEinftyI"
+_AFTER_SIGN = re.compile(r"^([-+])\s+")
+_ISO_TIME = re.compile(
+    r"\d{4}-\d\d-\d\d([T ]\d\d:\d\d(:\d\d(\.\d+)?)?( ?(Z|UTC|[+-]\d\d(:?\d\d)?))?)?",
+    re.ASCII,
+)
+_OFFSET = re.compile(r":\d\d.*(Z|UTC|[+-]\d)")
+# Matches durations in the formats of pandas, Python and ISO 8601. The ISO 8601 form must contain a
+# "T", because "P1M" means one month, which has no fixed length.
+_DURATION = re.compile(
+    r"-?\d+ days?(,? \+?\d+:\d\d:\d\d(\.\d+)?)?|-?P(\d+D)?T([\d.]+[HMS])+", re.ASCII
+)
+# More formats, accepted only in a column known to hold durations: "1:30:00", "P2D", "1h 30min".
+_LOOSE_DURATION = re.compile(
+    r"-?(\d+:\d\d:\d\d(\.\d+)?|P\d+[DW]|(\d+(\.\d+)? ?(d|days?|h|hours?|m|min|minutes?|s|sec"
+    r"|seconds?|ms) ?)+)",
+    re.ASCII,
+)
+# Date formats other than ISO 8601, and the time-of-day formats that may follow them.
+_DATES = (
+    "%d.%m.%Y", "%d/%m/%Y", "%m/%d/%Y", "%d-%m-%Y", "%m-%d-%Y", "%Y/%m/%d", "%Y.%m.%d",
+    "%d %b %Y", "%d-%b-%Y", "%b %d, %Y",
+)  # fmt: skip
+_CLOCKS = ("", " %H:%M", " %H:%M:%S", " %I:%M %p", " %I:%M:%S %p")
+_SWAP_DAY_AND_MONTH = str.maketrans("dm", "md")
+_DIGITS = {"%Y": r"\d{4}", "%p": "[AaPp][Mm]", "%b": "[A-Za-z]{3}"}
+ISO = "ISO8601"
+# Every run of letters that the formats above allow, in any case.
+_FORMAT_WORDS = "|".join([
+    *sorted(unit for unit in UNITS if unit.isalpha()),
+    "inf|infinity",
+    "t|z|utc|am|pm|jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec",
+    "p|pt|dt|w|days?|h|hours?|m|min|minutes?|s|sec|seconds?|ms",
+])  # fmt: skip
+# The letters d (days) and e (exponent) abound in hashes, so they count only where they make sense.
+_PARSABLE = (
+    rf"(?is)^(?:[^a-z]*(?:e[^a-z]+|d\s*)?"
+    rf"|(?:[^a-z]*[de])?(?:^|[^a-z]+)(?:{_FORMAT_WORDS})(?:[^a-z].*)?"
+    rf"|\s*(?:{'|'.join(map(re.escape, sorted({*MISSING_MARKS, *BOOLEANS})))})\s*)$"
+)
+_PARSABLE_BY_PYTHON = re.compile(_PARSABLE, re.ASCII)
+# For up to this many strings, Python is done before Arrow has compiled `_PARSABLE`.
+_FEW_STRINGS = 200
+# The memory that a pattern takes in a `TextSummary`, with its count and its example.
+_PATTERN_BYTES = 220
+
+
+@cache
+def _time_patterns() -> dict[str, re.Pattern[str]]:
+    """Return a regular expression for each datetime format, such as "%d.%m.%Y"."""
+
+    def translate(directive: re.Match[str]) -> str:
+        # A directive such as %d or %m matches one or two digits, unless it is listed.
+        return _DIGITS.get(directive[0], r"\d{1,2}")
+
+    patterns = {ISO: _ISO_TIME}
+    for date, clock in product(_DATES, _CLOCKS):
+        form = date + clock
+        patterns[form] = re.compile(re.sub(r"%\w", translate, re.escape(form)), re.ASCII)
+    return patterns
+
+
+@cache
+def _any_time_pattern() -> re.Pattern[str]:
+    """Match the start of every format in `_time_patterns`."""
+    return re.compile("|".join(_time_patterns()[form].pattern for form in (ISO, *_DATES)))
+
+
+@dataclass(frozen=True)
+class NumberFormat:
+    """The format of the numbers in a text column: the decimal separator and a unit such as "€"."""
+
+    decimal: str = "."
+    unit: str = ""
+
+
+# A sentinel `NumberFormat` that marks a column of durations, which are parsed into seconds.
+DURATION = NumberFormat("", "duration")
+
+
+@dataclass
+class TextSummary:
+    """Counts of the value formats in a text column. ``a + b`` summarizes the rows of both.
+
+    A pattern is a value with its digits replaced by 9: "1,234.50" has the pattern "9,999.99".
+
+    - ``patterns``: the number of rows per pattern, with surrounding whitespace stripped.
+    - ``examples``: one value for each pattern.
+    - ``n_uncounted``: the number of rows whose pattern was too rare to be kept in ``patterns``.
+    - ``times``: for each datetime format, such as "%d.%m.%Y", the number of rows that it can parse.
+    - ``ends``: for each datetime format, the earliest and the latest time. Each is a pair of the
+      microseconds since 1970 and the original text.
+    """
+
+    patterns: Counter[str] = field(default_factory=Counter)
+    examples: dict[str, str] = field(default_factory=dict)
+    n_uncounted: int = 0
+    times: Counter[str] = field(default_factory=Counter)
+    ends: dict[str, list[tuple[int, str]]] = field(default_factory=dict)
+
+    @property
+    def known(self) -> Counter[str]:
+        """Row counts per pattern, excluding missing-value markers."""
+        return Counter(
+            {pattern: n for pattern, n in self.patterns.items() if pattern not in MISSING_MARKS}
+        )
+
+    @property
+    def n_known(self) -> int:
+        """Number of rows whose text is not a missing-value marker."""
+        return self.known.total() + self.n_uncounted
+
+    @property
+    def nbytes(self) -> int:
+        return _PATTERN_BYTES * len(self.patterns)
+
+    def count_times(self, form: str) -> int:
+        """Count the rows that parse in a datetime format, or else as ISO 8601."""
+        if form == ISO:
+            return self.times[ISO]
+        return self.times[form] + self.times[ISO]
+
+    def __add__(self, other: TextSummary) -> TextSummary:
+        all_counts = self.patterns + other.patterns
+        # Only the most frequent patterns are kept, which bounds the size of the summary.
+        by_frequency = sorted(all_counts, key=lambda pattern: (-all_counts[pattern], pattern))
+        kept = by_frequency[:_MAX_PATTERNS]
+        kept_counts = Counter({pattern: all_counts[pattern] for pattern in kept})
+        examples = other.examples | self.examples
+        n_dropped = all_counts.total() - kept_counts.total()
+        ends = {}
+        for form in self.ends | other.ends:
+            extremes = self.ends.get(form, []) + other.ends.get(form, [])
+            ends[form] = [min(extremes), max(extremes)]
+        return TextSummary(
+            patterns=kept_counts,
+            examples={pattern: examples[pattern] for pattern in kept_counts},
+            n_uncounted=self.n_uncounted + other.n_uncounted + n_dropped,
+            times=self.times + other.times,
+            ends=ends,
+        )
+
+
+def may_parse(text: pa.Array) -> NDArray[np.bool_]:
+    """Return which strings may be a number, a time, a boolean or a missing-value marker.
+
+    This rules out most words and ids much faster than their patterns could be counted. ``text``
+    is an Arrow array without nulls.
+    """
+    from pyarrow import compute
+
+    is_short = compute.binary_length(text).to_numpy() <= MAX_TEXT_BYTES
+    short = text if is_short.all() else text.filter(is_short)
+    if len(short) <= _FEW_STRINGS:  # For so few, Python is faster than Arrow.
+        matches = [bool(_PARSABLE_BY_PYTHON.match(value)) for value in short.to_pylist()]
+    else:
+        matches = compute.match_substring_regex(short, _PARSABLE).to_numpy(zero_copy_only=False)
+    is_candidate = np.zeros(len(text), np.bool_)
+    is_candidate[is_short] = matches
+    return is_candidate
+
+
+def summarize_text(text: pa.Array, rows: NDArray[np.int64] | None = None) -> TextSummary:
+    """Count the digit patterns and datetime formats in an Arrow string array, ignoring nulls.
+
+    ``text`` may hold only the distinct values of a column. In that case, ``rows`` gives the number
+    of rows in which each value occurs.
+    """
+    codes, patterns = _dictionary_encode(_replace_digits(text))
+    if rows is not None:
+        codes = np.where(rows > 0, codes, -1)  # ignore unused categories
+    summary = _count_patterns(text, codes, patterns, rows)
+
+    for form in _list_time_formats(summary.patterns):
+        times = parse_times(text, form)
+        parsed_indices = np.flatnonzero(~np.isnat(times) & (codes >= 0))
+        summary.times[form] = (
+            len(parsed_indices) if rows is None else int(rows[parsed_indices].sum())
+        )
+        if len(parsed_indices):
+            earliest = int(parsed_indices[times[parsed_indices].argmin()])
+            latest = int(parsed_indices[times[parsed_indices].argmax()])
+            summary.ends[form] = [
+                (int(times[i].astype(np.int64)), text[i].as_py()) for i in (earliest, latest)
+            ]
+    return summary
+
+
+def _list_time_formats(patterns: Collection[str]) -> list[str]:
+    """Return the datetime formats that at least one of the digit patterns fits."""
+    date_patterns = list(filter(_any_time_pattern().match, patterns))
+    return [
+        form for form, regex in _time_patterns().items() if any(map(regex.fullmatch, date_patterns))
+    ]
+
+
+def _count_patterns(
+    text: pa.Array,
+    codes: NDArray[np.intp],
+    patterns: pa.Array,
+    rows_per_value: NDArray[np.int64] | None,
+) -> TextSummary:
+    """Count the rows of each digit pattern, and pick an example of it from ``text``.
+
+    ``codes`` has the index in ``patterns`` of each string, or -1 for a null.
+    """
+    # The shift by 1 counts the nulls in a first entry, which we drop.
+    counts = np.bincount(codes + 1, weights=rows_per_value, minlength=len(patterns) + 1)
+    counts = counts[1:].astype(np.int64)
+    # Writing backwards leaves the first value of each pattern. Nulls go to an unused last entry.
+    first_indices = np.zeros(len(patterns) + 1, np.intp)
+    first_indices[codes[::-1]] = np.arange(len(codes))[::-1]
+    # Keep only the most frequent patterns, since free text may have as many patterns as rows.
+    kept = np.argsort(-counts, kind="stable")[:_MAX_PATTERNS]
+    kept = kept[counts[kept] > 0]
+
+    summary = TextSummary()
+    stripped = [pattern.strip() for pattern in patterns.take(kept).to_pylist()]
+    examples = text.take(first_indices[kept]).to_pylist()
+    for pattern, count, example in zip(stripped, counts[kept].tolist(), examples, strict=True):
+        summary.patterns[pattern] += count
+        summary.examples.setdefault(pattern, example[:MAX_TEXT_BYTES].strip())
+    summary.n_uncounted = int(counts.sum()) - summary.patterns.total()
+    return summary
+
+
+def _infer_unit(patterns: Counter[str]) -> str:
+    """Return the most common text beside the numbers, such as "€" for "9.99 €", or ""."""
+    units: Counter[str] = Counter()
+    for pattern, n_rows in patterns.items():
+        unit = "" if _PLAIN_NUMBER.fullmatch(pattern) else _BESIDE_UNITS.sub("", pattern)
+        units[unit] += n_rows
+    return max(units, key=lambda unit: (units[unit], unit), default="")
+
+
+def infer_number_format(
+    summary: TextSummary,
+    min_fraction: float = 1.0,
+    decimals: Collection[str] = ".,",
+) -> NumberFormat | None:
+    """Infer the format of the numbers in a column, or return None if too few values are numbers.
+
+    At least ``min_fraction`` of the non-missing values must be numbers. ``decimals`` lists the
+    candidate decimal separators. The separator in the result is "" if it is ambiguous, that is, if
+    every point and comma could also be a thousands separator, as in "1,234".
+    """
+    patterns = summary.known
+    unit = _infer_unit(patterns)
+    if unit not in UNITS:
+        return None
+
+    rows_by_mark = dict.fromkeys(decimals, 0)
+    number_patterns = []
+    for pattern, n_rows in patterns.items():
+        marks = [mark for mark in _decimals_of(pattern, unit) if mark in decimals]
+        for mark in marks:
+            rows_by_mark[mark] += n_rows
+        if marks:
+            number_patterns.append(pattern)
+
+    best_mark = max(rows_by_mark, key=lambda mark: rows_by_mark[mark])
+    if rows_by_mark[best_mark] < max(1, min_fraction * summary.n_known):
+        return None
+    is_tie = rows_by_mark.get(".") == rows_by_mark.get(",")
+    if not is_tie:
+        return NumberFormat(best_mark, unit)
+
+    # No value settles the decimal separator, as with "12", "1,234" or "110 001". If all values have
+    # the last form, they are more likely identifiers, such as postcodes.
+    has_one_pattern = len(number_patterns) == 1
+    if has_one_pattern and re.search(r"\d[\s']\d", number_patterns[0]):
+        return None
+    has_point_or_comma = any(re.search(r"\d[.,]\d", pattern) for pattern in number_patterns)
+    return NumberFormat("" if has_point_or_comma else ".", unit)
+
+
+def guess_number_format(summary: TextSummary) -> NumberFormat | None:
+    """Guess the number format of a column, or return None unless most values are numbers.
+
+    - If most values are durations, such as "2 days", the result is `DURATION`.
+    - Identifiers such as "01067" are not numbers.
+    - If every comma is followed by three digits, commas are thousands separators.
+    - If every point is followed by three digits, points are thousands separators, but only if the
+      column also has numbers without a point.
+    - The result is None if the column is ambiguous. For example, the point in "$1.234" could be a
+      decimal or a thousands separator, and "1,2" could be a list of two survey answers.
+    """
+    n_durations = sum(n for pattern, n in summary.patterns.items() if _DURATION.fullmatch(pattern))
+    if 2 * n_durations > summary.n_known:
+        return DURATION
+    form = infer_number_format(summary, min_fraction=0.5)
+    if form is None:
+        return None
+    # In a pattern, a leading zero stays 0 and other digits become 9, so [09] is any digit.
+    number_patterns = [pattern for pattern in summary.patterns if _decimals_of(pattern, form.unit)]
+    marked = [pattern for pattern in number_patterns if "." in pattern or "," in pattern]
+    if not marked and any(re.match("0[09]{2}", pattern) for pattern in summary.patterns):
+        return None  # identifiers, such as "01067"
+    has_only_single_digits = not re.search("[09]{2}", " ".join(number_patterns))
+    if form == NumberFormat(decimal=",") and has_only_single_digits:
+        return None  # lists, such as "1,2"
+    is_decimal_settled = form.decimal != ""
+    if is_decimal_settled:
+        return form
+    unmarked = [pattern for pattern in number_patterns if pattern not in marked]
+    return _guess_decimal(marked, unmarked, form.unit)
+
+
+def _guess_decimal(marked: list[str], unmarked: list[str], unit: str) -> NumberFormat | None:
+    """Guess the decimal separator of a column that a point and a comma fit equally well.
+
+    ``marked`` are its digit patterns with a point or comma, and ``unmarked`` the others. Returns
+    None if the column remains ambiguous.
+    """
+    if all(len(_decimals_of(pattern, unit)) == 1 for pattern in marked):
+        return NumberFormat(".", unit)  # values like "1.5" and "2,5" are unambiguous
+    n_with_point = sum("." in pattern for pattern in marked)
+    if not n_with_point:
+        return NumberFormat(".", unit)  # The comma in "1,234" is taken to group thousands.
+    if n_with_point < len(marked):
+        return None  # Nothing decides between "1.234" and "1,234".
+    if unit and not unmarked:
+        return None  # All values are like "$1.234".
+    # "1.234" is a whole number next to "567", but a fraction next to "5678" or on its own.
+    has_ungrouped_thousands = re.search("[09]{4}", " ".join(unmarked))
+    points_group_thousands = unmarked and not has_ungrouped_thousands
+    return NumberFormat("," if points_group_thousands else ".", unit)
+
+
+def count_numeric_rows(summary: TextSummary, form: NumberFormat) -> int:
+    """Count the rows that parse as a finite number in the given format."""
+    if form == DURATION:
+        return sum(n for pattern, n in summary.patterns.items() if _is_duration(pattern))
+    return sum(
+        n
+        for pattern, n in summary.patterns.items()
+        # A pattern shows its digits as 0 or 9. Requiring one rules out "inf".
+        if re.search("[09]", pattern) and _decimal_of(pattern, form)
+    )
+
+
+def infer_time_format(summary: TextSummary, min_fraction: float = 1.0) -> str | None:
+    """Infer the datetime format of a column, such as "%d.%m.%Y" or "ISO8601".
+
+    Returns None if less than ``min_fraction`` of the non-missing values are datetimes, and "" if
+    several formats fit equally well, as when the order of day and month is ambiguous.
+    """
+    most = max(summary.times.values(), default=0)
+    if most < max(1, min_fraction * summary.n_known):
+        return None
+    best = [form for form, n in summary.times.items() if n == most]
+    return best[0] if len(best) == 1 else ""
+
+
+def parse_numbers(
+    text: pa.Array, form: NumberFormat, is_strict: bool = False
+) -> NDArray[np.float64]:
+    """Parse an Arrow string array as numbers; values that cannot be parsed become NaN.
+
+    Unless ``is_strict`` is set, an unambiguous value such as "0.5" is accepted even in a column
+    with decimal commas. "1,234" is rejected if the format does not specify a decimal separator.
+    """
+    if form == DURATION:
+        return _read_durations(text)
+    codes, patterns = _encode_patterns(text)
+    pattern_decimals = [_decimal_of(pattern, form, is_strict) for pattern in patterns]
+    numbers = np.full(len(codes), np.nan)
+    # The values that share a decimal separator are parsed together.
+    for decimal in sorted(set(pattern_decimals) - {""}):
+        is_pattern_selected = [mark == decimal for mark in pattern_decimals]
+        is_selected = np.array([*is_pattern_selected, False])[codes]  # Nulls have the code -1.
+        part = text if is_selected.all() else text.filter(is_selected)
+        numbers[is_selected] = _parse(
+            part, list(compress(patterns, is_pattern_selected)), decimal, form.unit
+        )
+    return numbers
+
+
+def _is_duration(text: str) -> bool:
+    return bool(_DURATION.fullmatch(text) or _LOOSE_DURATION.fullmatch(text))
+
+
+def _read_durations(text: pa.Array) -> NDArray[np.float64]:
+    codes, values = _factorize(text)
+    seconds = [parse_number(value, DURATION) for value in values]
+    return np.array([*seconds, math.nan])[codes]  # nulls (code -1) select the final NaN
+
+
+def _parse(text: pa.Array, patterns: list[str], decimal: str, unit: str) -> NDArray[np.float64]:
+    """Convert an Arrow array of valid numeric strings to floats.
+
+    ``patterns`` lists the digit patterns that occur in ``text``, such as "9,999.99". They show
+    which characters have to be removed or replaced before the cast.
+    """
+    import pyarrow as pa
+    from pyarrow import compute
+
+    if unit:
+        text = compute.replace_substring(text, unit, "")
+        patterns = [pattern.replace(unit, "") for pattern in patterns]
+    characters = set("".join(patterns))
+    for unwanted in sorted(characters - {*_KEPT, decimal, _MINUS}):
+        text = compute.replace_substring(text, unwanted, "")
+    for mark, plain in ((_MINUS, "-"), (decimal, ".")):
+        if mark in characters and mark != plain:
+            text = compute.replace_substring(text, mark, plain)
+    numbers: NDArray[np.float64] = text.cast(pa.float64()).to_numpy(zero_copy_only=False)
+    return numbers
+
+
+def parse_number(text: str, form: NumberFormat) -> float:
+    """Parse one string by the rules of `parse_numbers`, avoiding the overhead of Arrow.
+
+    In the format `DURATION`, the result is in seconds, and a bare number is accepted too.
+    """
+    text = text.strip()
+    if form == DURATION and _is_duration(text):
+        import pandas as pd
+
+        with suppress(ValueError, OverflowError):
+            # pandas has deprecated the unit "d", as in "3d", in favor of "D".
+            return pd.Timedelta(re.sub("d(?![a-z])", "D", text)).total_seconds()
+    if len(text.encode()) > MAX_TEXT_BYTES:
+        return math.nan
+    decimal = _decimal_of(text, form)
+    if not decimal:
+        return math.nan
+    plain = text.replace(form.unit, "").replace(_MINUS, "-")
+    without_grouping = re.sub(rf"[^{_KEPT}{decimal}]", "", plain)
+    return float(without_grouping.replace(decimal, "."))
+
+
+def has_offset(text: str) -> bool:
+    """Whether a datetime string includes a UTC offset. Its digits may have been replaced by 9."""
+    return _OFFSET.search(text) is not None
+
+
+def list_patterns(text: pa.Array) -> list[str]:
+    """Return the distinct digit patterns, such as "9,999.99", in an Arrow array of strings."""
+    _, patterns = _encode_patterns(text)
+    return patterns
+
+
+def parse_times(text: pa.Array, form: str, zone: str | None = None) -> Times:
+    """Parse an Arrow string array as datetime64[us]; values that cannot be parsed become NaT.
+
+    Times with a UTC offset are converted to ``zone``, which defaults to UTC.
+    """
+    import pyarrow as pa
+    from pyarrow import compute
+
+    regex = _time_patterns()[form]
+    codes, patterns = _encode_patterns(text)
+    is_pattern_valid = [bool(regex.fullmatch(pattern.strip())) for pattern in patterns]
+    valid_patterns = compress(patterns, is_pattern_valid)
+    is_valid = np.array([*is_pattern_valid, False])[codes]  # Nulls have the code -1.
+    if not is_valid.all():
+        text = compute.if_else(pa.array(is_valid), text, None)
+    if form == ISO and not any(map(has_offset, valid_patterns)):
+        with suppress(pa.ArrowInvalid):  # raised for impossible dates, such as 2024-02-30
+            times: Times = text.cast(pa.timestamp("us")).to_numpy(zero_copy_only=False)
+            return times
+    return _parse_times_with_pandas(text, form, zone)
+
+
+def _parse_times_with_pandas(text: pa.Array, form: str, zone: str | None) -> Times:
+    """Parse each distinct value once. This is slower than Arrow, but takes any format."""
+    import pandas as pd
+
+    codes, distinct = _factorize(text)
+    stripped = pd.Series([value.strip() for value in distinct], dtype=object)
+    utc_times = pd.to_datetime(stripped, format=form, errors="coerce", utc=True)
+    local = utc_times.dt.tz_localize(None)
+    if zone is not None:
+        # Only times with a UTC offset are converted. The others are local already.
+        is_absolute = np.array(list(map(has_offset, distinct)), bool)
+        local = local.mask(is_absolute, utc_times.dt.tz_convert(zone).dt.tz_localize(None))
+    parsed: Times = np.append(local.to_numpy("M8[us]"), np.datetime64("NaT", "us"))
+    return parsed[codes]  # Nulls have the code -1, which selects the NaT.
+
+
+def parse_time(text: str, form: str) -> datetime | None:
+    """Parse one string as a datetime, or return None if it is invalid or ambiguous.
+
+    ISO 8601 is tried first, then the format ``form``, and then all other known formats.
+    """
+    text = text.strip()
+    parsed = {
+        candidate: _try_time_format(text, candidate)
+        for candidate, regex in _time_patterns().items()
+        if regex.fullmatch(text)
+    }
+    preferred = parsed.get(ISO) or parsed.get(form)
+    if preferred:
+        return preferred
+    # Never swap day and month: "08/13/2024" is invalid in a column of dates like "13/08/2024".
+    swapped_date = form.partition(" ")[0].translate(_SWAP_DAY_AND_MONTH)
+    others = {
+        time
+        for candidate, time in parsed.items()
+        if time is not None and candidate.partition(" ")[0] != swapped_date
+    }
+    return others.pop() if len(others) == 1 else None
+
+
+def _try_time_format(text: str, form: str) -> datetime | None:
+    with suppress(ValueError):  # raised for impossible dates, such as 2024-02-30
+        if form != ISO:
+            return datetime.strptime(text, form)
+        return datetime.fromisoformat(text.replace(" UTC", "Z").replace(" Z", "Z"))
+    return None
+
+
+def _factorize(text: pa.Array) -> tuple[NDArray[np.intp], list[str]]:
+    """Return (codes, distinct values) like `pandas.factorize`; null rows get the code -1."""
+    codes, values = _dictionary_encode(text)
+    return codes, values.to_pylist()
+
+
+def _dictionary_encode(text: pa.Array) -> tuple[NDArray[np.intp], pa.Array]:
+    """Return each string's index among the distinct strings (-1 if null), and those strings."""
+    encoded = text.dictionary_encode()
+    if hasattr(encoded, "combine_chunks"):
+        encoded = encoded.combine_chunks()
+    codes = encoded.indices.fill_null(-1).to_numpy(zero_copy_only=False)
+    return codes.astype(np.intp), encoded.dictionary
+
+
+def _encode_patterns(text: pa.Array) -> tuple[NDArray[np.intp], list[str]]:
+    """Replace the digits of each string by 9, and factorize the resulting patterns.
+
+    Returns a code for each row (-1 for null), and the list of distinct patterns that it indexes.
+    """
+    return _factorize(_replace_digits(text))
+
+
+def _replace_digits(text: pa.Array) -> pa.Array:
+    """Return the digit pattern of each string, such as "9,999.99" for "1,234.50".
+
+    A pattern is as long as its string, so we translate the bytes and reuse Arrow's other buffers.
+    """
+    import pyarrow as pa
+    from pyarrow import compute
+
+    if isinstance(text, pa.ChunkedArray):
+        text = text.combine_chunks()
+    text = text.cast(pa.large_string())
+    is_long = compute.greater(compute.binary_length(text), MAX_TEXT_BYTES)
+    if compute.any(is_long).as_py():
+        text = compute.if_else(is_long, _LONG, text)
+    null_bitmap, offset_buffer, data_buffer = text.buffers()
+    bounds = np.frombuffer(offset_buffer, np.int64)[text.offset : text.offset + len(text) + 1]
+    characters = np.frombuffer(data_buffer or b"", np.uint8)
+    patterns = _PATTERN_OF.take(characters)
+    _keep_leading_zeros(patterns, characters, bounds)
+    return pa.LargeStringArray.from_buffers(
+        len(text),
+        offset_buffer,
+        pa.py_buffer(patterns),
+        null_bitmap=null_bitmap,
+        null_count=text.null_count,
+        offset=text.offset,
+    )
+
+
+def _keep_leading_zeros(
+    patterns: NDArray[np.uint8], characters: NDArray[np.uint8], bounds: NDArray[np.int64]
+) -> None:
+    """Write leading zeros back into ``patterns``, in which every digit has been replaced by 9.
+
+    For example, the pattern of "01067" changes from "99999" to "09999". ``characters`` holds the
+    original bytes of all strings, and string i runs from ``bounds[i]`` to ``bounds[i + 1]``.
+    """
+    # A cursor in each string moves past any sign and unit, and is dropped at the first digit.
+    cursors = bounds[:-1]
+    ends = bounds[1:]
+    for _ in range(_BYTES_BEFORE_DIGITS + 1):
+        has_next = cursors + 1 < ends
+        cursors = cursors[has_next]
+        ends = ends[has_next]
+
+        current = characters[cursors]
+        zeros = cursors[current == ord("0")]
+        # The zero is kept before a digit, point or comma, as in "01" and "0.5".
+        is_leading = _AFTER_ZERO[patterns[zeros + 1]]
+        patterns[zeros[is_leading]] = ord("0")
+
+        is_before_digits = _PATTERN_OF[current] != ord("9")
+        cursors = cursors[is_before_digits] + 1
+        ends = ends[is_before_digits]
+
+
+def _decimal_of(pattern: str, form: NumberFormat, is_strict: bool = False) -> str:
+    """Choose the decimal separator for parsing a string, or return "" if it cannot be parsed.
+
+    The separator of ``form`` is preferred. Another is accepted if the string is unambiguous, unless
+    ``is_strict`` is set and ``form`` has a separator.
+    """
+    possible = _decimals_of(pattern, form.unit)
+    if form.decimal in possible:
+        return form.decimal
+    if is_strict and form.decimal:
+        return ""
+    if not possible:
+        return ""
+    if len(possible) == 1:
+        return possible[0]
+    # Both are possible: "1.234" is read with a decimal point, but "1,234" stays unparsed.
+    return "" if "," in pattern else "."
+
+
+def _decimals_of(pattern: str, unit: str) -> list[str]:
+    """Return the decimal separators ("." or "," or both) that make a string a valid number."""
+    if unit:
+        before, _, after = pattern.partition(unit)
+        is_unit_inside_number = before.strip(f" +-{_MINUS}") and after.strip()
+        if is_unit_inside_number:
+            return []
+        pattern = before + after
+    # Normalize the minus sign, and close a gap between the sign and the digits.
+    pattern = _AFTER_SIGN.sub(r"\1", pattern.replace(_MINUS, "-").strip())
+    return [mark for mark, regex in _NUMBERS.items() if regex.fullmatch(pattern)]

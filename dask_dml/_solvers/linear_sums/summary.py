@@ -1,0 +1,260 @@
+"""The data summary of linear models and decompositions.
+
+The first pass over the data (the data summary) can also draw a random subsample of the rows, and
+compute the moments (means and scatter matrix) of the features and target. From the moments, the
+squared loss, its gradient and its Hessian follow for any coefficients, without another pass.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+from typing import Any, Self
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dask_dml._engine.data_summary import (
+    DataSummary,
+    DataSummaryQuery,
+    aligned_weight,
+)
+from dask_dml._engine.query import Block
+from dask_dml._engine.sums import values_of
+from dask_dml._numerics.loss.losses import (
+    SquaredLoss,
+)
+from dask_dml._numerics.matrix.column_groups import compute_predecessors
+from dask_dml._numerics.matrix.operations import BlockMatrix, matrix_nbytes
+from dask_dml._numerics.matrix.sampling import sample_rows
+from dask_dml._numerics.matrix.statistics import Moments
+from dask_dml._partitions.block_source import RawBlock
+from dask_dml._solvers.linear_sums.block_sums import Statistics, block_statistics
+from dask_dml._solvers.linear_sums.request import Request
+from dask_dml._utils.typing import Array
+
+# `block_moments` centers a block on the mean of its first `_PILOT_ROWS` rows. Using the exact mean
+# would take an extra pass over the block.
+_PILOT_ROWS = 256
+_SAMPLE_SEED = 20091
+
+
+@dataclass(frozen=True)
+class JointMoments(Moments):
+    """The moments of p features followed by T targets, with a full scatter matrix.
+
+    The scatter is ``sum_i s_i (x_i - mean) (x_i - mean)^T``, of shape (p + T, p + T). Entries that
+    pair two different targets are meaningless.
+    """
+
+    n_rows: int = 0
+    n_targets: int = 1
+
+    def __add__(self, other: Self) -> Self:
+        return replace(super().__add__(other), n_rows=self.n_rows + other.n_rows)
+
+    @staticmethod
+    def _square(deviation: Any, weight: Any) -> Any:
+        return weight * np.outer(deviation, deviation)
+
+    def select_target(self, number: int) -> Self:
+        """Return the moments of all features and a single target."""
+        n_columns = len(self.mean) - self.n_targets
+        kept = np.append(np.arange(n_columns), n_columns + number)
+        scatter = self.scatter[np.ix_(kept, kept)]
+        return replace(self, mean=self.mean[kept], scatter=scatter, n_targets=1)
+
+    def statistics(self, request: Request) -> Statistics:
+        """Compute the squared loss and its derivatives from the moments, without reading any data.
+
+        The moments must have a single target. The absolute error of the loss is about 1e-16 times
+        the sum of squares of the target and the predictions. Precision is therefore lost when the
+        residuals are much smaller than the target and the predictions.
+        """
+        n_columns = len(request.center)
+        n_terms = request.theta.shape[1]
+        coef = request.theta[0, :n_columns]
+        intercept = request.theta[0, n_columns:].sum()  # 0 if there is none
+        # In `mean` and `scatter`, the last index is the target.
+        feature_means = self.mean[:-1] - request.center
+        mean_residual = float(coef @ feature_means + intercept - self.mean[-1])
+        # The centered residuals times each centered feature and, last, times the centered target.
+        residual_products = self.scatter[:, :-1] @ coef - self.scatter[:, -1]
+        residual_scatter = float(residual_products[:-1] @ coef - residual_products[-1])
+        # The intercept acts as a column of ones, which has mean one and no scatter.
+        term_means = np.append(feature_means, np.ones(n_terms - n_columns))
+        gradient = (self.weight * mean_residual) * term_means
+        gradient[:n_columns] += residual_products[:-1]
+        gram = None
+        if request.order == 2:
+            gram = self.weight * (term_means[:, None] * term_means)
+            gram[:n_columns, :n_columns] += self.scatter[:-1, :-1]
+        loss = 0.5 * (residual_scatter + self.weight * mean_residual**2)
+        return Statistics(self.n_rows, loss, gradient[None], gram)
+
+
+def block_moments(
+    X: BlockMatrix, target: NDArray[np.generic], weight: Array | None
+) -> JointMoments:
+    """Compute the means and the scatter matrix of one block's features and targets.
+
+    The target has shape (n,) or (n, T).
+    """
+    n_columns = X.shape[1]
+    values: Array = np.require(target, np.float64, ["C", "A"])
+    target_columns = np.ascontiguousarray(values.T) if values.ndim == 2 else values[None]
+    n_targets = len(target_columns)
+    size = n_columns + n_targets
+    if weight is None:
+        pilot_rows = np.arange(min(len(values), _PILOT_ROWS))
+    else:
+        pilot_rows = np.flatnonzero(weight > 0.0)[:_PILOT_ROWS]
+    is_weightless = len(pilot_rows) == 0
+    if is_weightless:
+        return JointMoments(
+            weight=0.0,
+            mean=np.zeros(size),
+            scatter=np.zeros((size, size)),
+            n_rows=len(values),
+            n_targets=n_targets,
+        )
+
+    # Sum the products around the means of the first rows, and then correct for the true means.
+    feature_center = _compute_column_means(X[pilot_rows])
+    target_centers = np.array([math.fsum(y[pilot_rows]) / len(pilot_rows) for y in target_columns])
+    total_weight, column_sums, products = _sum_products(
+        X, target_columns, weight, feature_center, target_centers
+    )
+    mean_deviation = column_sums / total_weight
+    scatter = products - total_weight * (mean_deviation[:, None] * mean_deviation)
+    return JointMoments(
+        total_weight,
+        mean_deviation + np.append(feature_center, target_centers),
+        scatter,
+        n_rows=len(values),
+        n_targets=n_targets,
+    )
+
+
+def _sum_products(
+    X: BlockMatrix,
+    target_columns: Array,
+    weight: Array | None,
+    feature_center: Array,
+    target_centers: Array,
+) -> tuple[float, Array, Array]:
+    """Return the total weight, and the weighted sums of the centered columns and their products.
+
+    The columns are the features followed by the targets. Different targets get the product 0.
+    """
+    n_columns = X.shape[1]
+    size = n_columns + len(target_columns)
+    products = np.zeros((size, size))
+    column_sums = np.zeros(size)
+    total_weight = 0.0
+    with_centers = zip(target_columns, target_centers, strict=True)
+    for column, (y, target_center) in enumerate(with_centers, start=n_columns):
+        # The sums of the squared loss hold all these products. With zero coefficients and this
+        # intercept, the residual is ``target_center - y``, which centers y without copying it.
+        theta = np.append(np.zeros(n_columns), target_center)[None]
+        is_first_target = column == n_columns  # All targets have the same Gram matrix.
+        request = Request(SquaredLoss(), theta, feature_center, order=2 if is_first_target else 1)
+        sums = block_statistics(request, X, y, weight)
+        # The last index of `gram` and `gradient` is the column of ones, which gives plain sums.
+        if sums.gram is not None:
+            total_weight = float(sums.gram[-1, -1])
+            products[:n_columns, :n_columns] = sums.gram[:-1, :-1]
+            column_sums[:n_columns] = sums.gram[-1, :-1]
+        with_features = -sums.gradient[0, :-1]
+        products[column, :n_columns] = with_features
+        products[:n_columns, column] = with_features
+        products[column, column] = 2.0 * sums.loss
+        column_sums[column] = -sums.gradient[0, -1]
+    return total_weight, column_sums, products
+
+
+def _compute_column_means(X: BlockMatrix) -> Array:
+    # This reuses the squared-loss kernel. With zero coefficients and a target of -1, every residual
+    # is 1, so the gradient equals the column sums.
+    n_rows, n_columns = X.shape
+    request = Request(SquaredLoss(), np.zeros((1, n_columns)), np.zeros(n_columns), order=1)
+    sums = block_statistics(request, X, target=-np.ones(n_rows), weight=None)
+    return np.asarray(sums.gradient[0] / n_rows)
+
+
+@dataclass(frozen=True)
+class LinearDataSummary(DataSummary):
+    """A `DataSummary` that can also hold a random subsample and the data's second moments."""
+
+    sample: tuple[RawBlock, ...] = ()  # rows drawn from each block, in block order
+    moments: JointMoments | None = None  # moments of the features and target, for least squares
+    # Reveals the one-hot groups of sparse or categorical data; see `compute_predecessors`.
+    predecessors: NDArray[np.intp] | None = None
+
+    def __add__(self, other: Self) -> Self:
+        moments = None
+        if self.moments is not None and other.moments is not None:
+            moments = self.moments + other.moments
+        predecessors = None
+        if self.predecessors is not None and other.predecessors is not None:
+            predecessors = np.maximum(self.predecessors, other.predecessors)
+        return replace(
+            super().__add__(other),
+            sample=self.sample + other.sample,
+            moments=moments,
+            predecessors=predecessors,
+        )
+
+    def split_targets(self) -> list[Self]:
+        summaries = super().split_targets()
+        if self.moments is None or not self.targets:
+            return summaries
+        return [
+            replace(summary, moments=self.moments.select_target(number))
+            for number, summary in enumerate(summaries)
+        ]
+
+    @property
+    def nbytes(self) -> int:
+        sampled = sum(rows.y.nbytes + matrix_nbytes(rows.X) for rows in self.sample)
+        optional = (self.moments, self.predecessors)
+        return super().nbytes + sampled + sum(part.nbytes for part in optional if part is not None)
+
+
+@dataclass(frozen=True)
+class LinearDataSummaryQuery(DataSummaryQuery):
+    """Query that summarizes all rows, and optionally draws a subsample and computes moments."""
+
+    sample_fraction: float = 0.0
+    with_moments: bool = False
+    with_predecessors: bool = False
+
+    is_bulky = True  # the subsample can be large
+
+    @property
+    def is_aggregate(self) -> bool:  # type: ignore[override]
+        return self.sample_fraction == 0.0
+
+    def __call__(self, block: Block) -> LinearDataSummary:
+        """Summarize a block, adding a subsample, moments or column predecessors if asked to."""
+        summary = self.finish(super().__call__(block))  # This makes it a `LinearDataSummary`.
+        weight = aligned_weight(block.sample_weight)
+        if self.sample_fraction > 0.0:
+            seed = _SAMPLE_SEED, block.number
+            drawn = sample_rows(block.X.shape[0], self.sample_fraction, seed)
+            drawn_weight = None if weight is None else weight[drawn]
+            summary = replace(
+                summary, sample=(RawBlock(block.X[drawn], block.y[drawn], drawn_weight),)
+            )
+        if self.with_moments:
+            summary = replace(summary, moments=block_moments(block.X, block.y, weight))
+        if self.with_predecessors and not isinstance(block.X, np.ndarray):
+            summary = replace(summary, predecessors=compute_predecessors(block.X))
+        return summary
+
+    def finish(self, total: DataSummary) -> LinearDataSummary:
+        """Convert `total` to a `LinearDataSummary`.
+
+        This is needed because data that is split by columns produces only the base `DataSummary`.
+        """
+        return LinearDataSummary(*values_of(total))

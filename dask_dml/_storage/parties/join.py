@@ -1,0 +1,515 @@
+"""Join the stores of several parties, either column-wise by row id or by concatenating rows.
+
+A `PartyReader` reads each party's data where that is permitted: in this process, or on the party's
+own workers.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import chain, pairwise
+from operator import methodcaller
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import dask.array as da
+import numpy as np
+from dask.optimization import cull
+from numpy.typing import NDArray
+
+from dask_dml._partitions.block_source import needs_cluster
+from dask_dml._partitions.chunking import BlockGrid
+from dask_dml._partitions.conversion import compute_columns
+from dask_dml._partitions.dask_arrays import concatenate_columns
+from dask_dml._partitions.indexing import choose_row_chunks, select_rows
+from dask_dml._partitions.integer_features import widen_integers
+from dask_dml._partitions.parties.access import NAME_SEPARATORS
+from dask_dml._partitions.parties.results import PartyArray, Placement
+from dask_dml._partitions.values.dtypes import default_names
+from dask_dml._storage.parties.federated_dataset import (
+    JoinedRows,
+    OwnedDataset,
+    Party,
+    require_features,
+)
+from dask_dml._storage.zarr.dataset import Dataset, open_single_dataset
+from dask_dml._storage.zarr.feature_formats import working_type
+from dask_dml._storage.zarr.locations import options_of, resolve_location
+from dask_dml.errors import DataError, IncompatibleError
+
+if TYPE_CHECKING:
+    import pandas as pd  # Imported lazily, because pandas would cost every worker 65 MB.
+
+logger = logging.getLogger(__name__)
+Result = TypeVar("Result")
+
+# Length of a hashed row id. With 16 bytes, the probability of a collision among 10^9 ids is 1e-21.
+HASH_BYTES = 16
+_MAX_KEY_BYTES = hashlib.blake2b.MAX_KEY_SIZE
+
+
+@dataclass(eq=False)
+class PartyReader:
+    """Reads the data of all parties in this process; subclasses read it on workers.
+
+    ``is_pinned`` is True if each party's data may be read only by that party's workers. This is
+    the case if the user named the parties with ``owners=``.
+    """
+
+    is_pinned: bool
+
+    def open(self, party: str, store: object, storage_options: Mapping[str, Any] | None) -> Dataset:
+        """Open a party's store, and check that all of the party's processes can read it."""
+        return open_single_dataset(store, storage_options)
+
+    def run(self, party: str, function: Callable[..., Result], *arguments: object) -> Result:
+        """Call a function in one of the party's processes."""
+        return function(*arguments)
+
+    def read(self, party: str, array: da.Array) -> NDArray[Any]:
+        """Fetch an array from a party, without leaving it anywhere that Dask could copy it from."""
+        if needs_cluster(dict(array.dask)):  # The user has put these values on the cluster.
+            return compute_columns(values=array)["values"]
+        # The full graph may hold tasks of other parties, with the positions of their rows.
+        needed, _ = cull(dict(array.dask), array.__dask_keys__())
+        array = da.Array(needed, array.name, array.chunks, meta=array._meta)
+        return np.asarray(self.run(party, methodcaller("compute", scheduler="synchronous"), array))
+
+    def pin(self, array: da.Array, chunk_parties: Sequence[str]) -> da.Array:
+        """Return the array unchanged. Subclasses compute each row chunk at the party given."""
+        return array
+
+
+def default_party_names(
+    stores: Sequence[object], storage_options: Mapping[str, Any] | None = None
+) -> list[str]:
+    """Name each party after the last path component of its store, numbering any duplicates."""
+    names: list[str] = []
+    for store in stores:
+        location = resolve_location(store, options_of(store, storage_options))
+        stem = location.name.removesuffix(".zarr")
+        name = stem
+        number = 1
+        while name in names:
+            number += 1
+            name = f"{stem}-{number}"
+        names.append(name)
+    return names
+
+
+def check_party_names(names: Sequence[str], n_stores: int) -> None:
+    """Raise IncompatibleError unless there is one valid party name for each store.
+
+    Names must be unique and non-empty. Workers are matched to parties by name prefix, so "a" and
+    "a-b" also conflict: a worker named "a-b" would belong to both parties.
+    """
+    if isinstance(names, str) or len(names) != n_stores:
+        given = repr(names) if isinstance(names, str) else f"{len(names)} names"
+        raise IncompatibleError(
+            f"owners must have a name for each of the {n_stores} stores, in their order, found "
+            f"{given}"
+        )
+    for name in names:
+        if not isinstance(name, str) or not name:
+            raise IncompatibleError(f"owners must be names, found {name!r}")
+        if list(names).count(name) > 1:
+            raise IncompatibleError(f"owners must have different names, found {name!r} twice")
+        prefixes = tuple(name + separator for separator in NAME_SEPARATORS)
+        longer = [other for other in names if str(other).startswith(prefixes)]
+        if longer:
+            raise IncompatibleError(
+                f"owners {name!r} and {longer[0]!r} cannot be told apart by the names of their "
+                f"workers: {longer[0]} could be a worker of {name!r}. Rename one"
+            )
+
+
+def join_stores(
+    stores: Mapping[str, object],
+    key: bytes | str | None,
+    target: str | None,
+    reader: PartyReader,
+    storage_options: Mapping[str, Any] | None = None,
+) -> OwnedDataset:
+    """Join the columns of several parties' stores by row id; see `dask_dml.open_dataset`.
+
+    - ``stores`` maps party names to stores.
+    - ``key`` is the secret with which ids are hashed. If it is None, ids are compared directly.
+    - ``target`` names the party that provides y. If it is None, all parties that have a y must
+      agree on its values, and the first such party provides it. That party sets the order of the
+      rows; if no party has a y, the first one does.
+    """
+    secret = None if key is None else _encode_key(key)
+    if target is not None and target not in stores:
+        raise IncompatibleError(
+            f"target={target!r} is not one of the parties: use one of "
+            f"{', '.join(map(repr, stores))}"
+        )
+    datasets = {
+        name: reader.open(name, store, options_of(store, storage_options))
+        for name, store in stores.items()
+    }
+    url = ", ".join(dataset.url for dataset in datasets.values())
+    if not any(dataset.n_columns for dataset in datasets.values()):
+        raise DataError(
+            f"none of the stores {url} has columns: add the store of a party that holds features"
+        )
+    ids = _require_ids(datasets)
+    feature_names = _join_feature_names(datasets)
+    parties_with_target = _select_target_parties(datasets, target)
+    target_holder = parties_with_target[0] if parties_with_target else None
+    leader = next(iter(datasets)) if target_holder is None else target_holder
+
+    # Match the rows, in the order of the party `leader`.
+    id_values = {name: reader.run(name, read_ids, values, secret) for name, values in ids.items()}
+    row_indices = align(id_values, leader)
+    chunk_size_by_party = [max(dataset.grid.row_chunks) for dataset in datasets.values()]
+    row_chunks = choose_row_chunks(
+        row_indices[leader], datasets[leader].grid.row_chunks, target_size=min(chunk_size_by_party)
+    )
+    if len(parties_with_target) > 1:
+        digests = {
+            name: reader.run(name, target_digests, datasets[name].y, row_indices[name], row_chunks)
+            for name in parties_with_target
+        }
+        _check_agreement(digests, datasets)
+    for name, dataset in datasets.items():
+        if name != leader and dataset.sample_weight is not None:
+            logger.warning("sample weights of %r are ignored: those of %r are used", name, leader)
+
+    # Put the matched rows of all parties side by side.
+    matched = {
+        name: select_rows(datasets[name], row_indices[name], row_chunks) for name in datasets
+    }
+    leader_rows = matched[leader]
+    widths = [dataset.n_columns for dataset in datasets.values()]
+    column_ranges = pairwise(np.cumsum([0, *widths]).tolist())
+    owners = tuple(
+        Party(
+            name, dataset, columns, holds_target=name == target_holder, is_pinned=reader.is_pinned
+        )
+        for (name, dataset), columns in zip(datasets.items(), column_ranges, strict=True)
+    )
+    parts = tuple(widen_integers(subset.X) for subset in matched.values())
+    row_nbytes = sum(sum(dataset.block_nbytes) / dataset.n_rows for dataset in datasets.values())
+    matched_ids = leader_rows.ids if secret is None else None
+    if matched_ids is not None and reader.is_pinned:
+        # The client has seen these ids, and needs them to tell whose predictions it gets.
+        matched_ids = PartyArray.wrap(matched_ids, Placement(reader, (leader,) * len(row_chunks)))
+    return OwnedDataset(
+        X=concatenate_columns(parts),
+        owners=owners,
+        parts=parts,
+        y=leader_rows.y,
+        sample_weight=leader_rows.sample_weight,
+        ids=matched_ids,
+        grid=BlockGrid(row_chunks, tuple(widths)),
+        block_nbytes=tuple(round(n_rows * row_nbytes) for n_rows in row_chunks),
+        feature_names=feature_names,
+        sample_shape=(len(feature_names),),
+        target=leader_rows.target,
+        classes=leader_rows.classes,
+        url=url,
+        alignment=_count_matches(datasets, row_indices),
+    )
+
+
+def _encode_key(key: object) -> bytes:
+    """Return the secret for hashing ids as bytes, or raise DataError if it is unsuitable."""
+    secret = key.encode() if isinstance(key, str) else key
+    if not (isinstance(secret, bytes) and 1 <= len(secret) <= _MAX_KEY_BYTES):
+        raise DataError(
+            f"key must be text or bytes, from 1 to {_MAX_KEY_BYTES} of them: choose a secret that "
+            "all parties share"
+        )
+    return secret
+
+
+def _list_first(values: Sequence[object], limit: int = 5) -> str:
+    """Format the first few values for a message."""
+    shown = ", ".join(map(repr, values[:limit]))
+    return f"{shown}, ..." if len(values) > limit else shown
+
+
+def _require_ids(datasets: Mapping[str, Dataset]) -> dict[str, da.Array]:
+    """Return each party's ids. Raises DataError if a party has none, or if their types differ."""
+    ids = {}
+    kinds = {}
+    for name, dataset in datasets.items():
+        if dataset.ids is None:
+            raise DataError(
+                f"party {name!r} has no ids in {dataset.url}, by which its rows could be matched: "
+                "write it with ids, write_dataset(..., ids=...) or ingest(..., ids='column')"
+            )
+        ids[name] = dataset.ids
+        kinds[name] = "integers" if dataset.ids.dtype.kind in "iu" else "strings"
+    if len(set(kinds.values())) > 1:
+        details = ", ".join(f"those of {name!r} are {kind}" for name, kind in kinds.items())
+        raise DataError(
+            f"ids of parties cannot be compared: {details}. Write the stores with ids of one kind"
+        )
+    return ids
+
+
+def _count_matches(
+    datasets: Mapping[str, Dataset], rows: Mapping[str, NDArray[np.int64]]
+) -> pd.DataFrame:
+    """Build the table `OwnedDataset.alignment`, and log how many rows the join dropped."""
+    import pandas as pd
+
+    table = pd.DataFrame(index=pd.Index(datasets, name="owner"))
+    table["rows"] = [dataset.n_rows for dataset in datasets.values()]
+    table["matched"] = [len(rows[name]) for name in datasets]
+    table["dropped"] = table["rows"] - table["matched"]
+    table["reordered"] = [bool(np.any(np.diff(rows[name]) < 0)) for name in datasets]
+    dropped = table[table["dropped"] > 0]
+    if len(dropped):
+        counts = ", ".join(
+            f"{row.dropped:,} of {row.rows:,} rows of {name!r}" for name, row in dropped.iterrows()
+        )
+        logger.warning("left out, since their ids are missing at another party: %s", counts)
+    return table
+
+
+def _join_feature_names(datasets: Mapping[str, Dataset]) -> list[str]:
+    """Return the column names of all parties. Raises DataError if two parties share a name.
+
+    Default names (x0, x1, ...) are renumbered by their position in the joined dataset.
+    """
+    joined: list[str] = []
+    party_of: dict[str, str] = {}
+    for party, dataset in datasets.items():
+        columns = dataset.feature_names
+        if columns == default_names(dataset.n_columns):
+            columns = [f"x{len(joined) + j}" for j in range(dataset.n_columns)]
+        twice = [column for column in columns if column in party_of]
+        if twice:
+            shown = _list_first(twice)
+            raise DataError(
+                f"parties {party_of[twice[0]]!r} and {party!r} both have a column {shown}: write "
+                "one of their stores with other feature_names, or without these columns"
+            )
+        party_of.update(dict.fromkeys(columns, party))
+        joined += columns
+    return joined
+
+
+def _select_target_parties(datasets: Mapping[str, Dataset], requested: str | None) -> list[str]:
+    """List the parties that may provide y: only ``requested`` if given, else all that have a y."""
+    with_target = [name for name, dataset in datasets.items() if dataset.y is not None]
+    if requested is None:
+        return with_target
+    if not with_target:
+        raise DataError(
+            f"target={requested!r} has no target in {datasets[requested].url}, and neither has "
+            "any other party: leave out target=..., or write that store with y"
+        )
+    if requested not in with_target:
+        raise DataError(
+            f"target={requested!r} has no target in {datasets[requested].url}: use one of the "
+            f"parties with a target, {', '.join(map(repr, with_target))}"
+        )
+    return [requested]
+
+
+def _check_agreement(digests: Mapping[str, Sequence[str]], datasets: Mapping[str, Dataset]) -> None:
+    """Raise DataError unless all parties have the same `target_digests`."""
+    first, *others = digests
+    for other in others:
+        pairs = zip(digests[first], digests[other], strict=True)
+        differ = [i for i, (one, another) in enumerate(pairs) if one != another]
+        if differ:
+            raise DataError(
+                f"parties {first!r} and {other!r} disagree on the target, "
+                f"{datasets[first].target or 'y'!r} and {datasets[other].target or 'y'!r}: their "
+                f"values at the same ids differ in {len(differ):,} of {len(digests[first]):,} "
+                f"blocks of rows, first in block {differ[0]}. Choose which one to use, "
+                f"target={first!r} or target={other!r}"
+            )
+
+
+def align(ids: Mapping[str, NDArray[Any]], first: str) -> dict[str, NDArray[np.int64]]:
+    """Match rows by id with an inner join, keeping the row order of the party ``first``.
+
+    ``ids`` holds each party's ids: all integers, all strings, or all hashes from `keyed_hashes`.
+    Returns an array of row indices for each party, where element i of every array refers to the
+    same id. Raises DataError if a party has a duplicate id, or if no id is common to all parties.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> rows = align({"bank": np.array([7, 5, 9]), "shop": np.array([4, 9, 7])}, "bank")
+    >>> {name: at.tolist() for name, at in rows.items()}
+    {'bank': [0, 2], 'shop': [2, 1]}
+    """
+    id_indexes = {name: _index_ids(name, values) for name, values in ids.items()}
+    # For each id of `first`, these are its positions at every party, with -1 if it is absent.
+    rows = {name: index.get_indexer(id_indexes[first]) for name, index in id_indexes.items()}
+    is_common = np.all([positions >= 0 for positions in rows.values()], axis=0)
+    if not is_common.any():
+        details = ", ".join(
+            f"{name!r} has {(positions >= 0).sum():,} of them among {len(ids[name]):,}"
+            for name, positions in rows.items()
+            if name != first
+        )
+        raise DataError(
+            f"no id is common to all parties: {first!r} has {len(ids[first]):,} ids, {details}. "
+            "Give ids that identify the same rows at all parties, and the same key if they are "
+            "hashed"
+        )
+    return {name: positions[is_common] for name, positions in rows.items()}
+
+
+def _index_ids(name: str, ids: NDArray[Any]) -> pd.Index[Any]:
+    """Return a party's ids as a pandas Index. Raises DataError for duplicates."""
+    import pandas as pd
+
+    index: pd.Index[Any] = pd.Index(ids, dtype=None if ids.dtype.kind in "iu" else object)
+    if index.is_unique:
+        return index
+    duplicates = index[index.duplicated()].unique().tolist()
+    rows = np.flatnonzero(index == duplicates[0]).tolist()
+    shown = duplicates[0].hex() if isinstance(duplicates[0], bytes) else repr(duplicates[0])
+    raise DataError(
+        f"party {name!r} has {len(duplicates):,} ids more than once: {shown} occurs {len(rows)} "
+        f"times, in rows {_list_first(rows, limit=3)}. An id "
+        "identifies one row: drop the duplicates, or merge them"
+    )
+
+
+def keyed_hashes(ids: NDArray[Any], key: bytes) -> NDArray[np.bytes_]:
+    """Return the keyed 16-byte BLAKE2b hash (RFC 7693) of each id.
+
+    Without the key, the hashes reveal only which ids are equal. Integers are hashed as decimal
+    strings, so their dtype does not matter.
+    """
+    blake2b = hashlib.blake2b
+    hashes = (
+        blake2b(str(value).encode(), key=key, digest_size=HASH_BYTES).digest()
+        for value in ids.tolist()
+    )
+    return np.frombuffer(b"".join(hashes), dtype=f"S{HASH_BYTES}")
+
+
+def read_ids(ids: da.Array, key: bytes | None) -> NDArray[Any]:
+    """Read a party's ids, of shape (n,). If a key is given, return their hashes instead."""
+    plain: NDArray[Any] = ids.compute(scheduler="synchronous")
+    return plain if key is None else keyed_hashes(plain, key)
+
+
+def target_digests(y: da.Array, rows: NDArray[np.int64], row_chunks: Sequence[int]) -> list[str]:
+    """Split ``y[rows]`` into chunks of the sizes ``row_chunks``, and return a digest of each."""
+    y = y.compute(scheduler="synchronous")[rows]
+    if y.dtype.kind in "biuf":
+        y = y.astype(np.float64) + 0.0  # Adding 0.0 turns -0.0 into 0.0, so both hash alike.
+    return [
+        hashlib.blake2b(repr(part.tolist()).encode()).hexdigest()
+        for part in np.split(y, np.cumsum(row_chunks)[:-1])
+    ]
+
+
+def join_rows(
+    stores: Mapping[str, Any], reader: PartyReader, storage_options: Mapping[str, Any] | None = None
+) -> JoinedRows:
+    """Concatenate the rows of several stores into one dataset; see `dask_dml.open_dataset`.
+
+    ``stores`` maps party names to stores.
+    """
+    parties = []
+    for name, store in stores.items():
+        dataset = reader.open(name, store, options_of(store, storage_options))
+        require_features(dataset)
+        column_range = (0, dataset.n_columns)
+        parties.append(
+            Party(
+                name,
+                dataset,
+                column_range,
+                holds_target=dataset.y is not None,
+                is_pinned=reader.is_pinned,
+            )
+        )
+    first, *others = parties
+    for other in others:
+        _check_columns(first, other)
+        _check_formats(first, other)
+
+    datasets = [party.dataset for party in parties]
+    feature_names = datasets[0].feature_names
+    row_chunks = chain.from_iterable(dataset.grid.row_chunks for dataset in datasets)
+    classes = [dataset.classes for dataset in datasets if dataset.classes is not None]
+    return JoinedRows(
+        X=da.concatenate([_select_columns(dataset, feature_names) for dataset in datasets]),
+        y=_join_column("y", datasets),
+        sample_weight=_join_column("sample_weight", datasets),
+        ids=_join_column("ids", datasets),
+        grid=BlockGrid(tuple(row_chunks), (len(feature_names),)),
+        block_nbytes=tuple(chain.from_iterable(dataset.block_nbytes for dataset in datasets)),
+        feature_names=feature_names,
+        sample_shape=datasets[0].sample_shape,
+        target=datasets[0].target,
+        classes=np.unique(np.concatenate(classes)) if len(classes) == len(datasets) else None,
+        url=", ".join(dataset.url for dataset in datasets),
+        owners=tuple(parties),
+    )
+
+
+def _select_columns(dataset: Dataset, names: list[str]) -> da.Array:
+    """Return the features of one store, with the columns in the order of ``names``."""
+    X: da.Array = dataset.X.rechunk({1: -1})
+    if dataset.feature_names != names:
+        index_of = {name: j for j, name in enumerate(dataset.feature_names)}
+        X = X[:, [index_of[name] for name in names]]
+    return X
+
+
+def _join_column(name: str, datasets: Sequence[Dataset]) -> da.Array | None:
+    """Concatenate "y", "sample_weight" or "ids", or return None if any dataset lacks it."""
+    columns = [getattr(dataset, name) for dataset in datasets]
+    return None if any(column is None for column in columns) else da.concatenate(columns)
+
+
+def _check_columns(first: Party, other: Party) -> None:
+    """Raise DataError unless the columns of ``other`` can be arranged like those of ``first``."""
+    for has, lacks in ((first, other), (other, first)):
+        available = set(lacks.dataset.feature_names)
+        missing = [name for name in has.dataset.feature_names if name not in available]
+        if missing:
+            shown = _list_first(missing)
+            raise DataError(
+                f"{lacks.name!r} lacks {len(missing):,} of the columns of {has.name!r}: {shown}. "
+                "Rows are joined by the names of their columns: write both stores with the same "
+                "feature_names, and the same categories"
+            )
+    is_reordered = first.dataset.feature_names != other.dataset.feature_names
+    if is_reordered and first.dataset.storage == "categorical":
+        raise DataError(
+            f"{other.name!r} has the columns of {first.name!r} in another order, and columns with "
+            "categories cannot be put in order here: write both stores with the same order"
+        )
+
+
+def _check_formats(first: Party, other: Party) -> None:
+    """Raise DataError unless two parties store their features, targets and weights alike."""
+    actual = _describe(other.dataset)
+    for aspect, expected in _describe(first.dataset).items():
+        if actual[aspect] != expected:
+            raise DataError(
+                f"{aspect} of {first.name!r} and {other.name!r} are incompatible, {expected} "
+                f"and {actual[aspect]}: write both stores alike, with or without sample_weight"
+            )
+
+
+def _describe(dataset: Dataset) -> dict[str, str]:
+    """Describe a dataset's features, target and weights. These must match in all joined stores."""
+    target = "none"
+    if dataset.y is not None:
+        kind = "numbers" if dataset.y.dtype.kind in "biuf" else "labels"
+        target = f"{dataset.target or 'y'!r} with {kind}"
+    return {
+        "features": f"{dataset.storage} {working_type(dataset.X.dtype)}",
+        "sample shapes": str(dataset.sample_shape),
+        "targets": target,
+        "weights": "none" if dataset.sample_weight is None else "sample_weight",
+    }

@@ -1,0 +1,1 @@
+"""The Zarr format of datasets, models and checkpoints: reading, writing and replacing stores."""

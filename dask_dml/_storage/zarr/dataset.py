@@ -1,0 +1,416 @@
+"""Open a dataset in a Zarr store as dask arrays.
+
+The store's root group holds the features ``X`` (see `zarr.feature_formats`), optionally ``y``,
+``sample_weight`` and ``ids`` of shape (n,), and a group ``sample`` with a small random sample of
+the rows.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any
+
+import dask.array as da
+import numpy as np
+from numpy.typing import NDArray
+
+from dask_dml._partitions.base_dataset import BaseDataset
+from dask_dml._partitions.chunking import (
+    BlockGrid,
+    Layout,
+    Overview,
+    as_html,
+    check_layout,
+    make_grid,
+)
+from dask_dml._partitions.compute import current_workers
+from dask_dml._partitions.indexing import DatasetRows, select_indices, select_rows
+from dask_dml._partitions.parties.access import access_error
+from dask_dml._partitions.values.targets import count_numbers
+from dask_dml._storage.zarr.feature_formats import features_of
+from dask_dml._storage.zarr.locations import StoreLocation, resolve_location
+from dask_dml._storage.zarr.store import ZarrArray, lock_array, read_chunk, read_store, read_whole
+from dask_dml.errors import IncompatibleError, StoreFormatError
+
+if TYPE_CHECKING:
+    from dask_dml._storage.zarr.rechunk import ProgressCallback
+
+
+@dataclass(frozen=True)
+class Sample:
+    """A random sample of a dataset's rows; ``index`` holds their sorted row indices."""
+
+    X: Any  # NumPy or CSR array of shape (m, p)
+    y: NDArray[Any] | None
+    index: NDArray[np.int64]
+    sample_weight: NDArray[Any] | None
+
+
+class Dataset(BaseDataset):
+    """A table in a Zarr store, exposed as dask arrays.
+
+    Datasets are returned by `write_dataset`, `open_dataset` and `ingest`. Only metadata is read
+    until the arrays are computed. Datasets can be pickled.
+
+    Attributes
+    ----------
+    X : dask array of shape (n_rows, n_columns)
+        The features, with one chunk and one task per block of the grid. Chunks are NumPy arrays,
+        or CSR if the features are sparse. Categorical columns appear one-hot encoded, but are
+        stored as integer codes until they are computed. Integer features keep their dtype.
+    y : dask array of shape (n_rows,) or None
+        The target as it was written, with the same row chunks as X. None if the target is in the
+        store of another party (federated learning).
+    sample_weight, ids : dask array of shape (n_rows,) or None
+    layout : {"horizontal", "vertical", "hybrid"}
+    grid : BlockGrid
+    feature_names : list of str
+    target : str or None
+        Name of y.
+    classes : ndarray or None
+        Sorted unique values of y, if y holds labels or at most 1,000 distinct integers.
+    n_rows, n_columns : int
+    sample_shape : tuple of int
+        The shape in which each row was written, such as (c, h, w) for images, or (n_columns,).
+        ``X.reshape(-1, *sample_shape)`` restores it.
+    storage : {"dense", "sparse", "categorical"}
+        Storage format of the features.
+    n_values : int or None
+        Number of stored values, if the features are sparse.
+    categories : dict of str to list
+        For each column that is stored as integer codes, its categories in code order; see `ingest`.
+    block_nbytes : tuple of int
+        In-memory size of the features of each row chunk, in bytes. Integers count as float64.
+    url : str
+    owner : str or None
+        The party whose workers alone may read the arrays and the sample. It is set only in the
+        datasets that `open_dataset` joins with ``owners=`` on a cluster.
+    sample : Sample
+        A small random sample of the rows, read on first access.
+
+    Examples
+    --------
+    >>> import tempfile
+    >>> import numpy as np
+    >>> import dask_dml as dml
+    >>> X, y = np.arange(12.0).reshape(6, 2), np.array([0, 1, 0, 1, 0, 1])
+    >>> with tempfile.TemporaryDirectory() as folder:
+    ...     dataset = dml.write_dataset(f"{folder}/data.zarr", X, y, chunks=3)
+    ...     first_rows = dataset.X[:2].compute()
+    >>> dataset.shape
+    (6, 2)
+    >>> dataset.grid.row_chunks
+    (3, 3)
+    >>> first_rows.tolist()
+    [[0.0, 1.0], [2.0, 3.0]]
+    """
+
+    def __init__(
+        self,
+        location: StoreLocation,
+        manifest: dict[str, Any],
+        grid: BlockGrid,
+        arrays: dict[str, ZarrArray],
+        owner: str | None = None,
+    ) -> None:
+        self.owner = owner
+        self._location = location
+        self._manifest = manifest
+        self._features = features_of(manifest)
+        self._arrays = arrays
+        self.grid = grid
+        self.layout: Layout = manifest["layout"]
+        self.feature_names: list[str] = list(manifest["feature_names"])
+        self.target: str | None = manifest["target"]
+        self.sample_shape = _read_sample_shape(manifest, location.url)
+        self.storage = self._features.storage
+        n_values_by_block = manifest["features"].get("values")  # only in sparse stores
+        self.n_values: int | None = None if n_values_by_block is None else sum(n_values_by_block)
+        self.categories: dict[str, list[Any]] = manifest["features"].get("categories", {})
+        self.block_nbytes = self._features.block_nbytes(grid)
+        self.url = location.url
+        self.classes = _read_classes(manifest)
+        stores_label_indices = manifest["labels"] is not None  # Integers are stored as they are.
+        self._labels = self.classes if stores_label_indices else None
+
+    @cached_property
+    def X(self) -> da.Array:  # noqa: N802
+        """The features, a dask array of shape (n_rows, n_columns)."""
+        return self._features.blocks(self._arrays, self.grid, self._name_array("X"))
+
+    @cached_property
+    def y(self) -> da.Array | None:
+        """The target as it was written, a dask array of shape (n_rows,), or None."""
+        stored = self._column("y")
+        if stored is None or self._labels is None:
+            return stored
+        decode_labels: Any = partial(np.take, self._labels)
+        y: da.Array = stored.map_blocks(
+            decode_labels, meta=self._labels[:0], name=f"{stored.name}-labels"
+        )
+        return y
+
+    @cached_property
+    def sample_weight(self) -> da.Array | None:
+        """The sample weights, a dask array of shape (n_rows,), or None."""
+        return self._column("sample_weight")
+
+    @cached_property
+    def ids(self) -> da.Array | None:
+        """The ids of the rows, a dask array of shape (n_rows,), or None."""
+        return self._column("ids")
+
+    @cached_property
+    def sample(self) -> Sample:
+        """A small random sample of the rows, as NumPy arrays."""
+        parts = {
+            name: read_whole(self._arrays[f"sample/{name}"])
+            for name in ("y", "index", "sample_weight")
+            if f"sample/{name}" in self._arrays
+        }
+        X = self._features.read_sample(self._arrays, self.n_columns)
+        y = parts.get("y")
+        if y is not None and self._labels is not None:
+            y = self._labels[y]
+        return Sample(X, y, parts["index"], parts.get("sample_weight"))
+
+    def __getitem__(self, key: Any) -> DatasetRows:
+        """Select rows by position, as scikit-learn's cross-validation splitters do."""
+        return select_rows(self, select_indices(key, np.arange(self.n_rows)))
+
+    def repartition(
+        self,
+        store: Any,
+        layout: Layout,
+        chunks: Any = "auto",
+        overwrite: bool = False,
+        memory_bytes: int | None = None,
+        callbacks: Sequence[ProgressCallback] = (),
+        storage_options: Mapping[str, Any] | None = None,
+    ) -> Dataset:
+        """Copy the dataset to a different layout or block shape.
+
+        The copy runs on the workers of the current client, or on threads of this process. If it is
+        interrupted, even by SIGKILL, repeating the call resumes from the blocks already written.
+        The setting ``dml.progress`` in Dask's configuration controls the progress bar.
+
+        Parameters
+        ----------
+        store : str, Path or zarr store
+            Destination; see `write_dataset`. With ``overwrite=True`` it may be this dataset's own
+            store, in which case the dataset must be reopened afterwards.
+        layout : {"horizontal", "vertical", "hybrid"}
+        chunks : "auto", (int, int), dict or int
+            See `write_dataset`.
+        overwrite : bool
+            Whether to replace an existing store once the new one is complete, and to discard an
+            unfinished copy that was started with different arguments.
+        memory_bytes : int, optional
+            Memory budget for blocks in this process, or in each worker. It must be at least four
+            times the size of the largest old or new block, and a worker needs that much per thread.
+            The default is half of the free memory, or 30 % of a worker's memory limit.
+        callbacks : sequence of callable
+            Called whenever blocks have been written, with a progress record that has the
+            attributes ``stage``, ``done_bytes`` and ``total_bytes``.
+        storage_options : dict, optional
+            See `write_dataset`. If omitted and ``store`` is this dataset's own URL, the options
+            that the dataset was opened with are reused.
+
+        Returns
+        -------
+        Dataset
+            A dataset with bit-for-bit identical values, and the same row order, names, classes and
+            sample.
+
+        Raises
+        ------
+        DataError
+            If ``layout`` or ``chunks`` is invalid, or ``memory_bytes`` is too small.
+        IncompatibleError
+            If ``chunks`` and ``layout`` are incompatible, or would split the columns of sparse or
+            categorical features.
+        StoreExistsError
+            If the destination exists and ``overwrite`` is False, or if it is not a dataset.
+        StoreError
+            If the destination cannot be written.
+        CorruptChunkError
+            If a chunk of this dataset is missing or corrupt.
+
+        Notes
+        -----
+        New blocks are built in groups, by reading in full every old block that the group overlaps.
+        More memory allows larger groups, so fewer old blocks have to be read more than once.
+        """
+        from dask_dml._storage.zarr.rechunk import Stored, repartition
+
+        if self.owner is not None:
+            raise access_error(self.owner)  # now, before an unfinished copy is left behind
+        reuses_options = storage_options is None and self._location.has_url(store)
+        location = self._location if reuses_options else resolve_location(store, storage_options)
+        value_nbytes = sum(self.block_nbytes) / max(self.n_rows * self.n_columns, 1)
+        grid = make_grid(self.n_rows, self.n_columns, value_nbytes, chunks, layout)
+        if self.storage != "dense" and layout != "horizontal":
+            raise IncompatibleError(
+                f"the rows of {self.url} are {self.storage} and stay whole, and layout={layout!r} "
+                "cuts them: use layout='horizontal', or write dense blocks of its X with "
+                "write_dataset"
+            )
+        source = Stored(self._features, self.grid, self._arrays)
+        repartition(
+            source,
+            self._manifest,
+            location,
+            layout=layout,
+            grid=grid,
+            overwrite=overwrite,
+            memory_bytes=memory_bytes,
+            callbacks=callbacks,
+        )
+        return open_single_dataset(location)
+
+    def __repr__(self) -> str:
+        down, across = self.grid.shape
+        return (
+            f"<Dataset {self.url}: {self.n_rows:,} rows x {self.n_columns:,} columns "
+            f"{self._features.dtype}, {self.layout} {down} x {across} blocks, "
+            f"target {self.described_target}>"
+        )
+
+    def overview(self) -> Overview:
+        """Summarize the block sizes for the current client's workers, and suggest better ones.
+
+        Returns
+        -------
+        Overview
+            A record with the attributes ``n_blocks``, ``block_bytes`` (size of the largest block),
+            ``total_bytes``, ``workers``, ``worker_bytes`` (least and most data on any worker) and
+            ``advice`` (suggested changes).
+        """
+        return Overview.of_blocks(self.grid, self.layout, self.block_nbytes, current_workers())
+
+    def _repr_html_(self) -> str:
+        down, across = self.grid.shape
+        overview = self.overview()
+        facts = {
+            "store": self.url,
+            "shape": f"{self.n_rows:,} rows x {self.n_columns:,} columns {self._features.dtype}",
+            "blocks": f"{self.layout}, {down} x {across}",
+            "features": ", ".join(self.feature_names[:8]) + (", ..." if self.n_columns > 8 else ""),
+            "target": self.described_target,
+            **overview.lines(),
+            "advice": "; ".join(overview.advice) or "none",
+        }
+        return as_html(facts, self.X)
+
+    @property
+    def described_target(self) -> str:
+        """The target's name and number of classes, for display."""
+        if "y" not in self._arrays:
+            return "none"
+        n_classes = "" if self.classes is None else f" ({len(self.classes)} classes)"
+        return f"{self.target or 'y'}{n_classes}"
+
+    @property
+    def uid(self) -> str:
+        """A unique identifier of this dataset. Overwriting the store produces a new identifier."""
+        return str(self._manifest["uid"])
+
+    def __dask_tokenize__(self) -> tuple[str, str, str | None]:
+        return "dask_dml.Dataset", self.uid, self.owner
+
+    def _name_array(self, name: str) -> str:
+        """Return the name of the dask array that reads the Zarr array ``name``."""
+        # A locked dataset needs its own keys, or Dask could reuse the results of an unlocked one.
+        suffix = "" if self.owner is None else f"-of-{self.owner}"
+        return f"dml-{self.uid}-{name}{suffix}"
+
+    def _column(self, name: str) -> da.Array | None:
+        """Return "y", "sample_weight" or "ids" as they are stored, or None if they are not."""
+        if name not in self._arrays:
+            return None
+        array = self._arrays[name]
+        dtype = np.dtype(object) if array.dtype.kind in "TO" else array.dtype.newbyteorder("=")
+        blocks: da.Array = da.map_blocks(
+            partial(read_chunk, array),
+            chunks=(self.grid.row_chunks,),
+            dtype=dtype,
+            meta=np.empty(0, dtype=dtype),
+            name=self._name_array(name),
+        )
+        return blocks
+
+
+def open_single_dataset(store: Any, storage_options: Mapping[str, Any] | None = None) -> Dataset:
+    """Open one store; see `dask_dml.open_dataset`."""
+    location = resolve_location(store, storage_options)
+    return read_store(location, "dataset", partial(_open_arrays, location))
+
+
+def count_target_numbers(dataset: Dataset) -> int:
+    """Count the distinct numbers among the targets of a dataset's stored sample."""
+    y = dataset.sample.y
+    return 0 if y is None else count_numbers(y)
+
+
+def lock_dataset(dataset: Dataset, party: str) -> Dataset:
+    """Return the same dataset, with chunks that only the workers of ``party`` can read."""
+    arrays = {name: lock_array(array, party) for name, array in dataset._arrays.items()}
+    return Dataset(dataset._location, dataset._manifest, dataset.grid, arrays, owner=party)
+
+
+def _read_classes(manifest: dict[str, Any]) -> NDArray[Any] | None:
+    """Return the classes of the target in the kind of dtype that it had, or None without any."""
+    if manifest["classes"] is None:
+        return None
+    label_kind = manifest["labels"]  # None for integers, whose dtype NumPy infers
+    dtype_of_kind = {"O": object, "U": str, "b": bool}
+    classes: NDArray[Any] = np.array(manifest["classes"], dtype=dtype_of_kind.get(label_kind))
+    return classes
+
+
+def _read_sample_shape(manifest: dict[str, Any], url: str) -> tuple[int, ...]:
+    """Return the shape of a sample. Only stores of flattened samples record it."""
+    n_columns = manifest["n_columns"]
+    shape = manifest.get("sample_shape", [n_columns])
+    are_sizes = isinstance(shape, list) and all(type(size) is int and size >= 0 for size in shape)
+    if not (are_sizes and shape and math.prod(shape) == n_columns):
+        raise StoreFormatError(
+            f"the manifest of {url} is damaged: sample_shape is {shape!r}, expected sizes whose "
+            f"product is {n_columns}, the number of columns. Restore it from a copy, or write it "
+            "again"
+        )
+    return tuple(shape)
+
+
+def _open_arrays(
+    location: StoreLocation, arrays: dict[str, ZarrArray], manifest: dict[str, Any]
+) -> Dataset:
+    """Build a `Dataset`, after checking that the store's arrays match its metadata (manifest)."""
+    n_rows = manifest["n_rows"]
+    n_columns = manifest["n_columns"]
+    features = features_of(manifest)
+    grid = features.grid(arrays, n_rows, n_columns)
+    check_layout(manifest["layout"])
+    vector_names = {"y", "sample_weight", "ids"} & arrays.keys()
+    expected_shapes: dict[str, tuple[int, ...]] = dict.fromkeys(vector_names, (n_rows,))
+    expected_shapes["sample/index"] = (manifest["sample"]["rows"],)
+    for name, spec in zip(features.names, features.array_specs(grid), strict=True):
+        expected_shapes[name] = spec.shape
+
+    mismatches = [
+        f"{name} is {arrays[name].shape}, not {shape}"
+        for name, shape in expected_shapes.items()
+        if arrays[name].shape != shape
+    ]
+    if len(manifest["feature_names"]) != n_columns:
+        mismatches.append(f"{len(manifest['feature_names'])} names for {n_columns} columns")
+    if any(arrays[name].chunks[0] != grid.row_chunks[0] for name in vector_names):
+        mismatches.append("row chunks are unequal")
+    if mismatches:
+        raise StoreFormatError(
+            f"manifest and arrays of {location.url} disagree: {'; '.join(mismatches)}"
+        )
+    return Dataset(location, manifest, grid, arrays)

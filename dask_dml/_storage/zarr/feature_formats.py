@@ -1,0 +1,380 @@
+"""Storage formats for features: dense, sparse, or categorical codes.
+
+Dense features are stored as a single Zarr array ``X`` of shape (n, p), with one chunk per block.
+In the other two formats, every block contains all columns, and ``X`` is a group of arrays:
+
+- Sparse: ``X/data`` and ``X/indices`` have shape (n_blocks, capacity), and ``X/indptr`` has shape
+  (n_blocks, rows + 1). Each block is a CSR matrix that occupies one padded row of these arrays.
+- Categorical: ``X/codes`` of shape (n, c) holds the category codes, and ``X/numbers`` of shape
+  (n, m) holds the numeric features, if there are any.
+
+The store of a party that has no columns has no ``X`` at all.
+
+Each format is a class that defines how a block is split among these arrays and reassembled.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, ClassVar, NamedTuple, cast
+
+import dask.array as da
+import numpy as np
+import scipy.sparse
+from dask.utils import M
+from numpy.typing import NDArray
+
+from dask_dml._numerics.matrix.categorical import CategoricalBlock, coded_row_nbytes
+from dask_dml._numerics.matrix.operations import Csr, empty_csr, stack_rows
+from dask_dml._partitions.chunking import MAX_CHUNK_BYTES, BlockGrid
+from dask_dml._storage.zarr.store import (
+    Group,
+    ZarrArray,
+    create_array,
+    read_chunk,
+    read_whole,
+    write_chunk,
+    write_whole,
+)
+from dask_dml.errors import DataError
+
+Arrays = dict[str, ZarrArray]
+BlockId = tuple[int, int]
+
+_INDEX = np.dtype(np.int32)
+_REDUCTIONS = ("all", "any", "argmax", "argmin", "max", "mean", "min", "prod", "std", "sum", "var")
+
+
+class ArraySpec(NamedTuple):
+    """The layout of one Zarr array."""
+
+    shape: tuple[int, int]
+    dtype: np.dtype[Any]
+    chunks: tuple[int, int]
+
+
+@dataclass(frozen=True)
+class FeatureFormat:
+    """The dense format, which is also the base class of the other formats.
+
+    A format stores the features in one or more Zarr arrays, listed in ``names``. `divide` splits a
+    block into one part per array, and each part is stored as the chunk at the block's position.
+    """
+
+    dtype: np.dtype[Any]  # type of the values
+    storage: ClassVar[str] = "dense"
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """Names of the Zarr arrays. `Dataset.sample` is stored in ``sample/<name>``."""
+        return ("X",)
+
+    def grid(self, arrays: Arrays, n_rows: int, n_columns: int) -> BlockGrid:
+        """Return the block grid that matches the chunks of the arrays."""
+        height, width = arrays["X"].chunks
+        return BlockGrid.regular(n_rows, n_columns, height, width)
+
+    def array_specs(self, grid: BlockGrid) -> tuple[ArraySpec, ...]:
+        """Return the shape, dtype and chunk shape of each array."""
+        chunks = grid.row_chunks[0], grid.column_chunks[0]
+        return (ArraySpec((grid.n_rows, grid.n_columns), self.dtype, chunks),)
+
+    def create(self, group: Group, grid: BlockGrid) -> Arrays:
+        """Create the arrays."""
+        pairs = zip(self.names, self.array_specs(grid), strict=True)
+        return {
+            name: create_array(group, name, shape=spec.shape, dtype=spec.dtype, chunks=spec.chunks)
+            for name, spec in pairs
+        }
+
+    def divide(self, block: Any) -> tuple[NDArray[Any], ...]:
+        """Split a block of features into one part for each Zarr array in ``names``."""
+        return (block,)
+
+    def join(self, parts: Sequence[NDArray[Any]], n_columns: int) -> Any:
+        """Reassemble a block from the parts that `divide` returned."""
+        return parts[0]
+
+    def write(
+        self,
+        arrays: Arrays,
+        grid: BlockGrid,
+        block_id: BlockId,
+        block: Any,
+        rows: slice | NDArray[np.int64] = slice(0),
+    ) -> Any:
+        """Write a block, and return ``block[rows]``.
+
+        ``rows`` selects the rows of this block that belong to the dataset's stored random sample.
+        """
+        for name, part in zip(self.names, self.divide(block), strict=True):
+            write_chunk(arrays[name], block_id, part.astype(arrays[name].dtype, copy=False))
+        return block[rows]
+
+    def read(self, arrays: Arrays, shape: tuple[int, int], block_id: BlockId) -> Any:
+        """Read one block; ``shape`` is the shape of the whole feature matrix."""
+        return self.join([read_chunk(arrays[name], block_id) for name in self.names], shape[1])
+
+    def write_sample(self, group: Group, row_blocks: Sequence[Sequence[Any]]) -> None:
+        """Write the random sample of rows that is stored with the dataset; see `Dataset.sample`.
+
+        ``row_blocks[i][j]`` holds the rows that were sampled from block (i, j).
+        """
+        sample = stack_rows(
+            [
+                np.hstack(side_by_side) if len(side_by_side) > 1 else side_by_side[0]
+                for side_by_side in row_blocks
+            ]
+        )
+        for name, part in zip(self.names, self.divide(sample), strict=True):
+            dtype = cast(ZarrArray, group[name]).dtype
+            write_whole(group, f"sample/{name}", part.astype(dtype, copy=False))
+
+    def read_sample(self, arrays: Arrays, n_columns: int) -> Any:
+        """Read the features of the random sample of rows that is stored with the dataset."""
+        return self.join([read_whole(arrays[f"sample/{name}"]) for name in self.names], n_columns)
+
+    def blocks(self, arrays: Arrays, grid: BlockGrid, name: str) -> da.Array:
+        """Return a dask array called ``name`` that reads the blocks lazily."""
+        feature_arrays = {path: arrays[path] for path in self.names}
+        array: da.Array = da.map_blocks(
+            partial(self.read, feature_arrays, (grid.n_rows, grid.n_columns)),
+            chunks=(grid.row_chunks, grid.column_chunks),
+            dtype=self.dtype,
+            meta=np.empty((0, 0), dtype=self.dtype),
+            name=name,
+        )
+        return array
+
+    def block_nbytes(self, grid: BlockGrid) -> tuple[int, ...]:
+        """Return the in-memory size in bytes of each block of rows, including all its columns."""
+        row_nbytes = grid.n_columns * working_type(self.dtype).itemsize
+        return tuple(n * row_nbytes for n in grid.row_chunks)
+
+    def manifest(self) -> dict[str, Any]:
+        """Return the metadata that `features_of` needs to restore this object from a store."""
+        return {}
+
+
+@dataclass(frozen=True)
+class SparseFeatures(FeatureFormat):
+    """The sparse format, in which each block is a CSR matrix that contains all columns.
+
+    ``values`` holds the number of non-zeros in each block.
+    """
+
+    values: tuple[int, ...]
+    storage = "sparse"
+
+    @classmethod
+    def of_rows(
+        cls, dtype: np.dtype[Any], counts: NDArray[np.int64], grid: BlockGrid
+    ) -> SparseFeatures:
+        """Create the format for the blocks of ``grid``, given the number of non-zeros per row."""
+        counts_by_block = np.split(counts, np.cumsum(grid.row_chunks)[:-1])
+        totals = tuple(int(block_counts.sum()) for block_counts in counts_by_block)
+        if max(totals) * max(dtype.itemsize, _INDEX.itemsize) > MAX_CHUNK_BYTES:
+            raise DataError(
+                f"a block has {max(totals):,} values, and at most 2 GB can be compressed: use "
+                "smaller chunks"
+            )
+        return cls(dtype, totals)
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        return "X/data", "X/indices", "X/indptr"
+
+    def grid(self, arrays: Arrays, n_rows: int, n_columns: int) -> BlockGrid:
+        rows_per_block = arrays["X/indptr"].shape[1] - 1
+        return BlockGrid.regular(n_rows, n_columns, rows_per_block, n_columns)
+
+    def array_specs(self, grid: BlockGrid) -> tuple[ArraySpec, ...]:
+        def one_row_per_block(width: int, dtype: np.dtype[Any]) -> ArraySpec:
+            return ArraySpec(shape=(len(grid.row_chunks), width), dtype=dtype, chunks=(1, width))
+
+        capacity = max(1, *self.values)  # the number of non-zeros in the fullest block
+        data = one_row_per_block(capacity, self.dtype)
+        indices = one_row_per_block(capacity, _INDEX)
+        indptr = one_row_per_block(grid.row_chunks[0] + 1, _INDEX)
+        return data, indices, indptr
+
+    def divide(self, block: Csr) -> tuple[NDArray[Any], ...]:
+        return block.data, block.indices, block.indptr
+
+    def join(self, parts: Sequence[NDArray[Any]], n_columns: int) -> Csr:
+        data, indices, indptr = parts
+        rows = scipy.sparse.csr_array((data, indices, indptr), shape=(len(indptr) - 1, n_columns))
+        rows.has_canonical_format = True
+        return rows
+
+    def write(
+        self,
+        arrays: Arrays,
+        grid: BlockGrid,
+        block_id: BlockId,
+        block: Csr,
+        rows: slice | NDArray[np.int64] = slice(0),
+    ) -> Csr:
+        """Write each CSR array of a block as one padded row, and return the sampled ``rows``."""
+        i = block_id[0]
+        expected = (grid.row_chunks[i], grid.n_columns)
+        expected_nnz = self.values[i]
+        if block.shape != expected or block.nnz != expected_nnz:
+            raise DataError(
+                f"block {i} of X has shape {block.shape} and {block.nnz} values, expected "
+                f"{expected} and {expected_nnz}: its task graph produced different blocks "
+                "the second time"
+            )
+        for name, part in zip(self.names, self.divide(block), strict=True):
+            # Repeating the last entry of `indptr` amounts to appending empty rows.
+            padding = block.nnz if name == "X/indptr" else 0
+            chunk = np.full((1, arrays[name].shape[1]), padding, dtype=arrays[name].dtype)
+            chunk[0, : len(part)] = part
+            write_chunk(arrays[name], block_id, chunk)
+        return block[rows]
+
+    def read(self, arrays: Arrays, shape: tuple[int, int], block_id: BlockId) -> Csr:
+        """Read one block and strip its padding; ``shape`` is that of the whole matrix."""
+        n_rows, n_columns = shape
+        data, indices, indptr = (read_chunk(arrays[name], block_id)[0] for name in self.names)
+        rows_per_block = len(indptr) - 1
+        first_row = block_id[0] * rows_per_block
+        height = min(rows_per_block, n_rows - first_row)  # The last block may be shorter.
+        indptr = indptr[: height + 1]
+        n_values = int(indptr[-1])
+        if n_values < len(data):
+            # We copy because a view would keep the padding alive in memory.
+            data = data[:n_values].copy()
+            indices = indices[:n_values].copy()
+        return self.join([data, indices, indptr], n_columns)
+
+    def blocks(self, arrays: Arrays, grid: BlockGrid, name: str) -> da.Array:
+        X = super().blocks(arrays, grid, name)
+        return _SparseRows(X.dask, X.name, X.chunks, meta=empty_csr(grid.n_columns, self.dtype))
+
+    def block_nbytes(self, grid: BlockGrid) -> tuple[int, ...]:
+        pairs = zip(self.values, grid.row_chunks, strict=True)
+        return tuple(sparse_nbytes(n_values, n_rows, self.dtype) for n_values, n_rows in pairs)
+
+    def manifest(self) -> dict[str, Any]:
+        return {"values": list(self.values)}
+
+
+@dataclass(frozen=True)
+class CategoricalFeatures(FeatureFormat):
+    """Numeric columns, followed by categorical columns that are stored as integer codes.
+
+    ``categories`` maps each categorical column to its ordered list of categories. Models treat
+    these columns as if they were one-hot encoded.
+    """
+
+    n_numbers: int
+    categories: dict[str, list[Any]]
+    storage = "categorical"
+
+    @property
+    def sizes(self) -> tuple[int, ...]:
+        """Number of categories of each column."""
+        return tuple(map(len, self.categories.values()))
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        return ("X/codes", "X/numbers") if self.n_numbers else ("X/codes",)
+
+    def grid(self, arrays: Arrays, n_rows: int, n_columns: int) -> BlockGrid:
+        return BlockGrid.regular(n_rows, n_columns, arrays["X/codes"].chunks[0], n_columns)
+
+    def array_specs(self, grid: BlockGrid) -> tuple[ArraySpec, ...]:
+        def chunked_by_rows(width: int, dtype: np.dtype[Any]) -> ArraySpec:
+            return ArraySpec((grid.n_rows, width), dtype, chunks=(grid.row_chunks[0], width))
+
+        # Negating the size makes NumPy choose the smallest signed dtype that holds all codes.
+        code_type = np.min_scalar_type(-max(self.sizes))
+        codes = chunked_by_rows(len(self.sizes), code_type)
+        numbers = chunked_by_rows(self.n_numbers, self.dtype)
+        return (codes, numbers) if self.n_numbers else (codes,)
+
+    def divide(self, block: CategoricalBlock) -> tuple[NDArray[Any], ...]:
+        return (block.codes, block.numbers) if self.n_numbers else (block.codes,)
+
+    def join(self, parts: Sequence[NDArray[Any]], n_columns: int) -> CategoricalBlock:
+        codes = np.ascontiguousarray(parts[0], dtype=np.int32)
+        numbers = parts[1] if self.n_numbers else np.empty((len(codes), 0), dtype=self.dtype)
+        return CategoricalBlock(numbers, codes, self.sizes)
+
+    def read_sample(self, arrays: Arrays, n_columns: int) -> Csr:
+        return super().read_sample(arrays, n_columns).to_csr()
+
+    def block_nbytes(self, grid: BlockGrid) -> tuple[int, ...]:
+        row_bytes = coded_row_nbytes(self.dtype, self.n_numbers, len(self.sizes))
+        return tuple(n * row_bytes for n in grid.row_chunks)
+
+    def manifest(self) -> dict[str, Any]:
+        return {"numbers": self.n_numbers, "categories": self.categories}
+
+
+@dataclass(frozen=True)
+class NoFeatures(FeatureFormat):
+    """The format of a party that has no columns. Its blocks are empty, and are not stored."""
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        return ()
+
+    def grid(self, arrays: Arrays, n_rows: int, n_columns: int) -> BlockGrid:
+        return BlockGrid.without_columns(n_rows, arrays["ids"].chunks[0])
+
+    def array_specs(self, grid: BlockGrid) -> tuple[ArraySpec, ...]:
+        return ()
+
+    def divide(self, block: Any) -> tuple[NDArray[Any], ...]:
+        return ()
+
+    def read_sample(self, arrays: Arrays, n_columns: int) -> NDArray[Any]:
+        return np.empty((arrays["sample/index"].shape[0], 0), self.dtype)
+
+    def blocks(self, arrays: Arrays, grid: BlockGrid, name: str) -> da.Array:
+        chunks = grid.row_chunks, grid.column_chunks
+        array: da.Array = da.zeros((grid.n_rows, 0), chunks=chunks, dtype=self.dtype, name=name)
+        return array
+
+
+def features_of(manifest: dict[str, Any]) -> FeatureFormat:
+    """Return the storage format of a dataset's features, given the metadata of its store."""
+    entries = manifest["features"]
+    dtype = np.dtype(manifest["dtype"])
+    if manifest["n_columns"] == 0:
+        return NoFeatures(dtype)
+    if "categories" in entries:
+        return CategoricalFeatures(dtype, entries["numbers"], dict(entries["categories"]))
+    if "values" in entries:
+        return SparseFeatures(dtype, tuple(entries["values"]))
+    return FeatureFormat(dtype)
+
+
+def working_type(dtype: np.dtype[Any]) -> np.dtype[Any]:
+    """Return the dtype in which models compute with stored values, which sets a block's size."""
+    return np.dtype(np.float64) if dtype.kind in "iu" else dtype
+
+
+def sparse_nbytes(n_values: int, n_rows: int, dtype: np.dtype[Any]) -> int:
+    """Return the in-memory size of a CSR matrix, in bytes."""
+    return n_values * (dtype.itemsize + _INDEX.itemsize) + (n_rows + 1) * _INDEX.itemsize
+
+
+class _SparseRows(da.Array):
+    """A dask array of CSR blocks that supports reductions such as `sum`.
+
+    Dask can only reduce dense blocks, so each block is converted to a dense array first.
+    """
+
+    __slots__ = ()
+
+    def __getattribute__(self, name: str) -> Any:
+        """Take reductions, such as `sum`, from a dense version: Dask cannot reduce CSR blocks."""
+        if name in _REDUCTIONS:
+            meta = np.empty((0, 0), self.dtype)
+            return getattr(self.map_blocks(M.toarray, dtype=self.dtype, meta=meta), name)
+        return super().__getattribute__(name)

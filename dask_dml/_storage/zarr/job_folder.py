@@ -1,0 +1,79 @@
+"""The layout of the folder to which a job writes; see `dask_dml._jobs.output`."""
+
+from __future__ import annotations
+
+import json
+import time
+from dataclasses import dataclass
+from typing import Any
+
+from dask_dml._storage.zarr.locations import StoreLocation
+from dask_dml._storage.zarr.store import read_file, read_manifest
+from dask_dml._utils.job_statuses import FINISHED
+from dask_dml.errors import StoreFormatError
+
+STATUS_FILE = "job.json"
+LOG_FILE = "log.txt"
+SCORES_FILE = "cv_results.csv"
+STATE_FOLDER = "state"
+MODEL_FOLDER = "model"
+
+
+@dataclass(frozen=True)
+class StoredJob:
+    """The content of the status file."""
+
+    name: str
+    owner: str
+    status: str
+    error: str
+    updated_s: float  # Unix time; a driver rewrites the file every few seconds
+    version: str  # of this package
+    # What is fitted: see `identify_fit` and `hash_data`. The hash is "" until it is known.
+    parameters: dict[str, str]
+    data_hash: str
+    # Who writes: a submission of the job, its n-th driver, and that driver's process.
+    token: str
+    attempt: int
+    writer: dict[str, Any]
+
+
+def read_stored_job(location: StoreLocation) -> StoredJob | None:
+    """Return the job that writes to a location, or None if the location holds none."""
+    try:
+        return StoredJob(**json.loads(bytes(read_file(location.store, STATUS_FILE))))
+    except (FileNotFoundError, TypeError, ValueError):
+        return None
+
+
+def read_log(location: StoreLocation) -> str:
+    """Return the log in a job's output."""
+    try:
+        return bytes(read_file(location.store, LOG_FILE)).decode(errors="replace")
+    except FileNotFoundError:
+        return ""
+
+
+def has_model(location: StoreLocation) -> bool:
+    """Whether a job has written all of its model."""
+    return read_manifest(location.at(MODEL_FOLDER)).get("state") == "complete"
+
+
+def locate_model(location: StoreLocation) -> StoreLocation:
+    """Return the model's store if a location is a job's folder, and otherwise the location.
+
+    Raises StoreFormatError if the job is unfinished and has no model yet.
+    """
+    if read_manifest(location):
+        return location
+    job = read_stored_job(location)
+    if job is None:
+        return location
+    if job.status != FINISHED and not has_model(location):
+        when = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(job.updated_s))
+        error = f" ({job.error})" if job.error else ""
+        raise StoreFormatError(
+            f"{location.url} has no model yet: at {when}, the status of job {job.name!r} was "
+            f"{job.status!r}{error}. Wait for it, or submit it again to continue it"
+        )
+    return location.at(MODEL_FOLDER)

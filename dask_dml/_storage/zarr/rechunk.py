@@ -1,0 +1,415 @@
+"""Copy a dataset into blocks of a different shape.
+
+The new store is filled in *windows*, which are rectangles of complete target chunks. Each task
+reads every source chunk that overlaps its window and writes the window's chunks. Larger windows
+therefore need more memory but reread fewer chunks. Chunks are written atomically, so an interrupted
+copy resumes with the windows that still lack a chunk. Tasks are idempotent: running one again, even
+on another worker, writes identical bytes. Values are copied as they are stored.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass
+from functools import partial
+from itertools import product
+from typing import Any, NamedTuple
+
+import numpy as np
+from dask.delayed import delayed
+from tqdm import tqdm
+
+from dask_dml._faults.scope import using_cluster
+from dask_dml._numerics.matrix.operations import stack_rows
+from dask_dml._partitions.chunking import (
+    BlockGrid,
+    Layout,
+    Region,
+    Shape,
+    ceil_divide,
+    chunk_region,
+)
+from dask_dml._partitions.compute import Worker, compute_tasks, current_workers, is_cluster
+from dask_dml._storage.zarr.atomic_write import staged_write
+from dask_dml._storage.zarr.feature_formats import FeatureFormat, SparseFeatures
+from dask_dml._storage.zarr.locations import StoreLocation, is_process_local
+from dask_dml._storage.zarr.store import (
+    MANAGED_KEYS,
+    Group,
+    ZarrArray,
+    check_all_chunks_arrived,
+    create_array,
+    mark_complete,
+    read_chunk,
+    read_whole,
+    write_chunk,
+    write_whole,
+    written_chunks,
+)
+from dask_dml._utils.config import DELAY_S, shows_progress_bars
+from dask_dml._utils.worker_memory import MemoryBudget
+from dask_dml.errors import DaskDMLError, DataError, StoreError
+
+
+@dataclass(frozen=True, slots=True)
+class CopyProgress:
+    """Progress of copying a dataset, measured in uncompressed bytes.
+
+    Blocks written by an earlier, interrupted call count as done. ``stage`` is always "writing".
+    """
+
+    stage: str
+    done_bytes: int
+    total_bytes: int
+
+
+ProgressCallback = Callable[[CopyProgress], object]
+
+# Extra memory that a task needs while it compresses a chunk, as a multiple of the chunk size.
+_CHUNK_COPIES = 3
+_ID_BYTES = 64  # the assumed size of a string in memory
+_BATCH_PER_THREAD = 4
+# Larger copy tasks reread fewer source chunks, but take more memory and leave threads idle. To keep
+# the tasks small, `plan_windows` accepts up to 25 % more chunk reads than the minimum.
+_MAX_READ_RATIO = 1.25
+
+
+@dataclass(frozen=True)
+class Stored:
+    """The Zarr arrays of a dataset, with their storage format and block grid."""
+
+    features: FeatureFormat
+    grid: BlockGrid
+    arrays: dict[str, ZarrArray]
+
+    @property
+    def chunk_bytes(self) -> int:
+        """In-memory size of the largest block of features, or of ids if there are no features."""
+        if self.grid.n_columns == 0:
+            return _ID_BYTES * max(self.grid.row_chunks)
+        full_width_bytes = max(self.features.block_nbytes(self.grid))
+        return ceil_divide(full_width_bytes * max(self.grid.column_chunks), self.grid.n_columns)
+
+
+def repartition(
+    source: Stored,
+    manifest: dict[str, Any],
+    location: StoreLocation,
+    layout: Layout,
+    grid: BlockGrid,
+    overwrite: bool,
+    memory_bytes: int | None,
+    callbacks: Sequence[ProgressCallback],
+) -> None:
+    """Copy a dataset to ``location``, with the blocks of ``grid``; see `Dataset.repartition`."""
+    stores = [location.store, *(array.store for array in source.arrays.values())]
+    has_store_in_memory = any(map(is_process_local, stores))
+    resume_key = {
+        "source": manifest["uid"],
+        "layout": layout,
+        "block": [grid.row_chunks[0], grid.column_chunks[0]],
+    }
+    with nullcontext() if has_store_in_memory else using_cluster():
+        features = source.features
+        if isinstance(features, SparseFeatures):
+            features = _plan_sparse_format(source, grid)
+        target = Stored(features, grid, arrays={})  # They are added once the new store exists.
+        workers = current_workers()
+        is_local = has_store_in_memory or not is_cluster(workers)
+        chunk_bytes = max(source.chunk_bytes, target.chunk_bytes)
+        n_at_once, window_bytes = plan_budget(workers, is_local, memory_bytes, chunk_bytes)
+        batch_size = n_at_once if is_local else _BATCH_PER_THREAD * n_at_once
+
+        try:
+            with staged_write(location, overwrite, job=resume_key) as group:
+                target.arrays.update(_create_target_arrays(group, source, target))
+                tasks = _plan_tasks(source, target, n_at_once, window_bytes)
+                _run(tasks, batch_size, is_local, callbacks)
+                check_all_chunks_arrived(target.arrays, location)
+                for name, array in source.arrays.items():
+                    if name.startswith("sample/"):
+                        write_whole(group, name, read_whole(array))
+                kept = {key: value for key, value in manifest.items() if key not in MANAGED_KEYS}
+                changed = {"layout": layout, "features": features.manifest()}
+                mark_complete(group, "dataset", source.arrays, kept | changed)
+        except DaskDMLError:
+            raise
+        except OSError as error:
+            raise StoreError(
+                f"{location.url} could not be written ({error}). The finished part is kept beside "
+                "it: repeat the call to resume"
+            ) from error
+
+
+def _create_target_arrays(group: Group, source: Stored, target: Stored) -> dict[str, ZarrArray]:
+    """Create and return all arrays of the target but those of the sample."""
+    arrays = target.features.create(group, target.grid)
+    chunks = target.grid.row_chunks[:1]
+    for name, array in source.arrays.items():
+        if name in ("y", "sample_weight", "ids"):
+            arrays[name] = create_array(
+                group, name, shape=array.shape, dtype=array.dtype, chunks=chunks
+            )
+    return arrays
+
+
+def _plan_sparse_format(source: Stored, grid: BlockGrid) -> SparseFeatures:
+    """Count the non-zeros in each row, and use the counts to plan sparse blocks for a new grid."""
+    counts = []
+    for i, n_rows in enumerate(source.grid.row_chunks):
+        (padded_indptr,) = read_chunk(source.arrays["X/indptr"], (i, 0))
+        counts.append(np.diff(padded_indptr[: n_rows + 1]))
+    return SparseFeatures.of_rows(source.features.dtype, np.concatenate(counts), grid)
+
+
+def plan_budget(
+    workers: Sequence[Worker], is_local: bool, memory_bytes: int | None, chunk_bytes: int
+) -> tuple[int, int]:
+    """Return the number of concurrent tasks and the maximum window size in bytes.
+
+    A window is the group of target chunks that one task fills.
+
+    - ``is_local``: whether the copy runs in this process, with as many tasks as its memory and
+      threads allow. If False, the cluster's workers run one task per thread.
+    - ``memory_bytes``: the budget for chunks in each copying process. None means half of the free
+      memory if ``is_local``, and otherwise 30 % of the smallest worker memory limit.
+    - ``chunk_bytes``: the size of the largest chunk.
+
+    Raises DataError if the budget is too small.
+    """
+    n_threads = max(worker.n_threads for worker in workers)
+    if memory_bytes is None:
+        memory = min((worker.memory for worker in workers), key=lambda each: each.limit_bytes)
+        if memory.limit_bytes == math.inf:  # A window must not grow with the dataset.
+            memory = MemoryBudget.of_this_process()
+        # Half of a worker's room is left for its other data.
+        memory_bytes = int(
+            memory.resident_bytes if is_local else memory.get_room_below("target") / 2
+        )
+    elif isinstance(memory_bytes, bool) or not isinstance(memory_bytes, int | np.integer):
+        raise DataError(f"memory_bytes must be a number of bytes, found {memory_bytes!r}")
+    compression_bytes = _CHUNK_COPIES * chunk_bytes
+    task_bytes = chunk_bytes + compression_bytes  # The smallest window is one chunk.
+    needed_bytes = task_bytes if is_local else task_bytes * n_threads
+    if memory_bytes < needed_bytes:
+        where = "" if is_local else f" on each of {n_threads} threads of a worker"
+        raise DataError(
+            f"memory_bytes is {memory_bytes:,}, and copying chunks of {chunk_bytes:,} bytes takes "
+            f"{task_bytes:,}{where}: allow {needed_bytes:,}, or use smaller chunks"
+        )
+    if is_local:
+        n_per_process = min(n_threads, int(memory_bytes // task_bytes))
+        n_at_once = n_per_process
+    else:
+        n_per_process = n_threads
+        n_at_once = sum(worker.n_threads for worker in workers)
+    window_bytes = int(memory_bytes) // n_per_process - compression_bytes
+    return n_at_once, window_bytes
+
+
+class CopyTask(NamedTuple):
+    """A task that copies one group of chunks. ``call`` is a picklable function that runs it."""
+
+    call: Callable[[], None]
+    nbytes: int
+    is_done: bool
+
+
+def _run(
+    tasks: Sequence[CopyTask],
+    batch_size: int,
+    is_local: bool,
+    callbacks: Sequence[ProgressCallback],
+) -> None:
+    """Run the remaining tasks in batches of ``batch_size``, and report progress."""
+    remaining = [task for task in tasks if not task.is_done]
+    if not remaining:
+        return
+    total_bytes = sum(task.nbytes for task in tasks)
+    done_bytes = total_bytes - sum(task.nbytes for task in remaining)
+    bar = tqdm(
+        desc="writing",
+        total=total_bytes,
+        initial=done_bytes,
+        unit="B",
+        unit_scale=True,
+        delay=DELAY_S,
+        disable=not shows_progress_bars(),
+    )
+
+    def report(nbytes: int) -> None:
+        nonlocal done_bytes
+        done_bytes += nbytes
+        bar.update(nbytes)
+        for callback in callbacks:
+            callback(CopyProgress("writing", done_bytes, total_bytes))
+
+    with bar:
+        report(0)
+        for start in range(0, len(remaining), batch_size):
+            batch = remaining[start : start + batch_size]
+            calls = [delayed(task.call, pure=False, traverse=False)() for task in batch]
+            compute_tasks(calls, is_local)
+            report(sum(task.nbytes for task in batch))
+
+
+def _plan_tasks(
+    source: Stored, target: Stored, n_at_once: int, window_bytes: int
+) -> list[CopyTask]:
+    """Create the tasks that copy all arrays, each task filling one rectangle of target chunks."""
+    features = target.features
+    # Limit the data per task so that every thread gets work, even if memory allows larger tasks.
+    window_bytes = min(window_bytes, sum(features.block_nbytes(target.grid)) // n_at_once)
+    tasks = []
+    dense_names = list(target.arrays)
+    if isinstance(features, SparseFeatures):
+        tasks += _plan_sparse_tasks(source, target, window_bytes)
+        dense_names = [name for name in dense_names if name not in features.names]
+    for name in dense_names:
+        tasks += _plan_array_tasks(source.arrays[name], target.arrays[name], window_bytes)
+    return tasks
+
+
+def _plan_array_tasks(source: ZarrArray, target: ZarrArray, window_bytes: int) -> list[CopyTask]:
+    """Create a task for each window of a dense array, marked as done if all its chunks exist."""
+    is_text = source.dtype.kind == "T"
+    itemsize = _ID_BYTES if is_text else source.dtype.itemsize
+    written = written_chunks(target)
+    windows = plan_windows(
+        source.shape, source.chunks, target.chunks, itemsize=itemsize, window_bytes=window_bytes
+    )
+    return [
+        CopyTask(
+            call=partial(_copy_window, source, target, window),
+            nbytes=itemsize * _count_elements(window),
+            is_done=written.issuperset(chunks_overlapping(target.chunks, window)),
+        )
+        for window in windows
+    ]
+
+
+def _plan_sparse_tasks(source: Stored, target: Stored, window_bytes: int) -> list[CopyTask]:
+    """Create the tasks that copy the three CSR arrays together, like a 1-D array of rows."""
+    # Block i is the chunk (i, 0) of each CSR array, and is complete once all three exist.
+    written_by_array = [written_chunks(target.arrays[name]) for name in target.features.names]
+    complete_blocks = {(i,) for i, _ in set.intersection(*written_by_array)}
+    height = target.grid.row_chunks[0]
+    # The size per row is doubled, because concatenating the source blocks copies their rows.
+    row_bytes = ceil_divide(2 * max(target.features.block_nbytes(target.grid)), height)
+    windows = plan_windows(
+        shape=(target.grid.n_rows,),
+        source_chunks=source.grid.row_chunks[:1],
+        target_chunks=(height,),
+        itemsize=row_bytes,
+        window_bytes=window_bytes,
+    )
+    return [
+        CopyTask(
+            call=partial(_copy_sparse_rows, source, target, window),
+            nbytes=row_bytes * _count_elements(window),
+            is_done=complete_blocks.issuperset(chunks_overlapping((height,), window)),
+        )
+        for window in windows
+    ]
+
+
+def _count_elements(region: Region) -> int:
+    return math.prod(stop - start for start, stop in region)
+
+
+def _copy_window(source: ZarrArray, target: ZarrArray, window: Region) -> None:
+    """Copy the region ``window``, which consists of whole target chunks, from source to target."""
+    shape = [stop - start for start, stop in window]
+    is_text = source.dtype.kind == "T"
+    values = np.empty(shape, object if is_text else source.dtype)
+    for index in chunks_overlapping(source.chunks, window):
+        region = chunk_region(source.shape, source.chunks, index)
+        chunk = read_chunk(source, index)
+        # Both sides select the same elements, each relative to its own corner.
+        values[overlap(window, region)] = chunk[overlap(region, window)]
+    for index in chunks_overlapping(target.chunks, window):
+        region = chunk_region(target.shape, target.chunks, index)
+        write_chunk(target, index, values[overlap(window, region)])
+
+
+def _copy_sparse_rows(source: Stored, target: Stored, window: Region) -> None:
+    """Copy the range of rows ``window`` of a sparse dataset, writing whole target blocks."""
+    shape = target.grid.n_rows, target.grid.n_columns
+    parts = []
+    # The regions have only a row axis, hence the 1-tuples. `overlap(a, b)` gives a slice of `a`.
+    for (i,) in chunks_overlapping(source.grid.row_chunks[:1], window):
+        block = source.features.read(source.arrays, shape, (i, 0))
+        (in_window,) = overlap((source.grid.row_bounds(i),), window)
+        parts.append(block[in_window])
+    rows = stack_rows(parts)
+    for (i,) in chunks_overlapping(target.grid.row_chunks[:1], window):
+        (in_block,) = overlap(window, (target.grid.row_bounds(i),))
+        target.features.write(target.arrays, target.grid, (i, 0), rows[in_block])
+
+
+def plan_windows(
+    shape: Shape, source_chunks: Shape, target_chunks: Shape, itemsize: int, window_bytes: int
+) -> list[Region]:
+    """Divide the target array into windows: rectangles of whole chunks, each copied by one task.
+
+    ``source_chunks`` and ``target_chunks`` are the chunk shapes of the two arrays. A window takes
+    at most ``window_bytes``, but always contains at least one chunk. Larger windows reread fewer
+    source chunks, so we choose the smallest shape whose number of reads is close to the minimum.
+    The windows are returned in row-major order.
+    """
+    candidates_by_axis = [
+        _list_window_lengths(axis_length, chunk_length)
+        for axis_length, chunk_length in zip(shape, target_chunks, strict=True)
+    ]
+    n_reads = {}  # how many source chunks are read in all, by window shape
+    for candidate in product(*candidates_by_axis):
+        fits = math.prod(candidate) * itemsize <= window_bytes
+        is_single_chunk = candidate == target_chunks
+        if fits or is_single_chunk:
+            reads_by_axis = map(_count_reads, shape, source_chunks, candidate)
+            n_reads[candidate] = math.prod(reads_by_axis)
+    max_reads = _MAX_READ_RATIO * min(n_reads.values())
+    economical = [window_shape for window_shape, count in n_reads.items() if count <= max_reads]
+    window_shape = min(economical, key=math.prod)
+    whole = tuple((0, axis_length) for axis_length in shape)
+    return [
+        chunk_region(shape, window_shape, index)
+        for index in chunks_overlapping(window_shape, whole)
+    ]
+
+
+def _list_window_lengths(axis_length: int, chunk_length: int) -> list[int]:
+    """List the multiples of ``chunk_length`` that cut an axis into 1, 2, 3, ... similar parts."""
+    n_chunks = ceil_divide(axis_length, chunk_length)
+    chunks_per_window = {ceil_divide(n_chunks, n_windows) for n_windows in range(1, n_chunks + 1)}
+    return [count * chunk_length for count in sorted(chunks_per_window)]
+
+
+def _count_reads(length: int, chunk: int, window: int) -> int:
+    """Count the chunk reads needed to read an axis in consecutive pieces of length ``window``."""
+    starts = range(0, length, window)
+    return sum(len(_chunk_range(start, min(start + window, length), chunk)) for start in starts)
+
+
+def _chunk_range(start: int, stop: int, chunk: int) -> range:
+    """Return the indices of the chunks of length ``chunk`` that overlap a range of an axis."""
+    return range(start // chunk, ceil_divide(stop, chunk))
+
+
+def chunks_overlapping(chunks: Shape, region: Region) -> list[tuple[int, ...]]:
+    """Return the indices of all chunks that overlap a region, in row-major order."""
+    by_axis = [
+        _chunk_range(start, stop, chunk)
+        for (start, stop), chunk in zip(region, chunks, strict=True)
+    ]
+    return list(product(*by_axis))
+
+
+def overlap(region: Region, other: Region) -> tuple[slice, ...]:
+    """Return slices that select the intersection of two regions, relative to the first region."""
+    return tuple(
+        slice(max(start, other_start) - start, min(stop, other_stop) - start)
+        for (start, stop), (other_start, other_stop) in zip(region, other, strict=True)
+    )

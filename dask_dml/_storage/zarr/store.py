@@ -1,0 +1,527 @@
+"""Read and write the manifests, arrays and chunks of Zarr stores.
+
+A store is a Zarr group. Its *manifest* is the root attribute ``dask_dml``, a dict that describes
+the contents. The manifest is written last, so that only complete stores can be opened. Its entry
+``version`` names the subgroup that holds the arrays; without that entry, the arrays are in the
+root group. See `atomic_write` for how stores are written.
+
+Everything we read is covered by a checksum. The manifest holds its own checksum and those of the
+array metadata. Every chunk ends with a checksum, and is written even if it is all zeros.
+
+Checksums do not protect against a malicious store, whose author can compute valid ones. We
+therefore accept only the codecs that this package writes, and never read files outside the store.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import mmap
+import os
+import re
+import sys
+from collections.abc import Callable, Iterable
+from itertools import islice
+from pathlib import Path
+from shutil import rmtree
+from typing import Any, TypeVar
+
+import google_crc32c
+import numpy as np
+import zarr
+from numcodecs import VLenUTF8, blosc
+from numpy.typing import NDArray
+from zarr.abc.store import Store
+from zarr.buffer import default_buffer_prototype
+from zarr.codecs import BloscCodec, Crc32cCodec
+from zarr.storage import LocalStore, StorePath
+
+from dask_dml._compat.zarr import sync
+from dask_dml._partitions.chunking import MAX_CHUNK_BYTES, chunk_region
+from dask_dml._storage.zarr.locations import (
+    METADATA_FILE,
+    METADATA_FILES,
+    StoreLocation,
+    is_version,
+    list_names,
+)
+from dask_dml._storage.zarr.overwrite import is_our_store, iter_array_paths
+from dask_dml._storage.zarr.owned_store import OwnedStore
+from dask_dml._utils.version import __version__
+from dask_dml.errors import (
+    MALFORMED_CONTENT_ERRORS,
+    CorruptChunkError,
+    DataError,
+    StoreError,
+    StoreFormatError,
+    StoreVersionError,
+)
+
+Group = zarr.Group
+ZarrArray = zarr.Array[Any]
+T = TypeVar("T")
+
+FORMAT = 2
+_KEY = "dask_dml"
+# Entries of a store's metadata that are set automatically, by `mark_complete` and `staged_write`.
+MANAGED_KEYS = (
+    "format", "kind", "state", "uid", "written_by", "writer", "job", "version", "arrays",
+    "checksum",
+)  # fmt: skip
+# Matches the codec pipelines that an array may use, written as space-separated codec names.
+_CODECS = re.compile("(bytes|vlen-utf8) (blosc )?crc32c")
+# Arrays with more chunks than this are rejected, since merely planning the reads would take
+# minutes.
+_MAX_CHUNKS = 10_000_000
+# For files below this size, a plain read is faster than memory mapping.
+_MAPPED_BYTES = 100_000
+_HALF_WRITTEN = "is half written: its writer was interrupted or is still running. Write it again"
+_MAX_LISTED_ARRAYS = 50
+# The size of a chunk's checksum, and of the lengths in the formats of Blosc and of strings.
+_UINT32_BYTES = 4
+# `write_whole` makes chunks of at most this size, well below the limit of Blosc.
+_WHOLE_CHUNK_BYTES = MAX_CHUNK_BYTES // 8
+
+
+def read_store(
+    location: StoreLocation, kind: str, read: Callable[[dict[str, ZarrArray], dict[str, Any]], T]
+) -> T:
+    """Open a complete store of the given ``kind`` ("dataset" or "model"), and read from it.
+
+    Returns ``read(arrays, manifest)``, where ``arrays`` maps names to Zarr arrays and ``manifest``
+    is the store's metadata. If ``read`` fails because the store has just been overwritten, it is
+    called again on the new store. Raises StoreFormatError if the store is missing, damaged,
+    incomplete, not written by dask_dml, or of another format version or kind.
+    """
+    while True:
+        manifest = _open_manifest(location, kind)
+        try:
+            return read(_open_arrays(location, manifest), manifest)
+        except StoreError:
+            was_overwritten = read_manifest(location).get("uid") != manifest.get("uid")
+            if not was_overwritten:
+                raise
+        except MALFORMED_CONTENT_ERRORS as error:
+            raise StoreFormatError(
+                f"the manifest of {location.url} is damaged: {error!r}"
+            ) from error
+
+
+def _open_manifest(location: StoreLocation, kind: str) -> dict[str, Any]:
+    """Return the manifest of a complete store of this ``kind``, or raise a StoreError."""
+    try:
+        manifest = _parse_manifest(read_file(location.store, METADATA_FILE), location.url)
+    except FileNotFoundError as error:
+        raise StoreFormatError(_explain_absence(location)) from error
+    if not manifest:
+        raise StoreFormatError(_explain_foreign_store(location))
+    if manifest.get("state") != "complete":
+        raise StoreFormatError(f"{location.url} {_HALF_WRITTEN}")
+    actual_kind = manifest.get("kind")
+    if actual_kind != kind:
+        opener = "load_model" if actual_kind == "model" else "open_dataset"
+        raise StoreFormatError(
+            f"{location.url} holds a {actual_kind}, not a {kind}: use dask_dml.{opener}(store)"
+        )
+    return manifest
+
+
+def _open_arrays(location: StoreLocation, manifest: dict[str, Any]) -> dict[str, ZarrArray]:
+    """Open and validate all arrays that a manifest lists, without reading any of their data."""
+    version = manifest.get("version")
+    arrays = {}
+    for name, checksum in manifest["arrays"].items():
+        is_inside = {"", ".", ".."}.isdisjoint(name.split("/")) and "\\" not in name
+        is_safe = is_inside and (version is None or is_version(version))
+        if not is_safe:
+            raise StoreFormatError(f"{location.url} names an array outside of itself, {name!r}")
+        path = name if version is None else f"{version}/{name}"
+        damaged = f"{location.url} is damaged: array {name!r}"
+        try:
+            content, actual_checksum = _read_metadata(location.store, path)
+        except FileNotFoundError as error:
+            raise StoreFormatError(f"{damaged} is missing") from error
+        if actual_checksum != checksum:
+            raise StoreFormatError(f"{damaged} has other metadata than when it was written")
+        metadata = json.loads(bytes(content))
+        _check_array_format(metadata, name, location.url)
+        arrays[name] = zarr.Array.from_dict(StorePath(location.store, path), metadata)
+        n_chunks = math.prod(arrays[name].cdata_shape)
+        if n_chunks > _MAX_CHUNKS:
+            raise StoreFormatError(f"{damaged} has {n_chunks:,} chunks")
+    return arrays
+
+
+def _check_array_format(metadata: dict[str, Any], name: str, url: str) -> None:
+    """Raise StoreFormatError unless an array uses only features of Zarr that we write."""
+    codecs = " ".join(codec["name"] for codec in metadata["codecs"])
+    is_big_endian = "big" in str(metadata["codecs"][0])
+    if metadata["zarr_format"] != 3 or not _CODECS.fullmatch(codecs) or is_big_endian:
+        raise StoreFormatError(
+            f"array {name!r} of {url} was not written by dask_dml, and is not read: "
+            f"its codecs are {codecs}, in version {metadata['zarr_format']} of Zarr"
+        )
+    # A type with parameters could make Zarr allocate a fill value of any size. Another encoding of
+    # the chunk keys could let several arrays share their chunks.
+    has_plain_type = isinstance(metadata["data_type"], str)
+    has_own_chunks = metadata["chunk_key_encoding"]["name"] == "default"
+    if not (has_plain_type and has_own_chunks):
+        raise StoreFormatError(
+            f"{url} is damaged: array {name!r} has a type or chunk keys that dask_dml does not "
+            "write"
+        )
+
+
+def _explain_absence(location: StoreLocation) -> str:
+    """Return an error message for a location that has no Zarr group."""
+    if location.folder is not None and location.folder.is_file():
+        return (
+            f"{location.url} is a file, and is not a Zarr store: create a dataset from CSV, "
+            "Parquet or svmlight files with ingest"
+        )
+    names = list_names(location)
+    if any(name in METADATA_FILES for name in names):
+        return _explain_foreign_store(location)
+    if is_our_store(location):
+        return f"{location.url} {_HALF_WRITTEN}"
+    return f"{location.url} is not a Zarr store" if names else f"there is nothing at {location.url}"
+
+
+def _explain_foreign_store(location: StoreLocation) -> str:
+    """Return an error message that lists the arrays of a store, and shows how to pass one."""
+    paths = list(islice(iter_array_paths(location), _MAX_LISTED_ARRAYS + 1))
+    call_start = f"X = zarr.open_array({location.url!r}"
+    if not paths:
+        advice = "No arrays were found in it"
+    elif paths == [""]:
+        advice = (
+            f"It is a single array. Open it, and pass it as in fit(X, y): {call_start}, mode='r')"
+        )
+    else:
+        listed = ", ".join(map(repr, paths[:_MAX_LISTED_ARRAYS]))
+        if len(paths) > _MAX_LISTED_ARRAYS:
+            listed += " and more"
+        group, _, name = paths[0].rpartition("/")
+        group_argument = f", group={group!r}" if group else ""
+        advice = (
+            f"Its arrays are {listed}. Open one, and pass it as in fit(X, y): {call_start}, "
+            f"path={paths[0]!r}, mode='r'), or if xarray wrote it, "
+            f"X = xarray.open_zarr({location.url!r}{group_argument})[{name!r}]"
+        )
+    return (
+        f"{location.url} is a Zarr store that dask_dml did not write. {advice}. To copy arrays to "
+        "a dataset, call dask_dml.write_dataset(store, X, y) with a new path as store"
+    )
+
+
+def read_manifest(location: StoreLocation) -> dict[str, Any]:
+    """Read a store's ``dask_dml`` metadata. Returns {} if it is missing or damaged."""
+    try:
+        return _parse_manifest(read_file(location.store, METADATA_FILE), location.url)
+    except (FileNotFoundError, StoreFormatError):
+        return {}
+
+
+def _parse_manifest(content: memoryview, url: str) -> dict[str, Any]:
+    """Extract the manifest from the root group's metadata. Returns {} if there is none.
+
+    Raises StoreVersionError for another version of our format, and StoreFormatError for damage.
+    """
+    try:
+        metadata = json.loads(bytes(content))
+        manifest = metadata.get("attributes", {}).get(_KEY)
+    except (ValueError, AttributeError, RecursionError) as error:
+        raise StoreFormatError(f"the metadata of {url} cannot be read: {error}") from error
+    if not isinstance(manifest, dict) or manifest.keys().isdisjoint(["format", "checksum"]):
+        return {}
+    is_intact = manifest.get("checksum") == _checksum(manifest)
+    is_format_credible = is_intact or "checksum" not in manifest  # Other formats may have none.
+    if is_format_credible and manifest.get("format") != FORMAT:
+        raise StoreVersionError(
+            f"{url} has format {manifest.get('format')}, and this dask_dml reads {FORMAT}: open it "
+            f"with the version that wrote it, {manifest.get('written_by')}, or write it again"
+        )
+    if not is_intact:
+        raise StoreFormatError(
+            f"{url} is damaged: its manifest has changed since it was written. Restore it from a "
+            "copy, or write it again"
+        )
+    return manifest
+
+
+def write_manifest(store: Store, manifest: dict[str, Any]) -> None:
+    """Atomically replace the metadata of a store's root group."""
+    # The reader computes the checksum after parsing the JSON, which turns tuples into lists and
+    # keys into strings. We apply the same conversion first, so that both checksums agree.
+    plain = json.loads(json.dumps(manifest))
+    attributes = {_KEY: plain | {"checksum": _checksum(plain)}}
+    metadata = {"attributes": attributes, "zarr_format": 3, "node_type": "group"}
+    content = default_buffer_prototype().buffer.from_bytes(json.dumps(metadata, indent=2).encode())
+    sync(store.set(METADATA_FILE, content))
+
+
+def _checksum(manifest: dict[str, Any]) -> int:
+    covered = {name: value for name, value in manifest.items() if name != "checksum"}
+    return int(google_crc32c.value(json.dumps(covered).encode()))
+
+
+def mark_complete(group: Group, kind: str, names: Iterable[str], manifest: dict[str, Any]) -> None:
+    """Mark a newly written store as complete, so that it can be opened.
+
+    The entries of ``manifest`` are added to the store's existing metadata, along with a checksum of
+    the metadata of each array in ``names``.
+    """
+    existing: Any = group.attrs.asdict()[_KEY]
+    complete = {
+        "format": FORMAT,
+        "kind": kind,
+        "state": "complete",
+        "written_by": f"dask_dml {__version__}",
+        "arrays": {name: _read_metadata(group.store, name)[1] for name in names},
+    }
+    write_manifest(group.store, existing | complete | manifest)
+
+
+def _read_metadata(store: Store, name: str) -> tuple[memoryview, int]:
+    """Return the metadata of an array, and its checksum."""
+    content = read_file(store, f"{name}/{METADATA_FILE}")
+    return content, int(google_crc32c.value(bytes(content)))
+
+
+def lock_array(array: ZarrArray, party: str) -> ZarrArray:
+    """Return the same array in an `OwnedStore`, so that only ``party`` can read its chunks."""
+    path = StorePath(OwnedStore(array.store, party), array.path)
+    return zarr.Array.from_dict(path, array.metadata.to_dict())
+
+
+def read_whole(array: ZarrArray) -> NDArray[Any]:
+    """Read all chunks of an array; see `read_chunk`."""
+    # The shape may be forged, so nothing of its size is allocated until all chunks have been read.
+    chunks = {}
+    for number in range(math.prod(array.cdata_shape)):
+        block_id = tuple(map(int, np.unravel_index(number, array.cdata_shape)))
+        chunks[block_id] = read_chunk(array, block_id)
+    out = np.empty(array.shape, dtype=object if array.dtype.kind == "T" else array.dtype)
+    while chunks:  # Popping frees each chunk once it has been copied.
+        block_id, values = chunks.popitem()
+        region = chunk_region(array.shape, array.chunks, block_id)
+        out[tuple(slice(start, stop) for start, stop in region)] = values
+    return out
+
+
+def read_chunk(array: ZarrArray, block_id: tuple[int, ...]) -> NDArray[Any]:
+    """Read one chunk of an array, verify its checksum and decode it.
+
+    The result may be read-only, and strings are returned as Python objects. Raises
+    CorruptChunkError if the chunk is missing or has changed since it was written, and
+    IncompatibleError if it belongs to a party and the caller may not read it.
+    """
+    key = array.metadata.encode_chunk_key(block_id)
+    store = array.store.unlock() if isinstance(array.store, OwnedStore) else array.store
+
+    def explain(problem: str) -> CorruptChunkError:
+        top_group, _, inner = array.path.partition("/")
+        name = inner if is_version(top_group) else array.path
+        return CorruptChunkError(
+            f"{StoreLocation(store).url}: chunk {key} of array {name!r} {problem}"
+        )
+
+    try:
+        values = _decode(array, read_file(store, f"{array.path}/{key}"))
+    except FileNotFoundError as error:
+        raise explain(
+            "is missing. Open the store again if it was overwritten since it was opened. "
+            "Otherwise restore it from a copy, or write the store again"
+        ) from error
+    except (LookupError, ValueError, TypeError, RuntimeError, MemoryError) as error:
+        raise explain(
+            f"is corrupt ({error}). Restore it from a copy, or write the store again"
+        ) from error
+    # Zarr pads edge chunks to the full chunk shape, so we trim the padding.
+    region = chunk_region(array.shape, array.chunks, block_id)
+    return values[tuple(slice(stop - start) for start, stop in region)]
+
+
+def _decode(array: ZarrArray, encoded: memoryview) -> NDArray[Any]:
+    """Verify and decompress one chunk. For numeric data, this is five times as fast as zarr."""
+    content = _strip_checksum(encoded)
+    is_compressed = len(array.compressors) > 1  # Zarr counts the checksum as a compressor.
+    decoded_bytes = _read_decompressed_size(content) if is_compressed else len(content)
+
+    if array.dtype.kind == "T":
+        texts = blosc.decompress(content) if is_compressed else content
+        # The count comes first, and each string begins with four bytes for its length.
+        n_texts = _read_uint32(texts, offset=0)
+        if _UINT32_BYTES * n_texts > decoded_bytes:
+            raise ValueError(f"it holds {decoded_bytes} bytes, too few for {n_texts} strings")
+        return np.reshape(VLenUTF8().decode(texts), array.chunks)
+
+    dtype = array.dtype.newbyteorder("<")
+    expected_bytes = math.prod(array.chunks) * dtype.itemsize
+    if decoded_bytes != expected_bytes:
+        raise ValueError(f"it holds {decoded_bytes} bytes, not {expected_bytes}")
+    if not is_compressed:
+        return np.frombuffer(content, dtype).reshape(array.chunks)
+    # We allocate the output ourselves, because NumPy requests huge memory pages for large arrays.
+    # Blosc's own buffer uses small pages, whose page faults take longer than the decompression.
+    values = np.empty(array.chunks, dtype)
+    blosc.decompress(content, values)
+    return values
+
+
+def _strip_checksum(encoded: memoryview) -> memoryview:
+    """Return a chunk without the checksum at its end. Raises ValueError if that is wrong."""
+    content = encoded[:-_UINT32_BYTES]
+    stored_crc = _read_uint32(encoded, offset=len(content))
+    # Before version 1.9, google_crc32c does not accept a memoryview.
+    crc = google_crc32c.value(np.frombuffer(content, np.uint8))
+    if crc != stored_crc:
+        raise ValueError(f"its checksum is {crc:#010x}, and {stored_crc:#010x} was written")
+    return content
+
+
+def _read_decompressed_size(content: memoryview) -> int:
+    """Return the size that a Blosc header declares. Raises ValueError if the header is wrong."""
+    decompressed_bytes = _read_uint32(content, offset=4)
+    compressed_bytes = _read_uint32(content, offset=12)
+    if compressed_bytes != len(content):
+        raise ValueError(f"it has {len(content)} bytes, and {compressed_bytes} were compressed")
+    return decompressed_bytes
+
+
+def _read_uint32(content: bytes | memoryview, offset: int) -> int:
+    return int.from_bytes(content[offset : offset + _UINT32_BYTES], "little")
+
+
+def read_file(store: Store, key: str) -> memoryview:
+    """Read a chunk or a metadata file. Raises FileNotFoundError if it does not exist."""
+    if not isinstance(store, LocalStore):
+        value = sync(store.get(key, default_buffer_prototype()))
+        if value is None:
+            raise FileNotFoundError(key)
+        return value.as_numpy_array().data
+    path = store.root / key
+    is_inside = os.path.realpath(path).startswith(os.path.realpath(store.root) + os.sep)
+    if not is_inside:
+        raise StoreFormatError(f"{path} is a link that leads out of its store, and is not followed")
+    try:
+        if not path.is_file() and path.exists():
+            raise StoreFormatError(f"{path} is not a file")
+        return _read_local(path)
+    except (FileNotFoundError, NotADirectoryError) as error:
+        raise FileNotFoundError(key) from error
+    except OSError as error:
+        raise StoreError(f"{path} cannot be read: {error}") from error
+
+
+def _read_local(path: Path) -> memoryview:
+    """Read a file, using a memory map where possible to save a copy.
+
+    Only files whose device number suggests a local disk are mapped. Mapping a file on a network
+    filesystem is unsafe: if the server fails, the process is killed instead of getting an error.
+    """
+    stat = path.stat()
+    is_on_disk = sys.platform == "linux" and os.major(stat.st_dev) > 0
+    if stat.st_size < _MAPPED_BYTES or not is_on_disk:
+        return np.fromfile(path, np.uint8).data
+    # We let garbage collection close the map. An explicit close can fail, because a Dask worker's
+    # profiler may hold a reference to the buffer at any time.
+    with path.open("rb") as file:
+        encoded = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+    encoded.madvise(mmap.MADV_SEQUENTIAL)
+    return memoryview(encoded)
+
+
+def create_array(
+    group: Group,
+    name: str,
+    shape: tuple[int, ...],
+    dtype: np.dtype[Any],
+    chunks: tuple[int, ...],
+    compress: bool = True,
+) -> ZarrArray:
+    """Create an array, or open it if an earlier, interrupted call already created it."""
+    if name in group:
+        array = group[name]
+        assert isinstance(array, zarr.Array)
+        return array
+    compressors = [BloscCodec(cname="lz4", shuffle="shuffle")] if compress else []
+    return group.create_array(
+        name,
+        shape=shape,
+        dtype="string" if dtype.kind in "OUT" else dtype,
+        chunks=chunks,
+        filters=None,
+        compressors=[*compressors, Crc32cCodec()],
+        config={"write_empty_chunks": True},
+    )
+
+
+def write_whole(group: Group, name: str, values: NDArray[Any], compress: bool = True) -> None:
+    """Create an array and write all of its values, in one chunk unless that would be too large."""
+    chunks = tuple(max(1, size) for size in values.shape)
+    if values.ndim > 0:
+        n_rows, *widths = chunks
+        row_bytes = max(1, values.nbytes // n_rows)
+        max_rows = max(1, _WHOLE_CHUNK_BYTES // row_bytes)
+        chunks = (min(n_rows, max_rows), *widths)
+    array = create_array(group, name, values.shape, values.dtype, chunks=chunks, compress=compress)
+    array[...] = values
+
+
+def write_chunk(
+    array: ZarrArray,
+    block_id: tuple[int, ...],
+    values: NDArray[Any],
+    rows: slice | NDArray[np.int64] = slice(0),
+) -> NDArray[Any]:
+    """Write one chunk, and return ``values[rows]``.
+
+    ``rows`` selects the rows of this chunk that belong to the dataset's stored random sample.
+
+    Raises DataError if ``values`` does not have the shape of the chunk, and StoreError if the
+    unfinished store that contains the array has been deleted in the meantime.
+    """
+    region = chunk_region(array.shape, array.chunks, block_id)
+    expected = tuple(stop - start for start, stop in region)
+    if values.shape != expected:
+        raise DataError(
+            f"block {block_id} of {array.basename} has shape {values.shape}, its dask chunks say "
+            f"{expected}: its task graph produces other chunks than it declares"
+        )
+    array[tuple(slice(start, stop) for start, stop in region)] = values
+    if isinstance(array.store, LocalStore):
+        folder = array.store.root
+        if not (folder / METADATA_FILE).exists():
+            # The unfinished store had already been deleted, and this write recreated its folder.
+            rmtree(folder, ignore_errors=True)
+            raise StoreError(f"{folder} was abandoned while a block was being written")
+    sampled: NDArray[Any] = np.asarray(values)[rows]
+    return sampled
+
+
+def written_chunks(array: ZarrArray) -> set[tuple[int, ...]]:
+    """Return the indices of the existing chunks. Writes are atomic, so each one is complete."""
+
+    async def read() -> set[str]:
+        return {key async for key in array.store.list_prefix(f"{array.path}/c/")}
+
+    keys = sync(read())
+    encode = array.metadata.encode_chunk_key
+    return {
+        index for index in np.ndindex(array.cdata_shape) if f"{array.path}/{encode(index)}" in keys
+    }
+
+
+def check_all_chunks_arrived(arrays: dict[str, ZarrArray], location: StoreLocation) -> None:
+    """Raise StoreError if workers wrote chunks into folders that this machine does not see."""
+    if location.folder is None:
+        return
+    for name, array in arrays.items():
+        missing = set(np.ndindex(array.cdata_shape)) - written_chunks(array)
+        if missing:
+            raise StoreError(
+                f"block {min(missing)} of {name} was written and is not in "
+                f"{location.folder.parent} on this machine: with workers on other machines, use a "
+                "folder that all share or a URL such as s3://"
+            )

@@ -1,0 +1,1 @@
+"""Raw tables: `readers` opens their files, and `encoding` turns their columns into features."""

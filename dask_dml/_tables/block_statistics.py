@@ -1,0 +1,187 @@
+"""Per-block statistics of a table, computed once on the worker that holds the block.
+
+Workers import this module, so it avoids pandas, which would add 65 MB to each of them.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Hashable, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Any, NamedTuple, Self
+
+import dask.array as da
+import numpy as np
+import scipy.sparse
+from dask.delayed import Delayed, delayed
+from numpy.typing import NDArray
+
+from dask_dml._numerics.matrix.categorical import CategoricalBlock
+from dask_dml._numerics.matrix.operations import BlockMatrix, is_csr, stack_rows
+from dask_dml._numerics.matrix.sampling import choose_rows, draw_sample, rank_rows
+from dask_dml._numerics.matrix.statistics import (
+    ColumnStatistics,
+    Quantiles,
+    column_statistics,
+    compute_quantiles,
+)
+from dask_dml._partitions.compute import compute_tasks
+from dask_dml._storage.zarr.write_dataset import dense_block
+from dask_dml._utils.typing import Array
+
+# `RANKS` holds the quantile levels that are kept for the whole table, in steps of 0.5 %.
+# `SHOWN_RANKS` indexes the levels that are displayed: 1, 5, 25, 50, 75, 95 and 99 %.
+RANKS = np.linspace(0.0, 1.0, 201)
+SHOWN_RANKS = [2, 10, 50, 100, 150, 190, 198]
+MEDIAN_RANK = 100
+# The levels that are kept for the rare values of a mostly constant column.
+_RARE_RANKS = np.linspace(0.0, 1.0, 101)
+# Quantiles are estimated from this many random rows of the whole table, and of each block. With
+# 99 % probability, the rank error is below 0.6 % for the table and below 1.5 % for a block.
+_SAMPLE_ROWS = 2**16
+_BLOCK_SAMPLE_ROWS = 2**13
+# The whole-table sample is capped at this many values (256 MB), so wide tables get fewer rows.
+_SAMPLE_VALUES = 2**25
+
+
+class StatisticsTable(NamedTuple):
+    """Statistics and displayed quantiles (``SHOWN_RANKS``) of each column, over a set of rows."""
+
+    statistics: ColumnStatistics
+    quantiles: Array
+
+    @classmethod
+    def concatenate(cls, parts: Sequence[Self]) -> Self:
+        """Join the summaries of different columns."""
+        statistics, quantiles = zip(*parts, strict=True)
+        return cls(ColumnStatistics.concatenate(statistics), np.concatenate(quantiles, axis=1))
+
+
+@dataclass(frozen=True)
+class Columns:
+    """The name, statistics and quantiles of each column of a whole table.
+
+    The quantiles are at the levels in ``RANKS``. ``blocks`` holds one `StatisticsTable` per row
+    chunk. ``rare_quantiles`` describes the other values of each column that mostly has one value,
+    and has no values for the remaining columns.
+    """
+
+    names: tuple[str, ...]
+    statistics: ColumnStatistics
+    quantiles: Quantiles
+    rare_quantiles: Quantiles
+    blocks: tuple[StatisticsTable, ...]
+
+    @property
+    def summary(self) -> StatisticsTable:
+        """The statistics and displayed quantiles of the whole table."""
+        return StatisticsTable(self.statistics, self.quantiles.values[SHOWN_RANKS])
+
+    def select(self, names: Sequence[str]) -> Columns:
+        """Return the named columns in the given order, without the per-block summaries."""
+        index_of = {name: j for j, name in enumerate(self.names)}
+        indices = np.array([index_of[name] for name in names], dtype=np.intp)
+        return Columns(
+            names=tuple(names),
+            statistics=self.statistics.take(indices),
+            quantiles=self.quantiles.take(indices),
+            rare_quantiles=self.rare_quantiles.take(indices),
+            blocks=(),
+        )
+
+
+def summarize(values: da.Array, names: Sequence[str], is_local: bool = False) -> Columns:
+    """Compute the statistics and quantiles of each column of a 2-D dask array, in one pass."""
+    row_chunks, column_chunks = values.chunks
+    # The quantiles come from a sample, which has fewer rows if the blocks are wide.
+    n_affordable = _SAMPLE_VALUES // max(column_chunks)
+    n_sampled = min(max(n_affordable, _BLOCK_SAMPLE_ROWS), _SAMPLE_ROWS)
+    n_sampled_by_chunk = [len(positions) for positions in draw_sample(row_chunks, n_sampled)]
+    starts = np.cumsum((0, *row_chunks)).tolist()
+    summarize_later = delayed(summarize_block, nout=2, pure=False)
+    # Block (i, j) gives `summaries[i][j]` and `sampled_pieces[j][i]`.
+    summaries: list[list[Delayed]] = [[] for _ in row_chunks]
+    sampled_pieces: list[list[Delayed]] = [[] for _ in column_chunks]
+    for (i, j), block in np.ndenumerate(values.to_delayed()):
+        summary, sampled_rows = summarize_later(block, starts[i], n_sampled_by_chunk[i])
+        summaries[i].append(summary)
+        sampled_pieces[j].append(sampled_rows)
+    samples = [delayed(stack_rows)(pieces) for pieces in sampled_pieces]
+    sample_quantiles = [delayed(_summarize_sample)(sample) for sample in samples]
+    summaries_by_row, quantiles_by_column = compute_tasks([summaries, sample_quantiles], is_local)
+
+    blocks = tuple(StatisticsTable.concatenate(row_summaries) for row_summaries in summaries_by_row)
+    first, *others = (block.statistics for block in blocks)
+    quantiles, rare_quantiles = zip(*quantiles_by_column, strict=True)
+    return Columns(
+        names=tuple(names),
+        statistics=sum(others, first),
+        quantiles=Quantiles.concatenate(quantiles),
+        rare_quantiles=Quantiles.concatenate(rare_quantiles),
+        blocks=blocks,
+    )
+
+
+def _summarize_sample(X: BlockMatrix) -> tuple[Quantiles, Quantiles]:
+    """Return the quantiles of all values, and of the rare values of mostly constant columns.
+
+    A column is mostly constant if more than half of its quantiles equal its median, and its rare
+    values are all the others. For any other column, the second result holds NaN.
+    """
+    quantiles = compute_quantiles(X, RANKS)
+    medians = quantiles.values[MEDIAN_RANK]
+    is_mostly_constant = (quantiles.values == medians).mean(axis=0) > 0.5
+    n_rare = np.zeros_like(quantiles.n_values)
+    rare_quantiles = np.full((len(_RARE_RANKS), len(medians)), np.nan)
+    columns = np.flatnonzero(is_mostly_constant)
+    if not len(columns):
+        return quantiles, Quantiles(n_rare, rare_quantiles)
+    rows: Any = X.to_csr() if isinstance(X, CategoricalBlock) else X
+    stored = scipy.sparse.csc_array(rows[:, columns])
+    for column, (start, stop) in zip(columns, pairwise(stored.indptr), strict=True):
+        nonzeros = stored.data[start:stop]
+        rare = _sort_rare_values(nonzeros, medians[column], quantiles.n_values[column])
+        if len(rare):
+            n_rare[column] = len(rare)
+            # Level q is the ceil(q * n)-th smallest value, and level 0 is the smallest.
+            quantile_indices = np.ceil(_RARE_RANKS * len(rare)).astype(np.intp) - 1
+            rare_quantiles[:, column] = rare[np.maximum(quantile_indices, 0)]
+    return quantiles, Quantiles(n_rare, rare_quantiles)
+
+
+def _sort_rare_values(nonzeros: NDArray[Any], median: float, n_values: int) -> NDArray[Any]:
+    """Return a column's values other than NaN and its median. ``n_values`` counts its zeros too."""
+    values: NDArray[Any] = nonzeros[~np.isnan(nonzeros)]
+    if median != 0.0:  # Then the zeros, which are not stored, are rare values too.
+        values = np.append(values, np.zeros(n_values - len(values)))
+    rare: NDArray[Any] = np.sort(values[values != median])
+    return rare
+
+
+def summarize_block(X: Any, start: int, n_sampled: int) -> tuple[StatisticsTable, Any]:
+    """Return a block's column statistics, and a random sample of ``n_sampled`` of its rows.
+
+    The samples of all blocks are combined to estimate the quantiles of the whole table.
+    ``start`` is the index of the block's first row in that table.
+    """
+    if not (is_csr(X) or isinstance(X, CategoricalBlock)):
+        X = dense_block(X)
+    random_keys = rank_rows(np.arange(start, start + X.shape[0]))
+    # The block's own quantiles may use more rows than it contributes to the table's sample.
+    for_block = choose_rows(random_keys, max(n_sampled, _BLOCK_SAMPLE_ROWS))
+    sampled_rows = X[for_block]
+    quantiles = compute_quantiles(sampled_rows, RANKS[SHOWN_RANKS]).values
+    for_table = choose_rows(random_keys[for_block], n_sampled)
+    return StatisticsTable(column_statistics(X), quantiles), sampled_rows[for_table]
+
+
+def count_classes(y: da.Array, classes: Sequence[Hashable]) -> list[list[int]]:
+    """Count the rows of each class in each block."""
+    count = delayed(_count_in_block, pure=False)
+    return compute_tasks([count(block, classes) for block in y.to_delayed()], is_local=False)
+
+
+def _count_in_block(y: NDArray[Any], classes: Sequence[Hashable]) -> list[int]:
+    counter = Counter(y.tolist())
+    return [counter[label] for label in classes]

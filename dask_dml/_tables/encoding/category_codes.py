@@ -1,0 +1,311 @@
+"""Conversion of categorical columns in DataFrames and datasets to numeric codes for trees."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from copy import copy
+from dataclasses import dataclass
+from functools import cached_property, partial
+from operator import call
+from typing import Any, Self
+
+import dask.array as da
+import numpy as np
+import pandas as pd
+from dask.base import is_dask_collection
+from numpy.typing import NDArray
+
+from dask_dml._compat.pandas import column_arrays
+from dask_dml._compat.sklearn import check_categorical_features
+from dask_dml._faults.scope import using_cluster
+from dask_dml._numerics.matrix.categorical import CategoricalBlock
+from dask_dml._partitions.base_dataset import BaseDataset
+from dask_dml._partitions.chunking import BlockGrid
+from dask_dml._partitions.compute import sent_once_if_large
+from dask_dml._partitions.conversion import is_frame
+from dask_dml._partitions.dask_frames import is_dask_frame, map_partitions
+from dask_dml._partitions.values.category_keys import ABSENT
+from dask_dml._partitions.values.distinct_values import CodeLookup
+from dask_dml._partitions.values.dtypes import (
+    NUMERIC,
+    as_text,
+    factorize,
+    plain_names,
+    read_categories,
+    read_codes,
+    type_of,
+)
+from dask_dml._tables.encoding.encoders import FEW_ROWS, NamedBlock
+from dask_dml.errors import DataError
+
+
+def detect_categorical_features(
+    X: Any, names: Sequence[str] | None, chosen: object
+) -> NDArray[np.bool_] | None:
+    """Return a mask of the categorical features, or None if there are none.
+
+    ``chosen`` is interpreted like scikit-learn's ``categorical_features``. Columns that a dataset
+    stores as category codes are always categorical.
+    """
+    if _get_categories(X):
+        table = get_table_meta(X)
+        # Combine the chosen columns with those that the dataset stores as codes.
+        masks = [
+            detect_categorical_features(table, names=None, chosen=chosen),
+            detect_categorical_features(table, names=None, chosen="from_dtype"),
+        ]
+        return np.asarray(np.any([mask for mask in masks if mask is not None], axis=0))
+    if is_dask_frame(X):
+        meta = X._meta
+    elif is_frame(X):
+        meta = X.iloc[:0]
+    elif chosen is None or isinstance(chosen, str):
+        # Without a dtype for each column, "from_dtype" selects nothing.
+        return None
+    else:
+        meta = np.empty((0, np.shape(X)[1]))
+        if names is not None:
+            meta = pd.DataFrame(meta, columns=list(names))
+    is_categorical: NDArray[np.bool_] | None = check_categorical_features(meta, chosen)
+    return is_categorical
+
+
+def as_table(
+    block: CategoricalBlock, names: Sequence[Any], titles: Sequence[str] = ()
+) -> pd.DataFrame:
+    """Convert a block to a DataFrame, with one categorical column per group of one-hot features.
+
+    ``names`` are the block's feature names, with one-hot features named "title=category".
+    ``titles`` gives the title of each group, which becomes the name of its column. By default,
+    the title is the text before the first equals sign.
+    """
+    table = pd.DataFrame(block.numbers, columns=list(names[: block.numbers.shape[1]]))
+    for j, (start, size) in enumerate(zip(block.offsets, block.sizes, strict=True)):
+        group = [str(name) for name in names[start : start + size]]
+        title = titles[j] if titles else group[0].partition("=")[0]
+        categories = [name.removeprefix(f"{title}=") for name in group]
+        # A numeric feature may have this name already.
+        while title in table:
+            title = f"{title}: categories"
+        table[title] = pd.Categorical.from_codes(block.codes[:, j], pd.Index(categories))
+    return table
+
+
+def get_table_meta(X: Any) -> Any:
+    """If X is a dataset with categorical columns, return an empty DataFrame with its schema.
+
+    Any other input is returned unchanged.
+    """
+    categories = _get_categories(X)
+    if not categories:
+        return X
+    sizes = tuple(map(len, categories.values()))
+    n_numeric = X.n_columns - sum(sizes)  # `n_columns` counts each category as a column.
+    numbers = np.empty((0, n_numeric))
+    codes = np.empty((0, len(sizes)), np.int32)
+    return as_table(CategoricalBlock(numbers, codes, sizes), X.feature_names, list(categories))
+
+
+def _get_categories(X: object) -> Mapping[str, Sequence[Any]]:
+    """Return {column: categories} for the columns that a dataset stores as category codes.
+
+    X may also be a selection of a dataset's rows. Any other input gives an empty dict.
+    """
+    if not isinstance(X, BaseDataset):
+        return {}
+    dataset = getattr(X, "dataset", X)
+    return getattr(dataset, "categories", {})
+
+
+def _list_columns_to_encode(meta: pd.DataFrame, is_category: NDArray[np.bool_] | None) -> list[int]:
+    """Return the categorical columns that are not plain numbers, and refuse text in the others."""
+    columns = []
+    for column, name in enumerate(meta.columns):
+        kind = type_of(meta.iloc[:, column])
+        if is_category is not None and is_category[column]:
+            if kind not in NUMERIC or isinstance(meta.dtypes.iloc[column], pd.CategoricalDtype):
+                columns.append(column)
+        elif kind in ("text", "mixed"):
+            raise DataError(
+                f"column {name!r} holds text, but trees need numeric or categorical features: "
+                f"convert it with X.astype({{{name!r}: 'category'}}), or put "
+                "TableVectorizer(for_trees=True) before the model"
+            )
+    return columns
+
+
+@dataclass(frozen=True)
+class FrameCategories:
+    """The category names of a DataFrame's categorical columns, keyed by column position.
+
+    The code of a category is its index in ``names[column]``. Missing values and unseen categories
+    become NaN.
+    """
+
+    names: Mapping[int, Sequence[str]]
+
+    @classmethod
+    def learn(cls, X: Any, is_category: NDArray[np.bool_] | None) -> Self:
+        """Collect the categories of the categorical columns that are not already numeric.
+
+        A Dask DataFrame is read if its categories are unknown. Raises DataError if a column that is
+        not marked as categorical contains text.
+        """
+        if not (is_dask_frame(X) or is_frame(X)):
+            # An array can have non-numeric categories only if it holds objects.
+            if is_category is None or getattr(X, "dtype", None) != np.dtype(object):
+                return cls({})
+            X = pd.DataFrame(X)
+        # The categories come from the values of a pandas frame. For a Dask frame, `categorize` puts
+        # them into the dtypes of its empty `_meta`.
+        local_frame = X._meta if is_dask_frame(X) else X
+        columns = _list_columns_to_encode(local_frame, is_category)
+        if is_dask_frame(X):
+            labels = [local_frame.columns[column] for column in columns]
+            with using_cluster():
+                local_frame = X.categorize(labels, index=False)._meta
+        category_names = {}
+        for column in columns:
+            _, categories = factorize(local_frame.iloc[:, column])
+            category_names[column] = as_text(categories).to_pylist()
+        return cls(category_names)
+
+    @cached_property
+    def _codes(self) -> dict[int, dict[str, int]]:
+        return {
+            column: {name: code for code, name in enumerate(names)}
+            for column, names in self.names.items()
+        }
+
+    @cached_property
+    def _lookups(self) -> dict[int, CodeLookup]:
+        return {column: CodeLookup.from_mapping(codes) for column, codes in self._codes.items()}
+
+    def _read_codes(
+        self, column: int, values: pd.Series[Any] | pd.Index[Any]
+    ) -> NDArray[np.float64]:
+        """Return the code of each value, or NaN, without going through all known categories."""
+        if len(values) <= FEW_ROWS:
+            codes = read_codes(list(values), self._codes[column], other=ABSENT, missing=ABSENT)
+        else:
+            lookup = self._lookups[column]
+            name_of_row, names = read_categories(pd.Series(values))
+            name_codes = lookup.get_codes(names)
+            unknown = np.flatnonzero(name_codes == ABSENT)
+            if len(unknown):  # They may match once normalized, as "1.10" matches "1.1".
+                name_codes[unknown] = lookup.get_codes(plain_names(names.take(unknown)))
+            codes = np.append(name_codes, ABSENT)[name_of_row]  # A missing value has the index -1.
+        return np.where(codes == ABSENT, np.nan, codes)
+
+    def is_one_hot_encoded(self, X: object) -> bool:
+        """Whether X has one-hot features that `encode` will turn back into categorical columns."""
+        return bool(self.names) and (isinstance(X, NamedBlock) or bool(_get_categories(X)))
+
+    def encode(self, X: Any) -> Any:
+        """Replace the categories in X by their codes; the result is lazy if X is."""
+        if not self.names:
+            return X
+        if is_dask_frame(X):
+            return map_partitions(self.encode, X)
+        if _get_categories(X):
+            return self._encode_dataset(X)
+        if isinstance(X, NamedBlock):
+            X = as_table(X, list(X.columns))
+        if is_dask_collection(X) or isinstance(X, BaseDataset):
+            raise DataError(
+                f"X is a {type(X).__name__}, but the model was fitted on a table with categorical "
+                "columns: pass a DataFrame with the same columns as in fit"
+            )
+        frame = X.copy(deep=False) if is_frame(X) else pd.DataFrame(X)
+        for column in self.names:
+            if column >= frame.shape[1]:
+                break  # the number of columns is checked later
+            encoded = self._read_codes(column, frame.iloc[:, column]).astype(np.float32)
+            # If nothing matches, the caller may have passed codes in place of categories.
+            if np.isnan(encoded).all():
+                self._refuse_codes(frame.iloc[:, column], column)
+            frame.isetitem(column, encoded)
+        return frame
+
+    def encode_few_rows(self, X: Any) -> NDArray[np.float64] | None:
+        """Like `encode`, but without the overhead of pandas.
+
+        Returns None unless X is a short DataFrame of floats and categoricals, as `TableVectorizer`
+        makes them.
+        """
+        if not (is_frame(X) and 0 < len(X) <= FEW_ROWS):
+            return None
+        arrays = column_arrays(X)
+        encoded = np.empty((len(X), len(arrays)))
+        for j, array in enumerate(arrays):
+            was_categorical = j in self.names
+            if was_categorical and isinstance(array, pd.Categorical):
+                encoded[:, j] = self._get_recoding(j, array.dtype)[array.codes]
+            elif not was_categorical and type(array) is np.ndarray and array.dtype.kind == "f":
+                encoded[:, j] = array
+            else:
+                return None
+        return encoded
+
+    @cached_property
+    def _recodings(self) -> dict[int, tuple[pd.CategoricalDtype, NDArray[np.float64]]]:
+        """For each column, the dtype that it had last, and the result of `_get_recoding`."""
+        return {}
+
+    def _get_recoding(self, column: int, dtype: pd.CategoricalDtype) -> NDArray[np.float64]:
+        """Return our code for each of a dtype's categories, followed by NaN for missing values."""
+        if column in self._recodings:
+            cached_dtype, cached_codes = self._recodings[column]
+            if cached_dtype is dtype:
+                return cached_codes
+        codes: NDArray[np.float64] = np.append(self._read_codes(column, dtype.categories), np.nan)
+        self._recodings[column] = dtype, codes
+        return codes
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {"names": self.names}  # without the caches
+
+    def _refuse_codes(self, values: pd.Series[Any], column: int) -> None:
+        """Raise DataError if a column held text categories during `fit` but now holds numbers.
+
+        No number would match a category, so the whole column would silently become NaN.
+        """
+        has_numbers = values.dtype.kind in "iuf" and values.notna().any()
+        if not has_numbers:
+            return
+        categories = pd.Series(self.names[column], dtype=object)
+        had_only_text = len(categories) and pd.to_numeric(categories, errors="coerce").isna().all()
+        if had_only_text:
+            raise DataError(
+                f"column {values.name!r} is numeric, but had categories such as {categories[0]!r} "
+                "during fit: pass the categories themselves, not their codes"
+            )
+
+    def _encode_dataset(self, dataset: Any) -> Any:
+        """Return a copy of a dataset in which each one-hot encoded column is a column of codes."""
+        table = get_table_meta(dataset)
+        names = list(table.columns)
+        X = dataset.X
+        encoded = copy(dataset)
+        dtypes = [dtype for dtype in table.dtypes if isinstance(dtype, pd.CategoricalDtype)]
+        encode = sent_once_if_large(partial(self._encode_block, names, dtypes))
+        chunks = (X.chunks[0], (len(names),))
+        meta = np.empty((0, 0))
+        vars(encoded).update(
+            # `encode` may be a Delayed, which Dask resolves only if it is an argument.
+            X=da.map_blocks(call, encode, X, chunks=chunks, meta=meta),
+            feature_names=names,
+            grid=BlockGrid(dataset.grid.row_chunks, (len(names),)),
+        )
+        return encoded
+
+    def _encode_block(
+        self, names: Sequence[str], dtypes: Sequence[pd.CategoricalDtype], block: CategoricalBlock
+    ) -> NDArray[np.float64]:
+        """Convert a dataset's block to floats, with our category codes in place of its own."""
+        categoricals = [
+            pd.Categorical.from_codes(codes, dtype=dtype)
+            for codes, dtype in zip(block.codes.T, dtypes, strict=True)
+        ]
+        table = pd.DataFrame(dict(enumerate([*block.numbers.T, *categoricals])))
+        return np.asarray(self.encode(table.set_axis(list(names), axis=1)), np.float64)

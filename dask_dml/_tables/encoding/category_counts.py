@@ -1,0 +1,237 @@
+"""Mergeable counts of a column's categories, in arrays of bounded size."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from functools import cached_property, reduce
+from operator import add
+
+import numpy as np
+import pyarrow as pa
+from numpy.typing import NDArray
+from pyarrow import compute
+
+from dask_dml._partitions.values.category_keys import (
+    ABSENT,
+    Keys,
+    get_buffers,
+    hash_names,
+    locate_keys,
+)
+from dask_dml._tables.encoding.frame_reader import FactorizedColumn
+from dask_dml._tables.encoding.target_sums import TargetSums
+
+# The number of distinct values is estimated from this many of the smallest keys, with a standard
+# error of 0.8 % (Bar-Yossef et al., 2002).
+_SKETCH_KEYS = 2**14
+# A category takes this much for its key, its count and the offset of its name.
+_CATEGORY_BYTES = 24
+
+# `CategoryCounts.target` ends with a set for the uncounted rows, and one for the missing values.
+N_EXTRA_SETS = 2
+
+
+@dataclass(frozen=True, eq=False)
+class CategoryCounts:
+    """The number of rows of each category. ``a + b`` counts the rows of both.
+
+    - ``keys``, ``names``, ``counts``: one entry for each category, sorted by key.
+    - ``target``: None, or the sums of the target for each category, followed by those for the
+      uncounted rows and those for the rows in which the column is missing.
+    - ``n_uncounted``: the number of rows whose category `keep_frequent` has evicted. If there are
+      any, the counts are lower bounds, since an evicted category starts from zero when it returns.
+    - ``evicted_keys``: the smallest keys of the evicted categories.
+    """
+
+    keys: Keys = field(default_factory=lambda: np.empty(0, np.uint64))
+    names: pa.LargeStringArray = field(default_factory=lambda: pa.array([], pa.large_string()))
+    counts: NDArray[np.int64] = field(default_factory=lambda: np.empty(0, np.int64))
+    target: TargetSums | None = None
+    n_uncounted: int = 0
+    evicted_keys: Keys = field(default_factory=lambda: np.empty(0, np.uint64))
+
+    @classmethod
+    def of_rows(cls, categories: FactorizedColumn, target: TargetSums | None) -> CategoryCounts:
+        """Count a column's categories, and add up ``target``, given row by row, for each."""
+        codes, names, keys, counts = categories
+        order = np.argsort(keys)
+        if target is not None:
+            # The sets of rows are the categories by key, then uncounted rows, then missing values.
+            n_sets = len(keys) + N_EXTRA_SETS
+            set_of_code = np.empty(len(keys) + 1, np.int32)
+            set_of_code[order] = np.arange(len(keys))
+            set_of_code[-1] = n_sets - 1  # A missing value has the code -1.
+            target = target.pool(set_of_code.take(codes), n_sets)
+        return cls(keys[order], names.take(order), counts[order], target)
+
+    @classmethod
+    def of_mapping(cls, counts: Mapping[str, int]) -> CategoryCounts:
+        """Convert a few counts by name."""
+        names = pa.array(list(counts), pa.large_string())
+        keys = hash_names(names)
+        order = np.argsort(keys)
+        return cls(keys[order], names.take(order), np.array(list(counts.values()), np.int64)[order])
+
+    def __len__(self) -> int:
+        return len(self.keys)
+
+    def __add__(self, other: CategoryCounts) -> CategoryCounts:
+        keys = np.concatenate([self.keys, other.keys])
+        order = np.argsort(keys, kind="stable")  # This merges two sorted runs in linear time.
+        keys = keys[order]
+        starts_run = _mark_run_starts(keys)  # A category that both sides have is a run of two keys.
+        run_starts = np.flatnonzero(starts_run)
+
+        # Where each category of `self`, and then of `other`, is in the result.
+        positions = np.empty(len(keys), np.intp)
+        positions[order] = np.cumsum(starts_run) - 1
+        counts = np.zeros(len(run_starts), np.int64)
+        counts[positions[: len(self)]] = self.counts
+        counts[positions[len(self) :]] += other.counts
+        return CategoryCounts(
+            keys=keys[run_starts],
+            names=pa.concat_arrays([self.names, other.names]).take(order[run_starts]),
+            counts=counts,
+            target=self._add_targets(other, positions, len(run_starts)),
+            n_uncounted=self.n_uncounted + other.n_uncounted,
+            evicted_keys=_merge_smallest(self.evicted_keys, other.evicted_keys),
+        )
+
+    def _add_targets(
+        self, other: CategoryCounts, positions: NDArray[np.intp], n_categories: int
+    ) -> TargetSums | None:
+        """Add up the target sums of ``self`` and ``other``; return None if neither has any.
+
+        ``positions`` says where each category of ``self``, and then of ``other``, is in the result.
+        """
+        n_sets = n_categories + N_EXTRA_SETS
+        extra_sets = np.arange(n_categories, n_sets)  # for uncounted rows and missing values
+        terms = []
+        if self.target is not None:
+            terms.append(self.target.spread(np.append(positions[: len(self)], extra_sets), n_sets))
+        if other.target is not None:
+            terms.append(other.target.spread(np.append(positions[len(self) :], extra_sets), n_sets))
+        return reduce(add, terms) if terms else None
+
+    @property
+    def n_counted(self) -> int:
+        """Number of rows in ``counts``."""
+        return int(self.counts.sum())
+
+    @cached_property
+    def n_distinct(self) -> int:
+        """Number of distinct values, which may be an estimate if some rows are uncounted."""
+        if not self.n_uncounted:
+            return len(self)
+        smallest = _merge_smallest(self.keys, self.evicted_keys)
+        if len(smallest) < _SKETCH_KEYS:  # No key was cut off, so the count is exact.
+            return len(smallest)
+        # Keys are uniform below 2**64, so the k-th smallest of n is near k / n of that range.
+        # Using k - 1 in place of k makes the estimate of n unbiased.
+        estimate = round((_SKETCH_KEYS - 1) * 2.0**64 / float(smallest[-1]))
+        at_least = len(self)
+        at_most = len(self) + self.n_uncounted  # if each uncounted row has a value of its own
+        return min(max(estimate, at_least), at_most)
+
+    @property
+    def nbytes(self) -> int:
+        """The size in memory. Unlike Arrow's own figure, it depends on the content alone."""
+        name_nbytes = get_buffers(self.names).data.nbytes
+        target_nbytes = 0 if self.target is None else self.target.nbytes
+        return _CATEGORY_BYTES * len(self) + name_nbytes + target_nbytes + self.evicted_keys.nbytes
+
+    def locate(self, names: Iterable[str]) -> NDArray[np.intp]:
+        """Return the positions of those of the names that are counted."""
+        positions = locate_keys(self.keys, hash_names(pa.array(list(names), pa.large_string())))
+        return positions.compress(positions != ABSENT)
+
+    def count_rows(self, names: Iterable[str]) -> int:
+        """Return the number of rows that have one of the names."""
+        return int(self.counts[self.locate(names)].sum()) if len(self) else 0
+
+    def most_common(self, n_categories: int | None = None) -> dict[str, int]:
+        """Return the largest counts by name, in descending order, with ties in order of name."""
+        if not len(self):
+            return {}
+        table = pa.record_batch({"count": self.counts, "name": self.names})
+        order = [("count", "descending"), ("name", "ascending")]
+        top = table.take(compute.select_k_unstable(table, n_categories or len(self), order))
+        return dict(zip(top["name"].to_pylist(), top["count"].to_numpy().tolist(), strict=True))
+
+    def select_frequent(self, n_categories: int) -> NDArray[np.bool_]:
+        """Return a mask of the most frequent categories.
+
+        Ties go to the smaller key, so that all partitions favor the same categories.
+        """
+        if n_categories >= len(self):
+            return np.ones(len(self), bool)
+        cutoff_count = np.sort(self.counts)[-n_categories]
+        is_frequent: NDArray[np.bool_] = self.counts > cutoff_count
+        n_ties_kept = n_categories - np.count_nonzero(is_frequent)
+        is_frequent[np.flatnonzero(self.counts == cutoff_count)[:n_ties_kept]] = True
+        return is_frequent
+
+    def keep_frequent(self, n_categories: int) -> CategoryCounts:
+        """Evict all but the most frequent categories."""
+        if n_categories >= len(self):
+            return self
+        is_kept = self.select_frequent(n_categories)
+        kept = np.flatnonzero(is_kept)
+        evicted = np.flatnonzero(~is_kept)
+        target = self.target
+        if target is not None:
+            # The target sums of evicted categories are added to those of the uncounted rows.
+            uncounted_set = n_categories
+            missing_set = n_categories + 1
+            destinations = np.full(len(self) + N_EXTRA_SETS, uncounted_set)
+            destinations[kept] = np.arange(n_categories)
+            destinations[-1] = missing_set
+            target = target.pool(destinations, n_categories + N_EXTRA_SETS)
+        return replace(
+            self,
+            keys=self.keys[kept],
+            names=self.names.take(kept),
+            counts=self.counts[kept],
+            target=target,
+            n_uncounted=self.n_uncounted + int(self.counts[evicted].sum()),
+            evicted_keys=_merge_smallest(self.evicted_keys, self.keys[evicted]),
+        )
+
+    def count_fitting(self, limit_bytes: float) -> int:
+        """Return how many of the most frequent categories fit in ``limit_bytes`` of memory."""
+        category_nbytes = _CATEGORY_BYTES + np.diff(get_buffers(self.names).offsets)
+        if self.target is not None:
+            category_nbytes += self.target.set_nbytes[: len(self)]
+        # Sort by descending count. Counts are capped at 16 bits, which NumPy sorts in linear time;
+        # few categories have more rows, so their order does not matter.
+        rarity = -np.minimum(self.counts, np.iinfo(np.int16).max).astype(np.int16)
+        cumulative_nbytes = np.cumsum(category_nbytes[np.argsort(rarity, kind="stable")])
+        return int(np.searchsorted(cumulative_nbytes, limit_bytes, side="right"))
+
+
+def _merge_smallest(first: Keys, second: Keys) -> Keys:
+    """Return the `_SKETCH_KEYS` smallest distinct keys of two sorted arrays, or all if fewer."""
+    keys = np.sort(np.concatenate([first[:_SKETCH_KEYS], second[:_SKETCH_KEYS]]))
+    return keys[_mark_run_starts(keys)][:_SKETCH_KEYS].copy()
+
+
+def _mark_run_starts(sorted_keys: Keys) -> NDArray[np.bool_]:
+    """Return a mask of the first key in each run of equal keys."""
+    is_first = np.ones(len(sorted_keys), bool)
+    is_first[1:] = sorted_keys[1:] != sorted_keys[:-1]
+    return is_first
+
+
+def compute_fair_share(sizes: Iterable[int], budget: int) -> float:
+    """Return the largest limit for which the sizes, each cut to that limit, fit in a budget.
+
+    The sizes 1, 8 and 9 with a budget of 11 give 5. The limit is infinite if all fit uncut.
+    """
+    ascending = sorted(sizes)
+    for n_smaller, size in enumerate(ascending):
+        equal_share = budget / (len(ascending) - n_smaller)
+        if size > equal_share:
+            return equal_share
+        budget -= size
+    return np.inf

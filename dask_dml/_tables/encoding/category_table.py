@@ -1,0 +1,111 @@
+"""The fitted table that turns each of a column's many categories into a few numbers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dask_dml._partitions.values.category_keys import (
+    ABSENT,
+    Keys,
+    hash_name,
+    hash_names,
+    locate_keys,
+)
+from dask_dml._partitions.values.dtypes import (
+    category_name,
+    is_missing_value,
+    plain_name,
+    plain_names,
+)
+from dask_dml._utils.serialization import check_arrays, require
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+# The position of a missing value in a `CategoryTable`. An unseen category is `ABSENT`, which is -1.
+MISSING_POSITION = -2
+
+
+@dataclass(frozen=True, eq=False)
+class CategoryTable:
+    """Numeric features, such as the mean target, for each of k categories.
+
+    - ``features``: the names of the features.
+    - ``keys``: the sorted hashes of the categories' names; see `category_keys`.
+    - ``values``: shape (n_folds, k + 2, n_features). The last two positions are for missing values
+      and for unseen categories. Only the table that encodes the training rows has several folds.
+    """
+
+    features: Sequence[str]
+    keys: Keys
+    values: NDArray[np.float32]
+
+    def __post_init__(self) -> None:
+        n_folds = len(self.values)
+        n_positions = len(self.keys) + 2  # The extra two are for missing and unseen values.
+        shape = n_folds, n_positions, len(self.features)
+        check_arrays(np.uint64, (len(self.keys),), keys=self.keys)
+        check_arrays(np.float32, shape, values=self.values)
+        are_keys_sorted = np.all(self.keys[:-1] <= self.keys[1:])
+        require(n_folds > 0 and are_keys_sorted, "keys")
+
+    def locate_names(self, names: pa.LargeStringArray) -> NDArray[np.intp]:
+        """Return the position of each name, or else that of its `plain_name`, or else `ABSENT`."""
+        positions = self._locate_keys(hash_names(names))
+        # Unknown names get a second try in their plain spelling, such as "1067" for "01067".
+        unknown = np.flatnonzero(positions == ABSENT)
+        respelled, keys = hash_respelled(names.take(unknown))
+        positions[unknown[respelled]] = self._locate_keys(keys)
+        return positions
+
+    def _locate_keys(self, keys: Keys) -> NDArray[np.intp]:
+        order = np.argsort(keys)  # Sorting first saves more cache misses than it costs.
+        positions = np.empty(len(keys), np.intp)
+        positions[order] = locate_keys(self.keys, keys[order])
+        return positions
+
+    def locate_value(self, value: object) -> int:
+        """Like `locate_names`, but for one Python value and without the overhead of Arrow.
+
+        A missing value gives `MISSING_POSITION`.
+        """
+        if not isinstance(value, str) and is_missing_value(value):
+            return MISSING_POSITION
+        name = category_name(value)
+        # Try the name as it is, such as "01067", and then its plain spelling "1067" if that
+        # differs.
+        for spelling in dict.fromkeys([name, plain_name(name)]):
+            key = np.uint64(hash_name(spelling))
+            position = int(self.keys.searchsorted(key))
+            if position < len(self.keys) and self.keys[position] == key:
+                return position
+        return ABSENT
+
+    def get_values(
+        self, positions: NDArray[np.intp], groups: NDArray[np.int64] | None
+    ) -> NDArray[np.float32]:
+        """Return the features at some positions, each from the fold of its row's group.
+
+        The positions `MISSING_POSITION` and `ABSENT` are negative, and so select the last two.
+        ``groups`` holds each row's group for cross fitting. It may be None only for a table with
+        one fold, which ignores it.
+        """
+        n_folds = len(self.values)
+        if n_folds == 1:
+            return np.take(self.values[0], positions, axis=0)
+        assert groups is not None
+        return self.values[groups % n_folds, positions]
+
+
+def hash_respelled(names: pa.LargeStringArray) -> tuple[NDArray[np.intp], Keys]:
+    """Return the positions of the names whose `plain_name` differs, and the plain names' keys."""
+    from pyarrow import compute
+
+    plain = plain_names(names)
+    respelled = np.flatnonzero(compute.not_equal(plain, names).to_numpy(zero_copy_only=False))
+    return respelled, hash_names(plain.take(respelled))

@@ -1,0 +1,167 @@
+"""Reads all columns of a DataFrame as arrays of numbers, categories or times."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import cached_property
+from typing import Any, NamedTuple
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+from numpy.typing import NDArray
+
+from dask_dml._compat.pandas import column_arrays
+from dask_dml._partitions.values.category_keys import Keys, hash_names
+from dask_dml._partitions.values.dtypes import (
+    CATEGORY,
+    NUMBER,
+    R_MISSING_INTEGER,
+    TIME,
+    kind_of,
+    plain_column,
+    read_categories,
+    read_floats,
+    read_times,
+    type_of,
+)
+from dask_dml._utils.splitmix import scramble
+from dask_dml._utils.typing import Array
+
+# Numeric columns are read in tiles of about this many values, which stay in the CPU cache.
+_TILE_VALUES = 2**17
+
+
+class FactorizedColumn(NamedTuple):
+    """The result of `read_categories`, with the key and the number of rows of each name."""
+
+    codes: NDArray[np.int32]
+    names: pa.LargeStringArray
+    keys: Keys
+    counts: NDArray[np.int64]
+
+
+class RowHashes(NamedTuple):
+    """For each row, a hash of its categories and a hash of all its values."""
+
+    of_categories: Keys
+    of_values: Keys
+
+    def checksum(self, rows: slice = slice(None)) -> tuple[int, int]:
+        """Return the sum of each kind of hash, which does not depend on the order of the rows."""
+        return int(self.of_categories[rows].sum()), int(self.of_values[rows].sum())
+
+
+class FrameReader:
+    """Reads the columns of a frame, which are addressed by position.
+
+    ``types`` and ``kinds`` hold each column's `type_of` and `kind_of`. Columns of NumPy numbers
+    are read many at a time, without making a Series of each.
+    """
+
+    def __init__(self, frame: pd.DataFrame) -> None:
+        self._frame = frame
+        self._series: dict[int, pd.Series[Any]] = {}
+        self._categories: dict[int, FactorizedColumn] = {}
+        self.names = tuple(map(str, frame.columns.tolist()))
+
+        # NumPy's numeric dtypes tell the type by themselves. Other columns have to be inspected.
+        dtypes: list[Any] = frame.dtypes.tolist()
+        numeric_dtypes = {
+            dtype for dtype in dtypes if isinstance(dtype, np.dtype) and dtype.kind in "biuf"
+        }
+        type_of_dtype = {dtype: type_of(pd.Series(dtype=dtype)) for dtype in numeric_dtypes}
+        self.types = np.array([type_of_dtype.get(dtype) for dtype in dtypes], object)
+        self.kinds = np.full(len(dtypes), NUMBER, object)
+        other_columns = np.flatnonzero(pd.isna(self.types)).tolist()
+        for j in other_columns:
+            self.types[j] = type_of(self.read_series(j))
+            self.kinds[j] = kind_of(self.read_series(j))
+        self._is_matrix = len(numeric_dtypes) == 1 and not other_columns
+
+    def list_columns(self, kind: str) -> list[int]:
+        """Return the columns of one kind."""
+        columns: list[int] = np.flatnonzero(self.kinds == kind).tolist()
+        return columns
+
+    def read_series(self, j: int) -> pd.Series[Any]:
+        """Return column ``j``, converted by `plain_column` and cached."""
+        if j not in self._series:
+            self._series[j] = plain_column(self._frame.iloc[:, j])
+        return self._series[j]
+
+    def read_categories(self, j: int) -> FactorizedColumn:
+        """Read a column of any kind as categories."""
+        if j not in self._categories:
+            codes, names = read_categories(self.read_series(j))
+            # The shift gives missing values, whose code is -1, a bin that is then dropped.
+            counts = np.bincount(codes + 1, minlength=len(names) + 1)[1:]
+            self._categories[j] = FactorizedColumn(codes, names, hash_names(names), counts)
+        return self._categories[j]
+
+    def release(self, j: int) -> None:
+        """Free the memory of a column's categories."""
+        del self._categories[j]
+
+    def read_numbers(self) -> Iterator[tuple[NDArray[np.intp], Array]]:
+        """Yield the numeric columns in tiles, of which there is at least one.
+
+        A tile is the positions of p columns, and their values in the shape (p, n_rows).
+        """
+        columns = np.flatnonzero(self.kinds == NUMBER)
+        values_per_column = max(len(self._frame), 1)
+        columns_per_tile = max(_TILE_VALUES // values_per_column, 1)
+        for tile in np.split(columns, range(columns_per_tile, len(columns), columns_per_tile)):
+            values = self._read_tile(tile)
+            # R writes a missing integer as this value. Whether it counts as missing depends on the
+            # dtype, so such columns are read again, one by one.
+            may_have_missing = (values == R_MISSING_INTEGER).any(axis=1)
+            for index_in_tile in np.flatnonzero(may_have_missing):
+                column = tile[index_in_tile]
+                series = self.read_series(column)
+                values[index_in_tile] = read_floats(series)
+                self.types[column] = type_of(series)
+            yield tile, values
+
+    def _read_tile(self, columns: NDArray[np.intp]) -> Array:
+        """Return some numeric columns as floats, in the shape (n_columns, n_rows)."""
+        if self._is_matrix:  # All columns have one dtype, so those of a tile are adjacent.
+            tile = self._frame.iloc[:, columns[0] : columns[-1] + 1]
+            return np.array(tile.to_numpy().T, np.float64, order="C")
+        values = np.empty((len(columns), len(self._frame)))
+        for column_values, j in zip(values, columns.tolist(), strict=True):
+            # `__init__` has put all columns without a numeric NumPy dtype into `_series`.
+            if j in self._series:
+                column_values[:] = read_floats(self._series[j])
+            else:
+                column_values[:] = self._arrays[j]
+        return values
+
+    @cached_property
+    def _arrays(self) -> list[Any]:
+        return column_arrays(self._frame)
+
+    def hash_rows(self) -> RowHashes:
+        """Hash each row's values, regardless of their dtypes and of the order of the columns.
+
+        A hash is a sum over the columns: the bits of the value times an odd factor, which comes
+        from the column's name. Missing values are masked, and so add nothing.
+        """
+        factors = hash_names(pa.array(self.names, pa.large_string())) | np.uint64(1)
+        hashes = np.zeros(len(self._frame), np.uint64)
+        for j in self.list_columns(CATEGORY):
+            categories = self.read_categories(j)
+            # A missing value has the code -1, which selects the appended 0.
+            term_of_code = np.append(categories.keys * factors[j], np.uint64(0))
+            hashes += term_of_code.take(categories.codes)
+        # The first hash covers only the categories. The second adds the numbers and times.
+        of_categories = scramble(~hashes)
+        for columns, values in self.read_numbers():
+            # Rounding to float32 hides the last bits, which may differ from one read to the next.
+            with np.errstate(over="ignore"):
+                bits = values.astype(np.float32).view(np.uint32) * ~np.isnan(values)
+            hashes += (bits * factors[columns, None]).sum(axis=0)
+        for j in self.list_columns(TIME):
+            times = read_times(self.read_series(j), None)
+            hashes += times.view(np.uint64) * ~np.isnat(times) * factors[j]
+        return RowHashes(of_categories, scramble(hashes))

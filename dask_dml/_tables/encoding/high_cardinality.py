@@ -1,0 +1,289 @@
+"""Fits the numeric features of a column that has too many categories for one-hot encoding.
+
+With a target, they are the cross-fitted target means of `TargetEncoder`. Without one, the feature
+is the category's frequency.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dask_dml._partitions.values.category_keys import ABSENT, Keys, get_buffers, locate_keys
+from dask_dml._partitions.values.dtypes import category_name
+from dask_dml._tables.encoding.category_counts import CategoryCounts
+from dask_dml._tables.encoding.category_table import MISSING_POSITION, CategoryTable, hash_respelled
+from dask_dml._tables.encoding.target_sums import (
+    TargetSums,
+    differ_significantly,
+    estimate_smoothing,
+    select_training_groups,
+    shrink_means,
+)
+from dask_dml._utils.typing import Array
+
+N_FOLDS = 5
+# Two rows of a category may share their fold this often. By chance, they do in 1 of `N_FOLDS`.
+_MAX_CLUMPING = 0.3
+_CLUMPING_SAMPLE = 10_000  # the number of categories on which that is measured
+# At most this many classes get a feature each. A numeric target with more values is continuous.
+MAX_CLASSES = 10
+# A table of up to this many categories keeps their names, and so can be exported.
+MAX_EXPORTED_CATEGORIES = 50_000
+# Beyond the `_ALWAYS_KEPT` most frequent categories, those whose own mean would have less than this
+# weight are left out of the table. They would hardly differ from unseen ones.
+_MIN_WEIGHT = 0.05
+_ALWAYS_KEPT = 10_000
+# A table has at most this many values for each fold, which limits it if there are many classes.
+_MAX_VALUES = 2**20
+# With less smoothing than this, the category explains over 95 % of the variance of the target.
+_DETERMINING_SMOOTHING = 0.05
+# Means this many times larger than their spread stay centered, or float32 would merge them.
+_MAX_OFFSET_RATIO = 1e3
+
+
+@dataclass(frozen=True, eq=False)
+class PackedNames:
+    """Strings as two arrays, which can be saved: their UTF-8 bytes, and the offsets into these."""
+
+    data: NDArray[np.uint8]
+    offsets: NDArray[np.int64]
+
+    def unpack(self) -> list[str]:
+        """Return the strings."""
+        data = self.data.tobytes()
+        return [data[start:stop].decode() for start, stop in pairwise(self.offsets.tolist())]
+
+
+@dataclass(frozen=True, eq=False)
+class TargetMeans:
+    """All that is needed to compute a column's `CategoryTable` of target means, for any folds.
+
+    - ``sums``: a set for each key, and a last one for the rows that only count towards the prior.
+    - ``labels``, ``smoothing``: for each feature, its class (None for a continuous target) and the
+      weight of the prior, in rows.
+    - ``for_trees``: whether the features are the means themselves, with NaN for missing values.
+      Otherwise they are standardized, and missing values become 0.
+    """
+
+    features: Sequence[str]
+    keys: Keys
+    sums: TargetSums
+    labels: Sequence[object]
+    smoothing: Sequence[float]
+    for_trees: bool
+
+    @property
+    def has_clumped_folds(self) -> bool:
+        """Whether the rows of a category tend to share a fold, so that no other fold has any."""
+        sample = np.arange(min(len(self.keys), _CLUMPING_SAMPLE))  # The order of keys is random.
+        return self.sums.take(sample).measure_clumping() > _MAX_CLUMPING
+
+    @property
+    def determines_target(self) -> bool:
+        """Whether the rows of a category nearly all share their target, like an order's lines."""
+        return min(self.smoothing) < _DETERMINING_SMOOTHING
+
+    def tabulate(self, folds: Sequence[int | None]) -> CategoryTable:
+        """Return each category's target means, in one version for each of ``folds``.
+
+        The version for a fold is computed from the rows outside it, and that for None from all
+        rows.
+        """
+        n_positions = len(self.keys) + 2  # The extra two are for missing and unseen values.
+        values = np.zeros((len(folds), n_positions, len(self.labels)), np.float32)
+        for j, (label, smooth) in enumerate(zip(self.labels, self.smoothing, strict=True)):
+            moments = self.sums.compute_moments(label)
+            means, prior = shrink_means(moments, smooth)
+            # The last entry is no category: it has the rows that only count towards the prior.
+            spread = _compute_scale(means[:-1] - prior, moments.weight[:-1])
+            scale = 1.0 if self.for_trees else spread
+            for i, fold in enumerate(folds):
+                values[i, : len(self.keys), j] = self._compute_effects(label, smooth, fold) / scale
+            # So far the values are differences from the prior. For trees it is added back, unless
+            # it is so large that float32 would round the differences away.
+            if self.for_trees:
+                fits_float32 = abs(prior) < _MAX_OFFSET_RATIO * spread
+                values[:, :, j] += prior if fits_float32 else 0.0
+                values[:, MISSING_POSITION, j] = np.nan
+        return CategoryTable(self.features, self.keys, values)
+
+    def _compute_effects(self, label: object, smooth: float, fold: int | None) -> Array:
+        """Return each category's mean minus the prior, from the rows outside a fold."""
+        moments = self.sums.compute_moments(label, select_training_groups(fold, N_FOLDS))
+        means, prior = shrink_means(moments, smooth)
+        # The prior is the mean outside the fold, so it is low if the fold's own targets are high.
+        # Subtracting it avoids that leak. The last mean belongs to no category.
+        effects = means[:-1] - prior
+        if fold is not None and self.determines_target:
+            # The model would rely on this feature alone, and fail on new categories. So each
+            # category is treated as unseen in one fold, which its hash selects.
+            effects[self.keys % N_FOLDS == fold] = 0.0
+        return effects
+
+
+def has_unencoded_classes(counts: CategoryCounts) -> bool:
+    """Whether the target has more classes than get a target mean."""
+    labels = None if counts.target is None else counts.target.labels
+    return labels is not None and len(labels) > MAX_CLASSES
+
+
+def measure_smoothing(counts: CategoryCounts) -> float:
+    """Return how many rows a category needs before its mean target tells more than the prior."""
+    assert counts.target is not None
+    sums = counts.target.take(_select_repeated(counts, np.arange(len(counts))))
+    return min(estimate_smoothing(sums.compute_moments(label)) for label in _choose_labels(sums))
+
+
+def _select_repeated(counts: CategoryCounts, among: NDArray[np.intp]) -> NDArray[np.intp]:
+    """Return those of the category positions ``among`` that have more than one row."""
+    return among[counts.counts[among] > 1]
+
+
+def fit_target_means(
+    column: str, counts: CategoryCounts, excluded: Sequence[str], for_trees: bool
+) -> tuple[TargetMeans, PackedNames | None]:
+    """Fit the target means of a column's categories, apart from the ``excluded`` ones.
+
+    Also returns the names of the categories that are kept, or None if they are too many to export.
+    """
+    assert counts.target is not None
+    included = np.delete(np.arange(len(counts)), counts.locate(excluded))
+    labels = _choose_labels(counts.target)
+    # The smoothing is estimated from the categories that have more than one row.
+    repeated_sums = counts.target.take(_select_repeated(counts, included))
+    moments = [repeated_sums.compute_moments(label) for label in labels]
+    smoothing = list(map(estimate_smoothing, moments))
+
+    kept = _select_worth_keeping(counts, included, smoothing)
+    if for_trees and not any(map(differ_significantly, moments)):
+        kept = kept[:0]  # Trees would split on noise, however far it is shrunk.
+    kept, keys = _sort_by_key(counts, kept)
+
+    if len(labels) > 1:
+        statistics = [f"share of {category_name(label)}" for label in labels]
+    else:
+        statistics = ["target mean"]
+    means = TargetMeans(
+        features=_name_features(column, statistics, for_trees),
+        keys=keys,
+        sums=_pool_sums(counts, included, kept),
+        labels=labels,
+        smoothing=smoothing,
+        for_trees=for_trees,
+    )
+    return means, _pack_names(counts, kept)
+
+
+def _select_worth_keeping(
+    counts: CategoryCounts, among: NDArray[np.intp], smoothing: Sequence[float]
+) -> NDArray[np.intp]:
+    """Return those of the category positions ``among`` that are frequent enough for the table.
+
+    The means of the rarest would hardly differ from the prior. ``smoothing`` is given by feature.
+    """
+    # A category's own mean has the weight n / (n + smoothing), or about n / smoothing if it is low.
+    min_rows = _MIN_WEIGHT * min(smoothing)
+    n_with_enough_rows = np.count_nonzero(counts.counts >= min_rows)
+    max_categories = _MAX_VALUES // len(smoothing)
+    n_kept = int(np.clip(n_with_enough_rows, _ALWAYS_KEPT, max_categories))
+    is_frequent = counts.select_frequent(n_kept)
+    return among[is_frequent[among]]
+
+
+def _pool_sums(
+    counts: CategoryCounts, included: NDArray[np.intp], kept: NDArray[np.intp]
+) -> TargetSums:
+    """Return the target sums of each ``kept`` category, and a last set that only feeds the prior.
+
+    That set pools the other ``included`` categories and the uncounted rows. All remaining rows are
+    discarded. ``kept`` and ``included`` are positions in ``counts``.
+    """
+    assert counts.target is not None
+    prior_set = len(kept)
+    discarded_set = prior_set + 1
+    uncounted_position = len(counts)  # In `counts.target`, these rows follow the categories.
+    destinations = np.full(counts.target.matrix.shape[0], discarded_set)
+    destinations[np.append(included, uncounted_position)] = prior_set
+    destinations[kept] = np.arange(len(kept))
+    pooled = counts.target.pool(destinations, n_sets=discarded_set + 1)
+    return pooled.take(np.arange(prior_set + 1))
+
+
+def fit_frequencies(
+    column: str, counts: CategoryCounts, excluded: Sequence[str], for_trees: bool
+) -> tuple[CategoryTable, PackedNames | None]:
+    """Tabulate the number of rows per category; unless ``for_trees``, as a scaled logarithm.
+
+    An unseen category counts as having one row, so categories with one row need no entry. The
+    ``excluded`` categories get none either.
+
+    Also returns the names of the table's categories, or None if they are too many to export.
+    """
+    included = np.delete(np.arange(len(counts)), counts.locate(excluded))
+    kept, keys = _sort_by_key(counts, _select_repeated(counts, included))
+    n_rows = counts.counts[kept]
+    if for_trees:
+        frequencies = n_rows.astype(np.float64)
+        if_missing = np.nan
+        if_unseen = 1.0
+    else:
+        log_rows = np.log(n_rows)
+        frequencies = log_rows / _compute_scale(log_rows, n_rows)
+        if_missing = 0.0  # has no effect on a linear model
+        if_unseen = 0.0  # the logarithm of one row
+    values = np.append(frequencies, [if_missing, if_unseen]).astype(np.float32)
+    features = _name_features(column, ["frequency"], for_trees)
+    table = CategoryTable(features, keys, values.reshape(1, -1, 1))  # one fold and one feature
+    return table, _pack_names(counts, kept)
+
+
+def _choose_labels(sums: TargetSums) -> list[object]:
+    """Return the classes that get a feature each, or [None] for a continuous target.
+
+    Of two classes, only the second gets one. Of many, only the most frequent do.
+    """
+    if sums.labels is None:
+        return [None]
+    if len(sums.labels) <= 2:
+        return [sums.labels[-1]]
+    largest = np.argsort(-sums.count_labels(), kind="stable")[:MAX_CLASSES]
+    return list(sums.labels[np.sort(largest)])
+
+
+def _name_features(column: str, statistics: Sequence[str], for_trees: bool) -> list[str]:
+    if for_trees:  # LightGBM rejects feature names that contain a colon, and changes spaces.
+        return [f"{column}.{statistic.replace(' ', '_')}" for statistic in statistics]
+    return [f"{column}: {statistic}" for statistic in statistics]
+
+
+def _compute_scale(values: Array, n_rows: NDArray[np.number]) -> float:
+    """Return the root mean square over the rows, or 1 if that is zero."""
+    return float(np.sqrt((n_rows * values**2).sum() / max(n_rows.sum(), 1))) or 1.0
+
+
+def _sort_by_key(counts: CategoryCounts, kept: NDArray[np.intp]) -> tuple[NDArray[np.intp], Keys]:
+    """Sort the category positions ``kept`` by their lookup keys, and return both.
+
+    A key is the hash of a name. A name such as "01067" gets the key of its plain spelling "1067",
+    so that both spellings match, unless another category has the same plain spelling.
+    """
+    keys = counts.keys[kept]
+    respelled, plain_keys = hash_respelled(counts.names.take(kept))
+    _, inverse, n_spellings = np.unique(plain_keys, return_inverse=True, return_counts=True)
+    is_only_claimant = n_spellings[inverse] == 1
+    is_free = is_only_claimant & (locate_keys(counts.keys, plain_keys) == ABSENT)
+    keys[respelled[is_free]] = plain_keys[is_free]
+    order = np.argsort(keys, kind="stable")
+    return kept[order], keys[order]
+
+
+def _pack_names(counts: CategoryCounts, kept: NDArray[np.intp]) -> PackedNames | None:
+    if len(kept) > MAX_EXPORTED_CATEGORIES:
+        return None
+    data, offsets = get_buffers(counts.names.take(kept))
+    return PackedNames(data.copy(), offsets)

@@ -1,0 +1,647 @@
+"""The training schema of a table, and the validation of later batches against it.
+
+A batch consists of all rows passed to one call. Each partition is inspected while it is encoded,
+but the findings are evaluated together, since a column may well be empty in a single partition of
+sorted data.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import timedelta
+from functools import partial
+from numbers import Real
+from operator import call
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+import pandas as pd
+from dask.delayed import delayed
+
+from dask_dml._numerics.matrix.categorical import coded_row_nbytes
+from dask_dml._partitions.compute import compute_tasks, sent_once_if_large
+from dask_dml._partitions.dask_frames import (
+    EncodedRows,
+    FrameEncoding,
+    delayed_partitions,
+    is_dask_frame,
+    map_partitions,
+)
+from dask_dml._partitions.values import dates, parse_text
+from dask_dml._partitions.values.dtypes import (
+    ANY_FORM,
+    Column,
+    as_text,
+    is_missing_value,
+    plain_column,
+)
+from dask_dml._partitions.values.notation import Notation
+from dask_dml._partitions.values.parse_text import DURATION, ISO, MISSING_MARKS, NumberFormat
+from dask_dml._partitions.values.parse_warnings import (
+    PartitionFindings,
+    describe_columns,
+    describe_unparsed,
+    warn_of_columns,
+)
+from dask_dml._tables.encoding.encoders import (
+    GROUP_COLUMN,
+    CategoryEncoder,
+    Encoder,
+    FrameEncoder,
+    HighCardinalityEncoder,
+    NamedBlock,
+    NumberEncoder,
+    RowMask,
+    TableEncoder,
+    TimeEncoder,
+)
+from dask_dml._tables.encoding.select_encoder import EncoderChoice
+from dask_dml._tables.encoding.summaries import ColumnSummary, TableSummary
+from dask_dml._utils.resources import release_arrow_memory
+from dask_dml.errors import DataError
+
+if TYPE_CHECKING:
+    import dask.dataframe as dd
+
+# A column that has no usable value in a whole batch is reported, unless this could happen by chance
+# with a probability above `_UNLIKELY`. The probability is computed from the frequencies of missing
+# values and rare categories in the training data. Frequencies below `_RAREST` are raised to
+# `_RAREST`, so a batch of fewer than five rows is never reported.
+_UNLIKELY = 1e-3
+_RAREST = 0.25
+# Each partition reports at most this many distinct invalid values per column.
+_MAX_VALUES = 1_000
+_FIRST_ROWS = 1_000
+# The key in `DataFrame.attrs` under which a partition stores (its index, the number of partitions).
+_POSITION_KEY = "dml-partition"
+_MARKS = {".": "a decimal point", ",": "a decimal comma"}
+
+
+@dataclass(frozen=True)
+class ColumnSchema:
+    """Properties of a training column, against which new data is validated.
+
+    - ``missing``: the fraction of rows without a value.
+    - ``rare``: the fraction of rows whose category was too rare to get its own one-hot feature.
+    - ``has_unread``: whether some values were ignored, for example because they failed to parse.
+    - ``is_guess``: whether the decimal separator was guessed.
+    - ``has_offset``: whether the times had a UTC offset. If None, new data is not checked for this.
+    - ``is_duration``: whether the values were durations rather than numbers. If None, new data is
+      not checked for this.
+    - ``type``: the type of the values; see `type_of`.
+    """
+
+    missing: float
+    rare: float
+    has_unread: bool = False
+    is_guess: bool = False
+    has_offset: bool | None = None
+    is_duration: bool | None = None
+    type: str = ""
+
+
+def learn_schema(
+    choices: Sequence[EncoderChoice], table: TableSummary, notations: Mapping[str, Notation]
+) -> tuple[list[EncoderChoice], dict[str, ColumnSchema]]:
+    """Return a copy of ``choices`` with text formats filled in, and each encoded column's schema.
+
+    ``notations`` holds the decimal separator or date format that each column had in the training
+    files. It is copied to every encoder that still has the default format.
+    """
+    adapted = []
+    schema = {}
+    for choice in choices:
+        name = choice.column
+        encoder = choice.encoder
+        notation = notations.get(name, Notation())
+        if isinstance(encoder, NumberEncoder) and encoder.form == ANY_FORM:
+            encoder = replace(encoder, form=NumberFormat(notation.decimal))
+        elif isinstance(encoder, TimeEncoder) and encoder.form == ISO:
+            encoder = replace(encoder, form=notation.time)
+        adapted.append(replace(choice, encoder=encoder))
+        if encoder is not None:
+            learned = _learn_column(encoder, table.columns[name], table.n_rows, notation)
+            schema[name] = replace(learned, has_unread=bool(choice.unread))
+    return adapted, schema
+
+
+def _learn_column(
+    encoder: Encoder, column: ColumnSummary, n_rows: int, notation: Notation
+) -> ColumnSchema:
+    """Return the schema of one training column, apart from its ``has_unread``."""
+    one_hot = encoder.frequent if isinstance(encoder, HighCardinalityEncoder) else encoder
+    categories = one_hot.categories if isinstance(one_hot, CategoryEncoder) else ()
+    # Text such as "NA" counts as missing, unless it has become a category.
+    n_marked_missing = column.name_counts.count_rows(MISSING_MARKS.difference(categories))
+    n_missing = column.n_missing + n_marked_missing
+    n_frequent = column.categories.count_rows(categories) if categories else 0
+    n_rare = n_rows - n_missing - n_frequent
+    schema = ColumnSchema(
+        missing=n_missing / n_rows,
+        rare=n_rare / n_rows,
+        is_guess=notation.is_guess,
+        type=column.type,
+    )
+    if isinstance(encoder, NumberEncoder):
+        is_duration = encoder.form == DURATION
+        has_unitless_text = is_duration and _has_bare_numbers(list(column.text.known))
+        mixes_units = column.type == "mixed" or has_unitless_text
+        # With None, new data may hold either durations or numbers.
+        return replace(schema, is_duration=None if mixes_units else is_duration)
+    if isinstance(encoder, TimeEncoder) and encoder.zone is None:
+        return replace(schema, has_offset=_learn_offset(column, notation))
+    return schema
+
+
+def _learn_offset(column: ColumnSummary, notation: Notation) -> bool | None:
+    """Return whether the times had a UTC offset, or None if only some of them had."""
+    patterns = [pattern for pattern in column.text.known if _is_time(pattern)]
+    if not patterns:  # The times were parsed already, and only the reader saw their text.
+        return notation.has_offset
+    answers = {parse_text.has_offset(pattern) for pattern in patterns}
+    return answers.pop() if len(answers) == 1 else None
+
+
+def _is_time(text: str) -> bool:
+    """Whether text may be a date, judging only by the four digits of a year."""
+    return re.search(r"\d{4}", text) is not None
+
+
+class _ColumnFinding(NamedTuple):
+    """The problems that were found in one column of one partition.
+
+    - ``n_unusable``: the partition's length if no row has a usable value, and otherwise 0.
+    - ``n_odd``: the number of rows with an unparsable value or an unseen category.
+    - ``values``: the counts of the most frequent values in those ``n_odd`` rows.
+    - ``expected``: a description of valid input for use in messages, such as "numbers like 4.50".
+    - ``hint``: a warning that the unit or time zone has changed since training, or "" if not.
+    - ``caveat``: a warning about valid values, which never becomes an error, or "".
+    """
+
+    n_unusable: int
+    n_odd: int
+    values: Mapping[str, int]
+    expected: str
+    hint: str
+    caveat: str
+
+
+@dataclass(frozen=True)
+class BatchCheck:
+    """Validates new data against the schema of the training data.
+
+    A mismatch raises a DataError if ``raises`` is True, and otherwise causes a warning.
+    ``misread`` maps column names to messages about mismatches that are known before any row is
+    read, such as a different decimal separator; see `reconcile`.
+    """
+
+    schema: Mapping[str, ColumnSchema]
+    raises: bool
+    misread: Mapping[str, str] = field(default_factory=dict)
+
+    def inspect(
+        self, findings: dict[str, Any], encoder: Encoder, values: Column, unusable: RowMask
+    ) -> None:
+        """Record the anomalies of one column of a partition in ``findings``.
+
+        ``unusable`` marks the rows that the encoder could not use, such as unparsable numbers or
+        unseen categories.
+        """
+        n_unusable = int(np.count_nonzero(unusable))
+        is_all_unusable = n_unusable > 0 and n_unusable == len(unusable)
+        # A few unseen categories are normal, but unparsable numbers or times are not. Only the
+        # encoders of numbers and times describe what is `expected`.
+        reports_values = is_all_unusable or (n_unusable and encoder.expected)
+        odd_counts = _count_values(values, unusable) if reports_values else Counter()
+        hint = _describe_unit_change(encoder, self.schema[encoder.column], values)
+        caveat = _describe_far_times(encoder, values)
+        if is_all_unusable or odd_counts or hint or caveat:
+            finding = _ColumnFinding(
+                n_unusable=n_unusable if is_all_unusable else 0,
+                n_odd=odd_counts.total(),
+                values=dict(odd_counts.most_common(_MAX_VALUES)),
+                expected=encoder.expected,
+                hint=hint,
+                caveat=caveat,
+            )
+            findings[encoder.column] = tuple(finding)  # workers send only built-in types
+
+    def judge(self, parts: Sequence[tuple[int, Mapping[str, Any]]]) -> dict[str, str]:
+        """Combine the results of `inspect` into one message for each column that has a mismatch.
+
+        ``parts`` holds a pair (number of rows, findings) for each partition. If ``raises`` is set,
+        a mismatch raises DataError, unless it is only a caveat, or unparsable values in a column
+        that had some in training too.
+        """
+        n_rows = sum(n for n, _ in parts)
+        messages = dict(self.misread)
+        is_error = bool(self.misread)
+        for name, findings in _group_by_column(parts).items():
+            schema = self.schema[name]
+            unparsed_message = _describe_unparsed_values(findings, n_rows)
+            unusable_message = _describe_unusable(findings, n_rows, schema)
+            # `max` picks a non-empty message, and the same one for any order of the partitions.
+            hint = max(finding.hint for finding in findings)
+            caveat = max(finding.caveat for finding in findings)
+            is_newly_unparsed = unparsed_message and not schema.has_unread
+            if hint or unusable_message or is_newly_unparsed:
+                is_error = True
+            values_message = unparsed_message or unusable_message
+            problems = [self.misread.get(name), hint, values_message, caveat]
+            if message := "; ".join(filter(None, problems)):
+                messages[name] = message
+        if self.raises and is_error:
+            raise DataError(
+                describe_columns(
+                    messages,
+                    "X does not match the training data. Correct it, fit again, or accept it with "
+                    "TableVectorizer(on_mismatch='warn').",
+                )
+            )
+        return messages
+
+
+def _group_by_column(
+    parts: Sequence[tuple[int, Mapping[str, Any]]],
+) -> dict[str, list[_ColumnFinding]]:
+    """Collect each column's findings from the (number of rows, findings) of the partitions."""
+    by_column: dict[str, list[_ColumnFinding]] = {}
+    for _, findings in parts:
+        for name, fields in findings.items():
+            by_column.setdefault(name, []).append(_ColumnFinding(*fields))
+    return by_column
+
+
+def _count_values(values: Column, unusable: RowMask) -> Counter[str]:
+    """Count the distinct values in the ``unusable`` rows, excluding missing-value markers."""
+    rows = np.flatnonzero(unusable)
+    if isinstance(values, list):
+        given = [values[row] for row in rows]
+    else:
+        given = values.iloc[rows].dropna().tolist()
+    return Counter(
+        repr(value) if isinstance(value, str) else str(value)
+        for value in given
+        if not (is_missing_value(value) or str(value).strip() in MISSING_MARKS)
+    )
+
+
+def _most_frequent(findings: Sequence[_ColumnFinding]) -> tuple[str, int]:
+    """Return the most frequent invalid value and the number of distinct invalid values.
+
+    The number is 0 if there were too many distinct values to count.
+    """
+    counts: Counter[str] = Counter()
+    for finding in findings:
+        counts.update(finding.values)
+    is_complete = max(len(finding.values) for finding in findings) < _MAX_VALUES
+    most_frequent = max(counts, key=lambda value: (counts[value], value))
+    return most_frequent, len(counts) if is_complete else 0
+
+
+def _describe_unparsed_values(findings: Sequence[_ColumnFinding], n_rows: int) -> str:
+    """Return a message about a column's unparsable numbers or times, or "" if it has none."""
+    n_unparsed = sum(finding.n_odd for finding in findings)
+    expected = findings[0].expected  # such as "numbers like 4.50"; empty for categories
+    if not (n_unparsed and expected):
+        return ""
+    example, n_values = _most_frequent(findings)
+    return f"{describe_unparsed(n_unparsed, n_rows, n_values, example)}; give {expected}"
+
+
+def _describe_unusable(
+    findings: Sequence[_ColumnFinding], n_rows: int, schema: ColumnSchema
+) -> str:
+    """Return a warning message if no row of a column has a usable value, and otherwise "".
+
+    There is no warning if this could be chance, given how common missing values and rare categories
+    were in the training data.
+    """
+    if sum(finding.n_unusable for finding in findings) < n_rows:
+        return ""
+    is_categorical = not findings[0].expected  # Only numbers and times have an expected format.
+    n_unseen = sum(finding.n_odd for finding in findings) if is_categorical else 0
+    # If nearly all training rows were rare or missing, any mix of the two is plausible.
+    chance_of_any_mix = min(schema.missing + schema.rare, 1.0) ** n_rows
+    if n_unseen and chance_of_any_mix > _UNLIKELY:
+        return ""
+    # The floor on the frequencies keeps a batch of very few rows from being reported.
+    chance_of_missing = max(schema.missing, _RAREST) ** (n_rows - n_unseen)
+    chance_of_unseen = max(schema.rare, _RAREST) ** n_unseen
+    if chance_of_missing * chance_of_unseen > _UNLIKELY:
+        return ""
+    if not n_unseen:
+        percent = math.ceil(100 * (1 - schema.missing))
+        return f"empty in all {n_rows:,} rows, but {percent} % of the training rows had a value"
+    example, _ = _most_frequent(findings)
+    return (
+        f"only unseen categories, such as {example}, in {n_rows:,} rows; write "
+        "them as in the training data"
+    )
+
+
+def _describe_far_times(encoder: Encoder, values: Column) -> str:
+    """Return a warning about times too far out to extrapolate the trend to, and otherwise ""."""
+    if not (isinstance(encoder, TimeEncoder) and dates.STEADY_TREND in encoder.slopes):
+        return ""
+    assert encoder.training is not None
+    horizon = np.floor(encoder.training.horizon)
+    first_day, last_day = horizon
+    days = np.floor(dates.as_days(encoder.read(values)))
+    if not np.any((days < first_day) | (days > last_day)):
+        return ""
+    start, end = horizon.astype("M8[D]")
+    return (
+        f"the target's trend is extrapolated only from {start} to {end}, so predictions for other "
+        "dates may be far off: fit again on a longer or more recent period"
+    )
+
+
+def _describe_unit_change(encoder: Encoder, schema: ColumnSchema, values: Column) -> str:
+    """Return a warning message if a column's unit or time zone may differ from that in training.
+
+    Examples are durations instead of plain numbers, and times that have gained or lost a UTC
+    offset. Returns "" if there is no such difference.
+    """
+    if isinstance(encoder, NumberEncoder) and schema.is_duration is not None:
+        if schema.is_duration and _has_numbers(values):
+            return "numbers count as seconds, but training had durations: use pandas.to_timedelta"
+        if not schema.is_duration and _has_durations(values):
+            return f"durations count as seconds, but training had {encoder.expected}: convert them"
+    elif schema.has_offset is not None:
+        times = _representatives(values, include_patterns=True)
+        if schema.has_offset and any(map(_is_text_without_offset, times)):
+            return "times without an offset count as UTC, but those in training had one: add it"
+        if not schema.has_offset and any(map(_has_time_zone, times)):
+            return (
+                "times with a time zone are converted to UTC, but those in training had none: "
+                "give local times without an offset"
+            )
+    return ""
+
+
+def _has_time_zone(value: object) -> bool:
+    if isinstance(value, str):
+        return parse_text.has_offset(value)
+    return bool(getattr(value, "tzinfo", None))
+
+
+def _is_text_without_offset(value: object) -> bool:
+    return isinstance(value, str) and not parse_text.has_offset(value) and _is_time(value)
+
+
+def _has_durations(values: Column) -> bool:
+    if _are_plain_numbers(values):
+        return False
+    return any(isinstance(value, timedelta | np.timedelta64) for value in _representatives(values))
+
+
+def _has_numbers(values: Column) -> bool:
+    # NumPy registers its durations as real numbers.
+    types = {type(value) for value in _representatives(values)} - {np.timedelta64}
+    return any(issubclass(kind, Real) for kind in types) or _has_bare_numbers(values)
+
+
+def _are_plain_numbers(values: Column) -> bool:
+    if isinstance(values, list):
+        return set(map(type, values)) <= {float, int, bool}
+    return bool(values.dtype.kind in "biuf")
+
+
+def _representatives(values: Column, include_patterns: bool = False) -> list[Any]:
+    """Return at least one non-missing value of each Python type in a column.
+
+    A Series of strings is an exception. The result is then its distinct digit patterns, such as
+    "9999-99-99", if ``include_patterns`` is True, and otherwise an empty list.
+    """
+    if isinstance(values, list):
+        return [value for value in values if not is_missing_value(value)]
+    column = plain_column(values)
+    if column.dtype.kind in "biufmM":
+        is_known = column.notna().to_numpy()
+        if not is_known.any():
+            return []
+        first_known = is_known.argmax()  # All values have the same type, so one is enough.
+        return list(column.iloc[[first_known]])
+    if isinstance(column.dtype, pd.CategoricalDtype):
+        return _representatives(column.cat.categories.to_series(), include_patterns)
+    if pd.api.types.infer_dtype(column, skipna=True) == "string":
+        return parse_text.list_patterns(as_text(column)) if include_patterns else []
+    return _representatives(column.tolist())
+
+
+def _has_bare_numbers(values: Column) -> bool:
+    """Whether any text is a number without a unit."""
+    examples = _representatives(values, include_patterns=True)
+    texts = (value for value in examples if isinstance(value, str))
+    return any(math.isfinite(parse_text.parse_number(text, ANY_FORM)) for text in texts)
+
+
+def reconcile(
+    table: Any, notations: Mapping[str, Notation], encoder: TableEncoder, check: BatchCheck
+) -> tuple[Any, BatchCheck]:
+    """Correct the columns that `read_frame` parsed in a different format than in training.
+
+    Numbers are rescaled if the reader guessed another decimal separator, and times that had a UTC
+    offset get their zone back. Returns the corrected table and a copy of ``check``. The copy's
+    ``misread`` field has a message for each column whose decimal separator is in doubt.
+    """
+    corrected = {}
+    misread = {}
+    for column_encoder in encoder.encoders:
+        name = column_encoder.column
+        notation = notations.get(name, Notation())
+        if notation == Notation() or name not in table.columns:
+            continue
+        dtype = table[name].dtype
+        if isinstance(column_encoder, TimeEncoder) and notation.has_offset:
+            if isinstance(dtype, np.dtype) and dtype.kind == "M":
+                # The reader converted these times to UTC, and then dropped the zone.
+                corrected[name] = table[name].dt.tz_localize("UTC")
+        elif isinstance(column_encoder, NumberEncoder) and dtype.kind in "iuf":
+            training_mark = column_encoder.form.decimal
+            are_marks_swapped = {training_mark, notation.decimal} == {".", ","}
+            if not are_marks_swapped:
+                continue
+            # Different separators are suspect only if one was guessed, now or in training.
+            if notation.is_guess or check.schema[name].is_guess:
+                misread[name] = _describe_swapped_marks(notation, training_mark)
+            if notation.is_guess and notation.factor is not None:
+                # The factor is 1000 or 0.001, so further decimals are rounding errors.
+                corrected[name] = (table[name] * notation.factor).round(3)
+    if corrected:
+        table = table.assign(**corrected)
+    return table, replace(check, misread=misread)
+
+
+def _describe_swapped_marks(notation: Notation, training_mark: str) -> str:
+    """Say that the decimal separator differs from training, and how to correct the guessed one."""
+    message = f"read with {_MARKS[notation.decimal]}, but training had {_MARKS[training_mark]}"
+    if notation.is_guess:
+        if notation.factor is not None:
+            message += f", so the model multiplies the values by {notation.factor:g}"
+        remedy = f"give the model the files, or use read_frame(..., decimal={training_mark!r})"
+    else:
+        message += ", which was a guess"
+        remedy = f"fit again on read_frame(..., decimal={notation.decimal!r})"
+    return f"{message}; {remedy}"
+
+
+def encode_table(
+    encoder: TableEncoder,
+    table: Any,
+    check: BatchCheck | None,
+    lengths: tuple[int, ...] | None = None,
+) -> Any:
+    """Encode a table, eagerly if it is in memory and lazily if it is a Dask DataFrame.
+
+    ``lengths`` are the partition lengths, if known. If ``check.raises`` is set, a Dask DataFrame is
+    validated eagerly, because the check needs all partitions and must fail before any prediction.
+    """
+    if is_dask_frame(table):
+        return _encode_lazily(encoder, table, check, lengths)
+    if check is None:
+        return encoder.encode(table, inspect=None)
+    # `check.inspect` fills this while the columns are encoded.
+    findings: dict[str, Any] = {}
+    rows = encoder.encode(table, partial(check.inspect, findings))
+    if findings or check.misread:
+        warn_of_columns(check.judge([(len(rows), findings)]))
+    return rows
+
+
+def _encode_lazily(
+    encoder: TableEncoder,
+    table: dd.DataFrame,
+    check: BatchCheck | None,
+    lengths: tuple[int, ...] | None,
+) -> Any:
+    """Encode a Dask DataFrame.
+
+    A check that raises makes a pass of its own right away. One that only warns runs while the
+    partitions are encoded.
+    """
+    from dask_dml._compat.dask import map_with_position
+
+    encoder.check_columns(table.columns)
+    # Only these columns need to be read. `GROUP_COLUMN` exists only during cross fitting.
+    used = {*encoder.columns, GROUP_COLUMN}
+    table = table[[name for name in table.columns if str(name) in used]]
+    encode = partial(_encode_partition, encoder)
+    if check is not None and check.raises:
+        inspect = sent_once_if_large(partial(_inspect_partition, encoder, check))
+        # `inspect` may be Delayed itself, so it is passed as an argument.
+        tasks = [delayed(call, pure=False)(inspect, part) for part in delayed_partitions(table)]
+        warn_of_columns(check.judge(compute_tasks(tasks, is_local=False)))
+    elif check is not None:
+        collected = PartitionFindings(check.judge)
+        encode = partial(_encode_partition, encoder, check=check, collected=collected)
+        table = map_with_position(_tag_with_position, table)
+    if isinstance(encoder, FrameEncoder):  # Its output is a DataFrame rather than an array.
+        return map_partitions(encode, table, lengths)
+    encoding = FrameEncoding(
+        frame=table,
+        converter=sent_once_if_large(encode),
+        columns=encoder.names,
+        dtype=encoder.dtype,
+        row_nbytes=coded_row_nbytes(encoder.dtype, encoder.n_numbers, len(encoder.sizes)),
+        lengths=lengths,
+        has_codes=bool(encoder.sizes),
+    )
+    return EncodedRows.of_frame(encoding)
+
+
+def watch_unusable_columns(
+    encoder: TableEncoder, check: BatchCheck, frame: dd.DataFrame, names: list[str]
+) -> dd.DataFrame:
+    """Return the frame with a lazy check for columns that are unusable in all partitions.
+
+    The rows are unchanged, and the warning comes when they are computed. ``names`` are the labels
+    by which the encoder knows the columns.
+    """
+    from dask_dml._compat.dask import map_with_position
+
+    collected = PartitionFindings(partial(_describe_unusable_columns, check.schema))
+    watch = partial(_watch_partition, encoder, check, collected, names)
+    watched: dd.DataFrame = map_partitions(watch, map_with_position(_tag_with_position, frame))
+    return watched
+
+
+def _watch_partition(
+    encoder: TableEncoder,
+    check: BatchCheck,
+    collected: PartitionFindings,
+    names: list[str],
+    part: pd.DataFrame,
+) -> pd.DataFrame:
+    """Add the findings of a partition to ``collected``, and return its rows unchanged."""
+    if _POSITION_KEY not in part.attrs:  # Dask's empty example
+        return part
+    part = part.copy(deep=False)
+    number, n_partitions = part.attrs.pop(_POSITION_KEY)
+    named = part.set_axis(names, axis=1)
+    # The first rows usually show that all columns are usable, which saves encoding the rest twice.
+    _, findings = _inspect_partition(encoder, check, named.iloc[:_FIRST_ROWS])
+    if any(_ColumnFinding(*fields).n_unusable for fields in findings.values()):
+        _, findings = _inspect_partition(encoder, check, named)
+    collected.add(number, n_partitions, len(part), findings)
+    return part
+
+
+def _describe_unusable_columns(
+    schema: Mapping[str, ColumnSchema], parts: Sequence[tuple[int, Mapping[str, Any]]]
+) -> dict[str, str]:
+    """Return a message for each column that is empty or has only unseen categories.
+
+    ``parts`` holds (number of rows, findings) for each partition. Columns with unparsable values
+    are skipped.
+    """
+    n_rows = sum(n for n, _ in parts)
+    by_column = _group_by_column(parts)
+    messages = {}
+    for name, column in schema.items():
+        findings = by_column.get(name)
+        if not findings or _describe_unparsed_values(findings, n_rows):
+            continue
+        if message := _describe_unusable(findings, n_rows, column):
+            messages[name] = message
+    return messages
+
+
+def _tag_with_position(part: pd.DataFrame, number: int, n_partitions: int) -> pd.DataFrame:
+    """Record in ``attrs`` which partition this is, for the later task that reports its problems."""
+    part = part.copy(deep=False)
+    part.attrs[_POSITION_KEY] = number, n_partitions
+    return part
+
+
+def _inspect_partition(
+    encoder: TableEncoder, check: BatchCheck, part: pd.DataFrame
+) -> tuple[int, dict[str, Any]]:
+    """Encode a partition only to check it; return its length and its problems by column."""
+    findings: dict[str, Any] = {}
+    encoder.encode_block(part, partial(check.inspect, findings))
+    return len(part), findings
+
+
+def _encode_partition(
+    encoder: TableEncoder,
+    part: pd.DataFrame,
+    check: BatchCheck | None = None,
+    collected: PartitionFindings | None = None,
+) -> Any:
+    """Encode a partition. With a ``check``, also add its findings to ``collected``."""
+    release_arrow_memory()
+    position = part.attrs.get(_POSITION_KEY)  # Dask's empty example has none.
+    if check is None or collected is None or position is None:
+        rows = encoder.encode(part, inspect=None)
+    else:
+        findings: dict[str, Any] = {}
+        rows = encoder.encode(part, partial(check.inspect, findings))
+        number, n_partitions = position
+        collected.add(number, n_partitions, len(part), findings)
+    return rows.plain if isinstance(rows, NamedBlock) else rows

@@ -1,0 +1,785 @@
+"""Selection of an encoder for each column, based on the column's summary statistics."""
+
+from __future__ import annotations
+
+import math
+import re
+import sys
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Literal, NamedTuple
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+from numpy.typing import NDArray
+from pyarrow import compute
+
+from dask_dml._numerics.matrix.statistics import ColumnStatistics
+from dask_dml._partitions.values import parse_text
+from dask_dml._partitions.values.dates import DAY_OF_MONTH, Days, TrainingPeriod
+from dask_dml._partitions.values.dtypes import (
+    ANY_FORM,
+    NEARLY_ALL,
+    as_text,
+    category_name,
+    read_floats,
+)
+from dask_dml._partitions.values.parse_text import ISO, MISSING_MARKS, NumberFormat
+from dask_dml._partitions.values.parse_warnings import describe_unparsed
+from dask_dml._tables.encoding import encoders, high_cardinality
+from dask_dml._tables.encoding.category_counts import CategoryCounts
+from dask_dml._tables.encoding.encoders import MISSING, OTHER, Encoder, NumberEncoder, TimeEncoder
+from dask_dml._tables.encoding.high_cardinality import PackedNames, TargetMeans
+from dask_dml._tables.encoding.summaries import Calendar, ColumnSummary, TableSummary
+
+# A column that averages at least this many words per value is free text rather than categorical.
+_FREE_TEXT_WORDS = 3.0
+# If a column's absolute skewness exceeds this, a log-transformed copy is added as a second feature.
+# For comparison, the skewness of an exponential distribution is 2.
+_SKEWNESS = 2.0
+# A numeric column with at most this many distinct values is also one-hot encoded, since its effect
+# is rarely linear. With only two values, one-hot features would add nothing.
+_FEW_NUMBERS = 10
+# The distinct numbers in a text column are counted only if it has at most this many distinct
+# strings. Counting requires parsing, since strings such as "1" and "1.0" denote the same number.
+_FEW_TEXTS = 100
+_HASHED_WIDTH = 128
+_SAMPLED_NAMES = 1_000
+_SECOND = 1 / 86_400  # in days
+# With ``splines=True``, a numeric column is split into at most `_MAX_BINS` bins, and a datetime
+# column into at most `_MAX_PERIODS` time intervals. There are fewer if a bin or interval would
+# otherwise hold less than ``_BIN_ROWS_FACTOR * min_frequency`` rows on average.
+_MAX_BINS = 10
+_MAX_PERIODS = 32
+_BIN_ROWS_FACTOR = 10
+# Two datetime columns count as related, like order and delivery dates, if their Spearman
+# correlation exceeds this. One of them is then encoded as its difference from the other.
+_MIN_CORRELATION = 0.5
+_MIN_ROWS_FOR_CORRELATION = 10
+# At most this many numeric columns get a missing-value indicator. Without the limit, wide tables
+# would take twice the memory.
+_MAX_MISSING_INDICATORS = 100
+# One-hot features are of no use if their categories cover less than this fraction of the values.
+_MIN_COVERAGE = 0.05
+# Values are ids if there are at least this many distinct ones for each row.
+_NEARLY_UNIQUE = 0.95
+# A column has high cardinality if it has more categories than fit in a byte, or if at least
+# `_MANY_RARE` rare ones make up `_RARE_FRACTION` of its values.
+_MANY_CATEGORIES = 255
+_MANY_RARE = 50
+_RARE_FRACTION = 0.5
+# In such a column, a category with this fraction of the rows gets its own feature in any case.
+_DOMINANT_FRACTION = 0.01
+# Trees need a larger one, since they can single out a frequent category by its target mean.
+_DOMINANT_FRACTION_FOR_TREES = 0.1
+# A categorical column counts as free text if its rare values are mostly distinct, have several
+# words, and make up at least this fraction of the non-missing rows. Depending on the ``text``
+# option, such a column is either hashed or reported in a warning.
+_FREE_TEXT_FRACTION = 0.2
+# Values are "mostly distinct" if there are at least this many distinct ones for each row.
+_MOSTLY_DISTINCT = 0.8
+# Distinct integers are row numbers if there are at least this many, with at most this mean step.
+_MIN_ROW_NUMBERS = 1_000
+_MAX_ROW_NUMBER_STEP = 10
+# A counter of time may be this many of its steps off a line, because of weekends or summer time.
+_COUNTER_TOLERANCE = 1.5
+_MIN_COUNTER_VALUES = 5
+# If rows are evenly spaced in time, only its name tells a row number from a counter of time.
+_ROW_NUMBER_NAME = re.compile(
+    r"(?i:|index|level_\d+|unnamed: \d+|row[ _]?(id|index|no|nr|num|number|names)?|(.*[ _])?id)"
+    r"|.*[a-z]I[dD]"
+)
+
+
+@dataclass(frozen=True)
+class EncoderOptions:
+    """The parameters of `TableVectorizer` that affect the choice of encoders.
+
+    ``adapts_frequency`` allows a higher ``min_frequency`` for columns that have target means.
+    """
+
+    min_frequency: int
+    max_categories: int
+    text: Literal["drop", "hash"]
+    for_trees: bool
+    splines: bool = False
+    interactions: bool = False
+    adapts_frequency: bool = False
+
+
+@dataclass(frozen=True)
+class EncoderChoice:
+    """The encoder chosen for a column (None if it is dropped), with a human-readable reason.
+
+    ``unread`` is a warning message about training values that the encoder ignores, for example
+    because they cannot be parsed. It is "" if there are none.
+
+    The last two fields belong to a `HighCardinalityEncoder`, and are kept apart because workers
+    need neither. ``table_names`` names the categories of its table, unless they are too many to
+    export. ``target_means`` serves for cross fitting, and is discarded after `fit`.
+    """
+
+    column: str
+    encoder: Encoder | None
+    reason: str
+    unread: str = ""
+    table_names: PackedNames | None = None
+    target_means: TargetMeans | None = None
+
+
+def choose_encoders(table: TableSummary, options: EncoderOptions) -> list[EncoderChoice]:
+    """Choose an encoder for each column of a table."""
+    choices = [_choose(name, table, options) for name in table.columns]
+    choices = _relate_times(choices, table)
+    choices = _drop_row_numbers(choices, table)
+    return _limit_missing_indicators(choices, table)
+
+
+def _limit_missing_indicators(
+    choices: list[EncoderChoice], table: TableSummary
+) -> list[EncoderChoice]:
+    """Leave a missing-value indicator only to the numeric columns with the most missing values."""
+    # A column with categories or bins has codes anyway, so its indicator costs nothing.
+    candidates = []
+    for choice in choices:
+        encoder = choice.encoder
+        if not isinstance(encoder, NumberEncoder):
+            continue
+        if encoder.has_missing and not (encoder.categories or encoder.edges):
+            candidates.append(encoder)
+    candidates.sort(key=lambda encoder: table.numbers(encoder.column, encoder.form).n_finite)
+
+    by_column = {choice.column: choice for choice in choices}
+    for encoder in candidates[_MAX_MISSING_INDICATORS:]:
+        name = encoder.column
+        # This continues a reason such as "numbers from 0 to 9; 12 missing".
+        reason = f"{by_column[name].reason}, which have no feature"
+        without_indicator = replace(encoder, has_missing=False)
+        by_column[name] = replace(by_column[name], encoder=without_indicator, reason=reason)
+    return list(by_column.values())
+
+
+def _leave_out(name: str, reason: str) -> EncoderChoice:
+    return EncoderChoice(name, encoder=None, reason=reason)
+
+
+def _choose(name: str, table: TableSummary, options: EncoderOptions) -> EncoderChoice:
+    """Try to read a column as times, then as numbers, and otherwise as categories."""
+    column = table.columns[name]
+    n_not_null = table.n_rows - column.n_missing
+    if n_not_null == column.n_infinite:
+        return _leave_out(name, "no row has a finite value" if n_not_null else "no row has a value")
+    # These rows hold text such as "NA".
+    n_marked_missing = column.text.patterns.total() - column.text.known.total()
+    n_given = n_not_null - n_marked_missing - column.n_infinite
+
+    time_form = _select_time_format(column)
+    times = table.times(name, time_form)
+    # Here and for numbers, `unread` is None if too few values parse, and else a warning or "".
+    unread = _describe_unparsed(
+        column, time_form, n_rows=table.n_rows, n_given=n_given, n_read=times.days.n_finite
+    )
+    if unread is not None:
+        return _choose_time(name, table, options, times=times, form=time_form, unread=unread)
+    # No single format fits. Dates are then usable only as categories, if there are few.
+    is_mostly_dates = 2 * column.text.times.total() > n_given
+    if is_mostly_dates and len(column.categories) > _FEW_NUMBERS:
+        return _leave_out(name, _describe_ambiguous_dates(column))
+
+    if column.type == "durations":
+        number_form = parse_text.DURATION
+    else:
+        number_form = parse_text.guess_number_format(column.text) or ANY_FORM
+    numbers = table.numbers(name, number_form)
+    unread = _describe_unparsed(
+        column, number_form, n_rows=table.n_rows, n_given=n_given, n_read=numbers.n_finite
+    )
+    do_numbers_vary = numbers.minimum < numbers.maximum
+    if unread is not None and do_numbers_vary and not _has_long_digits(column):
+        return _choose_number(
+            name, table, options, numbers=numbers, form=number_form, unread=unread
+        )
+
+    return _choose_categories(name, column, table.n_rows, options)
+
+
+def _describe_ambiguous_dates(column: ColumnSummary) -> str:
+    """Explain why a column of dates is left out, with an ambiguous example if there is one."""
+    (most_common,) = column.categories.most_common(1)
+    examples = column.text.examples.values()
+    ambiguous = (text for text in examples if parse_text.parse_time(text, ISO) is None)
+    example = next(ambiguous, most_common)
+    return (
+        f"dates like {example!r} have mixed formats, or the order of day and month is "
+        "ambiguous; convert them with pandas.to_datetime(..., format=...)"
+    )
+
+
+def _drop_row_numbers(choices: list[EncoderChoice], table: TableSummary) -> list[EncoderChoice]:
+    """Leave out the numeric columns that merely number the rows."""
+    time_encoders = [
+        choice.encoder for choice in choices if isinstance(choice.encoder, TimeEncoder)
+    ]
+    adapted = []
+    for choice in choices:
+        encoder = choice.encoder
+        if isinstance(encoder, NumberEncoder) and _is_row_number(encoder, table, time_encoders):
+            first = table.numbers(choice.column, encoder.form).minimum
+            reason = f"an id: every row has its own integer, such as {first:.0f}"
+            choice = _leave_out(choice.column, reason)
+        adapted.append(choice)
+    return adapted
+
+
+def _is_row_number(
+    encoder: NumberEncoder, table: TableSummary, time_encoders: Sequence[TimeEncoder]
+) -> bool:
+    """Whether a column merely numbers the rows.
+
+    A column of floats without missing values is kept as a feature. So is one that counts time along
+    a datetime column, unless its name suggests an id.
+    """
+    if not resembles_row_numbers(encoder, table):
+        return False
+    column = table.columns[encoder.column]
+    # A missing value makes pandas store integer ids as floats.
+    if column.type in ("float", "single") and not column.n_missing:
+        return False
+    if _ROW_NUMBER_NAME.fullmatch(encoder.column):
+        return True
+    sample = table.sampled(encoder.column, encoder.form)
+    days_by_column = (table.sampled_days(time.column, time.form) for time in time_encoders)
+    return not any(counts_time(sample, days) for days in days_by_column)
+
+
+def resembles_row_numbers(encoder: NumberEncoder, table: TableSummary) -> bool:
+    """Whether a column holds many distinct whole numbers, with few gaps between them."""
+    if not table.columns[encoder.column].is_id_like:
+        return False
+    numbers = table.numbers(encoder.column, encoder.form)
+    sample = table.sampled(encoder.column, encoder.form)
+    sample = sample[np.isfinite(sample)]
+    n_possible = numbers.maximum - numbers.minimum + 1
+    is_dense = numbers.n_finite <= n_possible <= _MAX_ROW_NUMBER_STEP * numbers.n_finite
+    are_distinct = len(np.unique(sample)) == len(sample)
+    are_whole = np.all(sample == np.rint(sample))
+    return bool(numbers.n_finite >= _MIN_ROW_NUMBERS and is_dense and are_distinct and are_whole)
+
+
+def counts_time(numbers: NDArray[np.float64], days: Days) -> bool:
+    """Whether numbers count the days, hours or other units of a datetime column.
+
+    A correlation is not enough, since the row numbers of any table that is sorted by time have one.
+    """
+    is_known = np.isfinite(numbers) & np.isfinite(days)
+    numbers = numbers[is_known]
+    days = days[is_known]
+    distinct = np.unique(numbers)
+    differs_at_equal_times = len(np.unique(days)) < _NEARLY_UNIQUE * len(distinct)
+    if len(distinct) < _MIN_COUNTER_VALUES or differs_at_equal_times:
+        return False
+    # A counter is a linear function of time, up to a tolerance relative to its smallest step.
+    line = np.polynomial.Polynomial.fit(days, numbers, deg=1)
+    step = np.diff(distinct).min()
+    return bool(np.abs(numbers - line(days)).max() <= _COUNTER_TOLERANCE * step)
+
+
+def _has_long_digits(column: ColumnSummary) -> bool:
+    """Whether most of a column's text is integers that a float would round, and so are ids."""
+    n_long = 0
+    for pattern, n_rows in column.text.patterns.items():
+        digits = pattern.removeprefix("-")
+        if digits.isdecimal() and len(digits) > sys.float_info.dig:
+            n_long += n_rows
+    return n_long > 0 and 2 * n_long > column.text.n_known
+
+
+def _select_time_format(column: ColumnSummary) -> str:
+    """Return the datetime format that parses the most rows.
+
+    The result is ISO 8601 if the column is not text, and also if several formats tie, since the
+    order of day and month is then ambiguous.
+    """
+    text = column.text
+    counts = {form: text.count_times(form) for form, n_rows in text.times.items() if n_rows}
+    most = max(counts.values(), default=0)
+    best = [form for form, n in counts.items() if n == most]
+    return best[0] if len(best) == 1 else ISO
+
+
+def _describe_unparsed(
+    column: ColumnSummary, form: str | NumberFormat, *, n_rows: int, n_given: int, n_read: int
+) -> str | None:
+    """Return a warning message about the values that cannot be parsed in the format ``form``.
+
+    The result is "" if all values parse. It is None if so many fail that the format should not be
+    used. Failures are tolerated if nearly all rows parse, or if most rows and nearly all distinct
+    values parse. ``n_given`` is the number of rows with a value, and ``n_read`` of them parse.
+    """
+    if n_read == 0 or 2 * n_read <= n_given:
+        return None
+    if n_read >= n_given:
+        return ""
+
+    # Find the distinct values that do not parse.
+    categories = column.categories
+    stripped = compute.utf8_trim_whitespace(categories.names)
+    is_given = ~np.asarray(compute.is_in(stripped, as_text(list(MISSING_MARKS))))
+    given_values = categories.names.filter(is_given)
+    if isinstance(form, NumberFormat):
+        is_unread = ~np.isfinite(parse_text.parse_numbers(given_values, form))
+    else:
+        is_unread = np.isnat(parse_text.parse_times(given_values, form))
+    unread_values = given_values.filter(is_unread)
+
+    # `categories` omits numbers if there are many distinct ones. So if it covers fewer rows
+    # than were parsed, we assume that the other rows have `_FEW_TEXTS` distinct values.
+    n_distinct = len(given_values)
+    if categories.n_counted < n_read:
+        n_distinct += _FEW_TEXTS
+    do_many_rows_fail = n_read < NEARLY_ALL * n_given
+    do_many_values_fail = len(unread_values) > (1.0 - NEARLY_ALL) * n_distinct
+    if do_many_rows_fail and do_many_values_fail:
+        return None
+
+    counts = categories.counts[is_given][is_unread]
+    most_frequent = unread_values.filter(counts == counts.max(initial=0))
+    example = compute.min(most_frequent).as_py() or ""
+    n_values = 0 if categories.n_uncounted else len(unread_values)  # 0 means unknown.
+    return describe_unparsed(n_given - n_read, n_rows, n_values, repr(example))
+
+
+def _reason(first: str, others: Mapping[str, int]) -> str:
+    """Join ``first`` and the non-zero counts in ``others``, as in "5 categories; 12 missing"."""
+    counts = [f"{count:,} {what}" for what, count in others.items() if count]
+    return "; ".join([first, *counts])
+
+
+def _choose_time(
+    name: str,
+    table: TableSummary,
+    options: EncoderOptions,
+    *,
+    times: Calendar,
+    form: str,
+    unread: str,
+) -> EncoderChoice:
+    """Choose the features of a datetime column, or drop it if it is constant."""
+    days = times.days
+    for_trees = options.for_trees
+    n_missing = table.n_rows - days.n_finite
+    first_date = str(np.datetime64(int(np.floor(days.minimum)), "D"))
+    if days.minimum == days.maximum:
+        return _leave_out(name, f"always {first_date}")
+
+    periods = _split_into_periods(days, options) if options.splines else []
+    training = TrainingPeriod.of_rows(days.minimum, days.maximum, days.n_finite)
+    date_parts = times.varying_parts
+    slopes = training.choose_slopes(date_parts, has_periods=bool(periods))
+    # The day of the month is never one-hot encoded, so only trees get it as a date part.
+    keeps_day_of_month = for_trees and training.repeats(DAY_OF_MONTH)
+    if not keeps_day_of_month:
+        date_parts.pop(DAY_OF_MONTH, None)
+    encoder = TimeEncoder(
+        column=name,
+        zone=table.columns[name].zone,
+        first=first_date,
+        center=np.floor(days.minimum) if for_trees else days.mean,
+        scale=days.deviation or days.maximum - days.minimum,  # a subsample can have zero deviation
+        parts=date_parts,
+        has_missing=n_missing > 0,
+        form=form,
+        is_plain=for_trees,
+        periods=periods,
+        slopes=slopes,
+        training=None if for_trees else training,
+    )
+
+    last_date = np.datetime64(int(np.floor(days.maximum)), "D")
+    reason = f"times from {first_date} to {last_date}"
+    if periods:
+        period_days = periods[1]  # These are the starts of the periods, and the first is 0.
+        reason += f", in {len(periods)} periods of {period_days} days"
+    if not (for_trees or training.repeats("month")):
+        reason += "; too short to extrapolate seasons"
+    return EncoderChoice(name, encoder, _reason(reason, {"missing": n_missing}), unread)
+
+
+class _TimeColumn(NamedTuple):
+    encoder: TimeEncoder
+    training: TrainingPeriod
+    n_missing: int
+
+
+def _relate_times(choices: list[EncoderChoice], table: TableSummary) -> list[EncoderChoice]:
+    """Encode each datetime column that is correlated with another as the difference of the two.
+
+    Otherwise the calendar features of both columns would be nearly collinear, yet cover different
+    date ranges. The column with the fewest missing values serves as the reference, and keeps all
+    its calendar features. In a tie, the column with the shortest date range is the reference.
+
+    Encoders for trees, which have no ``training``, are left as they are.
+    """
+    time_columns = [
+        _TimeColumn(choice.encoder, choice.encoder.training, table.columns[choice.column].n_missing)
+        for choice in choices
+        if isinstance(choice.encoder, TimeEncoder) and choice.encoder.training
+    ]
+    if len(time_columns) < 2:
+        return choices
+    time_columns.sort(key=lambda time: (time.n_missing, time.training.n_days))
+
+    by_column = {choice.column: choice for choice in choices}
+    reference_days: dict[str, Days] = {}
+    for time in time_columns:
+        name = time.encoder.column
+        days = table.sampled_days(name, time.encoder.form)
+        related = (
+            other for other in reference_days if _advance_together(reference_days[other], days)
+        )
+        reference = next(related, None)
+        if reference is None:
+            reference_days[name] = days
+        else:
+            by_column[name] = _as_interval(
+                by_column[name], time, reference, days - reference_days[reference]
+            )
+    return list(by_column.values())
+
+
+def _as_interval(choice: EncoderChoice, time: _TimeColumn, start: str, gaps: Days) -> EncoderChoice:
+    """Encode a column by the days since the column ``start``, of which ``gaps`` is a sample."""
+    center = float(np.nanmean(gaps))
+    deviation = float(np.nanstd(gaps))
+    do_gaps_vary = deviation > _SECOND
+    # The column `start` already has the features for long-term change, so only cycles stay.
+    encoder = replace(
+        time.encoder,
+        parts=time.training.choose_cycles(time.encoder.parts),
+        periods=(),
+        slopes=(),
+        interval=encoders.Interval(start, center, scale=deviation if do_gaps_vary else 1.0),
+    )
+    reason = f"times that advance with {start!r}, {center:.3g} days after it on average"
+    return replace(choice, encoder=encoder, reason=reason)
+
+
+def _advance_together(first: NDArray[np.float64], second: NDArray[np.float64]) -> bool:
+    """Whether two datetime columns, given in days, are positively correlated.
+
+    We use the rank correlation because it is robust to placeholder dates such as 9999-12-31.
+    """
+    both = pd.DataFrame({"first": first, "second": second}).dropna()
+    correlation = both.corr("spearman", min_periods=_MIN_ROWS_FOR_CORRELATION).to_numpy()[0, 1]
+    return bool(correlation > _MIN_CORRELATION)
+
+
+def _split_into_periods(days: ColumnStatistics, options: EncoderOptions) -> list[int]:
+    """Split a column's date range into intervals of equal length.
+
+    Returns the start of each interval, in days after the earliest date. The list is empty if there
+    would be only one interval.
+    """
+    n_days = int(np.floor(days.maximum) - np.floor(days.minimum)) + 1
+    max_periods = min(_MAX_PERIODS, days.n_finite // (_BIN_ROWS_FACTOR * options.min_frequency))
+    period_days = math.ceil(n_days / max(max_periods, 1))
+    starts = range(0, n_days, period_days)
+    return list(starts) if len(starts) > 1 else []
+
+
+def _choose_number(
+    name: str,
+    table: TableSummary,
+    options: EncoderOptions,
+    *,
+    numbers: ColumnStatistics,
+    form: NumberFormat,
+    unread: str,
+) -> EncoderChoice:
+    """Choose the features of a numeric column; see `NumberEncoder`."""
+    column = table.columns[name]
+    n_not_finite = table.n_rows - numbers.n_finite
+    n_non_numeric = n_not_finite - column.n_missing - column.n_infinite
+    reason = f"numbers from {numbers.minimum:g} to {numbers.maximum:g}"
+    infinite_label = "infinite" if options.for_trees else "infinite count as missing"
+    special_counts = {
+        "missing": column.n_missing,
+        infinite_label: column.n_infinite,
+        "non-numeric values count as missing": n_non_numeric,
+    }
+    if options.for_trees:
+        plain = NumberEncoder(name, numbers.mean, numbers.deviation, form=form, is_plain=True)
+        return EncoderChoice(name, plain, _reason(reason, special_counts), unread)
+
+    value_counts = _count_numbers(column, numbers.n_finite, form)  # empty if there are many
+    categories = []
+    # A line fits two values exactly, so only interactions gain from making them categories.
+    if len(value_counts) > 2 or options.interactions:
+        categories = [
+            value for value in sorted(value_counts) if value_counts[value] >= options.min_frequency
+        ]
+    sample = table.sampled(name, form)
+    sample = sample[np.isfinite(sample)]
+    edges = _compute_quantile_edges(sample, options) if options.splines and not categories else []
+    has_many_values = not value_counts
+    needs_logarithm = has_many_values and abs(_skewness(sample)) > _SKEWNESS
+    logarithm = _logarithm(sample) if needs_logarithm else None
+    encoder = NumberEncoder(
+        column=name,
+        center=numbers.mean,
+        scale=numbers.deviation,
+        logarithm=logarithm,
+        has_missing=n_not_finite > 0,
+        categories=categories,
+        form=form,
+        edges=edges,
+    )
+
+    if categories:
+        reason += f"; {len(categories)} values are also one-hot encoded"
+    if edges:
+        reason += f", in {len(edges) + 1} bins"
+    if logarithm is not None:
+        reason += "; very skewed, so their logarithm is a second feature"
+    return EncoderChoice(name, encoder, _reason(reason, special_counts), unread)
+
+
+def assign_to_bins(counts: NDArray[Any], n_bins: int) -> NDArray[np.intp]:
+    """Return a bin index for each ordered category, so that the bins have similar total counts."""
+    # A category goes to the bin of its middle row. Bins that stay empty are then left out.
+    middles = np.cumsum(counts) - counts / 2
+    bins = np.floor(middles * (n_bins / counts.sum()))
+    _, consecutive_bins = np.unique(bins, return_inverse=True)
+    return consecutive_bins
+
+
+def _compute_quantile_edges(sample: NDArray[np.float64], options: EncoderOptions) -> list[float]:
+    """Compute quantile bin edges, rounded to about 1 % of the distance between the outer edges."""
+    values, counts = np.unique(sample, return_counts=True)
+    n_bins = min(_MAX_BINS, len(sample) // (_BIN_ROWS_FACTOR * options.min_frequency))
+    bins = assign_to_bins(counts, max(n_bins, 1))
+    edges = values[1:][np.diff(bins) > 0]  # the lowest value of each bin but the first
+    if len(edges) > 1:
+        n_decimals = 2 - math.floor(math.log10(edges[-1] - edges[0]))
+        edges = np.unique(np.round(edges, n_decimals))
+    # An edge that was rounded down to the minimum would leave the first bin empty.
+    return [float(edge) for edge in edges if edge > values[0]]
+
+
+def _count_numbers(
+    column: ColumnSummary, n_numeric_rows: int, form: NumberFormat
+) -> dict[float, int]:
+    """Count the rows per distinct number; the result is empty if there are too many numbers."""
+    text_counts = column.name_counts
+    is_complete = text_counts.n_counted + sum(column.number_counts.values()) >= n_numeric_rows
+    if not is_complete or len(text_counts) + len(column.number_counts) > _FEW_TEXTS:
+        return {}
+    counts: Counter[float] = Counter()
+    for number, n in column.number_counts.items():
+        # Going by the name gives the float32 and float64 versions of 0.1 the same key.
+        counts[float(category_name(number))] += n
+    parsed = read_floats(text_counts.names.to_pylist(), form)
+    for number, n in zip(parsed, text_counts.counts, strict=True):
+        if math.isfinite(number):
+            counts[float(number)] += int(n)
+    return counts if len(counts) <= _FEW_NUMBERS else {}
+
+
+def _logarithm(sample: NDArray[np.float64]) -> encoders.Logarithm:
+    """Fit a `Logarithm` transform to a sample, which must not be constant."""
+    origin = float(np.median(sample))
+    # Leaving out the values at the median keeps the spread positive.
+    spread = float(np.median(np.abs(sample[sample != origin] - origin)))
+    # A first, unscaled transform gives the mean and deviation that standardize the final one.
+    transformed = encoders.Logarithm(origin, spread)(sample)
+    return encoders.Logarithm(origin, spread, float(transformed.mean()), float(transformed.std()))
+
+
+def _skewness(sample: NDArray[np.float64]) -> float:
+    """Return the skewness of a sample; 0 if all values are the same."""
+    with np.errstate(over="ignore"):
+        spread = sample.std() if len(sample) else 0.0
+    if not spread:
+        return 0.0
+    scores = (sample - sample.mean()) / spread
+    return float(np.mean(scores * scores * scores))  # `** 3` takes 30 times as long.
+
+
+def _sort_categories(names: list[str]) -> list[str]:
+    """Put numeric categories first, in numeric order, and then text."""
+    text = pa.array(names, pa.large_string())
+    candidates = text.filter(parse_text.may_parse(text)).to_pylist()
+    parsed = zip(read_floats(candidates).tolist(), candidates, strict=True)
+    by_value = sorted((value, name) for value, name in parsed if not math.isnan(value))
+    numeric = [name for _, name in by_value]
+    return numeric + sorted(set(names).difference(numeric))
+
+
+def _choose_categories(
+    name: str, column: ColumnSummary, n_rows: int, options: EncoderOptions
+) -> EncoderChoice:
+    """Encode a column as words, as one-hot features or by target means, or else drop it."""
+    n_missing = column.n_missing
+    n_known = n_rows - n_missing
+    counts = column.categories
+    top_counts = counts.most_common(options.max_categories)
+    example = next(iter(top_counts), "")
+    if counts.n_distinct == 1 and not n_missing:
+        return _leave_out(name, f"always {example!r}")
+
+    # Values that are literally "other" or "missing" get no category of their own. They share the
+    # categories of those names that the encoder uses for rare and for missing values.
+    frequent = {
+        category: count
+        for category, count in top_counts.items()
+        if count >= options.min_frequency and category not in (OTHER, MISSING)
+    }
+    n_rare_values = counts.n_distinct - len(frequent)
+    n_frequent_rows = sum(frequent.values())
+    n_rare_rows = n_known - n_frequent_rows
+
+    # Is it free text?
+    has_words = _count_rare_words(counts, list(frequent)) >= _FREE_TEXT_WORDS
+    are_rare_distinct = n_rare_values >= _MOSTLY_DISTINCT * n_rare_rows
+    has_free_text = has_words and are_rare_distinct and n_rare_rows >= _FREE_TEXT_FRACTION * n_known
+    is_mostly_words = has_words and 2 * n_rare_rows > n_known
+    if options.text == "hash" and (has_free_text or is_mostly_words):
+        encoder = encoders.WordEncoder(name, _HASHED_WIDTH)
+        return EncoderChoice(name, encoder, "free text, as hashed words")
+
+    # Do its values repeat enough to learn from?
+    do_rare_repeat = n_rare_values < _NEARLY_UNIQUE * n_rare_rows
+    frequent_cover_enough = n_frequent_rows >= _MIN_COVERAGE * n_known
+    is_learnable = frequent_cover_enough or do_rare_repeat or column.is_categorical
+    if not is_learnable:
+        if has_words:
+            return _leave_out(name, "free text; text='hash' turns its words into features")
+        return _leave_out(name, f"an id: nearly every row has its own value, such as {example!r}")
+
+    # Are one-hot features enough?
+    n_usable_rare = n_rare_values if do_rare_repeat else 0
+    has_many = len(frequent) + n_usable_rare > _MANY_CATEGORIES
+    is_mostly_rare = n_usable_rare >= _MANY_RARE and n_rare_rows >= _RARE_FRACTION * n_known
+    if has_many or is_mostly_rare or not frequent_cover_enough:
+        choice = _choose_high_cardinality(name, column, n_known, frequent, options=options)
+    else:
+        choice = _choose_one_hot(name, column, n_known, frequent)
+
+    reason = _reason(choice.reason, {"missing": n_missing})
+    if counts.n_uncounted:
+        reason += f"; counts are estimates, since only {len(counts):,} categories were tracked"
+    warning = choice.unread
+    if has_free_text:
+        warning = (
+            f"{n_rare_rows:,} of {n_rows:,} rows have free text, whose words are not used; "
+            "text='hash' turns them into features"
+        )
+    return replace(choice, reason=reason, unread=warning)
+
+
+def _make_one_hot(
+    name: str, column: ColumnSummary, n_known: int, frequent: Mapping[str, int]
+) -> encoders.CategoryEncoder:
+    """Build the encoder for the ``frequent`` categories; ``n_known`` rows are not missing."""
+    return encoders.CategoryEncoder(
+        column=name,
+        categories=_sort_categories(list(frequent)),
+        has_other=sum(frequent.values()) < n_known,
+        has_missing=column.n_missing > 0,
+    )
+
+
+def _choose_one_hot(
+    name: str, column: ColumnSummary, n_known: int, frequent: Mapping[str, int]
+) -> EncoderChoice:
+    """One-hot encode a column. ``frequent`` maps the categories to keep to their row counts."""
+    reason = f"{len(frequent):,} categories"
+    if n_other := n_known - sum(frequent.values()):
+        n_rare = column.categories.n_distinct - len(frequent)
+        reason += f"; 'other' has {n_rare:,} more, in {n_other:,} of the rows"
+    return EncoderChoice(name, _make_one_hot(name, column, n_known, frequent), reason)
+
+
+def _choose_high_cardinality(
+    name: str,
+    column: ColumnSummary,
+    n_known: int,
+    frequent: Mapping[str, int],
+    options: EncoderOptions,
+) -> EncoderChoice:
+    """Encode a column by its target means or frequencies, and its frequent categories as codes.
+
+    If the frequent categories cover all rows, plain one-hot encoding is used instead.
+    """
+    counts = column.categories
+    has_target = counts.target is not None and counts.target.matrix.nnz > 0
+    n_frequent_before = len(frequent)
+    if has_target and options.adapts_frequency:
+        min_rows = _adapt_min_frequency(counts, n_known, options)
+        frequent = {category: count for category, count in frequent.items() if count >= min_rows}
+    if sum(frequent.values()) == n_known:
+        return _choose_one_hot(name, column, n_known, frequent)
+
+    # In a linear model, a frequent category has its own coefficient. It gets no target mean, which
+    # would add nothing but the noise between the folds.
+    excluded = [] if options.for_trees else list(frequent)
+    means = None
+    if has_target:
+        means, table_names = high_cardinality.fit_target_means(
+            name, counts, excluded, options.for_trees
+        )
+        lookup = means.tabulate(folds=[None])  # from all rows, with no fold held out
+    else:
+        lookup, table_names = high_cardinality.fit_frequencies(
+            name, counts, excluded, options.for_trees
+        )
+    needs_codes = bool(frequent) or (column.n_missing > 0 and not options.for_trees)
+    encoder = encoders.HighCardinalityEncoder(
+        column=name,
+        kind="target mean" if has_target else "frequency",
+        table=lookup,
+        frequent=_make_one_hot(name, column, n_known, frequent) if needs_codes else None,
+    )
+
+    about = "about " if counts.n_uncounted else ""
+    reason = f"{about}{counts.n_distinct:,} categories, encoded by their {encoder.kind}"
+    warning = ""
+    # `fit_target_means` leaves the table for trees empty if the means differ only by chance.
+    are_means_equal = has_target and len(lookup.keys) == 0
+    if are_means_equal:
+        has_dropped_categories = len(frequent) < n_frequent_before
+        if has_dropped_categories:
+            warning = (
+                "its categories differ in their target by no more than chance, so trees cannot "
+                "tell them apart; set min_frequency if they matter together with other columns"
+            )
+        reason += ", which is the same for all, since they differ by no more than chance"
+    reason = _reason(reason, {"frequent ones keep their names": len(frequent)})
+    return EncoderChoice(
+        name, encoder, reason, warning, table_names=table_names, target_means=means
+    )
+
+
+def _adapt_min_frequency(counts: CategoryCounts, n_known: int, options: EncoderOptions) -> float:
+    """Return how many rows a category needs to get its own feature besides the target mean."""
+    # Trees can tell categories apart by their target means, if every class has one.
+    if options.for_trees and not high_cardinality.has_unencoded_classes(counts):
+        return _DOMINANT_FRACTION_FOR_TREES * n_known
+    # A feature for fewer rows than the smoothing would fit more noise than effect.
+    return min(_DOMINANT_FRACTION * n_known, high_cardinality.measure_smoothing(counts))
+
+
+def _count_rare_words(counts: CategoryCounts, frequent: Sequence[str]) -> float:
+    """Estimate the mean number of words in the rows whose value is not ``frequent``.
+
+    Frequent values, such as "none", tend to be short even in a column of free text.
+    """
+    if len(frequent) == len(counts):
+        return 0.0
+    # The categories are in the order of their hashes, so the first ones are a random sample.
+    rare = np.delete(np.arange(len(counts)), counts.locate(frequent))
+    sampled = rare[:_SAMPLED_NAMES]
+    n_words = [len(name.split()) for name in counts.names.take(sampled).to_pylist()]
+    return float(np.average(n_words, weights=counts.counts[sampled]))

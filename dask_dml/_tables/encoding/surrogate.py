@@ -1,0 +1,649 @@
+"""Surrogate samples: small tables that have the same column statistics as a large table.
+
+A transformer is fitted on a surrogate sample, transforms it, and passes the result to the next
+pipeline step. That step can then be fitted without another pass over the data. The sample is passed
+on only if fitting on it gives the same result as another pass would, which holds in three cases:
+
+- The transform is element-wise, and all distinct values of the column and their counts are known.
+- The transform is affine, apart from imputing missing values, so the mean, variance and range of
+  its output are known exactly.
+- The sample contains all rows of the table, so any row-wise transform can be applied to it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any, NamedTuple
+
+import numpy as np
+import pandas as pd
+from numpy.typing import ArrayLike, DTypeLike, NDArray
+
+from dask_dml._numerics.matrix.statistics import ColumnStatistics, Moments
+from dask_dml._partitions.conversion import refuse_missing
+from dask_dml._partitions.dask_frames import FrameEncoding, as_frame, bind_converter, unchanged
+from dask_dml._partitions.values.dtypes import cast_categories
+from dask_dml._tables.encoding import summaries, target_sums
+from dask_dml._tables.encoding.category_counts import N_EXTRA_SETS
+from dask_dml._tables.encoding.number_summary import (
+    MAX_COUNTED_NUMBERS,
+    CountLimit,
+    NumberCounts,
+    add_counts,
+)
+from dask_dml._tables.encoding.summaries import SummaryOptions, TableSummary
+from dask_dml._tables.encoding.summarize import PartialSummary, Summarizer, summarize_partition
+from dask_dml._tables.encoding.target_sums import TargetSums
+from dask_dml._utils.typing import Array
+from dask_dml.errors import DataError
+
+# Value counts that no step has requested have at most this many entries in all (12 MB).
+_MAX_UNREQUESTED_COUNTS = 2**19
+
+
+class ColumnValues(NamedTuple):
+    """A compact stand-in for some columns of one dtype: weighted values and a random sample.
+
+    The first axis of each array runs over the columns.
+    """
+
+    positions: NDArray[np.intp]  # in the table
+    values: NDArray[Any]
+    counts: Array  # how many rows of the table each entry of `values` stands for
+    is_counted: NDArray[np.bool_]  # whether `values` holds all distinct values of the column
+    sample: NDArray[Any]
+
+    @classmethod
+    def of_counts(cls, position: int, values: Array, counts: Array, n_sampled: int) -> ColumnValues:
+        """Create one column from all of its distinct numeric values and their counts."""
+        order = np.argsort(values, kind="stable")
+        order = order[counts[order] > 0]
+        values = values[np.newaxis, order]
+        counts = counts[np.newaxis, order]
+        return cls(
+            positions=np.array([position]),
+            values=values,
+            counts=counts,
+            is_counted=np.ones(1, bool),
+            sample=_repeat_by_counts(values, counts, n_sampled),
+        )
+
+
+class SurrogateMoments(NamedTuple):
+    """The number of non-missing values, the mean and the variance of each column."""
+
+    n_known: NDArray[np.int64]
+    mean: Array
+    variance: Array
+
+
+class SurrogateSample(pd.DataFrame):
+    """A small DataFrame that has the same column statistics as a large table.
+
+    It has two sections. The first ``n_sampled`` rows are a random sample of the table's ``n_rows``
+    rows. The remaining rows list representative values of each column, and each of these values has
+    a weight.
+
+    - ``is_whole``: whether the random sample is the entire table.
+    - ``counts``: the weights, that is, how many rows each representative value stands for.
+    - ``is_counted``: for each column, whether all its distinct values are listed.
+    - ``was_counted``: whether value counts were requested. If so, a column with too many distinct
+      values is represented by its most frequent ones.
+    - ``targets``: each column's target sums, if there is a target. They have a set for each
+      representative value, and a last one for the categories that are not listed.
+    """
+
+    _metadata = [  # noqa: RUF012 (pandas defines this attribute)
+        "n_sampled", "n_rows", "is_whole", "counts", "is_counted", "was_counted", "targets",
+    ]  # fmt: skip
+    n_sampled: int
+    n_rows: int
+    is_whole: bool
+    counts: pd.DataFrame
+    is_counted: pd.Series[bool]
+    was_counted: bool
+    targets: dict[Any, TargetSums]
+
+    @property
+    def _constructor(self) -> type[SurrogateSample]:
+        return SurrogateSample
+
+    @classmethod
+    def of_columns(
+        cls, names: pd.Index[Any], parts: Sequence[ColumnValues], n_rows: int
+    ) -> SurrogateSample:
+        """Assemble a `SurrogateSample` from columns whose ``sample`` arrays are equally long."""
+        n_values = max(part.values.shape[1] for part in parts)
+        counts = np.zeros((len(names), n_values))
+        is_counted = np.empty(len(names), bool)
+        frames = []
+        for part in parts:
+            # Shorter columns are padded by repeating their last value with a count of zero.
+            padded = part.values.take(np.arange(n_values), axis=1, mode="clip")
+            rows = np.hstack([part.sample, padded]).T
+            frames.append(pd.DataFrame(rows, columns=part.positions, copy=False))
+            counts[part.positions, : part.counts.shape[1]] = part.counts
+            is_counted[part.positions] = part.is_counted
+
+        # Sorting by position restores the table's order of columns.
+        surrogate = cls(pd.concat(frames, axis=1).sort_index(axis=1).set_axis(names, axis=1))
+        surrogate.counts = pd.DataFrame(counts.T, columns=names, copy=False)
+        surrogate.is_counted = pd.Series(is_counted, names).astype(bool)
+        surrogate.n_sampled = parts[0].sample.shape[1]
+        surrogate.n_rows = n_rows
+        surrogate.targets = {}
+        surrogate.is_whole = False
+        surrogate.was_counted = False
+        return surrogate
+
+    @classmethod
+    def of_rows(cls, rows: NDArray[Any], names: pd.Index[Any]) -> SurrogateSample:
+        """Build a `SurrogateSample` that contains all rows of a small numeric table."""
+        columns = ColumnValues(
+            positions=np.arange(len(names)),
+            values=rows.T,
+            counts=np.ones(rows.T.shape),
+            is_counted=np.ones(len(names), bool),
+            sample=rows.T,
+        )
+        surrogate = cls.of_columns(names, [columns], len(rows))
+        surrogate.is_whole = True
+        return surrogate
+
+    @classmethod
+    def of_summary(
+        cls, summary: TableSummary, source: pd.DataFrame, was_counted: bool
+    ) -> SurrogateSample:
+        """Build a small stand-in for a table from its summary statistics.
+
+        ``source`` is a DataFrame that provides the column names and dtypes.
+        """
+        if not (summary.n_rows and len(source.columns)):
+            raise DataError(
+                f"X has shape {(summary.n_rows, len(source.columns))}: at least one row and one "
+                "column are needed"
+            )
+        column_groups = list(_describe_columns(summary, source, was_counted))
+        surrogate = cls.of_columns(source.columns, column_groups, summary.n_rows)
+        surrogate.was_counted = was_counted
+        if surrogate.n_sampled == surrogate.n_rows:
+            surrogate.is_whole = all(_has_real_sample(summary, group) for group in column_groups)
+        # Attach the target sums of the columns that have them.
+        for group in column_groups:
+            j = group.positions[0]  # A column with categories is a group by itself.
+            non_numeric = summary.non_numeric.get(summary.names[j])
+            if non_numeric and non_numeric.categories.target is not None:
+                surrogate.targets[source.columns[j]] = _align_target(
+                    non_numeric.categories.target,
+                    n_values=group.values.shape[1],
+                    n_padded=len(surrogate.counts),
+                )
+        return surrogate
+
+    @classmethod
+    def side_by_side(
+        cls, parts: Sequence[SurrogateSample], names: pd.Index[Any], dtype: DTypeLike
+    ) -> SurrogateSample:
+        """Join the columns of several numeric `SurrogateSample` objects for the same rows.
+
+        Their random samples are thinned out to the length of the shortest.
+        """
+        n_sampled = min(part.n_sampled for part in parts)
+        columns = []
+        start = 0
+        for part in parts:
+            sample = part.sampled_rows.to_numpy(dtype)
+            if part.n_sampled > n_sampled:
+                # Evenly spaced quantiles keep the distribution and the range.
+                ranks = np.linspace(0, part.n_sampled - 1, n_sampled).round().astype(np.intp)
+                sample = np.sort(sample, axis=0)[ranks]
+            part_columns = ColumnValues(
+                positions=start + np.arange(part.shape[1]),
+                values=part.counted.to_numpy(dtype).T,
+                counts=part.selected_counts.to_numpy().T,
+                is_counted=part.selected_is_counted.to_numpy(),
+                sample=sample.T,
+            )
+            columns.append(part_columns)
+            start += part.shape[1]
+        surrogate = cls.of_columns(names, columns, parts[0].n_rows)
+        surrogate.is_whole = all(part.is_whole for part in parts)
+        return surrogate
+
+    def derive(
+        self, values: ArrayLike, columns: list[int], names: pd.Index[Any]
+    ) -> SurrogateSample:
+        """Wrap the output of an element-wise transform of this sample in a new `SurrogateSample`.
+
+        ``values`` are the transformed rows. Output column ``j`` was computed from input column
+        ``columns[j]``, and inherits its weights.
+        """
+        surrogate = SurrogateSample(pd.DataFrame(np.asarray(values), columns=names).infer_objects())
+        surrogate.counts = self.selected_counts.take(columns, axis=1).set_axis(names, axis=1)
+        surrogate.is_counted = self.selected_is_counted.take(columns).set_axis(names)
+        surrogate.n_sampled = self.n_sampled
+        surrogate.n_rows = self.n_rows
+        surrogate.is_whole = self.is_whole
+        surrogate.was_counted = self.was_counted
+        surrogate.targets = {}
+        if self.targets:
+            sources = zip(names, self.columns[columns], strict=True)
+            surrogate.targets = {name: self.targets[source] for name, source in sources}
+        return surrogate
+
+    def rounded(self) -> SurrogateSample:
+        """Return a copy whose values are marked as inexact because of rounding.
+
+        A categorical encoder needs the exact distinct values. When it receives such a copy, it
+        therefore reads the full data instead.
+        """
+        surrogate = self.copy(deep=False)
+        surrogate.is_counted = pd.Series(False, index=self.is_counted.index)
+        surrogate.was_counted = False
+        return surrogate
+
+    @property
+    def has_moments(self) -> bool:
+        """Whether `moments` is exact: in every numeric column, the weights sum to ``n_rows``."""
+        is_number = [dtype.kind in "biuf" for dtype in self.dtypes]
+        totals = self.selected_counts.sum().to_numpy()[is_number]
+        return bool(np.all(totals > self.n_rows - 0.5))  # The weights have rounding errors.
+
+    @property
+    def has_quantiles(self) -> bool:
+        """Whether `sampled_rows` is large enough to estimate quantiles."""
+        return summaries.is_enough_for_quantiles(self.n_sampled, self.n_rows)
+
+    @property
+    def selected_counts(self) -> pd.DataFrame:
+        """The weights in `counts`, without any columns that were dropped from this DataFrame."""
+        return self.counts[self.columns]
+
+    @property
+    def selected_is_counted(self) -> pd.Series[bool]:
+        """The flags in `is_counted`, without any columns that were dropped from this DataFrame."""
+        return self.is_counted[self.columns]
+
+    @property
+    def sampled_rows(self) -> pd.DataFrame:
+        """The random sample of the rows, from which quantiles are estimated."""
+        return pd.DataFrame(self.iloc[: self.n_sampled])
+
+    @property
+    def counted(self) -> SurrogateSample:
+        """The rows that list each column's representative values; `counts` holds their weights."""
+        # We count from the end, since this may be a result of `counted`, which has no sampled rows.
+        return self.iloc[len(self) - len(self.counts) :]
+
+    def totals(self, column: int) -> pd.Series[float]:
+        """Return the number of rows per distinct value of a column, sorted by value (NaN last)."""
+        counts = self.counts[self.columns[column]]
+        values = pd.Series(self.counted.iloc[:, column].to_numpy())
+        return counts.groupby(values, dropna=False).sum()
+
+    def compute_modes(self, columns: NDArray[np.intp]) -> Array:
+        """Return the mode of some float columns, which must have a value. Ties go to the lowest."""
+        values = self.counted.iloc[:, columns].to_numpy(np.float64).T
+        counts = self.selected_counts.iloc[:, columns].to_numpy(np.int64).T
+        is_known = ~np.isnan(values)
+        column_of_value, _ = np.nonzero(is_known)
+        # A value may be listed several times, so we add up its counts first.
+        totals = add_counts(NumberCounts(column_of_value, values[is_known], counts[is_known]))
+        return totals.keep_frequent(1).values
+
+    def moments(self) -> SurrogateMoments:
+        """Compute each column's moments in the large table, from the weighted values."""
+        values = self.counted.to_numpy(np.float64)
+        is_known = ~np.isnan(values)
+        counts = self.selected_counts.to_numpy() * is_known  # The mask zeroes missing values.
+        values = np.where(is_known, values, 0.0)
+        n_values, n_columns = values.shape
+        column_of_cell = np.tile(np.arange(n_columns), n_values)
+        pooled = Moments(counts.ravel(), values.ravel()).pool(column_of_cell, n_columns)
+        # An all-missing column gets NaN, as in scikit-learn.
+        mean, variance = np.where(pooled.weight > 0.0, [pooled.mean, pooled.variance], np.nan)
+        return SurrogateMoments(np.rint(pooled.weight).astype(np.int64), mean, variance)
+
+
+def _has_real_sample(summary: TableSummary, columns: ColumnValues) -> bool:
+    """Whether the sample of some columns consists of real rows.
+
+    That of a non-numeric column is generated from its value counts, regardless of other columns.
+    """
+    if columns.values.dtype.kind not in "biuf":
+        return False
+    is_empty = np.isnan(_read_sample(summary, columns.positions)).all(axis=1)
+    return not is_empty.any()
+
+
+def reduce_known(reduce: Callable[..., Array], rows: Array) -> Array:
+    """Apply a reduction such as `np.median` to the values of each column that are not NaN.
+
+    `np.nanmedian` and its kin loop over the columns in Python. Here, columns with equally many
+    values share one call.
+    """
+    ordered = np.sort(rows.T)  # NaN comes last.
+    # An all-missing column keeps one NaN, so that its result is NaN.
+    n_known = np.maximum(np.count_nonzero(~np.isnan(ordered), axis=1), 1)
+    results = [reduce(ordered[n_known == n, :n], axis=1) for n in np.unique(n_known)]
+    # The results are sorted by their number of values, so restore the order of the columns.
+    result_order = np.argsort(n_known, kind="stable")
+    return np.concatenate(results, axis=-1)[..., np.argsort(result_order)]
+
+
+def _is_exact_in_float64(dtype: Any) -> bool:
+    is_short_integer = isinstance(dtype, np.dtype) and dtype.kind in "iu" and dtype.itemsize < 8
+    return is_short_integer or dtype.kind == "f"
+
+
+def choose_options(source: pd.DataFrame, counts: bool, quantiles: bool) -> SummaryOptions:
+    """Choose how to summarize a table with the dtypes of ``source``.
+
+    ``counts`` and ``quantiles`` say whether the transformer needs value counts and quantiles.
+    """
+    if not counts:
+        # Columns with few distinct numbers are counted anyway, within a budget for the table.
+        n_values = min(_MAX_UNREQUESTED_COUNTS // max(source.shape[1], 1), MAX_COUNTED_NUMBERS)
+        return SummaryOptions(needs_quantiles=quantiles, count_limit=CountLimit(n_values))
+    # Numbers are counted as floats, which would confuse long integers. Those are counted by name.
+    is_counted_by_name = [not _is_exact_in_float64(dtype) for dtype in source.dtypes]
+    frequent_limit = CountLimit(summaries.MAX_COUNTED_CATEGORIES, keeps_frequent=True)
+    return SummaryOptions(
+        counted=set(map(str, source.columns[is_counted_by_name])),
+        needs_quantiles=quantiles,
+        count_limit=CountLimit() if all(is_counted_by_name) else frequent_limit,
+    )
+
+
+def make_summarizer(table: FrameEncoding, counts: bool, quantiles: bool = False) -> Summarizer:
+    """Return a function that computes the `TableSummary` of one partition, for `sum_partitions`.
+
+    If ``counts`` is set, the function also counts the distinct values of every column, even numeric
+    ones, and computes target statistics for each value. If ``quantiles`` is set, the sample is
+    large enough for them however wide the table is.
+    """
+    options = choose_options(table.source, counts, quantiles)
+    summarize = partial(_summarize, table.columns, options, counts)
+    bound: Summarizer = bind_converter(summarize, table.converter)
+    return bound
+
+
+def _summarize(
+    columns: pd.Index[Any],
+    options: SummaryOptions,
+    needs_counts: bool,
+    converter: Callable[[Any], Any],
+    part: pd.DataFrame,
+    number: int,
+    y: Any,
+) -> PartialSummary:
+    """Convert partition ``number`` to features, and summarize these.
+
+    With ``needs_counts`` and a target y, the target is also summed for each distinct value.
+    """
+    groups = None if y is None else target_sums.group_rows(part, refuse_missing(y, "y"), number)
+    features = part if converter is unchanged else as_frame(part, converter, columns)
+    target = y if needs_counts else None
+    if target is not None:  # Only values that are counted by name get target sums.
+        options = replace(options, counted=set(map(str, columns)), count_limit=CountLimit())
+    return summarize_partition(
+        features, number, options=options, columns=columns, y=target, groups=groups
+    )
+
+
+def _align_target(target: TargetSums, n_values: int, n_padded: int) -> TargetSums:
+    """Reorder a column's target sums to match its values in a `SurrogateSample`.
+
+    ``target`` has sums for each category, then for the uncounted rows, then for the missing ones.
+    The surrogate lists ``n_values`` values, with the missing one last, and pads them to
+    ``n_padded``. The result follows that order, and has the uncounted rows after the padding.
+    """
+    n_categories = target.matrix.shape[0] - N_EXTRA_SETS
+    uncounted_set = n_padded
+    missing_set = n_values - 1
+    destinations = np.append(np.arange(n_categories), [uncounted_set, missing_set])
+    return target.pool(destinations, n_padded + 1)
+
+
+def _describe_columns(
+    summary: TableSummary, source: pd.DataFrame, was_counted: bool
+) -> Iterator[ColumnValues]:
+    """Build stand-ins for the numeric columns of each dtype, and for each other column."""
+    dtypes = source.dtypes.to_numpy()
+    is_numeric = np.array([dtype.kind in "biuf" for dtype in dtypes])
+    is_numeric &= [name not in summary.non_numeric for name in summary.names]
+    numeric = np.flatnonzero(is_numeric)
+    dtype_codes, distinct_dtypes = pd.factorize(dtypes[numeric])
+    for code, dtype in enumerate(distinct_dtypes):
+        yield from _describe_numbers(summary, numeric[dtype_codes == code], dtype)
+    for j in np.flatnonzero(~is_numeric).tolist():
+        yield _describe_column(summary, j, dtypes[j], was_counted)
+
+
+def _describe_numbers(
+    summary: TableSummary, positions: NDArray[np.intp], dtype: Any
+) -> Iterator[ColumnValues]:
+    """Describe numeric columns by their value counts, or else by their moments."""
+    numeric = summary.numeric
+    # The masks below have an entry for each numeric column of the table.
+    is_selected = np.isin(numeric.columns, positions)
+    value_counts = numeric.counts.select(is_selected)
+    n_distinct = np.bincount(value_counts.columns, minlength=len(is_selected))
+    has_lost_counts = (n_distinct == 0) & ~numeric.is_counted  # It had too many distinct values.
+    needs_moments = is_selected & has_lost_counts
+    if needs_moments.any():
+        yield _describe_moments(summary, numeric.columns[needs_moments])
+
+    has_non_finite = numeric.statistics.n_finite < summary.n_rows
+    numpy_dtype = cast_categories([], dtype).dtype  # such as int64 for pandas' Int64
+    has_counts = is_selected & ~needs_moments
+    # Columns without missing or infinite values form a part of their own, which keeps its dtype.
+    for is_in_part in (has_counts & has_non_finite, has_counts & ~has_non_finite):
+        if not is_in_part.any():
+            continue
+        values, counts = _pad_counts(value_counts.select(is_in_part), n_distinct[is_in_part])
+        yield _complete_columns(
+            summary,
+            numeric.columns[is_in_part],
+            values=_cast_if_possible(values, numpy_dtype),
+            counts=counts,
+            is_counted=numeric.is_counted[is_in_part],
+            n_infinite=numeric.statistics.infinite[is_in_part],
+        )
+
+
+def _cast_if_possible(values: Array, dtype: np.dtype[Any]) -> NDArray[Any]:
+    """Cast floats back to their column's dtype, unless integers or Booleans cannot hold them."""
+    with np.errstate(invalid="ignore", over="ignore"):
+        cast = values.astype(dtype)
+    # A partition may hold fractions although Dask expects integers.
+    is_castable = dtype.kind == "f" or np.array_equal(cast, values)
+    return cast if is_castable else values
+
+
+def _pad_counts(entries: NumberCounts, sizes: NDArray[np.intp]) -> tuple[Array, Array]:
+    """Arrange value counts as two matrices, values and counts, with a row for each table column.
+
+    ``sizes`` is each column's number of distinct values. Short rows are padded with their last
+    value, or with NaN if they have none. The padding has a count of zero.
+    """
+    has_values = sizes > 0
+    last_entries = np.cumsum(sizes) - 1
+    padding = np.full(len(sizes), np.nan)
+    padding[has_values] = entries.values[last_entries[has_values]]
+
+    width = max(int(sizes.max()), 1)
+    is_filled = np.arange(width) < sizes[:, None]
+    values = np.repeat(padding[:, None], width, axis=1)
+    values[is_filled] = entries.values
+    counts = np.zeros(is_filled.shape)
+    counts[is_filled] = entries.counts
+    return values, counts
+
+
+def _describe_moments(summary: TableSummary, positions: NDArray[np.intp]) -> ColumnValues:
+    """Describe numeric columns by a few weighted values with the same mean, variance and range."""
+    statistics = summary.numeric.statistics.take(summary.numeric.columns.searchsorted(positions))
+    values, counts = _match_moments(statistics)
+    is_counted = np.zeros(len(positions), bool)
+    return _complete_columns(
+        summary,
+        positions,
+        values=values,
+        counts=counts,
+        is_counted=is_counted,
+        n_infinite=statistics.infinite,
+    )
+
+
+def _describe_column(summary: TableSummary, j: int, dtype: Any, was_counted: bool) -> ColumnValues:
+    """Build the stand-in for column ``j`` from its value counts.
+
+    A numeric column with incomplete counts is described by its moments instead. But if counts were
+    requested (``was_counted``), it keeps its most frequent values.
+    """
+    column = summary.columns[summary.names[j]]
+    n_known = summary.n_rows - column.n_missing
+    n_kept = summaries.compute_count_limit(column.categories, summary.options)
+    categories = column.categories.keep_frequent(n_kept)
+    has_all_values = categories.n_counted + column.n_infinite >= n_known
+    is_numeric = column.numbers.n_finite + column.n_infinite >= n_known
+    keeps_frequent = was_counted and len(categories) > 0
+    if is_numeric and not (has_all_values or keeps_frequent):
+        return _describe_moments(summary, np.array([j]))
+
+    has_only_times = column.times.days.n_finite > 0 and not categories
+    if has_only_times:
+        # A single date string stands in for a datetime column. That is enough to make scikit-learn
+        # reject the column as non-numeric.
+        values = np.array([str(np.datetime64(int(column.times.days.minimum), "D"))], object)
+        counts = np.array([float(n_known)])
+    else:
+        values = cast_categories(categories.names, dtype)
+        counts = categories.counts.astype(np.float64)
+    if not len(values):
+        # `_complete_columns` needs at least one value, so we add one that stands for no rows.
+        values = np.append(values, np.nan)
+        counts = np.zeros(1)
+    return _complete_columns(
+        summary,
+        np.array([j]),
+        values=values[None],
+        counts=counts[None],
+        is_counted=np.array([has_all_values]),
+        n_infinite=np.array([column.n_infinite if values.dtype.kind in "biuf" else 0]),
+    )
+
+
+def _complete_columns(
+    summary: TableSummary,
+    positions: NDArray[np.intp],
+    values: NDArray[Any],
+    counts: Array,
+    is_counted: NDArray[np.bool_],
+    n_infinite: NDArray[np.int64],
+) -> ColumnValues:
+    """Append infinity and NaN to the finite ``values`` of some columns, and give them a sample.
+
+    ``values`` and ``counts`` have a row for each of the table's columns at ``positions``.
+    """
+    for special, n_special in ((np.inf, n_infinite), (np.nan, summary.n_missing[positions])):
+        if n_special.any():
+            # A column without such rows repeats its last value, with a count of zero.
+            appended = np.where(n_special > 0, np.float64(special), values[:, -1])
+            values = np.column_stack([values, appended])
+            counts = np.column_stack([counts, n_special])
+    sample = _generate_sample(values, counts, len(summary.ranks))
+    if values.dtype.kind in "biuf":
+        sample = _follow_real_sample(sample, _read_sample(summary, positions), values, is_counted)
+    return ColumnValues(positions, values, counts, is_counted=is_counted, sample=sample)
+
+
+def _generate_sample(values: NDArray[Any], counts: Array, n_sampled: int) -> NDArray[Any]:
+    """Make up a sample of each column, by repeating its values in proportion to their counts.
+
+    The arrays have a row for each column of the table.
+    """
+    sample = _repeat_by_counts(values, counts, n_sampled)
+    # A nearly empty column may get only missing values. We sample it again from its known ones.
+    known_counts = np.where(pd.isna(values), 0.0, counts)
+    nearly_empty = np.flatnonzero(pd.isna(sample).all(axis=1) & known_counts.any(axis=1))
+    sample[nearly_empty] = _repeat_by_counts(
+        values[nearly_empty], known_counts[nearly_empty], n_sampled
+    )
+    return sample
+
+
+def _follow_real_sample(
+    sample: NDArray[Any], real: Array, values: NDArray[Any], is_counted: NDArray[np.bool_]
+) -> NDArray[Any]:
+    """Make a generated sample resemble the ``real`` one. All arrays have a row for each column.
+
+    ``values`` are the representative values, which include the extremes. ``sample`` is overwritten.
+    """
+    has_numbers = ~np.isnan(real).all(axis=1)
+
+    # A column whose values were all counted keeps its generated values. They are put in the rank
+    # order of the real sample, which preserves the correlations between columns.
+    counted = np.flatnonzero(has_numbers & is_counted)
+    order = np.argsort(real[counted], kind="stable")
+    sample[counted[:, None], order] = np.sort(sample[counted])
+
+    # The others become the real sample, with its extremes replaced by those of the whole column.
+    others = np.flatnonzero(has_numbers & ~is_counted)
+    if len(others):
+        sample = sample.astype(np.float64, copy=False)
+        sample[others] = real[others]
+        lowest_positions = np.nanargmin(sample[others], axis=1)
+        sample[others, lowest_positions] = np.nanmin(values[others], axis=1)
+        highest_positions = np.nanargmax(sample[others], axis=1)
+        sample[others, highest_positions] = np.nanmax(values[others], axis=1)
+    return sample
+
+
+def _read_sample(summary: TableSummary, positions: NDArray[np.intp]) -> Array:
+    """Return the sampled numbers of one column of any type, or of several numeric columns.
+
+    ``positions`` are column indices in the table. The result has a row for each of them.
+    """
+    if len(positions) == 1:
+        return summary.sampled(summary.names[positions[0]])[None]
+    return summary.numeric.sample[summary.numeric.columns.searchsorted(positions)]
+
+
+def _match_moments(numbers: ColumnStatistics) -> tuple[Array, Array]:
+    """Return, for each column, three weighted points with the same mean, variance and range.
+
+    The points are the maximum, a second point, and the minimum with weight zero. If the maximum is
+    z standard deviations above the mean, it gets 1 / (1 + z**2) of the weight, and the second point
+    lies 1 / z below the mean. By the Bhatia-Davis inequality (2000), that is within the range.
+    """
+    varies = (numbers.minimum < numbers.mean) & (numbers.mean < numbers.maximum)
+    has_variance = (numbers.scatter > 0.0) & np.isfinite(numbers.scatter)
+    half_range = 0.5 * numbers.maximum - 0.5 * numbers.minimum  # Halving first avoids overflow.
+    with np.errstate(all="ignore"):
+        # If the variance has underflowed or overflowed, half the range stands in for its root.
+        deviation = np.where(has_variance, np.sqrt(numbers.variance), half_range)
+        z = np.where(varies, (numbers.maximum - numbers.mean) / deviation, 0.0)
+        # A constant column has z = 0, so the maximum gets all the weight, and `fmax` drops the NaN.
+        n_highest = numbers.n_finite / (1.0 + z**2)
+        second = np.fmax(numbers.mean - deviation / z, numbers.minimum)
+    values = np.column_stack([numbers.maximum, second, numbers.minimum])
+    counts = np.column_stack([n_highest, numbers.n_finite - n_highest, np.zeros(len(values))])
+    return values, counts
+
+
+def _repeat_by_counts(values: NDArray[Any], counts: Array, n_sampled: int) -> NDArray[Any]:
+    """Return ``n_sampled`` values for each column, each repeated in proportion to its count.
+
+    The arguments and the result have a row for each column of the table.
+    """
+    cumulative = np.cumsum(counts, axis=1)
+    totals = np.maximum(cumulative[:, -1:], 1.0)
+    # Where each value's run ends in the sample, rounded half down.
+    ends = np.ceil(cumulative * n_sampled / totals - 0.5).astype(np.intp)
+    ends[:, -1] = n_sampled  # This fills the sample even if all counts are zero.
+    n_repeats = np.diff(ends, prepend=0)
+    return np.repeat(values, n_repeats.ravel()).reshape(len(values), n_sampled)

@@ -1,0 +1,1 @@
+"""Reads CSV and Parquet files as DataFrames, and ingests them into datasets."""

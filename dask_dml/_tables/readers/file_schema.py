@@ -1,0 +1,622 @@
+"""Lists input files on any filesystem, and infers the types of their text columns.
+
+A column is given a type only if every value in all files either parses as that type or is a
+missing-value marker. Otherwise it stays text, with its values exactly as written.
+"""
+
+from __future__ import annotations
+
+import codecs
+import re
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from os import fspath
+from pathlib import PurePosixPath
+from typing import Any, Literal, cast, get_args
+from urllib.parse import unquote
+
+import fsspec
+import fsspec.core
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+import pyarrow.compute as pc
+from dask.utils import natural_sort_key
+from numpy.typing import NDArray
+
+from dask_dml._partitions.file_parts import File
+from dask_dml._partitions.values import parse_text
+from dask_dml._partitions.values.dtypes import NEARLY_ALL
+from dask_dml._partitions.values.notation import Notation
+from dask_dml._partitions.values.parse_text import (
+    BOOLEANS,
+    ISO,
+    MISSING_MARKS,
+    NumberFormat,
+    TextSummary,
+)
+from dask_dml._partitions.values.parse_warnings import warn_of_data
+from dask_dml._storage.zarr.locations import explain_access_errors, options_of
+from dask_dml.errors import IngestError
+
+Format = Literal["csv", "parquet", "svmlight"]
+
+SUFFIXES: dict[str, Format] = {
+    ".csv": "csv",
+    ".tsv": "csv",
+    ".parquet": "parquet",
+    ".parq": "parquet",
+    ".pq": "parquet",
+    ".svm": "svmlight",
+    ".svmlight": "svmlight",
+    ".libsvm": "svmlight",
+}
+_PASS_FORMAT = (
+    "give the files a suffix such as .csv or .parquet, or convert them with dask_dml.ingest, which "
+    "takes format='csv', 'parquet' or 'svmlight'"
+)
+# Hive, Spark and pandas use this directory name for rows whose partition value is missing.
+_NO_VALUE = "__HIVE_DEFAULT_PARTITION__"
+COMPRESSIONS = (".gz", ".bz2", ".xz", ".zst", ".zip")
+# This matches the names of files that may contain data although their suffix is not in `SUFFIXES`.
+# Such files are skipped with a warning when a directory is read.
+_MAY_HOLD_ROWS = re.compile(
+    r"(?!readme|licen[cs]e|notes?\b)"
+    r"([^.]*\d[^.]*|.*\.(txt|dat|tab|psv|xls[xm]?|ods|jsonl|ndjson|feather|arrow|orc|avro)"
+    r"|.*\.(csv|tsv|parquet)\b.*)",
+    re.IGNORECASE,
+)
+# Integers with up to this many digits fit exactly in a float64 and in an int64, respectively.
+_FLOAT_DIGITS = 15
+_INTEGER_DIGITS = 18
+# If a column stays text although at least this fraction of its values are numbers or dates, the
+# user is warned.
+_MOSTLY = 0.5
+# This matches ranges such as "2-10", "100+", "3 or more" and "<5". When they occur among numbers,
+# we must not suggest treating them as missing values.
+_RANGE = re.compile(r"[<>≤≥]|(?i:under|over|up to|less than|more than) \d|\d[\d.,]*[-–+ ]")
+_PLAIN_NUMBER = re.compile(r"-?[\d.]+([eE][-+]?\d+)?")
+_MAX_LISTED_NAMES = 30
+
+
+def list_files(
+    source: Any, given: Format | None, storage_options: Mapping[str, Any] | None = None
+) -> tuple[Format, list[File]]:
+    """Expand paths, globs, directories and URLs into files, and determine their common format.
+
+    ``given`` is the format that the user named, or None to infer it from the suffixes.
+    """
+    if given is not None and given not in get_args(Format):
+        raise IngestError(f"format must be one of {', '.join(get_args(Format))}, found {given!r}")
+    patterns = list(source) if isinstance(source, list | tuple) else [source]
+    files: list[File] = []
+    for url in map(fspath, patterns):
+        options = options_of(url, storage_options) or {}
+        with explain_access_errors(url, options):
+            files += _files_at(url, given, options)
+    if not files:
+        raise IngestError("source is an empty list of files")
+    return given or _infer_common_format(files), files
+
+
+def _infer_common_format(files: Sequence[File]) -> Format:
+    """Return the format that the suffixes of all files stand for, or raise IngestError."""
+    first_url_by_format: dict[Format, str] = {}
+    for file in files:
+        file_format = SUFFIXES.get(plain_suffix(file.path))
+        if file_format is None:
+            raise IngestError(
+                f"{file.url}: its format cannot be inferred from its name: {_PASS_FORMAT}; give "
+                "files of other formats as a DataFrame, such as pandas.read_excel(...)"
+            )
+        first_url_by_format.setdefault(file_format, file.url)
+    if len(first_url_by_format) > 1:
+        (one_format, url), (other_format, other_url), *_ = first_url_by_format.items()
+        raise IngestError(
+            f"{url} is {one_format} and {other_url} is {other_format}: ingest one format"
+        )
+    return next(iter(first_url_by_format))
+
+
+def plain_suffix(path: str) -> str:
+    """Return a file's lower-case suffix, ignoring compression suffixes such as ``.gz``."""
+    name = PurePosixPath(path.lower())
+    while name.suffix in COMPRESSIONS:
+        name = name.with_suffix("")
+    return name.suffix
+
+
+def describe_files(files: Sequence[File]) -> str:
+    """Describe a list of files briefly, for use in a message."""
+    return files[0].url if len(files) == 1 else f"{files[0].url} and {len(files) - 1} more files"
+
+
+def shorten_list(names: Sequence[str]) -> str:
+    """Join names for use in a message, and truncate a long list."""
+    listed = ", ".join(names[:_MAX_LISTED_NAMES])
+    n_more = len(names) - _MAX_LISTED_NAMES
+    return f"{listed} and {n_more} more" if n_more > 0 else listed
+
+
+def is_glob(path: str) -> bool:
+    """Whether a path has wildcards."""
+    return any(wildcard in path for wildcard in "*?[")
+
+
+def unique_names(names: Sequence[str], label: str) -> list[str]:
+    """Return the column names as a list, or raise an `IngestError` if there are duplicates."""
+    twice = sorted({name for name in names if names.count(name) > 1})
+    if twice:
+        raise IngestError(f"{label} has more than one column named {', '.join(twice)}")
+    return list(names)
+
+
+def _files_at(
+    url: str, given_format: Format | None, storage_options: Mapping[str, Any]
+) -> list[File]:
+    """List the files that one path, glob, directory or URL stands for."""
+    try:
+        filesystem, path = fsspec.core.url_to_fs(url, **storage_options)
+    except (ImportError, ValueError) as error:
+        raise IngestError(f"{url} cannot be reached: {error}") from error
+    protocol = url.split("://", maxsplit=1)[0] + "://" if "://" in url else ""
+    given_path = PurePosixPath(path)
+    # Only directories below `root` are treated as Hive partitions.
+    if is_glob(path):
+        paths = sorted(filter(filesystem.isfile, filesystem.glob(path)))
+        root = next(parent for parent in given_path.parents if not is_glob(str(parent)))
+    elif filesystem.isdir(path):
+        paths = _select_tables(url, sorted(filesystem.find(path)), given_format)
+        root = given_path
+    else:
+        paths = []
+        with suppress(FileNotFoundError):
+            filesystem.info(path)  # unlike `exists`, raises PermissionError if access is denied
+            paths = [path]
+        root = given_path.parent
+    if not paths:
+        raise IngestError(f"no file matches {url}")
+    # As in `dask.dataframe.read_parquet`, part.2 comes before part.10.
+    paths.sort(key=natural_sort_key)
+    return [
+        File(filesystem, name, f"{protocol}{name}", _parse_hive_folders(name, root))
+        for name in paths
+    ]
+
+
+def _select_tables(url: str, paths: Sequence[str], given_format: Format | None) -> list[str]:
+    """Select which files in a directory to read, and warn of skipped ones that may hold data.
+
+    With a ``given_format``, files are read whatever their suffix.
+    """
+    names = {path: PurePosixPath(path).name for path in paths}
+    # Spark, Hadoop and macOS store metadata next to the data, in files that start with "." or "_".
+    visible = [path for path in paths if not names[path].startswith((".", "_"))]
+    suffixes = (*SUFFIXES, *COMPRESSIONS)
+    selected = [path for path in visible if given_format or path.lower().endswith(suffixes)]
+    if visible and not selected:
+        raise IngestError(
+            f"the names of the files in {url}, such as {names[visible[0]]}, do not tell their "
+            f"format: {_PASS_FORMAT}"
+        )
+    unselected = [names[path] for path in set(visible) - set(selected)]
+    underscored = [name for name in names.values() if name.startswith("_")]
+    skipped = [name for name in unselected if _MAY_HOLD_ROWS.fullmatch(name)]
+    skipped += [name for name in underscored if plain_suffix(name) in SUFFIXES]
+    if selected and skipped:
+        warn_of_data(
+            f"{url}: some files are not read: {shorten_list(sorted(skipped))}. The names of tables "
+            "end in .csv, .tsv or .parquet and do not begin with an underscore: rename these "
+            "files, or select the others with a pattern such as *.csv"
+        )
+    return selected
+
+
+def _parse_hive_folders(path: str, root: PurePosixPath) -> dict[str, str]:
+    """Return the Hive partition columns and their values from a file's path below ``root``."""
+    folders = PurePosixPath(path).parent
+    depth = len(root.parts)
+    if root.is_absolute() and not folders.is_absolute():
+        depth -= 1  # Some filesystems return paths without the leading slash.
+    pairs = (folder.split("=", 1) for folder in folders.parts[depth:] if "=" in folder)
+    return {unquote(name): "" if value == _NO_VALUE else unquote(value) for name, value in pairs}
+
+
+@dataclass(frozen=True)
+class CsvOptions:
+    """Options for parsing CSV files. Options that are None are detected automatically.
+
+    - ``categorical``: columns of categories or labels, which are never parsed as dates and never
+      trigger a warning.
+    - ``as_text``: columns that are read as text, without type inference.
+    - ``known_decimals``: the decimal mark that each column had in the training data. It is used if
+      the column's values are ambiguous.
+    - ``warns``: whether to warn of columns that are mostly, but not entirely, numbers or dates.
+    """
+
+    sep: str | None = None
+    decimal: str | None = None
+    thousands: str | None = None
+    encoding: str | None = None
+    na_values: Sequence[str] = ()
+    categorical: Collection[str] = field(default=(), compare=False)
+    as_text: Collection[str] = field(default=(), compare=False)
+    known_decimals: Mapping[str, str] = field(default_factory=dict, compare=False)
+    warns: bool = field(default=True, compare=False)
+
+    def __post_init__(self) -> None:
+        if isinstance(self.na_values, str | Mapping):
+            raise IngestError(f"na_values must be a list of strings, found {self.na_values!r}")
+        if self.sep is not None and len(self.sep) != 1:
+            raise IngestError(f"sep must be one character, found {self.sep!r}")
+        for name, marks in {"decimal": [".", ","], "thousands": [",", ".", " ", "'"]}.items():
+            mark = getattr(self, name)
+            if mark is not None and (mark not in marks or self.decimal == self.thousands):
+                raise IngestError(
+                    f"{name} must be one of {marks}, and decimal and thousands must differ: "
+                    f"found {mark!r}"
+                )
+        if self.encoding is not None:
+            try:
+                codecs.lookup(self.encoding)
+            except LookupError as error:
+                raise IngestError(f"encoding: {error}; try 'utf-8' or 'cp1252'") from error
+
+    def require_defaults(self, kind: str) -> None:
+        """Raise IngestError if any CSV option is set. Call this for sources that are not CSV.
+
+        ``kind`` names the type of the source in the error message.
+        """
+        if replace(self, na_values=tuple(self.na_values)) != CsvOptions():
+            raise IngestError(
+                "sep, decimal, thousands, encoding and na_values are for CSV files, and source is "
+                f"{kind}: leave them out"
+            )
+
+    @property
+    def missing(self) -> frozenset[str]:
+        """The strings that mark a missing value in any column."""
+        # A number such as -1 stands for both "-1" and "-1.0".
+        numbers = (float(value) for value in self.na_values if not isinstance(value, str))
+        return frozenset(("", *map(str, self.na_values), *map(str, numbers)))
+
+    @property
+    def decimals(self) -> str:
+        """The candidate decimal marks, given the ``decimal`` and ``thousands`` options."""
+        if self.decimal:
+            return self.decimal
+        return "".join(mark for mark in ".," if mark != self.thousands)
+
+
+@dataclass(frozen=True)
+class ColumnType:
+    """The pandas dtype of a column, and how to parse its text.
+
+    - ``marks``: the strings that mark missing values.
+    - ``number``, ``time``: the format of the column's numbers or timestamps.
+    - ``is_plain``: whether Arrow can parse the column directly, which is faster.
+    - ``notation``: the formatting that a fitted model should remember.
+    """
+
+    dtype: Any
+    marks: frozenset[str] = MISSING_MARKS
+    number: NumberFormat = field(default_factory=NumberFormat)
+    time: str = ISO
+    is_plain: bool = False
+    notation: Notation = field(default_factory=Notation)
+
+    @property
+    def kind(self) -> str:
+        """The NumPy dtype kind: "b", "i", "u", "f" or "M", or "O" for text."""
+        kind = getattr(pd.api.types.pandas_dtype(self.dtype), "kind", "O")
+        return kind if kind in "biufM" else "O"
+
+
+# This type keeps text exactly as written, including whitespace. Only empty cells count as missing.
+VERBATIM = ColumnType("str", frozenset())
+
+
+def keep_verbatim(chosen: ColumnType) -> ColumnType:
+    """Return a column type that preserves the values exactly as they appear in the file.
+
+    This is ``chosen`` if the column holds plainly written integers, and otherwise text.
+    """
+    return chosen if chosen.is_plain and chosen.dtype == "int64" else VERBATIM
+
+
+@dataclass(frozen=True)
+class _StaysText:
+    """The decision not to parse a column."""
+
+    # Why a column that looks like numbers or dates cannot be parsed; "" for ordinary text.
+    doubt: str
+
+
+def choose_types(
+    columns: Mapping[str, TextSummary], options: CsvOptions, are_commas_separators: bool
+) -> tuple[dict[str, ColumnType], dict[str, str]]:
+    """Infer the type of each column, and explain why some columns stay text.
+
+    ``are_commas_separators`` is True if the files are comma-separated, which makes decimal commas
+    unlikely. Returns two dicts by column name: the types, and an explanation with a suggested fix
+    for each column that stays text although it looks like numbers or timestamps.
+    """
+    number_formats = {
+        name: _choose_number_format(name, summary, options) for name, summary in columns.items()
+    }
+    has_decimal_commas = any(
+        number_format and number_format.decimal == "," for number_format in number_formats.values()
+    )
+    is_english = are_commas_separators and not has_decimal_commas
+    # If other columns have decimal commas, we assume the same for a column of integers, so that
+    # "1.000" in a later file is read as one thousand.
+    usual_decimal = "," if has_decimal_commas and not are_commas_separators else ""
+
+    missing_marks = MISSING_MARKS | options.missing
+    text_type = ColumnType("str", options.missing)
+    types: dict[str, ColumnType] = {}
+    doubts: dict[str, str] = {}
+    for name, summary in columns.items():
+        chosen = _choose_type(summary, number_formats[name], missing_marks, is_english)
+        is_categorical = name in options.categorical
+        if isinstance(chosen, _StaysText):
+            types[name] = text_type
+            if chosen.doubt and not is_categorical:
+                doubts[name] = chosen.doubt
+        elif is_categorical and chosen.kind == "M":
+            types[name] = text_type  # Categories that look like dates keep their names as written.
+        else:
+            notation = _describe_notation(summary, chosen, number_formats[name], usual_decimal)
+            types[name] = replace(chosen, notation=notation)
+    return types, doubts
+
+
+def _choose_number_format(
+    name: str, summary: TextSummary, options: CsvOptions
+) -> NumberFormat | None:
+    """Infer a column's number format. An ambiguous decimal mark is that of training, if known."""
+    form = parse_text.infer_number_format(summary, decimals=options.decimals)
+    if form is not None and form.decimal == "":
+        return replace(form, decimal=options.known_decimals.get(name, ""))
+    return form
+
+
+def _describe_notation(
+    summary: TextSummary, column_type: ColumnType, form: NumberFormat | None, usual_decimal: str
+) -> Notation:
+    """Return the decimal mark or date format of a column, for a fitted model to remember.
+
+    Plainly written numbers, and ISO 8601 times without a UTC offset, get the default `Notation()`.
+    Numbers with neither points nor commas get ``usual_decimal``, that of the other columns.
+    """
+    patterns = summary.known
+    if column_type.kind == "M":
+        return Notation(time=column_type.time, has_offset=all(map(parse_text.has_offset, patterns)))
+    if form is None or column_type.kind not in "iuf":
+        return Notation()
+    # The punctuation of a pattern is "", ",", "." or ",.".
+    punctuations = {"".join(mark for mark in ",." if mark in pattern) for pattern in patterns}
+    if punctuations == {""}:
+        return Notation(usual_decimal)
+    if form.decimal:
+        return Notation("" if column_type.is_plain else form.decimal)
+    # The mark is ambiguous. If we guessed wrong, "1.000" was read 1000 times too small, and "1,000"
+    # 1000 times too large.
+    if punctuations == {"."}:
+        factor = 1e3
+    elif punctuations == {","}:
+        factor = 1e-3
+    else:
+        factor = None  # No single factor corrects all values.
+    return Notation(column_type.number.decimal, is_guess=True, factor=factor)
+
+
+def _choose_type(
+    summary: TextSummary, form: NumberFormat | None, marks: frozenset[str], is_english: bool
+) -> ColumnType | _StaysText:
+    """Return the type of a column, unless it stays text.
+
+    ``form`` is the format of its numbers, if any, and ``marks`` are the strings for missing values.
+    With ``is_english``, an ambiguous comma separates thousands.
+    """
+    patterns = summary.known  # those of the values that are not missing
+    has_missing = patterns.total() < summary.patterns.total()
+    is_all_missing = not patterns and not summary.n_uncounted
+    if is_all_missing:
+        return ColumnType("float64", marks, is_plain=True)
+    if all(pattern in BOOLEANS for pattern in patterns):
+        return ColumnType("boolean" if has_missing else "bool", marks, is_plain=True)
+    if form is None or form.unit:  # Numbers with a unit are no times either, and so stay text.
+        return _choose_time_type(summary, marks)
+    with_comma = [pattern for pattern in patterns if "," in pattern]
+    fits_either_mark = form.decimal == ""
+    if fits_either_mark and with_comma and not is_english:
+        return _StaysText(
+            f"the comma in {summary.examples[with_comma[0]]!r} may be a decimal comma or separate "
+            "thousands: pass decimal=',' or thousands=','"
+        )
+    return _choose_number_type(patterns, NumberFormat(form.decimal or "."), marks, has_missing)
+
+
+def _choose_time_type(summary: TextSummary, marks: frozenset[str]) -> ColumnType | _StaysText:
+    """Return the datetime type of a column, unless it stays text."""
+    time_format = parse_text.infer_time_format(summary)
+    if time_format is None:
+        return _StaysText(_explain_text(summary))
+    if time_format == "":
+        example = summary.examples[next(iter(summary.known))]
+        return _StaysText(
+            f"day and month may be either way round, as in {example!r}: pass the column to "
+            "dask.dataframe.to_datetime with format='%d/%m/%Y' or '%m/%d/%Y'"
+        )
+    return ColumnType("datetime64[us]", marks, time=time_format, is_plain=time_format == ISO)
+
+
+def _choose_number_type(
+    patterns: Collection[str], form: NumberFormat, marks: frozenset[str], has_missing: bool
+) -> ColumnType | _StaysText:
+    """Return the type of a numeric column, unless it has to stay text.
+
+    ``patterns`` are its values with the digits masked, and ``marks`` stand for missing values.
+    """
+    # Arrow parses plain numbers directly. All others go through floats, which hold fewer digits.
+    is_plain = form.decimal == "." and all(map(_PLAIN_NUMBER.fullmatch, patterns))
+    # Letters occur in exponents and in "inf".
+    if any(form.decimal in pattern or re.search("[a-zA-Z]", pattern) for pattern in patterns):
+        return ColumnType("float64", marks, form, is_plain=is_plain)
+    n_digits = max(sum(map(str.isdigit, pattern)) for pattern in patterns)
+    if n_digits > (_INTEGER_DIGITS if is_plain else _FLOAT_DIGITS):
+        return _StaysText(f"its integers have {n_digits} digits, which numbers do not hold exactly")
+    if not has_missing:
+        dtype = "int64"
+    elif n_digits <= _FLOAT_DIGITS:
+        dtype = "float64"
+    else:
+        dtype = "Int64"
+    # A column with values such as "07" is not plain, so that `keep_verbatim` keeps its zeros.
+    has_leading_zeros = any(re.match("-?0.", pattern) for pattern in patterns)
+    return ColumnType(dtype, marks, form, is_plain=is_plain and not has_leading_zeros)
+
+
+def _explain_text(summary: TextSummary) -> str:
+    """If a text column is mostly numbers or dates, describe the values that cannot be parsed.
+
+    Returns "" if there is nothing to warn of.
+    """
+    # One example stands for all values with the same digit pattern, such as "9,999.99".
+    examples = [summary.examples[pattern] for pattern in summary.known]
+    if parse_text.infer_time_format(summary, _MOSTLY) is not None:
+        return _explain_odd_dates(summary, examples)
+    return _explain_odd_numbers(summary, examples)
+
+
+def _explain_odd_dates(summary: TextSummary, examples: list[str]) -> str:
+    """Describe the values that do not fit a column's most common date format."""
+    time_format, n_read = summary.times.most_common(1)[0]
+    example_array = pa.array(examples, pa.string())
+    is_read = ~np.isnat(parse_text.parse_times(example_array, time_format))
+    if is_read.all() or not is_read.any():  # The examples do not show what is wrong.
+        return (
+            f"{summary.n_known - n_read:,} of {summary.n_known:,} dates do not exist, as 30 "
+            "February, or have another form than most"
+        )
+    is_read_in_any_form = [parse_text.parse_time(text, ISO) is not None for text in examples]
+    return _explain_unread(summary, "dates", is_read, is_read_in_any_form)
+
+
+def _explain_odd_numbers(summary: TextSummary, examples: list[str]) -> str:
+    """Describe the values that are not numbers, or return "" unless most are unitless numbers."""
+    number_format = parse_text.infer_number_format(summary, _MOSTLY)
+    if number_format is None or number_format.unit:
+        return ""
+    number_format = NumberFormat(number_format.decimal or ".")
+    example_array = pa.array(examples, pa.string())
+    is_read = ~np.isnan(parse_text.parse_numbers(example_array, number_format, is_strict=True))
+    if is_read.all() or not is_read.any():
+        return ""  # The column is text only because the user specified a different decimal mark.
+    lenient_numbers = parse_text.parse_numbers(example_array, number_format)
+    is_read_in_any_form = (~np.isnan(lenient_numbers)).tolist()
+    return _explain_unread(summary, "numbers", is_read, is_read_in_any_form)
+
+
+def _explain_unread(
+    summary: TextSummary, kind: str, is_read: NDArray[np.bool_], is_read_in_any_form: Sequence[bool]
+) -> str:
+    """Describe the values that are not "dates" or "numbers" (``kind``) as most others are.
+
+    The masks have an entry for each pattern in ``summary.known``. They tell whether its example
+    can be parsed in the column's format, and whether it can in any format. Returns "" if the
+    column seems to be text on purpose.
+    """
+    examples = [summary.examples[pattern] for pattern in summary.known]
+    unread = np.flatnonzero(~is_read).tolist()
+    if all(re.fullmatch(r"0\d+", examples[i]) for i in unread):
+        return ""  # codes such as 01067 are meant to be text
+    read_examples = [examples[i] for i in np.flatnonzero(is_read)]
+    # An example with more than just digits shows the format.
+    usual = next((text for text in read_examples if not text.isdigit()), read_examples[0])
+    odd = examples[unread[0]]
+    if is_read_in_any_form[unread[0]]:
+        return f"some {kind} are like {usual!r} and others like {odd!r}: write them alike"
+
+    counts = list(summary.known.values())
+    n_unread = sum(counts[i] for i in unread)
+    remedy = f"pass na_values=[{odd!r}] if that stands for a missing value"
+    if kind == "numbers" and _RANGE.match(odd):
+        if n_unread > (1.0 - NEARLY_ALL) * summary.n_known:
+            return ""  # A column with many ranges holds categories.
+        remedy = "write them as numbers"
+    return (
+        f"{n_unread:,} of {summary.n_known:,} values are not {kind} like {usual!r}, "
+        f"such as {odd!r}: {remedy}"
+    )
+
+
+def blank_missing(text: pa.Array, missing: frozenset[str]) -> pa.Array:
+    """Replace the strings that mark missing values, such as "-1", with empty strings."""
+    if missing == {""}:
+        return text
+    marks = pa.array(sorted(missing))
+    return pc.if_else(pc.is_in(pc.utf8_trim_whitespace(text), marks), "", text)
+
+
+def convert_column(column: pa.Array, wanted: ColumnType, label: str) -> pd.Series[Any]:
+    """Convert an Arrow column to a Series of the wanted type. ``label`` names it in errors."""
+    dtype = pd.api.types.pandas_dtype(wanted.dtype)
+    if wanted == VERBATIM:
+        column = pc.if_else(pc.equal(column, ""), None, column)
+        return cast("pd.Series[Any]", column.to_pandas().astype("str"))
+    if column.type == pa.string():  # Otherwise Arrow's reader has parsed it already.
+        text = pc.utf8_trim_whitespace(column)
+        text = pc.if_else(pc.is_in(text, pa.array(sorted(wanted.marks))), None, text)
+        if wanted.kind == "O":
+            return cast("pd.Series[Any]", text.to_pandas())
+        column = _parse_column(text, wanted)
+        unparsed = text.filter(pc.and_(text.is_valid(), column.is_null()))
+        if len(unparsed):
+            raise IngestError(
+                f"{label} cannot be {dtype}, since it has {unparsed[0].as_py()!r}: give it another "
+                "type in dtype=..."
+            )
+
+    # NumPy's integers and booleans have no missing value.
+    if column.null_count and isinstance(dtype, np.dtype) and dtype.kind in "iub":
+        raise IngestError(
+            f"{label} has missing values, which {dtype} cannot hold: give it another type in "
+            "dtype=..., such as float, 'Int64' or 'boolean'"
+        )
+    if dtype.kind in "iu":
+        try:
+            column = column.cast(pa.from_numpy_dtype(getattr(dtype, "numpy_dtype", dtype)))
+        except pa.ArrowInvalid as error:  # such as 300 for int8
+            raise IngestError(
+                f"{label} cannot be {dtype}: {error}. Give it another type in dtype=..."
+            ) from error
+    # `to_pandas` would convert integers with nulls to floats, which keep only 15 digits.
+    from_arrow = getattr(dtype, "__from_arrow__", None)
+    return column.to_pandas().astype(dtype) if from_arrow is None else pd.Series(from_arrow(column))
+
+
+def _parse_column(text: pa.Array, wanted: ColumnType) -> pa.Array:
+    """Parse text as booleans, times or numbers. Values that cannot be parsed become null."""
+    if wanted.kind == "b":
+        positions = pc.index_in(text, pa.array(list(BOOLEANS)))
+        return pa.array(list(BOOLEANS.values())).take(positions)
+    if wanted.kind == "M":
+        return pa.array(parse_text.parse_times(text, wanted.time))
+    if wanted.kind in "iu":
+        return _parse_integers(text, wanted)
+    floats = parse_text.parse_numbers(text, wanted.number, is_strict=True)
+    return pa.array(floats, from_pandas=True)
+
+
+def _parse_integers(text: pa.Array, wanted: ColumnType) -> pa.Array:
+    """Parse text as integers. Values that cannot be parsed without rounding become null."""
+    without_plus = pc.replace_substring_regex(text, r"^\+(\d)", r"\1")
+    with suppress(pa.ArrowInvalid):
+        return without_plus.cast(pa.uint64() if wanted.kind == "u" else pa.int64())
+    # Other notations, such as "1,000", are parsed as floats.
+    floats = parse_text.parse_numbers(text, wanted.number, is_strict=True)
+    may_be_rounded = np.abs(floats) >= 2.0**53
+    return pa.array(np.where(may_be_rounded, np.nan, floats), from_pandas=True)

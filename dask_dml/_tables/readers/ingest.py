@@ -1,0 +1,600 @@
+"""Converts files and DataFrames to a `Dataset`, in two passes over their partitions.
+
+The first pass counts rows, missing values and categories, so that errors are detected before
+anything is written. The second pass encodes the columns as numbers and writes them.
+"""
+
+from __future__ import annotations
+
+import difflib
+import logging
+import re
+import reprlib
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from io import BytesIO
+from typing import Any, Literal, get_args
+
+import numpy as np
+import pandas as pd
+import scipy.sparse
+from dask.delayed import delayed
+
+from dask_dml._partitions.chunking import Layout
+from dask_dml._partitions.conversion import lazy_arrays
+from dask_dml._partitions.dask_arrays import with_known_chunks
+from dask_dml._partitions.dask_frames import is_dask_frame
+from dask_dml._partitions.file_parts import File
+from dask_dml._partitions.values.dtypes import (
+    NUMERIC,
+    as_pandas,
+    as_text,
+    cast_categories,
+    category_name,
+    is_sparse,
+)
+from dask_dml._partitions.values.parse_text import NumberFormat, parse_numbers
+from dask_dml._storage.zarr.dataset import Dataset
+from dask_dml._storage.zarr.locations import check_options, options_of, resolve_location
+from dask_dml._storage.zarr.overwrite import check_free
+from dask_dml._storage.zarr.write_dataset import (
+    MAX_LABELS,
+    InputRows,
+    StoredTarget,
+    write_dataset,
+    write_rows,
+)
+from dask_dml._tables.encoding.encoders import CategoryEncoder, Encoder, NumberEncoder, TableEncoder
+from dask_dml._tables.encoding.schema import encode_table
+from dask_dml._tables.encoding.summaries import (
+    ColumnSummary,
+    SummaryOptions,
+    TableSummary,
+)
+from dask_dml._tables.encoding.summarize import drop_incomplete, summarize_table
+from dask_dml._tables.readers.file_schema import (
+    CsvOptions,
+    Format,
+    describe_files,
+    list_files,
+    shorten_list,
+    unique_names,
+)
+from dask_dml._tables.readers.read_frame import open_tables
+from dask_dml.errors import DataError, IncompatibleError, IngestError
+
+logger = logging.getLogger(__name__)
+
+Missing = Literal["error", "drop", "keep"]
+
+_CATEGORY_DTYPES = {"bool": np.dtype(bool), "integer": np.dtype(np.int64), "text": np.dtype(object)}
+# pandas and Dask give these names to an unnamed index when they write it or read it back.
+_NO_NAME = re.compile(r"|Unnamed: \d+(_level_\d+)?|__index_level_\d+__|__null_dask_index__")
+# An in-memory DataFrame is converted in batches of this many rows.
+_PART_ROWS = 65_536
+
+
+def ingest(
+    source: Any,
+    store: Any,
+    target: str | None = None,
+    *,
+    drop: Sequence[str] = (),
+    one_hot: Sequence[str] = (),
+    categorical: Sequence[str] | Mapping[str, Sequence[Any]] = (),
+    ids: str | None = None,
+    sample_weight: str | None = None,
+    missing: Missing = "error",
+    dtype: Literal["float32", "float64"] | None = None,
+    format: Format | None = None,
+    sep: str | None = None,
+    decimal: str | None = None,
+    thousands: str | None = None,
+    encoding: str | None = None,
+    na_values: Sequence[str] = (),
+    layout: Layout = "horizontal",
+    chunks: Any = "auto",
+    overwrite: bool = False,
+    storage_options: Mapping[str, Any] | None = None,
+) -> Dataset:
+    """Convert files or a DataFrame to a dataset, preserving the order of the rows.
+
+    Parameters
+    ----------
+    source : str, Path, list of them, or a pandas, dask or polars DataFrame
+        CSV, Parquet or svmlight files, as paths, globs, directories or fsspec URLs. The files of a
+        glob or directory are sorted as in `read_frame`. Compressed CSV is recognized by its suffix.
+        A Hive-style directory named ``year=2024`` adds a column ``year``. Unnamed columns and an
+        index written by pandas or Dask are not used as features, but other arguments can refer to
+        them.
+    store : str, Path or zarr store
+        Location of the new dataset; see `write_dataset`.
+    target : str, optional
+        The column to predict. Omit it for svmlight files, whose format defines the target. In
+        federated learning, omit it if another party holds the target; `ids` is then required.
+    drop : sequence of str
+        Columns to exclude.
+    one_hot : sequence of str
+        Columns to one-hot encode. The new columns are sorted by category and have names like
+        ``carrier=AA``.
+    categorical : sequence of str, or dict of str to sequence
+        High-cardinality columns. They are encoded as with `one_hot`, but are stored compactly as
+        one integer code per row, and their one-hot features come after all other features. A dict
+        also specifies the categories: pass ``train.categories`` when ingesting a test set. With
+        ``missing="keep"``, a missing value is encoded as all zeros.
+    ids, sample_weight : str, optional
+        The columns that hold the row identifiers and the sample weights. With `ids`, the source
+        needs no features, since other parties may hold them.
+    missing : {"error", "drop", "keep"}
+        Whether missing values (null or NaN) raise an error, cause their rows to be dropped, or are
+        stored as NaN. Missing targets, ids and weights cannot be kept.
+    dtype : {"float32", "float64"}, optional
+        The dtype of the features. Defaults to float32 if all numeric columns are float32, and to
+        float64 otherwise.
+    format : {"csv", "parquet", "svmlight"}, optional
+        The file format. By default it is inferred from the suffix.
+    sep, decimal, thousands, encoding, na_values
+        CSV parsing options; see `read_frame`.
+    layout, chunks, overwrite
+        See `write_dataset`.
+    storage_options : dict, optional
+        Filesystem options for all URLs in ``source`` and ``store``, such as
+        ``{"key": ..., "secret": ...}``, as in pandas and Dask.
+
+    Returns
+    -------
+    Dataset
+
+    Raises
+    ------
+    IngestError
+        If files are missing, truncated, malformed or have different columns, if a column is unknown
+        or not numeric, or if values are missing. The message names the file or the columns.
+    StoreExistsError
+        If ``store`` already exists and ``overwrite`` is False.
+    StoreError
+        If access to the files or the store is denied, or the store times out.
+
+    Notes
+    -----
+    Files and in-memory DataFrames are streamed, with one row chunk in memory at a time. The
+    partitions of a Dask DataFrame are computed twice, and are written by the workers that compute
+    them. svmlight files are loaded as one sparse matrix.
+
+    Examples
+    --------
+    >>> import tempfile
+    >>> import pandas as pd
+    >>> import dask_dml as dml
+    >>> frame = pd.DataFrame({"km": [300.0, 900.0], "carrier": ["UA", "AA"], "late": [0, 1]})
+    >>> with tempfile.TemporaryDirectory() as directory:
+    ...     dataset = dml.ingest(frame, f"{directory}/flights.zarr", "late", one_hot=["carrier"])
+    ...     list(dataset.feature_names), dataset.X.compute().tolist()
+    (['km', 'carrier=AA', 'carrier=UA'], [[300.0, 0.0, 1.0], [900.0, 1.0, 0.0]])
+    """
+    if missing not in get_args(Missing):
+        raise IngestError(f"missing must be 'error', 'drop' or 'keep', found {missing!r}")
+    are_files = isinstance(source, list | tuple | str) or hasattr(source, "__fspath__")
+    listed = list(source) if isinstance(source, list | tuple) else [source]
+    paths = [*listed, store] if are_files else [store]
+    check_options(storage_options, paths, "source or store")
+    store_options = options_of(store, storage_options)
+    check_free(resolve_location(store, store_options), overwrite, "dataset")
+    write_options = {
+        "layout": layout,
+        "chunks": chunks,
+        "overwrite": overwrite,
+        "storage_options": store_options,
+    }
+    column_arguments: dict[str, Any] = {
+        "target": target,
+        "drop": drop,
+        "one_hot": one_hot,
+        "categorical": categorical,
+        "ids": ids,
+        "sample_weight": sample_weight,
+    }
+    csv_options = CsvOptions(
+        sep=sep, decimal=decimal, thousands=thousands, encoding=encoding, na_values=na_values
+    )
+
+    if are_files:
+        file_format, files = list_files(source, format, storage_options)
+        if file_format == "svmlight":
+            csv_options.require_defaults(file_format)
+            return _ingest_svmlight(
+                files, store, column_arguments, dtype=dtype, write_options=write_options
+            )
+        # Labels must not be parsed as dates, and dropped columns need not be parsed at all.
+        categorical_columns = [name for name in (target, ids, *one_hot, *categorical) if name]
+        csv_options = replace(csv_options, categorical=categorical_columns, as_text=drop)
+        frame = open_tables(file_format, files, csv_options).frame
+        label = describe_files(files)
+    elif format is not None:
+        raise IngestError(f"format={format!r} is for files, source is a {type(source).__name__}")
+    else:
+        csv_options.require_defaults(f"a {type(source).__name__}")
+        # A polars LazyFrame cannot be converted, so it is left as is and rejected below.
+        frame = source if hasattr(source, "collect") else as_pandas(source)
+        label = "the DataFrame"
+        if not (is_dask_frame(frame) or isinstance(frame, pd.DataFrame)):
+            raise IngestError(
+                "source must be files (CSV, Parquet, svmlight) or a pandas, dask or polars "
+                f"DataFrame, found {type(source).__name__}; collect() a LazyFrame, and write "
+                "arrays with dask_dml.write_dataset"
+            )
+    return _ingest_frame(
+        frame,
+        store,
+        column_arguments,
+        missing=missing,
+        dtype=dtype,
+        label=label,
+        write_options=write_options,
+    )
+
+
+def _ingest_svmlight(
+    files: list[File],
+    store: object,
+    column_arguments: dict[str, Any],
+    dtype: str | None,
+    write_options: dict[str, Any],
+) -> Dataset:
+    """Load svmlight files as one sparse matrix and a target, and write them.
+
+    ``column_arguments`` are the arguments of `ingest` that name columns, and must all be unset.
+    """
+    from sklearn.datasets import load_svmlight_file, load_svmlight_files
+
+    given = [name for name, value in column_arguments.items() if value]
+    if given:
+        raise IngestError(f"svmlight files have no named columns: leave out {', '.join(given)}")
+    contents = []
+    for file in files:
+        with file.open("infer") as stream:
+            contents.append(stream.read())
+            load_svmlight_file(BytesIO(contents[-1]))  # parsed here so that errors name the file
+    streams = [BytesIO(content) for content in contents]
+    parts = load_svmlight_files(streams, dtype=np.dtype(dtype or "float64"))  # X, y, X, y, ...
+    X = scipy.sparse.vstack(parts[0::2], format="csr")
+    y = np.concatenate(parts[1::2])
+    if 0 in X.shape:
+        raise IngestError(f"{describe_files(files)} has no rows")
+    return write_dataset(store, X, y, **write_options)
+
+
+def _ingest_frame(
+    frame: Any,
+    store: object,
+    column_arguments: dict[str, Any],
+    missing: Missing,
+    dtype: str | None,
+    label: str,
+    write_options: dict[str, Any],
+) -> Dataset:
+    """Summarize, encode and write a DataFrame. For a Dask DataFrame, the workers do this."""
+    if column_arguments["categorical"] and write_options["layout"] != "horizontal":
+        raise IncompatibleError(
+            f"categorical=[...] keeps rows whole, and layout={write_options['layout']!r} "
+            "cuts them: use layout='horizontal', or one_hot=[...]"
+        )
+    frame, names, index_names = _move_index_to_columns(frame, label)
+    roles = _assign_roles(names, index_names, column_arguments)
+    # These columns are stored as the arrays "y", "ids" and "sample_weight".
+    vectors = {"y" if key == "target" else key: name for key, name in roles.non_features.items()}
+    frame = frame.rename(columns={name: str(name) for name in frame.columns})
+    frame = frame[[*roles.features, *vectors.values()]]
+
+    # The first pass summarizes the columns.
+    is_local = not is_dask_frame(frame)
+    lazy_frame = _as_dask_frame(frame) if is_local else frame
+    target = roles.non_features.get("target")
+    counted = {name for name in (*roles.encoded, target) if name}
+    summary = summarize_table(lazy_frame, SummaryOptions(counted), is_local=is_local)
+    _check_types(summary.columns, roles, label)
+    _check_missing(summary, roles, missing, label)
+    encoder, categories = _choose_encoder(summary.columns, roles, dtype, label)
+
+    # The second pass encodes and writes them.
+    # Sparse numeric columns bypass the encoder, which would make them dense.
+    if not roles.encoded and is_sparse(frame[roles.features].dtypes):
+        if missing == "drop":
+            frame = frame.dropna()
+        sparse_dtype = pd.SparseDtype(encoder.dtype, 0)  # type: ignore[arg-type]
+        features = frame[roles.features].astype(sparse_dtype)
+        given = {key: frame[name] for key, name in vectors.items()}
+        y = given.pop("y", None)
+        return write_dataset(store, features, y, **given, **write_options)
+    lengths = summary.partitions
+    if missing == "drop":
+        lazy_frame = lazy_frame.map_partitions(drop_incomplete, meta=lazy_frame._meta)
+        lengths = summary.complete  # each partition's number of rows without missing values
+    for name in filter(None, (target, roles.non_features.get("ids"))):
+        column = summary.columns[name]
+        mixes_text_and_numbers = column.type == "text" and column.numbers.n_finite > 0
+        if mixes_text_and_numbers:
+            lazy_frame[name] = lazy_frame[name].map(category_name, meta=(name, object))
+    stored_target = None if target is None else _choose_target(summary.columns[target], target)
+    location = resolve_location(store, write_options.pop("storage_options"))
+    try:
+        X = encode_table(encoder, lazy_frame, check=None, lengths=lengths)
+        arrays = lazy_arrays(X=X, **{key: lazy_frame[name] for key, name in vectors.items()})
+        arrays = dict(zip(arrays, with_known_chunks(*arrays.values()), strict=True))
+        features = arrays.pop("X")
+        rows = InputRows(
+            features,
+            names=list(X.columns),
+            columns=arrays,
+            target_name=target,
+            is_local=is_local,
+            categories=categories,
+        )
+        return write_rows(rows, stored_target, location, **write_options)
+    except DataError as error:
+        raise IngestError(f"{label}: {error}") from error
+
+
+def _as_dask_frame(frame: pd.DataFrame) -> Any:
+    """Wrap an in-memory DataFrame as a Dask DataFrame, without copying it."""
+    from dask_dml._compat.dask import join_partitions
+
+    starts = range(0, max(len(frame), 1), _PART_ROWS)
+    parts = [delayed(frame.iloc[start : start + _PART_ROWS], pure=False) for start in starts]
+    return join_partitions(parts, meta=frame.iloc[:0])
+
+
+@dataclass(frozen=True)
+class ColumnRoles:
+    """Which columns are features, which are encoded, and which are the target, ids or weights.
+
+    ``categorical`` maps a column to its categories, or to None if they must be inferred.
+    ``non_features`` maps "target", "ids" and "sample_weight" to the columns given for them.
+    """
+
+    features: list[str]
+    one_hot: frozenset[str]
+    categorical: Mapping[str, Sequence[Any] | None]
+    non_features: Mapping[str, str]
+
+    @property
+    def encoded(self) -> frozenset[str]:
+        """The features that are one-hot encoded."""
+        return self.one_hot | frozenset(self.categorical)
+
+
+def _move_index_to_columns(frame: Any, label: str) -> tuple[Any, list[str], list[str]]:
+    """Turn a DataFrame's named index levels into columns, as they would appear in a file.
+
+    Returns the new DataFrame and two lists of column names. The first lists the regular columns.
+    The second lists the former index levels and the unnamed columns, which are ignored unless an
+    argument of `ingest` names them.
+    """
+    index_names = [str(name) for name in getattr(frame.index, "names", [frame.index.name])]
+    has_unnamed_level = "None" in index_names
+    clashes_with_column = any(str(name) in index_names for name in frame.columns)
+    if has_unnamed_level or clashes_with_column:
+        index_names = []  # The index stays where it is, and cannot be used.
+    else:
+        frame = frame.reset_index()
+    names = [str(name) for name in frame.columns]
+    ignored = [name for name in names if name in index_names or _NO_NAME.fullmatch(name)]
+    columns = unique_names([name for name in names if name not in ignored], label)
+    unambiguous = [name for name in ignored if ignored.count(name) == 1]
+    return frame, columns, unambiguous
+
+
+def _assign_roles(columns: list[str], index: list[str], given: Mapping[str, Any]) -> ColumnRoles:
+    """Sort the columns into features, target, ids and weights, as the `ingest` arguments say.
+
+    The columns in ``index`` are used only if an argument names them.
+
+    Raises IngestError if the arguments name an unknown column or contradict each other.
+    """
+    one_hot = given["one_hot"]
+    categorical = given["categorical"]
+    list_arguments = {"drop": given["drop"], "one_hot": one_hot, "categorical": categorical}
+    for argument, value in list_arguments.items():
+        if isinstance(value, str):
+            raise IngestError(f"{argument} must be a list of columns: {argument}=[{value!r}]")
+    if given["target"] is None and given["ids"] is None:
+        raise IngestError(
+            f"target is needed: the column to predict, one of {shorten_list(columns)}; or, where "
+            "another party has it, ids, by which the stores are joined"
+        )
+    single_arguments = {name: given[name] for name in ("target", "ids", "sample_weight")}
+    non_features = {
+        argument: name for argument, name in single_arguments.items() if name is not None
+    }
+    used = list(non_features.items())
+    for argument, names in list_arguments.items():
+        used += [(argument, name) for name in names]
+    _check_used_columns(used, columns, index)
+
+    encoded_index = [name for name in index if name in (*one_hot, *categorical)]
+    excluded = {*non_features.values(), *given["drop"]}
+    features = [name for name in (*columns, *encoded_index) if name not in excluded]
+    if not features and "ids" not in non_features:
+        raise IngestError(
+            "no feature is left: all columns are target, weights or dropped. If other parties "
+            "have the features, give ids, by which the stores are joined"
+        )
+    categories = categorical if isinstance(categorical, Mapping) else dict.fromkeys(categorical)
+    return ColumnRoles(features, frozenset(one_hot), categories, non_features)
+
+
+def _check_used_columns(used: list[tuple[str, str]], columns: list[str], index: list[str]) -> None:
+    """Raise IngestError unless the pairs (argument, column) name existing columns, each once."""
+    for argument, name in used:
+        if name not in columns and name not in index:
+            near = difflib.get_close_matches(str(name), columns, n=1)
+            hint = f"did you mean {near[0]!r}? " if near else ""
+            raise IngestError(
+                f"{argument}: there is no column {name!r}; {hint}the columns are "
+                f"{shorten_list(columns)}"
+            )
+        arguments = [other for other, column in used if column == name]
+        if len(arguments) > 1:
+            listed = " and ".join(sorted(set(arguments)))
+            raise IngestError(f"column {name!r} is given more than once, in {listed}")
+
+
+def _check_types(columns: Mapping[str, ColumnSummary], roles: ColumnRoles, label: str) -> None:
+    """Raise an `IngestError` if a column has the wrong type for its use, such as text weights."""
+    # A column without any values has the type "", which suits every use.
+    types = {name: column.type for name, column in columns.items()}
+    for name, type_name in types.items():
+        if type_name == "mixed":
+            raise IngestError(f"column {name!r} mixes types: make them one, such as text")
+    unencoded = [name for name in roles.features if name not in roles.encoded]
+    non_numeric = {name: columns[name] for name in unencoded if types[name] not in (*NUMERIC, "")}
+    if non_numeric:
+        raise _non_numeric_error(non_numeric, label)
+
+    # The target and the encoded columns may hold numbers or text. These two are stricter.
+    special_types = {"sample_weight": NUMERIC, "ids": ("integer", "text")}
+    used = list(roles.non_features.items())
+    used += [("one_hot", name) for name in roles.one_hot]
+    used += [("categorical", name) for name in roles.categorical]
+    for argument, name in used:
+        allowed_types = special_types.get(argument, (*NUMERIC, "text"))
+        if types[name] not in (*allowed_types, ""):
+            raise IngestError(
+                f"column {name!r} of {label} is of kind {types[name]}, and {argument} needs one of "
+                f"{', '.join(allowed_types)}"
+            )
+
+
+def _non_numeric_error(columns: Mapping[str, ColumnSummary], label: str) -> IngestError:
+    """Return the error for features that are not numeric, with the remedies that suit them."""
+    examples = {}  # a value of each text column
+    described = []
+    for name, column in columns.items():
+        if column.type == "text":
+            examples[name] = _first_non_numeric(column)
+            described.append(f"{name} (text, such as {reprlib.repr(examples[name])})")
+        else:
+            described.append(f"{name} ({column.type})")
+    texts = list(examples)
+    others = [name for name in columns if name not in examples]
+
+    advice = []
+    if any(re.fullmatch(r"[-+]?\d+,\d+", example) for example in examples.values()):
+        advice.append("read numbers with a decimal comma from CSV files with decimal=','")
+    if texts:
+        advice.append(f"encode text with one_hot={texts}, or categorical={texts} for many values")
+    if others:
+        advice.append(f"make numbers of {others} in the source, such as the month of a date")
+    return IngestError(
+        f"columns of {label} are not numeric: {', '.join(described)}. You can {'; '.join(advice)}; "
+        f"or leave them out with drop={list(columns)}"
+    )
+
+
+def _first_non_numeric(column: ColumnSummary) -> str:
+    """Return a text column's most frequent non-numeric value, or a numeric one if it has none."""
+    names = list(column.categories.most_common())
+    is_non_numeric = np.isnan(parse_numbers(as_text(names), NumberFormat(), is_strict=True))
+    return names[int(np.argmax(is_non_numeric))]
+
+
+def _check_missing(summary: TableSummary, roles: ColumnRoles, missing: Missing, label: str) -> None:
+    """Raise an error for missing values that cannot be kept or dropped, and log dropped rows."""
+    n_rows = summary.n_rows
+    n_complete = sum(summary.complete)
+    if n_rows == 0:
+        raise IngestError(f"{label} has no rows")
+    missing_counts = {
+        name: column.n_missing for name, column in summary.columns.items() if column.n_missing
+    }
+    if missing == "keep":
+        missing_counts = {
+            name: count for name, count in missing_counts.items() if name not in roles.features
+        }
+    if not missing_counts:
+        return
+    listed = ", ".join(f"{name} ({count:,})" for name, count in missing_counts.items())
+    if missing == "error":
+        raise IngestError(
+            f"{label} has missing values: {listed}. Leave out these rows with missing='drop', keep "
+            "NaN with missing='keep', or leave out columns with drop=[...]"
+        )
+    if missing == "keep":
+        raise IngestError(
+            f"{label} has missing values where none can be kept: {listed}. Use missing='drop', "
+            "which leaves out all rows with a missing value"
+        )
+    if n_complete == 0:
+        raise IngestError(
+            f"{label} has missing values in every row: {listed}. Leave out columns with drop=[...]"
+        )
+    dropped = f"{n_rows - n_complete:,} of {n_rows:,}"
+    logger.warning("%s: %s rows are left out, since values are missing: %s", label, dropped, listed)
+
+
+def _choose_encoder(
+    columns: Mapping[str, ColumnSummary], roles: ColumnRoles, dtype: str | None, label: str
+) -> tuple[TableEncoder, dict[str, list[Any]]]:
+    """Return the feature encoder, and the categories of each column in ``roles.categorical``."""
+    encoders: list[Encoder] = []
+    categories = {}
+    for column in roles.features:
+        if column not in roles.encoded:
+            encoders.append(NumberEncoder(column, center=0.0, scale=1.0, is_plain=True))
+            continue
+        values = _list_categories(columns[column], column)
+        observed_names = [category_name(value) for value in values]
+        if column in roles.one_hot:
+            encoders.append(CategoryEncoder(column, observed_names, is_dense=True))
+        elif (given := roles.categorical[column]) is None:
+            categories[column] = values
+            encoders.append(CategoryEncoder(column, observed_names))
+        else:
+            categories[column] = list(given)
+            given_names = [category_name(value) for value in categories[column]]
+            _check_categories(observed_names, set(given_names), f"column {column!r} of {label}")
+            encoders.append(CategoryEncoder(column, given_names))
+
+    if dtype is None:
+        dtype = _choose_default_dtype(columns, roles)
+    if dtype not in ("float32", "float64"):
+        raise IngestError(f"dtype must be 'float32' or 'float64', found {dtype!r}")
+    return TableEncoder(encoders, np.dtype(dtype)), categories
+
+
+def _choose_default_dtype(columns: Mapping[str, ColumnSummary], roles: ColumnRoles) -> str:
+    """Return "float32" if the numeric features have that dtype, and otherwise "float64"."""
+    types = {columns[name].type for name in roles.features if name not in roles.encoded}
+    deciding_types = types - {"bool", ""}  # Booleans and columns without values fit either dtype.
+    return "float32" if deciding_types == {"single"} else "float64"
+
+
+def _check_categories(observed: Sequence[str], allowed: set[str], label: str) -> None:
+    unknown = [name for name in observed if name not in allowed]
+    if unknown:
+        raise IngestError(
+            f"{label} has values that are not among its categories: {shorten_list(unknown)}. Drop "
+            "their rows, or make them missing and pass missing='keep', which leaves them in no "
+            "category"
+        )
+
+
+def _list_categories(column: ColumnSummary, name: str) -> list[Any]:
+    """Return a column's distinct values, sorted. Raises `IngestError` if there are too many."""
+    if column.categories.n_uncounted or len(column.categories) > MAX_LABELS:
+        raise IngestError(
+            f"column {name!r} has more than {MAX_LABELS:,} distinct values, too many for categories"
+        )
+    dtype = _CATEGORY_DTYPES.get(column.type, np.dtype(np.float64))
+    categories: list[Any] = np.sort(cast_categories(column.categories.names, dtype)).tolist()
+    return categories
+
+
+def _choose_target(column: ColumnSummary, name: str) -> StoredTarget:
+    """Choose whether the target is stored as numbers or as indices into its sorted labels."""
+    if column.type == "text":
+        return StoredTarget.of_labels(np.array(_list_categories(column, name), dtype=object))
+    if column.type == "bool":
+        return StoredTarget.of_labels(np.array([False, True]))
+    dtypes = {"integer": np.int64, "single": np.float32}
+    return StoredTarget(np.dtype(dtypes.get(column.type, np.float64)))

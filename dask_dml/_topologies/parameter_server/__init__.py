@@ -1,0 +1,1 @@
+"""The sharded parameter server, and SGD that pulls from it and pushes to it."""

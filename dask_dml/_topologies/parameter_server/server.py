@@ -1,0 +1,362 @@
+"""The parameter server, which receives updates from peers and assigns them their next task.
+
+The parameters are divided into shards called *key ranges*, and two peers host each shard. The
+*primary* applies each update to its state and forwards it to the *replica*, which takes over if the
+primary dies. Replication is asynchronous, but the primary may only be a bounded number of updates
+ahead. If the primary dies with updates that it has not forwarded, the replica asks the peers to
+recompute them. A result is only final once both hosts have it.
+
+Both hosts apply the same updates in the same order, so their states are bit-for-bit identical. A
+replica that is new or has missed an update receives a snapshot of the whole state.
+
+References
+----------
+Li et al. 2014 (replicated parameter servers).
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dask_dml._topologies.membership import HOLD_S, Program, Registration, Spawn, Until
+from dask_dml._transport.message import Message, decode_message, encode_message
+from dask_dml._transport.progress import SweepLog
+from dask_dml._transport.rendezvous import Peer
+from dask_dml._utils import serialization
+
+# Maximum number of updates by which a primary may be ahead of its replica.
+_MAX_REPLICA_LAG = 256
+
+_NO_PEER = -1
+# In a "copy" message, this stands for the number of preceding updates if it holds a snapshot.
+_SNAPSHOT = -1
+
+_MOVED = Message("moved")
+_WAIT = Message("wait")
+
+
+class ServerState(ABC):
+    """The state of a parameter server, which decides which data block each peer evaluates next.
+
+    After evaluating a block, a peer sends the result in an update called a *report*. The state is
+    deterministic: the same updates in the same order give identical results.
+
+    - ``staleness``: how many evaluations a block may be ahead of the least-evaluated block, or None
+      for no limit.
+    """
+
+    result: Message | None = None  # set once the run has finished
+
+    def __init__(self, n_blocks: int, staleness: int | None = None) -> None:
+        self._staleness = staleness
+        self._holders = np.full(n_blocks, _NO_PEER)  # for each block, the peer that holds it
+        self._n_reports = np.zeros(n_blocks, int)  # how many times each block has been evaluated
+
+    def update(self, message: Message) -> bool:
+        """Apply an update, which is a report or a peer's announcement of the blocks that it holds.
+
+        Returns False if it is a duplicate, its sender has been replaced, or it is a report that
+        comes after the end of the run.
+        """
+        values = message.values
+        peer = values["member"]
+        is_announcement = "blocks" in values
+        if is_announcement:
+            return self._take_over_blocks(peer, values["blocks"])
+        is_from_holder = self._holders[values["block"]] == peer
+        if self.result is not None or not is_from_holder:
+            return False
+        return self._take_report(message)
+
+    def _take_over_blocks(self, peer: int, announced: tuple[int, ...]) -> bool:
+        """Give a peer its blocks, unless a later peer holds them. Return whether it gained any."""
+        # Peers are numbered as they join, and `_NO_PEER` is below all of them.
+        gained = [block for block in announced if self._holders[block] < peer]
+        self._holders[gained] = peer
+        return bool(gained)
+
+    def is_ready(self, peer: int) -> bool:
+        """Whether a peer can proceed without waiting for slower peers."""
+        if self.result is not None or peer not in self._holders or self._staleness is None:
+            return True
+        # How many reports the peer's next block is ahead of the slowest block.
+        lead = self._n_reports[self._choose_block(peer)] - self._n_reports.min()
+        return bool(lead < self._staleness)
+
+    def answer(self, message: Message) -> Message:
+        """Return the reply to a peer: its next task, or the result if the run has finished.
+
+        A peer that holds no block, as far as this state knows, gets the reply "unknown".
+        """
+        peer = message.values["member"]
+        if self.result is not None:
+            return self.result
+        return self._next_task(peer) if peer in self._holders else Message("unknown")
+
+    @abstractmethod
+    def log_sweeps(self, log: SweepLog) -> None:
+        """Bring the log up to date, unless training has ended."""
+
+    def _choose_block(self, peer: int) -> int:
+        """Return the one among a peer's blocks that has been evaluated least often."""
+        blocks = np.flatnonzero(self._holders == peer)
+        return int(blocks[np.argmin(self._n_reports[blocks])])
+
+    @abstractmethod
+    def _take_report(self, message: Message) -> bool:
+        """Apply the result of evaluating one block. Return False if it arrived out of sequence."""
+
+    @abstractmethod
+    def _next_task(self, peer: int) -> Message:
+        """Return a message with a peer's next block and the inputs needed to evaluate it."""
+
+    def _parts(self) -> tuple[object, ...]:
+        """Return the objects whose attributes make up the state."""
+        return (self,)
+
+    def save(self) -> Message:
+        """Return a snapshot of all attributes that are arrays, scalars, strings or dicts.
+
+        Other attributes are identical in all processes, so they need not be copied.
+        """
+        saved_types = (np.ndarray, np.generic, int, float, str, dict)
+        parts = [
+            {name: value for name, value in vars(part).items() if isinstance(value, saved_types)}
+            for part in self._parts()
+        ]
+        data, arrays = serialization.encode(parts)
+        return Message("state", {"data": data}, arrays)
+
+    def load(self, saved: Message) -> None:
+        """Restore the state from a snapshot made by `save`."""
+        parts = serialization.decode(serialization.Encoded(saved.values["data"], saved.arrays))
+        for part, attributes in zip(self._parts(), parts, strict=True):
+            vars(part).update(attributes)
+
+
+class ServerHost:
+    """Hosts one shard (``key_range``) of the parameter server, as its primary or its replica.
+
+    - ``state``: the initial state, which must be identical in all processes.
+    """
+
+    def __init__(self, registration: Registration, state: ServerState, key_range: int = 0) -> None:
+        self.state = state
+        self._registration = registration
+        self._key_range = key_range
+        self._n_updates = 0  # number of updates applied to the state
+        self._replica: Peer | None = None
+        self._needs_snapshot = True  # whether the replica needs a full snapshot
+        self._unconfirmed: list[Message] = []  # updates that the replica has not acknowledged
+        self._is_copying = False
+
+    def handle(self, message: Message) -> Program[Message]:
+        """Handle a message from another peer and return the reply.
+
+        A "copy" goes from the primary to the replica. All other messages are for the primary, so
+        any other host replies "moved", which makes the sender look up the hosts again.
+        """
+        registration = self._registration
+        if message.values["generation"] > registration.view.generation:
+            yield from registration.renew()
+        if message.kind == "copy":
+            return self._receive_copy(message)
+        if not self._is_primary:
+            return _MOVED
+        if message.kind == "update":
+            was_applied = self.state.update(message)
+            if was_applied:
+                yield from self._record_update(message)
+        is_still_primary = yield from self._replicate()
+        if not is_still_primary:
+            return _MOVED
+        if self.state.result is not None:
+            yield from registration.finish(self.state.result)
+            return self.state.result
+        return (yield from self._answer_when_ready(message))
+
+    def _record_update(self, message: Message) -> Program[None]:
+        """Count an update that the state has accepted, and queue it for the replica."""
+        self._n_updates += 1
+        self._unconfirmed.append(message)
+        self.state.log_sweeps(self._registration.sweep_log)
+        if self._n_updates % _MAX_REPLICA_LAG == 0:
+            # Refresh the membership now and then, because another host may have finished the fit
+            # and died before notifying this one.
+            yield from self._registration.renew()
+
+    def _answer_when_ready(self, message: Message) -> Program[Message]:
+        """Reply with the sender's next task, or with "wait", which makes it repeat its request.
+
+        It has to wait if it stays too far ahead of the others, or if the fit finishes meanwhile.
+        """
+        registration = self._registration
+        peer = message.values["member"]
+        is_ready = yield Until(lambda: self.state.is_ready(peer), HOLD_S)
+        # Only `handle` may give out the result, after replicating it. Otherwise this process, which
+        # may be the sender, could exit with the only copy.
+        has_just_finished = self.state.result is not None
+        if not is_ready or has_just_finished:
+            if peer == registration.number:
+                # This process may have been marked as inactive, which only a renewal reveals.
+                yield from registration.renew()
+            return _WAIT
+        return self.state.answer(message)
+
+    @property
+    def _is_primary(self) -> bool:
+        if self._registration.result is not None:
+            # The list of hosts is not updated after the fit ends, so it may name peers that exited.
+            return False
+        hosts = self._hosts
+        return bool(hosts) and hosts[0].number == self._registration.number
+
+    @property
+    def _hosts(self) -> list[Peer]:
+        return self._registration.view.hosts_of(self._key_range)
+
+    def _replicate(self) -> Program[bool]:
+        """Forward pending updates to the replica, and wait if it has fallen too far behind.
+
+        If the fit has finished, this waits until the replica has all updates. Returns False if this
+        host is not the primary.
+        """
+        registration = self._registration
+        while self._is_primary:
+            replica = self._refresh_replica()
+            if replica is None:
+                # Another process may have become the primary while this one was stalled. With no
+                # replica to tell us, we ask the rendezvous.
+                generation_before = registration.view.generation
+                yield from registration.renew()
+                if generation_before == registration.view.generation:
+                    return True
+                continue
+
+            is_up_to_date = not self._needs_snapshot and not self._unconfirmed
+            if is_up_to_date:
+                return True
+            if not self._is_copying:
+                self._is_copying = True
+                yield Spawn(self._send_copy(replica))
+            may_run_ahead = len(self._unconfirmed) <= _MAX_REPLICA_LAG and self.state.result is None
+            if may_run_ahead:
+                return True
+            yield Until(lambda: not self._is_copying, registration.view.reply_s)
+        return False
+
+    def _refresh_replica(self) -> Peer | None:
+        """Return the current replica. If it is new or there is none, replication starts afresh."""
+        hosts = self._hosts
+        replica = hosts[1] if len(hosts) > 1 else None
+        if replica is None or replica != self._replica:
+            self._replica = replica
+            self._needs_snapshot = True
+            self._unconfirmed = []
+        return replica
+
+    def _send_copy(self, replica: Peer) -> Program[None]:
+        """Bring the replica up to date. If that fails, it gets a snapshot next time."""
+        # While we wait for the reply, this list may grow, or be replaced if the replica changes.
+        unconfirmed = self._unconfirmed
+        n_sent = len(unconfirmed)
+        message = self._make_copy_message()
+        try:
+            reply = yield from self._registration.call(replica, message)
+        finally:
+            self._is_copying = False
+        is_same_replica = unconfirmed is self._unconfirmed
+        if is_same_replica:
+            self._needs_snapshot = reply is None or reply.kind != "copied"
+            del unconfirmed[:n_sent]
+
+    def _make_copy_message(self) -> Message:
+        """Pack the updates that the replica lacks, or a snapshot of the whole state."""
+        if self._needs_snapshot:
+            contents = [self.state.save()]
+            n_preceding_updates = _SNAPSHOT
+        else:
+            contents = self._unconfirmed
+            n_preceding_updates = self._n_updates - len(contents)
+        values = {
+            "key_range": self._key_range,
+            "generation": self._registration.view.generation,
+            "after": n_preceding_updates,
+            "n_updates": self._n_updates,
+        }
+        arrays = {
+            str(index): np.frombuffer(encode_message(message), np.uint8)
+            for index, message in enumerate(contents)
+        }
+        return Message("copy", values, arrays)
+
+    def _receive_copy(self, message: Message) -> Message:
+        """As the replica, apply the updates or the snapshot sent by the primary.
+
+        Updates that do not follow on from this state are refused as "incomplete". The primary then
+        sends a snapshot.
+        """
+        values = message.values
+        if values["generation"] < self._registration.view.generation or self._is_primary:
+            return _MOVED
+        self._replica = None  # If this host becomes the primary, it must start with a snapshot.
+        received = [decode_message(array.tobytes()) for array in message.arrays.values()]
+        if values["after"] == _SNAPSHOT:
+            self.state.load(received[0])
+        elif values["after"] == self._n_updates:  # They begin where our updates end.
+            for update in received:
+                self.state.update(update)
+        else:
+            return Message("incomplete")
+        self._n_updates = values["n_updates"]
+        return Message("copied")
+
+
+class ServerClient:
+    """Sends a peer's messages to whichever host is the primary of a parameter-server shard."""
+
+    def __init__(self, registration: Registration, key_range: int = 0) -> None:
+        self._registration = registration
+        self._key_range = key_range
+
+    def call(
+        self, kind: str, values: Mapping[str, object], arrays: Mapping[str, NDArray[np.generic]]
+    ) -> Program[Message]:
+        """Send a message to the server, retrying until it replies.
+
+        An update may be delivered several times, but the server applies it only once. If the server
+        does not know this peer, for example after losing its state, the message is replaced by one
+        that lists the peer's blocks. The server answers that with the peer's next task, so callers
+        must be ready to receive a task in reply to any message.
+        """
+        registration = self._registration
+        request = Message(kind, values, arrays)
+        while registration.result is None:
+            yield from registration.wait_for_peers()
+            view = registration.view
+            hosts = view.hosts_of(self._key_range)
+            if not hosts:
+                yield from registration.renew(self._key_range)
+                continue
+            header = {
+                "member": registration.number,
+                "generation": view.generation,
+                "key_range": self._key_range,
+            }
+            message = Message(request.kind, {**request.values, **header}, request.arrays)
+            # The timeout is longer because the server may wait for its replica or for slower peers.
+            reply = yield from registration.call(hosts[0], message, view.reply_s + HOLD_S)
+            if reply is None:
+                continue
+            if reply.kind == "wait":  # The message has arrived, so only its answer is still needed.
+                request = Message("next")
+            elif reply.kind == "unknown":
+                yield from registration.renew()
+                request = Message("update", {"blocks": registration.blocks})
+            else:
+                return reply
+        return registration.result

@@ -1,0 +1,1 @@
+"""Peer-to-peer training, in which workers average their parameters with their neighbors."""

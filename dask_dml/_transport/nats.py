@@ -1,0 +1,196 @@
+"""A transport through a NATS message broker, for processes that cannot connect to each other."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+import secrets
+import ssl
+from collections import Counter
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import TYPE_CHECKING
+
+from dask_dml._compat.distributed import LoopRunner
+from dask_dml._transport.message import (
+    CONNECT_S,
+    MAC_HEADER_BYTES,
+    Handler,
+    Message,
+    MessageAuthenticator,
+    Transport,
+    decode_message,
+    encode_message,
+)
+from dask_dml._utils.paths import without_secrets
+from dask_dml._utils.serialization import LENGTH
+from dask_dml.errors import TransportError
+
+if TYPE_CHECKING:
+    from nats.aio.msg import Msg
+
+logger = logging.getLogger(__name__)
+
+_RECONNECT_S = 0.1
+# Interval between pings, in seconds. The connection counts as lost after two unanswered pings.
+_PING_S = 1
+# Maximum timeout of a request while the connection to the broker is down, in seconds.
+_LOST_S = 2.0
+# Number of threads that handle requests. It is high because most of them wait for other processes.
+_THREADS = 32
+
+
+class MQTransport(Transport):
+    """Sends messages through a NATS server, so that processes only need outbound connections.
+
+    Each process subscribes to its own NATS subject, and receives replies on "<subject>.<call ID>".
+    Messages that exceed the broker's payload limit are sent in fragments. The broker may be shared
+    with other users, so every fragment is signed with a MAC.
+
+    - ``tls``: the TLS context to use if the broker requires TLS.
+    - ``dropped``: an attribute that counts the dropped messages by reason.
+    """
+
+    def __init__(
+        self, url: str, handler: Handler, key: bytes = b"", tls: ssl.SSLContext | None = None
+    ) -> None:
+        try:
+            from nats.aio.client import Client
+        except ImportError as error:
+            raise TransportError(
+                "transport='mq' needs the package nats-py: `pip install 'dask-dml[mq]'`"
+            ) from error
+        self.address = f"dml.{secrets.token_hex(16)}"
+        self.dropped: Counter[str] = Counter()
+        self._handler = handler
+        self._authenticator = MessageAuthenticator(key)
+        self._calls = itertools.count()
+        # The futures of unanswered requests, keyed by the subject on which the reply will arrive.
+        self._pending_replies: dict[str, Future[Message | None]] = {}
+        self._incomplete: dict[str, bytearray] = {}  # partially received messages
+        self._pool = ThreadPoolExecutor(_THREADS, thread_name_prefix="dml-mq-answer")
+        self._client = Client()
+        self._last_error: Exception | None = None
+        self._redacted_url = without_secrets(url)
+        self._runner = LoopRunner()
+        self._runner.start()
+        try:
+            self._runner.run_sync(self._connect, url, tls)
+        except Exception as error:
+            self.close()
+            raise TransportError(
+                f"the message broker at {self._redacted_url} cannot be used: "
+                f"{self._last_error or error!r}. Check that it runs on a port that is open to all "
+                "workers, and check `dml.mq.url` in Dask's configuration"
+            ) from error
+
+    def call(self, to: str, message: Message, timeout_s: float) -> Message | None:
+        reply_subject = f"{self.address}.{next(self._calls)}"
+        future: Future[Message | None] = Future()
+        self._pending_replies[reply_subject] = future
+        self._publish(to, message, reply_subject)
+        if not self._client.is_connected:
+            timeout_s = min(timeout_s, _LOST_S)
+        try:
+            return future.result(timeout_s)
+        except TimeoutError:
+            return None
+        finally:
+            del self._pending_replies[reply_subject]
+
+    def get_connection_error(self, to: str) -> str:
+        if self._client.is_connected:
+            return ""
+        reason = str(self._last_error or "") or "it does not answer"
+        return f"the message broker at {self._redacted_url}: {reason}"
+
+    def close(self) -> None:
+        if self._runner.is_started():
+            self._runner.run_sync(self._disconnect)
+            self._runner.stop()
+        self._pool.shutdown(wait=False, cancel_futures=True)
+
+    async def _connect(self, url: str, tls: ssl.SSLContext | None) -> None:
+        async with asyncio.timeout(CONNECT_S):
+            await self._client.connect(
+                url,
+                tls=tls,
+                reconnect_time_wait=_RECONNECT_S,  # type: ignore[arg-type]
+                max_reconnect_attempts=-1,
+                ping_interval=_PING_S,
+                error_cb=self._note_error,
+            )
+            for subject in (self.address, f"{self.address}.*"):  # for requests, and for replies
+                await self._client.subscribe(subject, cb=self._receive)
+            # `flush` pings the server and waits for its reply. The first ping may be sent before
+            # the subscriptions, so only a second one guarantees that they are active.
+            await self._client.flush()
+            await self._client.flush()
+
+    async def _disconnect(self) -> None:
+        # The client first sends what it has buffered, which fails or hangs if the broker is lost.
+        try:
+            async with asyncio.timeout(_LOST_S):
+                await self._client.close()
+        except Exception as error:  # noqa: BLE001 - the type depends on the state of the socket
+            await self._note_error(error)
+
+    async def _note_error(self, error: Exception) -> None:
+        self._last_error = error
+        logger.debug("message broker: %r", error)
+
+    def _publish(self, to: str, message: Message, reply_subject: str = "") -> None:
+        """Start sending a message in the transport's event loop, without waiting for it."""
+        publishing = self._publish_fragments(to, encode_message(message), reply_subject)
+        try:
+            asyncio.run_coroutine_threadsafe(publishing, self._runner.loop.asyncio_loop)
+        except RuntimeError:  # the transport was closed
+            publishing.close()
+
+    async def _publish_fragments(self, to: str, frame: bytes, reply_subject: str) -> None:
+        """Publish a message in fragments, each prefixed with the length of the whole message."""
+        fragment_bytes = self._client.max_payload - MAC_HEADER_BYTES - LENGTH.size
+        for start in range(0, len(frame), fragment_bytes):
+            fragment = LENGTH.pack(len(frame)) + frame[start : start + fragment_bytes]
+            signed = self._authenticator.sign(to + reply_subject, fragment)
+            await self._client.publish(to, signed, reply_subject)
+
+    async def _receive(self, fragment: Msg) -> None:
+        """Process a fragment, and pass a complete message to the waiting caller or the handler."""
+        # An empty fragment is the broker's notice that nobody listens, so the reply is None.
+        message: Message | None = None
+        if fragment.data:
+            message = self._reassemble(fragment)
+            if message is None:  # It is incomplete, or was rejected.
+                return
+        # A reply arrives on the subject of its call, and a request on this transport's address.
+        future = self._pending_replies.get(fragment.subject)
+        if future is not None and not future.done():
+            future.set_result(message)
+        elif message is not None and fragment.subject == self.address:
+            self._pool.submit(self._reply, message, fragment.reply)
+
+    def _reassemble(self, fragment: Msg) -> Message | None:
+        """Append a fragment to its message, and return the message once it is complete.
+
+        Until then the result is None, as it is for a fragment that fails authentication.
+        """
+        # Together, the two subjects identify the message that the fragment belongs to.
+        subjects = fragment.subject + fragment.reply
+        if rejection := self._authenticator.verify(subjects, fragment.data):
+            self.dropped[rejection] += 1
+            return None
+        # A fragment holds a signature, the length of the whole message, and a piece of it.
+        frame = self._incomplete.pop(subjects, bytearray())
+        frame += fragment.data[MAC_HEADER_BYTES + LENGTH.size :]
+        (message_bytes,) = LENGTH.unpack_from(fragment.data, MAC_HEADER_BYTES)
+        if len(frame) == message_bytes:
+            return decode_message(frame)
+        self._incomplete[subjects] = frame
+        return None
+
+    def _reply(self, message: Message, reply_subject: str) -> None:
+        try:
+            self._publish(reply_subject, self._handler(message))
+        except Exception:
+            logger.exception("the handler of %s failed at %r", self.address, message.kind)

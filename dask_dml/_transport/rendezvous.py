@@ -1,0 +1,220 @@
+"""Tells the peers of a fit where the others are.
+
+The *rendezvous* is the registry of peers. It runs on the scheduler, which is the first to learn of
+dead workers. It numbers the peers in the order in which they join, and increments a version number,
+the *generation*, whenever the membership changes. It also selects which peers host the parameter
+server. The model's parameters are divided into shards called *key ranges*, and two peers host each
+shard.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping
+from dataclasses import astuple, dataclass, field, replace
+
+from dask_dml._transport.message import Message
+from dask_dml._transport.progress import Heartbeat, ProgressBoard
+
+# A peer that does not reply within `_REPLY_S` seconds is presumed dead. If the peer turns out to be
+# alive but slow, the timeout is doubled for all peers, up to `_MAX_REPLY_S`.
+_REPLY_S = 0.35
+_MAX_REPLY_S = 20.0
+# A fit fails if peers can reach the scheduler but cannot connect to each other for a total of
+# `_BLOCKED_S` seconds. The total is reset after `_BLOCKED_RESET_S` seconds without such an error.
+_BLOCKED_S = 8.0
+_BLOCKED_RESET_S = 10.0
+_HOSTS_PER_SHARD = 2  # a primary and a replica
+
+
+@dataclass(frozen=True, slots=True)
+class Peer:
+    """One of the processes that train a model together, with the data blocks that it holds."""
+
+    number: int
+    address: str
+    blocks: tuple[int, ...]
+    worker: str
+
+
+@dataclass(frozen=True, slots=True)
+class View:
+    """A snapshot of the active peers, listed in the order in which they joined.
+
+    ``generation`` is its version number, which increases whenever the membership changes.
+    """
+
+    generation: int = -1
+    peers: tuple[Peer, ...] = ()
+    # For each shard ("key range") of the parameter server, the numbers of the peers that host it:
+    # first the primary, then the replica.
+    hosts: Mapping[int, tuple[int, ...]] = field(default_factory=dict)
+    reply_s: float = _REPLY_S  # timeout for requests between peers
+
+    def hosts_of(self, key_range: int) -> list[Peer]:
+        """Return the peers that host a parameter-server shard: the primary, then the replica."""
+        numbers = self.hosts.get(key_range, ())
+        return [peer for number in numbers for peer in self.peers if peer.number == number]
+
+
+class Rendezvous:
+    """The registry of a fit's peers, which tells each of them who else is active (see `View`).
+
+    A peer that others report as unresponsive counts as inactive until it contacts this registry
+    again. If a new peer joins with data blocks that an earlier peer holds, the new peer takes them
+    over. ``now`` is a function that returns the current time in seconds.
+    """
+
+    def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
+        self._now = now
+        self._generation = 0
+        self._view: dict[str, object] = {}  # the peers and hosts of this generation
+        self._reply_s = _REPLY_S
+        self._peers: dict[int, Peer] = {}
+        # For each parameter-server shard, the peer numbers of its primary and its replica.
+        self._hosts: dict[int, list[int]] = {0: []}
+        self._silent: set[int] = set()  # peers that were reported as unresponsive
+        self._unreachable: set[int] = set()  # peers to which another peer failed to connect
+        self._blocked_s = 0.0
+        self._last_error_s = -math.inf
+        self._n_joined = 0
+        self._result: Message | None = None
+        self._board = ProgressBoard(now)
+        self._is_stopped = False
+
+    def handle(self, message: Message) -> Message:
+        """Handle a message from a peer or from the driver, and return the reply.
+
+        Once the driver has stopped the fit, peers get the reply "unknown", which makes them exit.
+        """
+        if message.kind == "status":
+            n_blocks = sum(len(peer.blocks) for peer in self._peers.values())
+            status = self._board.get_status(message.values["first_sweep"], n_blocks)
+            return Message("status", status._asdict())
+        if message.kind == "stop":
+            self._is_stopped = True
+        if self._is_stopped:
+            return Message("unknown")
+        if message.kind == "heartbeat":
+            self._board.record(Heartbeat(**message.values))
+            return Message("continue", {"heartbeat_s": self._board.heartbeat_s})
+        return self._update_membership(message)
+
+    def _update_membership(self, message: Message) -> Message:
+        """Handle a peer's message. Reply with the active peers, or the result if the fit ended."""
+        values = message.values
+        sender = values.get("member", -1)  # A peer that is joining has no number yet.
+        if message.kind == "finish" and self._result is None:
+            self._result = Message("finished", values["result"], message.arrays)
+        elif message.kind == "accuse" and self._result is None:
+            self._exclude(sender, values["accused"], values.get("obstacle", ""))
+        if self._result is not None:
+            return self._result
+
+        if message.kind == "join":
+            sender = self._join(values["worker"], values["address"], values["blocks"])
+        else:
+            # A key range gets its hosts when a peer first asks for it.
+            self._hosts.setdefault(values.get("key_range", 0), [])
+        self._mark_as_active(sender)
+        self._choose_hosts()
+        return self._publish_view(sender)
+
+    def _mark_as_active(self, number: int) -> None:
+        """Note that a peer is alive. If it was reported for a timeout, replies get more time."""
+        was_merely_slow = number in self._silent and number not in self._unreachable
+        if was_merely_slow:
+            self._reply_s = min(2.0 * self._reply_s, _MAX_REPLY_S)
+        self._silent.discard(number)
+
+    def _publish_view(self, number: int) -> Message:
+        """Return the `View` for the peer ``number``. Any change to it begins a new generation."""
+        active = [peer for peer in self._peers.values() if peer.number not in self._silent]
+        view: dict[str, object] = {
+            "members": [astuple(peer) for peer in active],
+            "hosts": {key_range: tuple(hosts) for key_range, hosts in self._hosts.items()},
+        }
+        if view != self._view:
+            self._generation += 1
+            self._view = view
+        header = {"member": number, "generation": self._generation, "reply_s": self._reply_s}
+        return Message("view", view | header)
+
+    def remove_worker(self, worker: str) -> None:
+        """Remove the peers that ran on a worker that has left."""
+        self._peers = {
+            number: peer for number, peer in self._peers.items() if peer.worker != worker
+        }
+        self._board.remove_worker(worker)
+
+    def _join(self, worker: str, address: str, blocks: tuple[int, ...]) -> int:
+        """Add a peer, take its blocks away from earlier peers, and return its number."""
+        for peer in list(self._peers.values()):
+            remaining = tuple(block for block in peer.blocks if block not in blocks)
+            if remaining:
+                self._peers[peer.number] = replace(peer, blocks=remaining)
+            else:
+                del self._peers[peer.number]
+        number = self._n_joined
+        self._n_joined += 1
+        self._peers[number] = Peer(number, address, blocks, worker)
+        return number
+
+    def _exclude(self, accuser: int, accused: int, connection_error: str) -> None:
+        """Mark the peer ``accused`` as inactive, after ``accuser`` got no reply from it.
+
+        ``connection_error`` is "" if the request merely timed out. The fit fails if connection
+        errors persist, for example because of a firewall.
+        """
+        if accused not in self._peers:
+            return
+        # Contacting us takes a peer off `_silent`, but not off `_unreachable`. So a peer that is
+        # only in the latter is alive, but cut off from other peers.
+        is_alive_but_cut_off = accused in self._unreachable and accused not in self._silent
+        self._silent.add(accused)
+        # Replace the peer as a parameter-server host now, since its state will be out of date.
+        self._choose_hosts()
+        if not connection_error:
+            self._unreachable.discard(accused)
+            return
+
+        self._update_blocked_time(is_alive_but_cut_off)
+        self._unreachable.add(accused)
+        if self._blocked_s > _BLOCKED_S and accuser in self._peers:
+            reason = (
+                f"the worker {self._peers[accuser].worker} reaches the scheduler, but not "
+                f"{connection_error}. Open this port to all workers, or route their messages "
+                "through a broker that all of them can reach: use Runtime(transport='mq') and set "
+                "`dml.mq.url` in Dask's configuration to the broker's address"
+            )
+            self._result = Message("failed", {"reason": reason})
+
+    def _update_blocked_time(self, is_alive_but_cut_off: bool) -> None:
+        """After a connection error, add up how long live peers have been cut off."""
+        now_s = self._now()
+        since_last_error_s = now_s - self._last_error_s
+        self._last_error_s = now_s
+        if since_last_error_s > _BLOCKED_RESET_S:
+            self._blocked_s = 0.0
+        elif is_alive_but_cut_off:
+            self._blocked_s += since_last_error_s
+
+    def _choose_hosts(self) -> None:
+        """Give every parameter-server shard a primary and a replica among the active peers.
+
+        If a primary is lost, its replica becomes the primary and another peer becomes the replica.
+        """
+        active = [number for number in self._peers if number not in self._silent]
+        for hosts in self._hosts.values():  # Each list is updated in place; its primary is first.
+            hosts[:] = [number for number in hosts if number in active]
+            n_vacancies = _HOSTS_PER_SHARD - len(hosts)
+            candidates = [number for number in active if number not in hosts]
+            hosts.extend(self._sort_by_load(candidates)[:n_vacancies])
+
+    def _sort_by_load(self, numbers: list[int]) -> list[int]:
+        """Sort peers by how many shards they host as the primary, and then in any role."""
+        n_as_primary = Counter(hosts[0] for hosts in self._hosts.values() if hosts)
+        n_as_host = Counter(number for hosts in self._hosts.values() for number in hosts)
+        return sorted(numbers, key=lambda number: (n_as_primary[number], n_as_host[number]))

@@ -1,0 +1,167 @@
+"""Packs tasks into opaque bytes that only the worker unpickles.
+
+Dask unpickles a task in the worker's event loop, where our slow imports would stop the heartbeats
+and race with the imports of other threads. A packed task is unpickled in the thread that runs it,
+after `FIRST_IMPORTED`. Packing also lets a party's tasks be sealed.
+"""
+
+from __future__ import annotations
+
+import io
+import operator
+import pickle
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from dataclasses import dataclass
+from importlib import import_module
+from typing import Any, TypeVar
+
+import cloudpickle
+from dask.core import flatten
+from dask.optimization import cull
+from dask.task_spec import GraphNode, List, Task, TaskRef
+from dask.typing import Key
+
+from dask_dml._utils.functions import CallOnLoad
+
+C = TypeVar("C")
+
+_PACKAGE = __name__.partition(".")[0].encode()
+# Before a worker thread runs one of our tasks, it imports these modules in this order. If two
+# threads imported them in different orders they could deadlock, and Python would resolve that by
+# giving one thread a partially initialized module.
+FIRST_IMPORTED = (
+    "dask_dml",
+    "dask_dml._runtime.runtime",
+    "scipy.sparse",
+    "dask_dml.linear_model._kernels",
+    "dask_dml._faults.worker_plugins",
+    "dask_dml._distributed.block_manager",
+)
+
+
+def packed_function(function: Callable[..., Any]) -> bytes:
+    """Pickle a function of this package so that unpickling it first imports `FIRST_IMPORTED`.
+
+    The fixed import order makes it safe for several threads to unpickle at the same time.
+    """
+    modules = [CallOnLoad(import_module, name) for name in FIRST_IMPORTED]
+    # Unpickling evaluates `[*modules, function][-1]`.
+    return pickle.dumps(CallOnLoad(operator.getitem, [*modules, function], -1))
+
+
+class _TaskPickler(cloudpickle.Pickler):
+    """A pickler that writes an index in place of each reference to another task's result.
+
+    The references themselves are collected in ``references``.
+    """
+
+    def __init__(self, file: io.BytesIO, reference_type: type[Any]) -> None:
+        super().__init__(file, protocol=pickle.HIGHEST_PROTOCOL)
+        self._reference_type = reference_type
+        # Maps the key of each task that is referred to, to (its number, the reference).
+        self.references: dict[Hashable, tuple[int, Any]] = {}
+
+    def persistent_id(self, value: Any) -> int | None:
+        """Number each reference to another task by its key; None means "pickle as usual"."""
+        if not isinstance(value, self._reference_type):
+            return None
+        index, _ = self.references.setdefault(value.key, (len(self.references), value))
+        return index
+
+
+class _TaskUnpickler(pickle.Unpickler):
+    """An unpickler that replaces the indices written by `_TaskPickler` with the tasks' results."""
+
+    def __init__(self, packed: bytes, values: Sequence[object]) -> None:
+        super().__init__(io.BytesIO(packed))
+        self._values = values
+
+    def persistent_load(self, index: int) -> object:
+        return self._values[index]
+
+
+def call_packed(packed: bytes, values: Sequence[object]) -> Any:
+    """Unpickle and call a function on a worker, given the results of the tasks it refers to."""
+    function, arguments = _TaskUnpickler(packed, values).load()
+    return function(*arguments)
+
+
+CALL_PACKED = packed_function(call_packed)
+
+
+def pack_call(
+    function: Callable[..., Any],
+    arguments: Sequence[object],
+    reference_type: type[Any],
+    caller: bytes = CALL_PACKED,
+) -> tuple[Callable[..., Any], Task, bytes, list[Any]]:
+    """Pack ``function(*arguments)`` into a Dask task tuple: a callable and three arguments.
+
+    ``arguments`` may contain instances of ``reference_type`` at any depth. Each one stands for the
+    result of the task that its ``key`` attribute names. These references are not pickled. They are
+    listed in the last item of the tuple, so that Dask can see the task's dependencies.
+
+    ``caller`` is the `packed_function` that makes the call on the worker, like `call_packed`.
+    """
+    file = io.BytesIO()
+    packer = _TaskPickler(file, reference_type)
+    packer.dump((function, arguments))
+    references = [reference for _, reference in packer.references.values()]
+    # The worker evaluates `pickle.loads(caller)(pickled_call, results_of_references)`.
+    return operator.call, Task(None, pickle.loads, caller), file.getvalue(), references
+
+
+def packed_tasks(collections: Sequence[C]) -> list[C]:
+    """Return equivalent dask collections whose tasks import this package in a safe order.
+
+    Every task that refers to this package is pickled into bytes, which only the worker unpickles.
+    The keys do not change.
+    """
+    lazy: Sequence[Any] = collections
+    graphs = [collection.__dask_graph__() for collection in lazy]
+    distinct_graphs = {id(graph): graph for graph in graphs}.values()
+    tasks = {key: task for graph in distinct_graphs for key, task in dict(graph).items()}
+    output_keys = (key for collection in lazy for key in flatten(collection.__dask_keys__()))
+    # An optimized graph omits the keys of persisted data, since the scheduler already has them.
+    needed, _ = cull(tasks, [key for key in output_keys if key in tasks])
+    packed = {key: _pack_task(key, task) for key, task in needed.items()}
+    rebuilt = []
+    for collection in lazy:
+        rebuild, arguments = collection.__dask_postpersist__()
+        rebuilt.append(rebuild(packed, *arguments))
+    return rebuilt
+
+
+@dataclass(frozen=True)
+class _Dependency:
+    """A reference to another task's result, which `pack_call` leaves out of the pickle.
+
+    `TaskRef` cannot serve here, because the task being pickled contains `TaskRef` objects itself.
+    """
+
+    key: Key
+
+
+def _pack_task(key: Hashable, task: object) -> object:
+    """Pack a task if its pickle mentions this package."""
+    if type(task) is not Task:
+        return task
+    buffers: list[pickle.PickleBuffer] = []  # Arrays go here, and are neither copied nor searched.
+    if _PACKAGE not in cloudpickle.dumps(task, buffer_callback=buffers.append):
+        return task
+    return pack_node(task, key, renamed={})
+
+
+def pack_node(
+    node: GraphNode, key: Hashable, renamed: Mapping[Key, Key], caller: bytes = CALL_PACKED
+) -> Task:
+    """Pickle a node of a task graph into a new task ``key``, which only a worker unpickles.
+
+    ``renamed`` holds the new keys of those dependencies whose keys change too. ``caller`` is the
+    pickled function that unpacks and runs the node.
+    """
+    # A node is a function of one dict, which has the results of its dependencies by their old keys.
+    inputs = {old_key: _Dependency(renamed.get(old_key, old_key)) for old_key in node.dependencies}
+    call, load_caller, packed, dependencies = pack_call(node, [inputs], _Dependency, caller)
+    references = [TaskRef(dependency.key) for dependency in dependencies]
+    return Task(key, call, load_caller, packed, List(*references))
