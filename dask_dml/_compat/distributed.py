@@ -7,14 +7,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import operator
-import pickle
 from collections.abc import Callable, Collection, Coroutine, Hashable, Iterable, Iterator, Mapping
 from concurrent.futures import Executor
 from concurrent.futures import Future as ThreadFuture
 from contextlib import contextmanager
 from functools import partial
-from pkgutil import resolve_name
 from typing import Any, NamedTuple, TypeVar
 
 import dask
@@ -32,7 +29,6 @@ from distributed import (
 from tornado.ioloop import PeriodicCallback
 
 from dask_dml._compat.versions import internals_of, require_attributes
-from dask_dml._utils.functions import CallOnLoad
 
 with internals_of("dask"):
     from dask._task_spec import convert_legacy_graph
@@ -77,7 +73,6 @@ __all__ = [
     "get_versions",
     "holding_cancelled_tasks",
     "in_loop",
-    "install_scheduler_plugin",
     "intercept_waits",
     "is_around_task",
     "is_connected",
@@ -367,15 +362,6 @@ def retry_key(client: Client, key: Hashable) -> None:
     `Future.retry` raises a KeyError if the client holds no future of such an ancestor.
     """
     client.sync(call_scheduler, client, "retry", keys=[key])
-
-
-def install_scheduler_plugin(client: Client, module: str, class_name: str) -> None:
-    """Have the scheduler import and create a plugin, unless it already has one of that name."""
-    # When the scheduler unpickles these, the first imports the class, and the second calls it.
-    plugin_class = CallOnLoad(resolve_name, f"{module}:{class_name}")
-    plugin = CallOnLoad(operator.call, plugin_class)
-    request = partial(call_scheduler, client, "register_scheduler_plugin")
-    client.sync(request, plugin=pickle.dumps(plugin), idempotent=True)
 
 
 def extend_metrics(scheduler: Scheduler, render: Callable[[], bytes]) -> None:

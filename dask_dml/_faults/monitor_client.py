@@ -23,7 +23,6 @@ from dask_dml._compat.distributed import (
     disconnect_from,
     dumps,
     in_loop,
-    install_scheduler_plugin,
     is_connected,
     loads,
     runs_its_scheduler,
@@ -37,6 +36,7 @@ from dask_dml._faults.client import (
 )
 from dask_dml._faults.fault_events import FEED, TOPIC, FaultEvent, log_fault, make_fault_event
 from dask_dml._faults.policy import FaultPolicy, Restriction
+from dask_dml._faults.scheduler_plugin import FaultMonitor
 from dask_dml._faults.shortage import Shortage, fetch_shortage
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.version import __version__
@@ -45,7 +45,6 @@ from dask_dml.errors import ClusterError, FaultWarning
 
 logger = logging.getLogger(__name__)
 
-_PLUGIN_MODULE = "dask_dml._faults.scheduler_plugin"
 _CLOSE_S = 5.0
 _DEPARTURES = ("worker-lost", "worker-left", "worker-evicted")
 # Kinds of events that delay a round.
@@ -281,7 +280,7 @@ class MonitorClient:
     def _start(self) -> None:
         """Install the monitor, register the run, and adopt what the monitor already knows."""
         # This is a no-op if the scheduler already has a plugin of this name.
-        install_scheduler_plugin(self.client, _PLUGIN_MODULE, "FaultMonitor")
+        self.client.register_plugin(FaultMonitor())
         demands = dumps((self._policy, self.restriction, self._enclosing_runs))
         unavailable, self.has_workers, failures = self.call(
             "dml_watch", client=self.client.id, version=__version__, demands=demands
@@ -323,7 +322,7 @@ def _monitors_of(client: Client) -> set[MonitorClient]:
         client.subscribe_topic(FEED, receive)
     # Errors can be ignored here, because registering the plugin will fail too and report the cause.
     with suppress(*SCHEDULER_ERRORS):
-        import_on_scheduler(client, _PLUGIN_MODULE)
+        import_on_scheduler(client, FaultMonitor.__module__)
     return monitors
 
 
