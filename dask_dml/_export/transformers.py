@@ -240,6 +240,10 @@ def _translate_imputer(step: SimpleImputer, features: StepFeatures) -> StepFeatu
         if is_text:
             outputs.append(_impute_text(feature, marker, statistic))
             continue
+        if _has_text([statistic]):  # such as an interval or a date
+            raise CannotExportError(
+                f"it fills in values such as {statistic!r}: convert them to text or to numbers"
+            )
         x = as_number(feature)
         was_empty_in_fit = pd.isna(statistic)
         if step.keep_empty_features or not was_empty_in_fit:

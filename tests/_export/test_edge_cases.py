@@ -165,6 +165,15 @@ REFUSED = {
         lambda: fit(pd.DataFrame({"x": pd.cut(Y, 3)}), OneHotEncoder(), Ridge()),
         "OneHotEncoder cannot .* categories such as .* convert them",
     ),
+    "intervals in an imputer": (
+        lambda: fit(
+            pd.DataFrame({"x": pd.cut(Y, 3)}),
+            SimpleImputer(strategy="most_frequent"),
+            OneHotEncoder(),
+            Ridge(),
+        ),
+        "SimpleImputer cannot .* values such as Interval.* convert them",
+    ),
     "bytes": (lambda: fit(TABLE.assign(key=[b"a", b"b"] * 100)), "column 'key' holds bytes"),
     "no model": (lambda: TableVectorizer().fit(TABLE), "the last step must be"),
     "an offset": (
