@@ -407,6 +407,10 @@ class Job:
                 break
             except (OSError, CancelledError) as error:
                 cause = error
+            except RuntimeError as error:
+                if is_connected(client):
+                    raise
+                cause = error  # Dask has just given up reconnecting, and closed its connections.
             finally:
                 future.cancel()  # ends the request after Ctrl-C
 

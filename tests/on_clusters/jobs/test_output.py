@@ -13,6 +13,7 @@ import dask.dataframe as dd
 import numpy as np
 import pandas as pd
 import pytest
+from distributed import Client
 from scipy import stats
 from sklearn.calibration import CalibratedClassifierCV
 from sklearn.pipeline import make_pipeline
@@ -23,12 +24,14 @@ from support.networks import nn, require_torch
 
 import dask_dml as dml
 from dask_dml._engine import checkpoint
+from dask_dml._jobs import handle
 from dask_dml._jobs import output as job_output
 from dask_dml._jobs.outbox import Outbox
 from dask_dml.errors import (
     ClusterError,
     DataError,
     FaultWarning,
+    FitError,
     IncompatibleError,
     StoreError,
     StoreExistsError,
@@ -327,3 +330,18 @@ def test_a_job_that_was_cancelled_before_it_had_a_state_frees_its_output(output,
     wait_until(lambda: read_status(output)["status"] == "cancelled", "the end is written")
     dml.submit(Ridge(), X, Y, output=output).result(DEADLINE_S)
     assert isinstance(dml.load_model(output), Ridge)
+
+
+def test_a_client_that_closes_just_before_a_request_says_how_to_attach(threaded, monkeypatch):
+    def close_first(client, request):
+        client.close()
+        return in_loop(threaded, request)
+
+    name = dml.submit(Ridge(), X, Y).name
+    dml.attach(name).result(DEADLINE_S)
+    in_loop = handle.in_loop
+    with Client(threaded.scheduler.address):
+        job = dml.attach(name)
+        monkeypatch.setattr(handle, "in_loop", close_first)
+        with pytest.raises(FitError, match=r"dask_dml\.attach"):
+            job.logs()
