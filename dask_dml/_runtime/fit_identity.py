@@ -82,11 +82,18 @@ def _get_parameters(estimator: BaseEstimator) -> dict[str, object]:
         or isinstance(estimator, FrozenEstimator)
         or not is_installed(type(estimator).__module__)
     )
-    return {
+    parameters = {
         name: value if may_use_fitted_models else _as_unfitted(value)
         for name, value in estimator.get_params(deep=False).items()
         if _has_effect(estimator, name)
     }
+    if isinstance(weights := parameters.get("class_weight"), dict):
+        # Equal weights may be written in another order, or as integers.
+        parameters["class_weight"] = {
+            (label, float(weight) if isinstance(weight, Real) else repr(weight))
+            for label, weight in weights.items()
+        }
+    return parameters
 
 
 def _as_unfitted(value: object) -> object:
@@ -96,11 +103,7 @@ def _as_unfitted(value: object) -> object:
     if isinstance(value, list | tuple):
         return list(map(_as_unfitted, value))
     if isinstance(value, dict):
-        # Equal weights of classes may be written in another order, or as integers.
-        return [
-            (key, float(item) if isinstance(item, Real) else _as_unfitted(item))
-            for key, item in sorted(value.items(), key=lambda pair: str(pair[0]))
-        ]
+        return {key: _as_unfitted(item) for key, item in value.items()}
     return value
 
 

@@ -10,6 +10,7 @@ import dask.array as da
 import numpy as np
 import pytest
 from sklearn.base import clone
+from sklearn.preprocessing import FunctionTransformer
 
 import dask_dml as dml
 from dask_dml._runtime.fit_identity import identify_fit
@@ -90,6 +91,12 @@ def test_the_other_arguments_of_fit_count_too(tmp_path):
     incremental = SGDRegressor(checkpoint=tmp_path / "b").partial_fit(X, Y)
     with pytest.raises(IncompatibleError, match="before partial_fit"):
         incremental.partial_fit(X, Y)
+
+
+def test_the_order_and_the_types_in_a_dict_may_matter():
+    options = [{"a": 1, "b": 2}, {"b": 2, "a": 1}, {"a": 1.0, "b": 2}]
+    identities = {str(identify_fit(FunctionTransformer(kw_args=each), {})) for each in options}
+    assert len(identities) == len(options)
 
 
 def test_nothing_is_hashed_unless_state_is_stored(monkeypatch):
