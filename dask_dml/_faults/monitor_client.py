@@ -260,12 +260,12 @@ class MonitorClient:
         except SCHEDULER_ERRORS as error:
             _monitors_of(self.client).discard(self)
             self.is_watching = False
-            if isinstance(error, OSError) or not is_connected(self.client):
+            if not is_connected(self.client):
                 return  # The call's next request reports the lost connection.
             raise ClusterError(
                 f"the scheduler at {address_of(self.client)} cannot watch the workers "
-                f"({type(error).__name__}: {error}): install dask_dml {__version__} on it, and "
-                "allow plugins there"
+                f"({type(error).__name__}: {error}): check that it still runs, "
+                f"install dask_dml {__version__} on it, and allow plugins there"
             ) from error
 
     def _start_with_retry(self) -> None:
@@ -273,8 +273,8 @@ class MonitorClient:
             self._start()
         except SilentSchedulerError:
             raise
-        except ClusterError:
-            # An earlier fit's plugin may have removed itself just as we tried to reuse it.
+        except (ClusterError, OSError):
+            # An earlier fit's plugin may have just removed itself, or a connection was stale.
             self._start()
 
     def _start(self) -> None:
