@@ -10,7 +10,7 @@ import logging
 from collections.abc import Callable, Collection, Coroutine, Hashable, Iterable, Iterator, Mapping
 from concurrent.futures import Executor
 from concurrent.futures import Future as ThreadFuture
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
@@ -29,6 +29,7 @@ from distributed import (
 from tornado.ioloop import PeriodicCallback
 
 from dask_dml._compat.versions import internals_of, require_attributes
+from dask_dml._utils.context import set_within
 
 with internals_of("dask"):
     from dask._task_spec import convert_legacy_graph
@@ -225,14 +226,9 @@ def reconnecting_for(client: Client, patience_s: float) -> Iterator[None]:
         client._timeout = max(timeouts_s)
 
 
-@contextmanager
-def using_client(client: Client) -> Iterator[None]:
+def using_client(client: Client) -> AbstractContextManager[None]:
     """Like `Client.as_current`, but without changing the configuration of the whole process."""
-    token = _current_client.set(client)
-    try:
-        yield
-    finally:
-        _current_client.reset(token)
+    return set_within(_current_client, client)
 
 
 def intercept_waits(client: Client, choose_wait: Callable[[], Wait | None]) -> None:

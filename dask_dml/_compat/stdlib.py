@@ -8,10 +8,12 @@ from __future__ import annotations
 import sys
 import warnings
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TextIO
+
+from dask_dml._utils.context import set_within
 
 Receiver = Callable[[str, type[Warning]], object]
 
@@ -33,19 +35,14 @@ class _Dispatcher:
             receive(str(message), category)
 
 
-@contextmanager
-def redirect_warnings(receive: Receiver) -> Iterator[None]:
+def redirect_warnings(receive: Receiver) -> AbstractContextManager[None]:
     """Pass the text and category of this thread's warnings to a function, and do not show them."""
     if not isinstance(warnings.showwarning, _Dispatcher):
         warnings.showwarning = _Dispatcher(warnings.showwarning)
     # Python shows each warning only once in a process, but every client should see it. Any change
     # to the filters makes Python forget which warnings it has shown.
     warnings.filterwarnings("default", category=UserWarning, append=True)
-    token = _receiver.set(receive)
-    try:
-        yield
-    finally:
-        _receiver.reset(token)
+    return set_within(_receiver, receive)
 
 
 @dataclass(eq=False)

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
@@ -11,6 +10,7 @@ from typing import Protocol, Self
 
 from dask_dml._engine.checkpoint import ReplicaStore
 from dask_dml._engine.loop import Event
+from dask_dml._utils.context import set_within
 
 
 class JobDriver(Protocol):
@@ -38,14 +38,9 @@ def current_driver() -> JobDriver | None:
     return _driver.get()
 
 
-@contextmanager
-def driven_by(driver: JobDriver) -> Iterator[None]:
+def driven_by(driver: JobDriver) -> AbstractContextManager[None]:
     """Make the code in this context a part of a job."""
-    token = _driver.set(driver)
-    try:
-        yield
-    finally:
-        _driver.reset(token)
+    return set_within(_driver, driver)
 
 
 @dataclass(frozen=True, eq=False)

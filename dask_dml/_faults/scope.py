@@ -19,7 +19,7 @@ import time
 import uuid
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
 from itertools import takewhile
@@ -45,6 +45,7 @@ from dask_dml._faults.monitor_client import MonitorClient
 from dask_dml._faults.policy import FaultPolicy, Restriction
 from dask_dml._faults.shortage import ShortageTimer, fetch_shortage, wait_for_workers
 from dask_dml._faults.worker_demand import submit_keepalive
+from dask_dml._utils.context import set_within
 from dask_dml._utils.worker_memory import MemoryBudget
 from dask_dml.errors import ClusterError, IncompatibleError, NoWorkersError
 
@@ -283,17 +284,12 @@ def _choose_wait() -> Wait | None:
     return None if scope is None else scope.wait
 
 
-@contextmanager
-def _checking() -> Iterator[None]:
+def _checking() -> AbstractContextManager[None]:
     """Turn off the checks of the workers that normally run while a client's call blocks.
 
     The scope uses this for its own calls, so that one check cannot start another.
     """
-    token = _is_checking.set(True)
-    try:
-        yield
-    finally:
-        _is_checking.reset(token)
+    return set_within(_is_checking, True)
 
 
 @contextmanager

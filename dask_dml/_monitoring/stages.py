@@ -28,6 +28,7 @@ from dask_dml._monitoring.dashboard_client import shown_on_dashboard
 from dask_dml._monitoring.history import DONE, History
 from dask_dml._monitoring.progress_bar import ProgressBar
 from dask_dml._utils.config import shows_progress_bars
+from dask_dml._utils.context import set_within
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -100,14 +101,16 @@ def track_call(
 
     call = _start_call(owner, callbacks)
     client = _get_dashboard_client(client)
-    token = _current_call.set(ref(call))
     try:
-        with _report_compilation(client, call), shown_on_dashboard(client, call.history):
+        with (
+            set_within(_current_call, ref(call)),
+            _report_compilation(client, call),
+            shown_on_dashboard(client, call.history),
+        ):
             yield call
             if not call.history.ending:
                 call.end_without_rounds()
     finally:
-        _current_call.reset(token)
         for callback in call.callbacks:
             if isinstance(callback, ProgressBar):
                 callback.close()

@@ -27,6 +27,7 @@ from dask_dml._faults.fault_events import FAULTY, FaultEvent
 from dask_dml._faults.scope import Scope
 from dask_dml._monitoring.history import History
 from dask_dml._runtime.supervision import open_scope
+from dask_dml._utils.context import set_within
 from dask_dml.errors import ClusterError, FitError
 
 T = TypeVar("T")
@@ -82,9 +83,8 @@ class Rollback:
         rewinds = list(map(_save_generator, _iter_generators(attributes.values())))
         while True:
             self._n_runs = 0
-            token = _current.set(ref(self))
             try:
-                with self._replaying_splits():
+                with set_within(_current, ref(self)), self._replaying_splits():
                     return fit()
             except AuditError as error:
                 attributes.clear()
@@ -93,8 +93,6 @@ class Rollback:
                     raise
                 for rewind in rewinds:
                     rewind()
-            finally:
-                _current.reset(token)
 
     @contextmanager
     def _replaying_splits(self) -> Iterator[None]:

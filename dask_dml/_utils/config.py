@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from pathlib import Path
 from typing import NamedTuple, Self, TypeVar
 
 import dask
 
+from dask_dml._utils.context import set_within
 from dask_dml._utils.paths import is_url
 
 T = TypeVar("T")
@@ -31,14 +32,9 @@ class Settings(NamedTuple):
         """Return the settings of this process."""
         return cls(dask.config.get("dml", {}), str(Path.cwd()), shows_progress_bars())
 
-    @contextmanager
-    def applied(self) -> Iterator[None]:
+    def applied(self) -> AbstractContextManager[None]:
         """Use these settings in this thread, instead of those of this process."""
-        token = _settings.set(self)
-        try:
-            yield
-        finally:
-            _settings.reset(token)
+        return set_within(_settings, self)
 
 
 _settings: ContextVar[Settings | None] = ContextVar("settings", default=None)

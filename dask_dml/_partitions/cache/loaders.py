@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from typing import Any
@@ -26,18 +26,14 @@ from dask_dml._partitions.block_source import (
 from dask_dml._partitions.cache.fit_cache import FitCache, GetStore
 from dask_dml._partitions.dask_arrays import delayed_chunks, select_item
 from dask_dml._partitions.shared_tasks import select_shared_tasks
+from dask_dml._utils.context import set_within
 
 _is_bypassed = ContextVar("is_bypassed", default=False)
 
 
-@contextmanager
-def bypassing_cache() -> Iterator[None]:
+def bypassing_cache() -> AbstractContextManager[None]:
     """Make the sources of `tee_source` read the original data instead of cached chunks."""
-    token = _is_bypassed.set(True)
-    try:
-        yield
-    finally:
-        _is_bypassed.reset(token)
+    return set_within(_is_bypassed, True)
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,11 +6,12 @@ effect. Code that knows nothing of parties therefore fails, wherever Dask happen
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
+from dask_dml._utils.context import set_within
 from dask_dml.errors import IncompatibleError
 
 if TYPE_CHECKING:
@@ -54,17 +55,12 @@ def party_worker_addresses(party: str, workers: Mapping[str, Mapping[str, Any]])
     ]
 
 
-@contextmanager
-def granting_access(worker: Worker) -> Iterator[None]:
+def granting_access(worker: Worker) -> AbstractContextManager[None]:
     """Allow the enclosed code, which runs on ``worker``, to read the data of that worker's parties.
 
     The caller is responsible for keeping the rows out of Dask's reach; see `sealed`.
     """
-    token = _reading_worker.set(worker)
-    try:
-        yield
-    finally:
-        _reading_worker.reset(token)
+    return set_within(_reading_worker, worker)
 
 
 def require_access(party: str) -> None:

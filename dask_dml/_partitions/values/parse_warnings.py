@@ -9,8 +9,8 @@ from __future__ import annotations
 import threading
 import warnings
 import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import Any, TypeAlias
 from uuid import uuid4
@@ -19,6 +19,7 @@ from distributed import Client, Worker, default_client, get_worker
 
 from dask_dml._compat.distributed import warn_clients
 from dask_dml._utils.call_site import get_call_site
+from dask_dml._utils.context import set_within
 from dask_dml.errors import DataWarning
 
 _TOPIC = "dml-unread"
@@ -34,14 +35,9 @@ DescribeFindings: TypeAlias = Callable[[Sequence[tuple[int, Mapping[str, Any]]]]
 _warned_columns: ContextVar[set[str] | None] = ContextVar("warned_columns", default=None)
 
 
-@contextmanager
-def warned_once() -> Iterator[None]:
+def warned_once() -> AbstractContextManager[None]:
     """Warn at most once per column, however many models are fitted inside this context."""
-    token = _warned_columns.set(set())
-    try:
-        yield
-    finally:
-        _warned_columns.reset(token)
+    return set_within(_warned_columns, set())
 
 
 def warn_of_data(message: str) -> None:
