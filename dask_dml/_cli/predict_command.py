@@ -11,7 +11,6 @@ from typing import Any
 
 import click
 import dask
-import numpy as np
 from sklearn.base import BaseEstimator
 from sklearn.pipeline import Pipeline
 
@@ -28,6 +27,7 @@ from dask_dml._cli.inputs import open_stores, require_columns, stores_argument
 from dask_dml._cli.prediction_files import WRITERS, prediction_frame, write_frames
 from dask_dml._faults.client import current_client
 from dask_dml._faults.scope import using_cluster
+from dask_dml._partitions.compute import to_parts
 from dask_dml._partitions.dask_frames import EncodedRows, is_dask_frame
 from dask_dml._runtime.persistence import load_model
 from dask_dml._tables.readers.read_frame import (
@@ -195,7 +195,7 @@ def _compute(columns: dict[str, Any]) -> Iterator[dict[str, Any]]:
     """
     # Each column is a Dask collection, or already a list of delayed blocks.
     blocks_by_column = [
-        values if isinstance(values, list) else np.ravel(values.to_delayed(optimize_graph=False))
+        values if isinstance(values, list) else to_parts(values).ravel()
         for values in columns.values()
     ]
     row_blocks = [

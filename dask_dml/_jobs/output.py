@@ -295,14 +295,13 @@ class OutputWriter:
         self._earlier_log = [*read_log(self._location).splitlines(), *started]
 
     def record_data(self, hash_data: Callable[[], str]) -> None:
-        """Write the hash of the data to the status file, and drop states made from other data."""
+        """Write the hash of the data to the status file."""
         earlier_hash = self._job.data_hash
         self._job = replace(self._job, data_hash=hash_data())
         if self._job.data_hash == earlier_hash:
             return
         if earlier_hash:
             logger.warning("the job starts afresh, since its rows or their order have changed")
-            self._replicas.drop_states()
         with self._explaining_errors():
             self._send_heartbeat()
 

@@ -56,13 +56,6 @@ class Replicas:
             self._inherited = set(records)
             self._n_uses.clear()
 
-    def drop_states(self) -> None:
-        """Forget the states of all fits, so that the call can be made afresh."""
-        records = self.snapshot()
-        for key in _list_state_keys(records):
-            del records[key]
-        self.start_from(records)
-
     def make_state_key(self, token: str) -> str:
         """Return the key under which a fit saves its state. ``token`` is a hash of the fit.
 

@@ -147,8 +147,8 @@ def _iter_referents(function: FunctionType) -> Iterator[object]:
             if step.opname in ("LOAD_GLOBAL", "LOAD_NAME"):
                 yield namespace.get(step.argval)
             elif step.opname == "IMPORT_NAME":
-                level, members = (argument.argval for argument in steps[position - 2 : position])
-                yield __import__(step.argval, namespace, fromlist=members, level=level)
+                level, fromlist = (argument.argval for argument in steps[position - 2 : position])
+                yield __import__(step.argval, namespace, fromlist=fromlist, level=level)
 
 
 def _walk_code(code: CodeType) -> Iterator[CodeType]:

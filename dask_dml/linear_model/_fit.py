@@ -190,7 +190,7 @@ def solve(
     """Solve the problem for one column of y.
 
     - ``start``: the initial point in the problem's coordinates, shape (d,).
-    - ``method``: an optimizer, or one of the names in `_runtime.OWN_SOLVERS`.
+    - ``method``: an optimizer, or one of the names in `_base.OWN_SOLVERS`.
     - ``sample_fraction``: the fraction of the rows in ``summary``'s subsample, or 0 if it has none.
     - ``passes``: the number of passes over the data so far.
     """

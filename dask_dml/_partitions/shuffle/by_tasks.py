@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import count
 from typing import Any
 from uuid import uuid4
 
 import numpy as np
-from dask.task_spec import List, Task, TaskRef
+from dask.task_spec import List, TaskRef
 from dask.typing import Key
 
 from dask_dml._partitions.block_source import DaskSource, RawBlock, merge_graphs
+from dask_dml._partitions.compute import TaskGraph
 from dask_dml._partitions.dask_arrays import select_item
 from dask_dml._partitions.shuffle.plan import (
     RoutedRows,
@@ -31,7 +31,7 @@ _MAX_PIECES = 32
 def shuffle_by_tasks(source: DaskSource, plan: ShufflePlan) -> DaskSource:
     """Return the shuffled source. Compute its chunks together, since each depends on all rows."""
     chunks = source.chunks()
-    graph = _ShuffleGraph(plan, merge_graphs(chunks))
+    graph = _ShuffleGraph(plan)
     n_rows_by_task: dict[Key, float] = {}
     chunk_lengths = source.parts[0].chunks[0]
     for group in plan.group_chunks(chunk_lengths):
@@ -39,25 +39,18 @@ def shuffle_by_tasks(source: DaskSource, plan: ShufflePlan) -> DaskSource:
         for number in group.numbers:
             references = [TaskRef(value.key) for value in chunks[number]]
             inputs.append(List(*references))
-        key = graph.add("deal", plan.deal, group, *inputs)
+        key = graph.add("shuffle-deal", plan.deal, group, *inputs).key
         n_rows_by_task[key] = sum(group.lengths)
     block_keys = list(graph.route(n_rows_by_task, range(plan.n_blocks)))
-    return make_shuffled_source(source, plan, graph.tasks, block_keys)
+    return make_shuffled_source(source, plan, merge_graphs(chunks) | graph.tasks, block_keys)
 
 
-class _ShuffleGraph:
-    """Adds the tasks of a shuffle to the graph that computes the chunks."""
+class _ShuffleGraph(TaskGraph):
+    """The tasks of a shuffle."""
 
-    def __init__(self, plan: ShufflePlan, tasks: dict[Key, Any]) -> None:
-        self.tasks = tasks
+    def __init__(self, plan: ShufflePlan) -> None:
+        super().__init__()
         self._plan = plan
-        self._token = uuid4().hex
-        self._serial = count()
-
-    def add(self, name: str, function: Callable[..., object], *arguments: object) -> Key:
-        key = f"shuffle-{name}-{self._token}", next(self._serial)
-        self.tasks[key] = Task(key, function, *arguments)
-        return key
 
     def route(self, inputs: Mapping[Key, float], blocks: range) -> Iterator[Key]:
         """Add the tasks that take rows to ``blocks``, and yield the key of each block.
@@ -66,7 +59,9 @@ class _ShuffleGraph:
         recursion divides the blocks into ranges, and selects the rows of each range.
         """
         if len(blocks) == 1:
-            yield self.add("assemble", _assemble, self._plan, blocks[0], *map(TaskRef, inputs))
+            yield self.add(
+                "shuffle-assemble", _assemble, self._plan, blocks[0], *map(TaskRef, inputs)
+            ).key
             return
         blocks_per_range = _choose_range_length(len(blocks))
         for first in range(0, len(blocks), blocks_per_range):
@@ -74,7 +69,9 @@ class _ShuffleGraph:
             fraction = len(block_range) / len(blocks)
             pieces = {}
             for key, n_rows in inputs.items():
-                piece_key = self.add("select", RoutedRows.select, TaskRef(key), block_range)
+                piece_key = self.add(
+                    "shuffle-select", RoutedRows.select, TaskRef(key), block_range
+                ).key
                 pieces[piece_key] = fraction * n_rows
             if len(block_range) > 1:  # The pieces of a single block are joined by `_assemble`.
                 pieces = self._merge(pieces)
@@ -89,7 +86,7 @@ class _ShuffleGraph:
         lengths = list(pieces.values())
         merged = {}
         for span in group_neighbors(lengths, max_size=self._plan.row_chunks[0]):
-            key = self.add("merge", _merge, *map(TaskRef, keys[span]))
+            key = self.add("shuffle-merge", _merge, *map(TaskRef, keys[span])).key
             merged[key] = sum(lengths[span])
         return merged
 

@@ -114,14 +114,12 @@ def save_arrays(
         )
 
 
-def load_arrays(
-    store: object, storage_options: Mapping[str, Any] | None = None
-) -> tuple[dict[str, NDArray[Any]], dict[str, Any]]:
+def load_arrays(store: object) -> tuple[dict[str, NDArray[Any]], dict[str, Any]]:
     """Read the arrays and attributes that `save_arrays` wrote, with identical dtypes and values.
 
     Raises StoreFormatError if the store does not exist or is incomplete.
     """
-    location = open_model(store, storage_options)
+    location = open_model(store, storage_options=None)
 
     def read(
         arrays: dict[str, ZarrArray], manifest: dict[str, Any]
