@@ -9,6 +9,7 @@ import numpy as np
 
 from dask_dml._storage.zarr.atomic_write import load_arrays, save_arrays
 from dask_dml._storage.zarr.locations import StoreLocation, list_names, remove
+from dask_dml._utils.storage_requests import map_requests
 from dask_dml._utils.version import __version__
 from dask_dml.errors import CorruptChunkError, StoreFormatError
 
@@ -51,11 +52,10 @@ class ZarrRecords:
     def read_all(self) -> dict[str, bytes]:
         """Return all valid records, by their keys, and log a warning for each of the others."""
         records = {}
-        for key in list_names(self._location):
-            is_staging_copy = key.startswith(".")  # of a write that has not finished
-            if is_staging_copy:
-                continue
-            if (record := self.get(key)) is None:
+        # Hidden folders are the staging copies of writes that have not finished.
+        keys = [key for key in list_names(self._location) if not key.startswith(".")]
+        for key, record in zip(keys, map_requests(self.get, keys), strict=True):
+            if record is None:
                 logger.warning("%s is damaged, so its work is repeated", self._location.at(key).url)
             else:
                 records[key] = record

@@ -13,7 +13,7 @@ import numpy as np
 import zarr
 
 from dask_dml._storage.zarr.locations import resolve_location
-from dask_dml._storage.zarr.store import read_manifest, write_manifest, write_whole
+from dask_dml._storage.zarr.store import read_manifest, write_arrays, write_manifest
 
 
 def zip_folder(folder, replaced=None, method=zipfile.ZIP_DEFLATED):
@@ -43,7 +43,7 @@ def edit_coef(folder, **entries):
 def replace_coef(folder, values, compress=False):
     group = zarr.open_group(folder)
     del group["coef"]
-    write_whole(group, "coef", values, compress)
+    write_arrays(group, {"coef": values}, compress)
     edit_manifest(folder, "sums", coef=google_crc32c.value(values.tobytes()))
     return edit_coef(folder)
 

@@ -57,11 +57,11 @@ from dask_dml._storage.zarr.store import (
     Group,
     ZarrArray,
     mark_complete,
+    read_arrays,
     read_manifest,
     read_store,
-    read_whole,
+    write_arrays,
     write_manifest,
-    write_whole,
 )
 from dask_dml._utils.paths import retry_if_locked
 from dask_dml._utils.serialization import build_array, check_shape
@@ -103,9 +103,8 @@ def save_arrays(
     plain = {name: _as_storable(name, np.asarray(values)) for name, values in arrays.items()}
     kind = "checkpoint" if arrays.keys() == CHECKPOINT_NAMES else "model"
     with staged_write(location, overwrite, kind) as group:
-        for name, values in plain.items():
-            # Models are uncompressed so that other languages can read them without Blosc.
-            write_whole(group, name, values, compress=False)
+        # Models are uncompressed so that other languages can read them without Blosc.
+        write_arrays(group, plain, compress=False)
         dtypes = {name: np.asarray(values).dtype.str for name, values in arrays.items()}
         checksums = {name: _checksum(values) for name, values in plain.items()}
         # A finished checkpoint is marked as a model too, which is what `load_arrays` opens.
@@ -124,14 +123,16 @@ def load_arrays(store: object) -> tuple[dict[str, NDArray[Any]], dict[str, Any]]
     def read(
         arrays: dict[str, ZarrArray], manifest: dict[str, Any]
     ) -> tuple[dict[str, NDArray[Any]], dict[str, Any]]:
-        loaded = {}
-        for name, dtype in manifest["dtypes"].items():
-            if len(arrays[name].compressors) > 1:  # Zarr counts the checksum as a compressor.
+        for name, array in arrays.items():
+            if len(array.compressors) > 1:  # Zarr counts the checksum as a compressor.
                 raise StoreFormatError(
                     f"array {name!r} of {location.url} is compressed, unlike those that dask_dml "
                     "writes, and is not read: save the model again"
                 )
-            values = read_whole(arrays[name])
+        stored = read_arrays(arrays)
+        loaded = {}
+        for name, dtype in manifest["dtypes"].items():
+            values = stored.pop(name)
             # Per-chunk checksums cannot detect chunks that were swapped between arrays.
             if _checksum(values) != manifest["sums"][name]:
                 raise CorruptChunkError(

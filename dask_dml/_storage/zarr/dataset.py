@@ -32,7 +32,13 @@ from dask_dml._partitions.parties.access import access_error
 from dask_dml._partitions.values.targets import count_numbers
 from dask_dml._storage.zarr.feature_formats import features_of
 from dask_dml._storage.zarr.locations import StoreLocation, resolve_location
-from dask_dml._storage.zarr.store import ZarrArray, lock_array, read_chunk, read_store, read_whole
+from dask_dml._storage.zarr.store import (
+    ZarrArray,
+    lock_array,
+    read_arrays,
+    read_chunk,
+    read_store,
+)
 from dask_dml.errors import IncompatibleError, StoreFormatError
 
 if TYPE_CHECKING:
@@ -166,11 +172,13 @@ class Dataset(BaseDataset):
     @cached_property
     def sample(self) -> Sample:
         """A small random sample of the rows, as NumPy arrays."""
-        parts = {
-            name: read_whole(self._arrays[f"sample/{name}"])
-            for name in ("y", "index", "sample_weight")
-            if f"sample/{name}" in self._arrays
-        }
+        parts = read_arrays(
+            {
+                name: self._arrays[f"sample/{name}"]
+                for name in ("y", "index", "sample_weight")
+                if f"sample/{name}" in self._arrays
+            }
+        )
         X = self._features.read_sample(self._arrays, self.n_columns)
         y = parts.get("y")
         if y is not None and self._labels is not None:

@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, ClassVar, NamedTuple, cast
+from typing import Any, ClassVar
 
 import dask.array as da
 import numpy as np
@@ -30,13 +30,13 @@ from dask_dml._numerics.matrix.categorical import CategoricalBlock, coded_row_nb
 from dask_dml._numerics.matrix.operations import Csr, empty_csr, stack_rows
 from dask_dml._partitions.chunking import MAX_CHUNK_BYTES, BlockGrid
 from dask_dml._storage.zarr.store import (
+    ArraySpec,
     Group,
     ZarrArray,
-    create_array,
+    create_arrays,
+    read_arrays,
     read_chunk,
-    read_whole,
     write_chunk,
-    write_whole,
 )
 from dask_dml.errors import DataError
 
@@ -45,14 +45,6 @@ BlockId = tuple[int, int]
 
 _INDEX = np.dtype(np.int32)
 _REDUCTIONS = ("all", "any", "argmax", "argmin", "max", "mean", "min", "prod", "std", "sum", "var")
-
-
-class ArraySpec(NamedTuple):
-    """The layout of one Zarr array."""
-
-    shape: tuple[int, int]
-    dtype: np.dtype[Any]
-    chunks: tuple[int, int]
 
 
 @dataclass(frozen=True)
@@ -83,11 +75,7 @@ class FeatureFormat:
 
     def create(self, group: Group, grid: BlockGrid) -> Arrays:
         """Create the arrays."""
-        pairs = zip(self.names, self.array_specs(grid), strict=True)
-        return {
-            name: create_array(group, name, shape=spec.shape, dtype=spec.dtype, chunks=spec.chunks)
-            for name, spec in pairs
-        }
+        return create_arrays(group, dict(zip(self.names, self.array_specs(grid), strict=True)))
 
     def divide(self, block: Any) -> tuple[NDArray[Any], ...]:
         """Split a block of features into one part for each Zarr array in ``names``."""
@@ -117,8 +105,10 @@ class FeatureFormat:
         """Read one block; ``shape`` is the shape of the whole feature matrix."""
         return self.join([read_chunk(arrays[name], block_id) for name in self.names], shape[1])
 
-    def write_sample(self, group: Group, row_blocks: Sequence[Sequence[Any]]) -> None:
-        """Write the random sample of rows that is stored with the dataset; see `Dataset.sample`.
+    def stack_sample(
+        self, arrays: Arrays, row_blocks: Sequence[Sequence[Any]]
+    ) -> dict[str, NDArray[Any]]:
+        """Return the random sample's values for each of the ``arrays``; see `Dataset.sample`.
 
         ``row_blocks[i][j]`` holds the rows that were sampled from block (i, j).
         """
@@ -128,13 +118,13 @@ class FeatureFormat:
                 for side_by_side in row_blocks
             ]
         )
-        for name, part in zip(self.names, self.divide(sample), strict=True):
-            dtype = cast(ZarrArray, group[name]).dtype
-            write_whole(group, f"sample/{name}", part.astype(dtype, copy=False))
+        parts = zip(self.names, self.divide(sample), strict=True)
+        return {name: part.astype(arrays[name].dtype, copy=False) for name, part in parts}
 
     def read_sample(self, arrays: Arrays, n_columns: int) -> Any:
         """Read the features of the random sample of rows that is stored with the dataset."""
-        return self.join([read_whole(arrays[f"sample/{name}"]) for name in self.names], n_columns)
+        parts = read_arrays({name: arrays[f"sample/{name}"] for name in self.names})
+        return self.join(list(parts.values()), n_columns)
 
     def blocks(self, arrays: Arrays, grid: BlockGrid, name: str) -> da.Array:
         """Return a dask array called ``name`` that reads the blocks lazily."""

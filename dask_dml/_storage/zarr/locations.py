@@ -26,6 +26,7 @@ from contextlib import contextmanager
 from copy import copy
 from dataclasses import dataclass
 from functools import partial
+from itertools import compress
 from pathlib import Path, PurePosixPath
 from shutil import rmtree
 from typing import TYPE_CHECKING, Any, TypeVar, cast
@@ -40,6 +41,7 @@ from zarr.storage import FsspecStore, LocalStore, MemoryStore, StorePath, ZipSto
 from dask_dml._compat.zarr import sync
 from dask_dml._utils.config import read_setting
 from dask_dml._utils.paths import LOCK_PAUSES_S, as_local_path, is_locked, without_secrets
+from dask_dml._utils.storage_requests import map_requests, with_enough_connections
 from dask_dml.errors import IncompatibleError, StoreError
 
 if TYPE_CHECKING:
@@ -456,7 +458,9 @@ def resolve_location(store: Any, storage_options: Mapping[str, Any] | None = Non
         access = RetryingAccess(_normalize(store), storage_options)
 
         async def connect() -> FsspecStore:
-            return FsspecStore.from_url(_normalize(store), dict(storage_options or {}))
+            return FsspecStore.from_url(
+                _normalize(store), with_enough_connections(store, storage_options)
+            )
 
         return StoreLocation(RemoteStore(sync(access.request(connect)), access))
     if isinstance(store, str | Path):
@@ -529,10 +533,12 @@ def get_enclosing_store(location: StoreLocation) -> str | None:
                 return str(folder)
         return None
     assert isinstance(location.store, RemoteStore)
-    for url, parent in location.store.list_parents():
-        if sync(location.store.access.request(partial(_has_metadata, parent))):
-            return url
-    return None
+    access = location.store.access
+    parents = dict(location.store.list_parents())
+    are_stores = map_requests(
+        lambda parent: sync(access.request(partial(_has_metadata, parent))), parents.values()
+    )
+    return next(compress(parents, are_stores), None)
 
 
 async def _has_metadata(folder: StorePath) -> bool:

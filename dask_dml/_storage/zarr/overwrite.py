@@ -15,6 +15,8 @@ import re
 import zipfile
 from collections.abc import Collection, Iterator
 from contextlib import suppress
+from functools import partial
+from itertools import compress
 from pathlib import PurePosixPath
 from typing import Any
 
@@ -34,6 +36,7 @@ from dask_dml._storage.zarr.locations import (
     resolve_location,
 )
 from dask_dml._utils.paths import check_folder
+from dask_dml._utils.storage_requests import map_requests
 from dask_dml.errors import StoreError, StoreExistsError
 
 # Matches the start of a manifest or one of its entries, even if the JSON around it is broken.
@@ -211,11 +214,12 @@ def _iter_added_keys(location: StoreLocation, keys: Collection[str], kind: str) 
     """Yield the keys in one of our stores that others wrote, and that replacing would lose."""
     manifest = _read(location, METADATA_FILE)
     zarr_children = _collect_store_names(keys)
-    for key in keys:
-        # Files outside of the Zarr children are kept when the store is replaced.
-        would_be_lost = _get_top_name(key) in zarr_children
-        if would_be_lost and _is_foreign_file(location, key, kind, manifest):
-            yield key
+    # Files outside of the Zarr children are kept when the store is replaced.
+    at_risk = [key for key in keys if _get_top_name(key) in zarr_children]
+    is_foreign = partial(_is_foreign_file, location, kind=kind, manifest=manifest)
+    yield from (key for key in at_risk if not _is_metadata(key) and is_foreign(key))
+    to_read = list(filter(_is_metadata, at_risk))
+    yield from compress(to_read, map_requests(is_foreign, to_read))
 
 
 def _is_foreign_file(location: StoreLocation, key: str, kind: str, manifest: bytes) -> bool:

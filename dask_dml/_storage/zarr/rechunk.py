@@ -37,15 +37,16 @@ from dask_dml._storage.zarr.feature_formats import FeatureFormat, SparseFeatures
 from dask_dml._storage.zarr.locations import StoreLocation, is_process_local
 from dask_dml._storage.zarr.store import (
     MANAGED_KEYS,
+    ArraySpec,
     Group,
     ZarrArray,
     check_all_chunks_arrived,
-    create_array,
+    create_arrays,
     mark_complete,
+    read_arrays,
     read_chunk,
-    read_whole,
+    write_arrays,
     write_chunk,
-    write_whole,
     written_chunks,
 )
 from dask_dml._utils.config import DELAY_S, shows_progress_bars
@@ -128,9 +129,12 @@ def repartition(
                 tasks = _plan_tasks(source, target, n_at_once, window_bytes)
                 _run(tasks, batch_size, is_local, callbacks)
                 check_all_chunks_arrived(target.arrays, location)
-                for name, array in source.arrays.items():
-                    if name.startswith("sample/"):
-                        write_whole(group, name, read_whole(array))
+                sample = {
+                    name: array
+                    for name, array in source.arrays.items()
+                    if name.startswith("sample/")
+                }
+                write_arrays(group, read_arrays(sample))
                 kept = {key: value for key, value in manifest.items() if key not in MANAGED_KEYS}
                 changed = {"layout": layout, "features": features.manifest()}
                 mark_complete(group, "dataset", source.arrays, kept | changed)
@@ -147,12 +151,12 @@ def _create_target_arrays(group: Group, source: Stored, target: Stored) -> dict[
     """Create and return all arrays of the target but those of the sample."""
     arrays = target.features.create(group, target.grid)
     chunks = target.grid.row_chunks[:1]
-    for name, array in source.arrays.items():
-        if name in ("y", "sample_weight", "ids"):
-            arrays[name] = create_array(
-                group, name, shape=array.shape, dtype=array.dtype, chunks=chunks
-            )
-    return arrays
+    specs = {
+        name: ArraySpec(array.shape, array.dtype, chunks)
+        for name, array in source.arrays.items()
+        if name in ("y", "sample_weight", "ids")
+    }
+    return arrays | create_arrays(group, specs)
 
 
 def _plan_sparse_format(source: Stored, grid: BlockGrid) -> SparseFeatures:

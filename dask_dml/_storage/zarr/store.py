@@ -20,21 +20,22 @@ import mmap
 import os
 import re
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Mapping
 from itertools import islice
 from pathlib import Path
 from shutil import rmtree
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import google_crc32c
 import numpy as np
 import zarr
 from numcodecs import VLenUTF8, blosc
 from numpy.typing import NDArray
+from zarr.abc.buffer import Buffer
 from zarr.abc.store import Store
 from zarr.buffer import default_buffer_prototype
 from zarr.codecs import BloscCodec, Crc32cCodec
-from zarr.storage import LocalStore, StorePath
+from zarr.storage import LocalStore, MemoryStore, StorePath
 
 from dask_dml._compat.zarr import sync
 from dask_dml._partitions.chunking import MAX_CHUNK_BYTES, chunk_region
@@ -47,6 +48,7 @@ from dask_dml._storage.zarr.locations import (
 )
 from dask_dml._storage.zarr.overwrite import is_our_store, iter_array_paths
 from dask_dml._storage.zarr.owned_store import OwnedStore
+from dask_dml._utils.storage_requests import map_requests
 from dask_dml._utils.version import __version__
 from dask_dml.errors import (
     MALFORMED_CONTENT_ERRORS,
@@ -79,7 +81,7 @@ _HALF_WRITTEN = "is half written: its writer was interrupted or is still running
 _MAX_LISTED_ARRAYS = 50
 # The size of a chunk's checksum, and of the lengths in the formats of Blosc and of strings.
 _UINT32_BYTES = 4
-# `write_whole` makes chunks of at most this size, well below the limit of Blosc.
+# `write_arrays` makes chunks of at most this size, well below the limit of Blosc.
 _WHOLE_CHUNK_BYTES = MAX_CHUNK_BYTES // 8
 
 
@@ -129,8 +131,9 @@ def _open_manifest(location: StoreLocation, kind: str) -> dict[str, Any]:
 def _open_arrays(location: StoreLocation, manifest: dict[str, Any]) -> dict[str, ZarrArray]:
     """Open and validate all arrays that a manifest lists, without reading any of their data."""
     version = manifest.get("version")
-    arrays = {}
-    for name, checksum in manifest["arrays"].items():
+    checksums = dict(manifest["arrays"].items())
+
+    def open_array(name: str) -> ZarrArray:
         is_inside = {"", ".", ".."}.isdisjoint(name.split("/")) and "\\" not in name
         is_safe = is_inside and (version is None or is_version(version))
         if not is_safe:
@@ -141,15 +144,17 @@ def _open_arrays(location: StoreLocation, manifest: dict[str, Any]) -> dict[str,
             content, actual_checksum = _read_metadata(location.store, path)
         except FileNotFoundError as error:
             raise StoreFormatError(f"{damaged} is missing") from error
-        if actual_checksum != checksum:
+        if actual_checksum != checksums[name]:
             raise StoreFormatError(f"{damaged} has other metadata than when it was written")
         metadata = json.loads(bytes(content))
         _check_array_format(metadata, name, location.url)
-        arrays[name] = zarr.Array.from_dict(StorePath(location.store, path), metadata)
-        n_chunks = math.prod(arrays[name].cdata_shape)
+        array = zarr.Array.from_dict(StorePath(location.store, path), metadata)
+        n_chunks = math.prod(array.cdata_shape)
         if n_chunks > _MAX_CHUNKS:
             raise StoreFormatError(f"{damaged} has {n_chunks:,} chunks")
-    return arrays
+        return array
+
+    return dict(zip(checksums, map_requests(open_array, checksums), strict=True))
 
 
 def _check_array_format(metadata: dict[str, Any], name: str, url: str) -> None:
@@ -265,19 +270,22 @@ def _checksum(manifest: dict[str, Any]) -> int:
     return int(google_crc32c.value(json.dumps(covered).encode()))
 
 
-def mark_complete(group: Group, kind: str, names: Iterable[str], manifest: dict[str, Any]) -> None:
+def mark_complete(
+    group: Group, kind: str, names: Collection[str], manifest: dict[str, Any]
+) -> None:
     """Mark a newly written store as complete, so that it can be opened.
 
     The entries of ``manifest`` are added to the store's existing metadata, along with a checksum of
     the metadata of each array in ``names``.
     """
     existing: Any = group.attrs.asdict()[_KEY]
+    checksums = map_requests(lambda name: _read_metadata(group.store, name)[1], names)
     complete = {
         "format": FORMAT,
         "kind": kind,
         "state": "complete",
         "written_by": f"dask_dml {__version__}",
-        "arrays": {name: _read_metadata(group.store, name)[1] for name in names},
+        "arrays": dict(zip(names, checksums, strict=True)),
     }
     write_manifest(group.store, existing | complete | manifest)
 
@@ -294,7 +302,12 @@ def lock_array(array: ZarrArray, party: str) -> ZarrArray:
     return zarr.Array.from_dict(path, array.metadata.to_dict())
 
 
-def read_whole(array: ZarrArray) -> NDArray[Any]:
+def read_arrays(arrays: Mapping[str, ZarrArray]) -> dict[str, NDArray[Any]]:
+    """Read all values of several arrays at once."""
+    return dict(zip(arrays, map_requests(_read_whole, arrays.values()), strict=True))
+
+
+def _read_whole(array: ZarrArray) -> NDArray[Any]:
     """Read all chunks of an array; see `read_chunk`."""
     # The shape may be forged, so nothing of its size is allocated until all chunks have been read.
     chunks = {}
@@ -432,41 +445,56 @@ def _read_local(path: Path) -> memoryview:
     return memoryview(encoded)
 
 
-def create_array(
-    group: Group,
-    name: str,
-    shape: tuple[int, ...],
-    dtype: np.dtype[Any],
-    chunks: tuple[int, ...],
-    compress: bool = True,
-) -> ZarrArray:
-    """Create an array, or open it if an earlier, interrupted call already created it."""
-    if name in group:
-        array = group[name]
-        assert isinstance(array, zarr.Array)
-        return array
+class ArraySpec(NamedTuple):
+    """The layout of one Zarr array."""
+
+    shape: tuple[int, ...]
+    dtype: np.dtype[Any]
+    chunks: tuple[int, ...]
+
+
+def create_arrays(
+    group: Group, specs: Mapping[str, ArraySpec], compress: bool = True
+) -> dict[str, ZarrArray]:
+    """Create arrays in a store's root group. The chunks of an interrupted call are kept."""
+    # Zarr makes a dozen requests for each new array, so we let it write the metadata to memory.
+    files: dict[str, Buffer] = {}
     compressors = [BloscCodec(cname="lz4", shuffle="shuffle")] if compress else []
-    return group.create_array(
-        name,
-        shape=shape,
-        dtype="string" if dtype.kind in "OUT" else dtype,
-        chunks=chunks,
-        filters=None,
-        compressors=[*compressors, Crc32cCodec()],
-        config={"write_empty_chunks": True},
-    )
+    arrays: dict[str, ZarrArray] = {}
+    for name, spec in specs.items():
+        draft = zarr.create_array(
+            MemoryStore(files),
+            name=name,
+            shape=spec.shape,
+            dtype="string" if spec.dtype.kind in "OUT" else spec.dtype,
+            chunks=spec.chunks,
+            filters=None,
+            compressors=[*compressors, Crc32cCodec()],
+            zarr_format=3,
+        )
+        array = zarr.Array.from_dict(group.store_path / name, draft.metadata.to_dict())
+        arrays[name] = array.with_config({"write_empty_chunks": True})
+    files.pop(METADATA_FILE, None)  # The real one holds the manifest.
+    map_requests(lambda key: sync(group.store.set(key, files[key])), files)
+    return arrays
 
 
-def write_whole(group: Group, name: str, values: NDArray[Any], compress: bool = True) -> None:
-    """Create an array and write all of its values, in one chunk unless that would be too large."""
+def write_arrays(group: Group, values: Mapping[str, NDArray[Any]], compress: bool = True) -> None:
+    """Create arrays, and write all of their values."""
+    specs = {name: _specify_whole(array) for name, array in values.items()}
+    arrays = create_arrays(group, specs, compress)
+    map_requests(lambda name: arrays[name].set_basic_selection(..., values[name]), arrays)
+
+
+def _specify_whole(values: NDArray[Any]) -> ArraySpec:
+    """Describe an array that has one chunk, unless that would be too large."""
     chunks = tuple(max(1, size) for size in values.shape)
     if values.ndim > 0:
         n_rows, *widths = chunks
         row_bytes = max(1, values.nbytes // n_rows)
         max_rows = max(1, _WHOLE_CHUNK_BYTES // row_bytes)
         chunks = (min(n_rows, max_rows), *widths)
-    array = create_array(group, name, values.shape, values.dtype, chunks=chunks, compress=compress)
-    array[...] = values
+    return ArraySpec(values.shape, values.dtype, chunks)
 
 
 def write_chunk(

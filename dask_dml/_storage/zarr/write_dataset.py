@@ -63,13 +63,14 @@ from dask_dml._storage.zarr.feature_formats import (
 from dask_dml._storage.zarr.locations import StoreLocation, is_process_local, resolve_location
 from dask_dml._storage.zarr.overwrite import check_free
 from dask_dml._storage.zarr.store import (
+    ArraySpec,
     Group,
     ZarrArray,
     check_all_chunks_arrived,
-    create_array,
+    create_arrays,
     mark_complete,
+    write_arrays,
     write_chunk,
-    write_whole,
 )
 from dask_dml.errors import DataError, IncompatibleError
 
@@ -590,10 +591,11 @@ def write_rows(
     dtypes = _choose_column_dtypes(rows, target)
     with staged_write(location, overwrite) as zarr_group:
         arrays = feature_format.create(zarr_group, grid)
-        for name, dtype in dtypes.items():
-            arrays[name] = create_array(
-                zarr_group, name, shape=(grid.n_rows,), dtype=dtype, chunks=grid.row_chunks[:1]
-            )
+        specs = {
+            name: ArraySpec((grid.n_rows,), dtype, grid.row_chunks[:1])
+            for name, dtype in dtypes.items()
+        }
+        arrays |= create_arrays(zarr_group, specs)
         sampled_by_chunk = draw_sample(grid.row_chunks, n_sampled, seed)
         plan_writes = partial(
             _plan_row_chunk, arrays, grid, feature_format, target, sampled_by_chunk
@@ -606,7 +608,7 @@ def write_rows(
             start + positions for start, positions in zip(starts, sampled_by_chunk, strict=True)
         ]
         sample_array_names = _write_sample(
-            zarr_group, feature_format, np.concatenate(sampled_indices), written
+            zarr_group, arrays, feature_format, np.concatenate(sampled_indices), written
         )
 
         labels = None if target is None else target.labels
@@ -806,6 +808,7 @@ def _plan_row_chunk(
 
 def _write_sample(
     group: Group,
+    arrays: dict[str, ZarrArray],
     features: FeatureFormat,
     row_indices: NDArray[np.int64],
     written: Sequence[_WrittenChunk],
@@ -814,10 +817,9 @@ def _write_sample(
 
     ``row_indices`` holds the indices of the sampled rows in the whole dataset.
     """
-    features.write_sample(group, [chunk.sampled_blocks for chunk in written])
-    sample = {"index": row_indices}
+    sample = features.stack_sample(arrays, [chunk.sampled_blocks for chunk in written])
+    sample["index"] = row_indices
     for name in {"y", "sample_weight"} & written[0].sampled_columns.keys():
         sample[name] = np.concatenate([chunk.sampled_columns[name] for chunk in written])
-    for name, values in sample.items():
-        write_whole(group, f"sample/{name}", values)
-    return [f"sample/{name}" for name in (*features.names, *sample)]
+    write_arrays(group, {f"sample/{name}": values for name, values in sample.items()})
+    return [f"sample/{name}" for name in sample]

@@ -26,7 +26,7 @@ from zarr.storage import FsspecStore, LocalStore
 from dask_dml import open_dataset, write_dataset
 from dask_dml._storage.zarr.atomic_write import is_running, load_arrays, save_arrays, staged_write
 from dask_dml._storage.zarr.locations import list_names, resolve_location
-from dask_dml._storage.zarr.store import mark_complete, read_manifest, read_store, write_whole
+from dask_dml._storage.zarr.store import mark_complete, read_manifest, read_store, write_arrays
 from dask_dml.errors import StoreError, StoreExistsError
 
 X = np.arange(12.0).reshape(6, 2)
@@ -185,7 +185,7 @@ def test_rows_are_added_to_a_store_that_is_read_meanwhile(faults, store):
 def test_two_writers_do_not_disturb_each_other(store):
     save_arrays(store, {"a": np.zeros(1)}, {})
     with staged_write(resolve_location(store), overwrite=True, kind="model") as group:
-        write_whole(group, "a", np.ones(1), compress=False)
+        write_arrays(group, {"a": np.ones(1)}, compress=False)
         save_arrays(store, {"a": np.full(1, 2.0)}, {}, overwrite=True)
         assert load_arrays(store)[0]["a"] == 2.0
         sums = {"a": google_crc32c.value(np.ones(1).tobytes())}

@@ -409,10 +409,10 @@ def test_a_writer_to_s3_that_is_killed_leaves_no_dataset_that_opens(tmp_path, s3
 
 
 def test_a_late_task_does_not_recreate_a_staging_copy(tmp_path):
-    from dask_dml._storage.zarr.store import create_array, write_chunk
+    from dask_dml._storage.zarr.store import ArraySpec, create_arrays, write_chunk
 
     group = zarr.create_group(LocalStore(tmp_path / "draft"))
-    array = create_array(group, "X", (4, 2), np.dtype(float), (4, 2))
+    array = create_arrays(group, {"X": ArraySpec((4, 2), np.dtype(float), (4, 2))})["X"]
     (tmp_path / "draft").rename(tmp_path / "done")
     with pytest.raises(StoreError, match="was abandoned"):
         write_chunk(array, (0, 0), np.zeros((4, 2)), np.arange(0))

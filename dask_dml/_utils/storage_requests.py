@@ -1,0 +1,42 @@
+"""Lets requests to storage overlap, since each takes tens of milliseconds in an object store."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
+from typing import Any, TypeVar
+
+import fsspec.config
+
+Item = TypeVar("Item")
+T = TypeVar("T")
+
+MAX_REQUESTS = 64
+
+
+def map_requests(request: Callable[[Item], T], items: Iterable[Item]) -> list[T]:
+    """Call a function that waits for storage on many items at once; return the results in order.
+
+    The requests themselves run in the event loops of zarr and fsspec. Threads let the blocking code
+    around them, such as Arrow's, wait side by side. No call is still running after an error.
+    """
+    listed = list(items)
+    if len(listed) <= 1:
+        return list(map(request, listed))
+    context = copy_context()
+    with ThreadPoolExecutor(MAX_REQUESTS, thread_name_prefix="dml-storage") as pool:
+        return list(pool.map(lambda item: context.copy().run(request, item), listed))
+
+
+def with_enough_connections(url: str, storage_options: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Add defaults that suit many small requests to S3. Whatever the user has set prevails."""
+    options = dict(storage_options or {})
+    protocol, _ = fsspec.core.split_protocol(url)
+    if protocol in ("s3", "s3a"):
+        configured = fsspec.config.apply_config(fsspec.get_filesystem_class(protocol), options)
+        given = configured.get("config_kwargs") or {}
+        options["config_kwargs"] = {"max_pool_connections": MAX_REQUESTS, **given}
+        # To split one object among connections, s3fs would ask for its size before every read.
+        options["max_concurrency"] = configured.get("max_concurrency", 1)
+    return options
