@@ -27,7 +27,8 @@ from dask_dml._runtime.persistence import load_model
 from dask_dml._storage.zarr.locations import resolve_location
 from dask_dml._storage.zarr.overwrite import check_free
 from dask_dml._storage.zarr.write_dataset import write_dataset
-from dask_dml._tables.readers.file_schema import CsvOptions, list_files
+from dask_dml._tables.readers.file_schema import CsvOptions
+from dask_dml._tables.readers.listing import list_files
 from dask_dml._tables.readers.read_frame import (
     are_table_files,
     check_frame_free,

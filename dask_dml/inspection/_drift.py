@@ -18,7 +18,7 @@ from dask_dml._tables.block_statistics import (
     MEDIAN_RANK,
     Columns,
 )
-from dask_dml._tables.readers.file_schema import shorten_list
+from dask_dml._tables.readers.listing import shorten_list
 from dask_dml._utils.display import Printed
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError

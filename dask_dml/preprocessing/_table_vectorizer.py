@@ -78,7 +78,8 @@ from dask_dml._tables.encoding.summarize import (
     summarize_table,
 )
 from dask_dml._tables.encoding.trends import choose_trends
-from dask_dml._tables.readers.file_schema import CsvOptions, list_files
+from dask_dml._tables.readers.file_schema import CsvOptions
+from dask_dml._tables.readers.listing import list_files
 from dask_dml._tables.readers.read_frame import are_table_files, open_for_model, open_tables
 from dask_dml._utils.param_validation import check_choice, with_parameters
 from dask_dml.errors import DataError

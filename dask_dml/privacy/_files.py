@@ -19,7 +19,8 @@ from dask.delayed import Delayed, delayed
 from dask_dml._partitions.file_parts import CsvPart, File
 from dask_dml._partitions.partition_size import check_parts_fit
 from dask_dml._tables.readers import csv
-from dask_dml._tables.readers.file_schema import VERBATIM, CsvOptions, list_files
+from dask_dml._tables.readers.file_schema import VERBATIM, CsvOptions
+from dask_dml._tables.readers.listing import list_files
 from dask_dml._tables.readers.read_frame import scan_files, scan_parquet
 from dask_dml._utils.paths import as_local_path
 from dask_dml.errors import IngestError

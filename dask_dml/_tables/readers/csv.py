@@ -26,7 +26,6 @@ from numpy.typing import NDArray
 from dask_dml._partitions.file_parts import CsvPart, File
 from dask_dml._partitions.values.parse_text import FALSE, TRUE, TextSummary, summarize_text
 from dask_dml._tables.readers.file_schema import (
-    COMPRESSIONS,
     VERBATIM,
     ColumnType,
     CsvOptions,
@@ -34,6 +33,7 @@ from dask_dml._tables.readers.file_schema import (
     convert_column,
     unique_names,
 )
+from dask_dml._tables.readers.listing import COMPRESSIONS
 from dask_dml.errors import IngestError
 
 # Text that is not valid UTF-8 is assumed to be in the western European Windows encoding, which

@@ -52,14 +52,8 @@ from dask_dml._tables.encoding.summaries import (
     TableSummary,
 )
 from dask_dml._tables.encoding.summarize import drop_incomplete, summarize_table
-from dask_dml._tables.readers.file_schema import (
-    CsvOptions,
-    Format,
-    describe_files,
-    list_files,
-    shorten_list,
-    unique_names,
-)
+from dask_dml._tables.readers.file_schema import CsvOptions, unique_names
+from dask_dml._tables.readers.listing import Format, describe_files, list_files, shorten_list
 from dask_dml._tables.readers.read_frame import open_tables
 from dask_dml.errors import DataError, IncompatibleError, IngestError
 

@@ -31,17 +31,19 @@ from dask_dml._partitions.values.parse_text import (
 from dask_dml._partitions.values.parse_warnings import warn_of_data
 from dask_dml._tables.readers import csv as csv_files
 from dask_dml._tables.readers.file_schema import (
-    COMPRESSIONS,
-    SUFFIXES,
     ColumnType,
     CsvOptions,
-    Format,
     blank_missing,
     choose_types,
     convert_column,
+    keep_verbatim,
+)
+from dask_dml._tables.readers.listing import (
+    COMPRESSIONS,
+    SUFFIXES,
+    Format,
     describe_files,
     is_glob,
-    keep_verbatim,
     list_files,
     plain_suffix,
     shorten_list,
