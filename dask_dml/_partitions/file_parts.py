@@ -4,61 +4,123 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, field
-from typing import IO
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import IO, Any
 
 import fsspec
 import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
+from fsspec.compression import compr
+from fsspec.implementations.local import LocalFileSystem
+from fsspec.spec import AbstractBufferedFile
+from fsspec.utils import infer_compression
 from numpy.typing import NDArray
 
+from dask_dml._utils.paths import without_secrets
 from dask_dml.errors import IngestError
 
 # Row groups are combined into parts of at most this many decoded bytes.
 PART_BYTES = 64 * 2**20
 _OFFSET_BYTES = 8
+_ETAG_KEYS = ("ETag", "etag")
 _PHYSICAL_BYTES = {"BOOLEAN": 1, "INT32": 4, "FLOAT": 4}
 
 
 @dataclass(frozen=True)
 class File:
-    """A file on an fsspec filesystem.
+    """A file on an fsspec filesystem, as it was when it was listed.
 
-    ``folders`` holds the columns of Hive-style partitioning: a parent directory named ``year=2024``
-    gives the column ``year``.
+    - ``size_bytes``: 0 if it is unknown, as on some web servers.
+    - ``version``: text that changes when the file is written.
+    - ``folders``: the values of its partition. A parent directory named ``year=2024`` gives
+      ``{"year": "2024"}``, and "" stands for a missing value.
+    - ``table_schema``: the columns of the Delta table that it belongs to, if any.
     """
 
     filesystem: fsspec.AbstractFileSystem
     path: str
     url: str
+    size_bytes: int = 0
+    version: str = ""
     folders: Mapping[str, str] = field(default_factory=dict)
+    table_schema: pa.Schema | None = None
+
+    def with_status(self, listed: Mapping[str, Any]) -> File:
+        """Fill in the size and version, from an entry of a listing if that has an ETag.
+
+        Times of modification are looked up, since listings round them or give those of links.
+        """
+        filesystem = self.filesystem
+        if isinstance(filesystem, LocalFileSystem):
+            status = Path(self.path).stat()
+            return replace(self, size_bytes=status.st_size, version=str(status.st_mtime_ns))
+        if listed.keys().isdisjoint(_ETAG_KEYS):
+            filesystem.invalidate_cache()
+            listed = filesystem.info(self.path)
+        version = next(filter(None, map(listed.get, (*_ETAG_KEYS, "mtime", "created"))), "")
+        return replace(self, size_bytes=listed["size"] or 0, version=str(version).strip('"'))
+
+    def check_unchanged(self) -> None:
+        """Raise IngestError if the file is not as listed. Call this after reading rows."""
+        try:
+            if self.with_status({}) == self:
+                return
+            problem = "has changed since the table was opened"
+        except FileNotFoundError:
+            problem = "has vanished since the table was opened, or is not on shared storage"
+        raise IngestError(
+            f"{without_secrets(self.url)} {problem}: open the table again with read_frame, and "
+            "leave its files alone while it is in use"
+        )
 
     @contextmanager
-    def open(self, compression: str | None = None) -> Iterator[IO[bytes]]:
+    def open(self, read_ahead_bytes: int = 1) -> Iterator[IO[bytes]]:
         """Open the file for reading; errors become an IngestError that names the file."""
+        url = without_secrets(self.url)
         try:
-            opened = fsspec.core.OpenFile(self.filesystem, self.path, compression=compression)
-            with opened as stream:
+            with self._open_stream(read_ahead_bytes) as stream:
                 yield stream
-        except IngestError:
-            raise
         except (pa.ArrowException, OSError, EOFError, ValueError) as error:
+            if self.version:
+                self.check_unchanged()
+            if isinstance(error, IngestError | MemoryError):
+                raise
             if isinstance(error, UnicodeDecodeError) or "invalid UTF8" in str(error):
                 raise IngestError(
-                    f"{self.url} cannot be read as UTF-8: name the encoding of its text, such as "
+                    f"{url} cannot be read as UTF-8: name the encoding of its text, such as "
                     "encoding='latin-1' for files of older programs"
                 ) from error
             raise IngestError(
-                f"{self.url} cannot be read, it may be cut off or malformed: {error}"
+                f"{url} cannot be read, it may be cut off or malformed: {str(error).rstrip('.')}. "
+                "Write it again, or leave it out"
             ) from error
+
+    def _open_stream(self, read_ahead_bytes: int) -> Any:
+        if not is_object_store(self.filesystem):
+            return self.filesystem.open(self.path)
+        # The store's own files would ask for their size again, and read up to 50 MB ahead.
+        return AbstractBufferedFile(
+            self.filesystem, self.path, block_size=read_ahead_bytes, size=self.size_bytes or None
+        )
+
+    def decompress(self, stream: IO[bytes]) -> IO[bytes]:
+        """Return the content of the open file from its start, decompressed as its suffix says."""
+        stream.seek(0)
+        content: IO[bytes] = compr[infer_compression(self.path)](stream, mode="rb")
+        return content
+
+
+def is_object_store(filesystem: fsspec.AbstractFileSystem) -> bool:
+    """Whether a filesystem is like S3, which lists whole trees and serves any range of bytes."""
+    return bool(filesystem.async_impl) and "http" not in filesystem.protocol
 
 
 @dataclass(frozen=True)
 class CsvPart:
     """A byte range of a CSV file, along with the file's format and its column names in order.
 
-    - ``file_bytes``: the stored size of the whole file, or 0 if it is unknown.
     - ``names``: the column names. The last is empty if the rows have a trailing separator.
     - ``start``, ``end``: the part contains the lines that start between these byte offsets. An
       ``end`` of None means the end of the file.
@@ -67,7 +129,6 @@ class CsvPart:
     """
 
     file: File
-    file_bytes: int
     sep: str
     encoding: str
     names: tuple[str, ...]

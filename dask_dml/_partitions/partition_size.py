@@ -159,10 +159,10 @@ def _measure_parts(parts: Sequence[object], columns: Collection[str]) -> Iterato
 
     unsplit = [part for part in parts if isinstance(part, CsvPart) and not part.is_seekable]
     if unsplit:
-        whole = max(unsplit, key=lambda part: part.file_bytes)
+        whole = max(unsplit, key=lambda part: part.file.size_bytes)
         file = whole.file
         text_bytes = _estimate_text_bytes(
-            file.filesystem, file.path, infer_compression(file.path), whole.file_bytes
+            file.filesystem, file.path, infer_compression(file.path), file.size_bytes
         )
         yield _ReadEstimate(_CSV_COPIES * text_bytes, without_secrets(file.url), _SPLIT_TEXT)
 
@@ -201,7 +201,7 @@ def _estimate_rows_per_byte(read: CsvRead, path: str, text_bytes: int) -> float:
     if read.compression or text_bytes < _N_PROBES * _PROBE_BYTES:
         return 0.0  # The file cannot be probed, or is too small to matter.
     densities = []
-    with read.filesystem.open(path) as stream:
+    with File(read.filesystem, path, url=path).open() as stream:
         for probe in range(_N_PROBES):
             stream.seek(probe * text_bytes // _N_PROBES)
             text = stream.read(_PROBE_BYTES)
@@ -259,7 +259,10 @@ def _estimate_text_bytes(
     """Estimate the size of a file after decompression, from the compression ratio of its start."""
     if compression is None:
         return file_bytes
-    with File(filesystem, path, url=path).open() as raw, compr[compression](raw, mode="rb") as text:
+    with (
+        File(filesystem, path, url=path).open(_SAMPLE_BYTES) as raw,
+        compr[compression](raw, mode="rb") as text,
+    ):
         sample_bytes = len(text.read(_SAMPLE_BYTES))
         if sample_bytes < _SAMPLE_BYTES:
             return sample_bytes  # This was the whole file.

@@ -10,18 +10,17 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 import pandas as pd
-import pyarrow.parquet as pq
 from dask.delayed import Delayed, delayed
 
-from dask_dml._partitions.file_parts import CsvPart, File
+from dask_dml._partitions.file_parts import CsvPart, File, ParquetPart
 from dask_dml._partitions.partition_size import check_parts_fit
 from dask_dml._tables.readers import csv
 from dask_dml._tables.readers.file_schema import VERBATIM, CsvOptions
 from dask_dml._tables.readers.listing import list_files
-from dask_dml._tables.readers.read_frame import scan_files, scan_parquet
+from dask_dml._tables.readers.parquet import read_stored
+from dask_dml._tables.readers.read_frame import read_footers, scan_files
 from dask_dml._utils.paths import as_local_path
 from dask_dml.errors import IngestError
 
@@ -33,9 +32,12 @@ def open_partitions(paths: Sequence[str], names: Sequence[str]) -> list[Delayed]
         raise IngestError(f"{listed[0].url} has no named columns: pass CSV or Parquet files")
     # The rows of a file that two patterns match would otherwise count twice.
     files = {_resolve_location(file): file for file in listed}.values()
-    split = _split_csv if kind == "csv" else _split_parquet
+    parts: list[CsvPart] | list[ParquetPart]
+    if kind == "csv":
+        parts = scan_files(_split_csv, files)
+    else:
+        parts = [part for footer in read_footers(files) for part in footer.parts]
     read = _read_csv if kind == "csv" else _read_parquet
-    parts = [part for of_file in scan_files(split, files) for part in of_file]
     check_parts_fit(parts, names)
     return [delayed(read, pure=False)(part, names) for part in parts]
 
@@ -45,9 +47,6 @@ def identify_version(paths: Sequence[str]) -> str | None:
 
     Sizes and checksums are not used. Whether a fit is resumed would then depend on the rows.
     """
-    _, cached_files = list_files(paths, None)
-    for file in cached_files:
-        file.filesystem.invalidate_cache()  # An object store's listing may predate a change.
     _, files = list_files(paths, None)
     try:
         versions = sorted((file.path, _read_version(file)) for file in files)
@@ -71,10 +70,11 @@ def _resolve_location(file: File) -> str | Path:
     return file.url if path is None else path.resolve()
 
 
-def _split_csv(file: File) -> list[Any]:
+def _split_csv(file: File) -> list[CsvPart]:
     """Split a CSV file into parts at row boundaries, without inferring any column's type."""
     options = CsvOptions(encoding="utf-8")
-    parts, _ = csv.scan_file(csv.read_head(file, options), options, columns=())
+    with csv.open_csv(file) as raw:
+        parts, _ = csv.scan_file(csv.read_head(file, raw, options), raw, options, columns=())
     return parts
 
 
@@ -83,19 +83,11 @@ def _read_csv(part: CsvPart, names: Sequence[str]) -> pd.DataFrame:
     return csv.read_part(part, present, dict.fromkeys(present, VERBATIM), attrs={})
 
 
-def _split_parquet(file: File) -> list[Any]:
-    parts, _ = scan_parquet(file)
-    return parts
-
-
-def _read_parquet(part: Any, names: Sequence[str]) -> pd.DataFrame:
+def _read_parquet(part: ParquetPart, names: Sequence[str]) -> pd.DataFrame:
     file = part.file
-    with file.open() as stream:
-        reader = pq.ParquetFile(stream)
-        present = [name for name in names if name in reader.schema_arrow.names]
-        table = reader.read_row_groups(part.row_groups, columns=present, use_threads=False)
+    table, _ = read_stored(part, names)
     frame: pd.DataFrame = table.to_pandas(types_mapper=pd.ArrowDtype, ignore_metadata=True)
     # Folder names such as "year=2024" give constant columns.
-    for name in file.folders.keys() - present:
+    for name in file.folders.keys() - table.column_names:
         frame[name] = file.folders[name]
     return frame

@@ -10,7 +10,7 @@ import csv
 import re
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from io import SEEK_END, StringIO
 from itertools import islice, pairwise
@@ -44,6 +44,8 @@ PART_BYTES = 24 * 2**20
 # The column names and separator are detected from at most this many leading bytes and rows.
 _HEAD_BYTES = 2**20
 _HEAD_ROWS = 100
+# The end of a line is looked for in steps of this size.
+_LINE_BYTES = 2**16
 _SEPARATORS = (",", ";", "\t", "|")
 # Patterns for the first bytes of a file, which identify encodings that are not ASCII-compatible.
 # The utf-16-le and utf-16-be patterns are for files without a byte order mark. They assume that the
@@ -61,13 +63,18 @@ _SEP_LINE = re.compile("sep=(.)[\r\n]+")
 _NO_NAME = re.compile(r"(?!(19|20)\d\d$)[-+]?[\d.,]*\d|\s.*")
 
 
-def read_head(file: File, options: CsvOptions) -> CsvPart:
+def open_csv(file: File) -> AbstractContextManager[IO[bytes]]:
+    """Open a CSV file's raw bytes. A compressed one is read from end to end, in small steps."""
+    is_compressed = file.path.lower().endswith(COMPRESSIONS)
+    return file.open(read_ahead_bytes=PART_BYTES if is_compressed else _LINE_BYTES)
+
+
+def read_head(file: File, raw: IO[bytes], options: CsvOptions) -> CsvPart:
     """Detect a file's encoding, separator and header; return a `CsvPart` for the whole file."""
     if file.path.lower().endswith(".zip"):
-        _check_archive(file)
-    with file.open("infer") as stream:
-        content = stream.read(_HEAD_BYTES)
-        encoding, text = _decode_head(content, options.encoding)
+        _check_archive(file, raw)
+    content = file.decompress(raw).read(_HEAD_BYTES)
+    encoding, text = _decode_head(content, options.encoding)
     has_wide_characters = encoding.startswith(("utf-16", "utf-32"))
     is_compressed = file.path.lower().endswith(COMPRESSIONS)
     # A seekable file can be split into parts at the line breaks in its raw bytes.
@@ -99,7 +106,6 @@ def read_head(file: File, options: CsvOptions) -> CsvPart:
     header_end = int(row_ends[n_preamble_rows]) if n_preamble_rows < len(row_ends) else len(head)
     return CsvPart(
         file,
-        file_bytes=file.filesystem.size(file.path) or 0,
         sep=sep,
         encoding=encoding,
         names=tuple(names),
@@ -145,9 +151,9 @@ def _name_columns(rows: list[list[str]], sep: str, url: str) -> list[str]:
     return unique_names(names, url)
 
 
-def _check_archive(file: File) -> None:
+def _check_archive(file: File, raw: IO[bytes]) -> None:
     """Reject a zip archive with several files, because only the first one would be read."""
-    with file.open() as stream, ZipFile(stream) as archive:
+    with ZipFile(raw) as archive:
         names = [name for name in archive.namelist() if not name.startswith("__MACOSX")]
     if len(names) != 1:
         raise IngestError(f"{file.url} has {len(names)} files, such as {names[:2]}: unpack them")
@@ -207,7 +213,7 @@ def _score_separator(n_skipped: int, rows: list[list[str]]) -> tuple[bool, bool,
 
 def split_file(whole: CsvPart) -> list[CsvPart]:
     """Split a file into byte ranges of about `PART_BYTES`, without reading it."""
-    n_bytes = whole.file_bytes
+    n_bytes = whole.file.size_bytes
     if n_bytes <= PART_BYTES or not whole.is_seekable:
         return [whole]
     edges = [whole.start, *range(PART_BYTES, n_bytes, PART_BYTES), n_bytes]
@@ -215,7 +221,7 @@ def split_file(whole: CsvPart) -> list[CsvPart]:
 
 
 def scan_file(
-    whole: CsvPart, options: CsvOptions, columns: Collection[str]
+    whole: CsvPart, raw: IO[bytes], options: CsvOptions, columns: Collection[str]
 ) -> tuple[list[CsvPart], dict[str, TextSummary]]:
     """Read a whole file, split it into parts at row boundaries, and summarize each column."""
     summaries = {name: TextSummary() for name in whole.columns if name in columns}
@@ -225,22 +231,21 @@ def scan_file(
     # We switch to the fallback encoding only if all earlier text was ASCII. Otherwise the file
     # really is UTF-8, and an error means that it is corrupt.
     can_fall_back = options.encoding is None and encoding == "utf-8"
-    with whole.file.open("infer") as stream:
-        for byte_range, content in _cut(whole, stream):
+    for byte_range, content in _cut(whole, whole.file.decompress(raw)):
+        part = replace(byte_range, encoding=encoding)
+        try:
+            text = _as_utf8(content, part)
+        except UnicodeDecodeError as error:
+            if not (can_fall_back and content[: error.start].isascii()):
+                raise
+            encoding = _FALLBACK_ENCODING
             part = replace(byte_range, encoding=encoding)
-            try:
-                text = _as_utf8(content, part)
-            except UnicodeDecodeError as error:
-                if not (can_fall_back and content[: error.start].isascii()):
-                    raise
-                encoding = _FALLBACK_ENCODING
-                part = replace(byte_range, encoding=encoding)
-                text = _as_utf8(content, part)
-            can_fall_back = can_fall_back and content.isascii()
-            table = _parse(text, part, as_text)
-            for name in summaries:
-                summaries[name] += summarize_text(blank_missing(table[name], options.missing))
-            parts.append(part)
+            text = _as_utf8(content, part)
+        can_fall_back = can_fall_back and content.isascii()
+        table = _parse(text, part, as_text)
+        for name in summaries:
+            summaries[name] += summarize_text(blank_missing(table[name], options.missing))
+        parts.append(part)
     return parts, summaries
 
 
@@ -335,8 +340,8 @@ def read_part(
 ) -> pd.DataFrame:
     """Read the given columns of a part, including any that come from Hive partition directories."""
     stored_types = {name: types[name] for name in columns if name in part.names}
-    with part.file.open("infer") as stream:
-        text = _as_utf8(_read_content(part, stream), part)
+    with open_csv(part.file) as raw:
+        text = _as_utf8(_read_content(part, part.file.decompress(raw)), part)
         try:
             table = _parse(text, part, stored_types)
         except pa.ArrowInvalid as error:
@@ -348,8 +353,11 @@ def read_part(
                 for name, column_type in stored_types.items()
             }
             table = _parse(text, part, as_text)
+    part.file.check_unchanged()
     for name in set(columns) - stored_types.keys():
-        table = table.append_column(name, pa.repeat(part.file.folders[name], table.num_rows))
+        table = table.append_column(
+            name, pa.repeat(part.file.folders.get(name, ""), table.num_rows)
+        )
     converted = {
         name: convert_column(table[name], types[name], f"column {name!r} of {part.file.url}")
         for name in columns

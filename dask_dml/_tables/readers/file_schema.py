@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import codecs
 import re
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -45,7 +46,7 @@ _PLAIN_NUMBER = re.compile(r"-?[\d.]+([eE][-+]?\d+)?")
 
 def unique_names(names: Sequence[str], label: str) -> list[str]:
     """Return the column names as a list, or raise an `IngestError` if there are duplicates."""
-    twice = sorted({name for name in names if names.count(name) > 1})
+    twice = sorted(name for name, count in Counter(names).items() if count > 1)
     if twice:
         raise IngestError(f"{label} has more than one column named {', '.join(twice)}")
     return list(names)

@@ -246,8 +246,8 @@ def _ingest_svmlight(
         raise IngestError(f"svmlight files have no named columns: leave out {', '.join(given)}")
     contents = []
     for file in files:
-        with file.open("infer") as stream:
-            contents.append(stream.read())
+        with file.open(read_ahead_bytes=file.size_bytes) as raw:
+            contents.append(file.decompress(raw).read())
             load_svmlight_file(BytesIO(contents[-1]))  # parsed here so that errors name the file
     streams = [BytesIO(content) for content in contents]
     parts = load_svmlight_files(streams, dtype=np.dtype(dtype or "float64"))  # X, y, X, y, ...

@@ -1,22 +1,39 @@
-"""Finds the files of a table on any filesystem."""
+"""Finds the files of a table on any filesystem.
+
+fsspec lists them afresh, with their sizes and versions. `pyarrow.dataset` then decides which of
+them belong to the table, and reads their Hive partitions.
+"""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from itertools import takewhile
 from os import fspath
 from pathlib import PurePosixPath
-from typing import Any, Literal, get_args
+from typing import Any, Literal, NamedTuple, get_args
 from urllib.parse import unquote
 
 import fsspec
 import fsspec.core
+import pyarrow as pa
+import pyarrow.dataset as ds
+import pyarrow.fs
 from dask.utils import natural_sort_key
+from fsspec.utils import glob_translate
 
-from dask_dml._partitions.file_parts import File
+from dask_dml._partitions.file_parts import File, is_object_store
 from dask_dml._partitions.values.parse_warnings import warn_of_data
 from dask_dml._storage.zarr.locations import explain_access_errors, options_of
+from dask_dml._tables.readers.table_formats import (
+    is_delta_table,
+    list_delta_files,
+    refuse_versioned_tables,
+)
+from dask_dml._utils.storage_requests import map_requests, with_enough_connections
 from dask_dml.errors import IngestError
 
 Format = Literal["csv", "parquet", "svmlight"]
@@ -35,8 +52,6 @@ _PASS_FORMAT = (
     "give the files a suffix such as .csv or .parquet, or convert them with dask_dml.ingest, which "
     "takes format='csv', 'parquet' or 'svmlight'"
 )
-# Hive, Spark and pandas use this directory name for rows whose partition value is missing.
-_NO_VALUE = "__HIVE_DEFAULT_PARTITION__"
 COMPRESSIONS = (".gz", ".bz2", ".xz", ".zst", ".zip")
 # This matches the names of files that may contain data although their suffix is not in `SUFFIXES`.
 # Such files are skipped with a warning when a directory is read.
@@ -47,6 +62,16 @@ _MAY_HOLD_ROWS = re.compile(
     re.IGNORECASE,
 )
 _MAX_LISTED_NAMES = 30
+_HIDDEN_PREFIXES = (".", "_")
+_PARTITION_NAME = re.compile(r"([^/=]+)=[^/]*/")
+
+# fsspec's description of each file, by its path.
+_Listing = Mapping[str, Mapping[str, Any]]
+
+
+class _Found(NamedTuple):
+    files: list[File]
+    skipped: Sequence[str] = ()  # names of files that may hold rows too
 
 
 def list_files(
@@ -59,11 +84,19 @@ def list_files(
     if given is not None and given not in get_args(Format):
         raise IngestError(f"format must be one of {', '.join(get_args(Format))}, found {given!r}")
     patterns = list(source) if isinstance(source, list | tuple) else [source]
+    urls = list(map(fspath, patterns))
+    # This is not done in the threads, each of which would make a connection of its own.
+    locations = [_locate(url, storage_options) for url in urls]
+    found = map_requests(partial(_find_files, given_format=given), locations)
     files: list[File] = []
-    for url in map(fspath, patterns):
-        options = options_of(url, storage_options) or {}
-        with explain_access_errors(url, options):
-            files += _files_at(url, given, options)
+    for url, (files_at_url, skipped) in zip(urls, found, strict=True):
+        files += files_at_url
+        if skipped:
+            warn_of_data(
+                f"{url}: some files are not read: {shorten_list(sorted(skipped))}. The names of "
+                "tables end in .csv, .tsv or .parquet and do not begin with an underscore: rename "
+                "these files, or select the others with a pattern such as *.csv"
+            )
     if not files:
         raise IngestError("source is an empty list of files")
     return given or _infer_common_format(files), files
@@ -113,72 +146,131 @@ def is_glob(path: str) -> bool:
     return any(wildcard in path for wildcard in "*?[")
 
 
-def _files_at(
-    url: str, given_format: Format | None, storage_options: Mapping[str, Any]
-) -> list[File]:
-    """List the files that one path, glob, directory or URL stands for."""
+def _locate(url: str, storage_options: Mapping[str, Any] | None) -> File:
+    """Return a file, folder or pattern on its filesystem, which forgets all earlier listings."""
     try:
-        filesystem, path = fsspec.core.url_to_fs(url, **storage_options)
+        options = with_enough_connections(url, options_of(url, storage_options))
+        filesystem, path = fsspec.core.url_to_fs(url, **options)
     except (ImportError, ValueError) as error:
         raise IngestError(f"{url} cannot be reached: {error}") from error
-    protocol = url.split("://", maxsplit=1)[0] + "://" if "://" in url else ""
-    given_path = PurePosixPath(path)
-    # Only directories below `root` are treated as Hive partitions.
-    if is_glob(path):
-        paths = sorted(filter(filesystem.isfile, filesystem.glob(path)))
-        root = next(parent for parent in given_path.parents if not is_glob(str(parent)))
-    elif filesystem.isdir(path):
-        paths = _select_tables(url, sorted(filesystem.find(path)), given_format)
-        root = given_path
-    else:
-        paths = []
-        with suppress(FileNotFoundError):
-            filesystem.info(path)  # unlike `exists`, raises PermissionError if access is denied
-            paths = [path]
-        root = given_path.parent
-    if not paths:
-        raise IngestError(f"no file matches {url}")
-    # As in `dask.dataframe.read_parquet`, part.2 comes before part.10.
-    paths.sort(key=natural_sort_key)
-    return [
-        File(filesystem, name, f"{protocol}{name}", _parse_hive_folders(name, root))
-        for name in paths
-    ]
+    filesystem.invalidate_cache()
+    return File(filesystem, path, url)
 
 
-def _select_tables(url: str, paths: Sequence[str], given_format: Format | None) -> list[str]:
-    """Select which files in a directory to read, and warn of skipped ones that may hold data.
-
-    With a ``given_format``, files are read whatever their suffix.
-    """
-    names = {path: PurePosixPath(path).name for path in paths}
-    # Spark, Hadoop and macOS store metadata next to the data, in files that start with "." or "_".
-    visible = [path for path in paths if not names[path].startswith((".", "_"))]
-    suffixes = (*SUFFIXES, *COMPRESSIONS)
-    selected = [path for path in visible if given_format or path.lower().endswith(suffixes)]
-    if visible and not selected:
+def _find_files(source: File, given_format: Format | None) -> _Found:
+    """List the files that one path, pattern or folder stands for."""
+    filesystem = source.filesystem
+    found = _Found([])
+    with explain_access_errors(source.url, filesystem.storage_options):
+        if is_glob(source.path):
+            found = _Found(_match_pattern(source))
+        elif (status := _look_up(source)).get("type") == "directory":
+            found = _read_folder(source, given_format)
+        elif status:
+            found = _Found([_make_file(source, source.path, status)])
+    if not found.files:
         raise IngestError(
-            f"the names of the files in {url}, such as {names[visible[0]]}, do not tell their "
+            f"no file matches {source.url}: check the path, and that its files have been written. "
+            "Names that begin with . or _ are skipped, unless a pattern such as _day=*/* has them"
+        )
+    # As in `dask.dataframe.read_parquet`, part.2 comes before part.10.
+    found.files.sort(key=lambda file: (natural_sort_key(file.path), file.path))
+    return found
+
+
+def _look_up(source: File) -> Mapping[str, Any]:
+    with suppress(FileNotFoundError, NotADirectoryError):
+        # Unlike `exists`, this raises PermissionError if access is denied.
+        return dict(source.filesystem.info(source.path))
+    return {}
+
+
+def _make_file(source: File, path: str, status: Mapping[str, Any]) -> File:
+    protocol, separator, _ = source.url.partition("://")
+    url = f"{protocol}://{path}" if separator and "://" not in path else path
+    return File(source.filesystem, path, url).with_status(status)
+
+
+def _match_pattern(source: File) -> list[File]:
+    filesystem = source.filesystem
+    root = "/".join(takewhile(lambda name: not is_glob(name), source.path.split("/")))
+    pattern = source.path.removeprefix(root).lstrip("/")
+    if root and "/" in pattern and is_object_store(filesystem):
+        # `glob` would list one folder after the other.
+        matches = re.compile(glob_translate(source.path)).match
+        tree = filesystem.find(root, detail=True)
+        listing = {path: status for path, status in tree.items() if matches(path)}
+    else:
+        listing = filesystem.glob(source.path, detail=True)
+    hidden = [prefix for prefix in _HIDDEN_PREFIXES if f"/{prefix}" not in f"/{pattern}"]
+    return _discover(source, root, listing, hidden)
+
+
+def _read_folder(source: File, given_format: Format | None) -> _Found:
+    """List a folder's tables. With a ``given_format``, files are read whatever their suffix."""
+    if is_delta_table(source):
+        return _Found(list_delta_files(source))
+    listing = source.filesystem.find(source.path, detail=True)
+    visible = _discover(source, source.path, listing, _HIDDEN_PREFIXES)
+    suffixes = (*SUFFIXES, *COMPRESSIONS)
+    found = []
+    others = []
+    for file in visible:
+        if given_format or file.path.lower().endswith(suffixes):
+            found.append(file)
+        else:
+            others.append(PurePosixPath(file.path).name)
+    if others and not found:
+        raise IngestError(
+            f"the names of the files in {source.url}, such as {others[0]}, do not tell their "
             f"format: {_PASS_FORMAT}"
         )
-    unselected = [names[path] for path in set(visible) - set(selected)]
-    underscored = [name for name in names.values() if name.startswith("_")]
-    skipped = [name for name in unselected if _MAY_HOLD_ROWS.fullmatch(name)]
-    skipped += [name for name in underscored if plain_suffix(name) in SUFFIXES]
-    if selected and skipped:
-        warn_of_data(
-            f"{url}: some files are not read: {shorten_list(sorted(skipped))}. The names of tables "
-            "end in .csv, .tsv or .parquet and do not begin with an underscore: rename these "
-            "files, or select the others with a pattern such as *.csv"
-        )
-    return selected
+    names = (PurePosixPath(path).name for path in listing)
+    underscored = [name for name in names if name[:1] == "_" and plain_suffix(name) in SUFFIXES]
+    return _Found(found, skipped=[*filter(_MAY_HOLD_ROWS.fullmatch, others), *underscored])
 
 
-def _parse_hive_folders(path: str, root: PurePosixPath) -> dict[str, str]:
-    """Return the Hive partition columns and their values from a file's path below ``root``."""
-    folders = PurePosixPath(path).parent
-    depth = len(root.parts)
-    if root.is_absolute() and not folders.is_absolute():
-        depth -= 1  # Some filesystems return paths without the leading slash.
-    pairs = (folder.split("=", 1) for folder in folders.parts[depth:] if "=" in folder)
-    return {unquote(name): "" if value == _NO_VALUE else unquote(value) for name, value in pairs}
+class _ListedPaths(pyarrow.fs.FSSpecHandler):
+    """Shows Arrow the files that we have listed, since its own listing would lack the versions."""
+
+    def __init__(self, filesystem: fsspec.AbstractFileSystem, paths: Collection[str]) -> None:
+        super().__init__(filesystem)
+        self._paths = paths
+
+    def get_file_info_selector(self, selector: object) -> list[pyarrow.fs.FileInfo]:
+        return [pyarrow.fs.FileInfo(path, pyarrow.fs.FileType.File) for path in self._paths]
+
+
+def _discover(source: File, root: str, listing: _Listing, hidden: Sequence[str]) -> list[File]:
+    """Return the listed files that are not hidden below ``root``, with their Hive partitions."""
+    filesystem = source.filesystem
+    # Some filesystems return paths without the leading slash.
+    full_paths = {
+        path.lstrip("/").removeprefix(root.strip("/")).lstrip("/"): path
+        for path, status in listing.items()
+        if not path.endswith("/") and (status["type"] == "file" or filesystem.isfile(path))
+    }
+    # The values stay text here, since Arrow would read the code 01067 as a number.
+    schema = pa.schema(
+        {
+            unquote(name): pa.string()
+            for path in full_paths
+            for name in _PARTITION_NAME.findall(path)
+        }
+    )
+    factory = ds.FileSystemDatasetFactory(
+        pyarrow.fs.PyFileSystem(_ListedPaths(filesystem, full_paths)),
+        pyarrow.fs.FileSelector("", recursive=True),
+        ds.ParquetFileFormat(),  # No file is opened, so this serves for CSV too.
+        ds.FileSystemFactoryOptions(
+            partitioning=ds.HivePartitioning(schema), selector_ignore_prefixes=list(hidden)
+        ),
+    )
+    files = []
+    for fragment in factory.finish(schema).get_fragments():
+        path = full_paths[fragment.path]
+        keys = ds.get_partition_keys(fragment.partition_expression)
+        folders = {name: keys[name] or "" for name in schema.names if name in keys}
+        files.append(replace(_make_file(source, path, listing[path]), folders=folders))
+    refuse_versioned_tables(source, files, listed=full_paths)
+    return files

@@ -2,26 +2,27 @@
 
 from __future__ import annotations
 
-import json
 import os
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial, reduce
+from itertools import chain
 from operator import add
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import fsspec
 import pandas as pd
 import pyarrow as pa
-import pyarrow.parquet as pq
 from dask.dataframe.utils import clear_known_categories
-from dask.delayed import Delayed, delayed
+from dask.delayed import delayed
 
 from dask_dml._faults.scope import using_cluster
-from dask_dml._partitions.compute import compute_sum, compute_tasks, key_about
-from dask_dml._partitions.file_parts import CsvPart, File, ParquetPart, split_file
+from dask_dml._partitions.compute import compute_sum, key_about
+from dask_dml._partitions.file_parts import CsvPart, File
 from dask_dml._partitions.partition_size import check_parts_fit
-from dask_dml._partitions.values.notation import ATTRIBUTE, Notation, as_attrs
+from dask_dml._partitions.shuffle.plan import group_neighbors
+from dask_dml._partitions.values.notation import Notation, as_attrs
 from dask_dml._partitions.values.parse_text import (
     MISSING_MARKS,
     NumberFormat,
@@ -30,12 +31,12 @@ from dask_dml._partitions.values.parse_text import (
 )
 from dask_dml._partitions.values.parse_warnings import warn_of_data
 from dask_dml._tables.readers import csv as csv_files
+from dask_dml._tables.readers import parquet
 from dask_dml._tables.readers.file_schema import (
     ColumnType,
     CsvOptions,
     blank_missing,
     choose_types,
-    convert_column,
     keep_verbatim,
 )
 from dask_dml._tables.readers.listing import (
@@ -49,6 +50,7 @@ from dask_dml._tables.readers.listing import (
     shorten_list,
 )
 from dask_dml._utils.paths import without_secrets
+from dask_dml._utils.storage_requests import MAX_REQUESTS, map_requests
 from dask_dml.errors import IngestError, StoreExistsError
 
 if TYPE_CHECKING:
@@ -57,6 +59,8 @@ if TYPE_CHECKING:
 Scan = TypeVar("Scan")
 
 _TABLES = tuple(suffix for suffix, kind in SUFFIXES.items() if kind != "svmlight")
+# One task scans as many files at once as hold this many bytes.
+_SCAN_BYTES = 2**24
 
 
 class OpenedTable(NamedTuple):
@@ -90,6 +94,7 @@ def are_table_files(source: object) -> bool:
     filesystem, path = fsspec.core.url_to_fs(url)
     if is_glob(path):
         return True
+    filesystem.invalidate_cache()
     is_folder = filesystem.isdir(path) and not filesystem.exists(f"{path}/zarr.json")
     suffixes = (*_TABLES, *COMPRESSIONS)
     return is_folder and any(name.lower().endswith(suffixes) for name in filesystem.find(path))
@@ -199,54 +204,67 @@ def open_tables(
     return opened if dtype is None else opened._replace(frame=opened.frame.astype(dtype))
 
 
-def _common_columns(files: Sequence[File], columns: Sequence[list[str]]) -> list[str]:
-    """Return the columns of the first file, and raise an error if another file's columns differ.
+def _unite_columns(files: Sequence[File], stored: Sequence[list[str]]) -> list[str]:
+    """Return the columns of all files and their directories, and warn of those that some lack."""
+    by_file = [
+        dict.fromkeys([*names, *file.folders]) for file, names in zip(files, stored, strict=True)
+    ]
+    n_files = Counter(chain.from_iterable(by_file))
+    gaps = []
+    for name, count in n_files.items():
+        if count < len(files):
+            lacking = [
+                file for file, names in zip(files, by_file, strict=True) if name not in names
+            ]
+            gaps.append(f"{name!r} in {describe_files(lacking)}")
+    if gaps:
+        warn_of_data(
+            f"some files lack columns that others have, so these values are missing: "
+            f"{shorten_list(gaps)}. If the files are not one table, read them separately"
+        )
+    return list(n_files)
 
-    Columns that come from Hive partition directories are included.
-    """
-    expected: list[str] = []
-    for file, stored in zip(files, columns, strict=True):
-        actual = list(dict.fromkeys([*stored, *file.folders]))
-        if not expected:
-            expected = actual
-        differences = []
-        if missing := [name for name in expected if name not in actual]:
-            differences.append(f"lacks {', '.join(missing)}")
-        if extra := [name for name in actual if name not in expected]:
-            differences.append(f"has {', '.join(extra)} besides")
-        if differences:
+
+def _check_headers(heads: Sequence[CsvPart]) -> None:
+    """Raise IngestError unless one CSV file has all columns. Another may have lost its header."""
+    widest = max(heads, key=lambda head: len(head.columns))
+    for head in heads:
+        if extra := set(head.columns).difference(widest.columns):
+            missing = set(widest.columns).difference(head.columns)
             raise IngestError(
-                f"columns differ: {file.url} {' and '.join(differences)}, compared with "
-                f"{files[0].url}"
+                f"columns differ: {head.file.url} lacks {shorten_list(sorted(missing))} and has "
+                f"{shorten_list(sorted(extra))} besides, compared with {widest.file.url}"
             )
-    return expected
 
 
-def _summarize_folder(file: File, name: str, missing: frozenset[str]) -> TextSummary:
-    """Summarize the value that a file's Hive partition directory gives to a column."""
-    return summarize_text(blank_missing(pa.array([file.folders[name]]), missing))
+def _summarize_folders(files: Iterable[File], name: str, missing: frozenset[str]) -> TextSummary:
+    """Summarize a column that files do not store. Their directories give its value, or none."""
+    values = pa.array([file.folders.get(name, "") for file in files])
+    return summarize_text(blank_missing(values, missing))
 
 
 def _open_csv(files: Sequence[File], options: CsvOptions, dtype: object) -> OpenedTable:
     """Open CSV files. They are scanned first, unless the dtypes of all columns are given."""
     import dask.dataframe as dd
 
-    heads = [csv_files.read_head(file, options) for file in files]
+    scan = _scan_csv(files, options, dtype)
+    heads = scan.heads
+    parts = scan.parts
     notes = [head.note for head in heads if head.note]
     if notes:
         warn_of_data(f"{describe_files(files)}: lines before the names are left out: {notes[0]!r}")
-    names = _common_columns(files, [head.columns for head in heads])
+    _check_headers(heads)
+    names = _unite_columns(files, [head.columns for head in heads])
 
     given_dtypes = _collect_given_dtypes(dtype, names, options)
+    unknown = [name for name in given_dtypes if name not in names]
+    if unknown:
+        raise IngestError(f"dtype: there is no column {unknown[0]!r}, but {shorten_list(names)}")
     column_types = {
         name: _make_column_type(wanted, options) for name, wanted in given_dtypes.items()
     }
     untyped = [name for name in names if name not in column_types]
-    if untyped:
-        parts, inferred = _scan_csv(heads, untyped, options)
-        column_types |= inferred
-    else:
-        parts = [part for head in heads for part in csv_files.split_file(head)]
+    column_types |= _infer_csv_types(scan, untyped, options)
 
     meta = pd.DataFrame({name: pd.Series(dtype=column_types[name].dtype) for name in names})
     meta.attrs.update(
@@ -272,9 +290,6 @@ def _collect_given_dtypes(
 ) -> dict[str, object]:
     """Return the dtype of each column for which the caller has chosen one."""
     given = dict(dtype) if isinstance(dtype, Mapping) else dict.fromkeys(names, dtype)
-    unknown = [name for name in given if name not in names]
-    if unknown:
-        raise IngestError(f"dtype: there is no column {unknown[0]!r}, but {shorten_list(names)}")
     given |= {name: str for name in options.as_text if name in names}
     return {name: wanted for name, wanted in given.items() if wanted is not None}
 
@@ -296,256 +311,132 @@ def _make_column_type(dtype: object, options: CsvOptions) -> ColumnType:
 
 @dataclass(frozen=True)
 class _CsvScan:
-    """The parts of some CSV files, and a summary of each column. ``a + b`` covers both."""
+    """Some CSV files, their parts, and a summary of each column. ``a + b`` covers both."""
 
+    heads: list[CsvPart]
     parts: list[CsvPart]
     summaries: dict[str, TextSummary]
 
     def __add__(self, other: _CsvScan) -> _CsvScan:
-        summaries = {
-            name: summary + other.summaries[name] for name, summary in self.summaries.items()
-        }
-        return _CsvScan(self.parts + other.parts, summaries)
+        summaries = self.summaries | other.summaries
+        for name in self.summaries.keys() & other.summaries:
+            summaries[name] = self.summaries[name] + other.summaries[name]
+        return _CsvScan(self.heads + other.heads, self.parts + other.parts, summaries)
 
 
-def _scan_csv_file(whole: CsvPart, names: list[str], options: CsvOptions) -> _CsvScan:
-    """Scan one file. Of the columns ``names``, those that it lacks come from its directories."""
-    parts, summaries = csv_files.scan_file(whole, options, names)
-    for name in names - summaries.keys():
-        summaries[name] = _summarize_folder(whole.file, name, options.missing)
-    return _CsvScan(parts, {name: summaries[name] for name in names})
-
-
-def _scan_csv(
-    heads: Sequence[CsvPart], names: list[str], options: CsvOptions
-) -> tuple[list[CsvPart], dict[str, ColumnType]]:
-    """Scan CSV files to split them into byte ranges and to infer the types of columns ``names``.
-
-    Warns of columns that stay text although they look like numbers or dates.
-    """
-    files = [head.file for head in heads]
-    scans = [_plan_scan(head.file, partial(_scan_csv_file, head, names, options)) for head in heads]
+def _scan_csv(files: Sequence[File], options: CsvOptions, dtype: object) -> _CsvScan:
+    """Split CSV files into byte ranges, and summarize the columns that have no given type."""
+    compressed = [file for file in files if file.path.lower().endswith(COMPRESSIONS)]
+    largest = max(compressed or files, key=lambda file: file.size_bytes)
+    with csv_files.open_csv(largest) as raw:
+        head = csv_files.read_head(largest, raw, options)
     with using_cluster():
-        check_parts_fit(heads, names)
-        scan = compute_sum(scans)
-    are_commas_separators = all(part.sep == "," for part in scan.parts)
-    types, doubts = choose_types(scan.summaries, options, are_commas_separators)
+        check_parts_fit([head], head.columns)
+        return scan_files(partial(_scan_csv_file, options, dtype), files)
+
+
+def _scan_csv_file(options: CsvOptions, dtype: object, file: File) -> _CsvScan:
+    with csv_files.open_csv(file) as raw:
+        head = csv_files.read_head(file, raw, options)
+        given = _collect_given_dtypes(dtype, head.columns, options)
+        if untyped := set(head.columns).difference(given):
+            return _CsvScan([head], *csv_files.scan_file(head, raw, options, untyped))
+    return _CsvScan([head], csv_files.split_file(head), summaries={})
+
+
+def _infer_csv_types(
+    scan: _CsvScan, names: list[str], options: CsvOptions
+) -> dict[str, ColumnType]:
+    """Infer the columns' types, and warn of text that looks like numbers or dates."""
+    files = [head.file for head in scan.heads]
+    stored = [(head.file, set(head.names)) for head in scan.heads]
+    summaries = {}
+    for name in names:
+        summaries[name] = scan.summaries.get(name, TextSummary())
+        if lacking := [file for file, columns in stored if name not in columns]:
+            summaries[name] += _summarize_folders(lacking, name, options.missing)
+    are_commas_separators = all(head.sep == "," for head in scan.heads)
+    types, doubts = choose_types(summaries, options, are_commas_separators)
     if doubts and options.warns:
         reasons = "\n".join(f"- {name!r}: {reason}" for name, reason in doubts.items())
         warn_of_data(
             f"{describe_files(files)}: some columns stay text. Where that is right, "
             f"read_frame(..., dtype={{{next(iter(doubts))!r}: str}}) does not warn.\n{reasons}"
         )
-    return scan.parts, types
-
-
-@dataclass(frozen=True)
-class _ParquetSchema:
-    """The combined schema of a table that is stored in Parquet files.
-
-    - ``types``: a pyarrow.Schema that can hold the values of all files.
-    - ``with_nulls``: the names of the columns that may contain nulls.
-    - ``index``: the name of the column that pandas stored as the index, a dict that describes a
-      RangeIndex, or None.
-    - ``attrs``: the decimal marks and date formats of the CSV files that the data came from.
-    """
-
-    types: pa.Schema
-    with_nulls: frozenset[str]
-    index: str | dict[str, Any] | None
-    attrs: Mapping[str, str]
-
-    @property
-    def columns(self) -> list[str]:
-        """Names of the columns, without the index."""
-        return [name for name in self.types.names if name != self.index]
+    return types
 
 
 def _open_parquet(files: Sequence[File]) -> OpenedTable:
-    """Open Parquet files with one common schema. Decimals become floats unless read verbatim."""
+    """Open Parquet files with one common schema."""
     import dask.dataframe as dd
 
-    scans = scan_files(scan_parquet, files)
-    parts = [part for file_parts, _ in scans for part in file_parts]
-    schemas = [schema for _, schema in scans]
-    names = _common_columns(files, [schema.columns for schema in schemas])
-    exact_schema = _unify_schemas(schemas, files)
+    footers = read_footers(files)
+    stored = [footer.columns for footer in footers]
+    stored_names = set(chain.from_iterable(stored))
+    in_folders = dict.fromkeys(name for file in files for name in file.folders)
     folder_types = _infer_folder_types(
-        files, [name for name in names if name not in exact_schema.columns]
+        files, [name for name in in_folders if name not in stored_names]
     )
-    read_verbatim = partial(_read_parquet_verbatim, schema=exact_schema, of_folders=folder_types)
+    exact = parquet.unify_footers(footers, folder_types)
+    names = [name for name in _unite_columns(files, stored) if name != exact.index]
 
-    schema = _with_decimals_as_floats(exact_schema)
-    no_rows = replace(parts[0], row_groups=range(0))
-    meta = clear_known_categories(_read_parquet(no_rows, names, schema, folder_types))
+    schema = parquet.with_numpy_types(exact, footers)
+    no_rows = parquet.build_frame(pa.table({}), pd.RangeIndex(0), files[0], names, schema)
+    parts = [part for footer in footers for part in footer.parts]
     frame = dd.from_map(
-        _read_parquet, parts, columns=names, schema=schema, of_folders=folder_types, meta=meta
+        parquet.read_parquet,
+        parts,
+        columns=names,
+        schema=schema,
+        meta=clear_known_categories(no_rows),
     )
-    return OpenedTable(frame, parts, read_verbatim)
-
-
-def _unify_schemas(schemas: Sequence[_ParquetSchema], files: Sequence[File]) -> _ParquetSchema:
-    """Return a schema for the values of all files, with the index and attrs of the first."""
-    try:
-        types = pa.unify_schemas([schema.types for schema in schemas], promote_options="permissive")
-    except (pa.ArrowTypeError, pa.ArrowInvalid) as error:
-        raise IngestError(
-            f"a column of {describe_files(files)} has types that do not go together: {error}. "
-            "Write it with the same type in all files"
-        ) from error
-    with_nulls = frozenset(name for schema in schemas for name in schema.with_nulls)
-    return replace(schemas[0], types=types, with_nulls=with_nulls)
+    as_written = {name: keep_verbatim(chosen) for name, chosen in folder_types.items()}
+    verbatim = replace(exact, categorical=(), of_folders=as_written)
+    return OpenedTable(frame, parts, partial(parquet.read_parquet, schema=verbatim))
 
 
 def _infer_folder_types(files: Sequence[File], names: Sequence[str]) -> dict[str, ColumnType]:
     """Infer the types of the columns that come from Hive partition directories."""
     options = CsvOptions(decimal=".")
-    summaries = {
-        name: reduce(add, (_summarize_folder(file, name, options.missing) for file in files))
-        for name in names
-    }
+    summaries = {name: _summarize_folders(files, name, options.missing) for name in names}
     types, _ = choose_types(summaries, options, are_commas_separators=False)
     return types
 
 
-def _with_decimals_as_floats(schema: _ParquetSchema) -> _ParquetSchema:
-    is_decimal = pa.types.is_decimal
-    fields = [
-        field.with_type(pa.float64()) if is_decimal(field.type) else field for field in schema.types
-    ]
-    return replace(schema, types=pa.schema(fields))
+def read_footers(files: Iterable[File]) -> list[parquet.Footer]:
+    """Read the footers of Parquet files, on the workers if there are any."""
+    return scan_files(_list_footer, files, count_bytes=lambda file: 0)
 
 
-def scan_parquet(file: File) -> tuple[list[ParquetPart], _ParquetSchema]:
-    """Read a Parquet file's footer, and return a list of partitions and the file's schema."""
-    with file.open() as stream:
-        reader = pq.ParquetFile(stream)
-        schema = reader.schema_arrow
-        metadata = reader.metadata
-
-    with_nulls = _find_columns_with_nulls(metadata)
-    pandas_metadata = json.loads((schema.metadata or {}).get(b"pandas", "{}"))
-    index = pandas_metadata.get("index_columns", ())
-    attrs = pandas_metadata.get("attributes", {})
-    return split_file(file, metadata, schema), _ParquetSchema(
-        types=schema.remove_metadata(),
-        with_nulls=with_nulls,
-        index=index[0] if len(index) == 1 else None,
-        attrs={ATTRIBUTE: attrs[ATTRIBUTE]} if ATTRIBUTE in attrs else {},
-    )
+def _list_footer(file: File) -> list[parquet.Footer]:
+    return [parquet.read_footer(file)]
 
 
-def _find_columns_with_nulls(metadata: pq.FileMetaData) -> frozenset[str]:
-    """Return the columns in which the statistics of a file's footer do not rule out nulls."""
-    with_nulls = set()
-    for group in map(metadata.row_group, range(metadata.num_row_groups)):
-        if group.num_rows == 0:
-            continue
-        for column in map(group.column, range(group.num_columns)):
-            if column.statistics is None or column.statistics.null_count != 0:
-                # "address.city" is a column of that name, or a field of the column "address".
-                path = column.path_in_schema
-                with_nulls.update([path, path.partition(".")[0]])
-    return frozenset(with_nulls)
+def _estimate_text_bytes(file: File) -> int:
+    typical_ratio = 10 if file.path.lower().endswith(COMPRESSIONS) else 1
+    return typical_ratio * file.size_bytes or _SCAN_BYTES  # An unknown size may be large.
 
 
-def _read_parquet(
-    part: ParquetPart,
-    columns: Sequence[str],
-    schema: _ParquetSchema,
-    of_folders: Mapping[str, ColumnType],
-) -> pd.DataFrame:
-    """Read the given columns of a part, and restore the index that pandas stored.
-
-    ``of_folders`` has the types of the columns that come from Hive partition directories.
-    """
-    index = schema.index
-    stored_columns = [name for name in columns if name not in of_folders]
-    if isinstance(index, str):
-        stored_columns.append(index)
-    file = part.file
-    with file.open() as stream:
-        reader = pq.ParquetFile(stream)
-        table = reader.read_row_groups(part.row_groups, columns=stored_columns, use_threads=False)
-    frame = _convert_table(table, stored_columns, schema)
-
-    for name in of_folders.keys() & columns:
-        text = pa.repeat(file.folders[name], table.num_rows)
-        frame[name] = convert_column(text, of_folders[name], f"column {name!r}")
-    if isinstance(index, str):
-        frame = frame.set_index(index)
-    elif index is not None:  # A RangeIndex is stored as a dict, without its values.
-        first = index["start"] + part.first_row * index["step"]
-        stop = first + len(frame) * index["step"]
-        frame.index = pd.RangeIndex(first, stop, index["step"], name=index["name"])
-    frame.attrs.update(schema.attrs)
-    return frame[list(columns)]
+def scan_files(
+    scan: Callable[[File], Scan],
+    files: Iterable[File],
+    count_bytes: Callable[[File], int] = _estimate_text_bytes,
+) -> Scan:
+    """Return the sum of ``scan(file)`` over all files, of which it reads ``count_bytes(file)``."""
+    listed = list(files)
+    sizes_bytes = [max(count_bytes(file), _SCAN_BYTES // MAX_REQUESTS) for file in listed]
+    tasks = []
+    for span in group_neighbors(sizes_bytes, max_size=_SCAN_BYTES):
+        batch = listed[span]
+        # The key names the file, in case the task kills its workers.
+        key = key_about("scan", f"file {without_secrets(describe_files(batch))}")
+        tasks.append(delayed(partial(_scan_batch, scan, batch), pure=False)(dask_key_name=key))
+    total: Scan = compute_sum(tasks)
+    return total
 
 
-def _convert_table(table: pa.Table, names: list[str], schema: _ParquetSchema) -> pd.DataFrame:
-    """Convert columns to pandas, with the same dtypes whether or not this part contains nulls.
-
-    Integers and booleans get nullable dtypes if any file may have nulls in them. Those columns come
-    last in the result.
-    """
-    fields = []
-    categorical = {}
-    nullable = []
-    for field in map(schema.types.field, names):
-        dtype = field.type
-        needs_mask = pa.types.is_integer(dtype) or pa.types.is_boolean(dtype)
-        if pa.types.is_dictionary(dtype):
-            dtype = dtype.value_type
-            categorical[field.name] = "category"
-        elif needs_mask and field.name in schema.with_nulls:
-            nullable.append(field.name)
-        fields.append(field.with_type(dtype))
-
-    plain = table.select(names).cast(pa.schema(fields))
-    others = plain.drop_columns(nullable).to_pandas(integer_object_nulls=True).astype(categorical)
-    masked = plain.select(nullable).to_pandas(types_mapper=_get_nullable_dtype)
-    frame: pd.DataFrame = pd.concat([others, masked], axis=1)
-    return frame
-
-
-def _get_nullable_dtype(arrow_type: object) -> object:
-    """Return pandas' nullable dtype for one of Arrow's integer types, or for its boolean."""
-    name = str(arrow_type).replace("uint", "UInt").replace("int", "Int").replace("bool", "boolean")
-    return pd.api.types.pandas_dtype(name)
-
-
-def _read_parquet_verbatim(
-    part: ParquetPart,
-    columns: Sequence[str],
-    schema: _ParquetSchema,
-    of_folders: Mapping[str, ColumnType],
-) -> pd.DataFrame:
-    """Read columns of a Parquet partition without losing precision, for example of decimals.
-
-    Each column gets the same dtype in all partitions. ``of_folders`` has the types of the columns
-    that come from Hive partition directories.
-    """
-    folder_types = {name: keep_verbatim(chosen) for name, chosen in of_folders.items()}
-    frame = _read_parquet(part, columns, schema, folder_types)
-    for name in set(columns) - folder_types.keys():
-        arrow_type = schema.types.field(name).type
-        if isinstance(frame[name].dtype, pd.CategoricalDtype):
-            frame[name] = frame[name].astype(pd.ArrowDtype(arrow_type.value_type))
-        elif frame[name].dtype == object:  # such as decimals, dates and bytes
-            frame[name] = frame[name].astype(pd.ArrowDtype(arrow_type))
-    return frame
-
-
-def scan_files(scan: Callable[[File], Scan], files: Iterable[File]) -> list[Scan]:
-    """Return ``scan(file)`` for each file, computed in one task each."""
-    return compute_tasks([_plan_scan(file, partial(scan, file)) for file in files], is_local=False)
-
-
-def _plan_scan(file: File, scan: Callable[[], object]) -> Delayed:
-    """Return ``scan()`` as a task whose key names the file, in case it kills its workers."""
-    key = key_about("scan", f"file {without_secrets(file.url)}")
-    task: Delayed = delayed(scan, pure=False)(dask_key_name=key)
-    return task
+def _scan_batch(scan: Callable[[File], Any], files: Sequence[File]) -> object:
+    return reduce(add, map_requests(scan, files))
 
 
 def check_frame_free(folder: str | os.PathLike[str], overwrite: bool) -> None:
@@ -562,5 +453,21 @@ def check_frame_free(folder: str | os.PathLike[str], overwrite: bool) -> None:
 def write_frame(frame: dd.DataFrame, folder: str | os.PathLike[str], overwrite: bool) -> None:
     """Write a Dask DataFrame as Parquet files, one per partition; see `check_frame_free`."""
     check_frame_free(folder, overwrite)
+    # pandas could not read the files if their metadata named one of Arrow's nested dtypes.
+    arrow_types = {
+        name: dtype.pyarrow_dtype
+        for name, dtype in frame.dtypes.items()
+        if isinstance(dtype, pd.ArrowDtype)
+    }
+    if arrow_types:
+        meta = _with_objects(frame._meta, list(arrow_types))
+        frame = frame.map_partitions(_with_objects, list(arrow_types), meta=meta)
     with using_cluster():
-        frame.to_parquet(folder, write_index=False, overwrite=overwrite)
+        frame.to_parquet(folder, write_index=False, overwrite=overwrite, schema=arrow_types)
+
+
+def _with_objects(part: pd.DataFrame, names: Sequence[str]) -> pd.DataFrame:
+    objects = {
+        name: pd.Series(pa.array(part[name]).to_pylist(), part.index, object) for name in names
+    }
+    return part.assign(**objects)

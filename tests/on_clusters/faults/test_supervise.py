@@ -271,6 +271,7 @@ def test_a_file_that_is_too_large_for_the_workers_is_named(own_client):
             content = b"x" * 2**31
             threading.Event().wait(DEADLINE_S)
             del content
+        return []
 
     with pytest.raises(ClusterError, match=r"file b\.csv .* too small.*memory_limit="):
         scan_files(scan, [File(None, name, name) for name in ("a.csv", "b.csv", "c.csv")])

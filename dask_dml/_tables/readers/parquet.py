@@ -1,0 +1,338 @@
+"""Reads Parquet files through `pyarrow.dataset`, with the same dtypes in all partitions."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+import pyarrow.dataset as ds
+import pyarrow.fs
+import pyarrow.parquet as pq
+from fsspec.implementations.local import LocalFileSystem
+
+from dask_dml._partitions.file_parts import File, ParquetPart, split_file
+from dask_dml._partitions.values.arrow_types import cast_exactly
+from dask_dml._partitions.values.notation import ATTRIBUTE
+from dask_dml._tables.readers.file_schema import ColumnType, convert_column, unique_names
+from dask_dml.errors import IngestError
+
+# In nanoseconds, Spark's timestamps would wrap around after the year 2262.
+_FORMAT = ds.ParquetFileFormat(coerce_int96_timestamp_unit="us")
+_UNNAMED_INDEX = re.compile(r"__index_level_\d+__|__null_dask_index__")
+# Arrow does not unify these types with the others for the same values.
+_PLAIN_TYPES = {pa.string_view(): pa.large_string(), pa.binary_view(): pa.large_binary()}
+
+
+@contextmanager
+def _open_fragment(file: File) -> Iterator[ds.ParquetFileFragment]:
+    with file.open() as stream:
+        if isinstance(file.filesystem, LocalFileSystem):  # Arrow can do without Python's GIL.
+            yield _FORMAT.make_fragment(file.path, pyarrow.fs.LocalFileSystem())
+        else:
+            yield _FORMAT.make_fragment(stream)
+
+
+# -- the schema -----------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Footer:
+    """What the end of a Parquet file says about it.
+
+    - ``types``: the type of each column, including the index.
+    - ``n_nulls``: by column, as far as the statistics tell.
+    - ``within_int64``: the columns of decimals whose values are known to fit that type.
+    - ``index``: the column that was the index in pandas, if there is exactly one.
+    - ``attrs``: the decimal marks and date formats of the CSV files that the data came from.
+    """
+
+    parts: list[ParquetPart]
+    n_rows: int
+    types: pa.Schema
+    n_nulls: Mapping[str, int]
+    within_int64: Collection[str]
+    index: str | None
+    attrs: Mapping[str, str]
+
+    @property
+    def columns(self) -> list[str]:
+        """The names of the columns, without an index that had no name."""
+        return [name for name in self.types.names if not _UNNAMED_INDEX.fullmatch(name)]
+
+
+def read_footer(file: File) -> Footer:
+    """Describe a file, and split it into partitions."""
+    with _open_fragment(file) as fragment:
+        metadata = fragment.metadata
+        stored = fragment.physical_schema
+        unique_names(stored.names, file.url)
+        statistics = _collect_statistics(metadata)
+        n_nulls = {
+            name: sum(group.null_count for group in filter(None, groups))
+            for name, groups in statistics.items()
+            if all(group is not None and group.has_null_count for group in groups)
+        }
+        within_int64 = [
+            field.name
+            for field in stored
+            if pa.types.is_decimal(field.type) and _fits_int64(field.type, statistics[field.name])
+        ]
+        parts = split_file(file, metadata, stored)
+
+    types = stored if file.table_schema is None else file.table_schema
+    pandas_metadata = types.pandas_metadata or {}
+    levels = [level for level in pandas_metadata.get("index_columns", ()) if level in types.names]
+    index = levels[0] if len(levels) == 1 else None
+    numbering = _get_range_index(types, metadata.num_rows)
+    if numbering is not None and numbering.name is not None:
+        index = str(numbering.name)
+        types = types.append(pa.field(index, pa.int64()))
+        n_nulls[index] = 0
+    attrs = pandas_metadata.get("attributes", {})
+    return Footer(
+        parts=parts,
+        n_rows=metadata.num_rows,
+        types=types.remove_metadata(),
+        n_nulls={name: 0 for name, value in file.folders.items() if value} | n_nulls,
+        within_int64=within_int64,
+        index=index,
+        attrs={ATTRIBUTE: attrs[ATTRIBUTE]} if ATTRIBUTE in attrs else {},
+    )
+
+
+def _collect_statistics(metadata: pq.FileMetaData) -> dict[str, list[pq.Statistics | None]]:
+    """Return each column's statistics for the row groups that have rows."""
+    groups = [metadata.row_group(number) for number in range(metadata.num_row_groups)]
+    return {
+        column.path: [group.column(j).statistics for group in groups if group.num_rows]
+        for j, column in enumerate(metadata.schema)
+    }
+
+
+def _fits_int64(dtype: pa.DataType, groups: Sequence[pq.Statistics | None]) -> bool:
+    """Whether decimals fit in int64. Warehouses declare 38 digits even for small integers."""
+    limit = np.iinfo(np.int64).max
+
+    def fits(group: pq.Statistics | None) -> bool:
+        if group is None:
+            return False
+        return bool(
+            max(-group.min, group.max) <= limit if group.has_min_max else not group.num_values
+        )
+
+    return dtype.scale == 0 and (10**dtype.precision <= limit or all(map(fits, groups)))
+
+
+def _get_range_index(schema: pa.Schema, n_rows: int) -> pd.RangeIndex | None:
+    """Return the RangeIndex of a file, of which pandas stores only the bounds."""
+    match (schema.pandas_metadata or {}).get("index_columns"):
+        case [{"start": start, "stop": stop, "step": step, "name": name}]:
+            index = pd.RangeIndex(start, stop, step, name=None if name in schema.names else name)
+            # Each partition of a table that Arrow has split claims the whole range.
+            return index if len(index) == n_rows else None
+    return None
+
+
+@dataclass(frozen=True)
+class TableSchema:
+    """How to read any file of a table.
+
+    - ``types``: for each column, one that can hold the values of all files.
+    - ``nullable``: the columns that may have missing values.
+    - ``categorical``: the columns that were written as dictionaries.
+    - ``of_folders``: the types of the columns that are only in the names of directories.
+    - ``index``, ``attrs``: see `Footer`.
+    """
+
+    types: pa.Schema
+    nullable: tuple[str, ...]
+    categorical: tuple[str, ...]
+    of_folders: Mapping[str, ColumnType]
+    index: str | None
+    attrs: Mapping[str, str]
+
+
+def unify_footers(footers: Sequence[Footer], of_folders: Mapping[str, ColumnType]) -> TableSchema:
+    """Return a schema for the exact values of all files. The index stays one if they all agree."""
+    indices = {footer.index for footer in footers}
+    index = indices.pop() if len(indices) == 1 else None
+    # For each column and each of its types, a file to name. Writers choose any type for a column
+    # without values, so those count only if there are no others.
+    with_values: dict[str, dict[pa.DataType, File]] = {}
+    declared: dict[str, pa.DataType] = {}
+    for footer in footers:
+        for name, dtype in zip(footer.types.names, footer.types.types, strict=True):
+            declared.setdefault(name, dtype)
+            if footer.n_nulls.get(name) != footer.n_rows:
+                with_values.setdefault(name, {}).setdefault(dtype, footer.parts[0].file)
+    types = {
+        name: _unify_types(name, with_values[name]) if name in with_values else _as_plain(dtype)
+        for name, dtype in declared.items()
+        if name == index or not _UNNAMED_INDEX.fullmatch(name)
+    }
+    return TableSchema(
+        types=pa.schema(types),
+        nullable=tuple(
+            name for name in types if any(footer.n_nulls.get(name) != 0 for footer in footers)
+        ),
+        categorical=tuple(
+            name for name in types if any(map(pa.types.is_dictionary, with_values.get(name, ())))
+        ),
+        of_folders=of_folders,
+        index=index,
+        attrs=footers[0].attrs,
+    )
+
+
+def _as_plain(dtype: pa.DataType) -> pa.DataType:
+    if pa.types.is_dictionary(dtype):  # Dictionaries differ from one row group to the next.
+        return _as_plain(dtype.value_type)
+    return _PLAIN_TYPES.get(dtype, dtype)
+
+
+def _unify_types(name: str, files: Mapping[pa.DataType, File]) -> pa.DataType:
+    """Return the type that Arrow promotes a column's types to, or raise an error with the files."""
+    schemas = [pa.schema({name: _as_plain(dtype)}) for dtype in files]
+    try:
+        return pa.unify_schemas(schemas, promote_options="permissive").field(0).type
+    except pa.ArrowException as error:
+        found = " and ".join(f"{dtype} in {file.url}" for dtype, file in files.items())
+        raise IngestError(
+            f"column {name!r} has types that do not go together: {found}. Write it with the same "
+            "type in all files, or read them separately"
+        ) from error
+
+
+def with_numpy_types(schema: TableSchema, footers: Sequence[Footer]) -> TableSchema:
+    """Replace decimals and dates by the types that pandas computes with, if no id can change."""
+
+    def fits_int64(name: str, footer: Footer) -> bool:
+        if name not in footer.types.names or name in footer.within_int64:
+            return True
+        return bool(pa.types.is_signed_integer(footer.types.field(name).type))
+
+    def choose_type(field: pa.Field) -> pa.DataType:
+        dtype = field.type
+        if pa.types.is_date(dtype):
+            return pa.timestamp("us")
+        if pa.types.is_null(dtype) or (pa.types.is_decimal(dtype) and dtype.scale > 0):
+            return pa.float64()
+        if pa.types.is_decimal(dtype) and all(fits_int64(field.name, footer) for footer in footers):
+            return pa.int64()
+        return dtype
+
+    return replace(
+        schema, types=pa.schema({field.name: choose_type(field) for field in schema.types})
+    )
+
+
+# -- the rows -------------------------------------------------------------------------------------
+
+
+def read_stored(part: ParquetPart, columns: Collection[str]) -> tuple[pa.Table, pd.Index[int]]:
+    """Read those of the columns that a file has, in its own types, and the numbers of the rows."""
+    with _open_fragment(part.file) as fragment:
+        n_rows = fragment.metadata.num_rows
+        stored = fragment.physical_schema
+        is_remote = not isinstance(part.file.filesystem, LocalFileSystem)
+        table = fragment.subset(row_group_ids=part.row_groups).to_table(
+            schema=pa.schema([field for field in stored if field.name in columns]),
+            fragment_scan_options=ds.ParquetFragmentScanOptions(pre_buffer=is_remote),
+            use_threads=False,
+        )
+    part.file.check_unchanged()
+    numbering = _get_range_index(stored, n_rows)
+    if numbering is None:
+        return table, pd.RangeIndex(table.num_rows)
+    return table, numbering[part.first_row :][: table.num_rows]
+
+
+def read_parquet(part: ParquetPart, columns: Sequence[str], schema: TableSchema) -> pd.DataFrame:
+    """Read some columns of a part, and restore the index that pandas stored."""
+    table, numbering = read_stored(part, {*columns, schema.index or ""})
+    return build_frame(table, numbering, part.file, columns, schema)
+
+
+def build_frame(
+    table: pa.Table,
+    numbering: pd.Index[int],
+    file: File,
+    columns: Sequence[str],
+    schema: TableSchema,
+) -> pd.DataFrame:
+    """Convert the rows of one file to the dtypes of the whole table."""
+    stored = dict(zip(table.column_names, table.columns, strict=True))
+    if numbering.name is not None:
+        stored[str(numbering.name)] = pa.array(numbering)
+    arrays = {}
+    # Arrow converts a whole table faster than its columns, but cannot give these their dtypes.
+    special: dict[str, Any] = {}
+    for name in columns if schema.index is None else [*columns, schema.index]:
+        values = stored.get(name)
+        if values is None:
+            values = pa.repeat(
+                pa.scalar(file.folders.get(name) or None, pa.string()), len(numbering)
+            )
+        if name in schema.of_folders:
+            special[name] = convert_column(values, schema.of_folders[name], f"column {name!r}")
+            continue
+        values = _cast_column(values, schema.types.field(name), file)
+        if name in schema.categorical:
+            special[name] = values.to_pandas(integer_object_nulls=True).astype("category")
+        elif (dtype := _choose_extension_dtype(values.type, name in schema.nullable)) is not None:
+            special[name] = dtype.__from_arrow__(values)
+        else:
+            arrays[name] = values
+
+    frame: pd.DataFrame = pa.table(arrays).to_pandas(use_threads=False)
+    if special or not arrays:
+        others = pd.DataFrame(special, pd.RangeIndex(len(numbering)), copy=False)
+        frame = pd.concat([frame, others], axis=1)
+    if schema.index is None:
+        frame.index = numbering.rename(None)
+    else:
+        index_name = None if _UNNAMED_INDEX.fullmatch(schema.index) else schema.index
+        frame = frame.set_index(schema.index).rename_axis(index=index_name)
+    frame.attrs.update(schema.attrs)
+    return frame[list(columns)]
+
+
+def _cast_column(values: pa.ChunkedArray, field: pa.Field, file: File) -> pa.ChunkedArray:
+    if values.type == field.type:
+        return values
+    if values.null_count == len(values):
+        return pa.nulls(len(values), field.type)
+    try:
+        return cast_exactly(values, field.type)
+    except pa.ArrowException as error:
+        raise IngestError(
+            f"column {field.name!r} of {file.url} is {values.type}, and does not fit the table's "
+            f"{field.type} ({error}): write it with the same type in all files"
+        ) from error
+
+
+def _choose_extension_dtype(dtype: pa.DataType, is_nullable: bool) -> Any:
+    """Return a pandas dtype if Arrow's default would make floats or objects of these values.
+
+    Dask would turn objects into their printed text.
+    """
+    if pa.types.is_integer(dtype) or pa.types.is_boolean(dtype):
+        name = str(dtype).replace("uint", "UInt").replace("int", "Int").replace("bool", "boolean")
+        return pd.api.types.pandas_dtype(name) if is_nullable else None
+    have_dtypes = (
+        pa.types.is_floating,
+        pa.types.is_timestamp,
+        pa.types.is_duration,
+        pa.types.is_string,
+        pa.types.is_large_string,
+    )
+    is_from_pandas = isinstance(dtype, pa.ExtensionType)  # such as periods and intervals
+    if is_from_pandas or any(is_type(dtype) for is_type in have_dtypes):
+        return None
+    return pd.ArrowDtype(dtype)
