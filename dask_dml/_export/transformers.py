@@ -47,7 +47,7 @@ from dask_dml._export.spellings import EXACT_INTEGER_LIMIT, Spelling, list_stric
 from dask_dml._export.vectorizer import translate_vectorizer
 from dask_dml._numerics.matrix.categorical import NO_CATEGORY, CategoricalBlock
 from dask_dml._numerics.matrix.operations import Csr
-from dask_dml._partitions.values.dtypes import with_float32_keys
+from dask_dml._partitions.values.dtypes import with_float_aliases
 from dask_dml._utils.pipelines import flatten_pipeline
 from dask_dml.compose import ColumnTransformer
 from dask_dml.errors import IncompatibleError
@@ -412,7 +412,7 @@ def _index_categories(feature: Feature, categories: Sequence[Any]) -> Expression
     if not _has_text(categories):
         exact = {float(category): index for category, index in index_of_category.items()}
         # PostgreSQL's clients read the float32 value 0.1 as the float64 value 0.1.
-        return lookup(as_number(feature), with_float32_keys(exact), unseen_index, missing_index)
+        return lookup(as_number(feature), with_float_aliases(exact), unseen_index, missing_index)
     if isinstance(feature, InputColumn) and missing_index != unseen_index:
         # The encoder saw missing values in training, so no imputer replaced them. This happens
         # because imputers do not treat None as NaN in a column of objects.

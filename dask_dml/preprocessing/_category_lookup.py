@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from dask_dml._partitions.values.category_keys import ABSENT, hash_names
 from dask_dml._partitions.values.distinct_values import CodeLookup, Values, are_numbers, pack_values
-from dask_dml._partitions.values.dtypes import list_float32_aliases, read_categories
+from dask_dml._partitions.values.dtypes import list_float_aliases, read_categories
 
 
 class CategoryLookup:
@@ -54,7 +54,7 @@ def undo_float32_rounding(values: NDArray[Any], categories: NDArray[Any]) -> NDA
     """
     if categories.dtype != np.float64 or values.dtype.kind not in "fO":
         return values
-    rounded, category_indices = list_float32_aliases(categories)
+    rounded, category_indices = list_float_aliases(categories)
     if not len(rounded):
         return values
     matches = pd.Index(rounded).get_indexer(pd.Index(values))

@@ -564,28 +564,31 @@ def category_name(value: object) -> str:
     return str(value)
 
 
-def list_float32_aliases(
+def list_float_aliases(
     categories: NDArray[np.float64],
 ) -> tuple[NDArray[np.float64], NDArray[np.intp]]:
-    """Return the float32 *aliases* of fractional categories, and the category index of each.
+    """Return the *aliases* of fractional categories, and the category index of each.
 
     An alias is what a category becomes when it is rounded to float32, such as 0.10000000149 for
-    0.1. Aliases that are categories themselves are left out. If several categories have the same
-    alias, the first one gets it.
+    0.1, or to 15 digits: version 0.1.0 read the decimal 19.99 as 19.990000000000002. Aliases that
+    are categories themselves are left out. If several categories have the same alias,
+    the first one gets it.
     """
     fractional_indices = np.flatnonzero(np.floor(categories) < categories)
-    rounded = categories[fractional_indices].astype(np.float32).astype(np.float64)
+    fractions = categories[fractional_indices]
+    decimals = [float(f"{x:.15g}") for x in fractions.tolist()]
+    rounded = np.concatenate([fractions.astype(np.float32), decimals], dtype=np.float64)
     aliases, first_occurrences = np.unique(rounded, return_index=True)
     is_new = ~np.isin(aliases, categories)
-    return aliases[is_new], fractional_indices[first_occurrences[is_new]]
+    return aliases[is_new], np.tile(fractional_indices, 2)[first_occurrences[is_new]]
 
 
-def with_float32_keys(codes: dict[float, int]) -> dict[float, int]:
-    """Extend a map from numeric categories to codes, so that float32 input matches too.
+def with_float_aliases(codes: dict[float, int]) -> dict[float, int]:
+    """Extend a map from numeric categories to codes, so that their aliases match too.
 
     For example, 0.10000000149 gets the code of 0.1.
     """
-    aliases, indices = list_float32_aliases(np.array(list(codes), np.float64))
+    aliases, indices = list_float_aliases(np.array(list(codes), np.float64))
     alias_codes = np.array(list(codes.values()))[indices]
     return dict(zip(aliases.tolist(), alias_codes.tolist(), strict=True)) | codes
 

@@ -29,6 +29,7 @@ class Notation:
     - ``factor``: the number (1000 or 0.001) by which the values must be multiplied if the guessed
       decimal mark is wrong. It is None if no single factor would correct all values.
     - ``has_offset``: whether the timestamps had a UTC offset and were converted to UTC.
+    - ``was_decimal``: whether the column had a decimal type in Parquet files.
     """
 
     decimal: str = ""
@@ -36,6 +37,7 @@ class Notation:
     factor: float | None = None
     time: str = ISO
     has_offset: bool = False
+    was_decimal: bool = False
 
 
 def as_attrs(notations: Mapping[str, Notation]) -> dict[str, str]:

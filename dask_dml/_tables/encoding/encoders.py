@@ -47,7 +47,7 @@ from dask_dml._partitions.values.dtypes import (
     read_codes,
     read_floats,
     read_times,
-    with_float32_keys,
+    with_float_aliases,
 )
 from dask_dml._partitions.values.parse_text import DURATION, ISO, MISSING_MARKS, NumberFormat
 from dask_dml._tables.encoding.category_table import MISSING_POSITION, CategoryTable
@@ -172,7 +172,7 @@ class NumberEncoder:
 
         A non-integer category is also listed rounded to float32, so that float32 input matches it.
         """
-        codes = with_float32_keys({x: code for code, x in enumerate(self.categories)})
+        codes = with_float_aliases({x: code for code, x in enumerate(self.categories)})
         values = sorted(codes)
         return np.array(values), np.array([codes[x] for x in values], np.int32)
 

@@ -93,6 +93,7 @@ class ColumnSchema:
     - ``is_duration``: whether the values were durations rather than numbers. If None, new data is
       not checked for this.
     - ``type``: the type of the values; see `type_of`.
+    - ``has_exact_decimals``: False if version 0.1.0 fitted the model, whose reader rounded them.
     """
 
     missing: float
@@ -102,6 +103,7 @@ class ColumnSchema:
     has_offset: bool | None = None
     is_duration: bool | None = None
     type: str = ""
+    has_exact_decimals: bool = False
 
 
 def learn_schema(
@@ -145,6 +147,7 @@ def _learn_column(
         rare=n_rare / n_rows,
         is_guess=notation.is_guess,
         type=column.type,
+        has_exact_decimals=True,
     )
     if isinstance(encoder, NumberEncoder):
         is_duration = encoder.form == DURATION
@@ -473,6 +476,11 @@ def reconcile(
             if notation.is_guess and notation.factor is not None:
                 # The factor is 1000 or 0.001, so further decimals are rounding errors.
                 corrected[name] = (table[name] * notation.factor).round(3)
+        elif notation.was_decimal and not check.schema[name].has_exact_decimals:
+            misread[name] = (
+                "dask_dml 0.1.0, which fitted this model, read decimals inexactly, so some of "
+                "these categories may count as unseen: fit it again"
+            )
     if corrected:
         table = table.assign(**corrected)
     return table, replace(check, misread=misread)
