@@ -114,6 +114,11 @@ def translate_vectorizer(vectorizer: TableVectorizer, features: StepFeatures) ->
             if interval := encoder.interval:
                 days = times[name] / _DAY_US - times[interval.start] / _DAY_US
                 encoded.numbers.append(fill((days - interval.center) / interval.scale, 0.0))
+        elif isinstance(encoder, encoders.VectorEncoder):
+            raise CannotExportError(
+                f"column {name!r} holds {encoder.expected}, and an export takes single values: "
+                "give each number a column of its own, or leave that column out"
+            )
         else:
             raise CannotExportError(
                 f"the words of column {name!r} are hashed, which only Python can do: fit "

@@ -90,7 +90,7 @@ _RECORDS = (
     select_encoder.EncoderChoice, encoders.CategoryEncoder, encoders.CoarseColumn,
     encoders.Interval, encoders.Logarithm, encoders.NumberEncoder, encoders.Pair,
     encoders.TimeEncoder, encoders.WordEncoder, encoders.HighCardinalityEncoder, CategoryTable,
-    PackedNames,
+    PackedNames, encoders.VectorEncoder,
 )  # fmt: skip
 
 

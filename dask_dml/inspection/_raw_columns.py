@@ -160,7 +160,7 @@ def _describe(choice: EncoderChoice, table: TableSummary) -> RawColumn:
     number_form = guess_number_format(summary.text) if len(counts) == 1 else None
     if number_form:
         return RawColumn("number", number_form, counts=counts)
-    is_text = encoder is None and len(counts) > 1
+    is_text = summary.nested is not None or (encoder is None and len(counts) > 1)
     return RawColumn("text" if is_text else "category", counts=counts)
 
 

@@ -11,6 +11,7 @@ import numpy as np
 import pandas as pd
 from dask.base import is_dask_collection
 from numpy.typing import NDArray
+from pandas.api.types import is_list_like
 from sklearn.base import BaseEstimator
 from sklearn.utils import Tags
 from sklearn.utils.validation import (
@@ -59,6 +60,7 @@ from dask_dml._tables.encoding.encoders import (
     Pair,
     TableEncoder,
     TimeEncoder,
+    VectorEncoder,
 )
 from dask_dml._tables.encoding.high_cardinality import MAX_CLASSES, N_FOLDS, TargetMeans
 from dask_dml._tables.encoding.interactions import choose_pairs
@@ -84,7 +86,7 @@ from dask_dml._tables.readers.read_frame import are_table_files, open_for_model,
 from dask_dml._utils.param_validation import check_choice, with_parameters
 from dask_dml.errors import DataError
 
-_SCALARS = (str, float, int, bool)  # For these, `numpy.ndim` is slow and not needed.
+_SCALARS = (str, float, int, bool)  # For these, `is_list_like` is slow and not needed.
 
 
 class _TrainingTable(NamedTuple):
@@ -115,6 +117,8 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
       for weekday effects, a year for month effects, and 14 months for a trend, or two weeks if the
       target rises or falls steadily. If two dates are correlated, such as order and delivery, one
       is replaced by the interval between them.
+    - Lists of numbers of one length, such as embeddings, become that many standardized features.
+      Other lists, structs and bytes are dropped.
     - Constant columns are dropped, and so are ids and free text, whose values are nearly unique.
       Row numbers are kept if they are floats, or if they count the time of a datetime column.
 
@@ -273,7 +277,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         check_choice(self, "on_mismatch", "warn", "raise")
         X = open_for_model(self, X).frame if are_table_files(X) else X
         check_coordinates(self, X)
-        table = _as_rows(X)
+        table = _as_rows(X, self._encoder)
         if not _has_names(X) and table.shape[1] != self.n_features_in_:
             raise DataError(
                 f"X has {table.shape[1]} features, but TableVectorizer is expecting "
@@ -351,9 +355,9 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         -------
         DataFrame
             One row per column, indexed by name. ``became`` is "number", "categorical",
-            "target mean", "frequency", "time", "words" or "left out", ``features`` is the number
-            of output features, and ``reason`` explains the choice. Interactions ("pair") come last,
-            the strongest first.
+            "target mean", "frequency", "time", "words", "vector" or "left out", ``features`` is the
+            number of output features, and ``reason`` explains the choice. Interactions ("pair")
+            come last, the strongest first.
         """
         check_is_fitted(self)
         names = [choice.column for choice in self._choices]
@@ -636,15 +640,22 @@ def _reads_text(encoder: Encoder) -> bool:
     return True
 
 
-def _as_rows(X: Any) -> Any:
+def _is_single_value(value: Any, encoder: Encoder) -> bool:
+    """Whether an entry of a dict is the value of one row, and not a whole column."""
+    if type(value) in _SCALARS or not is_list_like(value):
+        return True
+    return isinstance(encoder, VectorEncoder) and not any(map(is_list_like, value))
+
+
+def _as_rows(X: Any, fitted: TableEncoder) -> Any:
     """Return X as a pandas or Dask DataFrame or, if it has few rows, as a dict of column lists."""
     if type(X) is pd.DataFrame:
         return X
-    is_one_row = type(X) is dict and all(
-        type(value) in _SCALARS or np.ndim(value) == 0 for value in X.values()
-    )
-    if is_one_row:
-        return {str(name): [value] for name, value in X.items()}
+    if type(X) is dict:
+        row = {str(name): value for name, value in X.items()}
+        used = (encoder for encoder in fitted.encoders if encoder.column in row)
+        if all(_is_single_value(row[encoder.column], encoder) for encoder in used):
+            return {name: [value] for name, value in row.items()}
     is_polars = type(X).__module__.startswith("polars") and hasattr(X, "to_dict")
     if is_polars and len(X) <= FEW_ROWS:  # converting to pandas would add a millisecond
         return X.to_dict(as_series=False)

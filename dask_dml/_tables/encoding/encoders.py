@@ -49,6 +49,10 @@ from dask_dml._partitions.values.dtypes import (
     read_times,
     with_float_aliases,
 )
+from dask_dml._partitions.values.nested import (
+    BATCH_ROWS,
+    read_vectors,
+)
 from dask_dml._partitions.values.parse_text import DURATION, ISO, MISSING_MARKS, NumberFormat
 from dask_dml._tables.encoding.category_table import MISSING_POSITION, CategoryTable
 from dask_dml._utils.serialization import get_fields
@@ -598,8 +602,50 @@ class WordEncoder:
         return np.array([not text for text in texts], bool)
 
 
+@dataclass(frozen=True)
+class VectorEncoder:
+    """Makes a standardized feature of each position in a list of numbers; missing ones become 0.
+
+    With ``is_plain``, the numbers pass through unscaled, with NaN for missing ones.
+    """
+
+    column: str
+    centers: Sequence[float]
+    scales: Sequence[float]
+    is_plain: bool
+
+    kind: ClassVar[str] = "vector"
+    groups: ClassVar[Sequence[Sequence[str]]] = ()
+
+    @cached_property
+    def numbers(self) -> Sequence[str]:
+        return [f"{self.column} #{j}" for j in range(len(self.centers))]
+
+    @property
+    def expected(self) -> str:
+        return f"lists of {len(self.centers):,} numbers"
+
+    def encode(self, values: Column, numbers: Numbers, codes: Codes) -> RowMask:
+        is_unusable = np.empty(len(values), bool)
+        for start in range(0, len(values), BATCH_ROWS):
+            rows = slice(start, start + BATCH_ROWS)
+            vectors = read_vectors(values[rows], len(self.centers))
+            is_unusable[rows] = np.isnan(vectors).all(axis=1)
+            if not self.is_plain:
+                vectors = np.where(
+                    np.isfinite(vectors), (vectors - self.centers) / self.scales, 0.0
+                )
+            numbers[rows] = vectors
+        return is_unusable
+
+
 Encoder: TypeAlias = (
-    NumberEncoder | CategoryEncoder | HighCardinalityEncoder | TimeEncoder | WordEncoder
+    NumberEncoder
+    | CategoryEncoder
+    | HighCardinalityEncoder
+    | TimeEncoder
+    | WordEncoder
+    | VectorEncoder
 )
 # A callback that is called after each column is encoded. It receives the encoder, the raw values,
 # and a mask of the rows whose value was missing, unparsable or an unknown category.

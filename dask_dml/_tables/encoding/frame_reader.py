@@ -25,6 +25,10 @@ from dask_dml._partitions.values.dtypes import (
     read_times,
     type_of,
 )
+from dask_dml._partitions.values.nested import (
+    NESTED,
+    is_nested,
+)
 from dask_dml._utils.splitmix import scramble
 from dask_dml._utils.typing import Array
 
@@ -75,8 +79,9 @@ class FrameReader:
         self.kinds = np.full(len(dtypes), NUMBER, object)
         other_columns = np.flatnonzero(pd.isna(self.types)).tolist()
         for j in other_columns:
-            self.types[j] = type_of(self.read_series(j))
-            self.kinds[j] = kind_of(self.read_series(j))
+            column = self.read_series(j)
+            self.types[j] = type_of(column)
+            self.kinds[j] = NESTED if is_nested(column) else kind_of(column)
         self._is_matrix = len(numeric_dtypes) == 1 and not other_columns
 
     def list_columns(self, kind: str) -> list[int]:
@@ -145,7 +150,7 @@ class FrameReader:
         """Hash each row's values, regardless of their dtypes and of the order of the columns.
 
         A hash is a sum over the columns: the bits of the value times an odd factor, which comes
-        from the column's name. Missing values are masked, and so add nothing.
+        from the column's name. Missing values are masked, and so add nothing, like nested ones.
         """
         factors = hash_names(pa.array(self.names, pa.large_string())) | np.uint64(1)
         hashes = np.zeros(len(self._frame), np.uint64)

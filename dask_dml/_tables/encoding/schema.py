@@ -39,6 +39,9 @@ from dask_dml._partitions.values.dtypes import (
     is_missing_value,
     plain_column,
 )
+from dask_dml._partitions.values.nested import (
+    is_nested,
+)
 from dask_dml._partitions.values.notation import Notation
 from dask_dml._partitions.values.parse_text import DURATION, ISO, MISSING_MARKS, NumberFormat
 from dask_dml._partitions.values.parse_warnings import (
@@ -58,6 +61,7 @@ from dask_dml._tables.encoding.encoders import (
     RowMask,
     TableEncoder,
     TimeEncoder,
+    VectorEncoder,
 )
 from dask_dml._tables.encoding.select_encoder import EncoderChoice
 from dask_dml._tables.encoding.summaries import ColumnSummary, TableSummary
@@ -287,7 +291,7 @@ def _count_values(values: Column, unusable: RowMask) -> Counter[str]:
     else:
         given = values.iloc[rows].dropna().tolist()
     return Counter(
-        repr(value) if isinstance(value, str) else str(value)
+        repr(value) if isinstance(value, str) else f"{value!s:.80}"
         for value in given
         if not (is_missing_value(value) or str(value).strip() in MISSING_MARKS)
     )
@@ -370,6 +374,8 @@ def _describe_unit_change(encoder: Encoder, schema: ColumnSchema, values: Column
     Examples are durations instead of plain numbers, and times that have gained or lost a UTC
     offset. Returns "" if there is no such difference.
     """
+    if schema.type == "text" and not isinstance(encoder, VectorEncoder) and is_nested(values):
+        return "nested or binary values, but training had text: convert them, or fit again"
     if isinstance(encoder, NumberEncoder) and schema.is_duration is not None:
         if schema.is_duration and _has_numbers(values):
             return "numbers count as seconds, but training had durations: use pandas.to_timedelta"

@@ -26,6 +26,9 @@ from dask_dml._partitions.values.dtypes import (
     category_name,
     read_floats,
 )
+from dask_dml._partitions.values.nested import (
+    NestedSummary,
+)
 from dask_dml._partitions.values.parse_text import ISO, MISSING_MARKS, NumberFormat
 from dask_dml._partitions.values.parse_warnings import describe_unparsed
 from dask_dml._tables.encoding import encoders, high_cardinality
@@ -171,6 +174,8 @@ def _choose(name: str, table: TableSummary, options: EncoderOptions) -> EncoderC
     n_not_null = table.n_rows - column.n_missing
     if n_not_null == column.n_infinite:
         return _leave_out(name, "no row has a finite value" if n_not_null else "no row has a value")
+    if column.nested is not None:
+        return _choose_vector(name, column.nested, column.n_missing, options)
     # These rows hold text such as "NA".
     n_marked_missing = column.text.patterns.total() - column.text.known.total()
     n_given = n_not_null - n_marked_missing - column.n_infinite
@@ -203,6 +208,23 @@ def _choose(name: str, table: TableSummary, options: EncoderOptions) -> EncoderC
         )
 
     return _choose_categories(name, column, table.n_rows, options)
+
+
+def _choose_vector(
+    name: str, nested: NestedSummary, n_missing: int, options: EncoderOptions
+) -> EncoderChoice:
+    if not nested.length:
+        return _leave_out(
+            name, "nested or binary values that are no lists of numbers of one length"
+        )
+    items = nested.items.split()
+    encoder = encoders.VectorEncoder(
+        name,
+        centers=[item.mean for item in items],
+        scales=[item.deviation or 1.0 for item in items],
+        is_plain=options.for_trees,
+    )
+    return EncoderChoice(name, encoder, _reason(encoder.expected, {"missing": n_missing}))
 
 
 def _describe_ambiguous_dates(column: ColumnSummary) -> str:

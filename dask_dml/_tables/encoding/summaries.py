@@ -31,6 +31,9 @@ from dask_dml._partitions.values.dtypes import (
     read_floats,
     read_times,
 )
+from dask_dml._partitions.values.nested import (
+    NestedSummary,
+)
 from dask_dml._partitions.values.parse_text import ISO, NumberFormat, TextSummary
 from dask_dml._tables.encoding.category_counts import CategoryCounts, compute_fair_share
 from dask_dml._tables.encoding.number_summary import CountLimit, NumberSummary
@@ -147,6 +150,7 @@ class NonNumericSummary:
     times: Calendar = field(default_factory=Calendar)
     sampled_times: SampledCells = _NO_TIMES
     zone: str | None = None
+    nested: NestedSummary | None = None
 
     @property
     def nbytes(self) -> int:
@@ -159,6 +163,9 @@ class NonNumericSummary:
         ``new_positions`` tells where the sampled rows of each are in the merged sample.
         """
         other_has_times = bool(other.times.parts)
+        nested = self.nested or other.nested
+        if self.nested and other.nested:
+            nested = self.nested + other.nested
         return NonNumericSummary(
             categories=self.categories + other.categories,
             is_categorical=self.is_categorical or other.is_categorical,
@@ -167,6 +174,7 @@ class NonNumericSummary:
             times=(self.times + other.times) if other_has_times else self.times,
             sampled_times=self.sampled_times.merge(other.sampled_times, new_positions),
             zone=self.zone or other.zone,
+            nested=nested,
         )
 
 
@@ -184,6 +192,7 @@ class ColumnSummary:
     - ``text``: counts of the formats of text values, used to detect numbers and dates in text.
     - ``name_counts``: rows per text value, or per value of any type if the column was ``counted``.
     - ``number_counts``: rows per number that is not in ``name_counts``; empty if there are many.
+    - ``nested``: None unless the column holds lists, structs or bytes.
     """
 
     type: str
@@ -196,6 +205,7 @@ class ColumnSummary:
     text: TextSummary
     name_counts: CategoryCounts
     number_counts: Mapping[float, int]
+    nested: NestedSummary | None
 
     @property
     def n_infinite(self) -> int:
@@ -329,6 +339,7 @@ class TableSummary:
                 text=non_numeric.text,
                 name_counts=non_numeric.categories,
                 number_counts=number_counts,
+                nested=non_numeric.nested,
             )
         return columns
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate, groupby, pairwise
+from operator import length_hint
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
 import numpy as np
@@ -36,6 +37,11 @@ from dask_dml._partitions.values.dtypes import (
     read_floats,
     read_times,
     type_of,
+)
+from dask_dml._partitions.values.nested import (
+    NESTED,
+    NestedSummary,
+    is_nested,
 )
 from dask_dml._tables.encoding import target_sums
 from dask_dml._tables.encoding.category_counts import CategoryCounts
@@ -229,6 +235,8 @@ def _estimate_nbytes(frame: pd.DataFrame, dtypes: Sequence[Any]) -> int:
             text_chunks += values.__arrow_array__().chunks
         elif isinstance(values, pd.arrays.ArrowExtensionArray):
             nbytes += values.dropna().__arrow_array__().combine_chunks().nbytes
+        elif is_nested(values):
+            nbytes += _CELL_BYTES * sum(map(length_hint, values))
         elif _may_hold_text(values.dtype):
             nbytes += sum(map(len, map(str, values))) + len(values) * sys.getsizeof("")
     lengths = compute.binary_length(pa.chunked_array(text_chunks, pa.large_string()))
@@ -373,6 +381,8 @@ def _summarize_formats(
         return NonNumericSummary(is_categorical=True)
     if reader.kinds[j] == CATEGORY:
         return _summarize_text(reader.read_categories(j), sample_indices)
+    if reader.kinds[j] == NESTED and column.notna().any():
+        return NonNumericSummary(nested=NestedSummary.of(column.dropna()))
     if reader.kinds[j] == TIME and column.notna().any():
         return _summarize_times(column, sample_indices)
     return NonNumericSummary()

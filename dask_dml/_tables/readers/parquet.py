@@ -17,7 +17,6 @@ import pyarrow.parquet as pq
 from fsspec.implementations.local import LocalFileSystem
 
 from dask_dml._partitions.file_parts import File, ParquetPart, split_file
-from dask_dml._partitions.values.arrow_types import cast_exactly
 from dask_dml._partitions.values.notation import ATTRIBUTE, Notation, as_attrs
 from dask_dml._tables.readers.file_schema import ColumnType, convert_column, unique_names
 from dask_dml.errors import IngestError
@@ -312,8 +311,11 @@ def _cast_column(values: pa.ChunkedArray, field: pa.Field, file: File) -> pa.Chu
         return values
     if values.null_count == len(values):
         return pa.nulls(len(values), field.type)
+    if pa.types.is_decimal(values.type) and pa.types.is_floating(field.type):
+        # The direct cast would turn 19.99 into 19.990000000000002.
+        return values.cast(pa.large_string()).cast(field.type)
     try:
-        return cast_exactly(values, field.type)
+        return values.cast(field.type)
     except pa.ArrowException as error:
         raise IngestError(
             f"column {field.name!r} of {file.url} is {values.type}, and does not fit the table's "
