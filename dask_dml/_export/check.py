@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable
+from importlib.util import find_spec
 from typing import Any
 
 import numpy as np
@@ -13,11 +14,16 @@ from sklearn.base import BaseEstimator
 
 from dask_dml._export.expressions import Graph
 from dask_dml._export.pipelines import list_columns
-from dask_dml._export.runtimes import Results
+from dask_dml._export.runtimes import Results, reread_with_duckdb
 from dask_dml._inputs.rows import open_rows
 from dask_dml._numerics.matrix.operations import as_dense
 from dask_dml._runtime.interop import to_memory
-from dask_dml._tables.readers.read_frame import are_table_files, open_for_model
+from dask_dml._tables.readers.listing import list_files
+from dask_dml._tables.readers.read_frame import (
+    are_table_files,
+    get_csv_options,
+    open_tables,
+)
 from dask_dml.errors import DataError, IncompatibleError
 
 # Runtimes differ in the last bit of functions and sums, which may tip a rounding to float32.
@@ -29,9 +35,16 @@ def check_export(
     pipeline: BaseEstimator, graph: Graph, X: object, run: Callable[[Graph, pd.DataFrame], Results]
 ) -> None:
     """Raise IncompatibleError unless ``run`` gives the pipeline's results for the rows of X."""
+    parquet_files = []
+    if are_table_files(X):
+        file_format, files = list_files(X, given=None)
+        X = open_tables(file_format, files, get_csv_options(pipeline)).frame
+        parquet_files = files if file_format == "parquet" else []
     rows = _load_rows(pipeline, graph, X)
     expected = _predict(pipeline, graph, rows)
     rows = rows.rename(columns=str)[graph.input_names]
+    if parquet_files and find_spec("duckdb"):
+        rows = reread_with_duckdb(rows, parquet_files)
     for (method, in_python), exported in zip(expected.items(), run(graph, rows), strict=True):
         exported = exported.reshape(in_python.shape)
         if method == "predict" and graph.outputs.labels is not None:
@@ -71,8 +84,6 @@ def _load_rows(pipeline: BaseEstimator, graph: Graph, X: object) -> pd.DataFrame
 
 def _load_table(pipeline: BaseEstimator, X: object) -> pd.DataFrame:
     """Load the argument ``check`` into memory, as a non-empty DataFrame with unique columns."""
-    if are_table_files(X):
-        X = open_for_model(pipeline, X).frame
     opened = open_rows(X, argument="check")
     opened.require_poolable("export(check=...)")
     (loaded,) = to_memory(opened.X)

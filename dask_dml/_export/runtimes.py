@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from datetime import timedelta
 from functools import partial
+from tempfile import TemporaryDirectory
 from typing import Any, Protocol, TypeAlias
 
 import numpy as np
@@ -18,6 +19,7 @@ from numpy.typing import NDArray
 from dask_dml._export.dialects import DIALECTS, quote_name
 from dask_dml._export.expressions import Graph, InputKind
 from dask_dml._export.to_sql import to_sql
+from dask_dml._partitions.file_parts import File
 from dask_dml._partitions.values.dtypes import (
     as_text,
     plain_column,
@@ -26,6 +28,7 @@ from dask_dml._partitions.values.dtypes import (
     value_type,
 )
 from dask_dml._utils.lazy_import import import_extra
+from dask_dml._utils.storage_requests import map_requests
 from dask_dml.errors import IncompatibleError
 
 # The predictions, followed by the probabilities if there are any.
@@ -139,6 +142,30 @@ def _run_duckdb(query: str, table: pa.Table) -> Sequence[Any]:
     with _reporting_failure("DuckDB"), duckdb.connect() as database:
         database.register(_TABLE, table)
         return list(database.execute(query).fetchall())
+
+
+def reread_with_duckdb(rows: pd.DataFrame, files: Sequence[File]) -> pd.DataFrame:
+    """Replace the values from our Parquet reader by DuckDB's, so that no mistake can cancel out."""
+    duckdb = import_extra("duckdb", "sql", _PURPOSE)
+    with TemporaryDirectory(prefix="dml-check-") as folder:
+        # For URLs, DuckDB would need an extension and credentials of its own.
+        copies = {f"{folder}/{number}.parquet": file for number, file in enumerate(files)}
+        map_requests(lambda copy: copies[copy].filesystem.get_file(copies[copy].path, copy), copies)
+        with _reporting_failure("DuckDB"), duckdb.connect() as database:
+            table = pa.table(database.read_parquet(list(copies), union_by_name=True))
+    if len(table) != len(rows):
+        raise IncompatibleError(
+            f"DuckDB finds {len(table):,} rows in check, and read_frame {len(rows):,}: unless the "
+            "files have just changed, please report this"
+        )
+    in_folders = {name for file in files for name in file.folders}
+    reread = rows.copy(deep=False)
+    for name in set(table.column_names).intersection(rows.columns) - in_folders:
+        dtype = value_type(rows[name].dtype)
+        # Parquet has no such types, so DuckDB sees only the numbers that Arrow stores for them.
+        if dtype.kind != "m" and not isinstance(dtype, pd.PeriodDtype | pd.IntervalDtype):
+            reread[name] = pd.arrays.ArrowExtensionArray(table[name])
+    return reread
 
 
 def _run_sqlite(query: str, table: pa.Table) -> Sequence[Any]:
