@@ -33,6 +33,7 @@ SECTIONS = {
     "Reading and encoding files": (
         "clicks", "months", "clicks-decoding", "clicks-files", "wide-table", "codecs",
     ),
+    "Object storage": ("storage",),
     "Date features": ("dates",),
     "Memory and large data": (
         "memory", "streaming", "wide-columns", "clicks-large-linear", "clicks-large-trees",

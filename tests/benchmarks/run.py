@@ -38,6 +38,7 @@ import recommenders
 import recovery
 import reports
 import scaling
+import storage
 import streaming
 import tree_defaults
 import tree_workers
@@ -72,6 +73,7 @@ def main() -> int:
         scaling,
         waiting,
         parquet,
+        storage,
         dashboard,
         trees,
         tree_workers,

@@ -142,8 +142,8 @@ def ingest(
     Raises
     ------
     IngestError
-        If files are missing, truncated, malformed or have different columns, if a column is unknown
-        or not numeric, or if values are missing. The message names the file or the columns.
+        If files are missing, truncated, malformed or have conflicting columns, if a column is
+        unknown or not numeric, or if values are missing. The message names the file or the columns.
     StoreExistsError
         If ``store`` already exists and ``overwrite`` is False.
     StoreError

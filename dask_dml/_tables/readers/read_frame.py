@@ -111,7 +111,13 @@ def read_frame(
     na_values: Sequence[str] = (),
     storage_options: Mapping[str, Any] | None = None,
 ) -> Any:
-    r"""Read CSV or Parquet files as a Dask DataFrame, splitting large files into partitions.
+    r"""Read CSV files, Parquet files or a Delta table as a Dask DataFrame.
+
+    The files are listed now, and large ones are split into partitions. A column that some files
+    lack is missing in their rows, with a warning.
+
+    Parquet's decimals become the nearest floats, or stay exact if their scale is 0. Dates become
+    ``datetime64[us]``. Lists, structs and bytes keep their Arrow types.
 
     CSV files are scanned once to infer column types that hold for all files. A column is numeric if
     all its values are numbers or missing-value markers such as ``NA``, ``?`` and ``-``. Otherwise
@@ -126,7 +132,8 @@ def read_frame(
         CSV or Parquet files, as paths, globs, directories or fsspec URLs. A Hive-style directory
         named ``year=2024`` adds a column ``year``. The files of a glob or directory are sorted as
         by `dask.dataframe.read_parquet`, with ``part.2`` before ``part.10``. A list keeps its
-        order.
+        order. Files and directories whose names begin with ``.`` or ``_`` are skipped. The
+        directory of a Delta table gives its current version, and needs the extra ``delta``.
     dtype : type or dict of str to type, optional
         Types of some or all columns, as in `pandas.read_csv`. If every column has a type, CSV files
         are not scanned.
@@ -147,8 +154,10 @@ def read_frame(
     Raises
     ------
     IngestError
-        If files are missing or malformed, their columns differ, or values cannot be converted to
-        ``dtype``, or if a compressed CSV file is too large for the workers.
+        If files are missing or malformed, their columns conflict, or values cannot be converted to
+        ``dtype``, or if a compressed CSV file is too large for the workers. For Iceberg and Hudi
+        tables, and Delta tables with deletion vectors or column mapping. When the rows are
+        computed, if a file has changed or vanished since this call.
 
     Examples
     --------
@@ -454,16 +463,11 @@ def write_frame(frame: dd.DataFrame, folder: str | os.PathLike[str], overwrite: 
     """Write a Dask DataFrame as Parquet files, one per partition; see `check_frame_free`."""
     check_frame_free(folder, overwrite)
     # pandas could not read the files if their metadata named one of Arrow's nested dtypes.
-    arrow_types = {
-        name: dtype.pyarrow_dtype
-        for name, dtype in frame.dtypes.items()
-        if isinstance(dtype, pd.ArrowDtype)
-    }
-    if arrow_types:
-        meta = _with_objects(frame._meta, list(arrow_types))
-        frame = frame.map_partitions(_with_objects, list(arrow_types), meta=meta)
+    # Dask still takes the files' types from the original `meta`.
+    if names := [name for name, dtype in frame.dtypes.items() if isinstance(dtype, pd.ArrowDtype)]:
+        frame = frame.map_partitions(_with_objects, names, meta=frame._meta, enforce_metadata=False)
     with using_cluster():
-        frame.to_parquet(folder, write_index=False, overwrite=overwrite, schema=arrow_types)
+        frame.to_parquet(folder, write_index=False, overwrite=overwrite)
 
 
 def _with_objects(part: pd.DataFrame, names: Sequence[str]) -> pd.DataFrame:

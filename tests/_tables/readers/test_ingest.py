@@ -14,7 +14,7 @@ import pytest
 from zarr.storage import MemoryStore
 
 from dask_dml import ingest, open_dataset
-from dask_dml.errors import IngestError, StoreExistsError
+from dask_dml.errors import DataWarning, IngestError, StoreExistsError
 
 N = 500
 FRAME = pd.DataFrame(
@@ -387,16 +387,18 @@ def test_the_message_for_a_malformed_csv_has_arrows_reason(tmp_path):
         ingest(tmp_path / "a.csv", MemoryStore(), "late")
 
 
-@pytest.mark.parametrize("suffix", ["csv", "parquet"])
-def test_files_with_different_columns_are_named(tmp_path, suffix):
+def test_files_with_different_columns_are_named(tmp_path):
     frame = FRAME[["distance", "month", "late"]]
     for name, part in (("a", frame), ("b", frame.rename(columns={"month": "mon"}))):
-        if suffix == "csv":
-            write_csv(part, tmp_path / f"{name}.csv")
-        else:
-            part.to_parquet(tmp_path / f"{name}.parquet")
+        write_csv(part, tmp_path / f"{name}.csv")
+        part.to_parquet(tmp_path / f"{name}.parquet")
     with pytest.raises(IngestError, match=r"b\.\w+ lacks month and has mon besides.*a\.\w+$"):
-        ingest(str(tmp_path / f"*.{suffix}"), MemoryStore(), "late")
+        ingest(str(tmp_path / "*.csv"), MemoryStore(), "late")
+    with (
+        pytest.warns(DataWarning, match=r"'month' in \S+b.parquet, 'mon' in \S+a.parquet"),
+        pytest.raises(IngestError, match=r"missing values: month \(500\), mon \(500\)"),
+    ):
+        ingest(str(tmp_path / "*.parquet"), MemoryStore(), "late")
 
 
 @pytest.mark.parametrize(

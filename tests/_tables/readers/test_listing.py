@@ -1,0 +1,120 @@
+"""Which files make up a table, on disk and in a bucket."""
+
+import sys
+
+import fsspec
+import pandas as pd
+import pyarrow as pa
+import pytest
+from deltalake import DeltaTable, write_deltalake
+
+import dask_dml as dml
+from dask_dml.errors import IngestError
+
+IN_BOTH_FORMATS = pytest.mark.parametrize("suffix", ["parquet", "csv"])
+
+
+@pytest.fixture(params=["tmp_path", pytest.param("s3", marks=pytest.mark.slow)])
+def root(request):
+    return f"{request.getfixturevalue(request.param)}/table"
+
+
+def put(url, value):
+    """Write a file of one row, as another program would: unnoticed by our filesystem's caches."""
+    rows = pd.DataFrame({"x": [value]})
+    with fsspec.open(url, "wb") as file:
+        file.write(rows.to_csv(index=False).encode() if url.endswith("csv") else rows.to_parquet())
+
+
+def read(source):
+    return dml.read_frame(source)["x"].compute().tolist()
+
+
+@IN_BOTH_FORMATS
+def test_hidden_folders_are_skipped_unless_they_are_named(root, suffix):
+    for value, folder in enumerate(["day=1", "_temporary", "day=1/.ipynb_checkpoints"]):
+        put(f"{root}/{folder}/a.{suffix}", value)
+    assert read(root) == read(f"{root}/**/*.{suffix}") == [0]
+    assert read(f"{root}/_temporary") == read(f"{root}/_temp*/*") == [1]
+
+
+@IN_BOTH_FORMATS
+def test_each_call_lists_afresh_and_keeps_to_its_list(root, suffix):
+    put(f"{root}/a.{suffix}", 1)
+    frame = dml.read_frame(f"{root}/*.{suffix}")
+    put(f"{root}/b.{suffix}", 2)
+    assert read(f"{root}/*.{suffix}") == read(root) == [1, 2]
+    assert frame["x"].compute().tolist() == [1]
+
+    put(f"{root}/a.{suffix}", 3)  # of the same size
+    with pytest.raises(IngestError, match=rf"a.{suffix} has changed"):
+        frame.compute()
+    assert read(root) == [3, 2]
+    fsspec.url_to_fs(root)[0].rm(f"{root}/a.{suffix}")
+    with pytest.raises(IngestError, match=rf"a.{suffix} has vanished"):
+        frame.compute()
+
+
+@pytest.fixture
+def lake(tmp_path):
+    folder = tmp_path / "lake" / "orders"
+    write_deltalake(
+        folder, pa.table({"x": [1, 2, 3], "shop": ["7", "7", "8"]}), partition_by=["shop"]
+    )
+    DeltaTable(folder).create_checkpoint()
+    DeltaTable(folder).delete("x = 2")
+    return folder
+
+
+def test_a_delta_table_is_read_at_the_version_that_was_opened(lake, root):
+    def upload_new_files():
+        files = fsspec.get_mapper(root)
+        for name, content in fsspec.get_mapper(str(lake)).items():
+            files.setdefault(name, content)
+
+    upload_new_files()
+    frame = dml.read_frame(root)
+    write_deltalake(lake, pa.table({"x": [4], "shop": ["7"]}), mode="overwrite")
+    upload_new_files()
+    assert frame.compute().to_dict("list") == {"x": [1, 3], "shop": ["7", "8"]}
+    assert read(root) == [4]
+
+
+@pytest.mark.parametrize("part", ["", "orders/shop=7", "orders/*/*.parquet", "**/*.parquet"])
+def test_the_files_of_a_delta_table_are_not_read_without_its_log(lake, part):
+    with pytest.raises(IngestError, match=r"Delta format.*own folder"):
+        read(lake.parent / part)
+
+
+def test_a_delta_table_names_the_extra_that_it_needs(lake, monkeypatch):
+    monkeypatch.setitem(sys.modules, "deltalake", None)
+    with pytest.raises(IngestError, match=r"orders is a Delta table.*dask-dml\[delta\]"):
+        read(lake)
+
+
+@pytest.mark.parametrize(
+    ("setting", "feature"),
+    [
+        ({"delta.enableDeletionVectors": "true"}, "deletionVectors"),
+        ({"delta.columnMapping.mode": "name"}, "columnMapping"),
+    ],
+)
+def test_delta_features_that_would_change_the_rows_are_refused(tmp_path, setting, feature):
+    write_deltalake(tmp_path, pa.table({"x": [1]}), configuration=setting)
+    with pytest.raises(IngestError, match=feature):
+        read(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("name", "marker", "data"),
+    [
+        ("Iceberg", "metadata/v1.metadata.json", "data"),
+        ("Hudi", ".hoodie/hoodie.properties", "a=1"),
+    ],
+)
+def test_other_table_formats_are_refused_by_name(root, name, marker, data):
+    put(f"{root}/{data}/a.parquet", 1)
+    put(f"{root}/{marker}", 0)
+    for source in (root, f"{root}/{data}", f"{root}/*/*.parquet"):
+        with pytest.raises(IngestError, match=f"{name} format"):
+            read(source)

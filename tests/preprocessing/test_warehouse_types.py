@@ -1,0 +1,96 @@
+"""`TableVectorizer` and its exports, on embeddings, structs, bytes and decimals."""
+
+from dataclasses import replace
+from decimal import Decimal
+
+import numpy as np
+import pandas as pd
+import polars as pl
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+from numpy.testing import assert_allclose, assert_array_equal
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import scale
+
+import dask_dml as dml
+from dask_dml.errors import DataWarning, IncompatibleError
+from dask_dml.linear_model import Ridge
+from dask_dml.preprocessing import OneHotEncoder, TableVectorizer
+
+VECTORS = np.random.default_rng(0).normal(3, 2, size=(1_200, 3))
+EMBEDDINGS = pd.DataFrame({"e": list(VECTORS), "x": np.sin(np.arange(1_200))})
+PRICES = pa.array(map(Decimal, ["0.35", "0.70", "19.99"] * 20), pa.decimal128(10, 2))
+ROUNDED = pd.DataFrame(
+    {"price": [0.35000000000000003, 0.7000000000000001, 19.990000000000002] * 20}
+)
+
+
+@pytest.mark.parametrize("read", [dml.read_frame, pd.read_parquet, pl.read_parquet])
+def test_vectors_become_features_and_other_nested_columns_are_left_out(tmp_path, read):
+    others = {
+        "ragged": [[1.0]] * 1_199 + [[1.0, 2.0]],
+        "tags": [["a"], ["b"]] * 600,
+        "address": [{"zip": 1}, None] * 600,
+        "key": [b"\xff", b"a"] * 600,
+    }
+    table = pa.table({"e": [None, *VECTORS[1:]], **others})
+    pq.write_table(table[:1], tmp_path / "0.parquet")
+    pq.write_table(table[1:], tmp_path / "1.parquet")
+    with pytest.warns(DataWarning, match="(?s)ragged.*tags.*address.*key.*binary"):
+        features = np.asarray(TableVectorizer().fit_transform(read(tmp_path)))
+    assert_allclose(features, [[0, 0, 0], *scale(VECTORS[1:])], atol=1e-6)
+
+
+def test_a_saved_vectorizer_takes_vectors_in_dicts_and_notices_another_length(tmp_path):
+    dml.save(TableVectorizer(for_trees=True).fit(EMBEDDINGS), tmp_path / "model")
+    vectorizer = dml.load_model(tmp_path / "model")
+    row = {"e": [1, 2, 3], "x": 4}
+    for X in (row | {"unused": ["a", "b"]}, [row], {"e": [[1, 2, 3]], "x": [4]}):
+        assert_array_equal(vectorizer.transform(X), [[1, 2, 3, 4]])
+    with pytest.warns(DataWarning, match="lists of 3 numbers"):
+        features = vectorizer.transform([row, row | {"e": [1, 2]}, row | {"e": "text"}])
+    assert_array_equal(features.iloc[:, 0], [1, np.nan, np.nan])
+
+
+def test_an_export_refuses_vectors_by_name(tmp_path):
+    model = make_pipeline(TableVectorizer(), Ridge()).fit(EMBEDDINGS, VECTORS[:, 0])
+    with pytest.raises(IncompatibleError, match="'e' holds lists of 3 numbers"):
+        dml.export(model, tmp_path / "model.onnx")
+
+
+@pytest.fixture
+def prices(tmp_path):
+    pq.write_table(pa.table({"price": PRICES}), tmp_path / "prices.parquet")
+    return tmp_path / "prices.parquet"
+
+
+@pytest.mark.parametrize("encoder", [TableVectorizer(), OneHotEncoder(sparse_output=False)])
+def test_prices_that_version_0_1_rounded_still_match(prices, encoder):
+    before = np.asarray(encoder.fit_transform(ROUNDED))
+    assert_array_equal(np.asarray(encoder.transform(dml.read_frame(prices))), before)
+
+
+def test_version_0_1s_categories_of_decimals_or_bytes_cause_a_warning(prices):
+    vectorizer = TableVectorizer().fit(dml.read_frame(prices).astype("category"))
+    vectorizer.transform(prices).compute()
+    vectorizer._schema["price"] = replace(vectorizer._schema["price"], has_exact_decimals=False)
+    with pytest.warns(DataWarning, match="'price'.*inexactly"):
+        vectorizer.transform(prices).compute()
+    with pytest.warns(DataWarning, match="'key'.*training had text"):
+        TableVectorizer().fit({"key": ["a", "b"] * 9}).transform({"key": b"a"})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "options"), [("a.sql", {"dialect": "duckdb", "table": "t"}), ("a.onnx", {})]
+)
+def test_the_check_of_an_export_exposes_a_mistake_of_our_reader(prices, monkeypatch, name, options):
+    model = make_pipeline(TableVectorizer(), Ridge()).fit(dml.read_frame(prices), [0, 5, 1] * 20)
+    dml.export(model, prices.with_name(name), check=prices, **options)
+    monkeypatch.setattr(
+        "dask_dml._tables.readers.parquet._cast_column",
+        lambda values, field, file: pa.array(ROUNDED["price"][: len(values)]),
+    )
+    with pytest.raises(IncompatibleError, match="differs from predict"):
+        dml.export(model, prices.with_name(name), check=prices, **options)
