@@ -56,6 +56,7 @@ def export(
         Raw rows on which the export is run before it is written, in ONNX Runtime or in the database
         of ``dialect``. Labels must equal those of `predict`, and numbers and probabilities must
         agree to 1e-6 of their size. The rows are loaded into memory, and other columns are ignored.
+        If DuckDB is installed, it reads Parquet files for the export, independently of our reader.
     connection : psycopg connection or str, optional
         The PostgreSQL server on which to run ``check``, or its URL. Nothing is written to it.
 
