@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, TypeVar
 
 import fsspec
 import numpy as np
@@ -18,8 +18,10 @@ from fsspec.spec import AbstractBufferedFile
 from fsspec.utils import infer_compression
 from numpy.typing import NDArray
 
-from dask_dml._utils.paths import without_secrets
+from dask_dml._utils.storage_requests import map_requests
 from dask_dml.errors import IngestError
+
+T = TypeVar("T")
 
 # Row groups are combined into parts of at most this many decoded bytes.
 PART_BYTES = 64 * 2**20
@@ -32,6 +34,7 @@ _PHYSICAL_BYTES = {"BOOLEAN": 1, "INT32": 4, "FLOAT": 4}
 class File:
     """A file on an fsspec filesystem, as it was when it was listed.
 
+    - ``url``: its name in messages, without secrets.
     - ``size_bytes``: 0 if it is unknown, as on some web servers.
     - ``version``: text that changes when the file is written.
     - ``folders``: the values of its partition. A parent directory named ``year=2024`` gives
@@ -46,6 +49,10 @@ class File:
     version: str = ""
     folders: Mapping[str, str] = field(default_factory=dict)
     table_schema: pa.Schema | None = None
+
+    @property
+    def is_compressed(self) -> bool:
+        return infer_compression(self.path) is not None
 
     def with_status(self, listed: Mapping[str, Any]) -> File:
         """Fill in the size and version, from an entry of a listing if that has an ETag.
@@ -70,15 +77,16 @@ class File:
             problem = "has changed since the table was opened"
         except FileNotFoundError:
             problem = "has vanished since the table was opened, or is not on shared storage"
+        except OSError as error:
+            problem = f"cannot be reached any more ({type(error).__name__})"
         raise IngestError(
-            f"{without_secrets(self.url)} {problem}: open the table again with read_frame, and "
+            f"{self.url} {problem}: open the table again with read_frame, and "
             "leave its files alone while it is in use"
         )
 
     @contextmanager
     def open(self, read_ahead_bytes: int = 1) -> Iterator[IO[bytes]]:
         """Open the file for reading; errors become an IngestError that names the file."""
-        url = without_secrets(self.url)
         try:
             with self._open_stream(read_ahead_bytes) as stream:
                 yield stream
@@ -89,12 +97,12 @@ class File:
                 raise
             if isinstance(error, UnicodeDecodeError) or "invalid UTF8" in str(error):
                 raise IngestError(
-                    f"{url} cannot be read as UTF-8: name the encoding of its text, such as "
+                    f"{self.url} cannot be read as UTF-8: name the encoding of its text, such as "
                     "encoding='latin-1' for files of older programs"
                 ) from error
             raise IngestError(
-                f"{url} cannot be read, it may be cut off or malformed: {str(error).rstrip('.')}. "
-                "Write it again, or leave it out"
+                f"{self.url} cannot be read, it may be cut off or malformed: "
+                f"{str(error).rstrip('.')}. Write it again, or leave it out"
             ) from error
 
     def _open_stream(self, read_ahead_bytes: int) -> Any:
@@ -110,6 +118,13 @@ class File:
         stream.seek(0)
         content: IO[bytes] = compr[infer_compression(self.path)](stream, mode="rb")
         return content
+
+
+def map_files(request: Callable[[File], T], files: Sequence[File]) -> list[T]:
+    """Call a function on files, at once if their filesystems are made for that, unlike archives."""
+    if all(file.filesystem.async_impl for file in files):
+        return map_requests(request, files)
+    return list(map(request, files))
 
 
 def is_object_store(filesystem: fsspec.AbstractFileSystem) -> bool:

@@ -33,7 +33,6 @@ from dask_dml._tables.readers.file_schema import (
     convert_column,
     unique_names,
 )
-from dask_dml._tables.readers.listing import COMPRESSIONS
 from dask_dml.errors import IngestError
 
 # Text that is not valid UTF-8 is assumed to be in the western European Windows encoding, which
@@ -65,8 +64,7 @@ _NO_NAME = re.compile(r"(?!(19|20)\d\d$)[-+]?[\d.,]*\d|\s.*")
 
 def open_csv(file: File) -> AbstractContextManager[IO[bytes]]:
     """Open a CSV file's raw bytes. A compressed one is read from end to end, in small steps."""
-    is_compressed = file.path.lower().endswith(COMPRESSIONS)
-    return file.open(read_ahead_bytes=PART_BYTES if is_compressed else _LINE_BYTES)
+    return file.open(read_ahead_bytes=PART_BYTES if file.is_compressed else _LINE_BYTES)
 
 
 def read_head(file: File, raw: IO[bytes], options: CsvOptions) -> CsvPart:
@@ -76,9 +74,8 @@ def read_head(file: File, raw: IO[bytes], options: CsvOptions) -> CsvPart:
     content = file.decompress(raw).read(_HEAD_BYTES)
     encoding, text = _decode_head(content, options.encoding)
     has_wide_characters = encoding.startswith(("utf-16", "utf-32"))
-    is_compressed = file.path.lower().endswith(COMPRESSIONS)
     # A seekable file can be split into parts at the line breaks in its raw bytes.
-    is_seekable = not has_wide_characters and not is_compressed and b"\n" in content
+    is_seekable = not has_wide_characters and not file.is_compressed and b"\n" in content
 
     # Skip a byte order mark, blank lines and Excel's "sep=" line. `start` is the position in the
     # bytes `head` at which the remaining `text` begins.

@@ -249,6 +249,7 @@ def _ingest_svmlight(
         with file.open(read_ahead_bytes=file.size_bytes) as raw:
             contents.append(file.decompress(raw).read())
             load_svmlight_file(BytesIO(contents[-1]))  # parsed here so that errors name the file
+        file.check_unchanged()
     streams = [BytesIO(content) for content in contents]
     parts = load_svmlight_files(streams, dtype=np.dtype(dtype or "float64"))  # X, y, X, y, ...
     X = scipy.sparse.vstack(parts[0::2], format="csr")

@@ -25,7 +25,7 @@ import pyarrow.fs
 from dask.utils import natural_sort_key
 from fsspec.utils import glob_translate
 
-from dask_dml._partitions.file_parts import File, is_object_store
+from dask_dml._partitions.file_parts import File, is_object_store, map_files
 from dask_dml._partitions.values.parse_warnings import warn_of_data
 from dask_dml._storage.zarr.locations import explain_access_errors, options_of
 from dask_dml._tables.readers.table_formats import (
@@ -33,7 +33,8 @@ from dask_dml._tables.readers.table_formats import (
     list_delta_files,
     refuse_versioned_tables,
 )
-from dask_dml._utils.storage_requests import map_requests, with_enough_connections
+from dask_dml._utils.paths import without_secrets
+from dask_dml._utils.storage_requests import with_enough_connections
 from dask_dml.errors import IngestError
 
 Format = Literal["csv", "parquet", "svmlight"]
@@ -62,7 +63,6 @@ _MAY_HOLD_ROWS = re.compile(
     re.IGNORECASE,
 )
 _MAX_LISTED_NAMES = 30
-_HIDDEN_PREFIXES = (".", "_")
 _PARTITION_NAME = re.compile(r"([^/=]+)=[^/]*/")
 
 # fsspec's description of each file, by its path.
@@ -87,15 +87,16 @@ def list_files(
     urls = list(map(fspath, patterns))
     # This is not done in the threads, each of which would make a connection of its own.
     locations = [_locate(url, storage_options) for url in urls]
-    found = map_requests(partial(_find_files, given_format=given), locations)
+    found = map_files(partial(_find_files, given_format=given), locations)
     files: list[File] = []
-    for url, (files_at_url, skipped) in zip(urls, found, strict=True):
+    for location, (files_at_url, skipped) in zip(locations, found, strict=True):
         files += files_at_url
         if skipped:
             warn_of_data(
-                f"{url}: some files are not read: {shorten_list(sorted(skipped))}. The names of "
-                "tables end in .csv, .tsv or .parquet and do not begin with an underscore: rename "
-                "these files, or select the others with a pattern such as *.csv"
+                f"{location.url}: some files are not read: {shorten_list(sorted(skipped))}. The "
+                "names of tables end in .csv, .tsv or .parquet and do not begin with an "
+                "underscore, and links to folders are not followed: rename or move these files, or "
+                "select the others with a pattern such as *.csv"
             )
     if not files:
         raise IngestError("source is an empty list of files")
@@ -152,9 +153,9 @@ def _locate(url: str, storage_options: Mapping[str, Any] | None) -> File:
         options = with_enough_connections(url, options_of(url, storage_options))
         filesystem, path = fsspec.core.url_to_fs(url, **options)
     except (ImportError, ValueError) as error:
-        raise IngestError(f"{url} cannot be reached: {error}") from error
+        raise IngestError(without_secrets(f"{url} cannot be reached: {error}")) from error
     filesystem.invalidate_cache()
-    return File(filesystem, path, url)
+    return File(filesystem, path, without_secrets(url))
 
 
 def _find_files(source: File, given_format: Format | None) -> _Found:
@@ -164,14 +165,14 @@ def _find_files(source: File, given_format: Format | None) -> _Found:
     with explain_access_errors(source.url, filesystem.storage_options):
         if is_glob(source.path):
             found = _Found(_match_pattern(source))
-        elif (status := _look_up(source)).get("type") == "directory":
+        elif _is_folder(source, status := _look_up(source)):
             found = _read_folder(source, given_format)
         elif status:
             found = _Found([_make_file(source, source.path, status)])
     if not found.files:
         raise IngestError(
             f"no file matches {source.url}: check the path, and that its files have been written. "
-            "Names that begin with . or _ are skipped, unless a pattern such as _day=*/* has them"
+            "Names that begin with . or _ are skipped"
         )
     # As in `dask.dataframe.read_parquet`, part.2 comes before part.10.
     found.files.sort(key=lambda file: (natural_sort_key(file.path), file.path))
@@ -185,25 +186,35 @@ def _look_up(source: File) -> Mapping[str, Any]:
     return {}
 
 
+def _is_folder(source: File, status: Mapping[str, Any]) -> bool:
+    if status.get("type") == "directory":
+        return True
+    # What seems to be a file may be Hadoop's empty marker of a folder, or a web server's index.
+    may_be_folder = status.get("size") == 0 or source.path.endswith("/")
+    return may_be_folder and source.filesystem.isdir(source.path)
+
+
 def _make_file(source: File, path: str, status: Mapping[str, Any]) -> File:
     protocol, separator, _ = source.url.partition("://")
     url = f"{protocol}://{path}" if separator and "://" not in path else path
-    return File(source.filesystem, path, url).with_status(status)
+    return File(source.filesystem, path, without_secrets(url)).with_status(status)
 
 
 def _match_pattern(source: File) -> list[File]:
     filesystem = source.filesystem
     root = "/".join(takewhile(lambda name: not is_glob(name), source.path.split("/")))
     pattern = source.path.removeprefix(root).lstrip("/")
-    if root and "/" in pattern and is_object_store(filesystem):
-        # `glob` would list one folder after the other.
-        matches = re.compile(glob_translate(source.path)).match
-        tree = filesystem.find(root, detail=True)
-        listing = {path: status for path, status in tree.items() if matches(path)}
+    if root and "/" in pattern:
+        # An object store lists a whole tree faster than its folders, one after the other.
+        is_unbounded = "**" in pattern or is_object_store(filesystem)
+        depth = None if is_unbounded else pattern.count("/") + 2  # to see the log of a Delta table
+        tree = filesystem.find(root, maxdepth=depth, detail=True)
     else:
-        listing = filesystem.glob(source.path, detail=True)
-    hidden = [prefix for prefix in _HIDDEN_PREFIXES if f"/{prefix}" not in f"/{pattern}"]
-    return _discover(source, root, listing, hidden)
+        tree = filesystem.glob(source.path, detail=True)
+    matches = re.compile(glob_translate(source.path)).match
+    files = _discover(source, root, {path: tree[path] for path in filter(matches, tree)})
+    refuse_versioned_tables(source, files, listed=tree)
+    return files
 
 
 def _read_folder(source: File, given_format: Format | None) -> _Found:
@@ -211,7 +222,8 @@ def _read_folder(source: File, given_format: Format | None) -> _Found:
     if is_delta_table(source):
         return _Found(list_delta_files(source))
     listing = source.filesystem.find(source.path, detail=True)
-    visible = _discover(source, source.path, listing, _HIDDEN_PREFIXES)
+    visible = _discover(source, source.path, listing)
+    refuse_versioned_tables(source, visible, listed=listing)
     suffixes = (*SUFFIXES, *COMPRESSIONS)
     found = []
     others = []
@@ -227,7 +239,11 @@ def _read_folder(source: File, given_format: Format | None) -> _Found:
         )
     names = (PurePosixPath(path).name for path in listing)
     underscored = [name for name in names if name[:1] == "_" and plain_suffix(name) in SUFFIXES]
-    return _Found(found, skipped=[*filter(_MAY_HOLD_ROWS.fullmatch, others), *underscored])
+    links = (path for path, status in listing.items() if status.get("islink"))
+    linked_folders = filter(source.filesystem.isdir, links)
+    return _Found(
+        found, skipped=[*linked_folders, *filter(_MAY_HOLD_ROWS.fullmatch, others), *underscored]
+    )
 
 
 class _ListedPaths(pyarrow.fs.FSSpecHandler):
@@ -241,12 +257,18 @@ class _ListedPaths(pyarrow.fs.FSSpecHandler):
         return [pyarrow.fs.FileInfo(path, pyarrow.fs.FileType.File) for path in self._paths]
 
 
-def _discover(source: File, root: str, listing: _Listing, hidden: Sequence[str]) -> list[File]:
+def _as_relative(path: str, root: str) -> str:
+    # Some filesystems return paths without the leading slash.
+    relative = path.lstrip("/").removeprefix(root.strip("/")).lstrip("/")
+    # As in Spark, a partition such as _day=1 is not hidden. Arrow decodes its name again.
+    return re.sub(r"(^|/)_(?=[^/]*=[^/]*/)", r"\1%5F", relative)
+
+
+def _discover(source: File, root: str, listing: _Listing) -> list[File]:
     """Return the listed files that are not hidden below ``root``, with their Hive partitions."""
     filesystem = source.filesystem
-    # Some filesystems return paths without the leading slash.
     full_paths = {
-        path.lstrip("/").removeprefix(root.strip("/")).lstrip("/"): path
+        _as_relative(path, root): path
         for path, status in listing.items()
         if not path.endswith("/") and (status["type"] == "file" or filesystem.isfile(path))
     }
@@ -262,15 +284,16 @@ def _discover(source: File, root: str, listing: _Listing, hidden: Sequence[str])
         pyarrow.fs.PyFileSystem(_ListedPaths(filesystem, full_paths)),
         pyarrow.fs.FileSelector("", recursive=True),
         ds.ParquetFileFormat(),  # No file is opened, so this serves for CSV too.
-        ds.FileSystemFactoryOptions(
-            partitioning=ds.HivePartitioning(schema), selector_ignore_prefixes=list(hidden)
-        ),
+        ds.FileSystemFactoryOptions(partitioning=ds.HivePartitioning(schema)),
     )
+    try:
+        dataset = factory.finish(schema)
+    except pa.ArrowInvalid as error:
+        raise IngestError(f"rename a folder in {source.url}: {error}") from error
     files = []
-    for fragment in factory.finish(schema).get_fragments():
+    for fragment in dataset.get_fragments():
         path = full_paths[fragment.path]
         keys = ds.get_partition_keys(fragment.partition_expression)
         folders = {name: keys[name] or "" for name in schema.names if name in keys}
         files.append(replace(_make_file(source, path, listing[path]), folders=folders))
-    refuse_versioned_tables(source, files, listed=full_paths)
     return files

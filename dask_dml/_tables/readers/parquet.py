@@ -198,6 +198,8 @@ def _as_plain(dtype: pa.DataType) -> pa.DataType:
 def _unify_types(name: str, files: Mapping[pa.DataType, File]) -> pa.DataType:
     """Return the type that Arrow promotes a column's types to, or raise an error with the files."""
     schemas = [pa.schema({name: _as_plain(dtype)}) for dtype in files]
+    if any(map(pa.types.is_decimal, files)) and any(map(pa.types.is_floating, files)):
+        schemas.append(pa.schema({name: pa.float64()}))  # Arrow would settle for float32.
     try:
         return pa.unify_schemas(schemas, promote_options="permissive").field(0).type
     except pa.ArrowException as error:
@@ -208,8 +210,8 @@ def _unify_types(name: str, files: Mapping[pa.DataType, File]) -> pa.DataType:
         ) from error
 
 
-def with_numpy_types(schema: TableSchema, footers: Sequence[Footer]) -> TableSchema:
-    """Replace decimals and dates by the types that pandas computes with, if no id can change."""
+def with_pandas_types(schema: TableSchema, footers: Sequence[Footer]) -> TableSchema:
+    """Replace decimals, dates and UUIDs by types that pandas computes with, if no id can change."""
 
     def fits_int64(name: str, footer: Footer) -> bool:
         if name not in footer.types.names or name in footer.within_int64:
@@ -218,6 +220,8 @@ def with_numpy_types(schema: TableSchema, footers: Sequence[Footer]) -> TableSch
 
     def choose_type(field: pa.Field) -> pa.DataType:
         dtype = field.type
+        if dtype == pa.uuid() or isinstance(dtype, pa.JsonType):
+            return pa.large_string()
         if pa.types.is_date(dtype):
             return pa.timestamp("us")
         if pa.types.is_null(dtype) or (pa.types.is_decimal(dtype) and dtype.scale > 0):
@@ -311,11 +315,12 @@ def _cast_column(values: pa.ChunkedArray, field: pa.Field, file: File) -> pa.Chu
         return values
     if values.null_count == len(values):
         return pa.nulls(len(values), field.type)
-    if pa.types.is_decimal(values.type) and pa.types.is_floating(field.type):
-        # The direct cast would turn 19.99 into 19.990000000000002.
-        return values.cast(pa.large_string()).cast(field.type)
+    if values.type == pa.uuid() and field.type == pa.large_string():
+        return pa.array([value and str(value) for value in values.to_pylist()], field.type)
+    # Arrow's direct cast would turn the decimal 19.99 into 19.990000000000002.
+    exact = values.cast(pa.large_string()) if pa.types.is_decimal(values.type) else values
     try:
-        return values.cast(field.type)
+        return exact.cast(field.type)
     except pa.ArrowException as error:
         raise IngestError(
             f"column {field.name!r} of {file.url} is {values.type}, and does not fit the table's "

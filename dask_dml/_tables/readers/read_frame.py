@@ -19,7 +19,7 @@ from dask.delayed import delayed
 
 from dask_dml._faults.scope import using_cluster
 from dask_dml._partitions.compute import compute_sum, key_about
-from dask_dml._partitions.file_parts import CsvPart, File
+from dask_dml._partitions.file_parts import CsvPart, File, map_files
 from dask_dml._partitions.partition_size import check_parts_fit
 from dask_dml._partitions.shuffle.plan import group_neighbors
 from dask_dml._partitions.values.notation import Notation, as_attrs
@@ -33,10 +33,12 @@ from dask_dml._partitions.values.parse_warnings import warn_of_data
 from dask_dml._tables.readers import csv as csv_files
 from dask_dml._tables.readers import parquet
 from dask_dml._tables.readers.file_schema import (
+    VERBATIM,
     ColumnType,
     CsvOptions,
     blank_missing,
     choose_types,
+    convert_column,
     keep_verbatim,
 )
 from dask_dml._tables.readers.listing import (
@@ -49,8 +51,7 @@ from dask_dml._tables.readers.listing import (
     plain_suffix,
     shorten_list,
 )
-from dask_dml._utils.paths import without_secrets
-from dask_dml._utils.storage_requests import MAX_REQUESTS, map_requests
+from dask_dml._utils.storage_requests import MAX_REQUESTS
 from dask_dml.errors import IngestError, StoreExistsError
 
 if TYPE_CHECKING:
@@ -335,7 +336,7 @@ class _CsvScan:
 
 def _scan_csv(files: Sequence[File], options: CsvOptions, dtype: object) -> _CsvScan:
     """Split CSV files into byte ranges, and summarize the columns that have no given type."""
-    compressed = [file for file in files if file.path.lower().endswith(COMPRESSIONS)]
+    compressed = [file for file in files if file.is_compressed]
     largest = max(compressed or files, key=lambda file: file.size_bytes)
     with csv_files.open_csv(largest) as raw:
         head = csv_files.read_head(largest, raw, options)
@@ -389,7 +390,7 @@ def _open_parquet(files: Sequence[File]) -> OpenedTable:
     exact = parquet.unify_footers(footers, folder_types)
     names = [name for name in _unite_columns(files, stored) if name != exact.index]
 
-    schema = parquet.with_numpy_types(exact, footers)
+    schema = parquet.with_pandas_types(exact, footers)
     no_rows = parquet.build_frame(pa.table({}), pd.RangeIndex(0), files[0], names, schema)
     parts = [part for footer in footers for part in footer.parts]
     frame = dd.from_map(
@@ -409,6 +410,12 @@ def _infer_folder_types(files: Sequence[File], names: Sequence[str]) -> dict[str
     options = CsvOptions(decimal=".")
     summaries = {name: _summarize_folders(files, name, options.missing) for name in names}
     types, _ = choose_types(summaries, options, are_commas_separators=False)
+    for name, chosen in types.items():
+        # Some writers spell a missing number like this. No other values may be lost or merged.
+        texts = {file.folders.get(name, "") for file in files} - {"", "NULL", "nan"}
+        values = convert_column(pa.array(texts, pa.string()), chosen, f"column {name!r}")
+        if chosen.kind == "O" or values.nunique() < len(texts):
+            types[name] = VERBATIM
     return types
 
 
@@ -421,15 +428,15 @@ def _list_footer(file: File) -> list[parquet.Footer]:
     return [parquet.read_footer(file)]
 
 
-def _estimate_text_bytes(file: File) -> int:
-    typical_ratio = 10 if file.path.lower().endswith(COMPRESSIONS) else 1
+def _estimate_scanned_bytes(file: File) -> int:
+    typical_ratio = 10 if file.is_compressed else 1
     return typical_ratio * file.size_bytes or _SCAN_BYTES  # An unknown size may be large.
 
 
 def scan_files(
     scan: Callable[[File], Scan],
     files: Iterable[File],
-    count_bytes: Callable[[File], int] = _estimate_text_bytes,
+    count_bytes: Callable[[File], int] = _estimate_scanned_bytes,
 ) -> Scan:
     """Return the sum of ``scan(file)`` over all files, of which it reads ``count_bytes(file)``."""
     listed = list(files)
@@ -438,14 +445,14 @@ def scan_files(
     for span in group_neighbors(sizes_bytes, max_size=_SCAN_BYTES):
         batch = listed[span]
         # The key names the file, in case the task kills its workers.
-        key = key_about("scan", f"file {without_secrets(describe_files(batch))}")
+        key = key_about("scan", f"file {describe_files(batch)}")
         tasks.append(delayed(partial(_scan_batch, scan, batch), pure=False)(dask_key_name=key))
     total: Scan = compute_sum(tasks)
     return total
 
 
 def _scan_batch(scan: Callable[[File], Any], files: Sequence[File]) -> object:
-    return reduce(add, map_requests(scan, files))
+    return reduce(add, map_files(scan, files))
 
 
 def check_frame_free(folder: str | os.PathLike[str], overwrite: bool) -> None:

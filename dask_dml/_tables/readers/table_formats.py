@@ -22,23 +22,25 @@ _DELTA_LOG = "_delta_log"
 _EXPORT = "export its current rows to plain Parquet files, with Spark for example"
 # For each format, a pattern for the paths of its metadata, and what to do.
 _FORMATS = {
-    "Delta": (rf"(^|/){_DELTA_LOG}(/|$)", "pass the table's own folder, and filter its rows"),
-    "Hudi": (r"(^|/)\.hoodie", _EXPORT),
-    "Iceberg": (r"(^|/)metadata/[^/]+\.metadata\.json(\.gz)?$", _EXPORT),
+    "Delta": (rf"/{_DELTA_LOG}(/|$)", "pass the table's own folder, and filter its rows"),
+    "Hudi": (r"/\.hoodie", _EXPORT),
+    "Iceberg": (r"/metadata/[^/]+\.metadata\.json(\.gz)?$", _EXPORT),
 }
 
 
 def refuse_versioned_tables(source: File, files: Sequence[File], listed: Iterable[str]) -> None:
-    """Raise IngestError if a folder or pattern contains such a table, or lies within one."""
+    """Raise IngestError if files belong to such a table. ``listed`` are the paths around them."""
     paths = list(listed)
     if files and files[0].path.endswith(".parquet"):
         paths += _find_metadata_above(files[0])
     for name, (pattern, remedy) in _FORMATS.items():
-        if marker := next(filter(re.compile(pattern).search, paths), None):
-            raise IngestError(
-                f"{source.url} has files of a table in the {name} format (see {marker}), which may "
-                f"hold deleted rows and old versions: {remedy}"
-            )
+        matches = filter(None, map(re.compile(pattern).search, paths))
+        for table in {match.string[: match.start()] for match in matches}:
+            if any(file.path.startswith(f"{table}/") for file in files):
+                raise IngestError(
+                    f"{source.url} has files of the table {table} in the {name} format, which may "
+                    f"hold deleted rows and old versions: {remedy}"
+                )
 
 
 def _find_metadata_above(file: File) -> list[str]:
@@ -59,8 +61,13 @@ def is_delta_table(folder: File) -> bool:
 
 def list_delta_files(folder: File) -> list[File]:
     """Return the files of a Delta table's current version."""
-    dataset = _open_delta_table(folder)
+    dataset, partition_columns = _open_delta_table(folder)
     schema = dataset.schema
+    for name in partition_columns:
+        if pa.types.is_binary(schema.field(name).type):  # deltalake does not decode their values.
+            raise IngestError(
+                f"the Delta table {folder.url} is partitioned by the bytes in {name!r}: {_EXPORT}"
+            )
     # A file is written before its commit, so this listing must follow that of the log.
     listing = folder.filesystem.find(folder.path, detail=True)
     files = []
@@ -76,6 +83,7 @@ def list_delta_files(folder: File) -> list[File]:
         folders = {
             name: pa.array([value], schema.field(name).type).cast(pa.string())[0].as_py() or ""
             for name, value in keys.items()
+            if name in partition_columns  # The others come from the file's statistics.
         }
         file = File(folder.filesystem, path, url, folders=folders, table_schema=schema)
         files.append(file.with_status(listing[path]))
@@ -84,8 +92,8 @@ def list_delta_files(folder: File) -> list[File]:
     return files
 
 
-def _open_delta_table(folder: File) -> ds.FileSystemDataset:
-    """Return the schema, and the relative paths and the partitions of the files."""
+def _open_delta_table(folder: File) -> tuple[ds.FileSystemDataset, list[str]]:
+    """Return a dataset whose paths are relative to the folder, and its partition columns."""
     try:
         from deltalake import DeltaTable
     except ImportError as error:
@@ -97,7 +105,9 @@ def _open_delta_table(folder: File) -> ds.FileSystemDataset:
     with TemporaryDirectory(prefix="dml-delta-") as copy:
         _copy_log(folder, Path(copy, _DELTA_LOG))
         try:
-            return DeltaTable(copy).to_pyarrow_dataset(filesystem=pyarrow.fs.LocalFileSystem())
+            table = DeltaTable(copy)
+            dataset = table.to_pyarrow_dataset(filesystem=pyarrow.fs.LocalFileSystem())
+            return dataset, table.metadata().partition_columns
         except Exception as error:  # deltalake's errors have no other base class in common.
             reason = re.split(r"\n|\. ", str(error).replace(copy, folder.url))[0]
             raise IngestError(

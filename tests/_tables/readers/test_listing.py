@@ -9,7 +9,7 @@ import pytest
 from deltalake import DeltaTable, write_deltalake
 
 import dask_dml as dml
-from dask_dml.errors import IngestError
+from dask_dml.errors import DataWarning, IngestError
 
 IN_BOTH_FORMATS = pytest.mark.parametrize("suffix", ["parquet", "csv"])
 
@@ -32,10 +32,10 @@ def read(source):
 
 @IN_BOTH_FORMATS
 def test_hidden_folders_are_skipped_unless_they_are_named(root, suffix):
-    for value, folder in enumerate(["day=1", "_temporary", "day=1/.ipynb_checkpoints"]):
+    for value, folder in enumerate(["_day=1", "_temporary", "_day=1/.ipynb_checkpoints"]):
         put(f"{root}/{folder}/a.{suffix}", value)
     assert read(root) == read(f"{root}/**/*.{suffix}") == [0]
-    assert read(f"{root}/_temporary") == read(f"{root}/_temp*/*") == [1]
+    assert read(f"{root}/_temporary") == [1]
 
 
 @IN_BOTH_FORMATS
@@ -53,6 +53,27 @@ def test_each_call_lists_afresh_and_keeps_to_its_list(root, suffix):
     fsspec.url_to_fs(root)[0].rm(f"{root}/a.{suffix}")
     with pytest.raises(IngestError, match=rf"a.{suffix} has vanished"):
         frame.compute()
+
+
+@pytest.mark.parametrize("values", [["1.1", "1.10"], ["1", "-"], ["NA"], [" a", "a"], [0.5, 1.5]])
+def test_no_partitions_are_merged_or_taken_for_missing(tmp_path, values):
+    for value in values:
+        put(f"{tmp_path}/_key={value}/a.parquet", 0)
+    assert set(dml.read_frame(tmp_path)["_key"].compute()) == set(values)
+
+
+def test_a_link_to_a_folder_is_not_skipped_in_silence(tmp_path):
+    put(f"{tmp_path}/a/rows.csv", 0)
+    (tmp_path / "b").symlink_to("a")
+    with pytest.warns(DataWarning, match=r"not read: \S+b\."):
+        assert read(tmp_path) == [0]
+
+
+@pytest.mark.slow
+def test_an_empty_object_may_mark_a_folder(s3):
+    put(f"{s3}/table/a.parquet", 1)
+    fsspec.filesystem("s3").pipe(f"{s3}/table", b"")
+    assert read(f"{s3}/table") == [1]
 
 
 @pytest.fixture
@@ -80,8 +101,10 @@ def test_a_delta_table_is_read_at_the_version_that_was_opened(lake, root):
     assert read(root) == [4]
 
 
-@pytest.mark.parametrize("part", ["", "orders/shop=7", "orders/*/*.parquet", "**/*.parquet"])
+@pytest.mark.parametrize("part", ["", "orders/shop=7", "orders/*/*.parquet", "*/*/*.parquet"])
 def test_the_files_of_a_delta_table_are_not_read_without_its_log(lake, part):
+    put(f"{lake.parent}/archive/old/a.parquet", 0)
+    assert read(lake.parent / "a*/*/*") == [0]
     with pytest.raises(IngestError, match=r"Delta format.*own folder"):
         read(lake.parent / part)
 

@@ -27,7 +27,9 @@ def write(folder, *columns, **options):
     [
         ([1], [0.5], [1.0, 0.5]),
         (pa.array([1], pa.int8()), [2**53 + 1, None], [1, 2**53 + 1, None]),
-        ([Decimal("19.99")], [0.5], [19.99, 0.5]),
+        ([uuid.UUID(int=7)], [None], [str(uuid.UUID(int=7)), None]),
+        (pa.array([5], pa.decimal32(5, 0)), [None], [5, None]),
+        ([Decimal("19.99")], np.float32([0.5]), [19.99, 0.5]),
         ([Decimal(3)], [Decimal("0.35")], [3.0, 0.35]),
         (pa.array(["a"]).dictionary_encode(), pa.array(["b"], pa.string_view()), ["a", "b"]),
         (pa.nulls(1, pa.float64()), ["a"], [None, "a"]),
@@ -94,9 +96,7 @@ def test_a_decimal_becomes_the_nearest_float_on_every_route(tmp_path, read):
     assert [*scaler.data_min_, *scaler.data_max_] == [0.35, 19.99]
 
 
-@pytest.mark.parametrize(
-    "value", [[2**53 + 1, None], {"a": b"\xff"}, Decimal(10**30), uuid.UUID(int=7)]
-)
+@pytest.mark.parametrize("value", [[2**53 + 1, None], {"a": b"\xff"}, Decimal(10**30)])
 def test_a_split_writes_such_values_back_for_pandas(tmp_path, value):
     write_frame(dml.read_frame(write(tmp_path, [value, None])), tmp_path / "out", overwrite=False)
     assert pq.read_table(tmp_path / "out")["x"].to_pylist() == [value, None]
