@@ -86,8 +86,10 @@ from dask_dml._partitions.dask_frames import (
     map_frame,
     unchanged,
 )
-from dask_dml._partitions.values.dtypes import check_numeric, float_type, type_of
+from dask_dml._partitions.values.dtypes import check_numeric, float_type, plain_decimals, type_of
+from dask_dml._partitions.values.nested import is_nested_dtype
 from dask_dml._partitions.values.notation import get_decimals
+from dask_dml._partitions.values.parse_warnings import warn_of_columns
 from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
 from dask_dml._runtime.persistence import SavedWhole
 from dask_dml._runtime.set_output import in_container, like_rows, names_out
@@ -184,12 +186,17 @@ def _list_text_columns(frame: pd.DataFrame) -> list[str]:
 
 
 def plain_text(frame: Any) -> Any:
-    """Convert string columns to object dtype with NaN, since scikit-learn rejects `pandas.NA`."""
+    """Convert decimals to numbers, and strings to objects with NaN instead of `pandas.NA`."""
     if not (hasattr(frame, "iloc") and frame.ndim == 2):
         return frame
     frame = frame.copy(deep=False)
     for name, dtype in frame.dtypes.items():
-        if isinstance(dtype, pd.StringDtype | pd.ArrowDtype) and dtype.kind in "OU":
+        if dtype.kind == "O" and pd.api.types.infer_dtype(frame[name]) == "decimal":
+            numbers = plain_decimals(frame[name])
+            # scikit-learn would turn ids with a missing value into floats.
+            is_plain = isinstance(numbers.dtype, np.dtype)
+            frame[name] = numbers if is_plain else numbers.to_numpy(object, na_value=np.nan)
+        elif isinstance(dtype, pd.StringDtype | pd.ArrowDtype) and dtype.kind in "OU":
             frame[name] = frame[name].to_numpy(object, na_value=np.nan)
     return frame
 
@@ -329,6 +336,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         wide_array = None if hasattr(self, "feature_names_in_") else self._open_wide(X)
         X = open_for_transformer(X) if wide_array is None else wide_array
         check_coordinates(self, original if is_data_array(original) else X)
+        self._check_still_text(X.source if isinstance(X, FrameEncoding) else X)
 
         # A dataset that was written from a DataArray has its coordinates as column names. They have
         # just been compared, so scikit-learn need not warn that only one of the two has names.
@@ -421,6 +429,17 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         self._text_columns = _list_text_columns(table) if is_frame(table) else []
         self._decimals = get_decimals(X.frame if isinstance(X, FrameEncoding) else X)
         return X
+
+    def _check_still_text(self, table: Any) -> None:
+        """Warn of dates, lists and bytes in place of text, as which version 0.1.0 read them."""
+        if not (self._text_columns and is_frame(table)):
+            return
+        changes = {
+            str(name): f"{dtype} values, but training had text: convert them, or fit again"
+            for name, dtype in table.dtypes.items()
+            if (dtype.kind == "M" or is_nested_dtype(dtype)) and str(name) in self._text_columns
+        }
+        warn_of_columns(changes)
 
     def _csv_options(self) -> CsvOptions:
         """Return the options that parse CSV files in the same way as the training data."""

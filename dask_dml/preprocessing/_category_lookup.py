@@ -29,7 +29,7 @@ class CategoryLookup:
         # Hashes keep long names out of the task graph.
         self._lookup = CodeLookup(hash_names(values) if self._is_text else values, positions)
         # Float categories are kept to recognize values that were rounded to float32.
-        self._floats = categories if categories.dtype == np.float64 else np.empty(0)
+        self._floats = categories if categories.dtype == np.float64 else np.empty(0, object)
         # If "missing" is a category, scikit-learn puts it last.
         self._missing_position = np.int32(len(categories) - 1 if is_missing[-1] else ABSENT)
 
@@ -42,17 +42,21 @@ class CategoryLookup:
             keys = hash_names(names)
         else:
             key_of_row, distinct = pd.factorize(column)
-            keys = _pack(undo_float32_rounding(np.asarray(distinct), self._floats))
+            keys = _pack(resolve_float_aliases(np.asarray(distinct), self._floats))
         # A missing value has the index -1, which selects the appended position.
         return np.append(self._lookup.get_codes(keys), self._missing_position).take(key_of_row)
 
 
-def undo_float32_rounding(values: NDArray[Any], categories: NDArray[Any]) -> NDArray[Any]:
-    """Replace each value that is a category rounded to float32 by the category itself.
+def resolve_float_aliases(values: NDArray[Any], categories: NDArray[Any]) -> NDArray[Any]:
+    """Replace each value that is an alias of a float category, or a decimal, by that float.
 
     For example, 0.10000000149 becomes 0.1. A fit on Dask data counts both as one category.
     """
     if categories.dtype != np.float64 or values.dtype.kind not in "fO":
+        return values
+    if pd.api.types.infer_dtype(values) == "decimal":
+        values = values.astype(np.float64)
+    if pd.Index(values).isin(categories).all():  # Listing the aliases takes longer.
         return values
     rounded, category_indices = list_float_aliases(categories)
     if not len(rounded):

@@ -28,7 +28,7 @@ from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml.errors import DataError, DataWarning
 from dask_dml.preprocessing._base import LazyTransformer, plain_text
-from dask_dml.preprocessing._category_lookup import CategoryLookup, undo_float32_rounding
+from dask_dml.preprocessing._category_lookup import CategoryLookup, resolve_float_aliases
 
 
 class BaseEncoder(LazyTransformer):
@@ -121,7 +121,7 @@ class BaseEncoder(LazyTransformer):
         """Restore the categories that were rounded to float32. This may overwrite X."""
         restored = X.astype(np.float64) if X.dtype == np.float32 else X
         for values, categories in zip(restored.T, self.categories_, strict=False):
-            values[:] = undo_float32_rounding(values, categories)
+            values[:] = resolve_float_aliases(values, categories)
         return restored
 
     def _as_fitted(
@@ -151,11 +151,13 @@ class BaseEncoder(LazyTransformer):
             # Missing values may be None or NaN, so use whichever of the two `fit` saw.
             missing = categories[-1] if had_missing else np.nan
             converted = np.where(values.isna(), missing, values.to_numpy(object))
+        if converted.dtype.kind in "iuf" and len(categories) > 0 and type(categories[0]) is int:
+            converted = converted.astype(object)  # Long ids beside a missing value are objects.
         if had_text and not isinstance(values.dtype, pd.StringDtype):
             has_value = ~pd.isna(converted)
             converted = converted.astype(object)
             converted[has_value] = [category_name(value) for value in converted[has_value]]
-        return undo_float32_rounding(converted, np.asarray(categories))
+        return resolve_float_aliases(converted, np.asarray(categories))
 
 
 def _factorize_columns(frame: pd.DataFrame) -> tuple[list[NDArray[np.intp]], NDArray[np.intp]]:

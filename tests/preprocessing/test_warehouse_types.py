@@ -3,6 +3,7 @@
 from dataclasses import replace
 from decimal import Decimal
 
+import dask.dataframe as dd
 import numpy as np
 import pandas as pd
 import polars as pl
@@ -16,6 +17,7 @@ from sklearn.preprocessing import scale
 import dask_dml as dml
 from dask_dml.errors import DataWarning, IncompatibleError
 from dask_dml.linear_model import Ridge
+from dask_dml.naive_bayes import GaussianNB
 from dask_dml.preprocessing import OneHotEncoder, TableVectorizer
 
 VECTORS = np.random.default_rng(0).normal(3, 2, size=(1_200, 3))
@@ -94,3 +96,39 @@ def test_the_check_of_an_export_exposes_a_mistake_of_our_reader(prices, monkeypa
     )
     with pytest.raises(IncompatibleError, match="differs from predict"):
         dml.export(model, prices.with_name(name), check=prices, **options)
+
+
+def read_lazy_decimals(path):
+    return dd.read_parquet(path, dtype_backend="pyarrow")
+
+
+ROUTES = [dml.read_frame, pd.read_parquet, pl.read_parquet, read_lazy_decimals]
+
+
+@pytest.mark.slow(quick_cases=1)
+@pytest.mark.parametrize("for_fit", ROUTES)
+@pytest.mark.parametrize("values", [["0.70", "19.99"], [2**60, 2**60 + 1], [10**22, 10**22 + 1]])
+def test_decimal_categories_match_whichever_library_reads_them(tmp_path, values, for_fit):
+    path = tmp_path / "a.parquet"
+    pq.write_table(pa.table({"x": [*map(Decimal, values), None]}), path)
+    encoder = OneHotEncoder(sparse_output=False).fit(for_fit(path))
+    for read in ROUTES:
+        assert_array_equal(np.asarray(encoder.transform(read(path))), np.eye(3), read.__module__)
+
+
+@pytest.mark.slow(quick_cases=1)
+@pytest.mark.parametrize("read", ROUTES)
+def test_whole_decimals_are_exact_labels(tmp_path, read):
+    labels = pa.array([2**60, 2**60 + 1] * 2, pa.decimal128(38, 0))
+    pq.write_table(pa.table({"x": range(4), "y": labels}), tmp_path / "a.parquet")
+    rows = read(tmp_path / "a.parquet")
+    assert GaussianNB().fit(rows[["x"]], rows["y"]).classes_.tolist() == [2**60, 2**60 + 1]
+
+
+def test_an_encoder_warns_of_dates_that_it_knows_as_text(tmp_path):
+    days = pd.DataFrame({"day": pd.date_range("2024", periods=2).date})
+    days.to_parquet(tmp_path / "a.parquet")
+    encoder = OneHotEncoder(handle_unknown="ignore", sparse_output=False).fit(days.astype(str))
+    with pytest.warns(DataWarning, match="'day'.*training had text"):
+        encoder.transform(tmp_path)
+    assert_array_equal(np.asarray(encoder.fit_transform(tmp_path)), np.eye(2))

@@ -79,7 +79,7 @@ NEARLY_ALL = 0.95
 # R has no other way to mark a missing integer, and its tables reach Python with this value.
 R_MISSING_INTEGER = -(2**31)
 # From this magnitude on, float64 cannot tell neighboring integers apart.
-_INEXACT_INTEGER = 2**53
+INEXACT_INTEGER = 2**53
 # A longer exponent is the end of a hash, such as "12e45678".
 PLAIN_NUMBER = re.compile(r"[-+]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][-+]?[0-9]{1,2})?")
 # This matches all text that `plain_name` may change, other than by stripping spaces and zeros.
@@ -248,7 +248,7 @@ def _frame_from_named_rows(values: dict[str, Any] | list[dict[str, Any]]) -> pd.
     # pandas turns integers into floats if one is missing, which would change long ids.
     for j, array in enumerate(column_arrays(frame)):
         has_missing = array.dtype == np.float64 and np.isnan(array).any()
-        if has_missing and (np.abs(array) >= _INEXACT_INTEGER).any():
+        if has_missing and (np.abs(array) >= INEXACT_INTEGER).any():
             frame.isetitem(j, pd.DataFrame(rows, dtype=object).iloc[:, j].array)
     return frame
 
@@ -338,6 +338,13 @@ def plain_values(values: Any, argument: str) -> NDArray[Any]:
     if isinstance(values, pd.DataFrame):
         columns = [plain_values(values.iloc[:, j], argument) for j in range(values.shape[1])]
         return np.column_stack(columns)
+    if isinstance(values, pd.Series) and argument != "X":
+        values = plain_decimals(values)
+        if pd.api.types.infer_dtype(values) == "decimal":
+            raise DataError(
+                f"{argument} holds integers beyond 64 bits: convert labels or ids with "
+                "astype(str), and amounts with astype(float)"
+            )
     dtype = value_type(getattr(values, "dtype", None))
     if isinstance(dtype, pd.api.extensions.ExtensionDtype) and not non_numeric_kind(dtype):
         # These are nullable or Arrow numbers.
@@ -418,6 +425,27 @@ def plain_column(column: pd.Series[Any]) -> Any:
     if isinstance(dtype, pd.PeriodDtype):
         return column.astype(dtype).dt.to_timestamp()
     return _mask_missing_integers(column)
+
+
+def plain_decimals(column: pd.Series[Any]) -> pd.Series[Any]:
+    """Convert decimals as `read_frame` does, and return any other column unchanged."""
+    import pandas as pd
+
+    if column.dtype.kind != "O" or pd.api.types.infer_dtype(column) != "decimal":
+        return column
+    if isinstance(column.dtype, pd.ArrowDtype):
+        is_whole = column.dtype.pyarrow_dtype.scale == 0
+    else:
+        is_whole = all(value.as_tuple().exponent == 0 for value in column.dropna())
+    values = column.to_numpy(object, na_value=np.nan)
+    if not is_whole:
+        return pd.Series(values.astype(np.float64), column.index, name=column.name)
+    with suppress(OverflowError, TypeError):  # Longer ids stay decimals.
+        integers = [int(value) if value == value else None for value in values]
+        return pd.Series(
+            integers, column.index, "Int64" if column.hasnans else "int64", column.name
+        )
+    return column
 
 
 def _mask_missing_integers(column: pd.Series[Any]) -> pd.Series[Any]:
@@ -597,6 +625,8 @@ def cast_categories(names: Sequence[str] | pa.Array, dtype: object) -> NDArray[A
     """Convert category names back to values of a column's dtype. If any fails, all stay text."""
     values = np.array(names, dtype=object)
     scalar_type = value_type(dtype)
+    if scalar_type.type is Decimal and scalar_type.pyarrow_dtype.scale > 0:
+        return values.astype(np.float64)
     if scalar_type.kind not in "biuf":
         return values
     numpy_dtype = np.dtype(getattr(scalar_type, "numpy_dtype", scalar_type))

@@ -25,11 +25,16 @@ _PYTHON_TYPES = (list, np.ndarray, dict, bytes)
 BATCH_ROWS = 1_024
 
 
+def is_nested_dtype(dtype: np.dtype[Any] | pd.api.extensions.ExtensionDtype) -> bool:
+    """Whether a dtype is one of Arrow's for lists, structs or bytes."""
+    return issubclass(dtype.type, _PYTHON_TYPES)
+
+
 def is_nested(column: Column) -> bool:
     """Whether all values of a column are lists, structs or bytes."""
     dtype = getattr(column, "dtype", np.dtype(object))
     if dtype.type is not np.object_:
-        return issubclass(dtype.type, _PYTHON_TYPES)  # This is how pandas names Arrow's types.
+        return is_nested_dtype(dtype)
     matches = (isinstance(x, _PYTHON_TYPES) for x in column if not is_missing_value(x))
     return next(matches, False) and all(matches)
 

@@ -32,13 +32,7 @@ from dask_dml._partitions.parties.access import access_error
 from dask_dml._partitions.values.targets import count_numbers
 from dask_dml._storage.zarr.feature_formats import features_of
 from dask_dml._storage.zarr.locations import StoreLocation, resolve_location
-from dask_dml._storage.zarr.store import (
-    ZarrArray,
-    lock_array,
-    read_arrays,
-    read_chunk,
-    read_store,
-)
+from dask_dml._storage.zarr.store import ZarrArray, lock_array, read_arrays, read_chunk, read_store
 from dask_dml.errors import IncompatibleError, StoreFormatError
 
 if TYPE_CHECKING:

@@ -49,10 +49,7 @@ from dask_dml._partitions.values.dtypes import (
     read_times,
     with_float_aliases,
 )
-from dask_dml._partitions.values.nested import (
-    BATCH_ROWS,
-    read_vectors,
-)
+from dask_dml._partitions.values.nested import BATCH_ROWS, read_vectors
 from dask_dml._partitions.values.parse_text import DURATION, ISO, MISSING_MARKS, NumberFormat
 from dask_dml._tables.encoding.category_table import MISSING_POSITION, CategoryTable
 from dask_dml._utils.serialization import get_fields
@@ -174,7 +171,7 @@ class NumberEncoder:
     def _codes(self) -> tuple[NDArray[np.float64], NDArray[np.int32]]:
         """The category values in sorted order, and the code of each, as two arrays.
 
-        A non-integer category is also listed rounded to float32, so that float32 input matches it.
+        A non-integer category is also listed by its aliases; see `list_float_aliases`.
         """
         codes = with_float_aliases({x: code for code, x in enumerate(self.categories)})
         values = sorted(codes)

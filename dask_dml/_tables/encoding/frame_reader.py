@@ -25,10 +25,7 @@ from dask_dml._partitions.values.dtypes import (
     read_times,
     type_of,
 )
-from dask_dml._partitions.values.nested import (
-    NESTED,
-    is_nested,
-)
+from dask_dml._partitions.values.nested import NESTED, is_nested
 from dask_dml._utils.splitmix import scramble
 from dask_dml._utils.typing import Array
 

@@ -39,9 +39,7 @@ from dask_dml._partitions.values.dtypes import (
     is_missing_value,
     plain_column,
 )
-from dask_dml._partitions.values.nested import (
-    is_nested,
-)
+from dask_dml._partitions.values.nested import is_nested
 from dask_dml._partitions.values.notation import Notation
 from dask_dml._partitions.values.parse_text import DURATION, ISO, MISSING_MARKS, NumberFormat
 from dask_dml._partitions.values.parse_warnings import (
@@ -369,7 +367,7 @@ def _describe_far_times(encoder: Encoder, values: Column) -> str:
 
 
 def _describe_unit_change(encoder: Encoder, schema: ColumnSchema, values: Column) -> str:
-    """Return a warning message if a column's unit or time zone may differ from that in training.
+    """Return a warning message if a column's type, unit or time zone may differ from training.
 
     Examples are durations instead of plain numbers, and times that have gained or lost a UTC
     offset. Returns "" if there is no such difference.
@@ -457,7 +455,7 @@ def reconcile(
 
     Numbers are rescaled if the reader guessed another decimal separator, and times that had a UTC
     offset get their zone back. Returns the corrected table and a copy of ``check``. The copy's
-    ``misread`` field has a message for each column whose decimal separator is in doubt.
+    ``misread`` field has a message for each column that may have been read differently.
     """
     corrected = {}
     misread = {}

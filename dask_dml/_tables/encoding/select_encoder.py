@@ -26,9 +26,7 @@ from dask_dml._partitions.values.dtypes import (
     category_name,
     read_floats,
 )
-from dask_dml._partitions.values.nested import (
-    NestedSummary,
-)
+from dask_dml._partitions.values.nested import NestedSummary
 from dask_dml._partitions.values.parse_text import ISO, MISSING_MARKS, NumberFormat
 from dask_dml._partitions.values.parse_warnings import describe_unparsed
 from dask_dml._tables.encoding import encoders, high_cardinality

@@ -31,9 +31,7 @@ from dask_dml._partitions.values.dtypes import (
     read_floats,
     read_times,
 )
-from dask_dml._partitions.values.nested import (
-    NestedSummary,
-)
+from dask_dml._partitions.values.nested import NestedSummary
 from dask_dml._partitions.values.parse_text import ISO, NumberFormat, TextSummary
 from dask_dml._tables.encoding.category_counts import CategoryCounts, compute_fair_share
 from dask_dml._tables.encoding.number_summary import CountLimit, NumberSummary

@@ -38,11 +38,7 @@ from dask_dml._partitions.values.dtypes import (
     read_times,
     type_of,
 )
-from dask_dml._partitions.values.nested import (
-    NESTED,
-    NestedSummary,
-    is_nested,
-)
+from dask_dml._partitions.values.nested import NESTED, NestedSummary, is_nested
 from dask_dml._tables.encoding import target_sums
 from dask_dml._tables.encoding.category_counts import CategoryCounts
 from dask_dml._tables.encoding.frame_reader import FactorizedColumn, FrameReader

@@ -24,7 +24,7 @@ from numpy.typing import ArrayLike, DTypeLike, NDArray
 from dask_dml._numerics.matrix.statistics import ColumnStatistics, Moments
 from dask_dml._partitions.conversion import refuse_missing
 from dask_dml._partitions.dask_frames import FrameEncoding, as_frame, bind_converter, unchanged
-from dask_dml._partitions.values.dtypes import cast_categories
+from dask_dml._partitions.values.dtypes import INEXACT_INTEGER, cast_categories
 from dask_dml._tables.encoding import summaries, target_sums
 from dask_dml._tables.encoding.category_counts import N_EXTRA_SETS
 from dask_dml._tables.encoding.number_summary import (
@@ -522,6 +522,9 @@ def _describe_column(summary: TableSummary, j: int, dtype: Any, was_counted: boo
         counts = np.array([float(n_known)])
     else:
         values = cast_categories(categories.names, dtype)
+        has_long_ids = values.dtype.kind in "iu" and np.any(np.abs(values) >= INEXACT_INTEGER)
+        if has_long_ids and was_counted and column.n_missing:
+            values = values.astype(object)  # Beside NaN, they would be rounded.
         counts = categories.counts.astype(np.float64)
     if not len(values):
         # `_complete_columns` needs at least one value, so we add one that stands for no rows.
