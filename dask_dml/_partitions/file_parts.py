@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from functools import lru_cache
 from pathlib import Path
 from typing import IO, Any, TypeVar
 
@@ -26,6 +27,9 @@ T = TypeVar("T")
 # Row groups are combined into parts of at most this many decoded bytes.
 PART_BYTES = 64 * 2**20
 _OFFSET_BYTES = 8
+# A Parquet file ends with its footer, and a trailer that gives the footer's length.
+_MAX_FOOTER_BYTES = 2**22
+_TRAILER_BYTES = 8
 _ETAG_KEYS = ("ETag", "etag")
 _PHYSICAL_BYTES = {"BOOLEAN": 1, "INT32": 4, "FLOAT": 4}
 
@@ -108,16 +112,38 @@ class File:
     def _open_stream(self, read_ahead_bytes: int) -> Any:
         if not is_object_store(self.filesystem):
             return self.filesystem.open(self.path)
-        # The store's own files would ask for their size again, and read up to 50 MB ahead.
-        return AbstractBufferedFile(
-            self.filesystem, self.path, block_size=read_ahead_bytes, size=self.size_bytes or None
-        )
+        return _StoredObject(self, read_ahead_bytes)
 
     def decompress(self, stream: IO[bytes]) -> IO[bytes]:
         """Return the content of the open file from its start, decompressed as its suffix says."""
         stream.seek(0)
         content: IO[bytes] = compr[infer_compression(self.path)](stream, mode="rb")
         return content
+
+
+class _StoredObject(AbstractBufferedFile):
+    """An open object. The store's own class would ask for its size, and read up to 50 MB ahead."""
+
+    def __init__(self, file: File, read_ahead_bytes: int) -> None:
+        super().__init__(
+            file.filesystem, file.path, block_size=read_ahead_bytes, size=file.size_bytes or None
+        )
+        self._version = file.version
+
+    def _fetch_range(self, start: int, end: int) -> bytes:
+        is_footer = (
+            start > max(self.size - _MAX_FOOTER_BYTES, 0) and end >= self.size - _TRAILER_BYTES
+        )
+        if is_footer and self._version:
+            return _fetch_footer(self.fs, self.path, self._version, start, end)
+        return bytes(super()._fetch_range(start, end))
+
+
+@lru_cache(maxsize=8)  # Each partition of a Parquet file needs its footer.
+def _fetch_footer(
+    filesystem: fsspec.AbstractFileSystem, path: str, version: str, start: int, end: int
+) -> bytes:
+    return bytes(filesystem.cat_file(path, start=start, end=end))
 
 
 def map_files(request: Callable[[File], T], files: Sequence[File]) -> list[T]:

@@ -28,7 +28,7 @@ def test_only_the_selected_columns_are_downloaded_and_only_once(bucket, monkeypa
     fsspec.filesystem("s3").pipe(f"{bucket.url}/a.parquet", content)
     frame = dml.read_frame(bucket.url)
     assert bucket.count_bytes(frame.compute) < 1.1 * len(content)
-    assert bucket.count_bytes(frame["x3"].compute) < 0.15 * len(content)
+    assert bucket.count_bytes(frame["x3"].compute) < 0.11 * len(content)
 
 
 @pytest.mark.slow
