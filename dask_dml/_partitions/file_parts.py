@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
+from io import BytesIO
 from pathlib import Path
 from typing import IO, Any, TypeVar
 
@@ -89,10 +90,10 @@ class File:
         )
 
     @contextmanager
-    def open(self, read_ahead_bytes: int = 1) -> Iterator[IO[bytes]]:
-        """Open the file for reading; errors become an IngestError that names the file."""
+    def open(self, read_ahead_bytes: int = 1, content: bytes = b"") -> Iterator[IO[bytes]]:
+        """Open the file, or its downloaded ``content``. Errors become an IngestError naming it."""
         try:
-            with self._open_stream(read_ahead_bytes) as stream:
+            with BytesIO(content) if content else self._open_stream(read_ahead_bytes) as stream:
                 yield stream
         except (pa.ArrowException, OSError, EOFError, ValueError) as error:
             if self.version:

@@ -70,11 +70,14 @@ def _resolve_location(file: File) -> str | Path:
     return file.url if path is None else path.resolve()
 
 
-def _split_csv(file: File) -> list[CsvPart]:
-    """Split a CSV file into parts at row boundaries, without inferring any column's type."""
+def _split_csv(files: Sequence[File]) -> list[CsvPart]:
+    """Split CSV files into parts at row boundaries, without inferring any column's type."""
     options = CsvOptions(encoding="utf-8")
-    with csv.open_csv(file) as raw:
-        parts, _ = csv.scan_file(csv.read_head(file, raw, options), raw, options, columns=())
+    parts = []
+    for file in files:
+        with csv.open_csv(file) as raw:
+            of_file, _ = csv.scan_file(csv.read_head(file, raw, options), raw, options, columns=())
+        parts += of_file
     return parts
 
 

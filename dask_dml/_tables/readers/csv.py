@@ -62,9 +62,9 @@ _SEP_LINE = re.compile("sep=(.)[\r\n]+")
 _NO_NAME = re.compile(r"(?!(19|20)\d\d$)[-+]?[\d.,]*\d|\s.*")
 
 
-def open_csv(file: File) -> AbstractContextManager[IO[bytes]]:
+def open_csv(file: File, content: bytes = b"") -> AbstractContextManager[IO[bytes]]:
     """Open a CSV file's raw bytes. A compressed one is read from end to end, in small steps."""
-    return file.open(read_ahead_bytes=PART_BYTES if file.is_compressed else _LINE_BYTES)
+    return file.open(PART_BYTES if file.is_compressed else _LINE_BYTES, content)
 
 
 def read_head(file: File, raw: IO[bytes], options: CsvOptions) -> CsvPart:

@@ -51,7 +51,6 @@ from dask_dml._tables.readers.listing import (
     plain_suffix,
     shorten_list,
 )
-from dask_dml._utils.storage_requests import MAX_REQUESTS
 from dask_dml.errors import IngestError, StoreExistsError
 
 if TYPE_CHECKING:
@@ -62,6 +61,7 @@ Scan = TypeVar("Scan")
 _TABLES = tuple(suffix for suffix, kind in SUFFIXES.items() if kind != "svmlight")
 # One task scans as many files at once as hold this many bytes.
 _SCAN_BYTES = 2**24
+_MIN_SCANNED_BYTES = 2**16  # as much as Arrow reads for a footer
 
 
 class OpenedTable(NamedTuple):
@@ -342,11 +342,22 @@ def _scan_csv(files: Sequence[File], options: CsvOptions, dtype: object) -> _Csv
         head = csv_files.read_head(largest, raw, options)
     with using_cluster():
         check_parts_fit([head], head.columns)
-        return scan_files(partial(_scan_csv_file, options, dtype), files)
+        return scan_files(partial(_scan_csv_files, options, dtype), files)
 
 
-def _scan_csv_file(options: CsvOptions, dtype: object, file: File) -> _CsvScan:
-    with csv_files.open_csv(file) as raw:
+def _scan_csv_files(options: CsvOptions, dtype: object, files: Sequence[File]) -> _CsvScan:
+    """Download small files at once, but parse them in turn, since a task has one thread's CPU."""
+    contents = map_files(_download, files) if len(files) > 1 else [b""]
+    return reduce(add, map(partial(_scan_csv_file, options, dtype), files, contents))
+
+
+def _download(file: File) -> bytes:
+    with file.open() as stream:
+        return stream.read()
+
+
+def _scan_csv_file(options: CsvOptions, dtype: object, file: File, content: bytes) -> _CsvScan:
+    with csv_files.open_csv(file, content) as raw:
         head = csv_files.read_head(file, raw, options)
         given = _collect_given_dtypes(dtype, head.columns, options)
         if untyped := set(head.columns).difference(given):
@@ -421,11 +432,7 @@ def _infer_folder_types(files: Sequence[File], names: Sequence[str]) -> dict[str
 
 def read_footers(files: Iterable[File]) -> list[parquet.Footer]:
     """Read the footers of Parquet files, on the workers if there are any."""
-    return scan_files(_list_footer, files, count_bytes=lambda file: 0)
-
-
-def _list_footer(file: File) -> list[parquet.Footer]:
-    return [parquet.read_footer(file)]
+    return scan_files(partial(map_files, parquet.read_footer), files, count_bytes=lambda file: 0)
 
 
 def _estimate_scanned_bytes(file: File) -> int:
@@ -434,25 +441,21 @@ def _estimate_scanned_bytes(file: File) -> int:
 
 
 def scan_files(
-    scan: Callable[[File], Scan],
+    scan: Callable[[Sequence[File]], Scan],
     files: Iterable[File],
     count_bytes: Callable[[File], int] = _estimate_scanned_bytes,
 ) -> Scan:
-    """Return the sum of ``scan(file)`` over all files, of which it reads ``count_bytes(file)``."""
+    """Sum ``scan(batch)`` over batches of files. ``count_bytes`` says how much it reads of one."""
     listed = list(files)
-    sizes_bytes = [max(count_bytes(file), _SCAN_BYTES // MAX_REQUESTS) for file in listed]
+    sizes_bytes = [max(count_bytes(file), _MIN_SCANNED_BYTES) for file in listed]
     tasks = []
     for span in group_neighbors(sizes_bytes, max_size=_SCAN_BYTES):
         batch = listed[span]
         # The key names the file, in case the task kills its workers.
         key = key_about("scan", f"file {describe_files(batch)}")
-        tasks.append(delayed(partial(_scan_batch, scan, batch), pure=False)(dask_key_name=key))
+        tasks.append(delayed(partial(scan, batch), pure=False)(dask_key_name=key))
     total: Scan = compute_sum(tasks)
     return total
-
-
-def _scan_batch(scan: Callable[[File], Any], files: Sequence[File]) -> object:
-    return reduce(add, map_files(scan, files))
 
 
 def check_frame_free(folder: str | os.PathLike[str], overwrite: bool) -> None:

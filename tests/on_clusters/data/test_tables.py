@@ -12,8 +12,10 @@ import pytest
 from sklearn.base import clone
 from sklearn.pipeline import make_pipeline
 
+import dask_dml as dml
 from dask_dml.compose import make_column_transformer
 from dask_dml.decomposition import PCA
+from dask_dml.errors import IngestError
 from dask_dml.feature_extraction.text import TfidfVectorizer
 from dask_dml.impute import SimpleImputer
 from dask_dml.linear_model import LogisticRegression
@@ -112,3 +114,15 @@ def test_text_beside_columns_of_merged_parquet_files(client, tmp_path):
     np.testing.assert_allclose(
         model.fit(frame, frame["y"]).predict_proba(frame), expected, atol=1e-4
     )
+
+
+@pytest.mark.slow
+def test_a_file_that_changes_is_named_and_no_worker_is_blamed(client, tmp_path):
+    rows = pd.DataFrame({"x": [0.0, 1.0, 2.0], "y": [0, 1, 0]})
+    for name in "ab":
+        rows.to_parquet(tmp_path / f"{name}.parquet")
+    frame = dml.read_frame(tmp_path)
+    rows[::-1].to_parquet(tmp_path / "b.parquet")
+    with dml.supervise() as scope, pytest.raises(IngestError, match=r"b\.parquet has changed"):
+        LogisticRegression().fit(frame[["x"]], frame["y"])
+    assert scope.faults.empty

@@ -266,8 +266,8 @@ def test_a_block_that_freezes_every_worker_ends_the_fit(own_client):
 
 @pytest.mark.exhaustive
 def test_a_file_that_is_too_large_for_the_workers_is_named(own_client):
-    def scan(file):
-        if file.url == "b.csv":
+    def scan(files):
+        if files[0].url == "b.csv":
             content = b"x" * 2**31
             threading.Event().wait(DEADLINE_S)
             del content
