@@ -67,7 +67,7 @@ def _read_version(file: File) -> str:
 
 def _resolve_location(file: File) -> str | Path:
     path = as_local_path(file.url)
-    return file.url if path is None else path.resolve()
+    return file.filesystem.unstrip_protocol(file.path) if path is None else path.resolve()
 
 
 def _split_csv(files: Sequence[File]) -> list[CsvPart]:

@@ -197,7 +197,9 @@ def _is_folder(source: File, status: Mapping[str, Any]) -> bool:
 def _make_file(source: File, path: str, status: Mapping[str, Any]) -> File:
     protocol, separator, _ = source.url.partition("://")
     url = f"{protocol}://{path}" if separator and "://" not in path else path
-    return File(source.filesystem, path, without_secrets(url)).with_status(status)
+    return File(source.filesystem, path, without_secrets(url) if separator else path).with_status(
+        status
+    )
 
 
 def _match_pattern(source: File) -> list[File]:

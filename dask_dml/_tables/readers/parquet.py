@@ -21,8 +21,9 @@ from dask_dml._partitions.values.notation import ATTRIBUTE, Notation, as_attrs
 from dask_dml._tables.readers.file_schema import ColumnType, convert_column, unique_names
 from dask_dml.errors import IngestError
 
-# In nanoseconds, Spark's timestamps would wrap around after the year 2262.
-_FORMAT = ds.ParquetFileFormat(coerce_int96_timestamp_unit="us")
+# In nanoseconds, Spark's timestamps would wrap around after the year 2262. Without the extensions,
+# UUIDs would be bytes.
+_FORMAT = ds.ParquetFileFormat(coerce_int96_timestamp_unit="us", arrow_extensions_enabled=True)
 _UNNAMED_INDEX = re.compile(r"__index_level_\d+__|__null_dask_index__")
 # Arrow does not unify these types with the others for the same values.
 _PLAIN_TYPES = {pa.string_view(): pa.large_string(), pa.binary_view(): pa.large_binary()}
@@ -250,7 +251,9 @@ def read_stored(part: ParquetPart, columns: Collection[str]) -> tuple[pa.Table, 
         is_remote = not isinstance(part.file.filesystem, LocalFileSystem)
         table = fragment.subset(row_group_ids=part.row_groups).to_table(
             schema=pa.schema([field for field in stored if field.name in columns]),
-            fragment_scan_options=ds.ParquetFragmentScanOptions(pre_buffer=is_remote),
+            fragment_scan_options=ds.ParquetFragmentScanOptions(
+                pre_buffer=is_remote, arrow_extensions_enabled=True
+            ),
             use_threads=False,
         )
     part.file.check_unchanged()

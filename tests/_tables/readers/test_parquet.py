@@ -101,3 +101,8 @@ def test_a_split_writes_such_values_back_for_pandas(tmp_path, value):
     write_frame(dml.read_frame(write(tmp_path, [value, None])), tmp_path / "out", overwrite=False)
     assert pq.read_table(tmp_path / "out")["x"].to_pylist() == [value, None]
     assert len(pd.read_parquet(tmp_path / "out")) == 2
+
+
+def test_uuids_of_other_writers_are_text_too(tmp_path):
+    write(tmp_path, [uuid.UUID(int=7)], store_schema=False)
+    assert dml.read_frame(tmp_path)["x"].compute().tolist() == [str(uuid.UUID(int=7))]
