@@ -1,5 +1,7 @@
 """What reading and writing cost in a bucket, counted in bytes and requests."""
 
+import errno
+
 import fsspec
 import numpy as np
 import pandas as pd
@@ -65,3 +67,14 @@ def test_the_users_settings_prevail(monkeypatch):
     assert with_enough_connections("s3://bucket", own) == own
     monkeypatch.setitem(fsspec.config.conf, "s3", own)
     assert with_enough_connections("s3://bucket", None) == own
+
+
+def test_a_full_disk_is_explained_and_leaves_the_old_model(tmp_path, monkeypatch):
+    def fail(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    save_arrays(tmp_path, {"old": np.ones(1)}, {})
+    monkeypatch.setattr("zarr.Array.set_basic_selection", fail)
+    with pytest.raises(StoreError, match=f"{tmp_path.name} could not be written.*free space"):
+        save_arrays(tmp_path, {"new": np.ones(1)}, {}, overwrite=True)
+    assert load_arrays(tmp_path)[0] == {"old": 1}

@@ -65,7 +65,13 @@ from dask_dml._storage.zarr.store import (
 )
 from dask_dml._utils.paths import retry_if_locked
 from dask_dml._utils.serialization import build_array, check_shape
-from dask_dml.errors import CorruptChunkError, DataError, StoreExistsError, StoreFormatError
+from dask_dml.errors import (
+    CorruptChunkError,
+    DataError,
+    StoreError,
+    StoreExistsError,
+    StoreFormatError,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -104,7 +110,15 @@ def save_arrays(
     kind = "checkpoint" if arrays.keys() == CHECKPOINT_NAMES else "model"
     with staged_write(location, overwrite, kind) as group:
         # Models are uncompressed so that other languages can read them without Blosc.
-        write_arrays(group, plain, compress=False)
+        try:
+            write_arrays(group, plain, compress=False)
+        except StoreError:
+            raise
+        except OSError as error:
+            raise StoreError(
+                f"{location.url} could not be written ({error}), and is left as it was: check "
+                "its free space and permissions, and save again"
+            ) from error
         dtypes = {name: np.asarray(values).dtype.str for name, values in arrays.items()}
         checksums = {name: _checksum(values) for name, values in plain.items()}
         # A finished checkpoint is marked as a model too, which is what `load_arrays` opens.

@@ -143,7 +143,9 @@ class RetryingAccess:
         """Convert an error to a StoreError. If access was denied, say how to pass credentials."""
         reason = self._describe(error)
         if not is_refused(error):
-            return StoreError(f"{self.url} cannot be reached: {reason}")
+            return StoreError(
+                f"{self.url} cannot be reached: {reason}. Check the URL and the store, and retry"
+            )
         return StoreError(
             f"{self.url} refuses access ({reason}): give its credentials where it is opened or "
             "written, with storage_options={...} as in pandas and Dask, or set them in the "
