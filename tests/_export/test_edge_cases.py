@@ -174,7 +174,10 @@ REFUSED = {
         ),
         "SimpleImputer cannot .* values such as Interval.* convert them",
     ),
-    "bytes": (lambda: fit(TABLE.assign(key=[b"a", b"b"] * 100)), "column 'key' holds bytes"),
+    "bytes": (
+        lambda: fit(TABLE.assign(key=pd.Categorical([b"a", b"b"] * 100))),
+        "column 'key' holds bytes",
+    ),
     "no model": (lambda: TableVectorizer().fit(TABLE), "the last step must be"),
     "an offset": (
         lambda: HistGradientBoostingRegressor(max_iter=1).fit(TABLE[["size"]], Y, offset=Y),
