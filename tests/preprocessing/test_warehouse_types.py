@@ -76,7 +76,7 @@ def test_prices_that_version_0_1_rounded_still_match(prices, encoder):
 def test_version_0_1s_categories_of_decimals_or_bytes_cause_a_warning(prices):
     vectorizer = TableVectorizer().fit(dml.read_frame(prices).astype("category"))
     vectorizer.transform(prices).compute()
-    vectorizer._schema["price"] = replace(vectorizer._schema["price"], has_exact_decimals=False)
+    vectorizer._schema["price"] = replace(vectorizer._schema["price"], type="float")
     with pytest.warns(DataWarning, match="'price'.*inexactly"):
         vectorizer.transform(prices).compute()
     with pytest.warns(DataWarning, match="'key'.*training had text"):

@@ -95,7 +95,7 @@ class ColumnSchema:
     - ``is_duration``: whether the values were durations rather than numbers. If None, new data is
       not checked for this.
     - ``type``: the type of the values; see `type_of`.
-    - ``has_exact_decimals``: False if version 0.1.0 fitted the model, whose reader rounded them.
+      "float" is spelled "double", except by version 0.1.0, whose reader rounded decimals.
     """
 
     missing: float
@@ -105,7 +105,6 @@ class ColumnSchema:
     has_offset: bool | None = None
     is_duration: bool | None = None
     type: str = ""
-    has_exact_decimals: bool = False
 
 
 def learn_schema(
@@ -148,8 +147,7 @@ def _learn_column(
         missing=n_missing / n_rows,
         rare=n_rare / n_rows,
         is_guess=notation.is_guess,
-        type=column.type,
-        has_exact_decimals=True,
+        type="double" if column.type == "float" else column.type,
     )
     if isinstance(encoder, NumberEncoder):
         is_duration = encoder.form == DURATION
@@ -480,7 +478,7 @@ def reconcile(
             if notation.is_guess and notation.factor is not None:
                 # The factor is 1000 or 0.001, so further decimals are rounding errors.
                 corrected[name] = (table[name] * notation.factor).round(3)
-        elif notation.was_decimal and not check.schema[name].has_exact_decimals:
+        elif notation.was_decimal and check.schema[name].type == "float":
             misread[name] = (
                 "dask_dml 0.1.0, which fitted this model, read decimals inexactly, so some of "
                 "these categories may count as unseen: fit it again"
