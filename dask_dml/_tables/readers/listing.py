@@ -151,7 +151,8 @@ def _locate(url: str, storage_options: Mapping[str, Any] | None) -> File:
     """Return a file, folder or pattern on its filesystem, which forgets all earlier listings."""
     try:
         options = with_enough_connections(url, options_of(url, storage_options))
-        filesystem, path = fsspec.core.url_to_fs(url, **options)
+        with explain_access_errors(url, options):
+            filesystem, path = fsspec.core.url_to_fs(url, **options)
     except (ImportError, ValueError) as error:
         raise IngestError(without_secrets(f"{url} cannot be reached: {error}")) from error
     filesystem.invalidate_cache()
