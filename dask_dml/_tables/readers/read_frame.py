@@ -341,7 +341,10 @@ def _scan_csv(files: Sequence[File], options: CsvOptions, dtype: object) -> _Csv
     with csv_files.open_csv(largest) as raw:
         head = csv_files.read_head(largest, raw, options)
     with using_cluster():
-        check_parts_fit([head], head.columns)
+        if untyped := set(head.columns).difference(
+            _collect_given_dtypes(dtype, head.columns, options)
+        ):
+            check_parts_fit([head], untyped)
         return scan_files(partial(_scan_csv_files, options, dtype), files)
 
 
