@@ -1,17 +1,19 @@
-"""Redirects the warnings and output of some threads, so that a worker can pass them to a client.
+"""What the standard library lacks for programs with several threads.
 
+A worker redirects the warnings and output of some threads, to pass them to a client.
 `warnings.catch_warnings` and `contextlib.redirect_stdout` would capture those of all threads.
 """
 
 from __future__ import annotations
 
+import concurrent.futures
 import sys
 import warnings
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable, Collection, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import TextIO
+from typing import Any, TextIO
 
 from dask_dml._utils.context import set_within
 
@@ -76,3 +78,23 @@ def redirect_stdout(receive: Callable[[str], None], applies: Callable[[], bool])
         # Redirections may end in any order, so only those above the last active one are removed.
         while isinstance(sys.stdout, _DivertedStdout) and sys.stdout.receive is None:
             sys.stdout = sys.stdout.stream
+
+
+def wait(
+    futures: Collection[concurrent.futures.Future[Any]],
+    timeout: float | None = None,
+    return_when: str = concurrent.futures.ALL_COMPLETED,
+) -> concurrent.futures._base.DoneAndNotDoneFutures[Any]:
+    """Like `concurrent.futures.wait`, for futures that an event loop completes for one thread.
+
+    If a signal interrupts that function, it can leave a future or its waiter locked. The loop would
+    then block for good, and with it the Dask client.
+    """
+    try:
+        return concurrent.futures.wait(futures, timeout, return_when)
+    except BaseException:
+        for future in futures:
+            future._waiters.clear()
+            with suppress(RuntimeError):  # This thread does not hold the lock.
+                future._condition.release()
+        raise

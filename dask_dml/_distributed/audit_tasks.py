@@ -7,12 +7,12 @@ import logging
 import time
 from collections.abc import Collection, Sequence
 from concurrent.futures import Future as ThreadFuture
-from concurrent.futures import wait
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from distributed import Future
 
+from dask_dml._compat.stdlib import wait
 from dask_dml._distributed.block_manager import BlockManager
 from dask_dml._distributed.context import ClusterContext
 from dask_dml._distributed.fetch import Outcome, start_fetch

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Collection, Hashable, Sequence
-from concurrent.futures import CancelledError, wait
+from concurrent.futures import CancelledError
 from concurrent.futures import Future as ThreadFuture
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
@@ -24,6 +24,7 @@ from dask_dml._compat.distributed import (
     is_connected,
     retry_key,
 )
+from dask_dml._compat.stdlib import wait
 from dask_dml._distributed.block_manager import BlockManager
 from dask_dml._distributed.context import ClusterContext
 from dask_dml._distributed.fetch import Outcome, start_fetch

@@ -19,7 +19,6 @@ import math
 import pickle
 import time
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
-from concurrent.futures import wait
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeAlias
@@ -36,6 +35,7 @@ from dask_dml._compat.distributed import (
     loads,
     task_pool,
 )
+from dask_dml._compat.stdlib import wait
 from dask_dml._distributed.tasks import FAN_OUT, FAN_OUT_BULKY, Shard, split_branches
 from dask_dml._engine.audit.receipts import ReceiptRequest, evaluate_with_receipts
 from dask_dml._engine.query import Block, Query, ShardResult, cut_block

@@ -13,7 +13,6 @@ import time
 from collections.abc import Callable, Collection
 from concurrent.futures import CancelledError
 from concurrent.futures import Future as ThreadFuture
-from concurrent.futures import wait as wait_for_threads
 from contextlib import suppress
 from importlib import import_module
 from typing import Any
@@ -29,6 +28,7 @@ from dask_dml._compat.distributed import (
     is_connected,
     using_client,
 )
+from dask_dml._compat.stdlib import wait as wait_for_threads
 from dask_dml.errors import ClusterError
 
 logger = logging.getLogger(__name__)

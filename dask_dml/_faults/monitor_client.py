@@ -9,7 +9,6 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
-from concurrent.futures import wait
 from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from typing import Any, Self
@@ -27,6 +26,7 @@ from dask_dml._compat.distributed import (
     loads,
     runs_its_scheduler,
 )
+from dask_dml._compat.stdlib import wait
 from dask_dml._faults.client import (
     SCHEDULER_ERRORS,
     SilentSchedulerError,

@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator, Sequence
-from concurrent.futures import CancelledError, Future, wait
+from concurrent.futures import CancelledError, Future
 from contextlib import contextmanager
 from contextvars import Context
 from typing import Any
@@ -27,6 +27,7 @@ from dask_dml._compat.distributed import (
     keep_planned_workers,
     reconnecting_for,
 )
+from dask_dml._compat.stdlib import wait
 from dask_dml._faults.client import SCHEDULER_ERRORS, SilentSchedulerError, wait_for_reply
 from dask_dml._faults.policy import FaultPolicy
 from dask_dml._jobs.messages import (

@@ -12,7 +12,6 @@ import tempfile
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future as ThreadFuture
-from concurrent.futures import wait
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -24,6 +23,7 @@ from dask.typing import Key
 from distributed import Client, Future, Status, Worker, get_worker
 
 from dask_dml._compat.distributed import call_scheduler, in_loop, is_connected
+from dask_dml._compat.stdlib import wait
 from dask_dml._faults.client import is_in_task
 from dask_dml._faults.worker_demand import submit_keepalive
 from dask_dml._partitions.cache.store import BlockStore, CacheSettings
