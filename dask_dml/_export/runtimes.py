@@ -28,7 +28,6 @@ from dask_dml._partitions.values.dtypes import (
     value_type,
 )
 from dask_dml._utils.lazy_import import import_extra
-from dask_dml._utils.storage_requests import map_requests
 from dask_dml.errors import IncompatibleError
 
 # The predictions, followed by the probabilities if there are any.
@@ -150,7 +149,8 @@ def reread_with_duckdb(rows: pd.DataFrame, files: Sequence[File]) -> pd.DataFram
     with TemporaryDirectory(prefix="dml-check-") as folder:
         # For URLs, DuckDB would need an extension and credentials of its own.
         copies = {f"{folder}/{number}.parquet": file for number, file in enumerate(files)}
-        map_requests(lambda copy: copies[copy].filesystem.get_file(copies[copy].path, copy), copies)
+        for copy, file in copies.items():
+            file.filesystem.get_file(file.path, copy)
         with _reporting_failure("DuckDB"), duckdb.connect() as database:
             table = pa.table(database.read_parquet(list(copies), union_by_name=True))
     if len(table) != len(rows):

@@ -69,7 +69,7 @@ _PARTITION_NAME = re.compile(r"([^/=]+)=[^/]*/")
 _Listing = Mapping[str, Mapping[str, Any]]
 
 
-class _Found(NamedTuple):
+class _Selection(NamedTuple):
     files: list[File]
     skipped: Sequence[str] = ()  # names of files that may hold rows too
 
@@ -87,9 +87,9 @@ def list_files(
     urls = list(map(fspath, patterns))
     # This is not done in the threads, each of which would make a connection of its own.
     locations = [_locate(url, storage_options) for url in urls]
-    found = map_files(partial(_find_files, given_format=given), locations)
+    selections = map_files(partial(_list_source, given_format=given), locations)
     files: list[File] = []
-    for location, (files_at_url, skipped) in zip(locations, found, strict=True):
+    for location, (files_at_url, skipped) in zip(locations, selections, strict=True):
         files += files_at_url
         if skipped:
             warn_of_data(
@@ -159,25 +159,25 @@ def _locate(url: str, storage_options: Mapping[str, Any] | None) -> File:
     return File(filesystem, path, without_secrets(url))
 
 
-def _find_files(source: File, given_format: Format | None) -> _Found:
+def _list_source(source: File, given_format: Format | None) -> _Selection:
     """List the files that one path, pattern or folder stands for."""
     filesystem = source.filesystem
-    found = _Found([])
+    selection = _Selection([])
     with explain_access_errors(source.url, filesystem.storage_options):
         if is_glob(source.path):
-            found = _Found(_match_pattern(source))
+            selection = _Selection(_match_pattern(source))
         elif _is_folder(source, status := _look_up(source)):
-            found = _read_folder(source, given_format)
+            selection = _read_folder(source, given_format)
         elif status:
-            found = _Found([_make_file(source, source.path, status)])
-    if not found.files:
+            selection = _Selection([_make_file(source, source.path, status)])
+    if not selection.files:
         raise IngestError(
             f"no file matches {source.url}: check the path, and that its files have been written. "
             "Names that begin with . or _ are skipped"
         )
     # As in `dask.dataframe.read_parquet`, part.2 comes before part.10.
-    found.files.sort(key=lambda file: (natural_sort_key(file.path), file.path))
-    return found
+    selection.files.sort(key=lambda file: (natural_sort_key(file.path), file.path))
+    return selection
 
 
 def _look_up(source: File) -> Mapping[str, Any]:
@@ -220,22 +220,22 @@ def _match_pattern(source: File) -> list[File]:
     return files
 
 
-def _read_folder(source: File, given_format: Format | None) -> _Found:
+def _read_folder(source: File, given_format: Format | None) -> _Selection:
     """List a folder's tables. With a ``given_format``, files are read whatever their suffix."""
     if is_delta_table(source):
-        return _Found(list_delta_files(source))
+        return _Selection(list_delta_files(source))
     listing = source.filesystem.find(source.path, detail=True)
     visible = _discover(source, source.path, listing)
     refuse_versioned_tables(source, visible, listed=listing)
     suffixes = (*SUFFIXES, *COMPRESSIONS)
-    found = []
+    tables = []
     others = []
     for file in visible:
         if given_format or file.path.lower().endswith(suffixes):
-            found.append(file)
+            tables.append(file)
         else:
             others.append(PurePosixPath(file.path).name)
-    if others and not found:
+    if others and not tables:
         raise IngestError(
             f"the names of the files in {source.url}, such as {others[0]}, do not tell their "
             f"format: {_PASS_FORMAT}"
@@ -244,8 +244,8 @@ def _read_folder(source: File, given_format: Format | None) -> _Found:
     underscored = [name for name in names if name[:1] == "_" and plain_suffix(name) in SUFFIXES]
     links = (path for path, status in listing.items() if status.get("islink"))
     linked_folders = filter(source.filesystem.isdir, links)
-    return _Found(
-        found, skipped=[*linked_folders, *filter(_MAY_HOLD_ROWS.fullmatch, others), *underscored]
+    return _Selection(
+        tables, skipped=[*linked_folders, *filter(_MAY_HOLD_ROWS.fullmatch, others), *underscored]
     )
 
 

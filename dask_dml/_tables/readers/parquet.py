@@ -204,9 +204,9 @@ def _unify_types(name: str, files: Mapping[pa.DataType, File]) -> pa.DataType:
     try:
         return pa.unify_schemas(schemas, promote_options="permissive").field(0).type
     except pa.ArrowException as error:
-        found = " and ".join(f"{dtype} in {file.url}" for dtype, file in files.items())
+        types = " and ".join(f"{dtype} in {file.url}" for dtype, file in files.items())
         raise IngestError(
-            f"column {name!r} has types that do not go together: {found}. Write it with the same "
+            f"column {name!r} has types that do not go together: {types}. Write it with the same "
             "type in all files, or read them separately"
         ) from error
 
@@ -215,7 +215,7 @@ def with_pandas_types(schema: TableSchema, footers: Sequence[Footer]) -> TableSc
     """Replace decimals, dates and UUIDs by types that pandas computes with, if no id can change."""
 
     def fits_int64(name: str, footer: Footer) -> bool:
-        if name not in footer.types.names or name in footer.within_int64:
+        if footer.types.get_field_index(name) < 0 or name in footer.within_int64:
             return True
         return bool(pa.types.is_signed_integer(footer.types.field(name).type))
 

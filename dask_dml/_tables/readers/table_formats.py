@@ -7,6 +7,7 @@ import posixpath
 import re
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -14,8 +15,7 @@ import pyarrow as pa
 import pyarrow.dataset as ds
 import pyarrow.fs
 
-from dask_dml._partitions.file_parts import File
-from dask_dml._utils.storage_requests import map_requests
+from dask_dml._partitions.file_parts import File, map_files
 from dask_dml.errors import IngestError
 
 _DELTA_LOG = "_delta_log"
@@ -32,7 +32,7 @@ def refuse_versioned_tables(source: File, files: Sequence[File], listed: Iterabl
     """Raise IngestError if files belong to such a table. ``listed`` are the paths around them."""
     paths = list(listed)
     if files and files[0].path.endswith(".parquet"):
-        paths += _find_metadata_above(files[0])
+        paths += _list_metadata_above(files[0])
     for name, (pattern, remedy) in _FORMATS.items():
         matches = filter(None, map(re.compile(pattern).search, paths))
         for table in {match.string[: match.start()] for match in matches}:
@@ -43,15 +43,15 @@ def refuse_versioned_tables(source: File, files: Sequence[File], listed: Iterabl
                 )
 
 
-def _find_metadata_above(file: File) -> list[str]:
+def _list_metadata_above(file: File) -> list[str]:
     filesystem = file.filesystem
     root = re.sub(r"(/[^/]+=[^/]*)+$", "", posixpath.dirname(file.path))  # without the partitions
-    found: list[str] = []
+    paths: list[str] = []
     with suppress(OSError):  # Credentials are often limited to one prefix of a bucket.
-        found += filter(filesystem.exists, [f"{root}/{_DELTA_LOG}", f"{root}/.hoodie"])
+        paths += filter(filesystem.exists, [f"{root}/{_DELTA_LOG}", f"{root}/.hoodie"])
         if root.endswith("/data"):
-            found += filesystem.ls(f"{posixpath.dirname(root)}/metadata", detail=False)
-    return found
+            paths += filesystem.ls(f"{posixpath.dirname(root)}/metadata", detail=False)
+    return paths
 
 
 def is_delta_table(folder: File) -> bool:
@@ -131,4 +131,7 @@ def _copy_log(folder: File, destination: Path) -> None:
         and name >= f"{first_version:020}"
     ]
     (destination / "_sidecars").mkdir(parents=True)
-    map_requests(lambda name: filesystem.get_file(f"{log}/{name}", str(destination / name)), needed)
+    map_files(
+        lambda file: filesystem.get_file(file.path, file.path.replace(log, str(destination), 1)),
+        [replace(folder, path=f"{log}/{name}") for name in needed],
+    )
