@@ -336,7 +336,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         wide_array = None if hasattr(self, "feature_names_in_") else self._open_wide(X)
         X = open_for_transformer(X) if wide_array is None else wide_array
         check_coordinates(self, original if is_data_array(original) else X)
-        self._check_still_text(X.source if isinstance(X, FrameEncoding) else X)
+        self._warn_of_changed_types(X.source if isinstance(X, FrameEncoding) else X)
 
         # A dataset that was written from a DataArray has its coordinates as column names. They have
         # just been compared, so scikit-learn need not warn that only one of the two has names.
@@ -430,7 +430,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         self._decimals = get_decimals(X.frame if isinstance(X, FrameEncoding) else X)
         return X
 
-    def _check_still_text(self, table: Any) -> None:
+    def _warn_of_changed_types(self, table: Any) -> None:
         """Warn of dates, lists and bytes in place of text, as which version 0.1.0 read them."""
         if not (self._text_columns and is_frame(table)):
             return

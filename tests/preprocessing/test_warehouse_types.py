@@ -132,3 +132,12 @@ def test_an_encoder_warns_of_dates_that_it_knows_as_text(tmp_path):
     with pytest.warns(DataWarning, match="'day'.*training had text"):
         encoder.transform(tmp_path)
     assert_array_equal(np.asarray(encoder.fit_transform(tmp_path)), np.eye(2))
+
+
+@pytest.mark.parametrize("first", [2**60, 10**22])
+def test_an_encoder_warns_of_ids_that_it_knows_as_floats(tmp_path, first):
+    ids = pd.DataFrame({"id": [Decimal(first), Decimal(first + 1)]})
+    ids.to_parquet(tmp_path / "a.parquet")
+    encoder = OneHotEncoder(handle_unknown="ignore").fit(ids.astype(float))
+    with pytest.warns(DataWarning, match="'id'.*rounded"):
+        encoder.transform(tmp_path)
