@@ -234,7 +234,7 @@ def _apply(
     ``columns`` are the names of the features that ``before`` produces.
     """
     rows = before(part)
-    rows = rows.toarray() if is_csr(rows) else rows
+    rows = rows.toarray() if is_csr(rows) or isinstance(rows, CategoricalBlock) else rows
     if isinstance(rows, np.ndarray):
         rows = pd.DataFrame(rows, part.index, columns)
     return transform(rows)
