@@ -22,7 +22,7 @@ from dask_dml._engine.sums import Summable
 from dask_dml._numerics.matrix.categorical import CategoricalBlock, expand_codes
 from dask_dml._numerics.matrix.operations import BlockMatrix, describe_defect, longest_row
 from dask_dml._numerics.matrix.statistics import ColumnStatistics, Moments, compute_moments
-from dask_dml._partitions.values.targets import TEXT_ADVICE, TargetKind
+from dask_dml._partitions.values.targets import TEXT_ADVICE, TargetKind, read_weights
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
 
@@ -481,8 +481,7 @@ class TargetSummaryPhase(Phase):
         weight = aligned_weight(sample_weight)
         total_weight = float(n_rows)
         if weight is not None:
-            total_weight = float(weight.sum())
-            _check_weights(weight, block_number)
+            total_weight = float(read_weights(weight, block_number).sum())
         empty = np.empty(0)  # a placeholder for the statistics that are filled in later
         summary = DataSummary(
             n_rows=n_rows,
@@ -500,16 +499,6 @@ class TargetSummaryPhase(Phase):
         else:
             summary = _with_numeric_target(summary, y, weight, block_number)
         return TargetResult(summary, weight)
-
-
-def _check_weights(weight: Array, block: int) -> None:
-    is_valid = np.isfinite(weight) & (weight >= 0.0)
-    bad = np.flatnonzero(~is_valid)
-    if len(bad):
-        raise DataError(
-            f"sample_weight[{bad[0]}] of block {block} is {weight[bad[0]]}: "
-            "weights must be finite and not negative"
-        )
 
 
 def _with_numeric_target(

@@ -398,7 +398,9 @@ def _encode_time(encoder: TimeEncoder, microseconds: Expression) -> _EncodedColu
     }
     if encoder.is_plain:
         numbers = [part_values[part] for part in encoder.parts]
-        return _EncodedColumn(numbers=[*numbers, days - encoder.center], codes=[])
+        if encoder.counts_days:
+            numbers.append(days - encoder.center)
+        return _EncodedColumn(numbers, codes=[])
 
     # A time outside the training period is replaced by a comparable one inside it.
     training = encoder.training

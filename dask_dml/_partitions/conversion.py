@@ -6,7 +6,6 @@ become dask arrays, with the help of the modules `dask_arrays` and `dask_frames`
 
 from __future__ import annotations
 
-import operator
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -279,37 +278,46 @@ def _with_plain_blocks(array: da.Array, argument: str) -> da.Array:
     return array
 
 
-def call_on_partitions(function: Callable[..., object], frame: DaskFrame, y: Any) -> list[Delayed]:
+def call_on_partitions(
+    function: Callable[..., object], frame: DaskFrame, y: Any, sample_weight: Any = None
+) -> list[Delayed]:
     """Return the delayed ``function(partition, number, y=...)`` for each partition of a frame.
 
-    ``function`` may be Delayed, and y may be None. Unless y comes from elsewhere, each call is
-    fused with the read of its partition, so that no raw rows wait in a worker's memory.
+    ``function`` may be Delayed, and y may be None. Any ``sample_weight`` is a further keyword.
+    Unless these come from elsewhere, each call is fused with the read of its partition, so that no
+    raw rows wait in a worker's memory.
     """
     from dask_dml._compat.dask import map_to_delayed, share_source
 
-    is_y_series = is_dask_frame(y) and y.ndim == 1
-    frames = freeze_frames(frame, y) if is_y_series else freeze_frames(frame)
-    if y is None or (is_y_series and share_source(frames)):
-        check_partition_sizes(*frames)
-        return map_to_delayed(_call_on_partition, frames, function=function)
+    given = {"y": y, "sample_weight": sample_weight}
+    columns = {name: values for name, values in given.items() if values is not None}
+    call = partial(_call_on_partition, list(columns))
+    if all(is_dask_frame(values) and values.ndim == 1 for values in columns.values()):
+        frames = freeze_frames(frame, *columns.values())
+        if not columns or share_source(frames):
+            check_partition_sizes(*frames)
+            return map_to_delayed(call, frames, function=function)
 
-    # y has another source, so its rows are matched with the partitions by position.
-    arrays = lazy_arrays(X=open_blocks(frame), y=y)
-    arrays = align_row_chunks(arrays["X"], y=ravel_column(arrays["y"], "y"))
-    partitions, targets = delayed_chunks(arrays["X"], arrays["y"])
-    call = delayed(operator.call, pure=False)
-    pairs = enumerate(zip(partitions.ravel(), targets.ravel(), strict=True))
-    return [call(function, partition, number, y=target) for number, (partition, target) in pairs]
+    # A column has another source, so its rows are matched with the partitions by position.
+    arrays = lazy_arrays(X=open_blocks(frame), **columns)
+    flat = {name: ravel_column(arrays[name], name) for name in columns}
+    chunks = delayed_chunks(*align_row_chunks(arrays["X"], **flat).values())
+    task = delayed(call, pure=False)
+    return [
+        task(*parts, function=function, partition_info={"number": number})
+        for number, parts in enumerate(zip(*map(np.ravel, chunks), strict=True))
+    ]
 
 
 def _call_on_partition(
+    names: Sequence[str],
     part: object,
-    y: object = None,
-    *,
+    *columns: object,
     function: Callable[..., object],
     partition_info: Mapping[str, int],
 ) -> object:
-    return function(part, partition_info["number"], y=None if y is None else plain_values(y, "y"))
+    plain = dict(zip(names, map(plain_values, columns, names), strict=True))
+    return function(part, partition_info["number"], **{"y": None, **plain})
 
 
 def open_single_target(y: Any) -> Any:

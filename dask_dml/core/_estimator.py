@@ -68,6 +68,7 @@ from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.param_validation import check_parameters, with_parameters, wrong_argument
 from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.typing import Array
+from dask_dml.core._encoded_features import check_target_means
 from dask_dml.core._features import FeatureSchema
 from dask_dml.core._resumption import Resumption
 from dask_dml.core._run import FitSettings, Run, open_run, open_single_pass
@@ -308,8 +309,12 @@ class Estimator(FitsNearWorkers, Storable):
             )
             if source is None:
                 source = rows.source(self)
+
+            def check_features(summary: DataSummary) -> None:
+                check_target_means(rows.names or (), rows.sample_weight, len(summary.classes))
+
             with open_run(source, settings) as run:
-                yield run
+                yield replace(run, on_summary=check_features)
         self._feature_schema.record(rows, len(run.source.feature_names))
         self.history_ = run.history.frame()
         self.faults_ = run.history.faults_frame()

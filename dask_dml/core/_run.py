@@ -56,6 +56,7 @@ class Run:
     tol: float
     # Only if the rows were shuffled: opens an executor for them in their stored order.
     open_stored: Callable[[], Executor] | None = None
+    on_summary: Callable[[DataSummary], None] = lambda _: None
 
     @property
     def is_shuffled(self) -> bool:
@@ -85,6 +86,7 @@ class Run:
             raise DataError("sample_weight is zero in every row: give some rows a positive weight")
         if self.checkpoints is not None:
             self.checkpoints.identify_data(summary.total)
+        self.on_summary(summary.total)
         return summary
 
     def _locate_in_stored_rows(self, error: DataError, query: DataSummaryQuery) -> DataError:

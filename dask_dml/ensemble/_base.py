@@ -51,6 +51,7 @@ from dask_dml._utils.param_validation import (
 from dask_dml._utils.serialization import get_fields, require
 from dask_dml._utils.threads import HelperThreads
 from dask_dml._utils.typing import Array
+from dask_dml.core._encoded_features import check_features_for_trees
 from dask_dml.core._estimator import Estimator, RunParameters, WeightedClasses
 from dask_dml.core._run import Run
 from dask_dml.core._scoring import score_predictions
@@ -243,6 +244,8 @@ class TreeEstimator(RunParameters, Estimator):
 
         ``inputs`` are further arguments of `fit`, which a checkpoint has to match.
         """
+        if rows.origin is None:  # The categories of a dataset reach the trees whole.
+            check_features_for_trees(rows.names or ())
         with self._track_call() as call, ExitStack() as resources:
             call.begin("learning the columns")
             random_state = check_random_state(self.random_state or 0)
@@ -265,7 +268,9 @@ class TreeEstimator(RunParameters, Estimator):
             inputs["the binning of X"] = get_fields(initial.binner)  # Blocks hold only the bins.
 
             # When the run ends, it records the names of the features from these rows.
-            schema_rows = Rows(table_meta, coordinates=self._coordinates)
+            schema_rows = Rows(
+                table_meta, sample_weight=rows.sample_weight, coordinates=self._coordinates
+            )
             with (
                 self._open_run(schema_rows, source=binned, cache=cache, inputs=inputs) as run,
                 closing(HelperThreads()) as helpers,

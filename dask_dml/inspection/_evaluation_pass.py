@@ -45,7 +45,7 @@ from dask_dml._partitions.values.dtypes import (
 from dask_dml._runtime.interop import as_standard
 from dask_dml._storage.parties.federated_dataset import OwnedDataset
 from dask_dml._tables.encoding.category_codes import as_table
-from dask_dml._tables.encoding.encoders import NamedBlock
+from dask_dml._tables.encoding.encoders import NamedBlock, NumberEncoder, TimeEncoder
 from dask_dml._utils.pipelines import list_first_steps
 from dask_dml._utils.resources import n_cores
 from dask_dml._utils.sizes import SizedByAttributes
@@ -128,7 +128,7 @@ class FittedSteps:
     def read_times(self, column: pd.Series[Any]) -> Any:
         """Return a column as timezone-naive datetimes, or None if it is not a datetime column."""
         encoder: Any = self._encoders.get(str(column.name))
-        if getattr(encoder, "kind", "") == "time":
+        if isinstance(encoder, TimeEncoder):
             return read_times(column, encoder.zone, encoder.form)
         if kind_of(column) != TIME:
             return None
@@ -137,7 +137,7 @@ class FittedSteps:
     def read_numbers(self, column: pd.Series[Any]) -> Array | None:
         """Return a column as floats, or None if it is not numeric."""
         encoder: Any = self._encoders.get(str(column.name))
-        if getattr(encoder, "kind", "") == "number":
+        if isinstance(encoder, NumberEncoder):
             return read_floats(column, encoder.form)
         return read_floats(column) if kind_of(column) == NUMBER else None
 

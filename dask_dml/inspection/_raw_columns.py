@@ -142,8 +142,8 @@ def _describe(choice: EncoderChoice, table: TableSummary) -> RawColumn:
     max_categories = _MAX_CATEGORIES if has_categories else _MAX_IDS
     counts = pd.Series(summary.categories.most_common(max_categories), dtype=np.int64)
     if isinstance(encoder, NumberEncoder):
-        # The vectorizer keeps a counter of days, but like an id it is expected to advance.
-        is_id = resembles_row_numbers(encoder, table)
+        # The vectorizer keeps row numbers that are floats, but they too are expected to advance.
+        is_id = resembles_row_numbers(name, encoder.form, table)
         return RawColumn("id" if is_id else "number", encoder.form, summary.is_id_like, counts)
     if isinstance(encoder, TimeEncoder):
         return _describe_times(table, name, encoder.form)

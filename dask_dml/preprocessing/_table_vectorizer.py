@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+import sys
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, Literal, NamedTuple, Self
+from numbers import Real
+from typing import Any, ClassVar, Literal, NamedTuple, Self
 
 import numpy as np
 import pandas as pd
@@ -46,23 +48,19 @@ from dask_dml._partitions.values.parse_warnings import warn_of_columns
 from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
 from dask_dml._runtime.persistence import SavedWhole
 from dask_dml._runtime.set_output import RowTransformer
-from dask_dml._tables.encoding.cross_fitting import (
-    summarize_by_random_groups,
-    with_random_groups,
-    with_value_groups,
-)
+from dask_dml._tables.encoding.cross_fitting import choose_folds, cross_fit, guess_folds, list_folds
 from dask_dml._tables.encoding.encoders import (
     FEW_ROWS,
     Encoder,
     FrameEncoder,
-    HighCardinalityEncoder,
     NumberEncoder,
     Pair,
     TableEncoder,
     TimeEncoder,
     VectorEncoder,
 )
-from dask_dml._tables.encoding.high_cardinality import MAX_CLASSES, N_FOLDS, TargetMeans
+from dask_dml._tables.encoding.folds import N_FOLDS, AtRandom, ByPeriod, ByValues, Folds
+from dask_dml._tables.encoding.high_cardinality import MAX_CLASSES, TargetMeans
 from dask_dml._tables.encoding.interactions import choose_pairs
 from dask_dml._tables.encoding.schema import (
     BatchCheck,
@@ -71,7 +69,15 @@ from dask_dml._tables.encoding.schema import (
     reconcile,
     watch_unusable_columns,
 )
-from dask_dml._tables.encoding.select_encoder import EncoderChoice, EncoderOptions, choose_encoders
+from dask_dml._tables.encoding.select_encoder import (
+    CATEGORY_KINDS,
+    DATE_KINDS,
+    DROPPED_ON_REQUEST,
+    KINDS,
+    EncoderChoice,
+    EncoderOptions,
+    choose_encoders,
+)
 from dask_dml._tables.encoding.summaries import SummaryOptions, TableSummary
 from dask_dml._tables.encoding.summarize import (
     Summarizer,
@@ -79,22 +85,23 @@ from dask_dml._tables.encoding.summarize import (
     summarize_partition,
     summarize_table,
 )
-from dask_dml._tables.encoding.trends import choose_trends
 from dask_dml._tables.readers.file_schema import CsvOptions
-from dask_dml._tables.readers.listing import list_files
+from dask_dml._tables.readers.listing import list_files, shorten_list
 from dask_dml._tables.readers.read_frame import are_table_files, open_for_model, open_tables
-from dask_dml._utils.param_validation import check_choice, with_parameters
-from dask_dml.errors import DataError
+from dask_dml._utils.param_validation import check_choice, with_parameters, wrong_argument
+from dask_dml.errors import DataError, IncompatibleError
 
 _SCALARS = (str, float, int, bool)  # For these, `is_list_like` is slow and not needed.
+# For each `target_type`, up to how many whole numbers are classes.
+_MAX_CLASSES = {"auto": MAX_CLASSES, "binary": 2, "multiclass": sys.maxsize, "continuous": 0}
 
 
 class _TrainingTable(NamedTuple):
-    """What `fit_transform` needs to encode the training rows. ``lengths`` are per partition."""
+    """What `fit_transform` needs to encode the training rows."""
 
     table: Any
-    assign_folds: Callable[[Any], Any]
-    lengths: tuple[int, ...]
+    y: Any
+    summary: TableSummary
     target_means: Mapping[str, TargetMeans]
 
 
@@ -114,30 +121,45 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
       frequent categories keep one-hot features.
     - Dates and times, including text like 2024-12-31 or 31.12.2024, become year, month, weekday,
       hour and day of the month. To extrapolate to later dates, the training data must span a week
-      for weekday effects, a year for month effects, and 14 months for a trend, or two weeks if the
-      target rises or falls steadily. If two dates are correlated, such as order and delivery, one
-      is replaced by the interval between them.
+      for weekday effects, a year for month effects, and 14 months for a trend.
     - Lists of numbers of one length, such as embeddings, become that many standardized features.
       Other lists, structs and bytes are dropped.
     - Constant columns are dropped, and so are ids and free text, whose values are nearly unique.
-      Row numbers are kept if they are floats, or if they count the time of a datetime column.
+      Row numbers are kept if they are floats.
 
     With ``for_trees=True`` the result is a DataFrame for tree-based estimators, including those in
     scikit-learn and LightGBM. Numeric columns are unchanged, with NaN for missing values. Each
     string column becomes one categorical column. Target means, frequencies and date parts are
     numeric.
 
-    To override the choice for a column, drop it or change its dtype, as in
-    ``frame.astype({"zip": "category"})``. Integers are numbers unless they are cast like this, and
-    a categorical column is never taken for an id.
-
     Parameters
     ----------
+    encodings : dict, optional
+        The kinds of encoding for some columns, such as ``{"zip": "category", "card": "drop"}``:
+
+        - "number", "date", "text" (hashed words), "vector" or "drop".
+        - "category" is "one-hot" or ``high_cardinality``, depending on the number of categories.
+        - "one-hot", "target" or "frequency". Trees get "one-hot" as one categorical column.
+        - "calendar" is a date with all its parts, including each day of the month.
+        - "trend" is a date along which a linear model extrapolates a steady trend: for as long
+          again as the training period, or for a quarter of it if that is shorter than a year.
+        - "interval" gives a linear model the days since the first other date column.
+
+        Constant and empty columns are dropped whatever their kind.
+    high_cardinality : {"target", "frequency", "one-hot", "drop"}, default "target"
+        The kind for columns that have over 255 categories, or mostly rare ones. "one-hot" keeps the
+        ``max_categories`` most frequent. Without a target, "target" falls back to frequencies.
+    target_type : {"auto", "binary", "multiclass", "continuous"}, default "auto"
+        As in `TargetEncoder`, except that "auto" takes over 10 distinct integers as continuous.
+    fold_by : str, int or None, default "auto"
+        Which rows share a fold for the target means. A column of dates keeps weeks together, and
+        any other column its groups. None says that all rows are independent, even identical ones.
+        For "auto", see the notes.
     min_frequency : int, optional
         Minimum number of samples that a category needs to get its own feature. The default grows
         with the square root of the number of samples, from 2 (for 100 samples) up to 50. In a
-        column that has target means, it rises to at most 1 % of the samples, the more so the less
-        the categories differ in their target. For trees, it rises to 10 %.
+        column that has target means, it is 1 % of the samples, or 10 % for trees. It is 1 if many
+        categories are "one-hot" on request.
     max_categories : int, default 1000
         Maximum number of categories per column that get their own feature. The rest are "other".
     text : {"drop", "hash"}, default "drop"
@@ -170,7 +192,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
 
     Notes
     -----
-    Fitting takes one pass over the data, partition by partition. The means and ranges of numeric
+    Fitting usually takes one pass over the partitions. The means and ranges of numeric
     and datetime columns are exact. So are the counts of categories, until those of all columns take
     32 MB; the rarest are then forgotten, and `describe` says so. Skewness, log transforms and the
     statistics of numbers and datetimes stored as text are estimated from a random sample of 4,096
@@ -178,9 +200,19 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
 
     ``fit(X, y).transform(X)`` differs from ``fit_transform(X, y)`` if there are target means. The
     latter, which a pipeline calls, encodes each row with the targets of the other four of five
-    folds, so that its own target does not leak. A row's fold follows from its values, and so does
-    not depend on the partitions. Only if many rows are identical, a second pass draws the folds at
-    random within each partition. Each of up to 10 classes gets a feature, or only one of two.
+    folds, so that its own target does not leak. Each of up to 10 classes gets a feature, or only
+    one of two. The means are shrunk as far as the folds disagree [2]_.
+
+    With ``fold_by="auto"``, each column gets the first of these folds that its categories span:
+
+    1. The weeks of a date column, or fifths of its period if these are shorter. Of several date
+       columns, that with the shortest period is tried first.
+    2. A hash of the row's values, so that copies share a fold. Only the columns that
+       ``encodings`` drops are ignored.
+    3. Random folds, with a warning. Only these depend on the partitions.
+
+    The first pass assumes the weeks of the first datetime column, or else the hash. Any other folds
+    that are tried take a further pass.
 
     Interactions are selected on the same sample. A pair must predict validation rows better than
     the main effects of its two columns do [1]_. Trees find bins and interactions themselves.
@@ -192,6 +224,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
     ----------
     .. [1] Y. Lou, R. Caruana, J. Gehrke, G. Hooker, "Accurate Intelligible Models with Pairwise
        Interactions", KDD, 2013.
+    .. [2] H. Bühlmann, A. Gisler, "A Course in Credibility Theory and its Applications", 2005.
 
     Examples
     --------
@@ -206,6 +239,10 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
     ['amount', 'amount=3.5', 'amount=12', 'amount=64', 'amount=80', 'country=DE', 'country=NL']
     """
 
+    encodings: Mapping[Any, str] | None = None
+    high_cardinality: Literal["target", "frequency", "one-hot", "drop"] = "target"
+    target_type: Literal["auto", "binary", "multiclass", "continuous"] = "auto"
+    fold_by: str | int | None = "auto"
     min_frequency: int | None = None
     max_categories: int = 1000
     text: Literal["drop", "hash"] = "drop"
@@ -214,7 +251,10 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
     splines: bool = False
     on_mismatch: Literal["warn", "raise"] = "warn"
 
-    def fit(self, X: Any, y: Any = None) -> Self:
+    # Target means that ignore the model's weights are nearly always a mistake.
+    __metadata_request__fit: ClassVar[dict[str, bool]] = {"sample_weight": True}
+
+    def fit(self, X: Any, y: Any = None, sample_weight: Any = None) -> Self:
         """Choose and fit an encoder for each column of a table.
 
         Parameters
@@ -222,8 +262,11 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         X : pandas, polars or Dask DataFrame, array-like of shape (n_samples, n_columns), or files
             Files are given as a path, a glob, a folder or a list of CSV or Parquet files.
         y : array-like of shape (n_samples,), optional
-            The target, for target means, short-term trends and interactions. One with several
-            columns is not used for target means or trends.
+            The target, for target means and interactions. One with several columns is not used.
+        sample_weight : array-like of shape (n_samples,), optional
+            How often each row counts in the target means, whose features are then named "weighted".
+            All other statistics count each row once, unless its weight is 0. With scikit-learn's
+            metadata routing, the weights are requested by default.
 
         Returns
         -------
@@ -233,22 +276,22 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         ------
         DataError
             If the table has no rows, if all columns are dropped, or if column names are not unique.
+            Also if a column does not suit its entry in ``encodings``, or if a weight is negative.
         """
-        self._learn(X, y)
+        self._learn(X, y, sample_weight)
         return self
 
-    def fit_transform(self, X: Any, y: Any = None) -> Any:  # type: ignore[override]
+    def fit_transform(self, X: Any, y: Any = None, sample_weight: Any = None) -> Any:  # type: ignore[override]
         """Fit to a table and return its cross-fitted features; see `fit` and `transform`."""
         with track_call(self) as call:
-            table, assign_folds, lengths, target_means = self._learn(X, y)
+            table, y, summary, target_means = self._learn(X, y, sample_weight)
             if not is_dask_frame(table):
                 call.begin("encoding the rows")
             encoder = self._encoder
             if target_means:
-                table = assign_folds(table)
-                encoder = _cross_fit(encoder, target_means)
+                encoder, table = cross_fit(encoder, target_means, table, y, summary)
             # No check is needed, since `_learn` has already warned about unparsable values.
-            return encode_table(encoder, table, check=None, lengths=lengths)
+            return encode_table(encoder, table, check=None, lengths=summary.partitions)
 
     def transform(self, X: Any) -> Any:
         """Return the features of a table.
@@ -354,10 +397,9 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         Returns
         -------
         DataFrame
-            One row per column, indexed by name. ``became`` is "number", "categorical",
-            "target mean", "frequency", "time", "words", "vector" or "left out", ``features`` is the
-            number of output features, and ``reason`` explains the choice. Interactions ("pair")
-            come last, the strongest first.
+            One row per column, indexed by name. ``became`` is the kind of encoding, in the words
+            of ``encodings``, ``features`` is the number of output features, and ``reason`` explains
+            the choice. Interactions ("pair") come last, the strongest first.
         """
         check_is_fitted(self)
         names = [choice.column for choice in self._choices]
@@ -371,8 +413,9 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         """Return what a column became, its number of features, and the reason."""
         encoder = choice.encoder
         if encoder is None:
-            return "left out", 0, choice.reason
-        became = "categorical" if getattr(encoder, "categories", ()) else encoder.kind
+            return "drop", 0, choice.reason
+        is_calendar = self._encodings.get(choice.column) == "calendar"
+        became = "calendar" if is_calendar else encoder.kind.removesuffix(" mean")
         one_column_encoder = replace(self._encoder, encoders=[encoder], pairs=())
         return became, len(one_column_encoder.names), choice.reason
 
@@ -388,7 +431,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         tags.target_tags.required = self.interactions
         return tags
 
-    def _learn(self, X: Any, y: Any) -> _TrainingTable:
+    def _learn(self, X: Any, y: Any, sample_weight: Any) -> _TrainingTable:
         """Set the fitted attributes, and return what is needed to encode the training rows."""
         self._check_arguments()
         with track_call(self) as call:
@@ -406,42 +449,86 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             call.history.where = "on a cluster" if is_remote else "in this process"
             call.begin("learning the columns")
             y = self._open_target(table, y)
-            if summary is None:
-                summary = summarize_table(table, self._summary_options, y)
+            summary, choices = self._choose(table, y, _open_weight(table, sample_weight), summary)
             call.size = summary.n_rows, n_columns, len(summary.partitions)
-        if summary.n_rows < 2:
-            raise DataError(
-                f"X has n_samples={summary.n_rows}: TableVectorizer needs at least two rows to "
-                "detect which columns vary"
-            )
-
-        options = self._make_encoder_options(summary.n_rows)
-        choices = choose_encoders(summary, options)
-        # For cross fitting, this function assigns each row to a fold, based on its values.
-        assign_folds = partial(with_value_groups, summary=summary)
-        if any(means.has_clumped_folds for means in _get_target_means(choices).values()):
-            # Identical rows share a fold, which defeats cross fitting, so draw random folds.
-            summary = summarize_by_random_groups(table, self._summary_options, y)
-            choices = choose_encoders(summary, options)
-            assign_folds = partial(with_random_groups, y=y, lengths=summary.partitions)
-        choices, unfollowed_times = choose_trends(choices, summary)
 
         choices, self._schema = learn_schema(choices, summary, get_notations(X))
         # Record the decimal separators of all columns read from the files. This includes the
         # target column, so that `score` can parse it in the same way.
         self._decimals = get_decimals(X)
         target_means = _get_target_means(choices)
-        self._fit_encoder(choices, summary, options.min_frequency)
+        self._fit_encoder(choices, summary)
 
         _warn_about_unused_data(self._choices)
-        _warn_about_shared_targets(target_means)
-        _warn_about_trends(unfollowed_times)
         if _has_names(X) and names is not None:
             self.feature_names_in_ = np.asarray(names, dtype=object)
         elif hasattr(self, "feature_names_in_"):
             del self.feature_names_in_
         remember_coordinates(self, read_coordinates(X))
-        return _TrainingTable(table, assign_folds, summary.partitions, target_means)
+        return _TrainingTable(table, y, summary, target_means)
+
+    def _choose(
+        self, table: Any, y: Any, weight: Any, known: TableSummary | None
+    ) -> tuple[TableSummary, list[EncoderChoice]]:
+        """Summarize the table, unless its summary is ``known``, and choose the encoders."""
+        wanted = self._make_summary_options(table._meta if is_dask_frame(table) else table)
+        if y is None and (names := self._list_columns("target")):
+            raise DataError(
+                f"encodings asks for 'target' in column {names[0]!r}, which needs a y with one "
+                "column of numbers or labels: pass one to fit, or use 'frequency'"
+            )
+
+        summaries = {} if known is None else {known.options.folds: known}
+
+        def summarize(folds: Folds) -> TableSummary:
+            if folds not in summaries:
+                options = replace(wanted, folds=folds, is_weighted=weight is not None)
+                summaries[folds] = summarize_table(table, options, y, sample_weight=weight)
+            return summaries[folds]
+
+        summary = summarize(wanted.folds)
+        if summary.n_rows < 2:
+            counted = "" if weight is None else " whose sample_weight is not zero"
+            raise DataError(
+                f"X has n_samples={summary.n_rows}{counted}: TableVectorizer needs at least two "
+                "rows to detect which columns vary"
+            )
+        options = self._make_encoder_options(summary.n_rows)
+        choices = choose_encoders(summary, options)
+        if not _get_target_means(choices):
+            return summary, choices
+        candidates = list_folds(summary, self._fold_by, self._list_columns("drop"))
+        for j, choice in enumerate(choices):
+            if choice.target_means is not None:
+                self._check_target_type(choice.target_means.sums.labels)
+                choices[j] = choose_folds(choice, candidates, summarize, options)
+        _warn_about_target_means(_get_target_means(choices), preferred=candidates[0])
+        return summary, choices
+
+    def _check_target_type(self, labels: NDArray[Any] | None) -> None:
+        """Raise DataError if y, whose ``labels`` are None if it is continuous, has another type."""
+        if labels is None:
+            is_valid = self.target_type == "continuous"
+            given = "fractions or more than two numbers"
+        else:
+            is_valid = len(labels) <= _MAX_CLASSES[self.target_type]
+            given = f"{len(labels):,} classes, such as {labels.item(0)!r}"
+        if not is_valid and self.target_type != "auto":
+            raise DataError(
+                f"TableVectorizer(target_type={self.target_type!r}) does not suit y, which has "
+                f"{given}: choose another target_type"
+            )
+
+    @property
+    def _encodings(self) -> dict[str, str]:
+        return {str(name): kind for name, kind in (self.encodings or {}).items()}
+
+    @property
+    def _fold_by(self) -> str | None:
+        return None if self.fold_by is None else str(self.fold_by)
+
+    def _list_columns(self, *kinds: str) -> list[str]:
+        return [name for name, kind in self._encodings.items() if kind in kinds]
 
     def _make_encoder_options(self, n_rows: int) -> EncoderOptions:
         return EncoderOptions(
@@ -452,11 +539,11 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             splines=self.splines or self.interactions,
             interactions=self.interactions,
             adapts_frequency=self.min_frequency is None,
+            encodings=self._encodings,
+            high_cardinality=self.high_cardinality,
         )
 
-    def _fit_encoder(
-        self, choices: Sequence[EncoderChoice], summary: TableSummary, min_frequency: int
-    ) -> None:
+    def _fit_encoder(self, choices: Sequence[EncoderChoice], summary: TableSummary) -> None:
         """Combine the columns' encoders, and add interactions if rows were sampled for them."""
         # Only cross fitting needs the `target_means`, so the fitted vectorizer does not keep them.
         self._set_choices([replace(choice, target_means=None) for choice in choices])
@@ -467,6 +554,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
                 f"minimum of 1 is required, since all columns are left out: {reasons}"
             )
         if summary.sampled_rows is not None:
+            min_frequency = self._make_encoder_options(summary.n_rows).min_frequency
             pairs = choose_pairs(self._encoder, summary.sampled_rows, min_frequency)
             self._set_choices(self._choices, pairs)
 
@@ -476,17 +564,27 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
 
     def _uses_target(self, source: pd.DataFrame) -> bool:
         """Whether a target is of use for a table with these dtypes, even if none is needed."""
-        has_times = any(dtype.kind == "M" for dtype in source.dtypes)
-        return has_text_columns(source) or (has_times and not self.for_trees)
+        return has_text_columns(source) or bool(self._list_columns("category", "target"))
 
-    @property
-    def _summary_options(self) -> SummaryOptions:
+    def _make_summary_options(self, source: pd.DataFrame) -> SummaryOptions:
+        """Check the columns that the parameters name, and say what the first pass must collect."""
+        dtypes = {str(name): dtype for name, dtype in source.dtypes.items()}
+        _check_columns("encodings", self._encodings, dtypes)
+        if self._fold_by not in ("auto", None):
+            _check_columns("fold_by", [str(self.fold_by)], dtypes)
+        for name in self._list_columns(*CATEGORY_KINDS):
+            if isinstance(dtypes[name], pd.PeriodDtype):
+                raise DataError(f"column {name!r} has periods: for categories, use astype(str)")
         return SummaryOptions(
+            counted=[
+                name for name in self._list_columns(*CATEGORY_KINDS) if not _is_text(dtypes[name])
+            ],
+            parsed=self._list_columns("number", *DATE_KINDS),
             min_categories=max(2 * self.max_categories, SummaryOptions.min_categories),
             n_groups=N_FOLDS,
-            max_classes=MAX_CLASSES,
+            folds=guess_folds(source, self._fold_by, self._list_columns("drop")),
+            max_classes=_MAX_CLASSES[self.target_type],
             samples_rows=self.interactions,
-            samples_target=not self.for_trees,
         )
 
     def _summarizer(self, table: FrameEncoding, later: Sequence[BaseEstimator] = ()) -> Summarizer:
@@ -495,7 +593,11 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         `ColumnTransformer` calls it during the single pass that fits all of its transformers.
         """
         self._check_arguments()
-        return partial(summarize_partition, options=self._summary_options, columns=table.columns)
+        return partial(
+            summarize_partition,
+            options=self._make_summary_options(table.source),
+            columns=table.columns,
+        )
 
     def _with_summary(
         self, table: FrameEncoding, summary: TableSummary, later: Sequence[BaseEstimator] = ()
@@ -507,7 +609,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         """Return the validated target if it is of use, and otherwise None."""
         if not self.interactions:
             return self._open_optional_target(table, y)
-        # Interactions require a target, whereas target means and trends can do without one.
+        # Interactions require a target, whereas target means can do without one.
         target, _ = Rows(table, unwrap_array(y, "y")).target_and_weight(self)
         if not is_dask_frame(table):
             target = column_or_1d(compute_known_columns(y=target)["y"], warn=True)
@@ -535,6 +637,9 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         if self.min_frequency is not None:
             _check_count("min_frequency", self.min_frequency)
         _check_count("max_categories", self.max_categories)
+        check_choice(self, "high_cardinality", "target", "frequency", "one-hot", "drop")
+        check_choice(self, "target_type", *_MAX_CLASSES)
+        self._check_encodings()
         check_choice(self, "text", "drop", "hash")
         check_choice(self, "on_mismatch", "warn", "raise")
         for name in ("for_trees", "interactions", "splines"):
@@ -544,6 +649,21 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
                 "TableVectorizer(for_trees=True) does not support interactions or splines: omit "
                 "them, since trees find both themselves"
             )
+
+    def _check_encodings(self) -> None:
+        if not isinstance(self.encodings, Mapping | None):
+            raise wrong_argument(self, "encodings", "a dict from columns to kinds", TypeError)
+        for name, kind in self._encodings.items():
+            if kind not in KINDS:
+                raise IncompatibleError(
+                    f"encodings has the unknown kind {kind!r} for column {name!r}: use one of "
+                    f"{', '.join(map(repr, KINDS))}"
+                )
+            if self.for_trees and kind in ("trend", "interval"):
+                raise IncompatibleError(
+                    f"encodings asks for {kind!r} in column {name!r}, which is for linear models: "
+                    "with for_trees=True, use 'calendar', or add the difference of two dates to X"
+                )
 
     def _state(self) -> dict[str, Any]:
         state = super()._state()
@@ -566,6 +686,29 @@ def _check_count(name: str, value: Any) -> None:
         raise ValueError(f"TableVectorizer({name}=...) must be an integer >= 1, got {value!r}")
 
 
+def _check_columns(argument: str, names: Iterable[str], columns: Collection[str]) -> None:
+    for name in names:
+        if name not in columns:
+            raise DataError(
+                f"TableVectorizer({argument}=...) names the column {name!r:.80}, which X does not "
+                f"have: use one of {shorten_list(list(columns))}"
+            )
+
+
+def _is_text(dtype: object) -> bool:
+    return isinstance(dtype, pd.StringDtype | pd.CategoricalDtype)
+
+
+def _open_weight(table: Any, sample_weight: Any) -> Any:
+    """Return the weights in the shape (n,), in memory if the table is. Equal ones may be None."""
+    if sample_weight is None or (isinstance(sample_weight, Real) and float(sample_weight) > 0):
+        return None
+    weight = open_single_target(sample_weight)
+    if weight is None:
+        raise DataError("sample_weight must have one number for each row of X, in one dimension")
+    return weight if is_dask_frame(table) else compute_columns(weight=weight)["weight"]
+
+
 def _choose_min_frequency(n_rows: int) -> int:
     """Return the default ``min_frequency``, as the docstring of `TableVectorizer` describes it."""
     return int(np.clip(round(0.2 * n_rows**0.5), 2, 50))
@@ -573,20 +716,6 @@ def _choose_min_frequency(n_rows: int) -> int:
 
 def _get_target_means(choices: Sequence[EncoderChoice]) -> dict[str, TargetMeans]:
     return {choice.column: choice.target_means for choice in choices if choice.target_means}
-
-
-def _cross_fit(fitted: TableEncoder, target_means: Mapping[str, TargetMeans]) -> TableEncoder:
-    """Return a copy of the encoder for the training rows, which must not see their own targets.
-
-    It encodes each fold's categories by the target means of the other folds.
-    """
-    encoders = []
-    for encoder in fitted.encoders:
-        if isinstance(encoder, HighCardinalityEncoder) and encoder.column in target_means:
-            table = target_means[encoder.column].tabulate(folds=range(N_FOLDS))
-            encoder = replace(encoder, table=table)
-        encoders.append(encoder)
-    return replace(fitted, encoders=encoders)
 
 
 def _has_names(X: object) -> bool:
@@ -599,6 +728,8 @@ def _warn_about_unused_data(choices: Sequence[EncoderChoice]) -> None:
     dropped = {}
     partly_read = {}
     for choice in choices:
+        if choice.reason == DROPPED_ON_REQUEST:
+            continue
         if choice.encoder is None:
             dropped[choice.column] = f"left out, {choice.reason}"
         elif choice.unread:
@@ -608,27 +739,42 @@ def _warn_about_unused_data(choices: Sequence[EncoderChoice]) -> None:
     warn_of_columns(
         dropped | partly_read,
         "TableVectorizer does not use all of the table. If that is as you intend, drop these "
-        "columns to silence this warning; otherwise, correct them or encode them yourself. "
+        "columns to silence this warning; otherwise, correct them or set their `encodings`. "
         "`describe` shows how each column was encoded.",
     )
 
 
-def _warn_about_shared_targets(target_means: Mapping[str, TargetMeans]) -> None:
-    columns = [name for name, means in target_means.items() if means.determines_target]
-    warn_of_columns(
-        dict.fromkeys(columns, "nearly all rows of a category have the same target"),
-        "The model will rely on these columns. Drop them if new rows will have new categories, as "
-        "with the id of an order whose lines share a label.",
-    )
-
-
-def _warn_about_trends(columns: Sequence[str]) -> None:
-    warn_of_columns(
-        dict.fromkeys(columns, "the target's trend is too short or too uneven to extrapolate"),
-        "TableVectorizer's features may take later dates far from the target's recent level. To "
-        "forecast, add a column with that level, such as the mean of the last known weeks, or fit "
-        "only on the rows since the trend changed.",
-    )
+def _warn_about_target_means(target_means: Mapping[str, TargetMeans], preferred: Folds) -> None:
+    problems = {}
+    for name, means in target_means.items():
+        if means.is_confined:
+            problems[name] = (
+                f"its categories hardly recur in other {means.folds}, so the model can learn "
+                "little from them. Drop it, give fold_by a column with more groups, or pass "
+                "fold_by=None if all rows are independent"
+            )
+        elif means.folds == AtRandom() != preferred:
+            problems[name] = (
+                "many rows of a category are identical, and count as separate observations. If "
+                "so, pass fold_by=None. Copies, as after oversampling, leak their target: name a "
+                "column that marks them with fold_by, or encode this one as 'one-hot'"
+            )
+        elif means.do_rows_agree:
+            problems[name] = (
+                "nearly all rows of a category have the same target, so the model will rely on it. "
+                "Drop it if new rows will have new categories, as with the id of an order whose "
+                "lines share a label"
+            )
+        elif (
+            isinstance(preferred, ByPeriod)
+            and type(means.folds) is ByValues
+            and means.is_significant
+        ):
+            problems[name] = (
+                f"its categories do not recur in other periods of {preferred.column!r}. Drop it if "
+                "new rows will have new ones, or pass fold_by=None if all rows are independent"
+            )
+    warn_of_columns(problems, "TableVectorizer's target means may mislead the model.")
 
 
 def _reads_text(encoder: Encoder) -> bool:

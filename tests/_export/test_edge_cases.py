@@ -73,7 +73,8 @@ def test_times_of_two_centuries(tmp_path, zone):
 @pytest.mark.parametrize("step", ["7h", "50h", "92h", "150h"])
 def test_a_steady_trend(tmp_path, step):
     table = pd.DataFrame({"at": pd.date_range("2023-11-20", periods=100, freq=step)})
-    model = make_pipeline(TableVectorizer(), Ridge()).fit(table, np.arange(100.0))
+    model = make_pipeline(TableVectorizer(encodings={"at": "trend"}), Ridge())
+    model.fit(table, np.arange(100.0))
     assert "at: steady trend" in model[0].get_feature_names_out()
     later = pd.DataFrame({"at": [pd.NaT, *pd.date_range("2021", "2028", freq="301h")]})
     assert_exports_agree(model, later, tmp_path)
@@ -253,3 +254,12 @@ def test_both_zeros_are_one_category(tmp_path, zero):
         model = make_pipeline(encoder, Ridge()).fit(table, y)
         assert_exports_agree(model, new_rows, tmp_path)
         assert_exports_agree(model, table, tmp_path)
+
+
+@pytest.mark.slow
+def test_chosen_encodings(tmp_path):
+    ordered = pd.date_range("2024", periods=200)
+    table = TABLE.assign(shop=np.arange(200) % 30, ordered=ordered, paid=ordered[::-1])
+    encodings = {"shop": "target", "kind": "frequency", "paid": "interval"}
+    model = make_pipeline(TableVectorizer(encodings=encodings), Ridge())
+    assert_exports_agree(model.fit(table, Y + table["shop"] % 3), table, tmp_path)

@@ -179,7 +179,7 @@ def test_candidates_share_cross_fitted_features(name, is_lazy, has_train_score):
     with count_calls(TableVectorizer, "_learn") as learn, count_calls(Ridge, "fit") as fit:
         shared = search(grid)
     assert learn.call_count == 1
-    assert learn.call_args.args[0].describe().loc["user", "became"] == "target mean"
+    assert learn.call_args.args[0].describe().loc["user", "became"] == "target"
     assert has_train_score or fit.call_count == 0  # The penalties are fitted jointly.
     separate = [search({key: [value]}) for key in grid for value in grid[key]]
     np.testing.assert_allclose(shared, pd.concat(separate), rtol=1e-4)

@@ -13,13 +13,16 @@ from sklearn.pipeline import make_pipeline, make_union
 
 from dask_dml._numerics.matrix.operations import as_dense
 from dask_dml._partitions.conversion import compute_columns
-from dask_dml._tables.encoding import high_cardinality
+from dask_dml._tables.encoding import credibility
 from dask_dml.compose import make_column_transformer
 from dask_dml.errors import IncompatibleError
 from dask_dml.impute import SimpleImputer
 from dask_dml.linear_model import Ridge
 from dask_dml.preprocessing import Categorizer, StandardScaler, TableVectorizer
 from dask_dml.wrappers import ParallelPostFit
+
+# Some steps see nothing but the id.
+pytestmark = pytest.mark.filterwarnings("ignore:(?s).*rows of a category are identical")
 
 N_ROWS = 6000
 COLUMNS = ["user", "shop", "row"]
@@ -28,7 +31,7 @@ COLUMNS = ["user", "shop", "row"]
 @pytest.fixture(autouse=True)
 def _keep_means_without_effect(monkeypatch):
     """Trees would get a constant for these users, in which no leak could show."""
-    monkeypatch.setattr(high_cardinality, "differ_significantly", lambda moments: True)
+    monkeypatch.setattr(credibility, "_SIGNIFICANT_ERRORS", -np.inf)
 
 
 @pytest.fixture(scope="module")

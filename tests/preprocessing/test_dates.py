@@ -10,6 +10,8 @@ from sklearn.pipeline import make_pipeline
 import dask_dml as dml
 from dask_dml.preprocessing import TableVectorizer
 
+TREND = {"day": "trend"}
+
 
 def daily(first, last, n_rows=10):
     return pd.DataFrame({"day": pd.date_range(first, last).repeat(n_rows)})
@@ -68,8 +70,9 @@ def test_the_interval_between_two_dates_counts_after_the_cut_off(cut_off, tmp_pa
     table = daily("2021-01-01", pd.Timestamp(cut_off) + pd.Timedelta(days=60))
     waited = np.random.default_rng(0).integers(0, 30, len(table))
     table.insert(0, "delivered", table["day"] + pd.to_timedelta(waited, "D"))
-    assert forecast(table, pd.Series(waited), cut_off).abs().max() < 0.2
-    vectorizer = TableVectorizer().fit(table)
+    encodings = {"delivered": "interval"}
+    assert forecast(table, pd.Series(waited), cut_off, encodings=encodings).abs().max() < 0.2
+    vectorizer = TableVectorizer(encodings=encodings).fit(table)
     assert "delivered: days after day" in vectorizer.get_feature_names_out()
     dml.save(vectorizer, tmp_path / "saved.zarr")
     later = table[-3:] + pd.Timedelta(days=500)
@@ -100,13 +103,7 @@ def test_steady_growth_goes_on_after_any_period(n_days, step_days, splines):
     table, sales = growing(n_days + 30, step_days)
     cut_off = table["day"][0] + pd.Timedelta(days=n_days)
     # The mean of the last month would be off by 30.
-    assert forecast(table, sales, cut_off, splines=splines).abs().mean() < 15.0
-
-
-def test_one_extreme_day_does_not_hide_steady_growth():
-    table, sales = growing(300)
-    sales[100] += 20_000.0
-    assert "day: steady trend" in TableVectorizer().fit(table, sales).get_feature_names_out()
+    assert forecast(table, sales, cut_off, splines=splines, encodings=TREND).abs().mean() < 15.0
 
 
 def test_growth_beneath_strong_seasons_goes_on_after_15_months():
@@ -115,11 +112,14 @@ def test_growth_beneath_strong_seasons_goes_on_after_15_months():
     assert forecast(table, sales, "2024-05-15").abs().mean() < 0.15 * 365
 
 
-def test_a_short_trend_is_found_in_partitions_is_saved_and_levels_off(tmp_path, monkeypatch):
+def test_a_short_trend_is_saved_and_levels_off(tmp_path, monkeypatch):
     monkeypatch.setattr("dask_dml._tables.encoding.summarize._BATCH_BYTES", 1)
     table, sales = growing(100)
     frame = dd.from_pandas(table.assign(sales=sales), npartitions=3)
-    dml.save(TableVectorizer().fit(frame[["day"]], frame["sales"]), tmp_path / "saved.zarr")
+    dml.save(
+        TableVectorizer(encodings=TREND).fit(frame[["day"]], frame["sales"]),
+        tmp_path / "saved.zarr",
+    )
     loaded = dml.load_model(tmp_path / "saved.zarr")
     assert loaded.get_feature_names_out()[0] == "day: steady trend"
     later = pd.DataFrame({"day": ["2023-05-25", "2023-06-15", "2024-01-01", "2099-01-01"]})
@@ -132,72 +132,26 @@ def test_a_short_trend_is_found_in_partitions_is_saved_and_levels_off(tmp_path, 
 def test_half_a_season_warns_about_the_other_half(on_mismatch):
     table, _ = growing(365)
     temperature = -np.cos(2.0 * np.pi * np.arange(180) / 365)
-    vectorizer = TableVectorizer(on_mismatch=on_mismatch).fit(table[:180], temperature)
+    vectorizer = TableVectorizer(encodings=TREND, on_mismatch=on_mismatch).fit(
+        table[:180], temperature
+    )
     vectorizer.transform(table[:210])
     with pytest.warns(UserWarning, match="'day': the target's trend is extrapolated only"):
         vectorizer.transform(dd.from_pandas(table, npartitions=2)).compute()
 
 
-@pytest.mark.parametrize("n_days", [400, 450])
-def test_a_year_of_exponential_growth_warns(n_days):
-    with pytest.warns(UserWarning, match="too uneven"):
-        TableVectorizer().fit(growing(n_days)[0], 1.005 ** np.arange(n_days))
-
-
 def test_the_peak_that_ends_a_year_of_growth_does_not_go_on():
     table = daily("2023-01-01", "2024-03-31", n_rows=1)
     sales = 0.3 * np.arange(len(table)) + 40.0 * (table["day"].dt.month == 12)
-    with pytest.warns(UserWarning, match="too uneven"):
-        assert forecast(table, sales, "2024-01-01").abs().mean() < 20.0
-
-
-@pytest.mark.parametrize("n_days", [608, 1_095])
-@pytest.mark.parametrize("shape", ["exponential", "late", "step"])
-def test_growth_that_changes_its_pace_warns_unless_a_lag_follows_it(n_days, shape):
-    table, _ = growing(n_days)
-    days = np.arange(-n_days, 0)
-    levels = {
-        "exponential": 1_000.0 * 1.004**days,
-        "late": np.maximum(days + 128, 0),
-        "step": 80.0 * (days > -108),
-    }
-    sales = pd.Series(levels[shape] + np.random.default_rng(0).normal(size=n_days))
-    with pytest.warns(UserWarning, match="'day': the target's trend is too short or too uneven"):
-        TableVectorizer().fit(table.assign(counter=np.arange(n_days)), sales)
-    TableVectorizer().fit(table.assign(recent=sales.rolling(7).mean().shift(7)), sales)
+    assert forecast(table, sales, "2024-01-01", encodings=TREND).abs().mean() < 20.0
 
 
 def test_a_class_that_becomes_more_frequent_stays_frequent():
     table = daily("2021-01-01", "2021-06-30")
     is_late = np.random.default_rng(0).random(len(table)) < np.linspace(0.1, 0.7, len(table))
-    model = make_pipeline(TableVectorizer(), LogisticRegression())
+    model = make_pipeline(TableVectorizer(encodings=TREND), LogisticRegression())
     model.fit(table, np.where(is_late, "late", "early"))
     assert model.predict_proba(daily("2021-07-01", "2021-07-31"))[:, 1].mean() > 0.65
-
-
-@pytest.mark.parametrize("n_days", [120, 380])
-def test_a_rise_that_is_not_extrapolated_warns_unless_days_are_counted(n_days):
-    table, _ = growing(n_days)
-    sales = np.maximum(np.arange(n_days) - 0.65 * n_days, 0.0)
-    with pytest.warns(UserWarning, match="'day': the target's trend is too short or too uneven"):
-        TableVectorizer().fit(table, sales)
-    TableVectorizer().fit(table.assign(counter=np.arange(n_days)), sales)
-
-
-@pytest.mark.parametrize("frequency", ["D", "B", "h"])
-def test_a_counter_of_time_is_no_id(frequency):
-    times = pd.date_range("2021-03-01", periods=1_200, freq=frequency, tz="Europe/Berlin")
-    table = pd.DataFrame({"counter": np.arange(1_200), "day": times})
-    assert "counter" in TableVectorizer().fit(table).get_feature_names_out()
-
-
-def test_names_tell_row_numbers_from_counters_if_there_is_one_row_a_day():
-    ids = ["index", "Unnamed: 0", "row_number", "order_id", "OrderID"]
-    counters = ["t", "day_index", "days_since_paid"]
-    table = pd.DataFrame({name: np.arange(1_200) for name in ids + counters})
-    with pytest.warns(UserWarning, match="an id"):
-        vectorizer = TableVectorizer().fit(table.assign(day=pd.date_range("2021", periods=1_200)))
-    assert vectorizer.describe().query("became == 'left out'").index.tolist() == ids
 
 
 @pytest.mark.parametrize(
@@ -208,13 +162,15 @@ def test_row_numbers_of_sorted_times_are_kept_only_as_floats(days):
     table = pd.DataFrame({"row": rows, "gap": rows.mask(rows == 5), "float": rows.astype(float)})
     with pytest.warns(UserWarning, match="an id"):
         vectorizer = TableVectorizer().fit(table.assign(day=pd.to_datetime(days, unit="D")))
-    assert vectorizer.describe()["became"].tolist() == ["left out", "left out", "number", "time"]
+    assert vectorizer.describe()["became"].tolist() == ["drop", "drop", "number", "date"]
 
 
-def test_trees_get_the_day_of_the_month_once_it_has_repeated():
-    table = daily("2021-01-01", "2021-03-31", n_rows=1)
+def test_trees_get_single_days_once_years_can_be_compared_or_on_request():
+    table = daily("2021-01-01", "2022-03-31", n_rows=1)
     vectorizer = TableVectorizer(for_trees=True)
     np.testing.assert_array_equal(
         vectorizer.fit_transform(table)["day.day_of_month"], table["day"].dt.day
     )
-    assert "day.day_of_month" not in vectorizer.fit_transform(table[:31])
+    assert [*vectorizer.fit_transform(table[:200])] == ["day.month", "day.weekday"]
+    vectorizer.set_params(encodings={"day": "calendar"})
+    assert [*vectorizer.fit_transform(table[:200])][2:] == ["day.day_of_month", "day.days"]

@@ -14,6 +14,7 @@ from support.tables import count_reads
 
 import dask_dml as dml
 from dask_dml._tables.encoding import high_cardinality, summaries, summarize
+from dask_dml._tables.encoding.credibility import Credibility
 from dask_dml.ensemble import HistGradientBoostingClassifier, HistGradientBoostingRegressor
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.linear_model import LogisticRegression, Ridge
@@ -49,7 +50,7 @@ def test_repeated_ids_are_target_encoded_and_saved(spelling, for_trees, tmp_path
     X, y = make_orders(spelling)
     model = make_model(for_trees).fit(X[:5000], y[:5000])
     assert model.score(X[5000:], y[5000:]) > 0.85
-    assert model[0].describe().loc["customer", "became"] == "target mean"
+    assert model[0].describe().loc["customer", "became"] == "target"
     dml.save(model, tmp_path / "model.zarr")
     loaded = dml.load_model(tmp_path / "model.zarr")
     expected = model.predict(X)
@@ -58,7 +59,8 @@ def test_repeated_ids_are_target_encoded_and_saved(spelling, for_trees, tmp_path
 
 
 def test_the_means_are_those_of_a_target_encoder(monkeypatch):
-    monkeypatch.setattr(high_cardinality, "estimate_smoothing", lambda moments: 4.0)
+    estimate = Credibility(4.0, is_significant=True, do_rows_agree=False, n_compared=600)
+    monkeypatch.setattr(high_cardinality, "estimate_credibility", lambda *_: estimate)
     X, y = make_orders()
     classes = pd.cut(y, [-99, -2, 2, 99], labels=["a", "b", "c"]).astype(str)
     for target, n_features in ((y, 1), (y > 0, 1), (classes, 3)):
@@ -68,6 +70,7 @@ def test_the_means_are_those_of_a_target_encoder(monkeypatch):
         np.testing.assert_allclose(mine.iloc[:, :n_features], expected, atol=1e-5)
 
 
+@pytest.mark.filterwarnings("ignore:(?s).*rows of a category are identical")
 @pytest.mark.parametrize("columns", [["customer", "x"], ["customer"]])
 def test_fit_transform_hides_a_rows_own_target_but_not_the_others(columns):
     X, y = make_orders()
@@ -120,7 +123,7 @@ def test_only_nearly_unique_text_is_an_id(monkeypatch):
     )
     with pytest.warns(UserWarning, match="'id': left out, an id"):
         described = TableVectorizer().fit(X).describe()
-    assert described["became"].tolist() == ["left out", "frequency", "frequency", "number"]
+    assert described["became"].tolist() == ["drop", "frequency", "frequency", "number"]
     assert "counts are estimates" in described.loc["twice", "reason"]
 
 
@@ -149,8 +152,7 @@ def test_trees_keep_what_target_means_cannot_tell_or_say_so():
     assert vectorizer.fit(X, y + 1.7e9).transform(X)["customer.target_mean"].nunique() == 300
     many_classes = pd.qcut(y, 20).astype("str")
     assert vectorizer.fit_transform(X, many_classes)["customer"].nunique() > 290
-    with pytest.warns(UserWarning, match="'customer': .* no more than chance.* min_frequency"):
-        vectorizer.fit(X, X["x"])
+    assert "no more than chance" in vectorizer.fit(X, X["x"]).describe()["reason"]["customer"]
 
 
 def test_a_missing_id_does_not_round_the_others_in_a_list_of_dicts():

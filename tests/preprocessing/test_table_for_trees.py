@@ -64,7 +64,7 @@ def test_numbers_stay_and_text_becomes_categories(orders, model):
     assert "other" in features["merchant"].cat.categories
     found = model[0].describe()
     assert found["became"].tolist() == [
-        "left out", "categorical", "categorical", "number", "number", "number", "time",
+        "drop", "one-hot", "one-hot", "number", "number", "number", "date",
     ]  # fmt: skip
     assert found["features"].sum() == features.shape[1]
 

@@ -62,16 +62,16 @@ def model(orders):
 def test_each_column_gets_the_encoding_of_its_type(model):
     found = model[0].describe()
     assert found["became"].to_dict() == {
-        "order_id": "left out",
-        "merchant": "target mean",
-        "country": "categorical",
+        "order_id": "drop",
+        "merchant": "target",
+        "country": "one-hot",
         "amount": "number",
         "height": "number",
         "is_gift": "number",
-        "items": "categorical",
-        "ordered_at": "time",
-        "currency": "left out",
-        "comment": "left out",
+        "items": "number",
+        "ordered_at": "date",
+        "currency": "drop",
+        "comment": "drop",
     }
     assert "id" in found.loc["order_id", "reason"]
     assert "always 'EUR'" in found.loc["currency", "reason"]
@@ -206,7 +206,7 @@ def test_a_column_may_be_text_in_one_partition_and_numbers_in_another():
     frame = dd.from_delayed([delayed(part) for part in parts], meta=parts[0], verify_meta=False)
     found = TableVectorizer().fit(frame)
     described = found.describe()
-    assert described["became"].tolist() == ["number", "categorical"]
+    assert described["became"].tolist() == ["number", "one-hot"]
     assert "5 non-numeric values" in described.loc["x", "reason"]
     assert found.get_feature_names_out().tolist() == ["x", "x=missing", "c=1", "c=2", "c=b"]
     assert np.isfinite(np.asarray(found.transform(frame))).all()
@@ -230,7 +230,7 @@ def test_marks_of_missing_values_do_not_hide_numbers_and_times(marks):
     table = pd.DataFrame({"x": [f"{x / 7:.2f}" for x in range(300)], "t": days})
     table.iloc[:marks] = "n/a"
     found = TableVectorizer().fit(table).describe()
-    assert found["became"].tolist() == ["number", "time"]
+    assert found["became"].tolist() == ["number", "date"]
 
 
 def test_wide_tables_mark_missing_numbers_where_there_are_most():
@@ -391,7 +391,7 @@ def test_amounts_in_text_are_numbers(customers, write, tmp_path):
 )
 def test_codes_in_text_are_no_numbers(write):
     table = pd.DataFrame({"code": [write(i % 40) for i in range(400)]})
-    assert TableVectorizer().fit(table).describe()["became"].tolist() == ["categorical"]
+    assert TableVectorizer().fit(table).describe()["became"].tolist() == ["one-hot"]
 
 
 def test_free_text_can_become_hashed_words():
@@ -401,7 +401,7 @@ def test_free_text_can_become_hashed_words():
     y = (words == "late").any(axis=1).astype(int)
     hashed = make_pipeline(TableVectorizer(text="hash"), LogisticRegression(C=10)).fit(table, y)
     assert hashed.score(table, y) > 0.95
-    assert hashed[0].describe().loc["text", "became"] == "words"
+    assert hashed[0].describe().loc["text", "became"] == "text"
 
 
 def test_categories_named_other_or_missing_join_the_built_in_ones():
@@ -495,7 +495,12 @@ def test_third_party_steps_are_not_saved(tmp_path):
 
 
 @pytest.mark.slow(quick_cases=17)
-@parametrize_with_checks([TableVectorizer()])
+@parametrize_with_checks(
+    [TableVectorizer()],
+    expected_failed_checks=lambda _: {
+        "check_sample_weight_equivalence_on_dense_data": "only the target means are weighted"
+    },
+)
 def test_it_passes_scikit_learns_checks(estimator, check):
     check(estimator)
 
@@ -527,7 +532,7 @@ def test_answers_and_prices_with_three_decimals_are_no_amounts():
     answers = ["1", "2", "3", "4", "5", "1,2", "1,3", "2,3", "2,5", "3,4", "4,5", "1,5"] * 10
     prices = [f"${price:.3f}" for price in np.linspace(3.0, 4.0, len(answers))]
     fitted = TableVectorizer().fit(pd.DataFrame({"answers": answers, "prices": prices}))
-    assert fitted.describe()["became"].tolist() == ["categorical", "left out"]
+    assert fitted.describe()["became"].tolist() == ["one-hot", "drop"]
 
 
 def test_rows_may_be_what_services_send(orders, model):
@@ -576,7 +581,7 @@ def test_free_text_among_stock_phrases_is_hashed_or_named_by_a_warning(n_stock):
     table = pd.DataFrame({"note": notes})
     with pytest.warns(UserWarning, match=f"'note': {200 - n_stock} of 200 rows have free text"):
         TableVectorizer().fit(table)
-    assert TableVectorizer(text="hash").fit(table).describe().loc["note", "became"] == "words"
+    assert TableVectorizer(text="hash").fit(table).describe().loc["note", "became"] == "text"
 
 
 def test_unparsable_values_are_reported_even_if_their_column_gets_no_indicator(monkeypatch):

@@ -6,8 +6,7 @@ between months. An unseen year or month has no such coefficient, so predictions 
 The count is therefore replaced by two numeric features, the year and the day of the month. They fit
 the training data equally well, but extrapolate only effects that were seen in training.
 
-A period that is too short to compare two years gets a trend only if the target has one; see
-`trends`.
+A period that is too short to compare two years gets a trend only if the user asks for one.
 """
 
 from __future__ import annotations

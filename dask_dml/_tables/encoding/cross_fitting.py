@@ -1,15 +1,12 @@
-"""Gives a table's rows the groups for cross fitting that they had when it was summarized.
+"""Chooses the folds for each column's target means, and gives the training rows their folds.
 
-The groups go into the column `GROUP_COLUMN`. There are two ways to choose them:
-
-- By the row's values. This does not depend on partitions, but puts identical rows into one group.
-- At random within each partition. This is for tables that have little else than the categories,
-  where the first way would leave no rows of a category in the other folds.
+The folds go into temporary columns, and must be those that the rows had when they were summarized.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -21,30 +18,127 @@ from numpy.typing import NDArray
 from dask_dml._partitions.conversion import lazy_arrays
 from dask_dml._partitions.dask_arrays import align_row_chunks
 from dask_dml._partitions.dask_frames import freeze_frames, is_dask_frame, map_partitions
-from dask_dml._tables.encoding.encoders import GROUP_COLUMN
+from dask_dml._tables.encoding.encoders import GROUP_COLUMN, HighCardinalityEncoder, TableEncoder
+from dask_dml._tables.encoding.folds import (
+    N_FOLDS,
+    WEEK_DAYS,
+    AtRandom,
+    ByGroup,
+    ByPeriod,
+    ByValues,
+    Folds,
+)
 from dask_dml._tables.encoding.frame_reader import FrameReader
-from dask_dml._tables.encoding.summaries import SummaryOptions, TableSummary
-from dask_dml._tables.encoding.summarize import PartialSummary, sum_partitions, summarize_partition
-from dask_dml._tables.encoding.target_sums import group_by_values, group_rows
+from dask_dml._tables.encoding.high_cardinality import TargetMeans
+from dask_dml._tables.encoding.select_encoder import (
+    EncoderChoice,
+    EncoderOptions,
+    choose_encoder,
+    select_time_format,
+)
+from dask_dml._tables.encoding.summaries import TableSummary
+from dask_dml._tables.encoding.target_sums import group_rows
 from dask_dml.errors import DataError
 
 
-def with_value_groups(frame: Any, summary: TableSummary) -> Any:
-    """Add the groups of `group_by_values` to the pandas or Dask DataFrame that was summarized."""
-    add_groups = partial(_add_value_groups, frame.columns, sorted(summary.checksums))
-    return map_partitions(add_groups, frame) if is_dask_frame(frame) else add_groups(frame)
+def guess_folds(source: pd.DataFrame, fold_by: str | None, dropped: Sequence[str]) -> Folds:
+    """Predict the first of `list_folds` from the dtypes, so that one pass is usually enough."""
+    dates = [str(name) for name, dtype in source.dtypes.items() if dtype.kind == "M"]
+    if fold_by is None:
+        return AtRandom()
+    if fold_by == "auto":
+        return ByPeriod(dates[0]) if dates else ByValues(tuple(dropped))
+    return ByPeriod(fold_by) if fold_by in dates else ByGroup(fold_by)
 
 
-def _add_value_groups(
-    columns: pd.Index[Any], checksums: Sequence[tuple[int, int]], part: pd.DataFrame
+def list_folds(table: TableSummary, fold_by: str | None, dropped: Sequence[str]) -> list[Folds]:
+    """List the folds that ``fold_by`` allows, starting with those that keep most rows together."""
+    if fold_by is None:
+        return [AtRandom()]
+    dates = []
+    for name in table.names if fold_by == "auto" else [fold_by]:
+        form = select_time_format(table.columns[name])
+        days = table.times(name, form).days
+        span_days = days.maximum - days.minimum
+        n_given = table.n_rows - (0 if fold_by == "auto" else table.columns[name].n_missing)
+        if 2 * days.n_finite > n_given and span_days > 0.0:
+            dates.append((span_days, name, form))
+    # The dates of events have a shorter span than those of births or contracts.
+    periods: list[Folds] = [
+        ByPeriod(name, form, period_days=min(WEEK_DAYS, span_days / N_FOLDS))
+        for span_days, name, form in sorted(dates)
+    ]
+    if fold_by == "auto":
+        return [*periods, ByValues(tuple(dropped)), AtRandom()]
+    return periods or [ByGroup(fold_by)]
+
+
+def choose_folds(
+    choice: EncoderChoice,
+    candidates: Sequence[Folds],
+    summarize: Callable[[Folds], TableSummary],
+    options: EncoderOptions,
+) -> EncoderChoice:
+    """Fit a column's target means with the first of the folds that its categories span."""
+    for folds in candidates:
+        table = summarize(folds)
+        if choice.target_means and choice.target_means.folds != folds:
+            choice = choose_encoder(choice.column, table, options)
+        means = choice.target_means
+        if means is None or not means.is_confined:
+            break
+        # Identical rows that also agree in their target are copies, unless the id is all they have.
+        if (
+            isinstance(folds, ByValues)
+            and means.do_rows_agree
+            and len(table.names) - len(folds.dropped) > 1
+        ):
+            break
+    return choice
+
+
+def cross_fit(
+    fitted: TableEncoder,
+    target_means: Mapping[str, TargetMeans],
+    frame: Any,
+    y: Any,
+    summary: TableSummary,
+) -> tuple[TableEncoder, Any]:
+    """Return an encoder that hides the targets of a row's own fold, and the frame that it takes."""
+    fold_columns = {means.folds: f"{GROUP_COLUMN} {means.folds}" for means in target_means.values()}
+    by_row = {
+        name: folds for folds, name in fold_columns.items() if not isinstance(folds, AtRandom)
+    }
+    add_folds = partial(_add_folds, by_row, frame.columns, sorted(summary.checksums))
+    if AtRandom() in fold_columns:
+        fold_columns[AtRandom()] = GROUP_COLUMN
+        frame = with_random_groups(frame, y, summary.partitions)
+    if by_row:
+        frame = map_partitions(add_folds, frame) if is_dask_frame(frame) else add_folds(frame)
+
+    encoders = []
+    for encoder in fitted.encoders:
+        if isinstance(encoder, HighCardinalityEncoder) and encoder.column in target_means:
+            table = target_means[encoder.column].tabulate(folds=range(N_FOLDS))
+            encoder = replace(encoder, table=table)
+        encoders.append(encoder)
+    by_column = {name: fold_columns[means.folds] for name, means in target_means.items()}
+    return replace(fitted, encoders=encoders, fold_columns=by_column), frame
+
+
+def _add_folds(
+    folds: Mapping[str, ByValues | ByGroup | ByPeriod],
+    columns: pd.Index[Any],
+    checksums: Sequence[tuple[int, int]],
+    part: pd.DataFrame,
 ) -> pd.DataFrame:
-    """Append a column with each row's cross-fitting group, which is a hash of its values.
+    """Append a column for each entry of ``folds``.
 
     ``checksums`` has a pair for each partition as it was first read: of its categories, and of all
     its values. Raises DataError if only the first of a pair still matches.
     """
-    frame = part[columns]  # The summary has not seen any further columns that a partition may have.
-    hashes = FrameReader(frame).hash_rows()
+    reader = FrameReader(part[columns])  # The summary has not seen any further columns.
+    hashes = reader.hash_rows()
     # The partition may hold other rows than it did, as after random sampling, which does no harm.
     # But if the same rows have other values now, they would land in other folds.
     category_checksum, value_checksum = hashes.checksum()
@@ -57,23 +151,9 @@ def _add_value_groups(
             "or times, so its target means would leak the target: seed any random columns, or "
             "persist X or write it to files before fitting"
         )
-    return _append_groups(frame, group_by_values(hashes.of_values))
-
-
-def summarize_by_random_groups(frame: Any, options: SummaryOptions, y: Any) -> TableSummary:
-    """Like `summarize_table`, but sum the target by the groups of `with_random_groups`."""
-    summarize = partial(_summarize_partition, options, frame.columns)
-    if not is_dask_frame(frame):
-        return summarize(frame, 0, y).finish()
-    summary: TableSummary = sum_partitions(summarize, frame, y)
-    return summary
-
-
-def _summarize_partition(
-    options: SummaryOptions, columns: pd.Index[Any], part: pd.DataFrame, number: int, y: Any
-) -> PartialSummary:
-    groups = group_rows(part, y, number)
-    return summarize_partition(part, number, options=options, columns=columns, y=y, groups=groups)
+    added = {name: each.assign(reader, hashes.of_values) for name, each in folds.items()}
+    kept = [*columns, GROUP_COLUMN] if GROUP_COLUMN in part else columns
+    return pd.concat([part[kept], pd.DataFrame(added, part.index)], axis=1)
 
 
 def with_random_groups(frame: Any, y: Any, lengths: tuple[int, ...]) -> Any:

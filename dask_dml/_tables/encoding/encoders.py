@@ -18,7 +18,7 @@ from __future__ import annotations
 import difflib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
@@ -71,7 +71,7 @@ RowMask: TypeAlias = NDArray[np.bool_]
 CLIP_STDS = 5.0
 MISSING = "missing"
 OTHER = "other"
-# Name of the temporary column that holds each training row's group for cross fitting.
+# The names of temporary columns with each training row's group for cross fitting begin with this.
 GROUP_COLUMN = "\0group"
 # Up to this many rows, Python lists are faster to encode than pandas Series.
 FEW_ROWS = 16
@@ -244,7 +244,7 @@ class CategoryEncoder:
     has_missing: bool = False
     is_dense: bool = False
 
-    kind: ClassVar[str] = "categorical"
+    kind: ClassVar[str] = "one-hot"
     expected: ClassVar[str] = ""
 
     @cached_property
@@ -404,6 +404,7 @@ class TimeEncoder:
     - ``training``: the time span of the training data. Times outside it get only the features that
       can be extrapolated. If it is None, all times get all features.
     - ``interval``: if set, adds a feature for the number of days since the time in another column.
+    - ``counts_days``: with ``is_plain``, whether the day count follows the date parts.
     """
 
     column: str
@@ -419,14 +420,20 @@ class TimeEncoder:
     slopes: Sequence[str] = (DAYS,)
     training: TrainingPeriod | None = None
     interval: Interval | None = None
+    counts_days: bool = True
 
-    kind: ClassVar[str] = "time"
+    @property
+    def kind(self) -> str:
+        if self.interval:
+            return "interval"
+        return "trend" if STEADY_TREND in self.slopes else "date"
 
     @cached_property
     def numbers(self) -> Sequence[str]:
         """The names of the numeric features."""
         if self.is_plain:  # LightGBM rejects feature names that contain a colon, and alters spaces
-            return [f"{self.column}.{part.replace(' ', '_')}" for part in (*self.parts, "days")]
+            parts = [*self.parts, DAYS] if self.counts_days else self.parts
+            return [f"{self.column}.{part.replace(' ', '_')}" for part in parts]
         names = [f"days since {self.first}" if slope == DAYS else slope for slope in self.slopes]
         if self.interval:
             names.append(f"days after {self.interval.start}")
@@ -483,7 +490,8 @@ class TimeEncoder:
         if self.is_plain:
             for j, part in enumerate(self.parts):
                 numbers[:, j] = part_values[part]
-            numbers[:, -1] = days - self.center  # The day count follows the date parts.
+            if self.counts_days:
+                numbers[:, -1] = days - self.center
             numbers[is_missing] = np.nan
             return is_missing
 
@@ -580,7 +588,7 @@ class WordEncoder:
     column: str
     width: int
 
-    kind: ClassVar[str] = "words"
+    kind: ClassVar[str] = "text"
     groups: ClassVar[Sequence[Sequence[str]]] = ()
     expected: ClassVar[str] = ""
 
@@ -735,12 +743,14 @@ class TableEncoder:
     """Encodes a whole table by applying one encoder to each column.
 
     ``dtype`` is the dtype of the numeric features. ``pairs`` lists the interactions between two
-    columns, whose features come last.
+    columns, whose features come last. While the training rows are encoded, ``fold_columns`` names
+    the temporary column with the folds of each column that has target means.
     """
 
     encoders: Sequence[Encoder]
     dtype: DTypeLike = np.float32
     pairs: Sequence[Pair] = ()
+    fold_columns: Mapping[str, str] = field(default_factory=dict)
 
     def __getstate__(self) -> dict[str, Any]:
         # The cached properties are left out, since skops rejects their pandas objects.
@@ -804,15 +814,15 @@ class TableEncoder:
         else:
             columns = self._read_columns(table)
             n_rows = len(table)
-        cross_fitting_groups = np.asarray(table[GROUP_COLUMN]) if GROUP_COLUMN in columns else None
 
         # The encoders write column by column, which is several times faster in Fortran order.
         numbers = np.zeros((n_rows, self.n_numbers), self.dtype, order="F")
         codes = np.full((n_rows, len(self.sizes)), NO_CATEGORY, np.int32, order="F")
         for encoder, numbers_out, codes_out in self._iter_output_views(numbers, codes):
             values = columns[encoder.column]
-            if isinstance(encoder, HighCardinalityEncoder):
-                unusable = encoder.encode(values, numbers_out, codes_out, cross_fitting_groups)
+            if isinstance(encoder, HighCardinalityEncoder) and encoder.column in self.fold_columns:
+                folds = np.asarray(table[self.fold_columns[encoder.column]])
+                unusable = encoder.encode(values, numbers_out, codes_out, folds)
             else:
                 unusable = encoder.encode(values, numbers_out, codes_out)
             if inspect is not None:
@@ -847,7 +857,7 @@ class TableEncoder:
         """Return the columns that are needed: as lists if they are short, and else as Series."""
         names = [str(name) for name in frame.columns.tolist()]
         self.check_columns(names)
-        needed = [j for j, name in enumerate(names) if name in self.columns or name == GROUP_COLUMN]
+        needed = [j for j, name in enumerate(names) if name in self.columns]
         if len(frame) > FEW_ROWS:
             return {names[j]: frame.iloc[:, j] for j in needed}
         arrays = column_arrays(frame)

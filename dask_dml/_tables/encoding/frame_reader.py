@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from functools import cached_property
 from typing import Any, NamedTuple
 
@@ -143,13 +143,15 @@ class FrameReader:
     def _arrays(self) -> list[Any]:
         return column_arrays(self._frame)
 
-    def hash_rows(self) -> RowHashes:
+    def hash_rows(self, ignored: Collection[str] = ()) -> RowHashes:
         """Hash each row's values, regardless of their dtypes and of the order of the columns.
 
         A hash is a sum over the columns: the bits of the value times an odd factor, which comes
-        from the column's name. Missing values are masked, and so add nothing, like nested ones.
+        from the column's name. Missing values are masked, and so add nothing, like nested ones
+        and the ``ignored`` columns.
         """
         factors = hash_names(pa.array(self.names, pa.large_string())) | np.uint64(1)
+        factors[[name in ignored for name in self.names]] = 0
         hashes = np.zeros(len(self._frame), np.uint64)
         for j in self.list_columns(CATEGORY):
             categories = self.read_categories(j)

@@ -17,19 +17,20 @@ from dask_dml._partitions.values.category_keys import ABSENT, Keys, get_buffers,
 from dask_dml._partitions.values.dtypes import category_name
 from dask_dml._tables.encoding.category_counts import CategoryCounts
 from dask_dml._tables.encoding.category_table import MISSING_POSITION, CategoryTable, hash_respelled
+from dask_dml._tables.encoding.credibility import estimate_credibility
+from dask_dml._tables.encoding.folds import N_FOLDS, ByValues, Folds
+from dask_dml._tables.encoding.summaries import SummaryOptions
 from dask_dml._tables.encoding.target_sums import (
     TargetSums,
-    differ_significantly,
-    estimate_smoothing,
     select_training_groups,
     shrink_means,
 )
 from dask_dml._utils.typing import Array
 
-N_FOLDS = 5
-# Two rows of a category may share their fold this often. By chance, they do in 1 of `N_FOLDS`.
-_MAX_CLUMPING = 0.3
-_CLUMPING_SAMPLE = 10_000  # the number of categories on which that is measured
+# Folds are of no use if fewer than this share of the repeated categories span independent ones.
+_MIN_COMPARED = 0.1
+# The folds of fewer categories than this cannot show that even large differences are significant.
+_MIN_TESTED = 20
 # At most this many classes get a feature each. A numeric target with more values is continuous.
 MAX_CLASSES = 10
 # A table of up to this many categories keeps their names, and so can be exported.
@@ -40,8 +41,6 @@ _MIN_WEIGHT = 0.05
 _ALWAYS_KEPT = 10_000
 # A table has at most this many values for each fold, which limits it if there are many classes.
 _MAX_VALUES = 2**20
-# With less smoothing than this, the category explains over 95 % of the variance of the target.
-_DETERMINING_SMOOTHING = 0.05
 # Means this many times larger than their spread stay centered, or float32 would merge them.
 _MAX_OFFSET_RATIO = 1e3
 
@@ -65,9 +64,13 @@ class TargetMeans:
 
     - ``sums``: a set for each key, and a last one for the rows that only count towards the prior.
     - ``labels``, ``smoothing``: for each feature, its class (None for a continuous target) and the
-      weight of the prior, in rows.
+      weight of the prior.
     - ``for_trees``: whether the features are the means themselves, with NaN for missing values.
       Otherwise they are standardized, and missing values become 0.
+    - ``folds``: how the rows were divided for ``sums``.
+    - ``is_confined``: whether the categories hardly occur in two independent folds, so that a model
+      could not learn from their means.
+    - ``is_significant``, ``do_rows_agree``: see `Credibility`.
     """
 
     features: Sequence[str]
@@ -76,17 +79,10 @@ class TargetMeans:
     labels: Sequence[object]
     smoothing: Sequence[float]
     for_trees: bool
-
-    @property
-    def has_clumped_folds(self) -> bool:
-        """Whether the rows of a category tend to share a fold, so that no other fold has any."""
-        sample = np.arange(min(len(self.keys), _CLUMPING_SAMPLE))  # The order of keys is random.
-        return self.sums.take(sample).measure_clumping() > _MAX_CLUMPING
-
-    @property
-    def determines_target(self) -> bool:
-        """Whether the rows of a category nearly all share their target, like an order's lines."""
-        return min(self.smoothing) < _DETERMINING_SMOOTHING
+    folds: Folds
+    is_confined: bool
+    is_significant: bool
+    do_rows_agree: bool
 
     def tabulate(self, folds: Sequence[int | None]) -> CategoryTable:
         """Return each category's target means, in one version for each of ``folds``.
@@ -119,7 +115,7 @@ class TargetMeans:
         # The prior is the mean outside the fold, so it is low if the fold's own targets are high.
         # Subtracting it avoids that leak. The last mean belongs to no category.
         effects = means[:-1] - prior
-        if fold is not None and self.determines_target:
+        if fold is not None and self.do_rows_agree:
             # The model would rely on this feature alone, and fail on new categories. So each
             # category is treated as unseen in one fold, which its hash selects.
             effects[self.keys % N_FOLDS == fold] = 0.0
@@ -132,20 +128,12 @@ def has_unencoded_classes(counts: CategoryCounts) -> bool:
     return labels is not None and len(labels) > MAX_CLASSES
 
 
-def measure_smoothing(counts: CategoryCounts) -> float:
-    """Return how many rows a category needs before its mean target tells more than the prior."""
-    assert counts.target is not None
-    sums = counts.target.take(_select_repeated(counts, np.arange(len(counts))))
-    return min(estimate_smoothing(sums.compute_moments(label)) for label in _choose_labels(sums))
-
-
-def _select_repeated(counts: CategoryCounts, among: NDArray[np.intp]) -> NDArray[np.intp]:
-    """Return those of the category positions ``among`` that have more than one row."""
-    return among[counts.counts[among] > 1]
-
-
 def fit_target_means(
-    column: str, counts: CategoryCounts, excluded: Sequence[str], for_trees: bool
+    column: str,
+    counts: CategoryCounts,
+    excluded: Sequence[str],
+    for_trees: bool,
+    summarized: SummaryOptions,
 ) -> tuple[TargetMeans, PackedNames | None]:
     """Fit the target means of a column's categories, apart from the ``excluded`` ones.
 
@@ -154,13 +142,18 @@ def fit_target_means(
     assert counts.target is not None
     included = np.delete(np.arange(len(counts)), counts.locate(excluded))
     labels = _choose_labels(counts.target)
-    # The smoothing is estimated from the categories that have more than one row.
-    repeated_sums = counts.target.take(_select_repeated(counts, included))
-    moments = [repeated_sums.compute_moments(label) for label in labels]
-    smoothing = list(map(estimate_smoothing, moments))
+    sums = counts.target.take(included)
+    n_rows = counts.counts[included]
+    estimates = [estimate_credibility(sums, n_rows, label, summarized.folds) for label in labels]
+    smoothing = [estimate.smoothing for estimate in estimates]
+    is_significant = any(estimate.is_significant for estimate in estimates)
+    are_few_compared = estimates[0].n_compared < _MIN_COMPARED * int(np.sum(n_rows > 1))
+    # Weighted rows that differ only in their target are the counts of one cell, and stay together.
+    may_part_rows = isinstance(summarized.folds, ByValues) and not summarized.is_weighted
+    has_few_distinct_rows = may_part_rows and estimates[0].is_crowded
 
-    kept = _select_worth_keeping(counts, included, smoothing)
-    if for_trees and not any(map(differ_significantly, moments)):
+    kept = included[_select_worth_keeping(sums, smoothing)]
+    if for_trees and not is_significant and len(kept) >= _MIN_TESTED:
         kept = kept[:0]  # Trees would split on noise, however far it is shrunk.
     kept, keys = _sort_by_key(counts, kept)
 
@@ -168,6 +161,8 @@ def fit_target_means(
         statistics = [f"share of {category_name(label)}" for label in labels]
     else:
         statistics = ["target mean"]
+    if summarized.is_weighted:  # Models tell by the name; see `check_target_means`.
+        statistics = [f"weighted {statistic}" for statistic in statistics]
     means = TargetMeans(
         features=_name_features(column, statistics, for_trees),
         keys=keys,
@@ -175,24 +170,24 @@ def fit_target_means(
         labels=labels,
         smoothing=smoothing,
         for_trees=for_trees,
+        folds=summarized.folds,
+        is_confined=are_few_compared or has_few_distinct_rows,
+        is_significant=is_significant,
+        do_rows_agree=all(estimate.do_rows_agree for estimate in estimates),
     )
     return means, _pack_names(counts, kept)
 
 
-def _select_worth_keeping(
-    counts: CategoryCounts, among: NDArray[np.intp], smoothing: Sequence[float]
-) -> NDArray[np.intp]:
-    """Return those of the category positions ``among`` that are frequent enough for the table.
+def _select_worth_keeping(sums: TargetSums, smoothing: Sequence[float]) -> NDArray[np.intp]:
+    """Return the positions of the categories that are frequent enough for the table.
 
     The means of the rarest would hardly differ from the prior. ``smoothing`` is given by feature.
     """
+    weights = sums.compute_weights()
     # A category's own mean has the weight n / (n + smoothing), or about n / smoothing if it is low.
-    min_rows = _MIN_WEIGHT * min(smoothing)
-    n_with_enough_rows = np.count_nonzero(counts.counts >= min_rows)
-    max_categories = _MAX_VALUES // len(smoothing)
-    n_kept = int(np.clip(n_with_enough_rows, _ALWAYS_KEPT, max_categories))
-    is_frequent = counts.select_frequent(n_kept)
-    return among[is_frequent[among]]
+    n_with_enough_rows = np.count_nonzero(weights >= _MIN_WEIGHT * min(smoothing))
+    n_kept = np.clip(n_with_enough_rows, _ALWAYS_KEPT, _MAX_VALUES // len(smoothing))
+    return np.argsort(-weights, kind="stable")[:n_kept]
 
 
 def _pool_sums(
@@ -225,7 +220,7 @@ def fit_frequencies(
     Also returns the names of the table's categories, or None if they are too many to export.
     """
     included = np.delete(np.arange(len(counts)), counts.locate(excluded))
-    kept, keys = _sort_by_key(counts, _select_repeated(counts, included))
+    kept, keys = _sort_by_key(counts, included[counts.counts[included] > 1])
     n_rows = counts.counts[kept]
     if for_trees:
         frequencies = n_rows.astype(np.float64)
@@ -263,7 +258,7 @@ def _name_features(column: str, statistics: Sequence[str], for_trees: bool) -> l
 
 def _compute_scale(values: Array, n_rows: NDArray[np.number]) -> float:
     """Return the root mean square over the rows, or 1 if that is zero."""
-    return float(np.sqrt((n_rows * values**2).sum() / max(n_rows.sum(), 1))) or 1.0
+    return float(np.sqrt((n_rows * values**2).sum() / (n_rows.sum() or 1))) or 1.0
 
 
 def _sort_by_key(counts: CategoryCounts, kept: NDArray[np.intp]) -> tuple[NDArray[np.intp], Keys]:

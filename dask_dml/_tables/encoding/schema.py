@@ -49,7 +49,6 @@ from dask_dml._partitions.values.parse_warnings import (
     warn_of_columns,
 )
 from dask_dml._tables.encoding.encoders import (
-    GROUP_COLUMN,
     CategoryEncoder,
     Encoder,
     FrameEncoder,
@@ -538,8 +537,8 @@ def _encode_lazily(
     from dask_dml._compat.dask import map_with_position
 
     encoder.check_columns(table.columns)
-    # Only these columns need to be read. `GROUP_COLUMN` exists only during cross fitting.
-    used = {*encoder.columns, GROUP_COLUMN}
+    # Only these columns need to be read.
+    used = {*encoder.columns, *encoder.fold_columns.values()}
     table = table[[name for name in table.columns if str(name) in used]]
     encode = partial(_encode_partition, encoder)
     if check is not None and check.raises:

@@ -7,18 +7,18 @@ import re
 import sys
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
-from typing import Any, Literal, NamedTuple
+from dataclasses import dataclass, field, replace
+from itertools import compress
+from typing import Any, Literal
 
 import numpy as np
-import pandas as pd
 import pyarrow as pa
 from numpy.typing import NDArray
 from pyarrow import compute
 
-from dask_dml._numerics.matrix.statistics import ColumnStatistics
+from dask_dml._numerics.matrix.statistics import ColumnStatistics, value_statistics
 from dask_dml._partitions.values import parse_text
-from dask_dml._partitions.values.dates import DAY_OF_MONTH, Days, TrainingPeriod
+from dask_dml._partitions.values.dates import DAY_OF_MONTH, DAYS, STEADY_TREND, TrainingPeriod
 from dask_dml._partitions.values.dtypes import (
     ANY_FORM,
     NEARLY_ALL,
@@ -34,6 +34,7 @@ from dask_dml._tables.encoding.category_counts import CategoryCounts
 from dask_dml._tables.encoding.encoders import MISSING, OTHER, Encoder, NumberEncoder, TimeEncoder
 from dask_dml._tables.encoding.high_cardinality import PackedNames, TargetMeans
 from dask_dml._tables.encoding.summaries import Calendar, ColumnSummary, TableSummary
+from dask_dml.errors import DataError
 
 # A column that averages at least this many words per value is free text rather than categorical.
 _FREE_TEXT_WORDS = 3.0
@@ -55,10 +56,9 @@ _SECOND = 1 / 86_400  # in days
 _MAX_BINS = 10
 _MAX_PERIODS = 32
 _BIN_ROWS_FACTOR = 10
-# Two datetime columns count as related, like order and delivery dates, if their Spearman
-# correlation exceeds this. One of them is then encoded as its difference from the other.
-_MIN_CORRELATION = 0.5
-_MIN_ROWS_FOR_CORRELATION = 10
+# The feature of a steady trend is enlarged by up to this factor, so that regularization leaves
+# little of the trend to the one-hot years and months, which do not extrapolate it.
+_TREND_EMPHASIS = 3.0
 # At most this many numeric columns get a missing-value indicator. Without the limit, wide tables
 # would take twice the memory.
 _MAX_MISSING_INDICATORS = 100
@@ -84,21 +84,18 @@ _MOSTLY_DISTINCT = 0.8
 # Distinct integers are row numbers if there are at least this many, with at most this mean step.
 _MIN_ROW_NUMBERS = 1_000
 _MAX_ROW_NUMBER_STEP = 10
-# A counter of time may be this many of its steps off a line, because of weekends or summer time.
-_COUNTER_TOLERANCE = 1.5
-_MIN_COUNTER_VALUES = 5
-# If rows are evenly spaced in time, only its name tells a row number from a counter of time.
-_ROW_NUMBER_NAME = re.compile(
-    r"(?i:|index|level_\d+|unnamed: \d+|row[ _]?(id|index|no|nr|num|number|names)?|(.*[ _])?id)"
-    r"|.*[a-z]I[dD]"
-)
+
+CATEGORY_KINDS = ("category", "one-hot", "target", "frequency")
+DATE_KINDS = ("date", "calendar", "trend", "interval")
+KINDS = ("number", *CATEGORY_KINDS, *DATE_KINDS, "text", "vector", "drop")
+DROPPED_ON_REQUEST = "as requested"
 
 
 @dataclass(frozen=True)
 class EncoderOptions:
     """The parameters of `TableVectorizer` that affect the choice of encoders.
 
-    ``adapts_frequency`` allows a higher ``min_frequency`` for columns that have target means.
+    ``adapts_frequency`` says that the user has left ``min_frequency`` to us.
     """
 
     min_frequency: int
@@ -108,6 +105,8 @@ class EncoderOptions:
     splines: bool = False
     interactions: bool = False
     adapts_frequency: bool = False
+    encodings: Mapping[str, str] = field(default_factory=dict)
+    high_cardinality: str = "target"
 
 
 @dataclass(frozen=True)
@@ -132,9 +131,8 @@ class EncoderChoice:
 
 def choose_encoders(table: TableSummary, options: EncoderOptions) -> list[EncoderChoice]:
     """Choose an encoder for each column of a table."""
-    choices = [_choose(name, table, options) for name in table.columns]
-    choices = _relate_times(choices, table)
-    choices = _drop_row_numbers(choices, table)
+    choices = [choose_encoder(name, table, options) for name in table.columns]
+    choices = _measure_intervals(choices, table, options)
     return _limit_missing_indicators(choices, table)
 
 
@@ -166,46 +164,88 @@ def _leave_out(name: str, reason: str) -> EncoderChoice:
     return EncoderChoice(name, encoder=None, reason=reason)
 
 
-def _choose(name: str, table: TableSummary, options: EncoderOptions) -> EncoderChoice:
-    """Try to read a column as times, then as numbers, and otherwise as categories."""
+def choose_encoder(name: str, table: TableSummary, options: EncoderOptions) -> EncoderChoice:
+    """Encode a column as the user asks, or else as dates, as numbers, or at last as categories."""
     column = table.columns[name]
+    kind = options.encodings.get(name)
+    if kind == "drop":
+        return _leave_out(name, DROPPED_ON_REQUEST)
     n_not_null = table.n_rows - column.n_missing
     if n_not_null == column.n_infinite:
         return _leave_out(name, "no row has a finite value" if n_not_null else "no row has a value")
+
+    choice = None
     if column.nested is not None:
-        return _choose_vector(name, column.nested, column.n_missing, options)
-    # These rows hold text such as "NA".
-    n_marked_missing = column.text.patterns.total() - column.text.known.total()
-    n_given = n_not_null - n_marked_missing - column.n_infinite
-
-    time_form = _select_time_format(column)
-    times = table.times(name, time_form)
-    # Here and for numbers, `unread` is None if too few values parse, and else a warning or "".
-    unread = _describe_unparsed(
-        column, time_form, n_rows=table.n_rows, n_given=n_given, n_read=times.days.n_finite
-    )
-    if unread is not None:
-        return _choose_time(name, table, options, times=times, form=time_form, unread=unread)
-    # No single format fits. Dates are then usable only as categories, if there are few.
-    is_mostly_dates = 2 * column.text.times.total() > n_given
-    if is_mostly_dates and len(column.categories) > _FEW_NUMBERS:
-        return _leave_out(name, _describe_ambiguous_dates(column))
-
-    if column.type == "durations":
-        number_form = parse_text.DURATION
-    else:
-        number_form = parse_text.guess_number_format(column.text) or ANY_FORM
-    numbers = table.numbers(name, number_form)
-    unread = _describe_unparsed(
-        column, number_form, n_rows=table.n_rows, n_given=n_given, n_read=numbers.n_finite
-    )
-    do_numbers_vary = numbers.minimum < numbers.maximum
-    if unread is not None and do_numbers_vary and not _has_long_digits(column):
-        return _choose_number(
-            name, table, options, numbers=numbers, form=number_form, unread=unread
+        if kind in (None, "vector"):
+            choice = _choose_vector(name, column.nested, column.n_missing, options)
+    elif kind is None:
+        choice = (
+            _try_times(name, table, options)
+            or _try_numbers(name, table, options)
+            or _choose_categories(name, table, options)
         )
+    elif kind in DATE_KINDS:
+        choice = _try_times(name, table, options)
+    elif kind == "number":
+        choice = _try_numbers(name, table, options)
+    elif kind in CATEGORY_KINDS:
+        choice = _choose_categories(name, table, options)
+    elif kind == "text" and len(column.name_counts):
+        choice = _hash_words(name)
+    if choice is None:
+        examples = ", ".join(map(repr, column.name_counts.most_common(3)))
+        values = f"values such as {examples}" if examples else f"values of the type {column.type}"
+        raise _cannot_encode(name, kind, f"it has {values}: convert them, or choose another kind")
+    return choice
 
-    return _choose_categories(name, column, table.n_rows, options)
+
+def _cannot_encode(name: str, kind: str | None, problem: str) -> DataError:
+    return DataError(f"encodings asks for {kind!r} in column {name!r}, but {problem}")
+
+
+def _count_given(column: ColumnSummary, n_rows: int) -> int:
+    """Count the rows that have a finite value, other than text such as "NA"."""
+    n_marked_missing = column.text.patterns.total() - column.text.known.total()
+    return n_rows - column.n_missing - n_marked_missing - column.n_infinite
+
+
+def _try_times(name: str, table: TableSummary, options: EncoderOptions) -> EncoderChoice | None:
+    column = table.columns[name]
+    form = select_time_format(column)
+    times = table.times(name, form)
+    unread = _describe_unparsed(name, table, options, form=form, n_read=times.days.n_finite)
+    if unread is not None:
+        return _choose_time(name, table, options, times=times, form=form, unread=unread)
+    # No single format fits. Dates are then usable only as categories, if there are few.
+    is_mostly_dates = 2 * column.text.times.total() > _count_given(column, table.n_rows)
+    if is_mostly_dates and len(column.categories) > _FEW_NUMBERS and name not in options.encodings:
+        return _leave_out(name, _describe_ambiguous_dates(column))
+    return None
+
+
+def _try_numbers(name: str, table: TableSummary, options: EncoderOptions) -> EncoderChoice | None:
+    column = table.columns[name]
+    is_requested = name in options.encodings
+    if column.type == "durations":
+        form = parse_text.DURATION
+    else:
+        form = parse_text.guess_number_format(column.text) or ANY_FORM
+    numbers = table.numbers(name, form)
+    if is_requested and (n_padded := _count_padded(column)):
+        sample = table.sampled(name, form)
+        n_numbers = column.numbers.n_finite + parse_text.count_numeric_rows(column.text, form)
+        numbers = value_statistics(sample[np.isfinite(sample)]).with_weight(n_numbers + n_padded)
+    unread = _describe_unparsed(name, table, options, form=form, n_read=numbers.n_finite)
+    if unread is None or (_has_long_digits(column) and not is_requested):
+        return None
+    if not numbers.minimum < numbers.maximum:
+        return _choose_categories(name, table, replace(options, encodings={}))
+    # A missing value makes pandas store integer ids as floats.
+    may_be_integers = column.type not in ("float", "single") or column.n_missing > 0
+    if may_be_integers and not is_requested and resembles_row_numbers(name, form, table):
+        reason = f"an id: every row has its own integer, such as {numbers.minimum:.0f}"
+        return _leave_out(name, reason)
+    return _choose_number(name, table, options, numbers=numbers, form=form, unread=unread)
 
 
 def _choose_vector(
@@ -237,49 +277,12 @@ def _describe_ambiguous_dates(column: ColumnSummary) -> str:
     )
 
 
-def _drop_row_numbers(choices: list[EncoderChoice], table: TableSummary) -> list[EncoderChoice]:
-    """Leave out the numeric columns that merely number the rows."""
-    time_encoders = [
-        choice.encoder for choice in choices if isinstance(choice.encoder, TimeEncoder)
-    ]
-    adapted = []
-    for choice in choices:
-        encoder = choice.encoder
-        if isinstance(encoder, NumberEncoder) and _is_row_number(encoder, table, time_encoders):
-            first = table.numbers(choice.column, encoder.form).minimum
-            reason = f"an id: every row has its own integer, such as {first:.0f}"
-            choice = _leave_out(choice.column, reason)
-        adapted.append(choice)
-    return adapted
-
-
-def _is_row_number(
-    encoder: NumberEncoder, table: TableSummary, time_encoders: Sequence[TimeEncoder]
-) -> bool:
-    """Whether a column merely numbers the rows.
-
-    A column of floats without missing values is kept as a feature. So is one that counts time along
-    a datetime column, unless its name suggests an id.
-    """
-    if not resembles_row_numbers(encoder, table):
-        return False
-    column = table.columns[encoder.column]
-    # A missing value makes pandas store integer ids as floats.
-    if column.type in ("float", "single") and not column.n_missing:
-        return False
-    if _ROW_NUMBER_NAME.fullmatch(encoder.column):
-        return True
-    sample = table.sampled(encoder.column, encoder.form)
-    days_by_column = (table.sampled_days(time.column, time.form) for time in time_encoders)
-    return not any(counts_time(sample, days) for days in days_by_column)
-
-
-def resembles_row_numbers(encoder: NumberEncoder, table: TableSummary) -> bool:
+def resembles_row_numbers(name: str, form: NumberFormat, table: TableSummary) -> bool:
     """Whether a column holds many distinct whole numbers, with few gaps between them."""
-    if not table.columns[encoder.column].is_id_like:
+    if not table.columns[name].is_id_like:
         return False
-    numbers = table.numbers(encoder.column, encoder.form)
-    sample = table.sampled(encoder.column, encoder.form)
+    numbers = table.numbers(name, form)
+    sample = table.sampled(name, form)
     sample = sample[np.isfinite(sample)]
     n_possible = numbers.maximum - numbers.minimum + 1
     is_dense = numbers.n_finite <= n_possible <= _MAX_ROW_NUMBER_STEP * numbers.n_finite
@@ -288,22 +291,9 @@ def resembles_row_numbers(encoder: NumberEncoder, table: TableSummary) -> bool:
     return bool(numbers.n_finite >= _MIN_ROW_NUMBERS and is_dense and are_distinct and are_whole)
 
 
-def counts_time(numbers: NDArray[np.float64], days: Days) -> bool:
-    """Whether numbers count the days, hours or other units of a datetime column.
-
-    A correlation is not enough, since the row numbers of any table that is sorted by time have one.
-    """
-    is_known = np.isfinite(numbers) & np.isfinite(days)
-    numbers = numbers[is_known]
-    days = days[is_known]
-    distinct = np.unique(numbers)
-    differs_at_equal_times = len(np.unique(days)) < _NEARLY_UNIQUE * len(distinct)
-    if len(distinct) < _MIN_COUNTER_VALUES or differs_at_equal_times:
-        return False
-    # A counter is a linear function of time, up to a tolerance relative to its smallest step.
-    line = np.polynomial.Polynomial.fit(days, numbers, deg=1)
-    step = np.diff(distinct).min()
-    return bool(np.abs(numbers - line(days)).max() <= _COUNTER_TOLERANCE * step)
+def _count_padded(column: ColumnSummary) -> int:
+    """Count the rows with text such as "01067", which is a number only on request."""
+    return sum(n for text, n in column.text.patterns.items() if re.fullmatch("0[09]{2,}", text))
 
 
 def _has_long_digits(column: ColumnSummary) -> bool:
@@ -316,7 +306,7 @@ def _has_long_digits(column: ColumnSummary) -> bool:
     return n_long > 0 and 2 * n_long > column.text.n_known
 
 
-def _select_time_format(column: ColumnSummary) -> str:
+def select_time_format(column: ColumnSummary) -> str:
     """Return the datetime format that parses the most rows.
 
     The result is ISO 8601 if the column is not text, and also if several formats tie, since the
@@ -330,14 +320,21 @@ def _select_time_format(column: ColumnSummary) -> str:
 
 
 def _describe_unparsed(
-    column: ColumnSummary, form: str | NumberFormat, *, n_rows: int, n_given: int, n_read: int
+    name: str,
+    table: TableSummary,
+    options: EncoderOptions,
+    *,
+    form: str | NumberFormat,
+    n_read: int,
 ) -> str | None:
     """Return a warning message about the values that cannot be parsed in the format ``form``.
 
     The result is "" if all values parse. It is None if so many fail that the format should not be
     used. Failures are tolerated if nearly all rows parse, or if most rows and nearly all distinct
-    values parse. ``n_given`` is the number of rows with a value, and ``n_read`` of them parse.
+    values parse. Most rows are enough if the user has named the kind. ``n_read`` rows parse.
     """
+    column = table.columns[name]
+    n_given = _count_given(column, table.n_rows)
     if n_read == 0 or 2 * n_read <= n_given:
         return None
     if n_read >= n_given:
@@ -361,14 +358,14 @@ def _describe_unparsed(
         n_distinct += _FEW_TEXTS
     do_many_rows_fail = n_read < NEARLY_ALL * n_given
     do_many_values_fail = len(unread_values) > (1.0 - NEARLY_ALL) * n_distinct
-    if do_many_rows_fail and do_many_values_fail:
+    if do_many_rows_fail and do_many_values_fail and name not in options.encodings:
         return None
 
     counts = categories.counts[is_given][is_unread]
     most_frequent = unread_values.filter(counts == counts.max(initial=0))
     example = compute.min(most_frequent).as_py() or ""
     n_values = 0 if categories.n_uncounted else len(unread_values)  # 0 means unknown.
-    return describe_unparsed(n_given - n_read, n_rows, n_values, repr(example))
+    return describe_unparsed(n_given - n_read, table.n_rows, n_values, repr(example))
 
 
 def _reason(first: str, others: Mapping[str, int]) -> str:
@@ -398,9 +395,10 @@ def _choose_time(
     training = TrainingPeriod.of_rows(days.minimum, days.maximum, days.n_finite)
     date_parts = times.varying_parts
     slopes = training.choose_slopes(date_parts, has_periods=bool(periods))
-    # The day of the month is never one-hot encoded, so only trees get it as a date part.
-    keeps_day_of_month = for_trees and training.repeats(DAY_OF_MONTH)
-    if not keeps_day_of_month:
+    kind = options.encodings.get(name)
+    # Until the same dates have come round again, trees would use these to memorize single days.
+    has_days = kind == "calendar" or (for_trees and training.compares_years)
+    if not has_days:
         date_parts.pop(DAY_OF_MONTH, None)
     encoder = TimeEncoder(
         column=name,
@@ -415,6 +413,7 @@ def _choose_time(
         periods=periods,
         slopes=slopes,
         training=None if for_trees else training,
+        counts_days=has_days or DAYS in slopes,  # In a few weeks, months cannot show a trend.
     )
 
     last_date = np.datetime64(int(np.floor(days.maximum)), "D")
@@ -424,76 +423,56 @@ def _choose_time(
         reason += f", in {len(periods)} periods of {period_days} days"
     if not (for_trees or training.repeats("month")):
         reason += "; too short to extrapolate seasons"
+    if kind == "trend":
+        encoder = _with_trend(encoder, training)
+        reason += "; a steady trend is extrapolated"
     return EncoderChoice(name, encoder, _reason(reason, {"missing": n_missing}), unread)
 
 
-class _TimeColumn(NamedTuple):
-    encoder: TimeEncoder
-    training: TrainingPeriod
-    n_missing: int
-
-
-def _relate_times(choices: list[EncoderChoice], table: TableSummary) -> list[EncoderChoice]:
-    """Encode each datetime column that is correlated with another as the difference of the two.
-
-    Otherwise the calendar features of both columns would be nearly collinear, yet cover different
-    date ranges. The column with the fewest missing values serves as the reference, and keeps all
-    its calendar features. In a tie, the column with the shortest date range is the reference.
-
-    Encoders for trees, which have no ``training``, are left as they are.
-    """
-    time_columns = [
-        _TimeColumn(choice.encoder, choice.encoder.training, table.columns[choice.column].n_missing)
-        for choice in choices
-        if isinstance(choice.encoder, TimeEncoder) and choice.encoder.training
-    ]
-    if len(time_columns) < 2:
-        return choices
-    time_columns.sort(key=lambda time: (time.n_missing, time.training.n_days))
-
-    by_column = {choice.column: choice for choice in choices}
-    reference_days: dict[str, Days] = {}
-    for time in time_columns:
-        name = time.encoder.column
-        days = table.sampled_days(name, time.encoder.form)
-        related = (
-            other for other in reference_days if _advance_together(reference_days[other], days)
-        )
-        reference = next(related, None)
-        if reference is None:
-            reference_days[name] = days
-        else:
-            by_column[name] = _as_interval(
-                by_column[name], time, reference, days - reference_days[reference]
-            )
-    return list(by_column.values())
-
-
-def _as_interval(choice: EncoderChoice, time: _TimeColumn, start: str, gaps: Days) -> EncoderChoice:
-    """Encode a column by the days since the column ``start``, of which ``gaps`` is a sample."""
-    center = float(np.nanmean(gaps))
-    deviation = float(np.nanstd(gaps))
-    do_gaps_vary = deviation > _SECOND
-    # The column `start` already has the features for long-term change, so only cycles stay.
-    encoder = replace(
-        time.encoder,
-        parts=time.training.choose_cycles(time.encoder.parts),
-        periods=(),
-        slopes=(),
-        interval=encoders.Interval(start, center, scale=deviation if do_gaps_vary else 1.0),
+def _with_trend(encoder: TimeEncoder, training: TrainingPeriod) -> TimeEncoder:
+    """Return an encoder that extrapolates a steady trend, however short the training period."""
+    return replace(
+        encoder,
+        training=replace(training, has_short_trend=not training.repeats("month")),
+        slopes=[STEADY_TREND, DAY_OF_MONTH] if DAY_OF_MONTH in encoder.slopes else [STEADY_TREND],
+        # Round numbers keep the trend exact in float32. Without a penalty, a model would otherwise
+        # fit the rounding errors, which are all that tells it from the one-hot features.
+        center=float(round(encoder.center)),
+        scale=2.0 ** math.ceil(math.log2(encoder.scale / _TREND_EMPHASIS)),
     )
-    reason = f"times that advance with {start!r}, {center:.3g} days after it on average"
-    return replace(choice, encoder=encoder, reason=reason)
 
 
-def _advance_together(first: NDArray[np.float64], second: NDArray[np.float64]) -> bool:
-    """Whether two datetime columns, given in days, are positively correlated.
-
-    We use the rank correlation because it is robust to placeholder dates such as 9999-12-31.
-    """
-    both = pd.DataFrame({"first": first, "second": second}).dropna()
-    correlation = both.corr("spearman", min_periods=_MIN_ROWS_FOR_CORRELATION).to_numpy()[0, 1]
-    return bool(correlation > _MIN_CORRELATION)
+def _measure_intervals(
+    choices: list[EncoderChoice], table: TableSummary, options: EncoderOptions
+) -> list[EncoderChoice]:
+    """Encode each column of the kind "interval" by the days since the first other date column."""
+    by_column = {choice.column: choice for choice in choices}
+    dates = [choice.encoder for choice in choices if isinstance(choice.encoder, TimeEncoder)]
+    ends = [date for date in dates if options.encodings.get(date.column) == "interval"]
+    start = next((date for date in dates if date not in ends), None)
+    for end in ends:
+        name = end.column
+        if start is None:
+            raise _cannot_encode(name, "interval", "X has no other dates to count from: use 'date'")
+        gaps = table.sampled_days(name, end.form) - table.sampled_days(start.column, start.form)
+        if np.isnan(gaps).all():
+            raise _cannot_encode(name, "interval", f"its rows lack {start.column!r}: use 'date'")
+        center = float(np.nanmean(gaps))
+        deviation = float(np.nanstd(gaps))
+        assert end.training is not None
+        # The column `start` already has the features for long-term change, so only cycles stay.
+        encoder = replace(
+            end,
+            parts=end.training.choose_cycles(end.parts),
+            periods=(),
+            slopes=(),
+            interval=encoders.Interval(
+                start.column, center, scale=deviation if deviation > _SECOND else 1.0
+            ),
+        )
+        reason = f"times that are {center:.3g} days after {start.column!r} on average"
+        by_column[name] = replace(by_column[name], encoder=encoder, reason=reason)
+    return list(by_column.values())
 
 
 def _split_into_periods(days: ColumnStatistics, options: EncoderOptions) -> list[int]:
@@ -637,66 +616,89 @@ def _sort_categories(names: list[str]) -> list[str]:
     return numeric + sorted(set(names).difference(numeric))
 
 
-def _choose_categories(
-    name: str, column: ColumnSummary, n_rows: int, options: EncoderOptions
-) -> EncoderChoice:
+def _hash_words(name: str) -> EncoderChoice:
+    return EncoderChoice(
+        name, encoders.WordEncoder(name, _HASHED_WIDTH), "free text, as hashed words"
+    )
+
+
+def _choose_categories(name: str, table: TableSummary, options: EncoderOptions) -> EncoderChoice:
     """Encode a column as words, as one-hot features or by target means, or else drop it."""
+    column = table.columns[name]
+    kind = options.encodings.get(name)
+    n_rows = table.n_rows
     n_missing = column.n_missing
     n_known = n_rows - n_missing
     counts = column.categories
-    top_counts = counts.most_common(options.max_categories)
-    example = next(iter(top_counts), "")
+    example = next(iter(counts.most_common(1)), "")
     if counts.n_distinct == 1 and not n_missing:
         return _leave_out(name, f"always {example!r}")
 
-    # Values that are literally "other" or "missing" get no category of their own. They share the
-    # categories of those names that the encoder uses for rare and for missing values.
-    frequent = {
-        category: count
-        for category, count in top_counts.items()
-        if count >= options.min_frequency and category not in (OTHER, MISSING)
-    }
+    frequent = _select_frequent(counts, options.min_frequency, options.max_categories)
     n_rare_values = counts.n_distinct - len(frequent)
     n_frequent_rows = sum(frequent.values())
     n_rare_rows = n_known - n_frequent_rows
 
     # Is it free text?
-    has_words = _count_rare_words(counts, list(frequent)) >= _FREE_TEXT_WORDS
+    has_words = kind is None and _count_rare_words(counts, list(frequent)) >= _FREE_TEXT_WORDS
     are_rare_distinct = n_rare_values >= _MOSTLY_DISTINCT * n_rare_rows
     has_free_text = has_words and are_rare_distinct and n_rare_rows >= _FREE_TEXT_FRACTION * n_known
     is_mostly_words = has_words and 2 * n_rare_rows > n_known
     if options.text == "hash" and (has_free_text or is_mostly_words):
-        encoder = encoders.WordEncoder(name, _HASHED_WIDTH)
-        return EncoderChoice(name, encoder, "free text, as hashed words")
+        return _hash_words(name)
 
     # Do its values repeat enough to learn from?
     do_rare_repeat = n_rare_values < _NEARLY_UNIQUE * n_rare_rows
     frequent_cover_enough = n_frequent_rows >= _MIN_COVERAGE * n_known
     is_learnable = frequent_cover_enough or do_rare_repeat or column.is_categorical
-    if not is_learnable:
+    if kind is None and not is_learnable:
         if has_words:
             return _leave_out(name, "free text; text='hash' turns its words into features")
         return _leave_out(name, f"an id: nearly every row has its own value, such as {example!r}")
 
     # Are one-hot features enough?
     n_usable_rare = n_rare_values if do_rare_repeat else 0
-    has_many = len(frequent) + n_usable_rare > _MANY_CATEGORIES
+    exceeds_byte = len(frequent) + n_usable_rare > _MANY_CATEGORIES
     is_mostly_rare = n_usable_rare >= _MANY_RARE and n_rare_rows >= _RARE_FRACTION * n_known
-    if has_many or is_mostly_rare or not frequent_cover_enough:
-        choice = _choose_high_cardinality(name, column, n_known, frequent, options=options)
-    else:
+    has_many = exceeds_byte or is_mostly_rare or not frequent_cover_enough
+    if kind in (None, "category"):
+        kind = options.high_cardinality if has_many else "one-hot"
+    elif kind == "one-hot" and has_many and counts.n_distinct > options.max_categories:
+        raise _cannot_encode(
+            name,
+            kind,
+            f"it has {counts.n_distinct:,} categories: use 'target', or raise max_categories from "
+            f"{options.max_categories:,}. high_cardinality='one-hot' keeps only the most frequent",
+        )
+    if kind == "drop":
+        return _leave_out(name, DROPPED_ON_REQUEST)
+    if kind == "one-hot":
+        if has_many and options.adapts_frequency:  # Most rows could end up as "other".
+            frequent = _select_frequent(counts, 1, options.max_categories)
         choice = _choose_one_hot(name, column, n_known, frequent)
+    else:
+        choice = _choose_statistic(name, table, options, kind, frequent if has_many else {})
 
     reason = _reason(choice.reason, {"missing": n_missing})
     if counts.n_uncounted:
         reason += f"; counts are estimates, since only {len(counts):,} categories were tracked"
-    warning = choice.unread
+    warning = ""
     if has_free_text:
         warning = (
             f"{n_rare_rows:,} of {n_rows:,} rows have free text, whose words are not used; "
             "text='hash' turns them into features"
         )
     return replace(choice, reason=reason, unread=warning)
+
+
+def _select_frequent(counts: CategoryCounts, min_rows: int, max_categories: int) -> dict[str, int]:
+    # Values that are literally "other" or "missing" get no category of their own. They share the
+    # categories of those names that the encoder uses for rare and for missing values.
+    return {
+        category: count
+        for category, count in counts.most_common(max_categories).items()
+        if count >= min_rows and category not in (OTHER, MISSING)
+    }
 
 
 def _make_one_hot(
@@ -722,23 +724,26 @@ def _choose_one_hot(
     return EncoderChoice(name, _make_one_hot(name, column, n_known, frequent), reason)
 
 
-def _choose_high_cardinality(
-    name: str,
-    column: ColumnSummary,
-    n_known: int,
-    frequent: Mapping[str, int],
-    options: EncoderOptions,
+def _choose_statistic(
+    name: str, table: TableSummary, options: EncoderOptions, kind: str, frequent: Mapping[str, int]
 ) -> EncoderChoice:
     """Encode a column by its target means or frequencies, and its frequent categories as codes.
 
     If the frequent categories cover all rows, plain one-hot encoding is used instead.
     """
+    column = table.columns[name]
     counts = column.categories
-    has_target = counts.target is not None and counts.target.matrix.nnz > 0
-    n_frequent_before = len(frequent)
-    if has_target and options.adapts_frequency:
-        min_rows = _adapt_min_frequency(counts, n_known, options)
-        frequent = {category: count for category, count in frequent.items() if count >= min_rows}
+    n_known = table.n_rows - column.n_missing
+    has_target = kind == "target" and counts.target is not None and counts.target.matrix.nnz > 0
+    if kind == "frequency":
+        frequent = {}
+    # If some classes have no target mean, only a category's name can predict them.
+    elif (
+        has_target
+        and options.adapts_frequency
+        and not high_cardinality.has_unencoded_classes(counts)
+    ):
+        frequent = _select_dominant(counts, frequent, options.for_trees)
     if sum(frequent.values()) == n_known:
         return _choose_one_hot(name, column, n_known, frequent)
 
@@ -748,7 +753,7 @@ def _choose_high_cardinality(
     means = None
     if has_target:
         means, table_names = high_cardinality.fit_target_means(
-            name, counts, excluded, options.for_trees
+            name, counts, excluded, options.for_trees, table.options
         )
         lookup = means.tabulate(folds=[None])  # from all rows, with no fold held out
     else:
@@ -765,30 +770,25 @@ def _choose_high_cardinality(
 
     about = "about " if counts.n_uncounted else ""
     reason = f"{about}{counts.n_distinct:,} categories, encoded by their {encoder.kind}"
-    warning = ""
     # `fit_target_means` leaves the table for trees empty if the means differ only by chance.
     are_means_equal = has_target and len(lookup.keys) == 0
     if are_means_equal:
-        has_dropped_categories = len(frequent) < n_frequent_before
-        if has_dropped_categories:
-            warning = (
-                "its categories differ in their target by no more than chance, so trees cannot "
-                "tell them apart; set min_frequency if they matter together with other columns"
-            )
         reason += ", which is the same for all, since they differ by no more than chance"
+    if has_target:
+        reason += f"; {table.options.folds}"
     reason = _reason(reason, {"frequent ones keep their names": len(frequent)})
-    return EncoderChoice(
-        name, encoder, reason, warning, table_names=table_names, target_means=means
-    )
+    return EncoderChoice(name, encoder, reason, table_names=table_names, target_means=means)
 
 
-def _adapt_min_frequency(counts: CategoryCounts, n_known: int, options: EncoderOptions) -> float:
-    """Return how many rows a category needs to get its own feature besides the target mean."""
-    # Trees can tell categories apart by their target means, if every class has one.
-    if options.for_trees and not high_cardinality.has_unencoded_classes(counts):
-        return _DOMINANT_FRACTION_FOR_TREES * n_known
-    # A feature for fewer rows than the smoothing would fit more noise than effect.
-    return min(_DOMINANT_FRACTION * n_known, high_cardinality.measure_smoothing(counts))
+def _select_dominant(
+    counts: CategoryCounts, frequent: Mapping[str, int], for_trees: bool
+) -> dict[str, int]:
+    """Select the ``frequent`` categories that get their own feature besides the target mean."""
+    assert counts.target is not None
+    weights = counts.target.compute_weights()[:-1]  # The last is that of the missing values.
+    fraction = _DOMINANT_FRACTION_FOR_TREES if for_trees else _DOMINANT_FRACTION
+    is_dominant = weights[counts.locate(frequent)] >= fraction * weights.sum()
+    return dict(compress(frequent.items(), is_dominant))
 
 
 def _count_rare_words(counts: CategoryCounts, frequent: Sequence[str]) -> float:

@@ -34,6 +34,7 @@ from dask_dml._partitions.values.dtypes import (
 from dask_dml._partitions.values.nested import NestedSummary
 from dask_dml._partitions.values.parse_text import ISO, NumberFormat, TextSummary
 from dask_dml._tables.encoding.category_counts import CategoryCounts, compute_fair_share
+from dask_dml._tables.encoding.folds import ByValues, Folds
 from dask_dml._tables.encoding.number_summary import CountLimit, NumberSummary
 from dask_dml._tables.encoding.target_sums import MAX_TARGET_CLASSES, N_GROUPS
 
@@ -57,22 +58,26 @@ class SummaryOptions:
     """What a summary is to contain.
 
     - ``counted``: columns that get value counts even if they have many distinct numbers or times.
+    - ``parsed``: columns that are searched for numbers and times even if they are categorical.
     - ``min_categories``: how many categories a column keeps even if they exceed their budget.
     - ``n_groups``: into how many groups the rows are split for the target sums. It divides
       `N_GROUPS`, and fewer groups take less memory.
+    - ``folds``: how the rows get these groups, unless a partition comes with its own.
     - ``max_classes``: see `TargetSums`.
     - ``samples_rows``: whether to fill `TableSummary.sampled_rows`, which needs a target.
-    - ``samples_target``: whether to fill `TableSummary.sampled_target` if there is a target.
+    - ``is_weighted``: whether the partitions come with sample weights.
     - ``needs_quantiles``: whether the sample of a wide table may exceed its size to stay accurate.
     - ``count_limit``: how many distinct values are counted in numeric columns.
     """
 
     counted: Collection[str] = ()
+    parsed: Collection[str] = ()
     min_categories: int = 2_000
     n_groups: int = N_GROUPS
+    folds: Folds = field(default_factory=ByValues)
     max_classes: int = MAX_TARGET_CLASSES
     samples_rows: bool = False
-    samples_target: bool = False
+    is_weighted: bool = False
     needs_quantiles: bool = True
     count_limit: CountLimit = field(default_factory=CountLimit)
 
@@ -226,19 +231,20 @@ class TableSummary:
     """Column summaries and a random sample of a table. ``a + b`` summarizes the rows of both.
 
     - ``partitions``: the length of each partition.
+    - ``n_rows``: the number of rows that are summarized, which excludes those of weight 0.
     - ``complete``: for each partition, the number of rows that have no missing value.
-    - ``checksums``: the `RowHashes.checksum` of each partition whose rows were grouped by values.
+    - ``checksums``: the `RowHashes.checksum` of each partition whose folds are not random.
     - ``names``, ``types``, ``n_missing``: one entry for each column.
     - ``numeric``, ``non_numeric``: the statistics, which `columns` presents column by column.
     - ``ranks``: the random sort key of each sampled row. Every row of the table gets such a key,
       and the rows with the smallest keys form the sample.
     - ``sampled_rows``: if requested, the sampled rows in their original dtypes, with the target
       values as the index.
-    - ``sampled_target``: if requested, the target of the sampled rows.
     """
 
     options: SummaryOptions
     partitions: tuple[int, ...]
+    n_rows: int
     complete: tuple[int, ...]
     checksums: frozenset[tuple[int, int]]
     names: tuple[str, ...]
@@ -248,16 +254,10 @@ class TableSummary:
     non_numeric: Mapping[str, NonNumericSummary]
     ranks: NDArray[np.uint64]
     sampled_rows: pd.DataFrame | None
-    sampled_target: NDArray[np.generic] | None
-
-    @property
-    def n_rows(self) -> int:
-        """Number of rows."""
-        return sum(self.partitions)
 
     def __sizeof__(self) -> int:
         """Return the memory, by which Dask decides what to spill and how much to fetch."""
-        samples = (self.ranks, self.sampled_rows, self.sampled_target)
+        samples = (self.ranks, self.sampled_rows)
         others = (self.names, self.types, self.n_missing, *samples)
         non_numeric_bytes = sum(column.nbytes for column in self.non_numeric.values())
         return self.numeric.nbytes + non_numeric_bytes + int(sum(map(sizeof, others)))
@@ -283,12 +283,10 @@ class TableSummary:
         sampled_rows = None
         if self.sampled_rows is not None and other.sampled_rows is not None:
             sampled_rows = pd.concat([self.sampled_rows, other.sampled_rows]).iloc[kept]
-        sampled_target = None
-        if self.sampled_target is not None and other.sampled_target is not None:
-            sampled_target = join_targets([self.sampled_target, other.sampled_target])[kept]
         return replace(
             self,
             partitions=self.partitions + other.partitions,
+            n_rows=self.n_rows + other.n_rows,
             complete=self.complete + other.complete,
             checksums=self.checksums | other.checksums,
             types=types,
@@ -297,7 +295,6 @@ class TableSummary:
             non_numeric=non_numeric,
             ranks=ranks[kept],
             sampled_rows=sampled_rows,
-            sampled_target=sampled_target,
         )
 
     def _get_non_numeric(self, name: str) -> NonNumericSummary:

@@ -39,8 +39,10 @@ from dask_dml._partitions.values.dtypes import (
     type_of,
 )
 from dask_dml._partitions.values.nested import NESTED, NestedSummary, is_nested
+from dask_dml._partitions.values.targets import read_weights
 from dask_dml._tables.encoding import target_sums
 from dask_dml._tables.encoding.category_counts import CategoryCounts
+from dask_dml._tables.encoding.folds import AtRandom, Folds
 from dask_dml._tables.encoding.frame_reader import FactorizedColumn, FrameReader
 from dask_dml._tables.encoding.number_summary import NumberSummary
 from dask_dml._tables.encoding.summaries import (
@@ -55,6 +57,7 @@ from dask_dml._tables.encoding.summaries import (
 )
 from dask_dml._tables.encoding.target_sums import TargetSums
 from dask_dml._utils.resources import release_arrow_memory
+from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
 
 if TYPE_CHECKING:
@@ -71,26 +74,37 @@ _DEFAULT_OPTIONS = SummaryOptions()
 
 
 def summarize_table(
-    table: Any, options: SummaryOptions = _DEFAULT_OPTIONS, y: Any = None, is_local: bool = False
+    table: Any,
+    options: SummaryOptions = _DEFAULT_OPTIONS,
+    y: Any = None,
+    is_local: bool = False,
+    sample_weight: Any = None,
 ) -> TableSummary:
     """Summarize a pandas DataFrame, or a Dask DataFrame partition by partition.
 
     If ``is_local`` is set, the partitions are computed by threads in this process.
     """
     if not is_dask_frame(table):
-        return summarize_partition(table, options=options, y=y).finish()
+        return summarize_partition(
+            table, options=options, y=y, sample_weight=sample_weight
+        ).finish()
     summarize = partial(summarize_partition, options=options, columns=table.columns)
-    summary: TableSummary = sum_partitions(summarize, table, y, is_local)
+    summary: TableSummary = sum_partitions(summarize, table, y, is_local, sample_weight)
     return summary
 
 
 def sum_partitions(
-    summarize: Summarizer, frame: dd.DataFrame, y: Any = None, is_local: bool = False
+    summarize: Summarizer,
+    frame: dd.DataFrame,
+    y: Any = None,
+    is_local: bool = False,
+    sample_weight: Any = None,
 ) -> Any:
     """Call ``summarize(partition, index, y=...)`` on every partition, and `finish` their sum."""
     summarize = sent_once_if_large(summarize)
+    summaries = call_on_partitions(summarize, frame, y, sample_weight)
     # A worker holds all inputs of a task at once, and a summary can take tens of MB.
-    total = add_in_tree(call_on_partitions(summarize, frame, y), additions_per_task=1)
+    total = add_in_tree(summaries, additions_per_task=1)
     return compute_tasks([delayed(finish, pure=False)(total)], is_local)[0]
 
 
@@ -125,6 +139,8 @@ def _may_hold_text(dtype: Any) -> bool:
 class _WaitingPartition(NamedTuple):
     frame: pd.DataFrame
     number: int
+    length: int  # including the rows of weight 0, which `frame` lacks
+    weight: Array | None
     y: NDArray[Any] | None
     groups: NDArray[np.int64] | None
     dtypes: list[Any]
@@ -191,23 +207,39 @@ def summarize_partition(
     columns: pd.Index[Any] | None = None,
     y: NDArray[Any] | None = None,
     groups: NDArray[np.int64] | None = None,
+    sample_weight: NDArray[Any] | None = None,
 ) -> PartialSummary:
     """Start the summary of ``frame``, which is partition ``number`` of a table.
 
     - ``columns``: the columns to summarize, in order. The default is all columns.
     - ``y``: the target. If it is given, categories get target sums.
-    - ``groups``: each row's group for cross fitting. The default is `group_by_values`.
+    - ``groups``: each row's group for cross fitting. The default follows ``options.folds``.
+    - ``sample_weight``: weights the target sums. Rows of weight 0 are left out altogether.
     """
+    if y is not None and isinstance(options.folds, AtRandom):
+        groups = target_sums.group_rows(frame, y, number)
     if columns is not None and not frame.columns.equals(columns):
         if absent := [name for name in columns if name not in frame.columns]:
             raise DataError(f"partition {number} lacks the columns {', '.join(map(repr, absent))}")
         frame = frame[columns]
+    length = len(frame)
     if y is not None:
-        target_sums.check_target_length(len(frame), y, number)
+        target_sums.check_length(length, y, "y", number)
+    weight = None
+    if sample_weight is not None:
+        target_sums.check_length(length, sample_weight, "sample_weight", number)
+        weight = read_weights(sample_weight, number)
+        rows = np.flatnonzero(weight)
+        frame = frame.iloc[rows]
+        weight = weight[rows]
+        y = None if y is None else y[rows]
+        groups = None if groups is None else groups[rows]
     dtypes = frame.dtypes.tolist()
     nbytes = _estimate_nbytes(frame, dtypes)
     # A small partition waits, to be summarized in one batch with its neighbors.
-    part = _WaitingPartition(frame, number, y=y, groups=groups, dtypes=dtypes, nbytes=nbytes)
+    part = _WaitingPartition(
+        frame, number, length, weight=weight, y=y, groups=groups, dtypes=dtypes, nbytes=nbytes
+    )
     return PartialSummary(options, done=None, waiting=(part,)).flush_if_full()
 
 
@@ -297,17 +329,16 @@ def _summarize_batch(batch: Sequence[_WaitingPartition], options: SummaryOptions
     row_sums = None
     checksums = frozenset[tuple[int, int]]()
     sampled_rows = None
-    sampled_target = None
     y_parts = [part.y for part in batch if part.y is not None]
     if y_parts:
         y = join_targets(y_parts)
-        groups, checksums = _assign_groups(batch, reader, partition_slices)
-        row_sums = TargetSums.of_rows(y, groups % options.n_groups, options.max_classes)
+        groups, checksums = _assign_groups(batch, reader, partition_slices, options.folds)
+        weights = [part.weight for part in batch if part.weight is not None]
+        weight = np.concatenate(weights) if weights else None
+        row_sums = TargetSums.of_rows(y, groups % options.n_groups, options.max_classes, weight)
         if options.samples_rows:
             # The target travels as the index.
             sampled_rows = frame.iloc[sample_indices].set_axis(y[sample_indices])
-        if options.samples_target:
-            sampled_target = y[sample_indices]
 
     # The numeric columns, many at a time.
     n_missing = np.zeros(len(names), np.int64)
@@ -328,7 +359,7 @@ def _summarize_batch(batch: Sequence[_WaitingPartition], options: SummaryOptions
         is_missing = np.asarray(reader.read_series(j).array.isna())
         n_missing[j] = np.count_nonzero(is_missing)
         is_complete &= ~is_missing
-        non_numeric[name] = _summarize_formats(reader, j, sample_indices)
+        non_numeric[name] = _summarize_formats(reader, j, sample_indices, options)
         if kind == CATEGORY or is_counted:
             counts = CategoryCounts.of_rows(reader.read_categories(j), row_sums)
             non_numeric[name] = replace(non_numeric[name], categories=counts)
@@ -338,7 +369,8 @@ def _summarize_batch(batch: Sequence[_WaitingPartition], options: SummaryOptions
     is_column_empty = n_missing == len(frame)
     return TableSummary(
         options=options,
-        partitions=lengths,
+        partitions=tuple(part.length for part in batch),
+        n_rows=len(frame),
         complete=tuple(int(np.count_nonzero(is_complete[rows])) for rows in partition_slices),
         checksums=checksums,
         names=names,
@@ -348,32 +380,33 @@ def _summarize_batch(batch: Sequence[_WaitingPartition], options: SummaryOptions
         non_numeric=non_numeric,
         ranks=ranks[sample_indices],
         sampled_rows=sampled_rows,
-        sampled_target=sampled_target,
     )
 
 
 def _assign_groups(
-    batch: Sequence[_WaitingPartition], reader: FrameReader, partitions: Sequence[slice]
+    batch: Sequence[_WaitingPartition],
+    reader: FrameReader,
+    partitions: Sequence[slice],
+    folds: Folds,
 ) -> tuple[NDArray[np.int64], frozenset[tuple[int, int]]]:
     """Return each row's group for cross fitting, and a checksum of each partition.
 
-    The groups are derived from hashes of the rows' values. If the partitions came with groups,
-    those are used instead, and there are no checksums.
+    If the partitions came with groups, those are used, and there are no checksums.
     """
     given_groups = [part.groups for part in batch if part.groups is not None]
-    if given_groups:
+    if given_groups or isinstance(folds, AtRandom):
         return np.concatenate(given_groups), frozenset()
     hashes = reader.hash_rows()
     checksums = frozenset(hashes.checksum(rows) for rows in partitions)
-    return target_sums.group_by_values(hashes.of_values), checksums
+    return folds.assign(reader, hashes.of_values), checksums
 
 
 def _summarize_formats(
-    reader: FrameReader, j: int, sample_indices: NDArray[np.intp]
+    reader: FrameReader, j: int, sample_indices: NDArray[np.intp], options: SummaryOptions
 ) -> NonNumericSummary:
     """Summarize the times or text of column ``j``, without counting its categories."""
     column = reader.read_series(j)
-    if isinstance(column.dtype, pd.CategoricalDtype):
+    if isinstance(column.dtype, pd.CategoricalDtype) and reader.names[j] not in options.parsed:
         return NonNumericSummary(is_categorical=True)
     if reader.kinds[j] == CATEGORY:
         return _summarize_text(reader.read_categories(j), sample_indices)

@@ -17,7 +17,6 @@ from numpy.typing import NDArray
 
 from dask_dml._numerics.matrix.operations import Csr
 from dask_dml._numerics.matrix.statistics import Moments
-from dask_dml._partitions.values.category_keys import Keys
 from dask_dml._partitions.values.dtypes import plain_values
 from dask_dml._tables.encoding.frame_reader import FrameReader
 from dask_dml._utils.typing import Array
@@ -30,12 +29,6 @@ MAX_TARGET_CLASSES = 100
 _N_POWERS = 3
 _INDEX_BYTES = 4
 _ALL_GROUPS = np.ones(N_GROUPS, bool)
-# The limits of `estimate_smoothing`, and the value for which it weights the categories, in rows.
-_MIN_SMOOTHING = 0.01
-_MAX_SMOOTHING = 1_000.0
-_TYPICAL_SMOOTHING = 20.0
-# A correlation is significant if it is this many standard errors above zero.
-_SIGNIFICANT_ERRORS = 3.0
 
 
 @dataclass(frozen=True, eq=False)
@@ -54,21 +47,24 @@ class TargetSums:
     shift: float = 0.0
 
     @classmethod
-    def of_rows(cls, y: NDArray[Any], groups: NDArray[np.int64], max_classes: int) -> TargetSums:
+    def of_rows(
+        cls, y: NDArray[Any], groups: NDArray[np.int64], max_classes: int, weight: Array | None
+    ) -> TargetSums:
         """Return separate sums for each row. They are zero if its target is missing or infinite."""
         is_known = np.isfinite(y) if y.dtype.kind == "f" else pd.notna(y)
         y = y[is_known]
         groups = groups[is_known]
+        # Without weights, classes are counted in integers, which take half the memory.
+        amounts = np.ones(len(y), np.uint32) if weight is None else weight[is_known]
         # The CSR row pointers for one entry in each row whose target is known.
         indptr = np.append(0, np.cumsum(is_known))
         if _are_classes(pd.unique(y), max_classes):
             codes, labels = pd.factorize(y, sort=True)
-            ones = np.ones(len(y), np.uint32)
-            matrix = _make_matrix(ones, codes * N_GROUPS + groups, indptr, len(labels))
+            matrix = _make_matrix(amounts, codes * N_GROUPS + groups, indptr, len(labels))
             return cls(matrix, labels, max_classes)
         # The target is continuous. Centering it keeps the sums of squares accurate.
         shift = float(y.mean(dtype=np.float64))
-        powers = _powers(y, shift)
+        powers = amounts[:, None] * _powers(y, shift)
         columns = groups[:, None] + N_GROUPS * np.arange(_N_POWERS)
         matrix = _make_matrix(powers.ravel(), columns.ravel(), _N_POWERS * indptr, _N_POWERS)
         return cls(matrix, labels=None, max_classes=max_classes, shift=shift)
@@ -169,25 +165,15 @@ class TargetSums:
         matrix = self.matrix @ scipy.sparse.csr_array(np.kron(conversion, np.eye(N_GROUPS)))
         return replace(self, matrix=matrix, labels=None, shift=shift)
 
-    def count_labels(self) -> NDArray[np.int64]:
-        """Return the number of rows of each label."""
+    def count_labels(self) -> Array:
+        """Return the number of rows of each label, or their total weight."""
         by_group = np.bincount(self.matrix.indices, self.matrix.data, self.matrix.shape[1])
-        return np.asarray(by_group.reshape(-1, N_GROUPS).sum(axis=1), np.int64)
+        return np.asarray(by_group.reshape(-1, N_GROUPS).sum(axis=1))
 
-    def measure_clumping(self) -> float:
-        """Return the chance that two rows of a category are in the same group.
-
-        The result is the mean over the categories that have at least two rows.
-        """
-        # Mark the statistics that count rows: the sum of y ** 0, or the count of every label.
-        is_count = np.array([1.0, 0.0, 0.0]) if self.labels is None else np.ones(len(self.labels))
-        # Add them up within each group, which gives the shape (n_categories, N_GROUPS).
-        group_sizes = self.matrix @ np.kron(is_count[:, None], np.eye(N_GROUPS))
-        n_rows = group_sizes.sum(axis=1)
-        n_pairs = n_rows * (n_rows - 1)
-        n_together = (group_sizes * (group_sizes - 1)).sum(axis=1)
-        chances = n_together / np.maximum(n_pairs, 1)
-        return float(chances.sum() / max(np.count_nonzero(n_pairs), 1))
+    def compute_weights(self) -> Array:
+        """Return the number of rows of each set, or their total weight."""
+        counting = self.matrix[:, :N_GROUPS] if self.labels is None else self.matrix
+        return np.asarray(counting.sum(axis=1), np.float64)
 
     def compute_moments(self, label: object, groups: NDArray[np.bool_] = _ALL_GROUPS) -> Moments:
         """Return each set's moments of ``y == label``, or of y itself if ``label`` is None.
@@ -206,7 +192,7 @@ class TargetSums:
         # `conversion[s, p]` is what statistic s adds to the sum of (value - shift) ** p. The
         # Kronecker product applies it to the selected groups, and adds them up.
         n_rows, sums, squares = (self.matrix @ np.kron(conversion, groups[:, None])).T
-        means = sums / np.maximum(n_rows, 1.0)
+        means = sums / np.where(n_rows > 0.0, n_rows, 1.0)
         scatter = np.maximum(squares - sums * means, 0.0)
         return Moments(n_rows, means + shift, scatter)
 
@@ -245,7 +231,7 @@ def shrink_means(moments: Moments, smooth: float | Literal["auto"]) -> tuple[Arr
 
     ``smooth`` is the weight of the overall mean, in rows, or "auto" as in scikit-learn.
     """
-    overall = _pool_all(moments)
+    overall = pool_all(moments)
     n_rows = moments.weight
     with np.errstate(invalid="ignore", divide="ignore"):
         prior_weight = moments.variance / overall.variance if smooth == "auto" else smooth
@@ -255,58 +241,10 @@ def shrink_means(moments: Moments, smooth: float | Literal["auto"]) -> tuple[Arr
     return np.where(np.isnan(shrunk), overall.mean, shrunk), overall.mean
 
 
-def estimate_smoothing(moments: Moments) -> float:
-    """Estimate the best ``smooth``: the variance within categories over that between them.
-
-    This is the credibility constant of Bühlmann (1967). scikit-learn's "auto" does not suit ids,
-    since it trusts a category completely if its few rows happen to agree.
-    """
-    correlation, _ = _estimate_correlation(moments, _TYPICAL_SMOOTHING)
-    if correlation <= 0.0:
-        return _MAX_SMOOTHING
-    # The correlation is between / (between + within).
-    within_over_between = 1.0 / correlation - 1.0
-    return float(np.clip(within_over_between, _MIN_SMOOTHING, _MAX_SMOOTHING))
-
-
-def differ_significantly(moments: Moments) -> bool:
-    """Whether the categories' target means differ by more than chance."""
-    # The first weighting of the categories detects large differences best, the second small ones.
-    for smooth in (_TYPICAL_SMOOTHING, _MAX_SMOOTHING):
-        correlation, error = _estimate_correlation(moments, smooth)
-        if correlation > _SIGNIFICANT_ERRORS * error:
-            return True
-    return False
-
-
-def _estimate_correlation(moments: Moments, smooth: float) -> tuple[float, float]:
-    """Return the correlation of the target within categories, and its standard error.
-
-    The error assumes that the true correlation is zero. The categories get the weights that would
-    be best if ``smooth`` were right.
-    """
-    overall = _pool_all(moments)
-    has_pairs = moments.weight > 1
-    if not (has_pairs.any() and 0.0 < overall.variance < np.inf):
-        return 0.0, np.inf
-    n_rows = moments.weight[has_pairs]
-    n_pairs = n_rows * (n_rows - 1)
-    deviations = moments.mean[has_pairs] - overall.mean
-    # The mean product of the deviations of two different rows of a category.
-    covariances = deviations**2 - moments.scatter[has_pairs] / n_pairs
-    weights = n_pairs / (n_rows + smooth) ** 2
-    between = np.average(covariances, weights=weights)
-    within = moments.scatter[has_pairs].sum() / (n_rows - 1).sum()
-    correlation = between / (between + within) if between > 0.0 else 0.0
-    # Without correlation, each of `covariances / within` has the variance 2 / n_pairs.
-    error = np.sqrt(2.0 * np.sum(weights**2 / n_pairs)) / weights.sum()
-    return float(correlation), float(error)
-
-
-def _pool_all(moments: Moments) -> Moments:
+def pool_all(moments: Moments) -> Moments:
     """Merge the moments of all categories into those of the whole column."""
     n_rows = moments.weight.sum()
-    mean = float((moments.weight * moments.mean).sum() / max(n_rows, 1.0))
+    mean = float((moments.weight * moments.mean).sum() / (n_rows or 1.0))
     return Moments(n_rows, mean, moments.sum_of_squares(mean).sum())
 
 
@@ -318,11 +256,6 @@ def select_training_groups(fold: int | None, n_folds: int) -> NDArray[np.bool_]:
     return np.asarray(np.arange(N_GROUPS) % n_folds != fold)
 
 
-def group_by_values(hashes: Keys) -> NDArray[np.int64]:
-    """Assign each row to one of `N_GROUPS` groups by the hash of its values."""
-    return (hashes % np.uint64(N_GROUPS)).astype(np.int64)
-
-
 def group_rows(part: pd.DataFrame, y: Any, number: int) -> NDArray[np.int64]:
     """Assign each row of partition ``number`` at random to one of `N_GROUPS` groups.
 
@@ -331,7 +264,7 @@ def group_rows(part: pd.DataFrame, y: Any, number: int) -> NDArray[np.int64]:
     each time the partition is computed.
     """
     labels, _ = pd.factorize(plain_values(y, "y").ravel(), sort=True)
-    check_target_length(len(part), labels, number)
+    check_length(len(part), labels, "y", number)
     # Sorting by target and hash makes the shuffle below independent of the order of the rows.
     # Only identical rows tie, so ties do not matter.
     order = np.lexsort((FrameReader(part).hash_rows().of_values, labels))
@@ -345,10 +278,10 @@ def group_rows(part: pd.DataFrame, y: Any, number: int) -> NDArray[np.int64]:
     return groups
 
 
-def check_target_length(n_rows: int, y: NDArray[Any], number: int) -> None:
-    """Raise DataError unless y has a value for each row of partition ``number``."""
-    if len(y) != n_rows:
+def check_length(n_rows: int, values: NDArray[Any], argument: str, number: int) -> None:
+    """Raise DataError unless there is a value for each row of partition ``number``."""
+    if len(values) != n_rows:
         raise DataError(
-            f"partition {number} has inconsistent numbers of samples: X has {n_rows}, y has "
-            f"{len(y)}; take both from one frame, or partition them alike"
+            f"partition {number} has inconsistent numbers of samples: X has {n_rows}, {argument} "
+            f"has {len(values)}; take both from one frame, or partition them alike"
         )

@@ -1,0 +1,107 @@
+"""Estimates how far the mean targets of a column's categories can be trusted.
+
+This is the model of Bühlmann and Straub (1970), whose observations are here a category's means in
+the folds. Rows of one fold are never compared, so copies and bursts count as noise and not as an
+effect of the category, and the unit of the weights does not matter.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dask_dml._tables.encoding.folds import N_FOLDS, Folds, mark_independent_pairs
+from dask_dml._tables.encoding.target_sums import TargetSums, pool_all, select_training_groups
+
+# The share of the target's variance that categories are taken to explain: at least, and typically.
+_MIN_SHARE = 0.001
+_TYPICAL_SHARE = 0.05
+# Rows agree in their target if they have less than this share of its variance.
+_NEGLIGIBLE_SHARE = 0.01
+# A covariance is significant if it is this many standard errors above zero.
+_SIGNIFICANT_ERRORS = 3.0
+# Rows are crowded if a category reaches less than this share of the folds that chance would give.
+_MIN_SPREAD = 1 / 3
+
+
+class Credibility(NamedTuple):
+    """What the folds tell about the means of the target, or of one class.
+
+    - ``smoothing``: the best weight of the overall mean. scikit-learn's "auto" does not suit ids,
+      since it trusts a category completely if its few rows happen to agree.
+    - ``is_significant``: whether the means of one fold predict those of another.
+    - ``do_rows_agree``: whether the rows of a category nearly all have the same target.
+    - ``n_compared``: the number of categories that have rows in two independent folds.
+    - ``is_crowded``: whether a category's rows sit in few folds, yet differ there in their target.
+    """
+
+    smoothing: float
+    is_significant: bool
+    do_rows_agree: bool
+    n_compared: int
+    is_crowded: bool = False
+
+
+def estimate_credibility(
+    sums: TargetSums, n_rows: NDArray[np.int64], label: object, folds: Folds
+) -> Credibility:
+    """Compare the folds of each category in ``sums``, which has ``n_rows`` rows.
+
+    ``label`` is None for a continuous target.
+    """
+    totals = sums.compute_moments(label)
+    overall = pool_all(totals)
+    by_fold = [
+        sums.compute_moments(label, ~select_training_groups(fold, N_FOLDS))
+        for fold in range(N_FOLDS)
+    ]
+    # These have the shape (N_FOLDS, n_categories). Each fold is centered, as targets drift in time.
+    weights = np.array([fold.weight for fold in by_fold])
+    deviations = np.array([fold.mean - pool_all(fold).mean for fold in by_fold])
+
+    pairs = mark_independent_pairs(folds)
+    pair_weights = np.sum(weights * (pairs @ weights), axis=0)
+    is_compared = pair_weights > 0.0
+    n_compared = int(is_compared.sum())
+    # Each category spends one of its rows on its mean.
+    within = totals.scatter.sum() / (np.sum(totals.weight * (1.0 - 1.0 / n_rows)) or np.nan)
+    do_rows_agree = bool(within < _NEGLIGIBLE_SHARE * overall.variance)
+    if not (n_compared and 0.0 < overall.variance < np.inf):
+        return Credibility(np.inf, False, do_rows_agree, n_compared)
+
+    # Both counts leave out the fold of a category's first row.
+    n_reached = np.count_nonzero(weights) - len(n_rows)
+    n_expected = np.sum((N_FOLDS - 1) * (1.0 - (1.0 - 1.0 / N_FOLDS) ** (n_rows - 1)))
+    differ_within_folds = 2 * sum(fold.scatter.sum() for fold in by_fold) > totals.scatter.sum()
+    is_crowded = bool(differ_within_folds and n_reached < _MIN_SPREAD * n_expected)
+
+    weights = weights[:, is_compared]
+    deviations = deviations[:, is_compared] / np.sqrt(overall.variance)
+    sizes = weights.sum(axis=0)
+    excesses = weights * deviations
+    scatter = np.sum(weights * (deviations - excesses.sum(axis=0) / sizes) ** 2)
+    noise = scatter / (np.count_nonzero(weights) - n_compared)
+
+    def estimate_share(assumed: float) -> tuple[float, float]:
+        """Return the covariance of the folds, and its standard error if there is none.
+
+        The categories get the weights that would be best for the ``assumed`` covariance.
+        """
+        divisors = sizes + noise / assumed
+        terms = excesses / divisors
+        total = np.sum(pair_weights[is_compared] / divisors**2)
+        covariance = np.sum(terms * (pairs @ terms)) / total
+        return covariance, np.sqrt(2.0 * np.sum(terms**2 * (pairs @ terms**2))) / total
+
+    # The first weighting detects large differences best, the second small ones.
+    estimates = [estimate_share(_TYPICAL_SHARE), estimate_share(_MIN_SHARE)]
+    explained = max(estimates[0][0], _MIN_SHARE)
+    return Credibility(
+        smoothing=float(noise / explained),
+        is_significant=any(share > _SIGNIFICANT_ERRORS * error for share, error in estimates),
+        do_rows_agree=do_rows_agree,
+        n_compared=n_compared,
+        is_crowded=is_crowded,
+    )

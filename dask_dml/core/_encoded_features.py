@@ -1,0 +1,72 @@
+"""Checks of what `TableVectorizer` could not know about the model behind it.
+
+They go by the names of the features, which survive further steps of a pipeline, and even files.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from numbers import Real
+from typing import NamedTuple
+
+from dask_dml._partitions.values.parse_warnings import warn_of_columns
+from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml.errors import PerformanceWarning
+
+# Such as "ad: target mean" for linear models, and "ad.weighted_share_of_late" for trees.
+_TARGET_MEAN = re.compile(
+    r"(?P<column>.+?)(: |\.)(?P<weighted>weighted[ _])?((?P<mean>target[ _]mean)|share[ _]of[ _].+)"
+)
+_ONE_HOT = re.compile(r"([^=]*[^<>!=])=[^=]")
+
+
+class TargetMeanFeature(NamedTuple):
+    column: str
+    is_weighted: bool
+    is_share: bool  # of one among several classes
+
+
+def list_target_means(names: Iterable[str]) -> list[TargetMeanFeature]:
+    """Describe those of the features that are target means."""
+    # The pattern alone would take seconds for a large vocabulary.
+    candidates = (name for name in names if "target" in name or "share" in name)
+    counts = Counter(
+        TargetMeanFeature(match["column"], bool(match["weighted"]), is_share=not match["mean"])
+        for match in filter(None, map(_TARGET_MEAN.fullmatch, candidates))
+    )
+    # A lone "customer.share_of_wallet" is not ours, since two classes have a target mean instead.
+    return [feature for feature, count in counts.items() if count > 2 or not feature.is_share]
+
+
+def check_target_means(names: Sequence[str], sample_weight: object, n_classes: int) -> None:
+    """Warn of target means that were computed for another fit than this one."""
+    features = list_target_means(names)
+    if not isinstance(sample_weight, Real | None):
+        unweighted = (feature.column for feature in features if not feature.is_weighted)
+        warn_of_columns(
+            dict.fromkeys(unweighted, "its target means ignore the weights"),
+            "The model has a sample_weight that TableVectorizer did not get. Pass it to both, as "
+            "in pipeline.fit(X, y, tablevectorizer__sample_weight=w, ...), or use scikit-learn's "
+            "metadata routing.",
+        )
+    if n_classes > 2:
+        averaged = (feature.column for feature in features if not feature.is_share)
+        warn_of_columns(
+            dict.fromkeys(averaged, "its target means are averages of class numbers"),
+            f"TableVectorizer took the {n_classes} classes for a continuous target. Use "
+            "TableVectorizer(target_type='multiclass').",
+        )
+
+
+def check_features_for_trees(names: Sequence[str]) -> None:
+    """Warn if trees get the one-hot features that are meant for linear models."""
+    sizes = Counter(match[1] for match in filter(None, map(_ONE_HOT.match, names)))
+    for column, size in sizes.most_common(1):
+        if size > 2:
+            warn_at_call_site(
+                f"the trees get {size:,} one-hot features for {column!r}, which is slower and less "
+                "accurate than one categorical feature: use TableVectorizer(for_trees=True)",
+                PerformanceWarning,
+            )
