@@ -25,8 +25,10 @@ from dask_dml._cli.common import (
     print_result,
     print_status,
     use_cluster,
+    wants_json,
 )
-from dask_dml._cli.inputs import open_inputs, stores_argument
+from dask_dml._cli.inputs import open_inputs, require_columns, stores_argument
+from dask_dml._cli.model_text import describe_encodings
 from dask_dml._compat.distributed import fetch_workers
 from dask_dml._engine.loop import Event, FitStarted, RoundEnded
 from dask_dml._jobs.api import submit
@@ -38,6 +40,7 @@ from dask_dml._runtime.runtime import default_runtime
 from dask_dml._storage.parties.federated_dataset import OwnedDataset, require_target
 from dask_dml._storage.zarr.archive import check_model_free
 from dask_dml._storage.zarr.dataset import count_target_numbers
+from dask_dml._tables.encoding.select_encoder import KINDS
 from dask_dml._tables.readers.read_frame import are_table_files
 from dask_dml._utils.config import shows_progress_bars
 from dask_dml._utils.paths import without_secrets
@@ -78,6 +81,10 @@ VECTORIZER_OPTIONS: dict[str, dict[str, Any]] = {
     "text": {
         "type": click.Choice(["drop", "hash"]),
         "help": "Drop free text, which is the default, or hash its words.",
+    },
+    "fold_by": {
+        "metavar": "COLUMN",
+        "help": "Column whose groups or weeks share a fold of the target means, or None.",
     },
     "splines": {"is_flag": True, "help": "Bin numbers and times, for non-linear effects."},
     "interactions": {"is_flag": True, "help": "Add features for pairs of columns that interact."},
@@ -136,6 +143,19 @@ def _read_settings(
             )
         parsed[name] = _parse_value(text)
     return parsed
+
+
+def _read_encodings(entries: Sequence[str]) -> dict[str, str]:
+    """Parse the COLUMN=KIND strings of `--encode`."""
+    encodings = {}
+    for entry in entries:
+        column, equals, kind = entry.rpartition("=")
+        if not equals or kind not in KINDS:
+            raise click.UsageError(
+                f"--encode {entry}: use COLUMN=KIND with one of the kinds {', '.join(KINDS)}"
+            )
+        encodings[column] = kind
+    return encodings
 
 
 def _parse_value(text: str) -> object:
@@ -201,6 +221,14 @@ def _parse_value(text: str) -> object:
     "--target", metavar="COLUMN", help="Column to predict, if the input is CSV or Parquet."
 )
 @columns_option("--drop", "Column of the input files to exclude.")
+@columns_option("--categorical", "Column of the input files whose numbers are categories or ids.")
+@click.option(
+    "--encode",
+    multiple=True,
+    metavar="COLUMN=KIND",
+    help=f"How to encode a column: {', '.join(KINDS)}. Repeatable.",
+)
+@click.option("--sample-weight", metavar="COLUMN", help="Column with the weight of each row.")
 @click.option(
     "--missing",
     type=click.Choice(["error", "drop"]),
@@ -218,6 +246,9 @@ def fit_command(
     settings: tuple[str, ...],
     target: str | None,
     drop: tuple[str, ...],
+    categorical: tuple[str, ...],
+    encode: tuple[str, ...],
+    sample_weight: str | None,
     missing: str,
     overwrite: bool,
     **parameters: Any,
@@ -243,7 +274,10 @@ def fit_command(
     estimator_class = _get_estimator_class(estimator)
     if unknown := estimator_options.keys() - estimator_class().get_params().keys():
         raise click.UsageError(f"{_get_flag(min(unknown))} is not an option of {estimator}")
-    _check_vectorizer_options(list(vectorizer_options), estimator_class, stores)
+    of_columns = {"categorical": categorical, "encode": encode, "sample_weight": sample_weight}
+    given = [*vectorizer_options, *filter(of_columns.get, of_columns)]
+    _check_vectorizer_options(given, estimator_class, stores)
+    encodings = _read_encodings(encode)
     estimator_options |= _read_settings(estimator_class, settings)
     if not detach:
         check_model_free(model, overwrite)
@@ -260,9 +294,19 @@ def fit_command(
             _check_classes(X, y)
 
     is_dataset = y is None  # A dataset includes its target, and needs no vectorizer.
-    pipeline = predictor if is_dataset else _prepend_vectorizer(predictor, vectorizer_options)
+    pipeline = predictor
+    if not is_dataset:
+        require_columns(X, "--categorical", categorical)
+        require_columns(X, "--encode", list(encodings))
+        vectorizer_options["encodings"] = dict.fromkeys(categorical, "category") | encodings or None
+        pipeline = _prepend_vectorizer(predictor, vectorizer_options)
+    fit_params = {}
+    if sample_weight is not None:
+        require_columns(X, "--sample-weight", [sample_weight])
+        fit_params = {f"{step}__sample_weight": X[sample_weight] for step in pipeline.named_steps}
+        X = X.drop(columns=sample_weight)
     if detach:
-        job = submit(pipeline, X, y, name=name, output=model)
+        job = submit(pipeline, X, y, name=name, output=model, **fit_params)
         result = {"job": job.name}
         if job.output is not None:
             result["model"] = job.output
@@ -270,14 +314,20 @@ def fit_command(
         return
 
     started_s = time.perf_counter()
-    pipeline.fit(X, y)
+    pipeline.fit(X, y, **fit_params)
     elapsed_s = time.perf_counter() - started_s
     save(pipeline, model, overwrite=overwrite)
     summary = summarize_fit(pipeline) | {"estimator": estimator, "seconds": round(elapsed_s, 3)}
+    if not is_dataset:
+        print_status("\n".join(describe_encodings(pipeline[0])))
+        if wants_json():
+            summary["encodings"] = pipeline[0].describe()["became"].to_dict()
     print_result({"model": without_secrets(model), **summary})
 
 
 def _prepend_vectorizer(predictor: BaseEstimator, options: dict[str, Any]) -> BaseEstimator:
+    if options.get("fold_by") == "None":
+        options = options | {"fold_by": None}
     vectorizer = TableVectorizer(for_trees=isinstance(predictor, TreeEstimator), **options)
     return make_pipeline(vectorizer, predictor)
 

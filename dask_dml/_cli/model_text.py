@@ -37,11 +37,11 @@ def describe_model(model: BaseEstimator) -> str:
         for nested in walk_steps(step):
             is_fitted_vectorizer = hasattr(nested, "_choices")
             if is_fitted_vectorizer:
-                lines += ["", *_describe_columns(nested)]
+                lines += ["", *describe_encodings(nested)]
     return "\n".join(lines)
 
 
-def _describe_columns(vectorizer: BaseEstimator) -> list[str]:
+def describe_encodings(vectorizer: BaseEstimator) -> list[str]:
     """Return a line for each column, which says how it is encoded and why."""
     table = vectorizer.describe()
     label_width = min(max(map(len, table.index)), _WIDTH // 3)

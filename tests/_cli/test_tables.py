@@ -265,3 +265,21 @@ def test_split_does_not_write_into_an_existing_url(tmp_path):
     places = ["--train", (tmp_path / "train").as_uri(), "--test", (tmp_path / "test").as_uri()]
     call("split", tmp_path / "all.csv", *places)
     assert "exists" in call("split", tmp_path / "all.csv", *places, status=1).stderr
+
+
+@pytest.mark.slow
+def test_fit_takes_encodings_and_weights(tmp_path, orders):
+    table = orders.assign(shop=orders.index % 401, count=orders.index % 3)
+    table.to_csv(tmp_path / "a.csv", index=False)
+    fit = ["fit", tmp_path / "a.csv", "--target", "returned", "--model", tmp_path / "model"]
+    assert "COLUMN=KIND" in call(*fit, "--encode", "shop=ids", status=2).stderr
+    for option in ("--categorical", "--sample-weight"):
+        assert f"{option} shops" in call(*fit, option, "shops", status=2).stderr
+    options = ["--categorical", "shop", "--encode", "order_id=drop", "--sample-weight", "count"]
+    encodings = call_json(*fit, *options)["encodings"]
+    assert [encodings.get(name) for name in ("shop", "order_id", "count")] == [
+        "target",
+        "drop",
+        None,
+    ]
+    assert "shop: weighted target mean" in dml.load_model(tmp_path / "model")[-1].feature_names_in_
