@@ -67,7 +67,6 @@ def held_out_loss(X: pd.DataFrame, y: pd.Series[Any], train: Any, test: Any) -> 
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "TableVectorizer")  # early rows have constant columns
         model.fit(X.iloc[train], y.iloc[train])
-        warnings.filterwarnings("ignore", ".*trend is extrapolated only")
         if has_classes:
             return float(log_loss(y.iloc[test], model.predict_proba(X.iloc[test])))
         return float(mean_squared_error(y.iloc[test], model.predict(X.iloc[test])))

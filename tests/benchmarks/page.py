@@ -34,6 +34,7 @@ SECTIONS = {
         "clicks", "months", "clicks-decoding", "clicks-files", "wide-table", "codecs",
     ),
     "Object storage": ("storage",),
+    "Encoding rules": ("encoding-tables", "encoding-ids", "encoding-rules"),
     "Date features": ("dates",),
     "Memory and large data": (
         "memory", "streaming", "wide-columns", "clicks-large-linear", "clicks-large-trees",

@@ -25,6 +25,7 @@ import costs
 import dashboard
 import dates
 import drift
+import encoding_rules
 import exports
 import far_client
 import grids
@@ -82,6 +83,7 @@ def main() -> int:
         reports,
         dates,
         drift,
+        encoding_rules,
         far_client,
         exports,
         networks,
@@ -95,7 +97,7 @@ def main() -> int:
     beside["months"] = bench_months
     beside |= trees.BESIDE | grids.BESIDE | recommenders.BESIDE | private_models.BESIDE
     beside["trees-tables"] = bench_tree_tables
-    beside |= parquet.BESIDE
+    beside |= parquet.BESIDE | encoding_rules.BESIDE
     names = [*beside, *own]
     if unmatched := set(names) ^ set(NAMES):
         parser.error(
