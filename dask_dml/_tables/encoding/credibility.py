@@ -7,10 +7,12 @@ effect of the category, and the unit of the weights does not matter.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
+from scipy.sparse import csr_array
 
 from dask_dml._tables.encoding.folds import N_FOLDS, Folds, mark_independent_pairs
 from dask_dml._tables.encoding.target_sums import TargetSums, pool_all, select_training_groups
@@ -51,17 +53,22 @@ def estimate_credibility(
 
     ``label`` is None for a continuous target.
     """
-    totals = sums.compute_moments(label)
-    overall = pool_all(totals)
-    by_fold = [
-        sums.compute_moments(label, ~select_training_groups(fold, N_FOLDS))
-        for fold in range(N_FOLDS)
-    ]
-    # These have the shape (N_FOLDS, n_categories). Each fold is centered, as targets drift in time.
+    # Categories of one row, often the majority, count only towards the overall moments.
+    pooled = replace(sums, matrix=csr_array(sums.matrix.sum(axis=0)[None]))
+    overall = pool_all(pooled.compute_moments(label))
+    repeated = sums.take(np.flatnonzero(n_rows > 1))
+    n_rows = n_rows[n_rows > 1]
+    totals = repeated.compute_moments(label)
+    masks = [~select_training_groups(fold, N_FOLDS) for fold in range(N_FOLDS)]
+    by_fold = [repeated.compute_moments(label, mask) for mask in masks]
+    # Each fold is centered, since targets drift in time.
+    centers = np.array([pooled.compute_moments(label, mask).mean for mask in masks])
+    # These have the shape (N_FOLDS, n_categories).
     weights = np.array([fold.weight for fold in by_fold])
-    deviations = np.array([fold.mean - pool_all(fold).mean for fold in by_fold])
+    deviations = np.array([fold.mean for fold in by_fold]) - centers
 
-    pairs = mark_independent_pairs(folds)
+    # A sparse product does not wake the threads of BLAS, which would then spin.
+    pairs = csr_array(mark_independent_pairs(folds))
     pair_weights = np.sum(weights * (pairs @ weights), axis=0)
     is_compared = pair_weights > 0.0
     n_compared = int(is_compared.sum())

@@ -630,11 +630,12 @@ def _choose_categories(name: str, table: TableSummary, options: EncoderOptions) 
     n_missing = column.n_missing
     n_known = n_rows - n_missing
     counts = column.categories
-    example = next(iter(counts.most_common(1)), "")
+    top_counts = counts.most_common(options.max_categories)
+    example = next(iter(top_counts), "")
     if counts.n_distinct == 1 and not n_missing:
         return _leave_out(name, f"always {example!r}")
 
-    frequent = _select_frequent(counts, options.min_frequency, options.max_categories)
+    frequent = _select_frequent(top_counts, options.min_frequency)
     n_rare_values = counts.n_distinct - len(frequent)
     n_frequent_rows = sum(frequent.values())
     n_rare_rows = n_known - n_frequent_rows
@@ -674,7 +675,7 @@ def _choose_categories(name: str, table: TableSummary, options: EncoderOptions) 
         return _leave_out(name, DROPPED_ON_REQUEST)
     if kind == "one-hot":
         if has_many and options.adapts_frequency:  # Most rows could end up as "other".
-            frequent = _select_frequent(counts, 1, options.max_categories)
+            frequent = _select_frequent(top_counts, min_rows=1)
         choice = _choose_one_hot(name, column, n_known, frequent)
     else:
         choice = _choose_statistic(name, table, options, kind, frequent if has_many else {})
@@ -691,12 +692,12 @@ def _choose_categories(name: str, table: TableSummary, options: EncoderOptions) 
     return replace(choice, reason=reason, unread=warning)
 
 
-def _select_frequent(counts: CategoryCounts, min_rows: int, max_categories: int) -> dict[str, int]:
+def _select_frequent(counts: Mapping[str, int], min_rows: int) -> dict[str, int]:
     # Values that are literally "other" or "missing" get no category of their own. They share the
     # categories of those names that the encoder uses for rare and for missing values.
     return {
         category: count
-        for category, count in counts.most_common(max_categories).items()
+        for category, count in counts.items()
         if count >= min_rows and category not in (OTHER, MISSING)
     }
 
