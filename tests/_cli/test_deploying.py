@@ -31,7 +31,7 @@ def inside(folder, monkeypatch):
 def test_info_shows_the_steps_with_their_options_and_the_columns():
     text = call("info", "m.zip").stdout
     assert "TableVectorizer(max_categories=2, on_mismatch='raise', splines=True) -> Ridge()" in text
-    assert "categorical: 2 categories" in text
+    assert "one-hot: 2 categories" in text
     assert max(map(len, text.splitlines())) <= 100
     assert call_json("info", "m.zip")["kind"] == "pipeline"
 
