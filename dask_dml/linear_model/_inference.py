@@ -17,7 +17,6 @@ from numpy.typing import NDArray
 from scipy import linalg
 from scipy.special import chdtrc, gammaln, ndtr, ndtri, stdtr, stdtrit
 
-from dask_dml._tables.readers.listing import shorten_list
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.display import Printed
 from dask_dml._utils.typing import Array
@@ -143,9 +142,10 @@ def _describe_target_means(names: Iterable[str]) -> str:
     if not columns:
         return ""
     return (
-        f"The intervals and p-values are not valid beside the target means of "
-        f"{shorten_list(columns)}, which were computed from y. For valid ones, give every category "
-        "its own feature, with TableVectorizer(high_cardinality='one-hot', max_categories=...)."
+        "The intervals and p-values are not valid beside the target means of "
+        f"{', '.join(map(repr, columns))}, which were computed from y. For valid ones, give every "
+        "category its own feature, with TableVectorizer(high_cardinality='one-hot', "
+        "max_categories=...)."
     )
 
 
