@@ -72,11 +72,11 @@ SWITCHES = {
     "pooling rare categories": patch.object(
         _table_vectorizer, "_choose_min_frequency", lambda _: 1
     ),
-    "target means of many categories": patch.object(select_encoder, "_MANY_CATEGORIES", math.inf),
-    "target means of rare categories": patch.multiple(
+    "means of many categories": patch.object(select_encoder, "_MANY_CATEGORIES", math.inf),
+    "means of rare categories": patch.multiple(
         select_encoder, _MIN_COVERAGE=1e-9, _MANY_RARE=math.inf
     ),
-    "names beside target means": patch.object(select_encoder, "_select_dominant", lambda *_: {}),
+    "names beside these means": patch.object(select_encoder, "_select_dominant", lambda *_: {}),
     "estimating the smoothing": patch.object(
         high_cardinality, "estimate_credibility", smooth_equally
     ),
