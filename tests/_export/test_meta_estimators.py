@@ -49,6 +49,7 @@ def reload(model, folder):
     ids=["svm", "boosting", "forest"],
 )
 @pytest.mark.slow(quick_cases=1, ci_cases=5)
+@pytest.mark.filterwarnings("ignore:the trees get .* one-hot features")
 def test_calibrated_probabilities(tmp_path, classifier, method, y):
     pipeline = make_pipeline(TableVectorizer(), classifier)
     model = CalibratedClassifierCV(pipeline, method=method, cv=2).fit(TABLE, y)

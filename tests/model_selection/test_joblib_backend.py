@@ -162,6 +162,7 @@ CROSS_FITTED = {
 @pytest.mark.parametrize("has_train_score", [False, True])
 @pytest.mark.parametrize("is_lazy", [False, True])
 @pytest.mark.parametrize("name", CROSS_FITTED)
+@pytest.mark.filterwarnings("ignore:(?s).*(TableVectorizer did not get|are identical)")
 def test_candidates_share_cross_fitted_features(name, is_lazy, has_train_score):
     X, y, weight = make_visits(is_lazy)
     model = make_pipeline(*CROSS_FITTED[name])

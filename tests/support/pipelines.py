@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import warnings
+
 import numpy as np
 import pandas as pd
 import sklearn.compose
@@ -130,7 +132,9 @@ def fit_pipeline(name, n_rows):
     if is_classifier(model):
         labels = np.array(["it's low", "mid", 'hi"gh'])[np.digitize(score, [1.0, 3.0])]
         y = score > 2.0 if name in _BINARY else labels
-    return model.fit(table, y)
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "the trees get .* one-hot features")
+        return model.fit(table, y)
 
 
 def predict(model, table):

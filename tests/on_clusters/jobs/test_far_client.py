@@ -116,9 +116,9 @@ def test_target_means_are_cross_fitted_near_the_workers(laptop):
     table = pd.DataFrame({"user": [f"u{each}" for each in rng.integers(1500, size=6000)]})
     table["y"] = rng.normal(size=len(table))
     rows = dd.from_pandas(table, npartitions=3)
-    features = TableVectorizer().fit_transform(rows[["user"]], rows["y"]).compute()
+    features = TableVectorizer(fold_by=None).fit_transform(rows[["user"]], rows["y"]).compute()
     assert abs(features["user: target mean"].corr(table["y"])) < 0.06
     model = dml.submit(
-        make_pipeline(TableVectorizer(), Ridge()), rows[["user"]], rows["y"]
+        make_pipeline(TableVectorizer(fold_by=None), Ridge()), rows[["user"]], rows["y"]
     ).result()
     assert np.std(model.predict(table[["user"]])) < 0.1
