@@ -251,6 +251,7 @@ QUANTILE_MODELS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", QUANTILE_MODELS)
+@pytest.mark.filterwarnings("ignore:the trees get .* one-hot features")
 def test_quantile_models_are_judged_by_pinball_loss_and_coverage(name, report, tmp_path):
     model = QUANTILE_MODELS[name].fit(X, PRICE)
     y = 1.001 * PRICE  # A quantile regression passes through some of its training samples.
