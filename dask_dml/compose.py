@@ -15,6 +15,7 @@ from numpy.typing import ArrayLike, NDArray
 from scipy.sparse import issparse
 from sklearn.base import BaseEstimator, clone
 from sklearn.preprocessing import FunctionTransformer
+from sklearn.utils.metadata_routing import process_routing
 from sklearn.utils.validation import validate_data
 
 from dask_dml._monitoring.stages import track_call
@@ -242,15 +243,28 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         """Attach an enclosing transformer's summary, where `_get_shared_summary` will find it."""
         return replace(table, lengths=summary.lengths, surrogate=summary)
 
-    def _fit_table(self, table: FrameEncoding, y: Any) -> FrameEncoding:
-        self._fit_transform_table(table, y)
+    def _check_fit_options(self, options: dict[str, Any]) -> dict[str, Any]:
+        given = {name: value for name, value in options.items() if value is not None}
+        if given and not sklearn.get_config()["enable_metadata_routing"]:
+            raise IncompatibleError(
+                f"ColumnTransformer passes on {min(given)}=... only by metadata routing: call "
+                "sklearn.set_config(enable_metadata_routing=True)"
+            )
+        return given
+
+    def _fit_table(self, table: FrameEncoding, y: Any, **options: object) -> FrameEncoding:
+        self._fit_transform_table(table, y, **options)
         return table
 
-    def _fit_transform_table(self, table: FrameEncoding, y: Any) -> Any:
+    def _fit_transform_table(self, table: FrameEncoding, y: Any, **options: object) -> Any:
         """Fit the branches, which share a pass over the data, and return their joined features."""
         branches = self._open_branches(table)
         target = self._get_target(table, y)  # None unless the shared pass reads the target
-        summary = self._get_shared_summary(table, branches, target)
+        routes = process_routing(self, "fit_transform", **options)
+        routed = {branch.name: routes[branch.name].get("fit_transform", {}) for branch in branches}
+        # The shared pass reads no metadata, so a branch that gets weights makes its own.
+        sharing = [branch for branch in branches if not routed[branch.name]]
+        summary = self._get_shared_summary(table, sharing, target)
         if summary is not None:
             table = replace(table, lengths=summary.lengths)
             branches = self._open_branches(table)  # again, now with the partitions' lengths
@@ -258,7 +272,9 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         branch_summaries = {} if summary is None else summary.branches
         branch_target = y if target is None else target
         outputs = [
-            branch.fit_transform(branch_summaries.get(branch.name), branch_target)
+            branch.fit_transform(
+                branch_summaries.get(branch.name), branch_target, routed[branch.name]
+            )
             for branch in branches
         ]
         metas = [output.meta for output in outputs]
@@ -423,11 +439,14 @@ class _Branch(NamedTuple):
         is_passed_on = isinstance(first, FunctionTransformer | LazyTransformer)
         return is_passed_on and not has_non_numeric_values(self.table.source)
 
-    def fit_transform(self, summary: Any, y: Any) -> BranchOutput:
+    def fit_transform(self, summary: Any, y: Any, options: dict[str, object]) -> BranchOutput:
         """Fit and apply the transformer's pipeline steps in order.
 
         If ``summary`` is given, the first step is fitted from these precomputed column statistics.
         """
+        if options:  # A pipeline routes them to its steps.
+            features = self.transformer.fit_transform(self._input, y, **options)
+            return self._wrap_result(features, features.shape[1])
         steps = flatten_pipeline(self.transformer)
         table = self.table if summary is None else self._attach_summary(summary)
         if _passes_through(self.transformer):

@@ -1,6 +1,6 @@
 """Checks of what `TableVectorizer` could not know about the model behind it.
 
-They go by the names of the features, which survive further steps of a pipeline, and even files.
+They go by the names of the features, so a step that returns a plain array switches them off.
 """
 
 from __future__ import annotations

@@ -278,7 +278,8 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         y : None
             Ignored by most transformers; accepted for compatibility with pipelines.
         **options
-            Further arguments for scikit-learn's ``fit``. Only supported for in-memory data.
+            Further arguments for scikit-learn's ``fit``. For lazy data, only `ColumnTransformer`
+            takes any, which it routes to its transformers.
 
         Returns
         -------
@@ -287,8 +288,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         coordinates = read_coordinates(X)
         X = self._open_training(X)
         if isinstance(X, FrameEncoding):
-            self._reject_options(options)
-            self._fit_table(X, y)
+            self._fit_table(X, y, **self._check_fit_options(options))
         elif isinstance(X, da.Array):
             self._reject_options(options)
             fit_chunks(self, X)
@@ -306,8 +306,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         original = X
         X = self._open_training(X)
         if isinstance(X, FrameEncoding):
-            self._reject_options(options)
-            result = self._fit_transform_table(X, y)
+            result = self._fit_transform_table(X, y, **self._check_fit_options(options))
         else:
             with default_output(self):
                 result = super().fit_transform(X, unwrap_if_array(y, "y"), **options)
@@ -492,6 +491,11 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
     @property
     def _names_out(self) -> pd.Index[Any]:
         return names_out(self)
+
+    def _check_fit_options(self, options: dict[str, Any]) -> dict[str, Any]:
+        """Return the options for `_fit_table`, and reject those that lazy data cannot have."""
+        self._reject_options(options)
+        return {}
 
     def _reject_options(self, options: dict[str, Any]) -> None:
         given = [name for name, value in options.items() if value is not None]

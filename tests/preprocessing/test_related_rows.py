@@ -10,6 +10,7 @@ from sklearn.pipeline import make_pipeline
 from support.id_tables import SITUATIONS, compare
 from support.tables import count_reads
 
+from dask_dml.compose import make_column_transformer
 from dask_dml.ensemble import HistGradientBoostingRegressor
 from dask_dml.errors import DataError, DataWarning, PerformanceWarning
 from dask_dml.linear_model import LinearRegression, LogisticRegression, Ridge
@@ -125,6 +126,23 @@ def test_a_model_warns_of_weights_that_only_it_has(last):
         model = make_pipeline(model[0], last.set_fit_request(sample_weight=True))
         model.fit(X, Y, sample_weight=WEIGHT)
     assert last.feature_names_in_[0] == "shop.weighted_target_mean"
+
+
+@pytest.mark.parametrize("wrap", [lambda step: step, make_pipeline])
+def test_a_column_transformer_routes_lazy_weights(wrap):
+    def encode(rows):
+        columns = make_column_transformer(
+            (wrap(TableVectorizer()), ["shop", "x"]),
+            (StandardScaler().set_fit_request(sample_weight=False), ["x"]),
+            remainder="passthrough",
+        )
+        features = columns.fit_transform(rows.drop(columns="y"), rows["y"], sample_weight=rows["w"])
+        assert "weighted" in columns.get_feature_names_out()[0]
+        return np.asarray(features)
+
+    table = X.assign(y=Y, w=WEIGHT)
+    with sklearn.config_context(enable_metadata_routing=True):
+        assert_allclose(encode(dd.from_pandas(table, npartitions=3)), encode(table), atol=1e-6)
 
 
 def test_a_classifier_warns_of_averaged_class_numbers():

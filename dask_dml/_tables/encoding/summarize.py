@@ -229,7 +229,7 @@ def summarize_partition(
     if sample_weight is not None:
         target_sums.check_length(length, sample_weight, "sample_weight", number)
         weight = read_weights(sample_weight, number)
-        rows = np.flatnonzero(weight)
+        rows = slice(None) if weight.all() else np.flatnonzero(weight)
         frame = frame.iloc[rows]
         weight = weight[rows]
         y = None if y is None else y[rows]

@@ -44,8 +44,10 @@ def leak():
 def test_a_fit_outlasts_a_leak_in_every_worker(small, leak):
     def leak_everywhere(event):
         if isinstance(event, RoundEnded) and event.round == 1:
-            small.gather([small.submit(leak, workers=[each], pure=False) for each in first_workers])
+            # The results are not fetched, since the restart may take them first.
+            leaks = [small.submit(leak, workers=[each], pure=False) for each in first_workers]
             wait_until(lambda: not first_workers & small.nthreads().keys(), "both are replaced")
+            small.cancel(leaks)
 
     first_workers = set(small.nthreads())
     X = da.random.default_rng(0).normal(size=(400, 5), chunks=(100, 5))
