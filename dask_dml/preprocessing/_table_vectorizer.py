@@ -114,8 +114,8 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
     - Numeric columns are standardized. Missing values become 0 and get a missing-value indicator.
       Highly skewed columns are clipped at five standard deviations, and get their logarithm as a
       second feature. Columns with at most ten distinct values are also one-hot encoded.
-    - String and categorical columns are one-hot encoded. Rare and unseen categories are
-      grouped as "other", and missing values are a category of their own.
+    - String and categorical columns are one-hot encoded. Missing values are a category of their
+      own, and categories below ``min_frequency`` are grouped as "other".
     - Columns with hundreds to millions of categories, such as customers or ads, become the mean
       target of each category, as in `TargetEncoder`, or its frequency if there is no target. Their
       frequent categories keep one-hot features.
@@ -156,10 +156,10 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         any other column its groups. None says that all rows are independent, even identical ones.
         For "auto", see the notes.
     min_frequency : int, optional
-        Minimum number of samples that a category needs to get its own feature. The default grows
-        with the square root of the number of samples, from 2 (for 100 samples) up to 50. In a
-        column that has target means, it is 1 % of the samples, or 10 % for trees. It is 1 if many
-        categories are "one-hot" on request.
+        Minimum number of samples that a category needs to get its own feature. By default, it is 1
+        in a one-hot encoded column. In one that has target means, it is 1 % of the samples, or 10 %
+        for trees. To recognize ids and free text, a value counts as rare below a limit that grows
+        with the square root of the number of samples, from 2 (for 100 samples) up to 50.
     max_categories : int, default 1000
         Maximum number of categories per column that get their own feature. The rest are "other".
     text : {"drop", "hash"}, default "drop"

@@ -69,9 +69,6 @@ SWITCHES = {
     "missing-value indicators": patch.object(select_encoder, "_MAX_MISSING_INDICATORS", 0),
     "dropping row numbers": patch.object(select_encoder, "_MIN_ROW_NUMBERS", math.inf),
     "dropping unique text": patch.object(select_encoder, "_NEARLY_UNIQUE", 2),
-    "pooling rare categories": patch.object(
-        _table_vectorizer, "_choose_min_frequency", lambda _: 1
-    ),
     "means of many categories": patch.object(select_encoder, "_MANY_CATEGORIES", math.inf),
     "means of rare categories": patch.multiple(
         select_encoder, _MIN_COVERAGE=1e-9, _MANY_RARE=math.inf

@@ -674,7 +674,9 @@ def _choose_categories(name: str, table: TableSummary, options: EncoderOptions) 
     if kind == "drop":
         return _leave_out(name, DROPPED_ON_REQUEST)
     if kind == "one-hot":
-        if has_many and options.adapts_frequency:  # Most rows could end up as "other".
+        has_few = counts.n_distinct < _MANY_CATEGORIES and not has_free_text
+        # On real tables, pooling rare categories harms more fits than it helps.
+        if options.adapts_frequency and (has_few or has_many):
             frequent = _select_frequent(top_counts, min_rows=1)
         choice = _choose_one_hot(name, column, n_known, frequent)
     else:
