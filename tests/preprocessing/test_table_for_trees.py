@@ -61,7 +61,7 @@ def test_numbers_stay_and_text_becomes_categories(orders, model):
     np.testing.assert_allclose(numbers["ordered_at.days"], days, atol=1e-4)
     assert features["country"].cat.categories.tolist() == ["DE", "NL", "missing"]
     assert features["country"].astype(object).equals(X["country"].fillna("missing").astype(object))
-    assert "other" in features["merchant"].cat.categories
+    assert set(features["merchant"]) == set(X["merchant"])
     found = model[0].describe()
     assert found["became"].tolist() == [
         "drop", "one-hot", "one-hot", "number", "number", "number", "date",
