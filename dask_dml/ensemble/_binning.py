@@ -33,6 +33,7 @@ from dask_dml._numerics.matrix.operations import (
 )
 from dask_dml._numerics.matrix.sampling import is_sampled
 from dask_dml._partitions.block_source import ArraySource, DaskSource, Source, merge_column_blocks
+from dask_dml._partitions.chunking import MIN_PARTS
 from dask_dml._partitions.compute import sent_once_if_large
 from dask_dml._utils.resources import n_cores
 from dask_dml._utils.serialization import check_arrays, require
@@ -59,7 +60,7 @@ _PIECE_VALUES = 2**17
 # In-memory data is split into large blocks, because every block adds overhead to every tree node.
 # We still make up to `_MIN_BLOCKS`, so that several threads or workers can share the work, as long
 # as each gets `_MIN_BLOCK_VALUES` values.
-_BLOCK_ROWS = 500_000
+_BLOCK_ROWS = 2**17
 _MIN_BLOCKS = 4
 _MIN_BLOCK_VALUES = 500_000
 # Memory that training needs per sample, in bytes, not counting the binned features. This covers the
@@ -441,7 +442,8 @@ def _choose_row_chunks(n_rows: int, n_values: int) -> tuple[int, ...]:
     n_needed = math.ceil(n_rows / _BLOCK_ROWS)
     n_worthwhile = max(n_values // _MIN_BLOCK_VALUES, 1)
     n_worthwhile = 2 ** (n_worthwhile.bit_length() - 1)  # rounded down to a power of two
-    n_blocks = max(n_needed, min(_MIN_BLOCKS, n_worthwhile, n_rows))
+    n_shares = min(_MIN_BLOCKS, n_worthwhile, n_rows)
+    n_blocks = n_shares * math.ceil(n_needed / n_shares)  # so that a few threads get equal loads
     edges = np.arange(n_blocks + 1) * n_rows // n_blocks
     return tuple(np.diff(edges).tolist())
 
@@ -473,7 +475,7 @@ def _bin_lazily(source: DaskSource, binner: Binner, names: tuple[str, ...]) -> S
         known_nbytes=tuple(n * (binned_row_bytes + STATE_ROW_BYTES) for n in row_chunks),
         read_nbytes=max(source.read_nbytes, raw_row_bytes * max(row_chunks)),
         state_row_bytes=STATE_ROW_BYTES,
-        min_parts=_MIN_BLOCKS,
+        min_parts=min(max(sum(row_chunks) // _BLOCK_ROWS, _MIN_BLOCKS), MIN_PARTS),
     )
 
 
