@@ -26,6 +26,7 @@ from dask.typing import Key
 from dask.utils import get_default_shuffle_method
 
 from dask_dml._compat.versions import internals_of, require_attributes
+from dask_dml._utils.packing import in_one_layer
 
 with internals_of("dask"):
     from dask._collections import new_collection
@@ -287,7 +288,7 @@ def join_partitions(
     Dask would turn them into strings. Its setting for that is shared by all threads, so we remove
     the conversion instead.
     """
-    frame = dd.from_delayed(list(parts), meta, divisions, verify_meta=False)
+    frame = dd.from_delayed(in_one_layer(parts), meta, divisions, verify_meta=False)
     converts_objects = isinstance(frame.expr, ArrowStringConversion)
     return new_collection(frame.expr.frame) if converts_objects else frame
 

@@ -41,7 +41,7 @@ from dask_dml._partitions.block_source import (
 from dask_dml._partitions.chunking import MIN_PARTS
 from dask_dml._partitions.dask_arrays import advise_rechunking
 from dask_dml._utils.config import read_setting
-from dask_dml._utils.packing import packed_tasks
+from dask_dml._utils.packing import as_layered, pack_graph
 from dask_dml._utils.resources import free_memory_bytes
 from dask_dml._utils.worker_memory import MemoryBudget
 from dask_dml.errors import IncompatibleError
@@ -119,7 +119,8 @@ def _has_chosen_workers(source: Source) -> bool:
 def _fetch_source(source: DaskSource, client: Client) -> Source | None:
     """Compute and fetch all blocks, or return None if that fails or takes too long."""
     chunks = source.chunks()
-    futures = client.compute(packed_tasks([part for chunk in chunks for part in chunk]))
+    parts = [part for chunk in chunks for part in chunk]
+    futures = client.get(as_layered(pack_graph(parts)), [part.key for part in parts], sync=False)
     try:
         wait_for_futures(client, futures, _FETCH_S)
         if any(future.status != "finished" for future in futures):

@@ -27,7 +27,7 @@ from dask_dml._partitions.parties.sealed import PartyGraph
 from dask_dml._storage.parties.join import PartyReader
 from dask_dml._storage.zarr.dataset import Dataset, lock_dataset, open_single_dataset
 from dask_dml._storage.zarr.locations import is_process_local, resolve_location
-from dask_dml._utils.packing import packed_function
+from dask_dml._utils.packing import as_layered, packed_function
 from dask_dml._utils.paths import without_secrets
 from dask_dml.errors import ClusterError, DaskDMLError, StoreError
 
@@ -158,7 +158,7 @@ class PartyWorkers(PartyReader):
             tasks = graph.seal(sealed_keys | output_keys, revealed=output_keys.keys())
             workers = self._registry.workers_of(party)
             with dask.annotate(workers=workers, allow_other_workers=False, **{_ANNOTATION: party}):
-                futures += client.get(tasks, list(output_keys.values()), sync=False)
+                futures += client.get(as_layered(tasks), list(output_keys.values()), sync=False)
         futures_by_key = {future.key: future for future in futures}
         return da.Array(futures_by_key, name, array.chunks, meta=array._meta)
 

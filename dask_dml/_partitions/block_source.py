@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
@@ -51,7 +51,8 @@ from dask_dml._partitions.dask_arrays import (
     with_known_chunks,
 )
 from dask_dml._partitions.values.dtypes import default_names
-from dask_dml._partitions.values.masks import fill_masked, unfilled_if_persisted
+from dask_dml._partitions.values.masks import fill_masked, undo_filling
+from dask_dml._utils.packing import merge_layers
 from dask_dml.errors import DataError
 
 T = TypeVar("T", bound=tuple[Any, ...])
@@ -457,7 +458,7 @@ class DaskSource:
         The tuple is ``(X, y)`` or ``(X, y, sample_weight)`` in the column chunk ``target_part``,
         and ``(X,)`` in the other column chunks. Pass the computed values to `make_raw_block`.
         """
-        grids = delayed_chunks(*map(unfilled_if_persisted, self.arrays))
+        grids = delayed_chunks(*map(undo_filling, self.arrays))
         feature_grid = np.hstack(grids[: len(self.parts)])
         # y and the weights have a single column chunk, so `ravel` gives one chunk per row chunk.
         targets = zip(*(grid.ravel() for grid in grids[len(self.parts) :]), strict=True)
@@ -467,10 +468,10 @@ class DaskSource:
             for part, chunk in enumerate(grid_row)
         ]
 
-    @property
+    @cached_property
     def is_on_cluster(self) -> bool:
         """Whether any of the arrays depends on data that is persisted on a cluster."""
-        return any(needs_cluster(dict(array.__dask_graph__())) for array in self.arrays)
+        return any(needs_cluster(merge_layers([undo_filling(each).dask])) for each in self.arrays)
 
     def loaders(self) -> list[BlockLoader]:
         """Return one loader per block, which slices a chunk or joins several column chunks."""
@@ -515,9 +516,7 @@ def make_graph_loaders(chunks: Sequence[tuple[Delayed, ...]]) -> list[GraphLoade
 
 def merge_graphs(chunks: Sequence[tuple[Delayed, ...]]) -> dict[Key, Any]:
     """Return a single graph with all tasks that compute the chunks."""
-    # All chunks of an array share the array's graph, so merging each graph only once saves time.
-    graphs = {id(value.dask): value.dask for chunk in chunks for value in chunk}
-    return {key: task for graph in graphs.values() for key, task in dict(graph).items()}
+    return merge_layers(value.dask for chunk in chunks for value in chunk)
 
 
 def get_task_dependencies(graph: Mapping[Any, Any], key: Any) -> Iterable[Key]:
@@ -619,11 +618,11 @@ def read_ahead(
 
     Each item of ``blocks`` is a loader, or a tuple that is already loaded and is yielded as is.
     Prefetching keeps requests in flight to a slow store and lets decoding use more cores. With
-    ``n_ahead=0``, a chunk is loaded only once the earlier blocks are no longer in use.
+    ``n_ahead=0``, this thread loads a chunk, once the earlier blocks are no longer in use.
     """
     max_pending = max(n_ahead, 1)
     # Each entry has the blocks of one chunk, and the read of that chunk unless it is loaded.
-    pending: deque[tuple[list[T | BlockLoader], Future[RawBlock] | None]] = deque()
+    pending: deque[tuple[list[T | BlockLoader], BlockLoader | None]] = deque()
 
     def hand_out(n_kept: int) -> Iterator[T | RawBlock]:
         """Yield the blocks of the oldest pending chunks, until at most ``n_kept`` chunks remain."""
@@ -637,29 +636,28 @@ def read_ahead(
                 same_chunk.append(block)  # This list is already in `pending`.
                 continue
             same_chunk = [block]
-            reading = None
+            reading: BlockLoader | None = None
             if not isinstance(block, tuple):
-                if n_ahead == 0:
-                    yield from hand_out(n_kept=0)
                 loader = block.whole if isinstance(block, SliceLoader) else block
                 # The loader runs in this task's context because user code may call `get_worker`.
-                reading = readers.submit(copy_context().run, loader)
+                reading = readers.submit(copy_context().run, loader).result if n_ahead else loader
             yield from hand_out(n_kept=max_pending - 1)  # makes room for this chunk
             pending.append((same_chunk, reading))
         yield from hand_out(n_kept=0)
 
 
 def _iter_loaded(
-    blocks: Iterable[T | BlockLoader], reading: Future[RawBlock] | None
+    blocks: Iterable[T | BlockLoader], reading: BlockLoader | None
 ) -> Iterator[T | RawBlock]:
     """Yield the data of the blocks that make up one chunk.
 
     Either the blocks are tuples, which already hold their data, and ``reading`` is None. Or they
     are loaders, and each gets its rows from ``reading``, the pending read of the whole chunk.
     """
+    chunk = None if reading is None else reading()
     for block in blocks:
         if isinstance(block, tuple):
             yield block
-        elif reading is not None:
+        elif chunk is not None:
             rows = block.chunk_slice.rows if isinstance(block, SliceLoader) else WHOLE
-            yield slice_block(reading.result(), rows)
+            yield slice_block(chunk, rows)

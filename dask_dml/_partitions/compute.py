@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 import cloudpickle
 import dask
+import dask.threaded
 import numpy as np
 from dask.base import get_scheduler, is_dask_collection, unpack_collections
 from dask.delayed import Delayed, delayed
@@ -23,7 +24,7 @@ from numpy.typing import NDArray
 from dask_dml._compat.distributed import fetch_workers
 from dask_dml._faults.client import cluster_client
 from dask_dml._faults.scope import get_memory_budgets, using_cluster
-from dask_dml._utils.packing import packed_tasks
+from dask_dml._utils.packing import as_layered, collect_tasks, pack_graph
 from dask_dml._utils.resources import n_cores
 from dask_dml._utils.worker_memory import MemoryBudget
 
@@ -33,9 +34,9 @@ T = TypeVar("T")
 REDUCTION_FAN_IN = 8
 # A worker holds all inputs of a task at once, so a node may take several tasks.
 _ADDITIONS_PER_TASK = 3
-# A function that pickles to at most this many bytes is copied into every task that calls it. A
+# A value that pickles to at most this many bytes is copied into every task that needs it. A
 # larger one is sent once, as a task of its own.
-_SMALL_BYTES = 2**16
+INLINE_BYTES = 2**16
 
 
 def sent_once_if_large(function: Callable[..., Any]) -> Any:
@@ -44,7 +45,7 @@ def sent_once_if_large(function: Callable[..., Any]) -> Any:
     Small functions are returned unchanged. A separate task would be a dependency of every task
     that calls the function, and would stop Dask from fusing those tasks with the reads of data.
     """
-    if len(cloudpickle.dumps(function)) <= _SMALL_BYTES:
+    if len(cloudpickle.dumps(function)) <= INLINE_BYTES:
         return function
     # Without arguments, `partial` gives an equivalent function, which is the task's result.
     return delayed(partial, pure=True)(function)
@@ -83,15 +84,26 @@ def compute_tasks(tasks: list[Any], is_local: bool) -> list[Any]:
     With ``is_local``, the tasks run on threads of this process. Otherwise they run on the current
     cluster, or on threads if there is no cluster.
     """
+    collections, repack = unpack_collections(*tasks)
+    keys = [collection.__dask_keys__() for collection in collections]
+    results = _run_graph(collections, keys, is_local) if collections else []
+    values = []
+    for collection, result in zip(collections, results, strict=True):
+        finalize, arguments = collection.__dask_postcompute__()
+        values.append(finalize(result, *arguments))
+    return list(repack(values))
+
+
+def _run_graph(collections: Sequence[object], keys: list[Any], is_local: bool) -> Any:
+    """Run the collections as one graph, since `dask.compute` is quadratic in their number."""
     if not is_local:
         with using_cluster() as client:
             if client is not None:
-                collections, repack = unpack_collections(*tasks)
-                return list(repack(dask.compute(*packed_tasks(collections))))
-            if get_scheduler() is not None:  # The user has configured one of Dask's schedulers.
-                return list(dask.compute(*tasks))
+                return client.get(as_layered(pack_graph(collections)), keys)
+            if (get := get_scheduler()) is not None:  # The user has configured a scheduler.
+                return get(collect_tasks(collections), keys)
     with ThreadPoolExecutor(n_cores()) as pool:
-        return list(dask.compute(*tasks, scheduler="threads", pool=pool))
+        return dask.threaded.get(collect_tasks(collections), keys, pool=pool)
 
 
 def compute(*values: Any) -> tuple[Any, ...]:

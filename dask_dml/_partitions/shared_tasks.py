@@ -9,9 +9,8 @@ import cloudpickle
 from dask.typing import Key
 
 from dask_dml._partitions.block_source import GraphLoader, get_task_dependencies
+from dask_dml._partitions.compute import INLINE_BYTES
 
-# Shared tasks that pickle to less than this are simply sent along with the chunks.
-_LARGE_BYTES = 2**20
 # If every chunk needs more results than this, they are probably the data itself, as in a shuffle.
 _MAX_RESULTS = 16
 # Up to this many results, such as a mean and a scale, never count as the data itself.
@@ -57,7 +56,7 @@ def is_worth_sharing(shared: GraphLoader, n_chunks: int) -> bool:
         return False
     n_tasks = len(shared.graph)
     resembles_reduction = n_tasks > n_chunks and n_tasks > _FEW_TASKS
-    return resembles_reduction or _count_pickled_bytes(shared) > _LARGE_BYTES
+    return resembles_reduction or _count_pickled_bytes(shared) > INLINE_BYTES
 
 
 def _count_pickled_bytes(shared: GraphLoader) -> int:

@@ -28,6 +28,7 @@ from dask_dml._numerics.matrix.statistics import (
 )
 from dask_dml._partitions.compute import compute_tasks
 from dask_dml._storage.zarr.write_dataset import dense_block
+from dask_dml._utils.packing import in_one_layer
 from dask_dml._utils.typing import Array
 
 # `RANKS` holds the quantile levels that are kept for the whole table, in steps of 0.5 %.
@@ -107,7 +108,7 @@ def summarize(values: da.Array, names: Sequence[str], is_local: bool = False) ->
         summary, sampled_rows = summarize_later(block, starts[i], n_sampled_by_chunk[i])
         summaries[i].append(summary)
         sampled_pieces[j].append(sampled_rows)
-    samples = [delayed(stack_rows)(pieces) for pieces in sampled_pieces]
+    samples = [delayed(stack_rows)(in_one_layer(pieces)) for pieces in sampled_pieces]
     sample_quantiles = [delayed(_summarize_sample)(sample) for sample in samples]
     summaries_by_row, quantiles_by_column = compute_tasks([summaries, sample_quantiles], is_local)
 

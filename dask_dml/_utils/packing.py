@@ -10,13 +10,16 @@ from __future__ import annotations
 import io
 import operator
 import pickle
-from collections.abc import Callable, Hashable, Mapping, Sequence
+import uuid
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from importlib import import_module
 from typing import Any, TypeVar
 
 import cloudpickle
 from dask.core import flatten
+from dask.delayed import Delayed
+from dask.highlevelgraph import HighLevelGraph
 from dask.optimization import cull
 from dask.task_spec import GraphNode, List, Task, TaskRef
 from dask.typing import Key
@@ -111,20 +114,50 @@ def pack_call(
     return operator.call, Task(None, pickle.loads, caller), file.getvalue(), references
 
 
-def packed_tasks(collections: Sequence[C]) -> list[C]:
-    """Return equivalent dask collections whose tasks import this package in a safe order.
+def merge_layers(graphs: Iterable[Mapping[Key, Any]]) -> dict[Key, Any]:
+    """Return all tasks of some graphs. A layer that they share is read only once."""
+    layers: dict[int, Mapping[Key, Any]] = {}
+    for graph in {id(graph): graph for graph in graphs}.values():
+        parts = graph.layers.values() if isinstance(graph, HighLevelGraph) else [graph]
+        layers |= {id(layer): layer for layer in parts}
+    return {key: task for layer in layers.values() for key, task in layer.items()}
+
+
+def as_layered(tasks: Mapping[Key, Any]) -> HighLevelGraph:
+    """Wrap tasks for `Client.get`, which would hash every one of them if they came in a dict."""
+    name = f"tasks-{uuid.uuid4().hex}"
+    return HighLevelGraph({name: tasks}, {name: set()})
+
+
+def in_one_layer(parts: Sequence[Delayed]) -> list[Delayed]:
+    """Give delayed values one layer in common. Dask looks for each key in each layer."""
+    graph = as_layered(merge_layers(part.dask for part in parts))
+    (layer,) = graph.layers
+    return [Delayed(part.key, graph, layer=layer) for part in parts]
+
+
+def collect_tasks(collections: Sequence[Any]) -> dict[Key, Any]:
+    """Return the tasks that Dask collections need. Dask would walk a shared graph for each one."""
+    tasks = merge_layers(collection.__dask_graph__() for collection in collections)
+    output_keys = (key for each in collections for key in flatten(each.__dask_keys__()))
+    # An optimized graph omits the keys of persisted data, since the scheduler already has them.
+    needed, _ = cull(tasks, [key for key in output_keys if key in tasks])
+    return dict(needed)
+
+
+def pack_graph(collections: Sequence[Any]) -> dict[Key, Any]:
+    """Return one graph for Dask collections, whose tasks import this package in a safe order.
 
     Every task that refers to this package is pickled into bytes, which only the worker unpickles.
     The keys do not change.
     """
+    return {key: _pack_task(key, task) for key, task in collect_tasks(collections).items()}
+
+
+def packed_tasks(collections: Sequence[C]) -> list[C]:
+    """Return equivalent collections; see `pack_graph`. Dask walks that graph for each of them."""
     lazy: Sequence[Any] = collections
-    graphs = [collection.__dask_graph__() for collection in lazy]
-    distinct_graphs = {id(graph): graph for graph in graphs}.values()
-    tasks = {key: task for graph in distinct_graphs for key, task in dict(graph).items()}
-    output_keys = (key for collection in lazy for key in flatten(collection.__dask_keys__()))
-    # An optimized graph omits the keys of persisted data, since the scheduler already has them.
-    needed, _ = cull(tasks, [key for key in output_keys if key in tasks])
-    packed = {key: _pack_task(key, task) for key, task in needed.items()}
+    packed = pack_graph(lazy)
     rebuilt = []
     for collection in lazy:
         rebuild, arguments = collection.__dask_postpersist__()
@@ -147,21 +180,28 @@ def _pack_task(key: Hashable, task: object) -> object:
     if type(task) is not Task:
         return task
     buffers: list[pickle.PickleBuffer] = []  # Arrays go here, and are neither copied nor searched.
-    if _PACKAGE not in cloudpickle.dumps(task, buffer_callback=buffers.append):
+    pickled = cloudpickle.dumps(task, buffer_callback=buffers.append)
+    if _PACKAGE not in pickled:
         return task
-    return pack_node(task, key, renamed={})
+    return pack_node(task, key, renamed={}, pickled=b"" if buffers else pickled)
 
 
 def pack_node(
-    node: GraphNode, key: Hashable, renamed: Mapping[Key, Key], caller: bytes = CALL_PACKED
+    node: GraphNode,
+    key: Hashable,
+    renamed: Mapping[Key, Key],
+    caller: bytes = CALL_PACKED,
+    pickled: bytes = b"",
 ) -> Task:
     """Pickle a node of a task graph into a new task ``key``, which only a worker unpickles.
 
     ``renamed`` holds the new keys of those dependencies whose keys change too. ``caller`` is the
-    pickled function that unpacks and runs the node.
+    pickled function that unpacks and runs the node. ``pickled`` is the node, if at hand.
     """
     # A node is a function of one dict, which has the results of its dependencies by their old keys.
     inputs = {old_key: _Dependency(renamed.get(old_key, old_key)) for old_key in node.dependencies}
-    call, load_caller, packed, dependencies = pack_call(node, [inputs], _Dependency, caller)
+    # `pack_call` would look for references in each of the node's objects, which is slow.
+    function: Any = CallOnLoad(pickle.loads, pickled or cloudpickle.dumps(node))
+    call, load_caller, packed, dependencies = pack_call(function, [inputs], _Dependency, caller)
     references = [TaskRef(dependency.key) for dependency in dependencies]
     return Task(key, call, load_caller, packed, List(*references))

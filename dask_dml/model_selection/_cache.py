@@ -36,7 +36,7 @@ from dask_dml._partitions.dask_frames import (
     is_dask_frame,
     unchanged,
 )
-from dask_dml._partitions.values.masks import fill_masked, unfilled_if_persisted
+from dask_dml._partitions.values.masks import fill_masked, undo_filling
 
 # A part that needs more than this fraction of all tasks has probably been shuffled.
 _MAX_TASK_FRACTION = 0.25
@@ -120,7 +120,7 @@ def _open_collection(values: Any) -> Any:
     values = unwrap_array(values, "X")
     # Caching filled copies of persisted chunks would count their memory twice. `_assemble` fills in
     # the masked values later.
-    return unfilled_if_persisted(values) if isinstance(values, da.Array) else values
+    return undo_filling(values) if isinstance(values, da.Array) else values
 
 
 def _fits_in_memory(nbytes: float) -> bool:

@@ -20,6 +20,7 @@ from dask_dml._partitions.compute import compute_sum
 from dask_dml._partitions.conversion import is_frame
 from dask_dml._partitions.dask_frames import delayed_partitions, is_dask_frame
 from dask_dml._partitions.values.distinct_values import Values, concatenate_values, pack_values
+from dask_dml._utils.packing import in_one_layer
 from dask_dml._utils.sizes import SizedByAttributes
 from dask_dml.errors import DataError
 
@@ -229,7 +230,10 @@ class Schema:
         ]
         join = delayed(self.to_matrix, pure=False)
         return [
-            join([pieces[number] for pieces in pieces_by_partition], (stop - start, width))
+            join(
+                in_one_layer([pieces[number] for pieces in pieces_by_partition]),
+                (stop - start, width),
+            )
             for number, (start, stop) in enumerate(pairwise(edges))
         ]
 

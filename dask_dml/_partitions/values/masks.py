@@ -8,8 +8,6 @@ from typing import Any
 import dask.array as da
 import numpy as np
 from dask.base import tokenize
-from dask.highlevelgraph import MaterializedLayer
-from dask.task_spec import TaskRef
 
 from dask_dml.errors import DataError
 
@@ -76,10 +74,10 @@ def fill_masked_chunks(array: da.Array, argument: str) -> da.Array:
     return filled
 
 
-def unfilled_if_persisted(array: da.Array) -> da.Array:
-    """Undo `fill_masked_chunks` of data on a cluster; the caller must then call `fill_masked`.
+def undo_filling(array: da.Array) -> da.Array:
+    """Undo `fill_masked_chunks`; the caller must then call `fill_masked`.
 
-    If we kept the filled chunks beside the persisted ones, Dask would count their memory twice.
+    That saves a task for each chunk, and Dask would count the memory of persisted ones twice.
     Any other array is returned unchanged.
     """
     graph = array.dask
@@ -87,13 +85,6 @@ def unfilled_if_persisted(array: da.Array) -> da.Array:
     if not (array.name.startswith(_FILLED_PREFIX) and graph.dependencies[array.name]):
         return array
     (unfilled_name,) = graph.dependencies[array.name]
-    layer = graph.layers[unfilled_name]
-    # The graph of a persisted array holds nothing but futures, which are `TaskRef`s.
-    is_persisted = isinstance(layer, MaterializedLayer) and all(
-        isinstance(task, TaskRef) for task in layer.values()
-    )
-    if not is_persisted:
-        return array
     return da.Array(
         graph.cull_layers([unfilled_name]), unfilled_name, array.chunks, meta=array._meta
     )
