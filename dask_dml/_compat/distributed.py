@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import threading
+import time
 from collections.abc import Callable, Collection, Coroutine, Hashable, Iterable, Iterator, Mapping
 from concurrent.futures import Executor
 from concurrent.futures import Future as ThreadFuture
@@ -15,6 +17,7 @@ from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 import dask
+from dask.typing import Key
 from dask.utils import parse_timedelta
 from distributed import (
     Client,
@@ -40,8 +43,14 @@ with internals_of("distributed"):
     from distributed.protocol.pickle import dumps, loads
     from distributed.protocol.serialize import Serialize, Serialized, deserialize
     from distributed.scheduler import TaskState, WorkerState
-    from distributed.utils import LoopRunner, get_ip
+    from distributed.utils import (
+        LoopRunner,
+        get_ip,
+        set_thread_state,
+        thread_state,  # type: ignore[attr-defined]
+    )
     from distributed.versions import get_versions
+    from distributed.worker import _worker_cvar
 
     require_attributes(Client, "sync", "_release_key", "_send_to_scheduler")
 
@@ -445,18 +454,45 @@ def task_pool(worker: Worker) -> tuple[Executor, int]:
     return worker.executors["default"], worker.state.nthreads
 
 
+def get_task_key() -> Key | None:
+    """Return the key of the task that this thread runs, if any."""
+    return getattr(thread_state, "key", None)
+
+
+def is_task_cancelled(worker: Worker, key: Key) -> bool:
+    """Whether nobody wants the result of a task that a worker is still running."""
+    return getattr(worker.state.tasks.get(key), "state", None) == "cancelled"
+
+
+@contextmanager
+def working_for(worker: Worker, key: Key | None) -> Iterator[None]:
+    """Make `get_worker` work in this thread, and count it as running the task ``key``, if any.
+
+    Dask's profiler and `holding_cancelled_tasks` then see the thread.
+    """
+    thread_id = threading.get_ident()
+    try:
+        if key is not None:
+            with worker.active_threads_lock:
+                worker.active_threads[thread_id] = key
+        with set_within(_worker_cvar, worker), set_thread_state(key=key, start_time=time.time()):
+            yield
+    finally:
+        with worker.active_threads_lock:
+            worker.active_threads.pop(thread_id, None)
+
+
 @contextmanager
 def holding_cancelled_tasks(worker: Worker, keys: Collection[Hashable]) -> Iterator[list[int]]:
     """Yield the IDs of the threads that are still running cancelled tasks among ``keys``.
 
     These threads cannot move on to other tasks until the context ends.
     """
-    tasks = worker.state.tasks
     with worker.active_threads_lock:
         yield [
             thread_id
             for thread_id, key in worker.active_threads.items()
-            if key in keys and getattr(tasks.get(key), "state", None) == "cancelled"
+            if key in keys and is_task_cancelled(worker, key)
         ]
 
 
@@ -465,7 +501,8 @@ def is_around_task(modules: Collection[str]) -> bool:
 
     An exception there would leave the task running for ever, as far as the worker knows.
     """
-    return "distributed.threadpoolexecutor" in modules and "dask._task_spec" not in modules
+    is_at_work = "dask._task_spec" in modules or "dask_dml._distributed.threads" in modules
+    return "distributed.threadpoolexecutor" in modules and not is_at_work
 
 
 def get_pause_bytes(worker: Worker) -> float:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import logging
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Future as ThreadFuture
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -19,6 +19,7 @@ from dask_dml._distributed.fetch import Outcome, start_fetch
 from dask_dml._engine.audit.auditor import DRIVER, RerunFunction, RerunRequest
 from dask_dml._engine.audit.rerun import Computation, Rerun
 from dask_dml._faults.client import require_connection
+from dask_dml._partitions.block_source import BlockLoader
 from dask_dml._utils.stopwatch import Stopwatch
 
 logger = logging.getLogger(__name__)
@@ -247,12 +248,14 @@ class AuditTasks:
                 return False
         return True
 
-    def _prepare_sources(self, computations: Sequence[Computation]) -> dict[int, Any]:
+    def _prepare_sources(
+        self, computations: Sequence[Computation], get_loader: Callable[[int], BlockLoader | None]
+    ) -> dict[int, Any]:
         """Return a loader for each block that auditors can read, and submit copies of the rest."""
         blocks = self._blocks
         sources: dict[int, Any] = {}
         for block in dict.fromkeys(computation.block for computation in computations):
-            loader = None if block in self.unreadable else blocks.get_source_loader(block)
+            loader = None if block in self.unreadable else get_loader(block)
             sources[block] = blocks.submit_copy(block) if loader is None else loader
         return sources
 
@@ -261,7 +264,7 @@ class AuditTasks:
     ) -> _RerunTask:
         """Start the computations on a worker, and start fetching their results."""
         context = self._context
-        sources = self._prepare_sources(computations)
+        sources = self._prepare_sources(computations, self._blocks.get_sharing_loader)
         copies = _select_copies(sources)
         future = context.tasks.submit_pinned(
             function,
@@ -312,7 +315,8 @@ class AuditTasks:
         if is_on_worker or self._blocks.source.columns.is_owned:
             return ()
         try:
-            sources = self._fetch_copies(self._prepare_sources(computations))
+            prepared = self._prepare_sources(computations, self._blocks.get_source_loader)
+            sources = self._fetch_copies(prepared)
             reruns = function(computations, sources, self._n_blocks, DRIVER)
         except Exception as error:  # noqa: BLE001 - the source may be out of the driver's reach
             logger.info("the driver could not do an audit: %r", error)

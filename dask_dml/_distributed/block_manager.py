@@ -19,27 +19,32 @@ import statistics
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from copy import deepcopy
-from dataclasses import replace
 from functools import cached_property, partial
-from operator import itemgetter
+from operator import getitem, itemgetter
 from typing import Any, NamedTuple
 from weakref import WeakSet
 
 from dask.delayed import Delayed
 from dask.typing import Key
-from distributed import Future, futures_of, get_worker
+from distributed import Future, futures_of
 
 from dask_dml._compat.distributed import address_of
 from dask_dml._distributed.context import ClusterContext
+from dask_dml._distributed.load_balancer import split_blocks
 from dask_dml._distributed.placement import BlockPlacement, Holders
-from dask_dml._distributed.rpc import BlockKeys
+from dask_dml._distributed.rpc import pack_inputs
+from dask_dml._distributed.shards import (
+    BlockParts,
+    ShardInputs,
+    apply_step,
+    evaluate_as_task,
+    select_kept,
+)
 from dask_dml._distributed.streaming import StreamContext, StreamReaders
-from dask_dml._distributed.tasks import TaskRecord, keep_value
-from dask_dml._engine.audit.receipts import ReceiptRequest, evaluate_with_receipts
+from dask_dml._distributed.tasks import Shard, TaskRecord, keep_value
+from dask_dml._engine.audit.receipts import ReceiptRequest
 from dask_dml._engine.audit.rerun import Computation
-from dask_dml._engine.block_stream import BlockStream
-from dask_dml._engine.compile_ahead import has_compiler_thread
-from dask_dml._engine.query import Query, Receipt, ShardResult, StaleBlockError, Step, cut_block
+from dask_dml._engine.query import Query, Receipt, Step
 from dask_dml._engine.residency import choose_resident, group_reads
 from dask_dml._engine.sums import Node
 from dask_dml._faults.client import wait_for_futures
@@ -62,9 +67,9 @@ from dask_dml._partitions.block_source import (
     slice_loader,
     slice_rows,
 )
-from dask_dml._partitions.cache.fit_cache import FitCache, get_problem
+from dask_dml._partitions.cache.fit_cache import FitCache
 from dask_dml._partitions.parties.sealed import PartyGraph
-from dask_dml._utils.resources import release_arrow_memory
+from dask_dml._utils.functions import CallOnLoad
 from dask_dml.errors import ClusterError
 
 # A callback that submits a Dask task, given a function and its arguments. The task becomes part of
@@ -97,9 +102,10 @@ class _BlockData(NamedTuple):
     X: Future[Any] | BlockLoader | None
     y: Future[Any] | None = None
     sample_weight: Future[Any] | None = None
-    # A future of the dict of values cached with the block, one for each `Step` applied so far.
+    # A future of the `KeptValues` of this block and of others that `kept_worker` has.
     kept: Future[Any] | None = None
     rows: RowRange = WHOLE
+    kept_worker: str = ""
 
     @property
     def futures(self) -> tuple[Future[Any], ...]:
@@ -121,7 +127,7 @@ class _BlockData(NamedTuple):
         """Replace the chunks of X, y and the weights by tasks that take just this block's rows."""
         chunks = (self.X, self.y, self.sample_weight)
         X, y, weight = (None if chunk is None else submit_cut(chunk, self.rows) for chunk in chunks)
-        return _BlockData(X, y, weight, self.kept)
+        return self._replace(X=X, y=y, sample_weight=weight, rows=WHOLE)
 
 
 class BlockManager:
@@ -161,20 +167,23 @@ class BlockManager:
         self._stream: StreamReaders | None = None
         # The chunk in which each column block lies, and its rows in that chunk.
         self._slices = [ChunkSlice(block, WHOLE) for block in range(self._n_blocks)]
+        self._chunks: list[tuple[Delayed, ...]] = []  # see `DaskSource.chunks`
         if isinstance(source, DaskSource):
+            self._chunks = source.chunks()
             self._slices = source.chunk_slices
             if not self.is_resident:
-                self._stream = StreamReaders(source, cache)
+                self._stream = StreamReaders(source, self._chunks, cache)
                 self._readers = [self._stream.get_standalone(n) for n in range(len(self._slices))]
         # Whether the data is too large for memory and is not partitioned vertically, so that some
         # blocks are read again in every round, with all their columns.
         self._streams_rows = bool(self._readers) and not self.has_column_parts
         self.read_with_previous = list_continuations(self._readers)
         self._n_ahead = READ_AHEAD
-        self._chunks: list[tuple[Delayed, ...]] = []  # see `DaskSource.chunks`
         self._streamed_chunks: set[int] = set()
         self._data: list[_BlockData] = []
-        self._keys: list[BlockKeys] = []  # the cached result of `keys`
+        # The results of `pack_for_rpc` by `Query.reads`, until the blocks or these shards change.
+        self._packed: dict[frozenset[str], Mapping[str, bytes]] = {}
+        self._packed_shards: Sequence[Shard] = ()
         self._steps: list[Step] = []
         # The futures that this fit has created, tracked so that `release` can free them.
         self._run_futures: WeakSet[Future[Any]] = WeakSet()
@@ -241,7 +250,6 @@ class BlockManager:
 
     def _load_chunks(self, source: DaskSource) -> None:
         """Place the column blocks of Dask data, and load those that fit in the workers' memory."""
-        self._chunks = source.chunks()
         self._register_inputs(source)
         self._replicate_scattered_inputs()
         # A block that is computed from persisted data prefers the workers that hold that data.
@@ -272,6 +280,8 @@ class BlockManager:
 
     def _find_origins(self) -> dict[int, Future[Any]]:
         """Map column blocks to the data on the cluster from which their X is computed, if any."""
+        if not self._inputs:
+            return {}
         X_chunks = [X for X, *_ in self._chunks]
         graph = merge_graphs([(X,) for X in X_chunks])
         ancestors = [find_persisted_ancestor(graph, X.key, self._inputs) for X in X_chunks]
@@ -288,12 +298,9 @@ class BlockManager:
         for chunk, worker in chunk_workers.items():
             for part in self._list_parts_to_load(chunk):
                 parts_by_worker.setdefault(worker, []).append(part)
-        futures: dict[Key, Future[Any]] = {}
-        for worker, parts in parts_by_worker.items():
-            for future in self._tasks.persist(parts, worker):
-                self._run_futures.add(future)
-                futures[future.key] = future
-        return futures
+        futures = self._tasks.persist(parts_by_worker)
+        self._run_futures.update(futures)
+        return {future.key: future for future in futures}
 
     def _load_sealed(self, column_blocks: Collection[int]) -> None:
         """Have the workers read their column blocks of federated data from the parties' stores.
@@ -356,7 +363,7 @@ class BlockManager:
             X, y, weight = parts
             X_or_reader = self._readers[column_block] if X is None else X
             self._data[column_block] = _BlockData(X_or_reader, y, weight, rows=rows)
-        self._keys = []  # The cached result of `keys` is now stale.
+        self._packed.clear()
 
     def _update_placement(self, holders: Holders) -> None:
         """Reassign the column blocks, keeping those that are read together on one worker."""
@@ -457,35 +464,50 @@ class BlockManager:
             worker=worker or self.placed[column_block],
         )
         self._run_futures.add(future)
-        self._keys = []  # The cache of `keys` goes stale when the result joins a block.
+        self._packed.clear()
         return future
 
     def derive(self, step: Step) -> None:
         """Compute a `Step`, such as the encoded target, for every block and cache the results."""
         self._steps.append(step)
-        for block in range(self._n_blocks):
-            self._apply_steps(block, [step])
+        self._packed.clear()
+        for _, blocks in self.placement.get_shards(self.read_with_previous):
+            self._apply_steps(blocks, [step])
 
-    def _apply_steps(self, block: int, steps: Sequence[Step]) -> None:
-        """Compute the results of ``steps`` for a block, and cache them on the block's worker.
+    def _apply_steps(self, blocks: Iterable[int], steps: Sequence[Step]) -> None:
+        """Compute the results of ``steps`` for a shard, and cache them on its worker.
 
-        This does nothing for a block that is not kept in memory, because all steps are applied to
-        such a block each time it is read.
+        This skips the blocks that are not kept in memory, because all steps are applied to such a
+        block each time it is read.
         """
-        column_block = self.layout.get_target_column_block(block)
-        if not self._data[column_block].is_in_memory:
+        get_target = self.layout.get_target_column_block
+        resident = [block for block in blocks if self._data[get_target(block)].is_in_memory]
+        if not resident:
             return
+        column_blocks = list(map(get_target, resident))
+        n_threads = self.placement.count_task_threads(self.placed[column_blocks[0]])
+        shares = self._share_out(resident, n_threads)
         for step in steps:
-            parts = self._select_parts(block, step.reads | {"kept"})
+            reads = step.reads | {"kept"}
+            by_thread = [
+                {
+                    block: (step.for_block(block), self._select_parts(block, reads))
+                    for block in share
+                }
+                for share in shares
+            ]
             kept = self._persist(
-                _apply_step,
-                step.for_block(block),
-                block,
-                *parts,
-                name=step.name,
-                column_block=column_block,
+                apply_step, by_thread, name=step.name, column_block=column_blocks[0]
             )
-            self._data[column_block] = self._data[column_block]._replace(kept=kept)
+            self._set_kept(column_blocks, kept)
+
+    def _set_kept(self, column_blocks: Iterable[int], kept: Future[Any]) -> None:
+        for number in column_blocks:
+            data = self._data[number]
+            self._data[number] = data._replace(kept=kept, kept_worker=self.placed[number])
+
+    def _share_out(self, blocks: Sequence[int], n_threads: int) -> list[list[int]]:
+        return split_blocks(blocks, self.layout.block_nbytes, n_threads, self.read_with_previous)
 
     def _repeat_steps(self, column_block: int) -> None:
         """Restore the values that were cached with a column block before it was reloaded.
@@ -494,20 +516,21 @@ class BlockManager:
         """
         block = self._columns.block(column_block)
         if column_block == self.layout.get_target_column_block(block):
-            self._apply_steps(block, self._steps)
+            self._apply_steps([block], self._steps)
 
-    def _select_parts(self, block: int, reads: Collection[str]) -> tuple[Any, ...]:
+    def _select_parts(self, block: int, reads: Collection[str]) -> BlockParts:
         """Return the block's arguments for `cut_block`: X, y, sample_weight, rows and kept.
 
         ``reads`` names the fields that the caller needs. The others, except ``rows``, are None.
         """
         data = self._data[self.layout.get_target_column_block(block)]
+        needs_kept = "kept" in reads and data.kept is not None
         return (
             data.X if "X" in reads else None,
             data.y if "y" in reads else None,
             data.sample_weight if "sample_weight" in reads else None,
             data.rows,
-            data.kept if "kept" in reads else None,
+            CallOnLoad(getitem, data.kept, block) if needs_kept else None,
         )
 
     # -- moving and recomputing -------------------------------------------------------------
@@ -532,6 +555,7 @@ class BlockManager:
             number: holders[number] for number in holders if number not in recomputed
         }
         n_moved = self._move(holders_of_intact)
+        self._move_kept()
         return len(recomputed) + n_moved
 
     def recompute(
@@ -627,6 +651,7 @@ class BlockManager:
         Returns those of the blocks that were in memory.
         """
         dropped = {block for block in blocks if self._data[block].is_in_memory}
+        self._packed.clear()
         for block in dropped:
             self._data[block] = _BlockData(self._readers[block])
         return dropped
@@ -743,8 +768,8 @@ class BlockManager:
     def _copy(self, column_block: int, holder: str) -> None:
         """Copy a column block from the ``holder`` of its chunk to its assigned worker.
 
-        Only X and the cached values are moved. Dask transfers y and the weights when a task needs
-        them. A streamed block needs no copy.
+        Only X is moved. Dask transfers y and the weights when a task needs them.
+        A streamed block needs no copy.
         """
         data = self._data[column_block]
         if not isinstance(data.X, Future):
@@ -755,8 +780,22 @@ class BlockManager:
             data = data.cut_out(partial(persist, slice_rows, name="cut", worker=holder))
         # `keep_value` returns its argument. Running it on the new worker makes Dask transfer that.
         X = persist(keep_value, data.X, name="move")
-        kept = None if data.kept is None else persist(keep_value, data.kept, name="move")
-        self._data[column_block] = data._replace(X=X, kept=kept)
+        self._data[column_block] = data._replace(X=X)
+
+    def _move_kept(self) -> None:
+        """Send the cached values of reassigned blocks after them, without those of other blocks."""
+        moves: dict[tuple[Future[Any], str, str], list[int]] = {}
+        for column_block, data in enumerate(self._data):
+            receiver = self.placed[column_block]
+            if data.kept is not None and data.kept_worker != receiver:
+                moves.setdefault((data.kept, data.kept_worker, receiver), []).append(column_block)
+        usable = self.placement.get_usable_threads()
+        for (kept, holder, receiver), column_blocks in moves.items():
+            persist = partial(self._persist, column_block=column_blocks[0])
+            blocks = list(map(self._columns.block, column_blocks))
+            cutter = holder if holder in usable else receiver
+            selected = persist(select_kept, kept, blocks, name="cut", worker=cutter)
+            self._set_kept(column_blocks, persist(keep_value, selected, name="move"))
 
     # -- audits -----------------------------------------------------------------------------
 
@@ -788,6 +827,24 @@ class BlockManager:
         needs_other_chunks = len(loader.graph) > 2 * tasks_per_chunk + _SHARED_TASKS
         return None if needs_other_chunks else slice_loader(loader, chunk_slice)
 
+    def get_sharing_loader(self, column_block: int) -> BlockLoader | None:
+        """Like `get_source_loader`, for a task. An encoder reaches it from another worker."""
+        standalone = self.get_source_loader(column_block)
+        if standalone is None or not self._may_share_tasks:
+            return standalone
+        persist = partial(self._persist, name="shared", column_block=column_block)
+        return self._source_readers.get_complete(column_block, persist)
+
+    @property
+    def _may_share_tasks(self) -> bool:
+        """Whether a shared result can neither be stuck on a silent worker, nor be tied to one."""
+        return not (self._context.monitor.unavailable or self._tasks.is_restricted)
+
+    @cached_property
+    def _source_readers(self) -> StreamReaders:
+        assert isinstance(self.source, DaskSource)
+        return StreamReaders(self.source, self._chunks, cache=None)
+
     @cached_property
     def _source_graph(self) -> Mapping[Key, Any]:
         """The tasks that read all chunks. There are none if the data is in memory or shuffled."""
@@ -798,10 +855,9 @@ class BlockManager:
 
     def submit_copy(self, column_block: int) -> Future[Any]:
         """Return a future of a column block as a `RawBlock`, which the caller must release."""
-        X, y, weight, _, rows = self._data[column_block]
-        return self._persist(
-            _get_raw_block, X, y, weight, rows, name="copy", column_block=column_block
-        )
+        data = self._data[column_block]
+        parts = data.X, data.y, data.sample_weight, data.rows
+        return self._persist(_get_raw_block, *parts, name="copy", column_block=column_block)
 
     # -- rounds -----------------------------------------------------------------------------
 
@@ -817,27 +873,60 @@ class BlockManager:
 
         ``payload`` is the query itself, or a future of it if many tasks share it.
         """
-        inputs: dict[int, Any] = {}
-        steps_after_read: dict[int, list[Step]] = {}
-        for number in numbers:
-            if self._data[number].is_in_memory:
-                inputs[number] = self._select_parts(number, query.reads)
+        worker = self.placed[numbers[0]]
+        n_threads = 1 if query.is_collective else self.placement.count_task_threads(worker)
+        inputs = self._collect_inputs(numbers, query, n_threads)
+        is_owned = self.has_owned_rows
+        return [submit(evaluate_as_task, payload, inputs, receipt_request, is_owned=is_owned)]
+
+    def pack_for_rpc(self, shards: Sequence[Shard], query: Query[Any]) -> Mapping[str, bytes]:
+        """Return the pickled `ShardInputs` of each worker, with the driver's own worker first.
+
+        The result is empty if a block is neither in its worker's memory nor in its cache.
+        """
+        if shards is not self._packed_shards:
+            self._packed_shards = shards
+            self._packed.clear()
+        reads = frozenset(query.reads)
+        if reads in self._packed:
+            return self._packed[reads]
+        by_worker: dict[str, list[int]] = {self._context.host: []}
+        for worker, blocks in shards:
+            if not all(map(self._is_at_hand, blocks)):
+                return {}
+            by_worker.setdefault(worker, []).extend(blocks)
+        threads = self._context.workers.threads
+        self._packed[reads] = {
+            worker: pack_inputs(self._collect_inputs(blocks, query, threads.get(worker, 1)))
+            for worker, blocks in by_worker.items()
+            if blocks
+        }
+        return self._packed[reads]
+
+    def _is_at_hand(self, block: int) -> bool:
+        if self._stream is None or self._data[block].is_in_memory:
+            return True
+        return self._stream.is_cached(block, self.placed[block])
+
+    def _collect_inputs(
+        self, blocks: Sequence[int], query: Query[Any], n_threads: int
+    ) -> ShardInputs:
+        sources: dict[int, BlockParts | BlockLoader] = {}
+        steps = {}
+        for block in blocks:
+            if self._data[block].is_in_memory:
+                sources[block] = self._select_parts(block, query.reads)
             else:
                 can_repeat_alone = not query.is_collective
-                inputs[number] = self._choose_reader(number, may_miss=can_repeat_alone)
-                steps_after_read[number] = [step.for_block(number) for step in self._steps]
-        stream_context = self._describe_stream(self.placed[numbers[0]])
-        future = submit(
-            _evaluate_shard,
-            payload,
-            self._n_blocks,
-            inputs,
-            steps_after_read,
-            stream_context,
-            receipt_request,
-            is_owned=self.has_owned_rows,
+                sources[block] = self._choose_reader(block, may_miss=can_repeat_alone)
+                steps[block] = [step.for_block(block) for step in self._steps]
+        shares = self._share_out(blocks, n_threads)
+        return ShardInputs(
+            n_blocks=self._n_blocks,
+            by_thread=[{block: sources[block] for block in share} for share in shares],
+            steps=steps,
+            stream=self._describe_stream(self.placed[blocks[0]]),
         )
-        return [future]
 
     def _choose_reader(self, column_block: int, may_miss: bool) -> BlockLoader:
         """Return a streamed block's loader.
@@ -847,10 +936,7 @@ class BlockManager:
         assert self._stream is not None
         if may_miss and self._stream.is_cached(column_block, self.placed[column_block]):
             return self._stream.get_cache_only(column_block)
-        # Tasks that many chunks need are normally run once, and their results shared. Here such a
-        # result could be stuck on a silent worker, or be tied to one that dies, so the block's
-        # standalone reader is used.
-        if self._context.monitor.unavailable or self._tasks.is_restricted:
+        if not self._may_share_tasks:
             return self._readers[column_block]
         persist = partial(self._persist, name="shared", column_block=column_block)
         return self._stream.get_complete(column_block, persist)
@@ -861,7 +947,8 @@ class BlockManager:
         if self._streams_rows and any(step.is_stateful for step in self._steps):
             stateful_blocks = [block for block, holder in self.placed.items() if holder == worker]
         return StreamContext(
-            n_ahead=self._n_ahead,
+            # With several threads, some compute while others read.
+            n_ahead=self._n_ahead // self._context.workers.threads.get(worker, 1),
             get_store=None if self.cache is None else self.cache.get_store,
             worker=worker,
             assigned=frozenset(stateful_blocks),
@@ -871,6 +958,7 @@ class BlockManager:
         """Make sure that the next task for these blocks can read them from the source."""
         if self._stream is not None:
             self._stream.record_retry(blocks)
+            self._packed.clear()
 
     def read_results(
         self, numbers: Sequence[int], query: Query[Any], results: Sequence[Any]
@@ -901,13 +989,6 @@ class BlockManager:
             for record in records:
                 self.cache.warn_once(record.cache_problem)
 
-    def keys(self) -> Sequence[BlockKeys]:
-        """Return the Dask keys and row range of each block. Not for vertically partitioned data."""
-        # The list is reused until a block moves, because the RPC client caches by its identity.
-        if not self._keys:
-            self._keys = [BlockKeys(n, data.keys, data.rows) for n, data in enumerate(self._data)]
-        return self._keys
-
     def get_blocks_by_keys(self, keys: Collection[Hashable]) -> set[int]:
         """Return the blocks whose data is stored under any of the given Dask keys."""
         key_set = set(keys)
@@ -935,48 +1016,6 @@ def _get_raw_block(X: Any, y: Any, weight: Any, rows: RowRange) -> RawBlock:
     """Join the fields of a `_BlockData`, and read it if it is streamed."""
     block: RawBlock = X() if callable(X) else slice_block(make_raw_block([X, y, weight]), rows)
     return block
-
-
-def _apply_step(step: Step, number: int, *parts: Any) -> Mapping[str, Any]:
-    """Return a block's cached values after one more step. ``parts`` are for `cut_block`."""
-    return cut_block(number, *parts).after([step]).kept
-
-
-def _evaluate_shard(
-    query: Query[Any],
-    n_blocks: int,
-    inputs: Mapping[int, Any],
-    steps: Mapping[int, Sequence[Step]],
-    context: StreamContext,
-    receipt_request: ReceiptRequest | None,
-) -> ShardResult[Any] | None:
-    """Evaluate a query on a shard, which is the group of blocks that one task processes.
-
-    If block b is in memory, ``inputs[b]`` contains its arguments for `cut_block`. Otherwise
-    ``inputs[b]`` is a function that reads the block, and ``steps[b]`` is applied after reading it.
-    Returns None if the task has to be repeated in full; see `StaleBlockError`.
-    """
-    blocks_or_readers = {
-        number: block_input if callable(block_input) else cut_block(number, *block_input)
-        for number, block_input in inputs.items()
-    }
-    blocks = BlockStream(
-        blocks_or_readers, steps, context.open_states(), context.n_ahead, context.request_room
-    )
-    was_compiling = has_compiler_thread()
-    try:
-        result = evaluate_with_receipts(
-            query, n_blocks, blocks, get_worker().address, receipt_request
-        )
-    except StaleBlockError:
-        return None
-    may_have_read_files = context.get_store is not None or any(map(callable, inputs.values()))
-    if may_have_read_files:
-        release_arrow_memory()
-    if query.is_kept_on_worker:  # The result is the state of a chain, and not a `ShardResult`.
-        return result
-    cache_problem = get_problem(context.get_store)
-    return replace(result, cache_problem=cache_problem, was_compiling=was_compiling)
 
 
 def find_persisted_ancestor(

@@ -276,16 +276,20 @@ class ClusterExecutor(Executor):
         must_not_queue = is_cached or bool(self.context.workers.newcomers)
         # The shards of a collective query must all run at once, and each shard of a bulky one has a
         # large result of its own.
-        is_one_per_thread = query.is_collective or query.is_bulky or must_not_queue
-        max_per_thread = 1 if is_one_per_thread else MAX_SHARDS
-        shards = self.placement.get_shards(max_per_thread, self.blocks.read_with_previous)
+        needs_few = query.is_collective or query.is_bulky or must_not_queue
+        shards = self.placement.get_shards(
+            self.blocks.read_with_previous,
+            max_shards=1 if needs_few else MAX_SHARDS,
+            is_collective=query.is_collective,
+        )
 
         needed = list_needed_blocks(query, self._n_blocks)
         if needed is None:  # The query needs all blocks.
             return shards
+        needed_set = set(needed)
         needed_shards = []
         for worker, blocks in shards:
-            if needed_here := set(blocks).intersection(needed):
+            if needed_here := needed_set.intersection(blocks):
                 needed_shards.append((worker, tuple(sorted(needed_here))))
         return needed_shards
 
@@ -328,12 +332,14 @@ class ClusterExecutor(Executor):
             return None
         if self._are_blocks_moving:  # Only a task can wait for its blocks to arrive.
             return None
-        are_rows_in_memory = self.is_resident and not self.blocks.has_column_parts
         are_workers_reachable = self.context.link.is_near and not self.context.monitor.unavailable
-        if not (are_rows_in_memory and are_workers_reachable):
+        if self.blocks.has_column_parts or not are_workers_reachable:
             return None
         delta_query = query.delta
         if not self._rpc.is_suitable(delta_query.nbytes, timings.estimate_busy_s()):
+            return None
+        inputs = self.blocks.pack_for_rpc(shards, query)
+        if not inputs:
             return None
 
         is_bulky = query.is_bulky or self._estimate_result_nbytes(query) > _BULKY_BYTES
@@ -344,7 +350,6 @@ class ClusterExecutor(Executor):
             delta_query,
             is_bulky=is_bulky,
             limit_s=limit_s,
-            shards=shards,
-            keys=self.blocks.keys(),
+            inputs=inputs,
             receipt_request=receipt_request,
         )

@@ -47,7 +47,7 @@ USUAL_ROUNDS = 20
 # Target duration of a shard, which is the group of blocks that one task evaluates. Half a second
 # makes the few milliseconds of overhead per task negligible.
 _SHARD_S = 0.5
-# Maximum number of tasks per thread in a round. More would barely reduce the work that must be
+# Maximum number of tasks for the sake of their duration. More would barely reduce the work that is
 # repeated when a worker is lost.
 MAX_SHARDS = 4
 # Maximum fraction of a worker's memory that the blocks of one task may occupy.
@@ -262,29 +262,32 @@ def cut_shards(
         by_worker.setdefault(placed[block], []).append(block)
     shards: list[tuple[str, tuple[int, ...]]] = []
     for worker, blocks in by_worker.items():
-        target_bytes = sum(block_nbytes[block] for block in blocks) / per_worker[worker]
-        groups = group_reads(blocks, read_with_previous)
-        worker_shards = _join_groups(groups, block_nbytes, target_bytes)
-        shards += [(worker, tuple(shard)) for shard in worker_shards]
+        split = split_blocks(blocks, block_nbytes, per_worker[worker], read_with_previous)
+        shards += [(worker, tuple(shard)) for shard in split]
     return shards
 
 
-def _join_groups(
-    groups: Iterable[Sequence[int]], block_nbytes: Sequence[float], target_bytes: float
+def split_blocks(
+    blocks: Collection[int],
+    block_nbytes: Sequence[float],
+    max_parts: int,
+    read_with_previous: Collection[int] = (),
 ) -> list[list[int]]:
-    """Join consecutive groups of blocks into shards of about ``target_bytes`` each."""
-    shards: list[list[int]] = [[]]
+    """Split blocks into consecutive parts of similar size, without splitting a single read."""
+    target_bytes = sum(block_nbytes[block] for block in blocks) / max_parts
+    groups = group_reads(blocks, read_with_previous)
+    parts: list[list[int]] = [[]]
     done_bytes = 0.0
     for group in groups:
         group_bytes = sum(block_nbytes[block] for block in group)
-        # A group belongs to the shard in which its midpoint lies.
+        # A group belongs to the part in which its midpoint lies.
         midpoint = done_bytes + group_bytes / 2
-        last_shard_end = target_bytes * len(shards)
-        if shards[-1] and midpoint > last_shard_end:
-            shards.append([])
-        shards[-1].extend(group)
+        last_part_end = target_bytes * len(parts)
+        if parts[-1] and midpoint > last_part_end:
+            parts.append([])
+        parts[-1].extend(group)
         done_bytes += group_bytes
-    return shards
+    return parts
 
 
 class WorkerSpeeds:
@@ -393,27 +396,27 @@ class WorkerSpeeds:
         self,
         threads: Mapping[str, int],
         placed: Mapping[int, str],
-        max_per_thread: int = MAX_SHARDS,
+        max_shards: int = MAX_SHARDS,
         memory_bytes: Mapping[str, int] | None = None,
     ) -> dict[str, int]:
         """Choose into how many shards (tasks) to divide each worker's blocks.
 
-        Short rounds use one shard per thread, and longer rounds up to ``max_per_thread``. More are
-        used if needed to keep each shard small relative to ``memory_bytes``. This ensures that a
+        A worker usually gets one. If it has a single thread, a long round gives it up to
+        ``max_shards``, so that less is lost with it. Several threads would run those all at once.
+        More are used if needed to keep each shard small relative to ``memory_bytes``, so that a
         failed shard can be retried on another worker, which must also hold its own blocks.
         """
         counts = {}
         for worker, load_bytes in count_loads(placed, self._block_nbytes).items():
-            n_threads = threads.get(worker, 1)
-            speed = self._speed.get(worker, math.inf)
-            thread_s = load_bytes / (speed * n_threads)
-            n_for_duration = max(round(thread_s / _SHARD_S), 1)  # Each should take `_SHARD_S`.
-            n_per_thread = min(n_for_duration, max_per_thread)
+            n_for_duration = 1
+            if threads.get(worker, 1) == 1:
+                busy_s = load_bytes / self._speed.get(worker, math.inf)
+                n_for_duration = min(round(busy_s / _SHARD_S), max_shards)
             limit_bytes = memory_bytes.get(worker) if memory_bytes else None
             n_for_memory = (
                 math.ceil(load_bytes / (_SHARD_MEMORY * limit_bytes)) if limit_bytes else 1
             )
-            counts[worker] = max(n_threads * n_per_thread, n_for_memory)
+            counts[worker] = max(n_for_duration, n_for_memory, 1)
         return counts
 
     def is_uneven(self, threads: Mapping[str, int], placed: Mapping[int, str]) -> bool:

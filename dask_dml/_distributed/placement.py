@@ -158,13 +158,19 @@ class BlockPlacement:
 
     # -- shards -----------------------------------------------------------------------------
 
-    def get_shards(self, max_per_thread: int, read_with_previous: Collection[int]) -> list[Shard]:
+    def count_task_threads(self, worker: str) -> int:
+        """Return how many threads a task may use. The resources that it holds are for one only."""
+        return 1 if self._workers.restriction.resources else self._workers.threads.get(worker, 1)
+
+    def get_shards(
+        self, read_with_previous: Collection[int], max_shards: int = 1, is_collective: bool = False
+    ) -> list[Shard]:
         """Divide each worker's blocks into shards, which are groups evaluated by one task each.
 
         With vertical partitioning, a block of rows is spread over several workers. It then counts
         as belonging to the worker that holds its target values.
         """
-        shard_counts = self._count_shards(max_per_thread)
+        shard_counts = self._count_shards(max_shards, is_collective)
         is_outdated = (self.placed, shard_counts) != self._cut_from
         if is_outdated:
             self._shards = self._make_shards(shard_counts, read_with_previous)
@@ -192,10 +198,13 @@ class BlockPlacement:
             )
         return shards
 
-    def _count_shards(self, max_per_thread: int) -> dict[str, int]:
+    def _count_shards(self, max_shards: int, is_collective: bool) -> dict[str, int]:
         """Return how many shards each worker gets."""
         limits = self._workers.memory_limits() if self.memory.is_resident else None
-        counts = self._speeds.shards(self._workers.threads, self.placed, max_per_thread, limits)
+        threads = self._workers.threads
+        counts = self._speeds.shards(threads, self.placed, max_shards, limits)
+        if is_collective or self._workers.restriction.resources:  # Each task has a single thread.
+            counts = {worker: max(n, threads.get(worker, 1)) for worker, n in counts.items()}
         if not self.layout.has_column_parts:
             return counts
         # Each shard sends a gradient of `n_columns` values. This traffic should stay small compared

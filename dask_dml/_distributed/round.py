@@ -44,12 +44,11 @@ from dask_dml._faults.recovery.retries import (
 )
 from dask_dml._faults.shortage import Shortage, ShortageTimer
 from dask_dml._faults.task_keys import attempt_of, block_of
+from dask_dml._partitions.compute import INLINE_BYTES
 from dask_dml.errors import FitError, NoWorkersError
 
 A = TypeVar("A", bound=Summable)
 
-# A query larger than this is uploaded to one worker only, and the others fetch it from there.
-_INLINE_BYTES = 64 * 1024
 # A query larger than this is sent in full only after its delta has failed in a task.
 _LARGE_QUERY_BYTES = 4_000_000
 # Polling intervals for the status of tasks and for the list of workers, in seconds.
@@ -204,7 +203,7 @@ class ClusterRound(Generic[A]):
         """Let first attempts evaluate ``query``. If it is large, they fetch it from ``worker``."""
         self._payload = query
         self._payload_nbytes = query.nbytes
-        if self._payload_nbytes > _INLINE_BYTES:
+        if self._payload_nbytes > INLINE_BYTES:
             key = self._context.tasks.key("request", self._serial)
             self._payload = self._context.tasks.submit(keep_value, query, key=key, worker=worker)
 
@@ -253,18 +252,18 @@ class ClusterRound(Generic[A]):
     def _run_by_rpc(self, rpc: Callable[[], RPCResult], shards: Sequence[Shard]) -> set[int]:
         """Add an RPC's result to the total, and return the numbers of the shards that it covers."""
         result = rpc()
-        covered_shards = set()
-        for worker, shard_number, busy_s, blas in result.done:
-            _, blocks = shards[shard_number]
-            self.records.append(TaskRecord(worker, blocks, busy_s, blas))
-            covered_shards.add(shard_number)
+        blocks_by_worker: dict[str, tuple[int, ...]] = {}
+        for worker, blocks in shards:
+            blocks_by_worker[worker] = blocks_by_worker.get(worker, ()) + blocks
+        for worker, busy_s, blas, problem in result.done:
+            self.records.append(TaskRecord(worker, blocks_by_worker[worker], busy_s, blas, problem))
         self.receipts += map(Receipt._make, result.receipts)
         self.total.update(result.nodes)
         # The traffic is estimated: each worker received the query and sent one sum.
         sum_nbytes = max((count_bytes(value) for _, value in result.nodes), default=0)
-        n_workers = len({record.worker for record in self.records})
-        self.nbytes += n_workers * (self._query.delta.nbytes + sum_nbytes)
-        return covered_shards
+        answered = {record.worker for record in self.records}
+        self.nbytes += len(answered) * (self._query.delta.nbytes + sum_nbytes)
+        return {number for number, (worker, _) in enumerate(shards) if worker in answered}
 
     def _start_fetch(
         self, futures: Sequence[Future[Any]], keep_remote: bool = False
@@ -355,7 +354,11 @@ class ClusterRound(Generic[A]):
         self._ever_left_on_workers.add(key)
         n_stored_blocks = sum(len(blocks) for blocks in self._left_on_workers)
         # Stored blocks count as missing until their sum has arrived.
-        if n_stored_blocks >= len(self._recovery.missing):
+        if n_stored_blocks < len(self._recovery.missing):
+            return
+        if len(self._left_on_workers) == 1:
+            self._fetch_separately()
+        else:
             self._submit_sum()
 
     def _submit_sum(self) -> None:

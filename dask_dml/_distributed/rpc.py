@@ -18,12 +18,13 @@ import logging
 import math
 import pickle
 import time
-from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeAlias
+from threading import Event
+from typing import Any, NamedTuple
 
-from distributed import Client, Status, Worker
+from distributed import Client, Future, Status, Worker
 
 from dask_dml._compat.distributed import (
     Serialize,
@@ -36,13 +37,15 @@ from dask_dml._compat.distributed import (
     task_pool,
 )
 from dask_dml._compat.stdlib import wait
-from dask_dml._distributed.tasks import FAN_OUT, FAN_OUT_BULKY, Shard, split_branches
-from dask_dml._engine.audit.receipts import ReceiptRequest, evaluate_with_receipts
-from dask_dml._engine.query import Block, Query, ShardResult, cut_block
+from dask_dml._distributed.shards import ShardInputs, evaluate_on_threads
+from dask_dml._distributed.tasks import FAN_OUT, FAN_OUT_BULKY, keep_value, split_branches
+from dask_dml._distributed.threads import call_like_task
+from dask_dml._engine.audit.receipts import ReceiptRequest
+from dask_dml._engine.query import Query, ShardResult
 from dask_dml._engine.sums import TreeSum, count_bytes
-from dask_dml._partitions.block_source import RowRange
 from dask_dml._partitions.parties.access import granting_access
 from dask_dml._partitions.parties.sealed import unseal
+from dask_dml._utils.packing import call_packed, pack_call
 
 logger = logging.getLogger(__name__)
 
@@ -69,10 +72,10 @@ class RoundRequest(NamedTuple):
     limit_s: float  # timeout for each worker
     is_bulky: bool  # whether the results are large
     # The workers to which the recipient must forward the request, directly or indirectly, each with
-    # its pickled `Shards`. They are ordered by block number, because the results of adjacent blocks
+    # its packed inputs. They are ordered by block number, because the results of adjacent blocks
     # can be added up before they are sent; see `TreeSum`.
     subtree: Mapping[str, bytes]
-    shards: bytes = b""  # the recipient's own pickled `Shards`
+    inputs: bytes = b""  # the recipient's own; see `pack_inputs`
     receipt_request: tuple[Any, ...] | None = None  # a `ReceiptRequest`
 
 
@@ -81,8 +84,8 @@ class RPCResult:
     """The combined result of an RPC from a worker and the workers below it."""
 
     nodes: Sequence[Any]  # partial sums, as nodes of a `TreeSum`
-    # (worker, shard number, compute time, BLAS library) for each shard included in the sum.
-    done: Sequence[tuple[str, int, float, str]]
+    # (worker, compute time, BLAS library, cache problem) for each worker included in the sum.
+    done: Sequence[tuple[str, float, str, str]]
     undone: Sequence[tuple[str, str]]  # (worker, reason) for each failure
     receipts: Sequence[tuple[Any, ...]] = ()  # as plain tuples, whose pickles are shorter
 
@@ -101,6 +104,12 @@ class RPCResult:
 # -- in the driver --------------------------------------------------------------------------------
 
 
+def pack_inputs(inputs: ShardInputs) -> bytes:
+    """Pickle a worker's inputs as for a task, along with the keys of the results that they need."""
+    _, _, packed, futures = pack_call(keep_value, [inputs], Future)
+    return pickle.dumps((packed, [future.key for future in futures]))
+
+
 class RPCClient:
     """Sends the RPCs of one fit, whose dataset has ``n_blocks`` blocks.
 
@@ -113,10 +122,6 @@ class RPCClient:
         self._n_blocks = n_blocks
         self._host = host
         self._backoff_until_s = 0.0
-        # The latest shards and block locations, and each worker's part of them in pickled form.
-        self._shards: Sequence[Shard] = ()
-        self._keys: Sequence[BlockKeys] = ()
-        self._pickled_by_worker: dict[str, bytes] = {}
 
     def is_suitable(self, query_nbytes: int, busy_s: float) -> bool:
         """Whether a round can use an RPC, given its request's size and its usual compute time."""
@@ -128,32 +133,30 @@ class RPCClient:
         query: Query[Any],
         is_bulky: bool,
         limit_s: float,
-        shards: Sequence[Shard],
-        keys: Sequence[BlockKeys],
+        inputs: Mapping[str, bytes],
         receipt_request: ReceiptRequest | None,
     ) -> RPCResult:
         """Evaluate a query on the shards of every worker, with a timeout of ``limit_s`` seconds.
 
-        ``keys`` gives the location of each block in its worker's memory.
+        ``inputs`` has the result of `pack_inputs` for each worker.
         """
-        shards_by_worker = self._pickle_shards(shards, keys)
         request = RoundRequest(
             query=dumps(query),
             n_blocks=self._n_blocks,
             limit_s=limit_s,
             is_bulky=is_bulky,
-            subtree=shards_by_worker,
+            subtree=inputs,
             receipt_request=receipt_request,
         )
         result = self._broadcast(request)
-        if len(result.done) < len(shards):
+        if len(result.done) < len(inputs):
             logger.info("run %s: an RPC was incomplete: %s", self._run_id, list(result.undone))
             self._backoff_until_s = time.monotonic() + _BACKOFF_S
         return result
 
     def _broadcast(self, request: RoundRequest) -> RPCResult:
         """Send a request down the tree of workers, and wait for the sum of their results."""
-        # The driver talks to the first worker of each branch, and `_pickle_shards` lists its host
+        # The driver talks to the first worker of each branch, and `pack_for_rpc` lists its host
         # first. With a single branch, that machine gets each sum once, as the root of the tree.
         n_branches = 1 if self._host in request.subtree else None
         pool = connection_pool(self._client)
@@ -183,23 +186,6 @@ class RPCClient:
         if is_connected(self._client):
             wait([in_loop(self._client, tell_workers())], 2 * _CLOSE_S)
 
-    def _pickle_shards(
-        self, shards: Sequence[Shard], keys: Sequence[BlockKeys]
-    ) -> Mapping[str, bytes]:
-        """Return each worker's pickled `Shards`, with the driver's own worker first."""
-        if shards is self._shards and keys is self._keys:
-            return self._pickled_by_worker
-        by_worker: dict[str, list[tuple[int, list[BlockKeys]]]] = {self._host: []}
-        for number, (worker, blocks) in enumerate(shards):
-            block_keys = [keys[block] for block in blocks]
-            by_worker.setdefault(worker, []).append((number, block_keys))
-        self._pickled_by_worker = {
-            worker: pickle.dumps(assigned) for worker, assigned in by_worker.items() if assigned
-        }
-        self._shards = shards
-        self._keys = keys
-        return self._pickled_by_worker
-
 
 async def forward_rpc(
     pool: Callable[[str], Any], request: RoundRequest, fan_out: int | None = None
@@ -212,11 +198,11 @@ async def forward_rpc(
     child_fan_out = FAN_OUT_BULKY if request.is_bulky else FAN_OUT
 
     async def forward(branch: Sequence[tuple[str, bytes]]) -> RPCResult:
-        (worker, shards), *descendants = branch
+        (worker, inputs), *descendants = branch
         # The timeout grows with the depth of the branch, so that a worker outwaits those below it.
         n_levels = 1 + math.log(len(branch), child_fan_out)
         limit_s = request.limit_s + STEP_S * n_levels
-        child_request = request._replace(subtree=dict(descendants), shards=shards)
+        child_request = request._replace(subtree=dict(descendants), inputs=inputs)
         reply = await call_handler(pool, worker, "dml_call", limit_s, call=child_request)
         result = loads(reply) if isinstance(reply, bytes) else reply
         if isinstance(result, RPCResult):
@@ -236,36 +222,13 @@ def merge_rpc_results(results: Iterable[RPCResult], n_blocks: int) -> RPCResult:
         total.update(result.nodes)
     return RPCResult(
         nodes=total.nodes,
-        done=[shard for result in results for shard in result.done],
+        done=[worker for result in results for worker in result.done],
         undone=[failure for result in results for failure in result.undone],
         receipts=[receipt for result in results for receipt in result.receipts],
     )
 
 
 # -- on the workers -------------------------------------------------------------------------------
-
-
-class BlockKeys(NamedTuple):
-    """The Dask keys and row range that locate a block in a worker's memory."""
-
-    number: int
-    # Dask keys of X, y, the sample weights and the values cached with the block (`Block.kept`), in
-    # that order. A key is None if that value does not exist.
-    parts: tuple[Hashable | None, ...]
-    rows: RowRange  # the range of rows that the block occupies within these chunks
-
-    def open(self, data: Mapping[Any, Any], reads: Collection[str]) -> Block:
-        """Build the block from the worker's ``data``. Fields not named in ``reads`` are None."""
-
-        def read(name: str, key: Hashable | None) -> Any:
-            return unseal(data[key]) if key is not None and name in reads else None
-
-        X, y, sample_weight, kept = map(read, ("X", "y", "sample_weight", "kept"), self.parts)
-        return cut_block(self.number, X, y, sample_weight, self.rows, kept)
-
-
-# The shards of one worker, as pairs of a shard number and the locations of its blocks.
-Shards: TypeAlias = Sequence[tuple[int, Sequence[BlockKeys]]]
 
 
 def serve_rpcs(worker: Worker, run_id: str) -> None:
@@ -282,56 +245,40 @@ def serve_rpcs(worker: Worker, run_id: str) -> None:
 async def handle_rpc(worker: Worker, request: RoundRequest) -> object:
     """Evaluate this worker's shards, and add the results of the workers below it."""
     if not request.subtree:
-        return (await evaluate_resident(worker, request)).pack()
+        return (await evaluate_own_blocks(worker, request)).pack()
     branch_results, local_result = await asyncio.gather(
-        forward_rpc(worker.rpc, request), evaluate_resident(worker, request)
+        forward_rpc(worker.rpc, request), evaluate_own_blocks(worker, request)
     )
     return merge_rpc_results([local_result, *branch_results], request.n_blocks).pack()
 
 
-async def evaluate_resident(worker: Worker, request: RoundRequest) -> RPCResult:
-    """Evaluate a worker's shards in its task threads, and sum those that succeed in time."""
+async def evaluate_own_blocks(worker: Worker, request: RoundRequest) -> RPCResult:
+    """Evaluate a worker's blocks in its task threads, or say why that did not succeed in time."""
     address = worker.address
     if worker.status != Status.running:
         return RPCResult.failed(address, f"is {worker.status.name}")
-    shards: Shards = loads(request.shards)
     receipt_request = ReceiptRequest(*request.receipt_request) if request.receipt_request else None
-    pool, n_threads = task_pool(worker)
-    # Each batch produces its own partial sums, so large results get only one batch per thread.
-    n_batches = min(n_threads, len(shards)) if request.is_bulky else len(shards)
-    batches = [shards[first::n_batches] for first in range(n_batches)]
 
-    def evaluate(batch: Shards) -> ShardResult[Any]:
+    def evaluate() -> ShardResult[Any]:
         query: Query[Any] = loads(request.query)  # This may import modules, which takes a while.
-        locations = [location for _, shard_locations in batch for location in shard_locations]
+        packed, keys = loads(request.inputs)
         with granting_access(worker):
-            blocks = [location.open(worker.data, query.reads) for location in locations]
-        return evaluate_with_receipts(query, request.n_blocks, blocks, address, receipt_request)
+            values = [unseal(worker.data[key]) for key in keys]
+        return evaluate_on_threads(query, call_packed(packed, values), receipt_request)
 
+    pool, _ = task_pool(worker)
+    abandoned = Event()
     loop = asyncio.get_running_loop()
-    futures = [loop.run_in_executor(pool, evaluate, batch) for batch in batches]
-    await asyncio.wait(futures, timeout=request.limit_s)
-    results = [
-        _collect_batch(future, batch, address)
-        for future, batch in zip(futures, batches, strict=True)
-    ]
-    return results[0] if len(results) == 1 else merge_rpc_results(results, request.n_blocks)
-
-
-def _collect_batch(
-    future: asyncio.Future[ShardResult[Any]], batch: Shards, worker: str
-) -> RPCResult:
-    """Return the result of a batch whose time is up, or the reason why it has none."""
-    # Cancelling also keeps a batch from starting if it is still queued.
-    was_unfinished = future.cancel()
-    error = TimeoutError() if was_unfinished else future.exception()
-    if error is not None:
-        return RPCResult.failed(worker, repr(error))
-    result = future.result()
-    shard_s = result.busy_s / len(batch)
+    try:
+        async with asyncio.timeout(request.limit_s):
+            result = await loop.run_in_executor(pool, call_like_task, worker, abandoned, evaluate)
+    except Exception as error:  # noqa: BLE001 - the task that repeats the work reports it
+        return RPCResult.failed(address, repr(error))
+    finally:
+        abandoned.set()
     return RPCResult(
         nodes=result.nodes,
-        done=[(worker, number, shard_s, result.blas) for number, _ in batch],
+        done=[(address, result.busy_s, result.blas, result.cache_problem)],
         undone=[],
         receipts=[tuple(receipt) for receipt in result.receipts],
     )

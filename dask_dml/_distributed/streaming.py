@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any, NamedTuple, NoReturn
 
 import psutil
+from dask.delayed import Delayed
 from distributed import Future, get_worker
 
 from dask_dml._compat.distributed import get_pause_bytes
@@ -40,10 +41,12 @@ _TOLERATED_REBUILDS = 5
 class StreamReaders:
     """Makes the loaders of a source's column blocks."""
 
-    def __init__(self, source: DaskSource, cache: FitCache | None) -> None:
+    def __init__(
+        self, source: DaskSource, chunks: Sequence[tuple[Delayed, ...]], cache: FitCache | None
+    ) -> None:
         self._slices = source.chunk_slices
         self._cache = cache
-        self._whole_graphs = make_graph_loaders(source.chunks())
+        self._whole_graphs = make_graph_loaders(chunks)
         self._shared: GraphLoader | None = None  # the tasks that run once for all chunks
         if not source.columns.is_owned:  # Dask could copy their results to another party.
             shared = select_shared_tasks(self._whole_graphs)

@@ -13,12 +13,13 @@ import dask
 from dask.delayed import Delayed
 from dask.typing import Key as DaskKey
 from dask.utils import parse_bytes
-from distributed import Client, Future, futures_of
+from distributed import Client, Future
 
 from dask_dml._faults.policy import Restriction
 from dask_dml._faults.task_keys import KEY_PREFIX
+from dask_dml._partitions.block_source import get_task_dependencies
 from dask_dml._partitions.parties.sealed import CALL_AND_REVEAL, CALL_AND_SEAL, PartyGraph, Sealed
-from dask_dml._utils.packing import CALL_PACKED, pack_call, packed_tasks
+from dask_dml._utils.packing import CALL_PACKED, as_layered, pack_call, pack_graph
 
 if TYPE_CHECKING:
     from dask_dml._engine.query import Receipt
@@ -126,18 +127,37 @@ class TaskSubmitter:
     ) -> Future[Any]:
         """Sum large results along a tree of workers, whose root is the first worker.
 
-        ``results`` lists each worker with its futures. Every worker runs one task, which adds its
+        ``results`` lists each worker with its futures. A worker runs one task, which adds its
         own results and then the sums of the workers below it, so the order of the list is kept.
         """
         (worker, local_results), *others = results
+        if not others and len(local_results) == 1:
+            return local_results[0]
         branch_sums = [self.add_up(add, branch) for branch in split_branches(others, FAN_OUT_BULKY)]
         key = self.key("sum", next(self._sum_serial))
         return self.submit(add, [*local_results, *branch_sums], key=key, worker=worker)
 
-    def persist(self, parts: Sequence[Delayed], worker: str) -> list[Future[Any]]:
-        """Persist delayed values on a worker."""
-        with self._restrict(worker, is_owned=False):
-            return list(futures_of(self._client.persist(packed_tasks(parts))))
+    def persist(self, parts_by_worker: Mapping[str, Sequence[Delayed]]) -> list[Future[Any]]:
+        """Persist delayed values on their workers.
+
+        They are sent as one graph, so that what they share, such as an encoder, is uploaded once.
+        """
+        parts = [part for assigned in parts_by_worker.values() for part in assigned]
+        if not parts:
+            return []
+        graph = pack_graph(parts)
+        # Each task runs on the first worker that needs it.
+        workers: dict[DaskKey, list[str]] = {}
+        for worker, assigned in parts_by_worker.items():
+            pending = [part.key for part in assigned]
+            while pending:
+                key = pending.pop()
+                if key not in workers:
+                    workers[key] = [worker]
+                    pending += get_task_dependencies(graph, key)
+        with self._restrict(worker="", is_owned=False), dask.annotate(workers=workers.get):
+            keys = list(dict.fromkeys(part.key for part in parts))
+            return list(self._client.get(as_layered(graph), keys, sync=False))
 
     def persist_sealed(
         self, graph: PartyGraph, keys_by_block: Mapping[int, Sequence[DaskKey]], worker: str
@@ -156,7 +176,9 @@ class TaskSubmitter:
         wanted = [old_key for keys in keys_by_block.values() for old_key in keys]
         with self._restrict(worker, is_owned=True):
             futures = self._client.get(
-                graph.seal(new_keys), [new_keys[old_key] for old_key in wanted], sync=False
+                as_layered(graph.seal(new_keys)),
+                [new_keys[old_key] for old_key in wanted],
+                sync=False,
             )
         return dict(zip(wanted, futures, strict=True))
 

@@ -15,8 +15,11 @@ needs in every round, such as the Cholesky factor of a preconditioner, remain on
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
+from threading import Lock
 from typing import Any, TypeVar
 
 from distributed import Future, get_worker
@@ -25,8 +28,10 @@ from dask_dml._distributed.block_manager import RECOMPUTE_S, BlockManager, Submi
 from dask_dml._distributed.context import ClusterContext
 from dask_dml._distributed.phase_queries import PhaseRunner, ScoresQuery, SumsQuery, TargetQuery
 from dask_dml._distributed.placement import BlockPlacement
+from dask_dml._distributed.shards import BlockParts
 from dask_dml._distributed.streaming import StreamContext
-from dask_dml._distributed.tasks import TaskRecord
+from dask_dml._distributed.tasks import TaskRecord, split_branches
+from dask_dml._distributed.threads import map_on_threads, stop_if_abandoned
 from dask_dml._engine.audit.receipts import ReceiptRequest
 from dask_dml._engine.audit.rerun import Computation
 from dask_dml._engine.compile_ahead import has_compiler_thread
@@ -120,7 +125,11 @@ class VerticalBlockManager(BlockManager):
         inputs.target_phase = phases.target_phase()
         get_target = self.layout.get_target_column_block
         reads = query.reads - {"X"}
-        targets = {get_target(block): self._select_parts(block, reads) for block in numbers}
+        target_worker = self.placed[get_target(numbers[0])]
+        targets = [
+            {get_target(block): self._select_parts(block, reads) for block in share}
+            for share in self._share_out(numbers, self.placement.count_task_threads(target_worker))
+        ]
         # The results carry this index, so that an audit can find the `inputs` behind a receipt.
         attempt_index = len(self._attempt_inputs)
         inputs.target_result = submit(
@@ -131,7 +140,7 @@ class VerticalBlockManager(BlockManager):
             receipt_request,
             attempt_index,
             name=(_TARGETS_TASK, 0),
-            worker=self.placed[get_target(numbers[0])],
+            worker=target_worker,
             is_owned=bool(self._columns.parties[self._columns.target_part]),
             nbytes=inputs.target_phase.nbytes,
         )
@@ -218,6 +227,7 @@ class VerticalBlockManager(BlockManager):
             n_parts=self._columns.n_parts,
             n_blocks=self._n_blocks,
             context=self._describe_stream(worker),
+            n_threads=self.placement.count_task_threads(worker),
         )
         is_owned = any(self._columns.parties[part] for part in parts)
         return task, {"worker": worker, "is_owned": is_owned, "nbytes": nbytes}
@@ -358,19 +368,44 @@ class ColumnTask:
     n_parts: int
     n_blocks: int
     context: StreamContext
+    n_threads: int
 
     def number_of(self, block: int, part: int) -> int:
         """Return the row-major index of a column block."""
         return block * self.n_parts + part
 
-    def read(self) -> Iterator[tuple[int, int, Any, Any]]:
-        """Yield (block, part, function, values) for each column block, loading it if needed."""
-        # An item of `X` is either an array in memory, or a function that reads a streamed block.
-        blocks_or_readers = (x if callable(x) else make_raw_block([x]) for x in self.X)
-        loaded: Iterator[Any] = read_ahead(blocks_or_readers, self.context.n_ahead)
-        for block, part in self.column_blocks:
-            # Binding the values to a variable would keep them in memory during the next read.
-            yield block, part, self.phases[part], next(loaded).X
+    def run_on_threads(self, handle: Callable[[int, int, Block], None]) -> float:
+        """Call ``handle(block, part, data)`` for each column block; return the threads' seconds."""
+
+        def run(share: Sequence[tuple[ColumnBlock, Any]]) -> float:
+            watch = Stopwatch()
+            # An item of `X` is an array in memory, or a function that reads a streamed block.
+            blocks_or_readers = (X if callable(X) else make_raw_block([X]) for _, X in share)
+            loaded: Iterator[Any] = read_ahead(blocks_or_readers, self.context.n_ahead)
+            for (block, part), _ in share:
+                stop_if_abandoned()
+                # Binding the values to a variable would keep them in memory during the next read.
+                handle(block, part, Block(self.number_of(block, part), next(loaded).X))
+            return watch.seconds
+
+        inputs = list(zip(self.column_blocks, self.X, strict=True))
+        return sum(map_on_threads(run, split_branches(inputs, self.n_threads)))
+
+
+class _SharedSums:
+    """A `TreeSum` for each key, to which several threads may add."""
+
+    def __init__(self, n_leaves: int) -> None:
+        self._totals = defaultdict[int, TreeSum[Any]](partial(TreeSum, n_leaves))
+        self._lock = Lock()
+
+    def add(self, key: int, leaf: int, value: object) -> None:
+        with self._lock:
+            self._totals[key].add((0, leaf), value)
+
+    @property
+    def nodes(self) -> dict[int, list[tuple[Node, Any]]]:
+        return {key: self._totals[key].nodes for key in sorted(self._totals)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -409,49 +444,50 @@ class PhaseResult:
 
 def evaluate_scores(task: ColumnTask, request: ReceiptRequest | None) -> PhaseResult:
     """Compute the contribution of this worker's columns to each row's raw prediction."""
-    watch = Stopwatch()
     runner = PhaseRunner(task.n_blocks * task.n_parts, request)
-    totals: dict[int, TreeSum[Array]] = {}
-    for block, part, phase, columns in task.read():
-        scores = runner.run(ScoresQuery(phase), Block(task.number_of(block, part), columns))
-        leaf = (0, part)  # (level, index) in the tree
-        totals.setdefault(block, TreeSum(task.n_parts)).add(leaf, scores)
-        del columns  # free the memory before the next column block is read
-    nodes = {block: total.nodes for block, total in totals.items()}
-    records = [TaskRecord(get_worker().address, column_blocks=(), busy_s=watch.seconds, blas="")]
-    return PhaseResult(nodes, records, receipts=runner.receipts)
+    totals = _SharedSums(task.n_parts)
+
+    def add_scores(block: int, part: int, data: Block) -> None:
+        totals.add(block, part, runner.run(ScoresQuery(task.phases[part]), data))
+
+    busy_s = task.run_on_threads(add_scores)
+    records = [TaskRecord(get_worker().address, column_blocks=(), busy_s=busy_s, blas="")]
+    return PhaseResult(totals.nodes, records, receipts=runner.receipts)
 
 
 def evaluate_targets(
     query: TargetQuery,
-    targets: Mapping[int, tuple[Any, ...]],
+    targets: Sequence[Mapping[int, BlockParts]],
     n_blocks: int,
     request: ReceiptRequest | None,
     attempt: int,
 ) -> PhaseResult:
     """Add up the column parts' contributions to the raw predictions, and evaluate the loss.
 
-    - ``targets``: for each column block with a target, the arguments for `cut_block`, with None in
-      place of X.
+    - ``targets``: each thread's column blocks that have a target, with None in place of X.
     - ``n_blocks``: the number of blocks in the whole dataset.
     - ``attempt``: is handed back, so that the driver can match the receipts with their inputs.
 
     Returns the sums over the rows, and the per-row values that `evaluate_sums` needs.
     """
-    watch = Stopwatch()
     address = get_worker().address
     runner = PhaseRunner(n_blocks * query.n_parts, request)
-    total: TreeSum[Summable] = TreeSum(n_blocks)
+    totals = _SharedSums(n_blocks)
     row_values: dict[int, Array | None] = {}
-    for column_block, arguments in targets.items():
-        block = column_block // query.n_parts
-        sums, row_values[block] = runner.run(query, cut_block(column_block, *arguments))
-        leaf = (0, block)  # (level, index) in the tree
-        total.add(leaf, sums)
+
+    def evaluate(share: Mapping[int, BlockParts]) -> float:
+        watch = Stopwatch()
+        for column_block, parts in share.items():
+            block = column_block // query.n_parts
+            sums, row_values[block] = runner.run(query, cut_block(column_block, *parts))
+            totals.add(_TARGET, block, sums)
+        return watch.seconds
+
+    busy_s = sum(map_on_threads(evaluate, targets))
 
     # The driver never fetches the scores, so their receipts and records travel with this result.
     receipts = runner.receipts
-    records = [TaskRecord(address, column_blocks=(), busy_s=watch.seconds, blas="")]
+    records = [TaskRecord(address, column_blocks=(), busy_s=busy_s, blas="")]
     moved_nbytes = 0
     for worker_scores in query.scored:
         receipts += worker_scores.receipts
@@ -459,7 +495,7 @@ def evaluate_targets(
         if worker_scores.worker != address:
             moved_nbytes += worker_scores.nbytes
     return PhaseResult(
-        nodes={_TARGET: total.nodes},
+        nodes=totals.nodes,
         records=records,
         moved_nbytes=moved_nbytes,
         row_values=row_values,
@@ -477,25 +513,23 @@ def evaluate_sums(
     the loss) are included in the return value. That holds for only one task per shard, so that
     those sums are counted once.
     """
-    watch = Stopwatch()
     was_compiling = has_compiler_thread()
     address = get_worker().address
     runner = PhaseRunner(task.n_blocks * task.n_parts, request)
-    totals: dict[int, TreeSum[Summable]] = {}
-    for block, part, phase, columns in task.read():
-        total = totals.setdefault(part, TreeSum(task.n_blocks))
-        query = SumsQuery(phase, target_result, task.n_parts)
-        number = task.number_of(block, part)
-        leaf = (0, block)  # (level, index) in the tree
-        total.add(leaf, runner.run(query, Block(number, columns)))
-        del columns  # free the memory before the next column block is read
-    nodes = {part: total.nodes for part, total in totals.items()}
+    totals = _SharedSums(task.n_blocks)
+
+    def add_sums(block: int, part: int, data: Block) -> None:
+        query = SumsQuery(task.phases[part], target_result, task.n_parts)
+        totals.add(part, block, runner.run(query, data))
+
+    busy_s = task.run_on_threads(add_sums)
+    nodes = totals.nodes
 
     numbers = tuple(task.number_of(block, part) for block, part in task.column_blocks)
     record = TaskRecord(
         worker=address,
         column_blocks=numbers,
-        busy_s=watch.seconds,
+        busy_s=busy_s,
         blas="",
         cache_problem=get_problem(task.context.get_store),
         was_compiling=was_compiling,

@@ -29,6 +29,7 @@ class BlockStream:
       outlive the stream, which adds those that are missing.
     - ``n_ahead``: see `read_ahead`.
     - ``request_room``: tells whether there is memory for the state of one more block.
+    - ``before_block``: may raise to end the stream early.
     """
 
     sources: Mapping[int, Block | BlockLoader]
@@ -36,14 +37,19 @@ class BlockStream:
     states: dict[int, dict[int, object]]
     n_ahead: int = READ_AHEAD
     request_room: Callable[[], bool] = lambda: True
+    before_block: Callable[[], None] = lambda: None
 
     def __iter__(self) -> Iterator[Block]:
-        return map(self._open, self.sources, read_ahead(self.sources.values(), self.n_ahead))
+        return map(self._open_next, self.sources, read_ahead(self.sources.values(), self.n_ahead))
 
     def load(self, number: int) -> Block:
         """Return one block."""
         source = self.sources[number]
         return source if isinstance(source, Block) else self._open(number, source())
+
+    def _open_next(self, number: int, loaded: Block | RawBlock) -> Block:
+        self.before_block()
+        return self._open(number, loaded)
 
     def _open(self, number: int, loaded: Block | RawBlock) -> Block:
         """Run the steps on a block that was just read. A resident block has their results."""

@@ -9,10 +9,14 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from dask.task_spec import TaskRef
 from distributed import Status
 from distributed.protocol.pickle import dumps
 
-from dask_dml._distributed.rpc import BlockKeys, RoundRequest, evaluate_resident
+from dask_dml._distributed.rpc import RoundRequest, evaluate_own_blocks
+from dask_dml._distributed.shards import ShardInputs
+from dask_dml._distributed.streaming import StreamContext
+from dask_dml._distributed.tasks import keep_value
 from dask_dml._engine.data_summary import EncodedTarget
 from dask_dml._engine.query import Query
 from dask_dml._engine.sums import TreeSum
@@ -20,6 +24,7 @@ from dask_dml._numerics.loss.losses import LogisticLoss
 from dask_dml._partitions.block_source import WHOLE
 from dask_dml._solvers.linear_sums.block_sums import block_statistics
 from dask_dml._solvers.linear_sums.request import Request
+from dask_dml._utils.packing import pack_call
 
 N_BLOCKS = 4
 REQUEST = Request(LogisticLoss(), np.full((1, 4), 0.25), np.zeros(3), 2)
@@ -51,15 +56,20 @@ def worker():
             data=data,
             executors={"default": pool},
             state=SimpleNamespace(nthreads=2),
+            active_threads={},
+            active_threads_lock=threading.Lock(),
         )
 
 
-def shard(number, *blocks):
-    return number, [BlockKeys(b, (("X", b), None, None, ("kept", b)), WHOLE) for b in blocks]
-
-
-def call(shards, query=None, limit_s=60.0):
-    return RoundRequest(dumps(query or REQUEST), N_BLOCKS, limit_s, False, {}, dumps(shards))
+def call(shares, query=None, limit_s=60.0):
+    by_thread = [
+        {b: (TaskRef(("X", b)), None, None, WHOLE, TaskRef(("kept", b))) for b in share}
+        for share in shares
+    ]
+    inputs = ShardInputs(N_BLOCKS, by_thread, {}, StreamContext(0, None, "", frozenset()))
+    _, _, packed, references = pack_call(keep_value, [inputs], TaskRef)
+    message = dumps((packed, [reference.key for reference in references]))
+    return RoundRequest(dumps(query or REQUEST), N_BLOCKS, limit_s, False, {}, message)
 
 
 def expected(data, *blocks):
@@ -72,12 +82,12 @@ def expected(data, *blocks):
     return total.nodes
 
 
-THREE_BLOCKS = [shard(0, 0, 1), shard(1, 2)]
+THREE_BLOCKS = [[0, 1], [2]]
 
 
 def answered(worker, *arguments, **options):
     """Return the answer to a call."""
-    return asyncio.run(evaluate_resident(worker, call(*arguments, **options)))
+    return asyncio.run(evaluate_own_blocks(worker, call(*arguments, **options)))
 
 
 def assert_nodes(answer, nodes):
@@ -92,18 +102,14 @@ def assert_nodes(answer, nodes):
 def test_an_rpc_evaluates_its_shards(worker):
     answer = answered(worker, THREE_BLOCKS)
     assert_nodes(answer, expected(worker.data, 0, 1, 2))
-    assert [(at, number) for at, number, _, _ in answer.done] == [
-        ("tcp://here", 0),
-        ("tcp://here", 1),
-    ]
+    assert [at for at, *_ in answer.done] == ["tcp://here"]
     assert answer.undone == []
 
 
 def test_a_shard_whose_blocks_are_missing_is_left_undone(worker):
     del worker.data["kept", 2]
     answer = answered(worker, THREE_BLOCKS)
-    assert_nodes(answer, expected(worker.data, 0, 1))
-    assert [number for _, number, _, _ in answer.done] == [0]
+    assert answer.nodes == answer.done == []
     assert "('kept', 2)" in answer.undone[0][1]
 
 
@@ -115,10 +121,11 @@ def test_a_worker_that_is_paused_does_nothing(worker):
 
 
 def test_shards_that_time_out_are_left_undone(worker):
-    shards = [shard(0, 0), shard(1, 1), shard(2, 2)]
-    answer = answered(worker, shards, query=Stuck(), limit_s=0.01)
+    shards = [[0, 1], [2], [3]]
+    answer = answered(worker, shards, query=Stuck(), limit_s=0.2)
     Stuck.released.set()
     assert answer.done == []
-    assert answer.undone == [("tcp://here", "TimeoutError()")] * 3
-    # There are two threads, so the third shard never began.
-    assert len(Stuck.begun) == 2
+    assert answer.undone == [("tcp://here", "TimeoutError()")]
+    worker.executors["default"].shutdown()
+    # There are two threads, and each stops after its current block.
+    assert sorted(Stuck.begun) == [0, 2]

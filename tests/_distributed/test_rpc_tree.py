@@ -35,12 +35,12 @@ class Fleet:
 
     async def take(self, worker, call):
         called = RoundRequest(*call)
-        assert called.shards == worker.encode()
+        assert called.inputs == worker.encode()
         self.below[worker] = set(called.subtree)
         if worker in self.dead:
             raise OSError(f"{worker} is gone")
         block = int(worker)
-        own = RPCResult([((0, block), self.values[block])], [(worker, block, 0.0, "")], [])
+        own = RPCResult([((0, block), self.values[block])], [(worker, 0.0, "", "")], [])
         below = await forward_rpc(self, called)
         return merge_rpc_results([own, *below], called.n_blocks).pack()
 
@@ -65,7 +65,7 @@ def test_the_sum_is_identical_for_every_tree(values, fan_out):
     answer = fleet.answer(fan_out)
     assert answer.nodes == expected.nodes
     assert sorted(fleet.below, key=int) == [str(block) for block in range(len(values))]
-    assert sorted(block for _, block, _, _ in answer.done) == list(range(len(values)))
+    assert sorted(int(worker) for worker, *_ in answer.done) == list(range(len(values)))
     assert list(answer.undone) == []
 
 
@@ -76,7 +76,7 @@ def test_a_dead_worker_is_missing_with_all_below_it_and_no_others(values, fan_ou
     fleet = Fleet(values, dead)
     answer = fleet.answer(fan_out)
     lost = dead.union(*(fleet.below.get(worker, ()) for worker in dead))
-    done = [str(block) for _, block, _, _ in answer.done]
+    done = [worker for worker, *_ in answer.done]
     assert sorted(done, key=int) == [worker for worker in workers if worker not in lost]
     assert {worker for worker, _ in answer.undone} <= dead
     expected = TreeSum(len(values))

@@ -43,6 +43,7 @@ SECTIONS = {
     "Scaling and communication": (
         "rows", "workers", "round", "rounds", "layouts", "bytes", "wires",
     ),
+    "Many workers": ("scaling", "worker-sizes"),
     "Synchronous and asynchronous training": ("asynchronous", "combinations"),
     "Fault tolerance": ("recovery", "server", "watching", "supervision", "scheduler", "audits"),
     "Reports and monitoring": ("report", "drift", "dashboard"),

@@ -39,6 +39,7 @@ import recommenders
 import recovery
 import reports
 import scaling
+import simulated_fleet
 import storage
 import streaming
 import tree_defaults
@@ -72,6 +73,7 @@ def main() -> int:
         recovery,
         audits,
         scaling,
+        simulated_fleet,
         waiting,
         parquet,
         storage,
@@ -97,7 +99,7 @@ def main() -> int:
     beside["months"] = bench_months
     beside |= trees.BESIDE | grids.BESIDE | recommenders.BESIDE | private_models.BESIDE
     beside["trees-tables"] = bench_tree_tables
-    beside |= parquet.BESIDE | encoding_rules.BESIDE
+    beside |= parquet.BESIDE | encoding_rules.BESIDE | scaling.BESIDE
     names = [*beside, *own]
     if unmatched := set(names) ^ set(NAMES):
         parser.error(
@@ -127,6 +129,8 @@ def main() -> int:
             # As soon as it is there, so that a bench that fails later takes nothing away.
             keep({name: parts[name]}, names)
             write_page()
+            if name == "scaling":
+                scaling.draw(parts[name])
     if arguments.json:
         print(json.dumps({name: asdict(part) for name, part in parts.items()}, indent=1))
     else:

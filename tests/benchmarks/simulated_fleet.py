@@ -28,7 +28,6 @@ from dask_dml._distributed import context
 from dask_dml._distributed import executor as execution
 from dask_dml._distributed.link import Link
 from dask_dml._distributed.rpc import (
-    BlockKeys,
     RoundRequest,
     RPCResult,
     forward_rpc,
@@ -37,7 +36,7 @@ from dask_dml._distributed.rpc import (
 from dask_dml._distributed.timings import RoundTimings
 from dask_dml._faults.policy import FaultPolicy, Restriction
 from dask_dml._numerics.loss.losses import LogisticLoss
-from dask_dml._partitions.block_source import WHOLE, ArraySource
+from dask_dml._partitions.block_source import ArraySource
 from dask_dml._solvers.linear_sums.block_sums import Statistics
 from dask_dml._solvers.linear_sums.request import Request
 
@@ -55,9 +54,9 @@ def run_workers(addresses: Any) -> None:
     async def start() -> Server:
         async def call(call: tuple[Any, ...]) -> Any:
             called = RoundRequest(*call)
-            shards = pickle.loads(called.shards)  # noqa: S301 - from the driver
-            nodes = [((0, block.number), sums) for _, blocks in shards for block in blocks]
-            own = RPCResult(nodes, [(server.address, n, 0.01, "") for n, _ in shards], [])
+            blocks = pickle.loads(called.inputs)  # noqa: S301 - from the driver
+            nodes = [((0, block), sums) for block in blocks]
+            own = RPCResult(nodes, [(server.address, 0.01, "", "")], [])
             below = await forward_rpc(server.rpc, called)
             return merge_rpc_results([own, *below], called.n_blocks).pack()
 
@@ -100,17 +99,19 @@ def open_executor(workers: list[str], stack: ExitStack) -> execution.ClusterExec
         workers_of=lambda _: workers,
         memory_limits=lambda: dict.fromkeys(workers, 2**35),
     )
-    keys = [
-        BlockKeys(b, (("X", b, 0), ("y", b), None, ("kept", b)), WHOLE) for b in range(N_BLOCKS)
-    ]
+    # The padding stands for the keys of the blocks.
+    inputs = {
+        worker: pickle.dumps(blocks.tolist()).ljust(100 * len(blocks))
+        for worker, blocks in zip(workers, np.split(np.arange(N_BLOCKS), N_WORKERS), strict=True)
+    }
 
     class PlacedBlocks(execution.BlockManager):
         def load(self) -> None:
             for block in range(N_BLOCKS):
                 self.placed[block] = workers[block * N_WORKERS // N_BLOCKS]
 
-        def keys(self) -> list[BlockKeys]:
-            return keys
+        def pack_for_rpc(self, *_: object) -> dict[str, bytes]:
+            return inputs
 
     monitor = SimpleNamespace(
         unavailable=frozenset(),

@@ -31,6 +31,7 @@ from __future__ import annotations
 
 import math
 import statistics
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import combinations, count
@@ -144,7 +145,7 @@ class RoundRecovery:
         self._judge = PoisonJudge(policy.poison_deaths, is_computed_before)
         # The workers, other than the original ones, that have frozen since the last result.
         self._frozen_replacements: list[str] = []
-        self._original_workers: set[str] = set()  # those that had a shard when the round began
+        self._original_workers = Counter[str]()  # each worker's shards when the round began
         self._out_of_memory: Mapping[str, int] = {}  # the limit of each worker that died at it
 
     @property
@@ -179,7 +180,7 @@ class RoundRecovery:
         for worker, blocks in shards:
             shard_number = next(self._shard_numbers)
             self._open_shards[shard_number] = _Shard(blocks)
-            self._original_workers.add(worker)
+            self._original_workers[worker] += 1
             attempts.append(self._add_attempt(shard_number, worker, now_s))
         return attempts
 
@@ -318,7 +319,7 @@ class RoundRecovery:
                 reason = f"{names} is suspect, paused or about to be lost"
                 actions += self._duplicate(shard_number, now_s, loads, reason)
             else:
-                lateness = self._explain_straggling(shard, now_s, s_per_byte, computed)
+                lateness = self._explain_straggling(shard, now_s, s_per_byte, threads, computed)
                 if lateness and (is_mostly_done or loads.has_idle):
                     actions += self._duplicate(shard_number, now_s, loads, reason=lateness)
         return actions
@@ -331,7 +332,12 @@ class RoundRecovery:
         return loads
 
     def _explain_straggling(
-        self, shard: _Shard, now_s: float, s_per_byte: float, computed: Collection[AttemptKey]
+        self,
+        shard: _Shard,
+        now_s: float,
+        s_per_byte: float,
+        threads: Mapping[str, int],
+        computed: Collection[AttemptKey],
     ) -> str:
         """Say how late a running shard is if it deserves a speculative copy, or else return ""."""
         has_copy = len(shard.live) > 1
@@ -348,7 +354,8 @@ class RoundRecovery:
         taken_s = now_s - started_s
 
         nbytes = self._count_bytes(shard.blocks)
-        usual_s = s_per_byte * nbytes  # This is inf until some shard has finished.
+        # This is inf until some shard has finished.
+        usual_s = s_per_byte * self._count_thread_bytes(attempt, threads)
         # We allow for two transfers: one to the first worker and one to the second.
         travel_s = 2.0 * nbytes / self._bandwidth
         limit_s = straggler_limit_s(usual_s, self._policy.speculation_factor) + travel_s
@@ -522,6 +529,14 @@ class RoundRecovery:
     def _count_bytes(self, blocks: Iterable[int]) -> float:
         return sum(self._block_nbytes[block] for block in blocks)
 
+    def _count_thread_bytes(self, attempt: Attempt, threads: Mapping[str, int]) -> float:
+        """Count the bytes of an attempt's busiest thread. Shards share a worker's threads."""
+        n_shards = self._original_workers[attempt.worker] or 1
+        n_threads = max(threads.get(attempt.worker, 1) / n_shards, 1.0)
+        nbytes = [self._block_nbytes[block] for block in attempt.blocks]
+        blocks_per_thread = math.ceil(len(nbytes) / n_threads)
+        return max(*nbytes, blocks_per_thread * sum(nbytes) / len(nbytes))
+
     def _median_s_per_byte(self, threads: Mapping[str, int]) -> float:
         """Return the median seconds per byte per thread, or inf until a shard has finished."""
         s_per_byte = []
@@ -533,7 +548,7 @@ class RoundRecovery:
                 is_queued = index >= n_threads
                 thread_free_s = attempts[index - n_threads].ended_s if is_queued else -math.inf
                 taken_s = attempt.ended_s - max(attempt.started_s, thread_free_s)
-                s_per_byte.append(taken_s / self._count_bytes(attempt.blocks))
+                s_per_byte.append(taken_s / self._count_thread_bytes(attempt, threads))
         return statistics.median(s_per_byte) if s_per_byte else math.inf
 
 
