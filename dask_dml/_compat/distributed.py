@@ -80,6 +80,7 @@ __all__ = [
     "fetch_workers",
     "gather_shielded",
     "get_ip",
+    "get_task_key",
     "get_versions",
     "holding_cancelled_tasks",
     "in_loop",
@@ -88,6 +89,7 @@ __all__ = [
     "is_connected",
     "is_loop_closed",
     "is_reconnecting",
+    "is_task_cancelled",
     "keep_planned_workers",
     "loads",
     "monotonic",
@@ -101,6 +103,7 @@ __all__ = [
     "task_pool",
     "using_client",
     "warn_clients",
+    "working_for",
 ]
 
 logger = logging.getLogger(__name__)

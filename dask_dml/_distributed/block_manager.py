@@ -102,21 +102,16 @@ class _BlockData(NamedTuple):
     X: Future[Any] | BlockLoader | None
     y: Future[Any] | None = None
     sample_weight: Future[Any] | None = None
-    # A future of the `KeptValues` of this block and of others that `kept_worker` has.
+    # A future of the `KeptValues` of the column blocks `kept_group`, made for `kept_worker`.
     kept: Future[Any] | None = None
     rows: RowRange = WHOLE
+    kept_group: Sequence[int] = ()
     kept_worker: str = ""
 
     @property
     def futures(self) -> tuple[Future[Any], ...]:
         parts = (self.X, self.y, self.sample_weight, self.kept)
         return tuple(part for part in parts if isinstance(part, Future))
-
-    @property
-    def keys(self) -> tuple[Hashable | None, ...]:
-        """The Dask keys of X, y, the weights and ``kept``, with None where there is no future."""
-        parts = (self.X, self.y, self.sample_weight, self.kept)
-        return tuple(part.key if isinstance(part, Future) else None for part in parts)
 
     @property
     def is_in_memory(self) -> bool:
@@ -501,10 +496,12 @@ class BlockManager:
             )
             self._set_kept(column_blocks, kept)
 
-    def _set_kept(self, column_blocks: Iterable[int], kept: Future[Any]) -> None:
+    def _set_kept(self, column_blocks: Sequence[int], kept: Future[Any]) -> None:
         for number in column_blocks:
             data = self._data[number]
-            self._data[number] = data._replace(kept=kept, kept_worker=self.placed[number])
+            self._data[number] = data._replace(
+                kept=kept, kept_group=column_blocks, kept_worker=self.placed[number]
+            )
 
     def _share_out(self, blocks: Sequence[int], n_threads: int) -> list[list[int]]:
         return split_blocks(blocks, self.layout.block_nbytes, n_threads, self.read_with_previous)
@@ -546,6 +543,7 @@ class BlockManager:
             self._update_placement(self.placement.assigned_holders)
             reassigned = [block for block in previous if self.placed[block] != previous[block]]
             dropped_from_memory = self._stream_from_now_on(reassigned)
+            self._move_kept()
             return len(dropped_from_memory)
 
         missing, holders = self._list_missing(self.placed, avoided)
@@ -566,12 +564,13 @@ class BlockManager:
         Returns the recomputed column blocks, or None if a block cannot be recomputed without the
         avoided workers.
         """
-        requested = self._list_column_blocks(blocks)
+        requested = set(self._list_column_blocks(blocks))
         parties = {self._columns.party(number) for number in requested} - {""}
         for party in parties:
             if all(party_worker in avoided for party_worker in self._workers_of(party)):
                 return None
 
+        self._renew_kept(requested, avoided, statuses={"error"})
         # Also recompute any other lost blocks from the same chunks, so each chunk is loaded once.
         chunks = set(map(self._chunk_of, requested))
         in_same_chunks = [
@@ -585,7 +584,25 @@ class BlockManager:
             return None
         for column_block in missing:
             self.placed[column_block] = self.choose_worker(column_block, worker, avoided)
+        self._renew_kept(requested.difference(missing), avoided, statuses={"pending", "lost"})
         return self._recompute_column_blocks(missing)
+
+    def _renew_kept(
+        self, column_blocks: Iterable[int], avoided: Collection[str], statuses: Collection[str]
+    ) -> None:
+        """Run the steps of blocks singly, so that another block cannot hold them up or fail them.
+
+        This applies to the loaded blocks whose common task has one of the ``statuses``.
+        """
+        for number in column_blocks:
+            data = self._data[number]
+            if data.kept is None or len(data.kept_group) == 1 or data.kept.status not in statuses:
+                continue
+            bare = data._replace(kept=None)
+            is_loaded = all(future.status == "finished" for future in bare.futures)
+            if is_loaded and self.placed[number] not in avoided and not self._is_stranded(number):
+                self._data[number] = bare
+                self._repeat_steps(number)
 
     def get_blocking_worker(self, blocks: Collection[int], avoided: Collection[str]) -> str:
         """Return a worker in ``avoided`` that holds the only copy of a block, or "" if none."""
@@ -700,7 +717,7 @@ class BlockManager:
         if source.mixes_all_chunks:
             return {}  # Only Dask can rebuild such chunks in a single pass.
 
-        parts_by_chunk = source.chunks()
+        parts_by_chunk = self._chunks
         recipes = self._context.monitor.recipe(self._inputs)
         graph = merge_graphs(parts_by_chunk)
         loaders: dict[int, BlockLoader] = {}
@@ -783,19 +800,25 @@ class BlockManager:
         self._data[column_block] = data._replace(X=X)
 
     def _move_kept(self) -> None:
-        """Send the cached values of reassigned blocks after them, without those of other blocks."""
-        moves: dict[tuple[Future[Any], str, str], list[int]] = {}
+        """Send the cached values of reassigned blocks after them, and free them where they were."""
+        groups: dict[tuple[Future[Any], str], list[int]] = {}
         for column_block, data in enumerate(self._data):
-            receiver = self.placed[column_block]
-            if data.kept is not None and data.kept_worker != receiver:
-                moves.setdefault((data.kept, data.kept_worker, receiver), []).append(column_block)
+            if data.kept is not None and not self._is_stranded(column_block):
+                groups.setdefault((data.kept, self.placed[column_block]), []).append(column_block)
         usable = self.placement.get_usable_threads()
-        for (kept, holder, receiver), column_blocks in moves.items():
+        for (kept, worker), column_blocks in groups.items():
+            data = self._data[column_blocks[0]]
             persist = partial(self._persist, column_block=column_blocks[0])
-            blocks = list(map(self._columns.block, column_blocks))
-            cutter = holder if holder in usable else receiver
-            selected = persist(select_kept, kept, blocks, name="cut", worker=cutter)
-            self._set_kept(column_blocks, persist(keep_value, selected, name="move"))
+            values = kept
+            if len(column_blocks) < len(data.kept_group):
+                # Unless a task is bound to its worker, Dask runs it where the values are now.
+                would_stall = self._tasks.is_restricted and data.kept_worker not in usable
+                cutter = worker if would_stall else data.kept_worker
+                blocks = list(map(self._columns.block, column_blocks))
+                values = persist(select_kept, values, blocks, name="cut", worker=cutter)
+            if worker != data.kept_worker:
+                values = persist(keep_value, values, name="move")
+            self._set_kept(column_blocks, values)
 
     # -- audits -----------------------------------------------------------------------------
 
@@ -925,7 +948,7 @@ class BlockManager:
             n_blocks=self._n_blocks,
             by_thread=[{block: sources[block] for block in share} for share in shares],
             steps=steps,
-            stream=self._describe_stream(self.placed[blocks[0]]),
+            stream=self._describe_stream(self.placed[blocks[0]], len(shares)),
         )
 
     def _choose_reader(self, column_block: int, may_miss: bool) -> BlockLoader:
@@ -941,14 +964,14 @@ class BlockManager:
         persist = partial(self._persist, name="shared", column_block=column_block)
         return self._stream.get_complete(column_block, persist)
 
-    def _describe_stream(self, worker: str) -> StreamContext:
+    def _describe_stream(self, worker: str, n_threads: int) -> StreamContext:
         """Tell a task for a worker's blocks how to stream them, and whose states to keep."""
         stateful_blocks = []
         if self._streams_rows and any(step.is_stateful for step in self._steps):
             stateful_blocks = [block for block, holder in self.placed.items() if holder == worker]
         return StreamContext(
             # With several threads, some compute while others read.
-            n_ahead=self._n_ahead // self._context.workers.threads.get(worker, 1),
+            n_ahead=self._n_ahead // n_threads,
             get_store=None if self.cache is None else self.cache.get_store,
             worker=worker,
             assigned=frozenset(stateful_blocks),
@@ -995,7 +1018,7 @@ class BlockManager:
         return {
             self._columns.block(column_block)
             for column_block, data in enumerate(self._data)
-            if not key_set.isdisjoint(data.keys)
+            if not key_set.isdisjoint(future.key for future in data.futures)
         }
 
     def release(self) -> None:

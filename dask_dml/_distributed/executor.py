@@ -19,7 +19,7 @@ from dask_dml._distributed.network import open_cluster_network
 from dask_dml._distributed.placement import BlockPlacement
 from dask_dml._distributed.rebalancer import Rebalancer
 from dask_dml._distributed.round import ClusterRound
-from dask_dml._distributed.rpc import RPCClient, RPCResult
+from dask_dml._distributed.rpc import MAX_REQUEST_BYTES, RPCClient, RPCResult
 from dask_dml._distributed.tasks import Shard, new_run_id
 from dask_dml._distributed.timings import RoundTimings
 from dask_dml._distributed.vertical_partitions import VerticalBlockManager
@@ -339,7 +339,7 @@ class ClusterExecutor(Executor):
         if not self._rpc.is_suitable(delta_query.nbytes, timings.estimate_busy_s()):
             return None
         inputs = self.blocks.pack_for_rpc(shards, query)
-        if not inputs:
+        if not inputs or max(map(len, inputs.values())) > MAX_REQUEST_BYTES:
             return None
 
         is_bulky = query.is_bulky or self._estimate_result_nbytes(query) > _BULKY_BYTES

@@ -322,9 +322,7 @@ class ClusterRound(Generic[A]):
         for redundant_key in redundant:
             attempt = self._recovery.attempts[redundant_key]
             if attempt.number == 0:  # A copy has overtaken the original.
-                nbytes = sum(
-                    self._block_manager.layout.block_nbytes[block] for block in attempt.blocks
-                )
+                nbytes = self._recovery.count_thread_bytes(attempt, self._threads)
                 max_speed = nbytes / (now_s - attempt.started_s)
                 self.overtaken.append((attempt.worker, max_speed))
         self._release([key, *redundant])

@@ -7,7 +7,7 @@ workers and sums the results. No process talks to more than a few workers, howev
 cluster, and `TreeSum` makes the sum independent of the shape of the tree. The messages travel over
 Dask's own connections, so they are encrypted if the cluster uses TLS.
 
-RPCs are best effort: any shard that an RPC fails to evaluate falls back to a task. If a worker does
+RPCs are best effort: the shards of a worker that fails to answer fall back to tasks. If it does
 not reply in time, the shards of all workers below it in the tree fall back to tasks too.
 """
 
@@ -52,7 +52,7 @@ logger = logging.getLogger(__name__)
 # Rounds that compute for longer run as tasks, which appear in the dashboard and can be cancelled.
 MAX_ROUND_S = 0.5
 # Rounds with a larger request also run as tasks, because a worker then fetches it only once.
-_MAX_REQUEST_BYTES = 1024 * 1024
+MAX_REQUEST_BYTES = 1024 * 1024
 # A result of at least this size is sent without copying its arrays.
 _LARGE_BYTES = 64 * 1024
 # After an incomplete RPC, rounds run as tasks for this many seconds.
@@ -125,7 +125,7 @@ class RPCClient:
 
     def is_suitable(self, query_nbytes: int, busy_s: float) -> bool:
         """Whether a round can use an RPC, given its request's size and its usual compute time."""
-        is_short = busy_s <= MAX_ROUND_S and query_nbytes <= _MAX_REQUEST_BYTES
+        is_short = busy_s <= MAX_ROUND_S and query_nbytes <= MAX_REQUEST_BYTES
         return is_short and time.monotonic() >= self._backoff_until_s
 
     def call(

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from threading import Lock
 from typing import Any, NamedTuple, TypeAlias
 
 from distributed import get_worker
@@ -41,6 +43,8 @@ def evaluate_on_threads(
     stream = inputs.stream
     states = stream.open_states()
     was_compiling = has_compiler_thread()
+    total: TreeSum[A] = TreeSum(inputs.n_blocks)
+    adding = Lock()
 
     def evaluate(given: Mapping[int, BlockParts | BlockLoader]) -> ShardResult[A]:
         sources = {
@@ -55,13 +59,16 @@ def evaluate_on_threads(
             request_room=stream.request_room,
             before_block=stop_if_abandoned,
         )
-        return evaluate_with_receipts(query, inputs.n_blocks, blocks, address, receipt_request)
+        result = evaluate_with_receipts(query, inputs.n_blocks, blocks, address, receipt_request)
+        if query.is_kept_on_worker:  # The result is the state of a chain, and not a `ShardResult`.
+            return result
+        with adding:
+            total.update(result.nodes)
+        return replace(result, nodes=[])
 
     results = map_on_threads(evaluate, inputs.by_thread)
-    if query.is_kept_on_worker:  # The result is the state of a chain, and not a `ShardResult`.
+    if query.is_kept_on_worker:
         return results[0]
-    total: TreeSum[A] = TreeSum(inputs.n_blocks)
-    total.update(node for result in results for node in result.nodes)
     return ShardResult(
         nodes=total.nodes,
         busy_s=sum(result.busy_s for result in results),

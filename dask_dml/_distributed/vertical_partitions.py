@@ -220,14 +220,15 @@ class VerticalBlockManager(BlockManager):
         phases = {part: phase_of(part) for part in parts}
         nbytes = sum(phase.nbytes for phase in phases.values())
         filled_phases = {part: self._fill_in_value(part, phase) for part, phase in phases.items()}
+        n_threads = self.placement.count_task_threads(worker)
         task = ColumnTask(
             column_blocks=tuple(column_blocks),
             X=[self._get_future_or_reader(block, part) for block, part in column_blocks],
             phases=filled_phases,
             n_parts=self._columns.n_parts,
             n_blocks=self._n_blocks,
-            context=self._describe_stream(worker),
-            n_threads=self.placement.count_task_threads(worker),
+            context=self._describe_stream(worker, n_threads),
+            n_threads=n_threads,
         )
         is_owned = any(self._columns.parties[part] for part in parts)
         return task, {"worker": worker, "is_owned": is_owned, "nbytes": nbytes}

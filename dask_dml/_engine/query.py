@@ -16,7 +16,7 @@ from dask_dml._engine.blas import blas_name, blas_uses
 from dask_dml._engine.phases import Phases
 from dask_dml._engine.sums import Node, Payload, Summable, TreeSum
 from dask_dml._numerics.matrix.operations import ColumnBlocks, column_edges
-from dask_dml._partitions.block_source import RowRange, make_raw_block, slice_block
+from dask_dml._partitions.block_source import RowRange, make_raw_block, slice_rows
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError
@@ -324,8 +324,8 @@ def cut_block(
     kept: Mapping[str, object] | None,
 ) -> Block:
     """Create a block from a range of rows of a chunk."""
-    chunk = make_raw_block([X, y, sample_weight])
-    return Block(number, *slice_block(chunk, rows), kept or {})
+    parts = [None if part is None else slice_rows(part, rows) for part in (X, y, sample_weight)]
+    return Block(number, *make_raw_block(parts), kept or {})
 
 
 def evaluate_in_phases(query: Query[A], block: Block) -> A:

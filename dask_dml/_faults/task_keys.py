@@ -11,7 +11,7 @@ from collections.abc import Hashable, Sequence
 from typing import Any
 
 KEY_PREFIX = "dml-"
-# Kinds of tasks that load, upload or move a single block.
+# Kinds of tasks that load, upload or move a block. One for several blocks is named for the first.
 _BLOCK_TASKS = ("dml-load", "dml-made", "dml-send", "dml-cut", "dml-move", "dml-target")
 
 

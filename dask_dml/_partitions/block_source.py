@@ -652,7 +652,7 @@ def _iter_loaded(
     """Yield the data of the blocks that make up one chunk.
 
     Either the blocks are tuples, which already hold their data, and ``reading`` is None. Or they
-    are loaders, and each gets its rows from ``reading``, the pending read of the whole chunk.
+    are loaders, and each gets its rows from ``reading``, which returns the whole chunk.
     """
     chunk = None if reading is None else reading()
     for block in blocks:

@@ -28,7 +28,6 @@ from dask_dml._numerics.matrix.operations import stack_rows
 from dask_dml._partitions.chunking import BLOCK_BYTES
 from dask_dml._partitions.compute import compute_tasks, current_workers, sent_once_if_large
 from dask_dml._utils.call_site import warn_at_call_site
-from dask_dml._utils.packing import in_one_layer
 from dask_dml.errors import DataError, IncompatibleError
 
 # If the chunks of an on-disk array are smaller than this, one task reads several of them, because
@@ -363,7 +362,7 @@ def join_chunks(
     tasks: Any = {
         (name, *index): (converter, part.key) for index, part in zip(indices, parts, strict=True)
     }
-    graph = HighLevelGraph.from_collections(name, tasks, dependencies=in_one_layer(parts))
+    graph = HighLevelGraph.from_collections(name, tasks, dependencies=parts)
     return da.Array(graph, name, chunks, meta=meta)
 
 

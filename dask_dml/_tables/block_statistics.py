@@ -108,7 +108,11 @@ def summarize(values: da.Array, names: Sequence[str], is_local: bool = False) ->
         summary, sampled_rows = summarize_later(block, starts[i], n_sampled_by_chunk[i])
         summaries[i].append(summary)
         sampled_pieces[j].append(sampled_rows)
-    samples = [delayed(stack_rows)(in_one_layer(pieces)) for pieces in sampled_pieces]
+    pieces = in_one_layer([piece for column in sampled_pieces for piece in column])
+    samples = [
+        delayed(stack_rows)(pieces[first : first + len(row_chunks)])
+        for first in range(0, len(pieces), len(row_chunks))
+    ]
     sample_quantiles = [delayed(_summarize_sample)(sample) for sample in samples]
     summaries_by_row, quantiles_by_column = compute_tasks([summaries, sample_quantiles], is_local)
 

@@ -130,7 +130,10 @@ def as_layered(tasks: Mapping[Key, Any]) -> HighLevelGraph:
 
 
 def in_one_layer(parts: Sequence[Delayed]) -> list[Delayed]:
-    """Give delayed values one layer in common. Dask looks for each key in each layer."""
+    """Give delayed values one layer in common, since Dask looks for each key in each layer.
+
+    This drops their annotations, and hides which tasks they share with other values.
+    """
     graph = as_layered(merge_layers(part.dask for part in parts))
     (layer,) = graph.layers
     return [Delayed(part.key, graph, layer=layer) for part in parts]

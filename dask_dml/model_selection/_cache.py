@@ -37,6 +37,7 @@ from dask_dml._partitions.dask_frames import (
     unchanged,
 )
 from dask_dml._partitions.values.masks import fill_masked, undo_filling
+from dask_dml._utils.packing import in_one_layer
 
 # A part that needs more than this fraction of all tasks has probably been shuffled.
 _MAX_TASK_FRACTION = 0.25
@@ -108,9 +109,9 @@ def _cache_parts(
         if must_persist or _fits_in_memory(sum(map(max, compute_tasks(estimates, is_local=False)))):
             persisted, nbytes = cleanup.enter_context(_persist_parts(parts))
             scope.reserved_bytes += nbytes
-            return persisted
+            return in_one_layer(persisted)
         cache = cleanup.enter_context(closing(FitCache(client, is_shared=True)))
-        return _write_parts(parts, graph, cache) if cache.uses_disk else parts
+        return in_one_layer(_write_parts(parts, graph, cache)) if cache.uses_disk else parts
 
 
 def _open_collection(values: Any) -> Any:

@@ -355,7 +355,7 @@ class RoundRecovery:
 
         nbytes = self._count_bytes(shard.blocks)
         # This is inf until some shard has finished.
-        usual_s = s_per_byte * self._count_thread_bytes(attempt, threads)
+        usual_s = s_per_byte * self.count_thread_bytes(attempt, threads)
         # We allow for two transfers: one to the first worker and one to the second.
         travel_s = 2.0 * nbytes / self._bandwidth
         limit_s = straggler_limit_s(usual_s, self._policy.speculation_factor) + travel_s
@@ -529,7 +529,7 @@ class RoundRecovery:
     def _count_bytes(self, blocks: Iterable[int]) -> float:
         return sum(self._block_nbytes[block] for block in blocks)
 
-    def _count_thread_bytes(self, attempt: Attempt, threads: Mapping[str, int]) -> float:
+    def count_thread_bytes(self, attempt: Attempt, threads: Mapping[str, int]) -> float:
         """Count the bytes of an attempt's busiest thread. Shards share a worker's threads."""
         n_shards = self._original_workers[attempt.worker] or 1
         n_threads = max(threads.get(attempt.worker, 1) / n_shards, 1.0)
@@ -548,7 +548,7 @@ class RoundRecovery:
                 is_queued = index >= n_threads
                 thread_free_s = attempts[index - n_threads].ended_s if is_queued else -math.inf
                 taken_s = attempt.ended_s - max(attempt.started_s, thread_free_s)
-                s_per_byte.append(taken_s / self._count_thread_bytes(attempt, threads))
+                s_per_byte.append(taken_s / self.count_thread_bytes(attempt, threads))
         return statistics.median(s_per_byte) if s_per_byte else math.inf
 
 
