@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import sys
 import time
 from collections import Counter
@@ -42,6 +43,8 @@ _NEIGHBORS = 3
 _MAX_CLOCK_SKEW_S = 1.0
 # The memory limits of a machine's workers may add up to this multiple of its memory.
 _MAX_OVERCOMMIT = 1.05
+# The best number of threads for a worker; see docs/clusters.md.
+_BEST_THREADS = 4
 # Below this speed, in bytes per second, reading the data takes longer than the fit's computation.
 _MIN_READ_BYTES_PER_S = 100e6
 # The speed does not matter if one thread reads the whole dataset within this time.
@@ -58,8 +61,8 @@ CheckResult: TypeAlias = tuple[str, str]
 def doctor_command(dataset: str | None) -> None:
     """Check whether a cluster, and optionally a DATASET, are ready for training.
 
-    Checks package versions, plugins, ports, the link to the workers, clocks, memory, read speed and
-    block sizes. A remedy is printed for each problem, and the exit status is 1 if there is any.
+    Checks package versions, plugins, ports, the link to the workers, clocks, memory, threads, read
+    speed and block sizes. A remedy is printed for each problem, and the exit status is then 1.
     """
     opened = None if dataset is None else open_single_dataset(dataset)
     if opened is not None:
@@ -102,6 +105,7 @@ def _run_checks(
         yield "link", _check_link(client)
         yield "clocks", _check_clocks(client)
         yield "memory", _check_memory(client)
+        yield "threads", _check_threads(client)
     if dataset is not None:
         yield "reading", _check_reading(client, dataset)
         n_row_blocks, n_column_blocks = dataset.grid.shape
@@ -229,6 +233,17 @@ def _check_memory(client: Client) -> CheckResult:
                 "release data with `del` or client.restart()",
             )
     return f"{format_bytes(summed_limits.total())} on {len(machine_bytes_by_worker)} workers", ""
+
+
+def _check_threads(client: Client) -> CheckResult:
+    n_threads = max(client.nthreads().values(), default=0)
+    observation = f"up to {n_threads} per worker; {_BEST_THREADS} suit a large cluster best"
+    if n_threads > _BEST_THREADS:  # This costs speed, but is no reason to fail the check.
+        observation += (
+            ", since more wait for Python's GIL. Split such a machine with `dask worker "
+            f"--nworkers {math.ceil(n_threads / _BEST_THREADS)} --nthreads {_BEST_THREADS}`"
+        )
+    return observation, ""
 
 
 def _check_reading(client: Client | None, dataset: Dataset) -> CheckResult:

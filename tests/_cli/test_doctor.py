@@ -15,7 +15,17 @@ import dask_dml as dml
 from dask_dml._cli import doctor_command as commands
 from dask_dml._cli import main
 
-SUBJECTS = ["versions", "plugins", "ports", "link", "clocks", "memory", "reading", "blocks"]
+SUBJECTS = [
+    "versions",
+    "plugins",
+    "ports",
+    "link",
+    "clocks",
+    "memory",
+    "threads",
+    "reading",
+    "blocks",
+]
 
 
 @pytest.fixture(scope="module")
@@ -84,6 +94,13 @@ def test_workers_without_a_memory_limit_are_named():
     with LocalCluster(n_workers=2, **options) as cluster:
         _, findings = examine("--scheduler", cluster.scheduler_address)
     assert "--memory-limit" in findings["memory"]["remedy"]
+
+
+@pytest.mark.slow
+def test_a_worker_with_many_threads_is_advised_to_split():
+    with LocalCluster(n_workers=1, threads_per_worker=16, dashboard_address=":0") as cluster:
+        _, findings = examine("--scheduler", cluster.scheduler_address)
+    assert "--nworkers 4 --nthreads 4" in findings["threads"]["found"]
 
 
 def test_a_scheduler_that_needs_certificates_is_an_error_of_one_line():
