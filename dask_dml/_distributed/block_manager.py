@@ -375,10 +375,8 @@ class BlockManager:
             return set()
         nbytes = source.column_block_nbytes
         together = self.read_with_previous
-        reads = group_reads(range(len(nbytes)), together)
-        largest_read_nbytes = max(sum(nbytes[block] for block in read) for read in reads)
         streaming_room_bytes = self.placement.memory.compute_streaming_room(
-            max(largest_read_nbytes, source.read_nbytes)
+            max(self._largest_chunk_nbytes, source.read_nbytes)
         )
         # Prefetching is disabled if any worker is so short of memory that it can keep no blocks.
         smallest_room_bytes = min(streaming_room_bytes.values(), default=0.0)
@@ -926,6 +924,22 @@ class BlockManager:
         }
         return self._packed[reads]
 
+    def _limit_readers(self, column_blocks: Sequence[int], n_threads: int) -> int:
+        """Return how many threads may work on a worker's blocks, if some have to be read."""
+        if self.is_resident:
+            return n_threads
+        read_nbytes = self._largest_chunk_nbytes
+        if not all(map(self._is_at_hand, column_blocks)):
+            read_nbytes = max(read_nbytes, self.source.read_nbytes)
+        worker = self.placed[column_blocks[0]]
+        return self.placement.memory.count_readers(worker, read_nbytes, n_threads)
+
+    @cached_property
+    def _largest_chunk_nbytes(self) -> float:
+        nbytes = self.source.column_block_nbytes
+        reads = group_reads(range(len(nbytes)), self.read_with_previous)
+        return max(sum(nbytes[block] for block in read) for read in reads)
+
     def _is_at_hand(self, block: int) -> bool:
         if self._stream is None or self._data[block].is_in_memory:
             return True
@@ -943,7 +957,7 @@ class BlockManager:
                 can_repeat_alone = not query.is_collective
                 sources[block] = self._choose_reader(block, may_miss=can_repeat_alone)
                 steps[block] = [step.for_block(block) for step in self._steps]
-        shares = self._share_out(blocks, n_threads)
+        shares = self._share_out(blocks, self._limit_readers(blocks, n_threads))
         return ShardInputs(
             n_blocks=self._n_blocks,
             by_thread=[{block: sources[block] for block in share} for share in shares],

@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+import math
 
 from dask_dml._distributed.worker_registry import WorkerRegistry
+from dask_dml._engine.block_stream import BATCH_BYTES
 from dask_dml._engine.residency import check_state_fits
 from dask_dml._faults.scope import get_memory_budgets
 from dask_dml._partitions.block_source import READ_AHEAD, ArraySource, DaskSource, Source
-from dask_dml._utils.worker_memory import PROCESS_BYTES, MemoryBudget
+from dask_dml._utils.worker_memory import COPIES_READ, PROCESS_BYTES, MemoryBudget
 from dask_dml.errors import ClusterError
-
-# Reading a partition of a table needs memory for this many copies of it: the file content, the
-# dataframe and the encoded features.
-COPIES_READ = 3
 
 
 class BlockLayout:
@@ -65,11 +62,23 @@ class BlockMemory:
         """
         # Reserve memory for reading a partition of a table, which is larger before it is encoded.
         read_nbytes = 0.0 if self._is_on_cluster else self._source.read_nbytes
-        reading_bytes = (PROCESS_BYTES + COPIES_READ * read_nbytes) if read_nbytes else 0.0
-        return {
-            worker: max(min(budget.resident_bytes, budget.limit_bytes - reading_bytes), 1.0)
-            for worker, budget in self._budgets.items()
-        }
+        threads = self._workers.threads
+        # With few blocks, not every thread reads one.
+        busy_fraction = min(self._layout.n_blocks / max(sum(threads.values()), 1), 1.0)
+        room_bytes = {}
+        for worker, budget in self._budgets.items():
+            n_reads = math.ceil(busy_fraction * threads[worker])
+            reading_bytes = PROCESS_BYTES + n_reads * COPIES_READ * read_nbytes
+            left_bytes = budget.limit_bytes - reading_bytes if read_nbytes else math.inf
+            room_bytes[worker] = max(min(budget.resident_bytes, left_bytes), 1.0)
+        return room_bytes
+
+    def count_readers(self, worker: str, read_nbytes: float, n_threads: int) -> int:
+        """Return how many of a worker's threads have the memory to stream blocks."""
+        budget = self._budgets.get(worker)
+        # A query may hold a whole batch of small blocks.
+        read_nbytes = max(read_nbytes, BATCH_BYTES / COPIES_READ)
+        return 1 if budget is None else budget.count_readers(read_nbytes, n_threads)
 
     def compute_streaming_room(self, read_nbytes: float) -> dict[str, float]:
         """Return how many bytes of blocks each worker may keep, if not all blocks fit in memory.
@@ -83,8 +92,7 @@ class BlockMemory:
         room_bytes = {}
         for worker, budget in self._budgets.items():
             if n_threads := self._workers.threads.get(worker):
-                usable = replace(budget, limit_bytes=budget.limit_bytes - PROCESS_BYTES)
-                room_bytes[worker] = max(usable.resident_bytes - n_threads * bytes_per_thread, 0.0)
+                room_bytes[worker] = max(budget.streaming_bytes - n_threads * bytes_per_thread, 0.0)
         return room_bytes
 
     def _fits_in_memory(self) -> bool:

@@ -352,11 +352,7 @@ class ClusterRound(Generic[A]):
         self._ever_left_on_workers.add(key)
         n_stored_blocks = sum(len(blocks) for blocks in self._left_on_workers)
         # Stored blocks count as missing until their sum has arrived.
-        if n_stored_blocks < len(self._recovery.missing):
-            return
-        if len(self._left_on_workers) == 1:
-            self._fetch_separately()
-        else:
+        if n_stored_blocks >= len(self._recovery.missing):
             self._submit_sum()
 
     def _submit_sum(self) -> None:

@@ -9,7 +9,6 @@ import dask
 from distributed import Client, futures_of, wait
 from distributed.comm import get_address_host
 
-from dask_dml._distributed.memory import COPIES_READ
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._faults.policy import annotations_of
 from dask_dml._faults.scope import current_policy, get_memory_budgets, using_cluster
@@ -23,7 +22,7 @@ from dask_dml._partitions.shuffle.plan import ShufflePlan
 from dask_dml._partitions.shuffle.through_cache import shuffle_through_cache
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.packing import packed_tasks
-from dask_dml._utils.worker_memory import PROCESS_BYTES, MemoryBudget
+from dask_dml._utils.worker_memory import COPIES_READ, PROCESS_BYTES, MemoryBudget
 from dask_dml.errors import PerformanceWarning
 
 # While workers exchange rows, they hold about this many copies of them.

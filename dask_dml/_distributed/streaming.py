@@ -28,6 +28,7 @@ from dask_dml._partitions.block_source import (
 from dask_dml._partitions.cache.fit_cache import FitCache, GetStore
 from dask_dml._partitions.cache.loaders import CachedLoader
 from dask_dml._partitions.shared_tasks import is_worth_sharing, select_shared_tasks
+from dask_dml._utils.resources import release_arrow_memory
 
 # A worker keeps no further states above this fraction of the memory at which Dask would pause it.
 _STATE_FRACTION = 0.95
@@ -118,7 +119,9 @@ def _make_room_and_load(load: BlockLoader, get_store: GetStore) -> RawBlock:
     """
     if not _is_memory_below(_READING_FRACTION):
         get_store().states.clear()
-    return load()
+    block = load()
+    release_arrow_memory()  # Each thread has memory of its own there.
+    return block
 
 
 def _is_memory_below(pause_fraction: float) -> bool:

@@ -131,9 +131,10 @@ class TaskSubmitter:
         own results and then the sums of the workers below it, so the order of the list is kept.
         """
         (worker, local_results), *others = results
-        if not others and len(local_results) == 1:
-            return local_results[0]
-        branch_sums = [self.add_up(add, branch) for branch in split_branches(others, FAN_OUT_BULKY)]
+        branch_sums = []
+        for branch in split_branches(others, FAN_OUT_BULKY):
+            terms = [future for _, futures in branch for future in futures]
+            branch_sums.append(terms[0] if len(terms) == 1 else self.add_up(add, branch))
         key = self.key("sum", next(self._sum_serial))
         return self.submit(add, [*local_results, *branch_sums], key=key, worker=worker)
 

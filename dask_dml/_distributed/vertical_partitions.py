@@ -220,7 +220,8 @@ class VerticalBlockManager(BlockManager):
         phases = {part: phase_of(part) for part in parts}
         nbytes = sum(phase.nbytes for phase in phases.values())
         filled_phases = {part: self._fill_in_value(part, phase) for part, phase in phases.items()}
-        n_threads = self.placement.count_task_threads(worker)
+        numbers = [self._columns.in_block(block)[part] for block, part in column_blocks]
+        n_threads = self._limit_readers(numbers, self.placement.count_task_threads(worker))
         task = ColumnTask(
             column_blocks=tuple(column_blocks),
             X=[self._get_future_or_reader(block, part) for block, part in column_blocks],

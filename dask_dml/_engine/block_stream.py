@@ -10,7 +10,7 @@ from dask_dml._numerics.matrix.operations import matrix_nbytes
 from dask_dml._partitions.block_source import READ_AHEAD, BlockLoader, RawBlock, read_ahead
 
 # A batch ends once its streamed blocks take this much memory.
-_BATCH_BYTES = 2**25
+BATCH_BYTES = 2**25
 
 
 class StreamedBlock(Block):
@@ -94,13 +94,13 @@ def index_blocks(blocks: Iterable[Block]) -> Mapping[int, Block]:
 
 
 def take_batch(blocks: Iterator[Block]) -> list[Block]:
-    """Take blocks from the iterator until the streamed ones among them fill `_BATCH_BYTES`."""
+    """Take blocks from the iterator until the streamed ones among them fill `BATCH_BYTES`."""
     batch = []
     streamed_bytes = 0
     for block in blocks:
         batch.append(block)
         if isinstance(block, StreamedBlock):
             streamed_bytes += matrix_nbytes(block.X)
-        if streamed_bytes >= _BATCH_BYTES:
+        if streamed_bytes >= BATCH_BYTES:
             break
     return batch

@@ -288,6 +288,7 @@ def call_on_partitions(
     raw rows wait in a worker's memory.
     """
     from dask_dml._compat.dask import map_to_delayed, share_source
+    from dask_dml._partitions.read_limit import limit_reads
 
     given = {"y": y, "sample_weight": sample_weight}
     columns = {name: values for name, values in given.items() if values is not None}
@@ -296,7 +297,7 @@ def call_on_partitions(
         frames = freeze_frames(frame, *columns.values())
         if not columns or share_source(frames):
             check_partition_sizes(*frames)
-            return map_to_delayed(call, frames, function=function)
+            return limit_reads(map_to_delayed(call, frames, function=function), frames[0])
 
     # A column has another source, so its rows are matched with the partitions by position.
     arrays = lazy_arrays(X=open_blocks(frame), **columns)

@@ -47,6 +47,8 @@ _PARQUET_COPIES = 2
 _CSV_COPIES = 3
 # pandas parses text in pieces, and then joins them.
 _PARSED_COPIES = 2
+# The client may be unable to open what the workers can. A damaged file fails when it is read.
+_UNMEASURABLE = (OSError, zlib.error, IngestError)
 _SPLIT_TEXT = "Split it into files of at most 50 MB of text, or store it as uncompressed UTF-8"
 
 
@@ -77,6 +79,14 @@ def check_frames_fit(*frames: dd.DataFrame | dd.Series) -> None:
         if _select_large(_measure_frame(frame)):
             (frozen,) = freeze_partitions(frame)
             _check(_measure_frame(frozen.simplify()))
+
+
+def estimate_partition_bytes(frame: dd.DataFrame | dd.Series) -> float:
+    """Estimate the largest partition that a frozen frame reads from files, or 0 if unknown."""
+    with suppress(*_UNMEASURABLE):
+        peaks_bytes = [estimate.peak_bytes for estimate in _measure_frame(frame.simplify())]
+        return max(peaks_bytes, default=0) / _PARSED_COPIES
+    return 0.0
 
 
 def check_parts_fit(
@@ -118,8 +128,7 @@ def _select_large(estimates: Iterator[_ReadEstimate]) -> list[_ReadEstimate]:
     ``estimates`` is lazy, so the files are opened here.
     """
     large = []
-    # The client may be unable to open what the workers can. A damaged file fails when it is read.
-    with suppress(OSError, zlib.error, IngestError):
+    with suppress(*_UNMEASURABLE):
         large = [estimate for estimate in estimates if estimate.peak_bytes > _ORDINARY_READ_BYTES]
     return large
 
@@ -150,12 +159,14 @@ def _measure_frame(frame: dd.DataFrame | dd.Series) -> Iterator[_ReadEstimate]:
 
 
 def _measure_parts(parts: Sequence[object], columns: Collection[str]) -> Iterator[_ReadEstimate]:
-    """Yield estimates for the largest Parquet part, if it is large, and the largest unsplit CSV."""
+    """Yield estimates for the largest Parquet part, and the largest unsplit CSV."""
     parquet_parts = [part for part in parts if isinstance(part, ParquetPart)]
     if parquet_parts:
         largest = max(parquet_parts, key=lambda part: part.decoded_bytes)
         if _PARQUET_COPIES * largest.decoded_bytes > _ORDINARY_READ_BYTES:
             yield _measure_row_groups(largest.file, largest.row_groups, columns=columns)
+        else:
+            yield _ReadEstimate(_PARQUET_COPIES * largest.decoded_bytes, name="", remedy="")
 
     unsplit = [part for part in parts if isinstance(part, CsvPart) and not part.is_seekable]
     if unsplit:

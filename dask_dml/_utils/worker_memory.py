@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal, Self
 
 import dask
@@ -16,6 +16,9 @@ MIN_WORKER_BYTES = 1_000_000_000
 TINY_WORKER_BYTES = MIN_WORKER_BYTES // 2
 # Baseline memory of a worker process that has loaded this package and its compiled kernels.
 PROCESS_BYTES = 450_000_000
+# Reading a partition of a table needs memory for this many copies of it: the file content, the
+# dataframe and the encoded features.
+COPIES_READ = 3
 # Blocks may take this fraction of the memory, or less if Dask's thresholds have been lowered.
 RESIDENT_FRACTION = 0.5
 
@@ -67,6 +70,16 @@ class MemoryBudget:
     def copyable_bytes(self) -> float:
         """How much data may be in memory if a copy has to fit beside it."""
         return self.resident_bytes / 2
+
+    @property
+    def streaming_bytes(self) -> float:
+        """How much memory the reads in progress, and the blocks that stay beside them, may take."""
+        return replace(self, limit_bytes=self.limit_bytes - PROCESS_BYTES).resident_bytes
+
+    def count_readers(self, read_nbytes: float, n_threads: int) -> int:
+        """Return how many of the threads can read this much data each, but at least 1."""
+        n_fitting = self.streaming_bytes / max(COPIES_READ * read_nbytes, 1.0)
+        return max(int(min(n_fitting, n_threads)), 1)
 
 
 def explain_small_workers(limits_bytes: Collection[int]) -> str:

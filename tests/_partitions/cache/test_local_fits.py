@@ -49,7 +49,7 @@ def folder(tmp_path):
 def stream_all_blocks(monkeypatch):
     monkeypatch.setattr("dask_dml._engine.local_executor.choose_resident", lambda *_: set())
     monkeypatch.setattr("dask_dml._utils.worker_memory.MemoryBudget.copyable_bytes", 0)
-    monkeypatch.setattr("dask_dml._engine.block_stream._BATCH_BYTES", 1)
+    monkeypatch.setattr("dask_dml._engine.block_stream.BATCH_BYTES", 1)
 
 
 def apply(model, X):
