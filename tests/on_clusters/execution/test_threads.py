@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -11,10 +12,12 @@ from types import SimpleNamespace
 
 import dask
 import dask.array as da
+import dask.dataframe as dd
 import numpy as np
 import pytest
 from distributed import Client, Worker, get_worker
 from distributed.utils import nbytes
+from sklearn.pipeline import make_pipeline
 from support.clusters import DEADLINE_S, start_cluster, wait_until
 
 import dask_dml as dml
@@ -22,11 +25,13 @@ from dask_dml._distributed.executor import ClusterExecutor
 from dask_dml._distributed.memory import BlockMemory
 from dask_dml._partitions.block_source import dask_source
 from dask_dml._partitions.compute import sent_once_if_large
+from dask_dml._utils.worker_memory import MemoryBudget
 from dask_dml.callbacks import RoundEnded
 from dask_dml.core import Query, Step
 from dask_dml.ensemble import HistGradientBoostingRegressor
 from dask_dml.errors import FitError
 from dask_dml.linear_model import Ridge
+from dask_dml.preprocessing import TableVectorizer
 
 pytestmark = pytest.mark.slow
 
@@ -34,6 +39,10 @@ THREADS = {"large": 16, "medium": 3, "small": 1}
 N_THREADS = sum(THREADS.values())
 # The workers are in this process, so a test can pass them a function that cannot be pickled.
 hook = SimpleNamespace(call=None)
+
+
+def call_hook(value):
+    return hook.call(value)
 
 
 @dataclass(frozen=True)
@@ -170,3 +179,47 @@ def test_an_encoder_is_uploaded_once_for_the_blocks_and_once_for_the_audits(mixe
     model = Ridge(runtime=dml.Runtime(mixed)).fit(X, y)
     assert model.history_.attrs["audits"].endswith("answers")
     assert sum(sizes_bytes) < 2.5 * table.nbytes
+
+
+def test_threads_take_turns_to_read_if_memory_is_short(mixed, monkeypatch, tmp_path):
+    def read_slowly(rows):
+        reading = readers[get_worker().name]
+        overlaps.append(not reading.acquire(blocking=False))
+        hashlib.pbkdf2_hmac("sha256", b"", b"", 50_000)  # This releases the GIL.
+        if not overlaps[-1]:
+            reading.release()
+        return rows
+
+    readers = {name: threading.Semaphore() for name in THREADS}
+    overlaps = []
+    hook.call = read_slowly
+    monkeypatch.setattr(MemoryBudget, "resident_bytes", 1.0)
+    X, _ = make_data((50,) * N_THREADS)
+    dd.from_dask_array(X, columns=list("abcy")).to_parquet(tmp_path)
+    table = dd.read_parquet(tmp_path)
+    table = table.map_partitions(call_hook, meta=table._meta)
+    model = make_pipeline(TableVectorizer(), Ridge(runtime=dml.Runtime(mixed)))
+    model.fit(table.drop(columns="y"), table["y"])
+    assert len(overlaps) >= 2 * N_THREADS
+    assert not any(overlaps)
+
+
+def test_moved_blocks_take_their_cached_values_and_leave_none_behind(mixed, monkeypatch):
+    def list_kept(worker):
+        groups = [value for value in list(worker.data.values()) if isinstance(value, dict)]
+        return sorted(block for group in groups for block in group)
+
+    workers = list(mixed.cluster.workers.values())
+    kept = {}
+    hook.call = lambda block: kept.update({block.number: block.kept["value"]})
+    with open_executor(mixed, 9) as executor:
+        executor.derive(KeepNumber())
+        executor.run_round(CallHook())
+        dealt = {block: workers[block % 3].address for block in range(9)}
+        monkeypatch.setattr(executor.placement, "choose_workers", lambda _: dealt)
+        executor.blocks.rebalance(avoided=())
+        expected = [[0, 3, 6], [1, 4, 7], [2, 5, 8]]
+        wait_until(lambda: list(map(list_kept, workers)) == expected, "the values have moved")
+        kept.clear()
+        executor.run_round(CallHook())
+    assert kept == {block: block for block in range(9)}
