@@ -302,6 +302,12 @@ class _BinnedData:
         # `partition_samples` expands one column at a time, and reads it with these strides.
         self.address_fields.update(row_stride=1, column_stride=0)
 
+    def is_view_of(self, bins: Any) -> bool:
+        """Whether ``bins`` is the same data. A slice of a chunk is a new object in every round."""
+        if isinstance(bins, np.ndarray):
+            return bool(np.may_share_memory(self.bins, bins))
+        return bool(np.may_share_memory(self.bins.data, bins.data))
+
 
 class TreeBlockState:
     """Base class for a block's training state. Use it only while holding its ``lock``.
@@ -372,7 +378,7 @@ class TreeBlockState:
         """Prepare for the next batch of trees, and return the loss of the trees so far."""
         with self._predictions_lock:
             self._update_raw_predictions(bins, query)
-        if self._data is None or self._data.bins is not bins:
+        if self._data is None or not self._data.is_view_of(bins):
             # A column-major copy speeds up splitting, but doubles the memory of the bins.
             is_small = self.samples.n_total * bins.shape[1] <= _MAX_COPY_BYTES
             self.attach(_BinnedData(bins, self.layout, has_column_copy=is_small))
