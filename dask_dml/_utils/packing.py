@@ -13,8 +13,10 @@ import pickle
 import uuid
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from importlib import import_module
-from typing import Any, TypeVar
+from types import FunctionType
+from typing import Any, TypeAlias, TypeVar
 
 import cloudpickle
 from dask.core import flatten
@@ -40,6 +42,12 @@ FIRST_IMPORTED = (
     "dask_dml._faults.worker_plugins",
     "dask_dml._distributed.block_manager",
 )
+
+# Arrays of at least this size are neither copied nor searched for the name of this package.
+_LARGE_BUFFER_BYTES = 2**16
+
+# How to pickle objects, by their `id`. Each object is kept too, so that its `id` stays unique.
+_Reductions: TypeAlias = dict[int, tuple[object, object]]
 
 
 def packed_function(function: Callable[..., Any]) -> bytes:
@@ -154,7 +162,10 @@ def pack_graph(collections: Sequence[Any]) -> dict[Key, Any]:
     Every task that refers to this package is pickled into bytes, which only the worker unpickles.
     The keys do not change.
     """
-    return {key: _pack_task(key, task) for key, task in collect_tasks(collections).items()}
+    reductions: _Reductions = {}
+    return {
+        key: _pack_task(key, task, reductions) for key, task in collect_tasks(collections).items()
+    }
 
 
 def packed_tasks(collections: Sequence[C]) -> list[C]:
@@ -178,15 +189,49 @@ class _Dependency:
     key: Key
 
 
-def _pack_task(key: Hashable, task: object) -> object:
+class _NodePickler(cloudpickle.Pickler):
+    """Pickles one node of a graph, reusing the ``reductions`` of what all its nodes repeat.
+
+    The classes and the empty ``meta`` frames in a task take far longer to pickle than the rest.
+    """
+
+    def __init__(self, file: io.BytesIO, reductions: _Reductions) -> None:
+        self.large_buffers: list[pickle.PickleBuffer] = []
+        super().__init__(file, buffer_callback=partial(_is_in_band, self.large_buffers))
+        self._reductions = reductions
+
+    def reducer_override(self, value: Any) -> Any:
+        if (known := self._reductions.get(id(value))) is not None:
+            return known[1]
+        reduction = super().reducer_override(value)
+        is_imported = isinstance(value, type | FunctionType) and reduction is NotImplemented
+        is_pandas = type(value).__module__.startswith("pandas")  # Importing it would be slow.
+        is_meta = is_pandas and hasattr(type(value), "iloc") and len(value) == 0
+        if is_meta:
+            reduction = pickle.loads, (cloudpickle.dumps(value),)
+        if is_imported or is_meta:
+            self._reductions[id(value)] = value, reduction
+        return reduction
+
+
+def _is_in_band(large_buffers: list[pickle.PickleBuffer], buffer: pickle.PickleBuffer) -> bool:
+    is_small = memoryview(buffer).nbytes < _LARGE_BUFFER_BYTES
+    if not is_small:
+        large_buffers.append(buffer)
+    return is_small
+
+
+def _pack_task(key: Hashable, task: object, reductions: _Reductions) -> object:
     """Pack a task if its pickle mentions this package."""
     if type(task) is not Task:
         return task
-    buffers: list[pickle.PickleBuffer] = []  # Arrays go here, and are neither copied nor searched.
-    pickled = cloudpickle.dumps(task, buffer_callback=buffers.append)
+    file = io.BytesIO()
+    pickler = _NodePickler(file, reductions)
+    pickler.dump(task)
+    pickled = file.getvalue()
     if _PACKAGE not in pickled:
         return task
-    return pack_node(task, key, renamed={}, pickled=b"" if buffers else pickled)
+    return pack_node(task, key, renamed={}, pickled=b"" if pickler.large_buffers else pickled)
 
 
 def pack_node(
