@@ -95,7 +95,7 @@ def open_executor(workers: list[str], stack: ExitStack) -> execution.ClusterExec
         close=lambda: None,
         faulty=(),
         bandwidth=1e9,
-        refresh=lambda _: dict(threads),
+        refresh=lambda max_age_s: dict(threads),
         workers_of=lambda _: workers,
         memory_limits=lambda: dict.fromkeys(workers, 2**35),
     )
