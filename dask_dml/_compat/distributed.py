@@ -43,11 +43,11 @@ with internals_of("distributed"):
     from distributed.protocol.pickle import dumps, loads
     from distributed.protocol.serialize import Serialize, Serialized, deserialize
     from distributed.scheduler import TaskState, WorkerState
-    from distributed.utils import (
+    from distributed.utils import (  # type: ignore[attr-defined]
         LoopRunner,
         get_ip,
         set_thread_state,
-        thread_state,  # type: ignore[attr-defined]
+        thread_state,
     )
     from distributed.versions import get_versions
     from distributed.worker import _worker_cvar
