@@ -42,7 +42,7 @@ CALLS = [
 
 @pytest.fixture(autouse=True)
 def every_model_is_large(monkeypatch):
-    monkeypatch.setattr(compute, "_SMALL_BYTES", 0)
+    monkeypatch.setattr(compute, "INLINE_BYTES", 0)
 
 
 def read_one_file(table, folder):
@@ -79,7 +79,7 @@ def test_a_vocabulary_is_applied_to_one_file(tmp_path):
 
 
 def test_a_frame_may_depend_on_a_delayed_value_of_the_user(tmp_path, monkeypatch):
-    monkeypatch.setattr(compute, "_SMALL_BYTES", np.inf)
+    monkeypatch.setattr(compute, "INLINE_BYTES", np.inf)
     frame = read_one_file(X, tmp_path).map_partitions(np.add, dask.delayed(abs)(-1), meta=X)
     model = GaussianNB().fit(X, y)
     np.testing.assert_allclose(model.predict_proba(frame).compute(), model.predict_proba(X + 1))

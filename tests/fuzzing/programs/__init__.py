@@ -62,7 +62,7 @@ def attempt(random, folder) -> None:
                 place.enter_context(patch.object(placement, "runs_its_workers", lambda _: False))
                 place.enter_context(patch.object(placement, "measure_link", lambda _: Link(0.03)))
         if random.random() < 0.5:  # The models seem to be large, so each gets a task of its own.
-            place.enter_context(patch.object(compute, "_SMALL_BYTES", 0))
+            place.enter_context(patch.object(compute, "INLINE_BYTES", 0))
         Program(random, folder).run(without=IN_PROCESS_ONLY if is_on_cluster else ())
 
 
