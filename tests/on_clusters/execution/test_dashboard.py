@@ -248,8 +248,11 @@ def test_the_page_and_prometheus_show_the_jobs(client, page, tmp_path):
 
     page.goto(address_of(client, "dml"))
     page.get_by_text("Jobs: 6").wait_for()
-    lines = page.locator("section", has_text="Jobs: 6").locator("tr").all_inner_texts()
-    header, *cells = (line.split("\t") for line in lines)
+    # The page may redraw meanwhile, and the inner text of a detached row has no tabs.
+    lines = page.locator("section", has_text="Jobs: 6").locator("tr")
+    header, *cells = lines.evaluate_all(
+        "rows => rows.map(row => [...row.cells].map(cell => cell.textContent))"
+    )
     shown = pd.DataFrame(cells[::-1], columns=header)
     for column in ("name", "owner", "status", "error"):
         assert [*shown[column]] == [*dml.jobs()[column]]
