@@ -64,7 +64,7 @@ class ClassSums(Payload):
 class ClassQuery(Query[ClassSums]):
     """Query that validates the rows and computes the sums for each class."""
 
-    feature_names: tuple[str, ...]
+    feature_names: Sequence[str]
     # Maps the rows and sample weights of one class to a result that supports ``+``.
     summarize_class: Callable[[BlockMatrix, Array | None], Any]
     # If True, protect private data: raise an error when a block has so few rows of a class that

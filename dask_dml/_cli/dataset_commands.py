@@ -200,7 +200,7 @@ def _print_dataset(dataset: Dataset) -> None:
         "classes": dataset.classes,
         "has_sample_weight": dataset.sample_weight is not None,
         "has_ids": dataset.ids is not None,
-        "feature_names": dataset.feature_names,
+        "feature_names": list(dataset.feature_names),
     }
     if wants_json():
         sizes = asdict(overview)

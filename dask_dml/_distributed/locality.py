@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import logging
 import math
+from collections.abc import Sequence
 from concurrent.futures import CancelledError
 from dataclasses import dataclass
 from functools import partial
@@ -69,7 +70,7 @@ class FetchedSource(WholeRows):
     """A data `Source` whose blocks were fetched from the cluster into this process."""
 
     blocks: list[RawBlock]
-    feature_names: tuple[str, ...]
+    feature_names: Sequence[str]
     row_chunks: tuple[int, ...]
     block_nbytes: tuple[float, ...]
 

@@ -307,7 +307,7 @@ class DataSummaryQuery(Query[DataSummary]):
     """Validates each block and computes its `DataSummary`."""
 
     kind: TargetKind
-    feature_names: tuple[str, ...]
+    feature_names: Sequence[str]
     with_hashes: bool = field(default=False, kw_only=True)
 
     reads = frozenset({"X", "y", "sample_weight"})
@@ -334,7 +334,7 @@ class DataSummaryQuery(Query[DataSummary]):
 
 def compute_block_summary(
     kind: TargetKind,
-    feature_names: tuple[str, ...],
+    feature_names: Sequence[str],
     block: int,
     X: BlockMatrix,
     y: NDArray[np.generic],
@@ -365,7 +365,7 @@ class DataSummaryPhases:
     """
 
     kind: TargetKind
-    feature_names: tuple[str, ...]
+    feature_names: Sequence[str]
     edges: tuple[int, ...]
     with_hashes: bool = False
 
@@ -393,7 +393,7 @@ class DataSummaryPhases:
 class FeatureSummaryPhase(Phase):
     """Validates and summarizes a range of columns of one block, starting at column ``first``."""
 
-    feature_names: tuple[str, ...]
+    feature_names: Sequence[str]
     first: int
     with_hashes: bool = False
 

@@ -42,7 +42,7 @@ from dask_dml._export.expressions import (
 from dask_dml._export.features import CannotExportError, InputColumn, RawTable, StepFeatures
 from dask_dml._export.models import one_versus_rest, translate_model
 from dask_dml._export.transformers import blaming, is_identity, transform
-from dask_dml._partitions.values.dtypes import default_names
+from dask_dml._partitions.values.names import default_names
 from dask_dml._utils.pipelines import check_can_predict, flatten_pipeline, get_wrapped, iter_steps
 from dask_dml.metrics._outputs import get_threshold_and_label
 from dask_dml.wrappers import ParallelPostFit
@@ -73,7 +73,7 @@ def list_columns(pipeline: BaseEstimator) -> list[str]:
     if isinstance(first, preprocessing.TableVectorizer):
         return [choice.column for choice in first._choices]
     # A step that has neither attribute, such as a text vectorizer, is refused later.
-    unnamed = default_names(getattr(first, "n_features_in_", 0))
+    unnamed = list(default_names(getattr(first, "n_features_in_", 0)))
     return list(map(str, getattr(first, "feature_names_in_", unnamed)))
 
 

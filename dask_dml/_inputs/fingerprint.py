@@ -36,7 +36,7 @@ def _open_features(X: object) -> list[object]:
     dataset = rows.dataset
     if dataset is None:
         return [rows.X]
-    return [dataset.X, dataset.y, dataset.sample_weight, list(dataset.feature_names)]
+    return [dataset.X, dataset.y, dataset.sample_weight, dataset.feature_names]
 
 
 def _flatten(value: object) -> Iterator[object]:

@@ -41,7 +41,8 @@ from dask_dml._partitions.indexing import PositionalIndexer
 from dask_dml._partitions.integer_features import widen_integers
 from dask_dml._partitions.parties.access import access_error
 from dask_dml._partitions.parties.results import refuse_party_results
-from dask_dml._partitions.values.dtypes import default_names, float_type, plain_values
+from dask_dml._partitions.values.dtypes import float_type, plain_values
+from dask_dml._partitions.values.names import default_names
 from dask_dml._partitions.values.targets import TEXT_ADVICE, TargetKind
 from dask_dml._storage.parties.federated_dataset import (
     OwnedDataset,
@@ -240,7 +241,7 @@ class Rows:
         if self.dataset is None:
             return column_names(self.X)
         names = self.dataset.feature_names
-        return None if names == default_names(len(names)) else names
+        return None if names == default_names(len(names)) else list(names)
 
     def without_target(self) -> Rows:
         """Return the rows with a dummy target of zeros, for unsupervised models."""
@@ -355,7 +356,7 @@ class Rows:
             features,
             target,
             sample_weight=arrays.get("sample_weight"),
-            feature_names=self.names,
+            feature_names=None if self.names is None else tuple(self.names),
             offset=arrays.get("offset"),
         )
         return _with_sizes_and_parties(source, X)
@@ -387,7 +388,7 @@ class Rows:
         return ArraySource(
             X,
             target,
-            feature_names=tuple(self.names or default_names(n_columns)),
+            feature_names=tuple(self.names) if self.names else default_names(n_columns),
             sample_weight=None if weight is None else _read_local_weight(weight, n_rows),
             row_chunks=grid.row_chunks,
             offset=None if self.offset is None else check_offset(self.offset, n_rows),

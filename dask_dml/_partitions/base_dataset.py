@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
@@ -27,7 +28,7 @@ class BaseDataset:
 
     grid: BlockGrid
     block_nbytes: tuple[int, ...]
-    feature_names: list[str]
+    feature_names: Sequence[str]
     sample_shape: tuple[int, ...]
     target: str | None
     classes: NDArray[Any] | None

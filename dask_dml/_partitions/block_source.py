@@ -50,8 +50,8 @@ from dask_dml._partitions.dask_arrays import (
     delayed_chunks,
     with_known_chunks,
 )
-from dask_dml._partitions.values.dtypes import default_names
 from dask_dml._partitions.values.masks import fill_masked, undo_filling
+from dask_dml._partitions.values.names import default_names
 from dask_dml._utils.packing import merge_layers
 from dask_dml.errors import DataError
 
@@ -198,7 +198,7 @@ class Source(Protocol):
     """
 
     @property
-    def feature_names(self) -> tuple[str, ...]: ...
+    def feature_names(self) -> Sequence[str]: ...
     @property
     def row_chunks(self) -> tuple[int, ...]: ...
     @property
@@ -219,7 +219,7 @@ class Source(Protocol):
 class WholeRows:
     """Mixin with the properties of a `Source` whose rows are all in this process."""
 
-    feature_names: tuple[str, ...]
+    feature_names: Sequence[str]
     block_nbytes: Any
     read_nbytes = 0.0
     state_row_bytes = 0
@@ -242,7 +242,7 @@ class ArraySource(WholeRows):
     X: Any
     y: NDArray[np.generic]
     sample_weight: NDArray[np.generic] | None
-    feature_names: tuple[str, ...]
+    feature_names: Sequence[str]
     row_chunks: tuple[int, ...]
     offset: NDArray[np.float64] | None = None  # see `DaskSource`
 
@@ -336,7 +336,7 @@ class DaskSource:
     parts: tuple[da.Array, ...]
     y: da.Array
     sample_weight: da.Array | None
-    feature_names: tuple[str, ...]
+    feature_names: Sequence[str]
     known_nbytes: tuple[float, ...] | None = None
     parties: tuple[str, ...] = ()
     target_part: int = 0
@@ -590,7 +590,7 @@ def dask_source(
 
     n_rows = parts[0].shape[0]
     n_columns = sum(part.shape[1] for part in parts)
-    names = tuple(default_names(n_columns) if feature_names is None else feature_names)
+    names = default_names(n_columns) if feature_names is None else feature_names
     if n_rows * n_columns == 0:
         raise DataError(
             f"X has shape {(n_rows, n_columns)}: at least one row and one column are needed"

@@ -209,11 +209,7 @@ def check_finite(scores: Array, X: Any = None, names: Sequence[str] = ()) -> Non
     row = int(np.flatnonzero(~np.isfinite(scores).all(axis=1))[0])
     row_features = np.empty((1, 0)) if X is None else X[row : row + 1]
     row_features = np.asarray(as_dense(row_features))
-    non_finite = [
-        repr(name)
-        for name, value in zip(names, row_features[0], strict=True)
-        if not np.isfinite(value)
-    ]
+    non_finite = [repr(names[j]) for j in np.flatnonzero(~np.isfinite(row_features[0])).tolist()]
     if non_finite:
         problem = f"NaN or infinity in {', '.join(non_finite)}"
     else:

@@ -37,7 +37,7 @@ class DatasetView(BaseDataset):
     grid: BlockGrid
     # The in-memory size of the features of each row chunk, in bytes.
     block_nbytes: tuple[int, ...]
-    feature_names: list[str]
+    feature_names: Sequence[str]
     sample_shape: tuple[int, ...]
     target: str | None  # the name of the target column
     # The sorted distinct values of y. It is None unless y holds labels or few distinct integers.

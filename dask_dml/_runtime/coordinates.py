@@ -14,7 +14,7 @@ from sklearn.pipeline import Pipeline
 
 from dask_dml._inputs.rows import open_rows
 from dask_dml._partitions.coordinates import compare_labels, format_label, read_coordinates
-from dask_dml._partitions.values.dtypes import default_names
+from dask_dml._partitions.values.names import default_names
 from dask_dml._tables.readers.read_frame import are_table_files
 from dask_dml._utils.pipelines import flatten_pipeline, is_parallel_post_fit
 
@@ -61,9 +61,8 @@ def _get_names(X: object) -> list[str] | None:
     """
     if isinstance(X, str | PathLike) and not are_table_files(X):
         X = open_rows(X).X
-    names = list(getattr(X, "columns", getattr(X, "feature_names", ())))
-    are_positions = names == list(range(len(names)))  # also true if there are no names
-    if are_positions or names == default_names(len(names)):
+    names = list(X.columns) if hasattr(X, "columns") else getattr(X, "feature_names", [])
+    if default_names(len(names)) == names or list(names) == list(range(len(names))):
         return None
     # The levels of a MultiIndex may lack the names that stacked coordinates have.
     return None if isinstance(names[0], tuple) else list(map(format_label, names))

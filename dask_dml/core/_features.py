@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
@@ -9,7 +11,7 @@ from sklearn.utils.validation import validate_data
 
 from dask_dml._inputs.rows import Rows
 from dask_dml._partitions.base_dataset import BaseDataset
-from dask_dml._partitions.values.dtypes import default_names
+from dask_dml._partitions.values.names import default_names
 from dask_dml._runtime.coordinates import remember_coordinates
 from dask_dml._runtime.persistence import Storable
 from dask_dml._storage.parties.federated_dataset import OwnedDataset
@@ -41,10 +43,9 @@ class FeatureSchema:
         return getattr(self._estimator, "feature_names_in_", None)
 
     @property
-    def display_names(self) -> tuple[str, ...]:
+    def display_names(self) -> Sequence[str]:
         """The names of the features, or default names, for use in messages."""
-        names = default_names(self.width) if self.names is None else self.names
-        return tuple(map(str, names))
+        return default_names(self.width) if self.names is None else tuple(map(str, self.names))
 
     def record(self, rows: Rows, width: int) -> None:
         """Store the features of the training data, replacing those of an earlier fit."""
@@ -86,9 +87,9 @@ class FeatureSchema:
         """Check that a dataset has the same features, in the same order and at the same parties."""
         self.check_width(dataset.n_columns)
         # A model that was fitted without names accepts any.
-        expected_names = dataset.feature_names if self.names is None else self.names
+        expected_names = () if self.names is None else self.names
         for j, (expected, actual) in enumerate(
-            zip(expected_names, dataset.feature_names, strict=True)
+            zip(expected_names, dataset.feature_names, strict=False)
         ):
             if str(expected) != actual:
                 raise DataError(

@@ -35,13 +35,13 @@ from dask_dml._partitions.values.dtypes import (
     NUMBER,
     TIME,
     category_name,
-    default_names,
     factorize,
     kind_of,
     plain_values,
     read_floats,
     read_times,
 )
+from dask_dml._partitions.values.names import default_names
 from dask_dml._runtime.interop import as_standard
 from dask_dml._storage.parties.federated_dataset import OwnedDataset
 from dask_dml._tables.encoding.category_codes import as_table
@@ -275,9 +275,9 @@ def _get_column_names(rows: Rows) -> list[Any]:
     if rows.names is not None:
         return rows.names
     if rows.dataset is not None:
-        return default_names(rows.dataset.n_columns)
+        return list(default_names(rows.dataset.n_columns))
     shape = np.shape(rows.X)
-    return default_names(shape[1]) if len(shape) == 2 else ["text"]
+    return list(default_names(shape[1])) if len(shape) == 2 else ["text"]
 
 
 def _test_local(

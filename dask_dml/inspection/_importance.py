@@ -22,7 +22,8 @@ from sklearn.metrics import mean_pinball_loss
 from sklearn.utils.validation import has_fit_parameter
 
 from dask_dml._compat.sklearn import safe_indexing
-from dask_dml._partitions.values.dtypes import category_name, default_names, factorize
+from dask_dml._partitions.values.dtypes import category_name, factorize
+from dask_dml._partitions.values.names import default_names
 from dask_dml._utils.typing import Array
 from dask_dml.inspection._evaluation_pass import MISSING, EvaluationSample, FittedSteps
 from dask_dml.metrics._evaluate import compute_scores
@@ -520,7 +521,7 @@ def _explain_trees(
     table = sample.table[:_SHAP_ROWS]
     shap_values = np.asarray(last.shap_values(steps.encode(sample.rebuild(table))))
     shap_values, label = _select_explained_class(steps, sample, shap_values)
-    features = getattr(last, "feature_names_in_", default_names(shap_values.shape[1]))
+    features = getattr(last, "feature_names_in_", list(default_names(shap_values.shape[1])))
     column_names = [str(name) for name in table.columns]
     # A column may be encoded as several features, whose SHAP values are added up.
     sources = np.array([_infer_source_column(str(feature), column_names) for feature in features])

@@ -16,7 +16,7 @@ from sklearn.utils.validation import check_is_fitted
 from dask_dml._jobs.placement import near_workers
 from dask_dml._monitoring.dashboard import Board, fill_page
 from dask_dml._numerics.matrix.operations import as_dense
-from dask_dml._partitions.values.dtypes import default_names
+from dask_dml._partitions.values.names import default_names
 from dask_dml._utils.display import plain_json
 from dask_dml._utils.paths import atomic_path
 from dask_dml._utils.version import __version__
@@ -222,7 +222,7 @@ def _select_top_features(steps: FittedSteps) -> dict[str, Any] | None:
         weights = steps.outputs.orient(weights)  # Positive weights now favor that class.
     names = _get_feature_names(steps)
     if names is None or len(names) != weights.shape[1]:
-        names = default_names(weights.shape[1])
+        names = list(default_names(weights.shape[1]))
     labels = getattr(model, "classes_", np.arange(len(weights)))
     return {"title": title, "kind": value_heading, "values": _list_largest(weights, names, labels)}
 

@@ -41,7 +41,8 @@ from dask_dml._partitions.dask_arrays import (
     with_whole_samples,
 )
 from dask_dml._partitions.dask_frames import EncodedRows, FrameEncoding, is_dask_frame
-from dask_dml._partitions.values.dtypes import are_named_rows, default_names
+from dask_dml._partitions.values.dtypes import are_named_rows
+from dask_dml._partitions.values.names import default_names
 from dask_dml._partitions.values.notation import get_decimals, get_notations
 from dask_dml._partitions.values.parse_text import ISO
 from dask_dml._partitions.values.parse_warnings import warn_of_columns
@@ -356,7 +357,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         if len(labels) != len(fitted_labels) or set(labels) == set(fitted_labels):
             return table
         # Match by position only if one side has x0, x1, ..., the names of an array's columns.
-        is_either_default = default_names(len(fitted_labels)) in (fitted_labels, labels)
+        is_either_default = list(default_names(len(fitted_labels))) in (fitted_labels, labels)
         is_unnamed = all(label.removeprefix("x").isdigit() for label in labels)
         if is_either_default and is_unnamed:
             return table.rename(columns=dict(zip(table.columns, fitted_labels, strict=True)))
@@ -823,7 +824,7 @@ def _as_table(X: Any) -> Any:
     if is_dask_collection(X):
         import dask.dataframe as dd
 
-        return dd.from_dask_array(with_whole_samples(X), columns=default_names(X.shape[1]))
+        return dd.from_dask_array(with_whole_samples(X), columns=list(default_names(X.shape[1])))
     # `check_array` rejects complex, sparse and non-2D input with scikit-learn's own messages.
     array = check_array(X, dtype=None, ensure_all_finite=False, ensure_min_features=0)
-    return pd.DataFrame(array, columns=default_names(array.shape[1])).infer_objects()
+    return pd.DataFrame(array, columns=list(default_names(array.shape[1]))).infer_objects()

@@ -210,11 +210,6 @@ def is_sparse(dtypes: Iterable[object]) -> bool:
     return bool(are_sparse) and 2 * sum(are_sparse) >= len(are_sparse)
 
 
-def default_names(n_columns: int) -> list[str]:
-    """Return x0, x1, ... as names for unnamed columns."""
-    return [f"x{j}" for j in range(n_columns)]
-
-
 def are_named_rows(values: object) -> bool:
     """Whether ``values`` is a dict or a list of dicts, the format in which services send rows."""
     if isinstance(values, list):

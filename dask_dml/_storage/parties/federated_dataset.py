@@ -14,7 +14,7 @@ from dask_dml._partitions.base_dataset import BaseDataset, Parties
 from dask_dml._partitions.chunking import BlockGrid, Layout, as_html
 from dask_dml._partitions.indexing import DatasetView
 from dask_dml._partitions.parties.results import PartyArray, Placement
-from dask_dml._partitions.values.dtypes import default_names
+from dask_dml._partitions.values.names import default_names
 from dask_dml.errors import DataError, IncompatibleError
 
 if TYPE_CHECKING:
@@ -222,7 +222,7 @@ class JoinedRows(JoinedDataset):
             X=X,
             grid=BlockGrid(row_chunks, (n_columns,)),
             block_nbytes=tuple(n * n_columns * X.dtype.itemsize for n in row_chunks),
-            feature_names=default_names(n_columns),
+            feature_names=list(default_names(n_columns)),
             sample_shape=(n_columns,),
         )
         return transformed

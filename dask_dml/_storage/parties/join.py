@@ -27,7 +27,7 @@ from dask_dml._partitions.indexing import choose_row_chunks, select_rows
 from dask_dml._partitions.integer_features import widen_integers
 from dask_dml._partitions.parties.access import NAME_SEPARATORS
 from dask_dml._partitions.parties.results import PartyArray, Placement
-from dask_dml._partitions.values.dtypes import default_names
+from dask_dml._partitions.values.names import default_names
 from dask_dml._storage.parties.federated_dataset import (
     JoinedRows,
     OwnedDataset,

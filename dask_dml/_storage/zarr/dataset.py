@@ -29,6 +29,7 @@ from dask_dml._partitions.chunking import (
 from dask_dml._partitions.compute import current_workers
 from dask_dml._partitions.indexing import DatasetRows, select_indices, select_rows
 from dask_dml._partitions.parties.access import access_error
+from dask_dml._partitions.values.names import default_names
 from dask_dml._partitions.values.targets import count_numbers
 from dask_dml._storage.zarr.feature_formats import features_of
 from dask_dml._storage.zarr.locations import StoreLocation, resolve_location
@@ -67,7 +68,7 @@ class Dataset(BaseDataset):
     sample_weight, ids : dask array of shape (n_rows,) or None
     layout : {"horizontal", "vertical", "hybrid"}
     grid : BlockGrid
-    feature_names : list of str
+    feature_names : sequence of str
     target : str or None
         Name of y.
     classes : ndarray or None
@@ -123,7 +124,8 @@ class Dataset(BaseDataset):
         self._arrays = arrays
         self.grid = grid
         self.layout: Layout = manifest["layout"]
-        self.feature_names: list[str] = list(manifest["feature_names"])
+        names = manifest["feature_names"]
+        self.feature_names = default_names(grid.n_columns) if names is None else list(names)
         self.target: str | None = manifest["target"]
         self.sample_shape = _read_sample_shape(manifest, location.url)
         self.storage = self._features.storage
@@ -407,7 +409,7 @@ def _open_arrays(
         for name, shape in expected_shapes.items()
         if arrays[name].shape != shape
     ]
-    if len(manifest["feature_names"]) != n_columns:
+    if manifest["feature_names"] is not None and len(manifest["feature_names"]) != n_columns:
         mismatches.append(f"{len(manifest['feature_names'])} names for {n_columns} columns")
     if any(arrays[name].chunks[0] != grid.row_chunks[0] for name in vector_names):
         mismatches.append("row chunks are unequal")

@@ -44,12 +44,12 @@ from dask_dml._partitions.indexing import DatasetRows
 from dask_dml._partitions.integer_features import IntegerType, choose_integer_type, integer_block
 from dask_dml._partitions.values.dtypes import (
     check_numeric,
-    default_names,
     float_type,
     frame_block,
     is_sparse,
     object_block,
 )
+from dask_dml._partitions.values.names import default_names
 from dask_dml._storage.zarr.atomic_write import staged_write
 from dask_dml._storage.zarr.dataset import Dataset, open_single_dataset
 from dask_dml._storage.zarr.feature_formats import (
@@ -265,7 +265,7 @@ class InputRows:
     """
 
     X: da.Array
-    names: list[str]
+    names: Sequence[str]
     columns: dict[str, da.Array]
     target_name: str | None
     is_local: bool
@@ -423,10 +423,12 @@ def dense_block(block: Any) -> NDArray[Any]:
     return np.ascontiguousarray(block, dtype=block_dtype(block.dtype, "X"))
 
 
-def _choose_names(given: Sequence[str] | None, X: object, n_columns: int) -> list[str]:
+def _choose_names(given: Sequence[str] | None, X: object, n_columns: int) -> Sequence[str]:
     """Return validated feature names: the given ones, else the columns of X, else x0, x1, ..."""
     if given is None:
-        given = [str(name) for name in getattr(X, "columns", default_names(n_columns))]
+        given = list(map(str, X.columns)) if hasattr(X, "columns") else default_names(n_columns)
+    if default_names(n_columns) == given:
+        return default_names(n_columns)
     names = list(given)
     if len(names) != n_columns:
         raise DataError(f"feature_names has {len(names)} names and X has {n_columns} columns")
@@ -612,13 +614,15 @@ def write_rows(
         )
 
         labels = None if target is None else target.labels
+        # Sparse data may have far more columns than values.
+        omits_names = issparse(rows.X._meta) and rows.names == default_names(grid.n_columns)
         manifest = {
             "layout": layout,
             "n_rows": grid.n_rows,
             "n_columns": grid.n_columns,
             "dtype": str(feature_format.dtype),
             "features": feature_format.manifest(),
-            "feature_names": rows.names,
+            "feature_names": None if omits_names else list(rows.names),
             "target": rows.target_name,
             "labels": None if labels is None else labels.dtype.kind,
             "classes": None if target is None else _list_classes(target, written),

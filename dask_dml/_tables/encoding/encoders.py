@@ -256,7 +256,7 @@ class CategoryEncoder:
         return () if self.is_dense else (self._feature_names,)
 
     @property
-    def _feature_names(self) -> list[str]:
+    def _feature_names(self) -> Sequence[str]:
         return [f"{self.column}={name}" for name in self._codes]
 
     @cached_property
