@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from operator import add
 from typing import Any, NamedTuple, NoReturn, Self, TypeVar
 
@@ -19,7 +20,9 @@ from dask_dml._engine.identity import ContentHash
 from dask_dml._engine.phases import Phase, TargetResult
 from dask_dml._engine.query import Block, Query, Step
 from dask_dml._engine.sums import Summable
+from dask_dml._engine.working_set import select_used_columns
 from dask_dml._numerics.matrix.categorical import CategoricalBlock, expand_codes
+from dask_dml._numerics.matrix.keyed import Keys, drop_empty_columns, merge_keys, spread
 from dask_dml._numerics.matrix.operations import BlockMatrix, describe_defect, longest_row
 from dask_dml._numerics.matrix.statistics import ColumnStatistics, Moments, compute_moments
 from dask_dml._partitions.values.targets import TEXT_ADVICE, TargetKind, read_weights
@@ -82,7 +85,7 @@ class EncodedQuery(Query[A]):
     reads = frozenset({"X", "kept"})
 
     def __call__(self, block: Block) -> A:
-        return self.evaluate(EncodedBlock(block.X, *block.kept[TARGET]))
+        return self.evaluate(EncodedBlock(select_used_columns(block), *block.kept[TARGET]))
 
     def evaluate(self, block: EncodedBlock) -> A:
         """Compute the result for one block."""
@@ -192,8 +195,35 @@ class DataSummary:
     row_chunks: tuple[int, ...] = ()  # number of rows in each block
     # If the fit saves its state: the hashes of y, of the weights, and of each range of columns.
     hashes: tuple[ContentHash, ...] = ()
+    # If the empty columns of sparse data are left out: those that the arrays above describe.
+    columns: Keys | None = None
 
     def __add__(self, other: Self) -> Self:
+        if self.columns is None or other.columns is None:
+            return self._add_aligned(other)
+        columns, own_positions, other_positions = merge_keys(self.columns, other.columns)
+        own = self._spread(columns, own_positions)
+        return own._add_aligned(other._spread(columns, other_positions))
+
+    def _spread(self, columns: Keys, positions: Keys) -> Self:
+        """Describe more columns, which are empty. The present ones move to ``positions``."""
+        widen = partial(spread, keys=positions, width=len(columns))
+        moments = self.feature_moments
+        return replace(
+            self,
+            feature_moments=Moments(moments.weight, widen(moments.mean), widen(moments.scatter)),
+            lower=widen(self.lower, fill=0.0 if self.n_rows else math.inf),
+            upper=widen(self.upper, fill=0.0 if self.n_rows else -math.inf),
+            columns=columns,
+        )
+
+    def _including(self, columns: Keys) -> Self:
+        """Describe these columns too, even if they are empty."""
+        assert self.columns is not None
+        union, positions, _ = merge_keys(self.columns, columns)
+        return self._spread(union, positions)
+
+    def _add_aligned(self, other: Self) -> Self:
         classes = np.union1d(self.classes, other.classes)
 
         def add_by_class(mine: Array, theirs: Array) -> Array:
@@ -340,21 +370,38 @@ def compute_block_summary(
     y: NDArray[np.generic],
     sample_weight: NDArray[np.generic] | None,
     with_hashes: bool = False,
+    columns: Keys | None = None,
 ) -> DataSummary:
-    """Validate and summarize one block. ``block`` is its index, for use in error messages."""
-    n_columns = X.shape[1]
-    if n_columns != len(feature_names):
-        raise DataError(
-            f"X has {n_columns} columns in block {block}, expected {len(feature_names)} as in "
-            "the other blocks: give all blocks the same columns"
-        )
+    """Validate and summarize one block. ``block`` is its index, for use in error messages.
+
+    If X has been through `narrow_block`, ``columns`` are those that it has kept.
+    """
+    n_columns = len(feature_names)
+    if columns is None:
+        _check_width(X, n_columns, block)
     # Data that is split by columns runs these two phases apart. Here, both get the whole block.
     phases = DataSummaryPhases(kind, feature_names, (0, n_columns), with_hashes)
     summarize_target = phases.target_phase()
-    summarize_features = phases.sums_phase(0)
+    summarize_features = replace(phases.sums_phase(0), columns=columns)
     target_summary, weight = summarize_target(Block(block, X, y, sample_weight), None)
     summary = phases.merge(target_summary, [summarize_features(block, X, weight)])
-    return replace(summary, longest_row=longest_row(X))
+    return replace(summary, longest_row=longest_row(X), columns=columns)
+
+
+def narrow_block(block: Block, n_columns: int) -> tuple[Keys, Block]:
+    """Validate a sparse block's indices. Return its non-empty columns, and the block of those."""
+    _check_width(block.X, n_columns, block.number)
+    _check_structure(block.X, block.number)
+    columns, X = drop_empty_columns(block.X)
+    return columns, block._replace(X=X)
+
+
+def _check_width(X: BlockMatrix, n_columns: int, block: int) -> None:
+    if X.shape[1] != n_columns:
+        raise DataError(
+            f"X has {X.shape[1]} columns in block {block}, expected {n_columns} as in "
+            "the other blocks: give all blocks the same columns"
+        )
 
 
 @dataclass(frozen=True)
@@ -396,13 +443,19 @@ class FeatureSummaryPhase(Phase):
     feature_names: Sequence[str]
     first: int
     with_hashes: bool = False
+    columns: Keys | None = None  # see `compute_block_summary`
+
+    def _describe_column(self, position: int) -> str:
+        column = position if self.columns is None else int(self.columns[position])
+        return f"column {self.first + column} ({self.feature_names[column]!r})"
 
     def __call__(self, block: int, X: BlockMatrix, weight: Array | None, /) -> ColumnSummary:
         _check_structure(X, block)
         moments = compute_moments(X, weight)
         is_bad_column = ~np.isfinite(moments.scatter)
         if not is_bad_column.any():
-            hashes = (ContentHash.of(X),) if self.with_hashes else ()
+            content = X if self.columns is None else [self.columns, X]
+            hashes = (ContentHash.of(content),) if self.with_hashes else ()
             return moments, hashes
         # Either X holds NaN or infinity, or its squares have overflowed.
         if not np.all(np.isfinite(_get_stored_values(X))):
@@ -410,8 +463,8 @@ class FeatureSummaryPhase(Phase):
         column = int(is_bad_column.argmax())
         largest = max(abs(moments.minimum[column]), abs(moments.maximum[column]))
         raise DataError(
-            f"X is too large to be squared in column {self.first + column} "
-            f"({self.feature_names[column]!r}) of block {block}: its largest absolute value is "
+            f"X is too large to be squared in {self._describe_column(column)} "
+            f"of block {block}: its largest absolute value is "
             f"{largest:.3g}; rescale the column"
         )
 
@@ -432,8 +485,8 @@ class FeatureSummaryPhase(Phase):
         kind = "NaN" if np.isnan(values[leftmost]) else "infinity"
         others = f", {n_others} more such columns" if n_others else ""
         return (
-            f"Input X contains {kind} in block {block}, column {self.first + column} "
-            f"({self.feature_names[column]!r}), first at row {rows[leftmost]} of the block"
+            f"Input X contains {kind} in block {block}, {self._describe_column(column)}, "
+            f"first at row {rows[leftmost]} of the block"
             f"{others}: fill in or drop such values before fit (NaN and inf cannot be fitted)"
         )
 

@@ -14,6 +14,7 @@ from dask_dml._engine.checkpoint import (
     CheckpointManager,
     StateKeeper,
 )
+from dask_dml._engine.compile_ahead import describe_blocks
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
 from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.local_executor import LocalExecutor
@@ -34,6 +35,7 @@ from dask_dml._runtime.runtime import (
     ColumnRequest,
     Runtime,
 )
+from dask_dml._solvers.linear_sums.summary import LinearDataSummaryQuery
 from dask_dml._topologies.topology import TrainingPlan
 from dask_dml.core._resumption import Resumption
 from dask_dml.errors import DataError
@@ -283,7 +285,12 @@ class _RunBuilder:
                 get_obstacle=lambda _: "",  # Nothing prevents another attempt.
             ),
         ):
-            executor.run_round(DataSummaryQuery(self._settings.target_kind, sample.feature_names))
+            query = LinearDataSummaryQuery(
+                self._settings.target_kind,
+                sample.feature_names,
+                is_narrowed=describe_blocks(sample).storage == "csr",
+            )
+            executor.run_round(query)
 
     def open_executor(self, expected_rounds: int, cache: FitCache | None) -> Executor:
         """Create the executor, and note in the history where it computes."""

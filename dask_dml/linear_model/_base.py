@@ -17,8 +17,10 @@ from dask_dml._engine.compile_ahead import ListKernels, describe_blocks, list_no
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.solver import BIASED, CONVERGED, STALLED, VANISHED
+from dask_dml._engine.working_set import RenumberColumns
 from dask_dml._inputs.rows import open_rows
 from dask_dml._numerics.matrix.block_format import BlockFormat
+from dask_dml._numerics.matrix.keyed import spread
 from dask_dml._partitions.block_source import Source
 from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.runtime import Arrange, ColumnRequest
@@ -31,6 +33,7 @@ from dask_dml._topologies.topology import TrainingPlan
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.param_validation import Count, PositiveOrInf, with_parameters
 from dask_dml._utils.typing import Array
+from dask_dml._utils.worker_memory import MemoryBudget
 from dask_dml.core._estimator import RunParameters, WeightedClasses
 from dask_dml.core._run import Run
 from dask_dml.core._scoring import compute_lazy_accuracy
@@ -41,6 +44,7 @@ from dask_dml.linear_model._objective.needed_kernels import ProblemKernels
 from dask_dml.linear_model._objective.problem import SMALL_HESSIAN_COORDINATES, Problem
 from dask_dml.linear_model._predict import Finish, FittedLinearModel, squeeze_outputs
 from dask_dml.linear_model._solvers.auto import PRECONDITIONED_FEATURES
+from dask_dml.linear_model._solvers.executor_wrappers import WorkingSetSums
 from dask_dml.linear_model._solvers.minimize import Solution
 from dask_dml.linear_model._solvers.post_fit import bound_rounding
 
@@ -74,6 +78,11 @@ _ROUNDING = 1e-12
 # If the objective falls below this fraction of its initial value, the fit is suspiciously good and
 # is checked for target leakage.
 _LEAKAGE_THRESHOLD = 0.1
+# A process holds about this many arrays of the model's size. Most of the driver's are the history
+# of L-BFGS, while a worker has the query, partial sums and their messages.
+_EXACT_SOLVER_COPIES = 50
+_WORKER_COPIES = 8
+_SMALL_MODEL_BYTES = 2**27  # Such a model is not worth asking the cluster for its limits.
 _ADVICE = {
     VANISHED: "Every sample is fitted exactly, so the coefficients may not be unique: add a "
     "penalty for a unique solution",
@@ -196,9 +205,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
 
     def _set_solutions(self, solutions: Sequence[Solution]) -> None:
         """Set the fitted attributes, given one solution per column of y."""
-        coefs_and_intercepts = [
-            solution.problem.coefficients(solution.state.point) for solution in solutions
-        ]
+        coefs_and_intercepts = list(map(self._extract_coefficients, solutions))
         coefs = np.concatenate([coef for coef, _ in coefs_and_intercepts])
         intercepts = np.concatenate([intercept for _, intercept in coefs_and_intercepts])
         is_y_2d = bool(solutions[0].problem.summary.targets)
@@ -211,6 +218,12 @@ class LinearEstimator(RunParameters, FittedLinearModel):
             self.intercept_ = intercepts[0]
         n_iter = [max(int(solution.state.n_iter), 1) for solution in solutions]
         self.n_iter_: Any = n_iter[0] if len(n_iter) == 1 else np.array(n_iter)
+
+    def _extract_coefficients(self, solution: Solution) -> tuple[Array, Array]:
+        """Return the coefficients of all features, shape (K, p), and the intercepts."""
+        coef, intercept = solution.problem.coefficients(solution.state.point)
+        used = solution.problem.summary.columns
+        return coef if used is None else spread(coef, used, self.n_features_in_), intercept
 
     def _warn_about_leakage(self, source: Source) -> None:
         """If the fit is suspiciously good, warn about any features that leak the target."""
@@ -276,12 +289,17 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         is_sampled = has_whole_rows and self._method == "auto" and not self._is_warm()
         sample_fraction = self._choose_sample_fraction(source) if is_sampled else 0.0
         summary_round = self._summarize_for_solver(run, sample_fraction)
+        if (used := summary_round.total.columns) is not None:
+            run.executor.derive(RenumberColumns(used))
+            run = replace(run, executor=WorkingSetSums(run.executor, summary_round.total))
 
         passes = 1.0  # that of the data summary
         solutions: list[Solution] = []
         for target_summary in summary_round.total.split_targets():
             weighted_summary, encoder = self._encode_target(target_summary)
             problem = self._formulate(weighted_summary)
+            n_outputs = max(problem.loss.n_outputs, len(target_summary.targets))
+            self._check_model_fits(run, n_outputs, problem.n_coordinates, _EXACT_SOLVER_COPIES)
             self._compile_ahead(run, problem)
             # Ask the cluster for its memory limits only if the Hessian might exceed them.
             if problem.n_coordinates > SMALL_HESSIAN_COORDINATES:
@@ -310,11 +328,14 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         n_features = len(run.source.feature_names)
         suits_moments = n_features <= self._max_moment_features()
         may_precondition = n_features > PRECONDITIONED_FEATURES and not self._newton_requirement
+        # Narrower data is cheap anyway, and may get a subsample, moments and standard errors.
+        is_narrowed = self._is_sparse(run) and n_features > SMALL_HESSIAN_COORDINATES
         return self._summarize_data(
             run,
             sample_fraction,
             with_moments=suits_moments and run.plan.is_synchronous,
             with_predecessors=may_precondition,
+            is_narrowed=is_narrowed,
         )
 
     def _summarize_data(
@@ -323,12 +344,15 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         fraction: float = 0.0,
         with_moments: bool = False,
         with_predecessors: bool = False,
+        is_narrowed: bool = False,
     ) -> RoundResult[LinearDataSummary]:
         """Make the first pass, drawing a subsample of `fraction` of the rows.
 
         `with_moments` adds the second moments of X and y, for least squares. `with_predecessors`
-        adds what the preconditioner needs to recognize groups of one-hot columns.
+        adds what the preconditioner needs to recognize groups of one-hot columns. `is_narrowed`
+        leaves out the empty columns of sparse data.
         """
+        self._check_model_fits(run, n_outputs=1)
         kernels = self._list_kernels(self._describe_blocks(run))
         fits_sample_in_driver = fraction > 0.0
         run.executor.compile_ahead(kernels, kernels if fits_sample_in_driver else list_no_kernels)
@@ -338,8 +362,36 @@ class LinearEstimator(RunParameters, FittedLinearModel):
             sample_fraction=fraction,
             with_moments=with_moments,
             with_predecessors=with_predecessors,
+            is_narrowed=is_narrowed,
         )
         return run.summarize(query)
+
+    def _is_sparse(self, run: Run) -> bool:
+        return describe_blocks(run.source).storage == "csr"
+
+    def _check_model_fits(
+        self, run: Run, n_outputs: int, n_trained: int = 0, n_driver_copies: int = 0
+    ) -> None:
+        """Refuse a model that is too large, of which ``n_trained`` values take part in training."""
+        n_features = len(run.source.feature_names)
+        itemsize = np.dtype(np.float64).itemsize
+        driver_bytes = itemsize * (n_outputs * n_features + n_driver_copies * n_trained)
+        if driver_bytes < _SMALL_MODEL_BYTES:
+            return
+        needs = {
+            "the driver": (driver_bytes, MemoryBudget.of_this_process().limit_bytes),
+            "each worker": (
+                itemsize * _WORKER_COPIES * n_trained,
+                self._runtime()._fetch_memory_bytes(),
+            ),
+        }
+        for process, (nbytes, limit_bytes) in needs.items():
+            if nbytes > limit_bytes:
+                raise IncompatibleError(
+                    f"{type(self).__name__} with {n_outputs:,} x {n_features:,} coefficients needs "
+                    f"{nbytes / 1e9:,.1f} GB of memory in {process}, which has "
+                    f"{limit_bytes / 1e9:,.1f} GB: use fewer features or classes, or more memory"
+                )
 
     def _compile_ahead(self, run: Run, problem: Problem, scores_folds: bool = False) -> None:
         """Name the kernels of the fit again, now that its loss and its penalty are known."""
@@ -396,6 +448,9 @@ class LinearEstimator(RunParameters, FittedLinearModel):
             column = problem.summary.target
             coef = coef[[column]]
             intercept = np.broadcast_to(intercept, n_targets)[[column]]
+        used = problem.summary.columns
+        if used is not None and coef.shape[1] > used[-1]:
+            coef = coef[:, used]  # The best coefficient of an empty column is 0.
         has_same_shape = coef.shape == (problem.loss.n_outputs, len(problem.center))
         return problem.point(coef, intercept) if has_same_shape else problem.start()
 
@@ -559,7 +614,7 @@ class LinearClassifier(ClassifierMixin, WeightedClasses, LinearEstimator):
         super()._set_solutions(solutions)
         # The base class keeps only the first output, but a classifier needs a row for each.
         (solution,) = solutions
-        self.coef_, self.intercept_ = solution.problem.coefficients(solution.state.point)
+        self.coef_, self.intercept_ = self._extract_coefficients(solution)
         self.classes_ = np.asarray(solution.problem.summary.classes)
 
 

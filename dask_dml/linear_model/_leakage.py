@@ -7,9 +7,12 @@ from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
+from scipy.sparse import issparse
 
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
+from dask_dml._numerics.matrix.keyed import drop_empty_columns
 from dask_dml._numerics.matrix.operations import as_dense
+from dask_dml._partitions.values.names import select_names
 
 # The check inspects at most `_MAX_ROWS` rows. It is skipped as inconclusive if there are fewer than
 # `_MIN_ROWS` rows in total, or fewer than `_MIN_CLASS_ROWS` in either class.
@@ -45,8 +48,16 @@ def detect_leaky_features(X: Any, y: NDArray[Any], names: Sequence[str]) -> list
                 leaky_categorical.append(column or one_hot_name)
         X = X.numbers
 
-    numbers = np.asarray(as_dense(X))
-    is_below = numbers[in_first_class].max(axis=0) < numbers[in_second_class].min(axis=0)
-    is_above = numbers[in_first_class].min(axis=0) > numbers[in_second_class].max(axis=0)
+    if issparse(X):
+        columns, X = drop_empty_columns(X)
+        names = select_names(names, columns)
+    first_lower, first_upper = _compute_ranges(X[in_first_class])
+    second_lower, second_upper = _compute_ranges(X[in_second_class])
+    is_below = first_upper < second_lower
+    is_above = first_lower > second_upper
     leaky_numeric = [names[j] for j in np.flatnonzero(is_below | is_above).tolist()]
     return leaky_numeric + leaky_categorical
+
+
+def _compute_ranges(X: Any) -> tuple[NDArray[Any], NDArray[Any]]:
+    return np.ravel(as_dense(X.min(axis=0))), np.ravel(as_dense(X.max(axis=0)))

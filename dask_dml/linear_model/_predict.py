@@ -8,6 +8,7 @@ predictions are transferred.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any, ClassVar
 
@@ -15,9 +16,12 @@ import dask.array as da
 import numpy as np
 from dask.base import is_dask_collection
 from numpy.typing import DTypeLike, NDArray
+from scipy.sparse import issparse
 from sklearn.base import RegressorMixin
 from sklearn.utils.validation import check_is_fitted
 
+from dask_dml._numerics.matrix.keyed import KeyedValues, drop_empty_columns
+from dask_dml._numerics.matrix.operations import BlockMatrix, describe_defect, is_csr
 from dask_dml._partitions.base_dataset import Parties
 from dask_dml._partitions.column_sums import ColumnSum
 from dask_dml._partitions.conversion import check_finite
@@ -29,7 +33,7 @@ from dask_dml._storage.parties.federated_dataset import OwnedDataset
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import Estimator
 from dask_dml.core._scoring import compute_explained_deviance
-from dask_dml.errors import IncompatibleError
+from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.linear_model._inference import Summary, compute_inference_summary
 
 # A function that converts raw predictions of shape (n, K) to outputs of shape (n,) or (n, m).
@@ -99,6 +103,11 @@ class FittedLinearModel(Estimator):
         def predict(features: Any) -> Any:
             if has_column_chunks(features):
                 return predictor.map_chunks(features, dtype, output_shape)
+            if isinstance(features, da.Array) and is_csr(features._meta):
+                # Most coefficients of a wide sparse model are 0, and need not travel.
+                multiply = partial(_multiply_sparse, coef=KeyedValues.of(coef))
+                compact = replace(predictor, contribution=multiply, parameters={})
+                return map_row_blocks(compact, features, dtype, width)
             return map_row_blocks(predictor, features, dtype, width)
 
         return self._apply_to_features(predict, rows)
@@ -225,6 +234,13 @@ class FittedLinearModel(Estimator):
 
 def _multiply(X: Any, coef: Array) -> Array:
     return np.asarray(X @ coef.T, dtype=np.float64)
+
+
+def _multiply_sparse(X: BlockMatrix, coef: KeyedValues) -> Array:
+    if issparse(X) and (defect := describe_defect(X)):
+        raise DataError(f"X is not a valid CSR matrix: it has {defect}. Rebuild it from its source")
+    columns, narrow = drop_empty_columns(X)
+    return _multiply(narrow, coef.take(columns))
 
 
 def _add_intercept(products: Array, intercept: Array, finish: Finish) -> NDArray[Any]:

@@ -18,13 +18,16 @@ from dask_dml._engine.data_summary import (
     DataSummary,
     DataSummaryQuery,
     aligned_weight,
+    compute_block_summary,
+    narrow_block,
 )
 from dask_dml._engine.query import Block
 from dask_dml._engine.sums import values_of
 from dask_dml._numerics.loss.losses import (
     SquaredLoss,
 )
-from dask_dml._numerics.matrix.column_groups import compute_predecessors
+from dask_dml._numerics.matrix.column_groups import NO_COLUMN, compute_predecessors
+from dask_dml._numerics.matrix.keyed import Keys
 from dask_dml._numerics.matrix.operations import BlockMatrix, matrix_nbytes
 from dask_dml._numerics.matrix.sampling import sample_rows
 from dask_dml._numerics.matrix.statistics import Moments
@@ -191,7 +194,16 @@ class LinearDataSummary(DataSummary):
     # Reveals the one-hot groups of sparse or categorical data; see `compute_predecessors`.
     predecessors: NDArray[np.intp] | None = None
 
-    def __add__(self, other: Self) -> Self:
+    def _spread(self, columns: Keys, positions: Keys) -> Self:
+        summary = super()._spread(columns, positions)
+        if self.predecessors is None:
+            return summary
+        predecessors = np.full(len(columns), NO_COLUMN)
+        # The extra last entry maps `NO_COLUMN`, which is -1, to itself.
+        predecessors[positions] = np.append(positions, NO_COLUMN)[self.predecessors]
+        return replace(summary, predecessors=predecessors)
+
+    def _add_aligned(self, other: Self) -> Self:
         moments = None
         if self.moments is not None and other.moments is not None:
             moments = self.moments + other.moments
@@ -199,7 +211,7 @@ class LinearDataSummary(DataSummary):
         if self.predecessors is not None and other.predecessors is not None:
             predecessors = np.maximum(self.predecessors, other.predecessors)
         return replace(
-            super().__add__(other),
+            super()._add_aligned(other),
             sample=self.sample + other.sample,
             moments=moments,
             predecessors=predecessors,
@@ -228,6 +240,8 @@ class LinearDataSummaryQuery(DataSummaryQuery):
     sample_fraction: float = 0.0
     with_moments: bool = False
     with_predecessors: bool = False
+    # Whether to leave out the empty columns of sparse data. That rules out a sample and moments.
+    is_narrowed: bool = False
 
     is_bulky = True  # the subsample can be large
 
@@ -237,7 +251,20 @@ class LinearDataSummaryQuery(DataSummaryQuery):
 
     def __call__(self, block: Block) -> LinearDataSummary:
         """Summarize a block, adding a subsample, moments or column predecessors if asked to."""
-        summary = self.finish(super().__call__(block))  # This makes it a `LinearDataSummary`.
+        columns = None
+        if self.is_narrowed:
+            columns, block = narrow_block(block, len(self.feature_names))
+        basic = compute_block_summary(
+            self.kind,
+            self.feature_names,
+            block=block.number,
+            X=block.X,
+            y=block.y,
+            sample_weight=block.sample_weight,
+            with_hashes=self.with_hashes,
+            columns=columns,
+        )
+        summary = LinearDataSummary(*values_of(basic))
         weight = aligned_weight(block.sample_weight)
         if self.sample_fraction > 0.0:
             seed = _SAMPLE_SEED, block.number
@@ -257,4 +284,6 @@ class LinearDataSummaryQuery(DataSummaryQuery):
 
         This is needed because data that is split by columns produces only the base `DataSummary`.
         """
+        if total.columns is not None and not len(total.columns):  # Solvers need a feature.
+            total = total._including(np.zeros(1, np.int64))
         return LinearDataSummary(*values_of(total))

@@ -10,6 +10,7 @@ import numpy as np
 from dask_dml._engine.data_summary import TARGET, EncodedBlock, EncodedQuery
 from dask_dml._engine.query import Block, ShardResult
 from dask_dml._engine.sums import Payload
+from dask_dml._engine.working_set import select_used_columns
 from dask_dml._solvers.linear_sums.block_sums import Statistics, block_statistics
 from dask_dml._solvers.linear_sums.request import Request
 from dask_dml._solvers.protocol import Evaluation, EvaluationSpec
@@ -30,7 +31,8 @@ class BlockEvaluation:
         """Evaluate the loss of one block and its derivatives, without the penalty."""
         request = self.problem.request(self.ask)
         target, weight, _ = block.kept[TARGET]
-        return self.problem.losses(block_statistics(request, block.X, target, weight))
+        X = select_used_columns(block)
+        return self.problem.losses(block_statistics(request, X, target, weight))
 
 
 def evaluate_block(

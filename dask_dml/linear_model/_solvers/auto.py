@@ -140,7 +140,8 @@ def needs_preconditioner(name: str, problem: Problem) -> bool:
     penalty = problem.penalty
     allows_lbfgs = name == "lbfgs" or (name == "auto" and not has_short_rows(problem))
     has_only_l2 = penalty.is_smooth and penalty.strength > 0.0
-    if not (allows_lbfgs and has_only_l2):
+    is_wide = len(problem.center) > PRECONDITIONED_FEATURES
+    if not (is_wide and allows_lbfgs and has_only_l2):
         return False
     # Along each feature, this is the curvature of the loss divided by that of the penalty.
     ratios = compute_curvature_ratios(problem)

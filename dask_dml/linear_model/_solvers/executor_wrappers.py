@@ -1,4 +1,4 @@
-"""Executor wrappers that add a local subsample or preconditioning."""
+"""Executor wrappers that add a local subsample, working sets or preconditioning."""
 
 from __future__ import annotations
 
@@ -9,9 +9,14 @@ from typing import Any
 
 import numpy as np
 
+from dask_dml._engine.data_summary import TARGET, DataSummary, EncodedBlock
 from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.loop import join_results
-from dask_dml._engine.query import Query
+from dask_dml._engine.query import Block, Query
+from dask_dml._engine.working_set import get_working_set
+from dask_dml._numerics.loss.losses import Loss
+from dask_dml._numerics.matrix.keyed import KeyedValues
+from dask_dml._solvers.linear_sums.block_sums import Statistics, sum_block
 from dask_dml._solvers.linear_sums.column_blocks import (
     HessianPhases,
     PhaseQuery,
@@ -19,7 +24,7 @@ from dask_dml._solvers.linear_sums.column_blocks import (
     factor_hessian,
 )
 from dask_dml._solvers.linear_sums.request import Request
-from dask_dml._solvers.linear_sums.spec import Preconditioner
+from dask_dml._solvers.linear_sums.spec import Preconditioner, SumSpec
 from dask_dml._utils.typing import Array
 from dask_dml.errors import PreconditionerLostError
 
@@ -51,6 +56,63 @@ class SampledSums(Executor):
             return self.inner.run_round(query, round)
         on_whole_sample = replace(query, share=1.0)
         return replace(self._sample.executor.run_round(on_whole_sample), passes=query.share)
+
+
+@dataclass(frozen=True, eq=False)
+class WorkingSetRequest(Query[tuple[int, float, KeyedValues]]):
+    """Returns the number of rows, the loss, and the gradient for the columns of each block."""
+
+    loss: Loss
+    theta: Array
+    center: KeyedValues
+    share: float = 1.0
+
+    reads = frozenset({"kept"})
+    label = "gradient"
+    is_aggregate = True
+
+    def __call__(self, block: Block) -> tuple[int, float, KeyedValues]:
+        own = get_working_set(block)
+        assert own is not None
+        terms = own.list_terms(self.theta.shape[1])
+        theta = self.theta.take(terms, axis=1)
+        spec = SumSpec(self.loss, theta, self.center.take(own.keys), order=1, share=self.share)
+        sums = sum_block(spec, EncodedBlock(own.X, *block.kept[TARGET]))
+        return sums.n_rows, sums.loss, KeyedValues(terms, sums.gradient)
+
+
+class WorkingSetSums(Executor):
+    """Has each block compute its gradient for only its own columns; see `WorkingSet`.
+
+    Centering would give every column a gradient in every block, so it is done here. Only columns
+    without any zero are left to the blocks, since their means may dwarf their spread.
+    """
+
+    def __init__(self, inner: Executor, summary: DataSummary) -> None:
+        super().__init__(inner)
+        self._full_columns = np.flatnonzero((summary.lower > 0.0) | (summary.upper < 0.0))
+
+    def run_round(self, query: Query[Any], round: int = -1) -> RoundResult[Any]:
+        if not isinstance(query, Request) or query.order != 1:
+            return self.inner.run_round(query, round)
+        block_center = KeyedValues(self._full_columns, query.center[self._full_columns])
+        center = query.center.copy()
+        center[self._full_columns] = 0.0
+        n_columns = len(center)
+        is_centered = center.any()  # Then the intercept follows the columns.
+        theta = query.theta
+        if is_centered:
+            theta = theta.copy()
+            theta[:, n_columns] -= (theta[:, :n_columns] * center).sum(axis=1)
+
+        request = WorkingSetRequest(query.loss, theta, block_center, query.share)
+        result = self.inner.run_round(request, round)
+        n_rows, loss, keyed_gradient = result.total
+        gradient = keyed_gradient.to_array(theta.shape[1])
+        if is_centered:
+            gradient[:, :n_columns] -= gradient[:, [n_columns]] * center
+        statistics: Any = Statistics(n_rows, loss, gradient, gram=None)
+        return replace(result, total=statistics)
 
 
 class PreconditionedSums(Executor):

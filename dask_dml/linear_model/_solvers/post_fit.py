@@ -18,6 +18,7 @@ from dask_dml._engine.solver import (
     VANISHED,
     check_convergence,
 )
+from dask_dml._partitions.values.names import select_names
 from dask_dml._solvers.gap import certify_newton_step, nearly_collinear, null_directions
 from dask_dml._solvers.linear_sums.block_sums import Statistics
 from dask_dml._solvers.protocol import Evaluation, EvaluationSpec, Goal, OptimizerState
@@ -191,6 +192,7 @@ def bound_rounding(solution: Solution, names: Sequence[str]) -> tuple[OptimizerS
     problem = solution.problem
     state = solution.state
     summary = problem.summary
+    names = select_names(names, summary.columns)
     underflows = (summary.upper > summary.lower) & (summary.variance < _MIN_SQUARE)
     if problem.penalty.is_zero and underflows.any():
         column = names[int(np.argmax(underflows))]

@@ -1,0 +1,79 @@
+"""Lets the cost of sparse data follow the columns that occur, instead of its width.
+
+The data summary lists the *used columns*, in which any block stores a value. The solver's model has
+only those, and a column's position among them is its *key*. Each block renumbers its own columns,
+its *working set*, once. It then takes only their coefficients, and answers in `KeyedValues`.
+
+See Li et al. 2014, "Scaling distributed machine learning with the parameter server".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+
+import numpy as np
+
+from dask_dml._engine.query import Block, Step
+from dask_dml._numerics.matrix.keyed import Keys, drop_empty_columns, merge_keys, spread_columns
+from dask_dml._numerics.matrix.operations import BlockMatrix, Csr
+from dask_dml.errors import DataError
+
+_NAME = "working-set"
+
+
+@dataclass(frozen=True, eq=False)
+class WorkingSet:
+    """A sparse block without its empty columns."""
+
+    X: Csr  # shape (n, m)
+    keys: Keys  # shape (m,)
+    n_used: int  # the number of used columns in all blocks
+
+    def list_terms(self, n_terms: int) -> Keys:
+        """Return the keys, and then the model's terms that are no columns, such as an intercept."""
+        return np.append(self.keys, np.arange(self.n_used, n_terms))
+
+    def __sizeof__(self) -> int:
+        """Report the size to Dask, which counts the values with the block itself."""
+        return int(self.X.indices.nbytes + self.keys.nbytes)
+
+
+@dataclass(frozen=True, eq=False)
+class RenumberColumns(Step):
+    """Computes a block's `WorkingSet`."""
+
+    used: Keys
+    # By block: columns to include although the block has no values in them.
+    adopted: Mapping[int, Keys] = field(default_factory=dict)
+
+    name = _NAME
+    reads = frozenset({"X"})
+
+    def for_block(self, number: int) -> RenumberColumns:
+        return self if number in self.adopted else replace(self, adopted={})
+
+    def __call__(self, block: Block) -> WorkingSet:
+        columns, X = drop_empty_columns(block.X)
+        if block.number in self.adopted:
+            columns, positions, _ = merge_keys(columns, self.adopted[block.number])
+            X = spread_columns(X, positions, len(columns))
+        keys = np.searchsorted(self.used, columns)
+        if not np.array_equal(self.used.take(keys, mode="clip"), columns):
+            raise DataError(
+                f"X has values in other columns of block {block.number} than when it was first "
+                "read: persist it or write it to a dataset, so that it cannot change during the fit"
+            )
+        return WorkingSet(X, keys, len(self.used))
+
+
+def get_working_set(block: Block) -> WorkingSet | None:
+    """Return a block's working set, or None if the fit uses all columns."""
+    return block.kept.get(_NAME)
+
+
+def select_used_columns(block: Block) -> BlockMatrix:
+    """Return a block's X with a column for each feature of the solver's model."""
+    own = get_working_set(block)
+    X: BlockMatrix = block.X if own is None else spread_columns(own.X, own.keys, own.n_used)
+    return X

@@ -1,0 +1,132 @@
+"""Matrices that leave out their empty columns. The numbers of the others are their *keys*."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TypeAlias
+
+import numpy as np
+import scipy.sparse
+from numpy.typing import NDArray
+
+from dask_dml._numerics.matrix.operations import BlockMatrix, Csr, as_csr
+from dask_dml._utils.typing import Array
+
+Keys: TypeAlias = NDArray[np.int64]  # ascending, without repeats
+PackedKeys: TypeAlias = NDArray[np.unsignedinteger]
+
+
+@dataclass(frozen=True, eq=False)
+class KeyedValues:
+    """An array that is zero except at the indices ``keys`` of its last axis."""
+
+    keys: Keys  # shape (m,)
+    values: Array  # shape (..., m)
+
+    @classmethod
+    def of(cls, array: Array) -> KeyedValues:
+        """Leave out the columns of an array that are all zero."""
+        keys = np.flatnonzero(array.any(axis=tuple(range(array.ndim - 1))))
+        return cls(keys, array.take(keys, axis=-1))
+
+    def __add__(self, other: KeyedValues) -> KeyedValues:
+        keys, own_positions, other_positions = merge_keys(self.keys, other.keys)
+        total = spread(self.values, own_positions, len(keys))
+        add_at(total, other_positions, other.values)
+        return KeyedValues(keys, total)
+
+    def take(self, keys: Keys) -> Array:
+        """Return the values at any keys."""
+        positions = np.searchsorted(self.keys, keys)
+        in_bounds = np.flatnonzero(positions < len(self.keys))
+        matches = in_bounds[self.keys[positions[in_bounds]] == keys[in_bounds]]
+        return spread(self.values.take(positions[matches], axis=-1), matches, len(keys))
+
+    def to_array(self, width: int) -> Array:
+        """Return the whole array, with its zeros."""
+        return spread(self.values, self.keys, width)
+
+    @property
+    def nbytes(self) -> int:
+        """The size in a message."""
+        return pack_keys(self.keys).nbytes + self.values.nbytes
+
+    def __reduce__(self) -> tuple[Callable[..., KeyedValues], tuple[PackedKeys, Array]]:
+        return _unpickle, (pack_keys(self.keys), self.values)
+
+
+def _unpickle(packed: PackedKeys, values: Array) -> KeyedValues:
+    return KeyedValues(unpack_keys(packed), values)
+
+
+def pack_keys(keys: Keys) -> PackedKeys:
+    """Return the gaps between keys, which usually take one or two bytes each."""
+    gaps = np.diff(keys, prepend=0)
+    return gaps.astype(np.min_scalar_type(gaps.max(initial=0)))
+
+
+def unpack_keys(packed: PackedKeys) -> Keys:
+    """Undo `pack_keys`."""
+    return np.cumsum(packed, dtype=np.int64)
+
+
+def spread(values: Array, keys: Keys, width: int, fill: float = 0.0) -> Array:
+    """Return an array of shape (..., width) with ``values`` at ``keys``, and ``fill`` elsewhere."""
+    result = np.full((*values.shape[:-1], width), fill)
+    for row in np.ndindex(values.shape[:-1]):  # NumPy indexes vectors several times as fast.
+        result[row][keys] = values[row]
+    return result
+
+
+def add_at(total: Array, keys: Keys, values: Array) -> None:
+    """Add ``values`` to ``total[..., keys]`` in place."""
+    for row in np.ndindex(values.shape[:-1]):
+        total[row][keys] += values[row]
+
+
+def merge_keys(left: Keys, right: Keys) -> tuple[Keys, Keys, Keys]:
+    """Return the union of two sets of keys, and the positions that each set has in it."""
+    from dask_dml._numerics.matrix.kernels.keys import locate_in_union
+
+    left_positions = np.empty_like(left)
+    right_positions = np.empty_like(right)
+    locate_in_union(left, right, left_positions, right_positions)
+    last_position = max([*left_positions[-1:], *right_positions[-1:]], default=-1)
+    union = np.empty(last_position + 1, np.int64)
+    union[left_positions] = left
+    union[right_positions] = right
+    return union, left_positions, right_positions
+
+
+def drop_empty_columns(X: BlockMatrix) -> tuple[Keys, Csr]:
+    """Return the columns in which a sparse block stores values, and the block of only those.
+
+    Its indices must be in bounds. The result shares its values with X, if that is canonical.
+    """
+    from dask_dml._numerics.matrix.kernels.keys import WORD_BITS, mark_columns, rank_columns
+
+    rows = as_csr(X)
+    indices = rows.indices[: rows.nnz]
+    words = np.zeros(rows.shape[1] // WORD_BITS + 1, np.int64)
+    ranks = np.zeros(len(words) + 1, np.int64)
+    mark_columns.variant(indices.dtype)(indices, words, ranks)
+    positions = np.empty_like(indices)
+    columns = np.empty(ranks[-1], np.int64)
+    rank_columns.variant(indices.dtype)(indices, words, ranks, positions, columns)
+    return columns, _replace_indices(rows, positions, len(columns))
+
+
+def spread_columns(X: Csr, keys: Keys, width: int) -> Csr:
+    """Like `spread`, for a canonical CSR matrix."""
+    return _replace_indices(X, keys.astype(X.indices.dtype)[X.indices], width)
+
+
+def _replace_indices(X: Csr, indices: NDArray[np.integer], width: int) -> Csr:
+    # The constructor would copy values that are a small view of a large array.
+    result: Csr = scipy.sparse.csr_array((X.shape[0], width), dtype=X.dtype)
+    result.data = X.data[: len(indices)]
+    result.indices = indices
+    result.indptr = X.indptr
+    result.has_canonical_format = True
+    return result
