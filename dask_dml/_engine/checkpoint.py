@@ -292,6 +292,14 @@ class StateKeeper:
             self._log.faults[:] = saved_faults + failed_audits
         return Progress(state, record["n_rounds"], record["passes"])
 
+    def trim_history(self, n_rounds: int) -> int:
+        """Drop the restored rounds beyond ``n_rounds``, and return how many remain.
+
+        A parameter server's snapshots and its rounds reach the driver at different times.
+        """
+        del self._log.rows[n_rounds:]
+        return len(self._log.rows)
+
     def make_resume_event(self, progress: Progress, cost_s: float) -> FaultEvent:
         """Return the event that says that the fit has resumed, and release the loaded state."""
         last_round = progress.n_rounds - 1

@@ -26,6 +26,7 @@ FAULTY = "worker-faulty"
 NOT_DETERMINISTIC = "not-deterministic"
 TOO_FAR = "steps-too-far"
 TOO_LATE = "changes-too-late"
+PARAMETERS_LOST = "parameters-lost"
 
 # Maps each kind of event to its description.
 KINDS = {
@@ -50,6 +51,7 @@ KINDS = {
     "monitor-failed": "a part of the fault monitor raised an error: some faults may go undetected",
     TOO_FAR: "the steps were so large that the objective increased",
     TOO_LATE: "a worker was so slow that some of its parameter updates were discarded",
+    PARAMETERS_LOST: "a part of the parameter server was lost, so it returned to a snapshot",
     "blas-differs": "workers have different BLAS kernels: the last digits may vary between fits",
     "driver-lost": "the worker that hosted the driver was lost, and another one took over",
     "checkpoint-resumed": "the fit resumed from a checkpoint",

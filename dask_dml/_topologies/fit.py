@@ -6,18 +6,23 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from typing import Protocol
+
+import numpy as np
+from numpy.typing import NDArray
 
 from dask_dml._engine.executor import Executor, RoundResult
-from dask_dml._faults.fault_events import TOO_FAR, TOO_LATE, FaultEvent
-from dask_dml._topologies.membership import Trainer
+from dask_dml._faults.fault_events import PARAMETERS_LOST, TOO_FAR, TOO_LATE, FaultEvent
+from dask_dml._topologies.membership import SNAPSHOT_TIMEOUT_S, Trainer
 from dask_dml._topologies.rounds import Rounds
 from dask_dml._topologies.runner import LocalNetwork, NetworkHandle, TrainingQuery
 from dask_dml._topologies.watchdog import Watchdog
 from dask_dml._transport.message import Message
 from dask_dml._transport.progress import MIN_DURATION_S, Sweep, TrainingStatus
+from dask_dml._transport.snapshots import RangeLoss
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.typing import Array
-from dask_dml.errors import DaskDMLError
+from dask_dml.errors import DaskDMLError, TransportError
 
 # Timeout of the driver's requests to the rendezvous. The next poll makes up for a lost reply.
 _REQUEST_S = 2.0
@@ -42,10 +47,29 @@ class TrainingResult:
     clock: float = 0.0  # the global step count, which sets the learning rate
     n_changes: Mapping[str, int] = field(default_factory=dict)  # updates from each worker
     n_late: Mapping[str, int] = field(default_factory=dict)  # those discarded as stale
+    udp_problem: str = ""  # why updates went over TCP instead
+
+
+class SnapshotReader(Protocol):
+    """The driver's side of a trainer whose parameters travel as snapshots; see `SnapshotStore`."""
+
+    @property
+    def wants_all(self) -> bool:
+        """Whether it needs snapshots before the last one."""
+
+    def make_start(self) -> Mapping[str, NDArray[np.uint8]]:
+        """Return the pieces from which to start, if any."""
+
+    def read(self, pieces: Mapping[str, NDArray[np.uint8]]) -> TrainingResult:
+        """Take a new snapshot, and return the result of a fit that ends with it."""
 
 
 def fit_asynchronously(
-    trainer: Trainer, executor: Executor, transport: str, rounds: Rounds
+    trainer: Trainer,
+    executor: Executor,
+    transport: str,
+    rounds: Rounds,
+    reader: SnapshotReader | None = None,
 ) -> TrainingResult:
     """Train with one peer per shard, and report each sweep over the data as a round.
 
@@ -55,10 +79,21 @@ def fit_asynchronously(
     with executor.open_network(transport) as cluster_handle:
         handle = cluster_handle or LocalNetwork().open()  # A local executor gives None.
         reporter = _SweepReporter(handle, rounds, trainer.what)
+        snapshots = _SnapshotFetcher(handle, reader)
+
+        def poll() -> None:
+            try:
+                reporter.poll()
+            finally:  # A callback that stops the fit should find its last epoch in the checkpoint.
+                if reader is not None and reader.wants_all and reporter.is_answered:
+                    snapshots.fetch()
+
         try:
             reporter.fetch()  # The first request starts the clock of the rendezvous.
-            training_round = executor.follow(TrainingQuery(trainer, handle.network), reporter.poll)
+            snapshots.send_start()
+            training_round = executor.follow(TrainingQuery(trainer, handle.network), poll)
             reporter.fetch()  # collects the sweeps since the last poll
+            snapshots.fetch()
         except _CallbackError as wrapper:
             # Raise the callback's error with its own cause, and without the wrapper as context.
             raise wrapper.error from wrapper.error.__cause__
@@ -66,10 +101,54 @@ def fit_asynchronously(
             # Neither Dask nor a thread pool can cancel a running task, so the peers must be told.
             handle.ask_rendezvous(Message("stop"), _REQUEST_S)
     message = training_round.total.message
-    result = TrainingResult(**{**message.values, **message.arrays})
+    result = snapshots.latest or TrainingResult(**{**message.values, **message.arrays})
     faults = _list_step_faults(result, training_round.seconds, rounds.run.run_id)
+    faults += [_describe_loss(loss, rounds.run.run_id) for loss in snapshots.losses]
     reporter.finish(result, replace(training_round, faults=(*training_round.faults, *faults)))
     return result
+
+
+class _SnapshotFetcher:
+    """Carries snapshots between the rendezvous and a reader, and learns of lost key ranges."""
+
+    def __init__(self, handle: NetworkHandle, reader: SnapshotReader | None) -> None:
+        self.latest: TrainingResult | None = None
+        self.losses: list[RangeLoss] = []
+        self._handle = handle
+        self._reader = reader
+        self._known_number = -1
+
+    def send_start(self) -> None:
+        if self._reader is not None and (pieces := self._reader.make_start()):
+            self._ask(Message("start from", arrays=pieces))
+
+    def fetch(self) -> None:
+        reply = self._ask(Message("snapshot", {"known_number": self._known_number}))
+        self._known_number = reply.values["number"]
+        self.losses = list(map(RangeLoss._make, reply.values["losses"]))
+        if self._reader is not None and reply.arrays:
+            self.latest = self._reader.read(reply.arrays)
+
+    def _ask(self, message: Message) -> Message:
+        reply = self._handle.ask_rendezvous(message, SNAPSHOT_TIMEOUT_S)
+        if reply is None:
+            raise TransportError(
+                "the scheduler, which keeps the snapshots of the parameter server, does not reply: "
+                "check its memory and its logs, and fit again"
+            )
+        return reply
+
+
+def _describe_loss(loss: RangeLoss, run_id: str) -> FaultEvent:
+    return FaultEvent(
+        time_s=loss.time_s,
+        kind=PARAMETERS_LOST,
+        worker="",
+        evidence=f"all copies of key range {loss.key_range} were lost",
+        action=f"the whole model returned to {loss.restored}",
+        cost_s=loss.cost_s,
+        run=run_id,
+    )
 
 
 class _CallbackError(DaskDMLError):
@@ -100,11 +179,12 @@ class _SweepReporter:
         self._pending: deque[Sweep] = deque()
         self._busy_fractions: dict[str, float] = {}
         self._bytes_per_s = 0.0
+        self.is_answered = False  # whether the rendezvous replied to the last request
         self._n_fetched = 0
-        self._next_to_report = 0  # the number of a sweep
+        self._next_to_report = rounds.n_earlier_sweeps  # the number of a sweep
         # These are the totals of the sweeps that have been reported.
         self._reported_s = 0.0
-        self._reported_passes = 0.0
+        self._reported_passes = float(rounds.n_earlier_sweeps)
         self._reported_bytes = 0
         self._reported_busy_s: defaultdict[str, float] = defaultdict(float)
 
@@ -112,11 +192,15 @@ class _SweepReporter:
         """Queue the new sweeps. Return the status, or None if the rendezvous does not reply."""
         request = Message("status", {"first_sweep": self._n_fetched})
         reply = self._handle.ask_rendezvous(request, _REQUEST_S)
+        self.is_answered = reply is not None
         if reply is None:
             return None
         status = TrainingStatus(**reply.values)
         self._n_fetched += len(status.sweeps)
-        self._pending.extend(map(Sweep._make, status.sweeps))
+        sweeps = map(Sweep._make, status.sweeps)
+        self._pending.extend(
+            each for each in sweeps if each.number >= self._rounds.n_earlier_sweeps
+        )
         self._busy_fractions = status.busy_fractions
         self._bytes_per_s = status.bytes_per_s
         return status

@@ -9,7 +9,7 @@ so programs need no locks.
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Protocol, TypeAlias, TypeVar
 
 from dask_dml._engine.query import Block
@@ -23,6 +23,7 @@ T = TypeVar("T")
 RENDEZVOUS = "directory"  # messages to this address go to `Rendezvous`, the registry of peers
 # Timeout after which a request to the rendezvous is sent again, in seconds.
 _RENDEZVOUS_TIMEOUT_S = 2.0
+SNAPSHOT_TIMEOUT_S = 120.0  # for requests that carry parameters, which may be large
 # Polling interval while waiting for other peers to join, in seconds.
 _JOIN_S = 0.2
 # Maximum time for which a peer delays its reply, in seconds. If the answer is still not ready, the
@@ -94,6 +95,7 @@ class Registration:
     def __init__(self, worker: str, address: str, blocks: tuple[int, ...]) -> None:
         self.number = -1  # until the rendezvous assigns one in `join`
         self.view = View()
+        self.saved_number = -1  # see `SnapshotStore.number`
         self.sweep_log = SweepLog()
         self.result: Message | None = None
         self.worker = worker
@@ -159,19 +161,31 @@ class Registration:
             return None
         return reply
 
+    def report_as_host(self, message: Message) -> Program[Message | None]:
+        """Tell the rendezvous of a shard. It ignores that if the view was outdated: return None."""
+        generation = self.view.generation
+        header = {"member": self.number, "generation": generation}
+        reply = yield from self._call_rendezvous(
+            replace(message, values=header | {**message.values})
+        )
+        is_current = self.result is None and self.view.generation == generation
+        return reply if is_current else None
+
     def finish(self, result: Message) -> Program[None]:
         """End the fit. Every peer receives ``result`` the next time it contacts `Rendezvous`."""
         values = {"member": self.number, "result": result.values}
         yield from self._call_rendezvous(Message("finish", values, result.arrays))
 
-    def _call_rendezvous(self, message: Message) -> Program[None]:
+    def _call_rendezvous(self, message: Message) -> Program[Message]:
         """Send a message until the rendezvous replies, and keep its view or result."""
         reply: Message | None = None
+        has_piece = message.kind in ("claim", "save")
+        timeout_s = SNAPSHOT_TIMEOUT_S if has_piece else _RENDEZVOUS_TIMEOUT_S
         while reply is None:
-            reply = yield SendMessage(RENDEZVOUS, message, _RENDEZVOUS_TIMEOUT_S)
+            reply = yield SendMessage(RENDEZVOUS, message, timeout_s)
         if reply.kind == "finished":
             self.result = reply
-            return
+            return reply
         if reply.kind == "failed":
             raise TransportError(reply.values["reason"])
         if reply.kind != "view":
@@ -181,7 +195,11 @@ class Registration:
             self.number = values["member"]
         if values["generation"] > self.view.generation:
             peers = tuple(Peer(*fields) for fields in values["members"])
-            self.view = View(values["generation"], peers, values["hosts"], values["reply_s"])
+            self.view = View(
+                values["generation"], peers, values["hosts"], values["reply_s"], values["era"]
+            )
+        self.saved_number = values["saved"]
+        return reply
 
 
 class Trainer(Protocol):

@@ -20,6 +20,7 @@ class Rounds:
     emit: Callback
     passes: float  # passes over the full data so far
     n_rounds: int = 0
+    n_earlier_sweeps: int = 0  # those that were reported before the fit resumed
     # Results of the set-up queries. Their time and traffic count towards the next sweep.
     setup_results: list[RoundResult[object]] = field(default_factory=list)
 

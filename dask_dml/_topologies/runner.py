@@ -202,11 +202,11 @@ class PeerRunner:
         self._has_ended.set()
 
     def _ask_rendezvous(self, message: Message, timeout_s: float) -> Message | None:
-        """Send a request. One that fails uses up its timeout, so that retries do not spin."""
+        """Send a request. One that fails takes a while, so that retries do not spin."""
         watch = Stopwatch()
         reply = self._send_to_rendezvous(message, timeout_s)
         if reply is None:
-            self._has_ended.wait(timeout_s - watch.seconds)
+            self._has_ended.wait(min(timeout_s, _HEARTBEAT_TIMEOUT_S) - watch.seconds)
         return reply
 
     def _keep_in_touch(self) -> None:
@@ -332,10 +332,11 @@ class PeerRunner:
                 # Only the transport knows why the accused peer did not reply.
                 connection_error = self._transport.get_connection_error(message.values["address"])
                 message = replace(message, values={**message.values, "obstacle": connection_error})
-            return self._ask_rendezvous(message, timeout_s)
-        if to == self._transport.address:
+            reply = self._ask_rendezvous(message, timeout_s)
+        elif to == self._transport.address:
             return self.handle_message(message)
-        reply = self._transport.call(to, message, timeout_s)
+        else:
+            reply = self._transport.call(to, message, timeout_s)
         if not isinstance(self._transport, LocalTransport):
             self._count_traffic(message)
             if reply is not None:

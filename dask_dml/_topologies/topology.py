@@ -85,10 +85,9 @@ class TrainingPlan:
                 f"Runtime({argument}=...) has no effect with {context}: remove it, or use {needs}"
             )
 
-        has_peers = self.topology != "master-worker"
-        if self.rule != "tracking" and not has_peers:
+        if self.rule != "tracking" and not self.has_peers:
             raise no_effect("rule", needs="topology='peer-to-peer' or 'hybrid'")
-        if self.mixing is not None and not has_peers:
+        if self.mixing is not None and not self.has_peers:
             raise no_effect("mixing", needs="topology='peer-to-peer' or 'hybrid'")
         if self.groups is not None and self.topology != "hybrid":
             raise no_effect("groups", needs="topology='hybrid'")
@@ -106,6 +105,11 @@ class TrainingPlan:
         return self.topology == "master-worker" and not self.is_synchronous
 
     @property
+    def has_peers(self) -> bool:
+        """Whether each worker has parameters of its own, so that the fit has no single state."""
+        return self.topology != "master-worker"
+
+    @property
     def grouping(self) -> Grouping:
         """How workers form the groups that act as peers; see `arrange_groups`."""
         if self.topology != "hybrid":
@@ -116,7 +120,7 @@ class TrainingPlan:
         """Raise an `IncompatibleError` unless SGD can follow this plan."""
         if self.rule != "tracking":
             option = f"use rule={self.rule!r}"
-        elif has_checkpoint and not self.is_synchronous:
+        elif has_checkpoint and self.has_peers:
             option = f"write a checkpoint in a {self.name} fit"
         else:
             return
@@ -332,5 +336,4 @@ def _group_key(peer: Peer, groups: Grouping) -> int | str:
         for index, workers in enumerate(groups):
             if peer.worker in workers:
                 return index
-    host, _, _ = peer.worker.rpartition(":")
-    return host
+    return peer.machine

@@ -4,7 +4,7 @@ The *rendezvous* is the registry of peers. It runs on the scheduler, which is th
 dead workers. It numbers the peers in the order in which they join, and increments a version number,
 the *generation*, whenever the membership changes. It also selects which peers host the parameter
 server. The model's parameters are divided into shards called *key ranges*, and two peers host each
-shard.
+shard. If all copies of one are lost, a new *era* begins: every shard returns to the last snapshot.
 """
 
 from __future__ import annotations
@@ -14,9 +14,11 @@ import time
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import astuple, dataclass, field, replace
+from functools import partial
 
 from dask_dml._transport.message import Message
 from dask_dml._transport.progress import Heartbeat, ProgressBoard
+from dask_dml._transport.snapshots import SnapshotStore
 
 # A peer that does not reply within `_REPLY_S` seconds is presumed dead. If the peer turns out to be
 # alive but slow, the timeout is doubled for all peers, up to `_MAX_REPLY_S`.
@@ -26,7 +28,6 @@ _MAX_REPLY_S = 20.0
 # `_BLOCKED_S` seconds. The total is reset after `_BLOCKED_RESET_S` seconds without such an error.
 _BLOCKED_S = 8.0
 _BLOCKED_RESET_S = 10.0
-_HOSTS_PER_SHARD = 2  # a primary and a replica
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +38,12 @@ class Peer:
     address: str
     blocks: tuple[int, ...]
     worker: str
+
+    @property
+    def machine(self) -> str:
+        """The worker's address without its port."""
+        machine, _, _ = self.worker.rpartition(":")
+        return machine
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +59,7 @@ class View:
     # first the primary, then the replica.
     hosts: Mapping[int, tuple[int, ...]] = field(default_factory=dict)
     reply_s: float = _REPLY_S  # timeout for requests between peers
+    era: int = 0  # how often the parameter server has returned to a snapshot
 
     def hosts_of(self, key_range: int) -> list[Peer]:
         """Return the peers that host a parameter-server shard: the primary, then the replica."""
@@ -75,6 +83,9 @@ class Rendezvous:
         self._peers: dict[int, Peer] = {}
         # For each parameter-server shard, the peer numbers of its primary and its replica.
         self._hosts: dict[int, list[int]] = {0: []}
+        # Those of the hosts that have a copy. A shard is missing here until its primary has one.
+        self._holders: dict[int, set[int]] = {}
+        self._snapshots = SnapshotStore()
         self._silent: set[int] = set()  # peers that were reported as unresponsive
         self._unreachable: set[int] = set()  # peers to which another peer failed to connect
         self._blocked_s = 0.0
@@ -93,6 +104,11 @@ class Rendezvous:
             n_blocks = sum(len(peer.blocks) for peer in self._peers.values())
             status = self._board.get_status(message.values["first_sweep"], n_blocks)
             return Message("status", status._asdict())
+        if message.kind == "start from":
+            self._snapshots.set_start(message)
+            return Message("stored")
+        if message.kind == "snapshot":
+            return self._snapshots.describe(message.values["known_number"])
         if message.kind == "stop":
             self._is_stopped = True
         if self._is_stopped:
@@ -120,7 +136,16 @@ class Rendezvous:
             self._hosts.setdefault(values.get("key_range", 0), [])
         self._mark_as_active(sender)
         self._choose_hosts()
-        return self._publish_view(sender)
+        view = self._publish_view(sender)
+        # What a host says of its shard counts only if it is still a host, and of the same era.
+        is_current = values.get("generation") == self._generation
+        if is_current and message.kind in ("claim", "hold"):
+            self._holders.setdefault(values["key_range"], set()).add(sender)
+        if is_current and message.kind == "save":
+            self._snapshots.add(message)
+        if is_current and message.kind == "claim":
+            return replace(view, arrays=self._snapshots.get_piece(values["key_range"]))
+        return view
 
     def _mark_as_active(self, number: int) -> None:
         """Note that a peer is alive. If it was reported for a timeout, replies get more time."""
@@ -135,11 +160,17 @@ class Rendezvous:
         view: dict[str, object] = {
             "members": [astuple(peer) for peer in active],
             "hosts": {key_range: tuple(hosts) for key_range, hosts in self._hosts.items()},
+            "era": len(self._snapshots.losses),
         }
         if view != self._view:
             self._generation += 1
             self._view = view
-        header = {"member": number, "generation": self._generation, "reply_s": self._reply_s}
+        header = {
+            "member": number,
+            "generation": self._generation,
+            "reply_s": self._reply_s,
+            "saved": self._snapshots.number,
+        }
         return Message("view", view | header)
 
     def remove_worker(self, worker: str) -> None:
@@ -206,15 +237,48 @@ class Rendezvous:
 
         If a primary is lost, its replica becomes the primary and another peer becomes the replica.
         """
+        self._drop_missing_holders()
         active = [number for number in self._peers if number not in self._silent]
-        for hosts in self._hosts.values():  # Each list is updated in place; its primary is first.
+        distances = (self._measure_distance(active[0], other) for other in active)
+        max_distance = max(distances, default=0)
+        for key_range, hosts in self._hosts.items():  # Each list is updated in place.
+            holders = self._holders.get(key_range, set())
+            if holders & self._silent:  # The last copy is worth waiting for.
+                hosts[:] = holders
+                continue
             hosts[:] = [number for number in hosts if number in active]
-            n_vacancies = _HOSTS_PER_SHARD - len(hosts)
-            candidates = [number for number in active if number not in hosts]
-            hosts.extend(self._sort_by_load(candidates)[:n_vacancies])
+            if not hosts:
+                hosts.extend(self._sort_by_load(active)[:1])
+            if len(hosts) > 1 and self._measure_distance(*hosts) == max_distance:
+                continue
+            # Among equally distant peers, the present replica comes first.
+            others = self._sort_by_load([number for number in active if number not in hosts])
+            if candidates := hosts[1:] + others:
+                hosts[1:] = [max(candidates, key=partial(self._measure_distance, hosts[0]))]
+            holders.intersection_update(hosts)
+
+    def _drop_missing_holders(self) -> None:
+        """Forget the copies of peers that are gone or silent. Begin an era if a shard has none."""
+        for key_range, holders in self._holders.items():
+            holders.intersection_update(self._peers)
+            if not holders:
+                self._snapshots.roll_back(key_range)
+                self._holders = {}
+                return
+            if holders - self._silent:
+                holders.difference_update(self._silent)
+
+    def _measure_distance(self, first: int, second: int) -> int:
+        """Return 2 for peers on different machines, 1 in different processes, and otherwise 0."""
+        one = self._peers[first]
+        other = self._peers[second]
+        return (one.machine != other.machine) + (one.worker != other.worker)
 
     def _sort_by_load(self, numbers: list[int]) -> list[int]:
-        """Sort peers by how many shards they host as the primary, and then in any role."""
-        n_as_primary = Counter(hosts[0] for hosts in self._hosts.values() if hosts)
-        n_as_host = Counter(number for hosts in self._hosts.values() for number in hosts)
-        return sorted(numbers, key=lambda number: (n_as_primary[number], n_as_host[number]))
+        """Sort peers by how many shards their worker hosts as the primary, and then in any role."""
+        worker_of = {number: peer.worker for number, peer in self._peers.items()}
+        shards = [list(map(worker_of.get, hosts)) for hosts in self._hosts.values() if hosts]
+        n_as_primary = Counter(workers[0] for workers in shards)
+        n_as_host = Counter(worker for workers in shards for worker in workers)
+        loads = {worker: (n_as_primary[worker], n_as_host[worker]) for worker in worker_of.values()}
+        return sorted(numbers, key=lambda number: loads[worker_of[number]])

@@ -337,7 +337,7 @@ class Estimator(FitsNearWorkers, Storable):
         resumption = Resumption(
             estimator=self,
             checkpoint=self.checkpoint,
-            is_synchronous=runtime.plan.is_synchronous,
+            has_peers=runtime.plan.has_peers,
             fits_targets_in_turn=self._fits_targets_in_turn,
         )
         with open_scope(self) as scope, track_call(self, runtime.client, callbacks) as call:

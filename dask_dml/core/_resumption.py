@@ -31,14 +31,14 @@ class Resumption:
 
     estimator: Storable
     checkpoint: Checkpoint | str | Path | None
-    is_synchronous: bool
+    has_peers: bool
     fits_targets_in_turn: bool  # whether each column of y gets a fit of its own
     # What affects the result besides the parameters and the blocks, such as a validation set.
     inputs: Mapping[str, object] = field(default_factory=dict)
 
     def is_possible(self, source: Source) -> bool:
         """Whether the fit has a single solver state from which it could continue."""
-        return self.is_synchronous and not self._has_several_fits(source)
+        return not self.has_peers and not self._has_several_fits(source)
 
     def open_keeper(self, source: Source, history: History) -> StateKeeper | None:
         """Return what saves the state of the fit, or None if nothing does."""

@@ -151,7 +151,13 @@ class Run:
         from dask_dml._topologies.sgd import run_sgd_on_workers
 
         return run_sgd_on_workers(
-            self.plan, descent, self.executor, spec, summary=summary, callbacks=self.callbacks
+            self.plan,
+            descent,
+            self.executor,
+            spec,
+            summary=summary,
+            callbacks=self.callbacks,
+            keeper=self.checkpoints,
         )
 
 

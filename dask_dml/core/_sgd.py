@@ -63,7 +63,8 @@ def adapt_to_blocks(
         + remedy,
         DataWarning,
     )
-    return replace(schedule, max_local_steps=local_steps or _FEW_STEPS, are_blocks_alike=False)
+    few_steps = max(_FEW_STEPS, schedule.min_local_steps)
+    return replace(schedule, max_local_steps=local_steps or few_steps, are_blocks_alike=False)
 
 
 def explain_schedule(run: Run, schedule: BlockSchedule) -> str:

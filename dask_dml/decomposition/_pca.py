@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import field, replace
 from functools import partial
 from numbers import Integral, Real
@@ -395,7 +396,7 @@ def _project(X: BlockMatrix, vectors: Array, mean: Array, dtype: DTypeLike = np.
 
 
 def _project_rows(
-    X: BlockMatrix, vectors: Array, mean: Array, names: tuple[str, ...], dtype: DTypeLike
+    X: BlockMatrix, vectors: Array, mean: Array, names: Sequence[str], dtype: DTypeLike
 ) -> Array:
     """Project whole rows straight into an array of ``dtype``, and check the result."""
     with np.errstate(invalid="ignore", over="ignore"):  # `check_finite` reports NaN and inf

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import time
 from dataclasses import field, replace
 from functools import partial
 from importlib import import_module
 from numbers import Integral, Real
-from typing import Any, ClassVar, Self
+from typing import Any, ClassVar, NamedTuple, Self
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -26,6 +27,7 @@ from dask_dml._engine.solver import MAX_ITER, NotFiniteError
 from dask_dml._faults.fault_events import TOO_FAR, FaultEvent
 from dask_dml._inputs.rows import open_rows
 from dask_dml._numerics.matrix.block_format import BlockFormat
+from dask_dml._numerics.matrix.keyed import KeyedValues, Keys, spread
 from dask_dml._partitions.block_source import Source
 from dask_dml._partitions.shuffle.plan import ShufflePlan
 from dask_dml._topologies.topology import TrainingPlan
@@ -42,6 +44,11 @@ from dask_dml.linear_model._objective.local_steps import (
     LinearSteps,
     list_step_kernels,
 )
+from dask_dml.linear_model._objective.sparse_steps import (
+    SparseSteps,
+    adapt_to_gains,
+    prepare_blocks,
+)
 from dask_dml.linear_model._objective.step_rule import LOSSES, SCHEDULES, StepRule
 
 _OUR_CONSTRAINTS = {
@@ -50,6 +57,22 @@ _OUR_CONSTRAINTS = {
     "local_steps": [Interval(Integral, 1, None, closed="left"), None],
 }
 _PASSIVE_AGGRESSIVE = ("pa1", "pa2")
+_DRIVER_COPIES = 10  # The driver holds about this many arrays of the state's size.
+
+
+class _Descent(NamedTuple):
+    """A run of SGD. Its queries only hold the parameters, step number and rule before and after."""
+
+    summary: DataSummary
+    encoder: EncodeTarget
+    initial: LinearSteps
+    final: LinearSteps
+    progress: DescentProgress
+
+
+def _list_terms(columns: Keys | None, n_features: int) -> Keys:
+    """Return some columns, or all for None, followed by the intercept."""
+    return np.arange(n_features + 1) if columns is None else np.append(columns, n_features)
 
 
 @with_parameters
@@ -99,7 +122,7 @@ class _StochasticDescent(LinearEstimator):
         Number of steps that each block takes before the blocks' parameters are averaged. The
         default is a whole epoch, or 20 if the blocks differ and are not shuffled.
     checkpoint : Checkpoint, path, URL or None
-        See `LogisticRegression`. Checkpoints require the default runtime.
+        See `LogisticRegression`. SGD among peers cannot write checkpoints.
 
     Attributes
     ----------
@@ -176,17 +199,13 @@ class _StochasticDescent(LinearEstimator):
             return plan_shuffle(source, seed) if self.shuffle else None
 
         with self._open_run(rows, plan_shuffle=plan_shuffle_if_wanted, inputs=inputs) as run:
-            summary = self._summarize_data(run)
-            solver = self._make_solver(
-                run, summary.total, seed, coef=coef_init, intercept=intercept_init
-            )
-            final_query, progress = self._descend(run, solver, summary)
+            descent = self._descend(run, seed, coef=coef_init, intercept=intercept_init)
             outcome, check_passes = self._measure_outcome(
-                run, summary.total, solver.query, final_query
+                run, descent.summary, descent.initial, descent.final
             )
-        self._set_result(solver, final_query, progress)
+        self._set_result(descent)
         self.n_passes_ += check_passes
-        if message := self._compose_warning(outcome, progress.reason):
+        if message := self._compose_warning(outcome, descent.progress.reason):
             warn_at_call_site(message, ConvergenceWarning)
         return self
 
@@ -205,64 +224,109 @@ class _StochasticDescent(LinearEstimator):
         with self._open_run(rows, inputs={"coef_ before partial_fit": [coef]}) as run:
             if not is_new:
                 self._feature_schema.check_width(len(run.source.feature_names))
-            summary = self._summarize_data(run)
-            solver = self._make_solver(
-                run, summary.total, seed, coef=coef, intercept=intercept, is_partial=True
-            )
-            final_query, progress = self._descend(run, solver, summary)
-        self._set_result(solver, final_query, progress)
+            descent = self._descend(run, seed, coef=coef, intercept=intercept, is_partial=True)
+        self._set_result(descent)
         return self
 
     def _list_kernels(self, blocks: BlockFormat) -> ListKernels:
         return partial(list_step_kernels, blocks)
 
-    def _make_solver(
+    def _descend(
         self,
         run: Run,
-        summary: DataSummary,
         seed: int,
         coef: ArrayLike | None,
         intercept: ArrayLike | None,
         is_partial: bool = False,
-    ) -> LocalSGD[LinearSteps]:
-        """Build the solver, starting from `coef` and `intercept`, or from zeros if they are None.
+    ) -> _Descent:
+        """Run the epochs, starting from `coef` and `intercept`, or from zeros if they are None.
 
-        For `partial_fit`, it runs one epoch, and continues from the last call's step and state.
+        For `partial_fit`, this runs one epoch, and continues from the last call's step and state.
         """
+        is_sparse = self._is_sparse(run)
+        summary_round = self._summarize_data(run, is_narrowed=is_sparse)
+        summary: DataSummary = summary_round.total
         class_weight, encoder = self._encode(summary, is_partial)
         n_outputs = len(class_weight)
-        coef_shape = n_outputs, len(run.source.feature_names)
-        theta = self._initial_parameters(coef_shape, coef, intercept)
-        schedule = self._make_schedule(run, summary, seed)
+        n_features = len(run.source.feature_names)
+        n_arrays = 1 + sum(map(bool, [self.average, self._effective_l1_ratio, self.momentum]))
+        n_trained = n_arrays * n_outputs * len(summary.mean)
+        self._check_model_fits(run, n_outputs, n_trained, _DRIVER_COPIES)
+        theta = self._initial_parameters((n_outputs, n_features), coef, intercept)
+        last_state = self._recall_state(theta) if is_partial else None
+
+        run.executor.derive(encoder)
+        min_share = 0.0
+        if is_sparse:
+            nonzero_terms = (theta if last_state is None else last_state).keys
+            summary, min_share = prepare_blocks(
+                run, summary, nonzero_terms[nonzero_terms < n_features]
+            )
+        schedule = self._make_schedule(run, summary, seed, min_share)
         rule = self._step_rule(summary, schedule)
+        terms = _list_terms(summary.columns, n_features)
         step_number = self.t_ if is_partial and hasattr(self, "t_") else 1.0
-        state = rule.initial_state(theta, step_number)
-        if is_partial:
-            state = self._resume_state(rule, theta, default=state)
+        state = rule.initial_state(theta.take(terms), step_number)
+        if last_state is not None and len(last_state.values) == len(state):
+            state = last_state.take(terms)
         # Each round's query starts at the step where the previous one stopped, hence `stop`.
-        query = LinearSteps(
+        initial = LinearSteps(
             schedule=schedule, state=state, stop=step_number, rule=rule, class_weight=class_weight
         )
+        query = SparseSteps.from_dense(initial) if is_sparse else initial
+        final, progress = self._run_epochs(
+            run, query, summary_round, 1 if is_partial else self.max_iter
+        )
+        return _Descent(summary, encoder, initial, final, progress)
+
+    def _run_epochs(
+        self, run: Run, query: LinearSteps, summary: RoundResult[DataSummary], max_iter: int
+    ) -> tuple[LinearSteps, DescentProgress]:
         progress = DescentProgress(
             tol=run.tol,
-            max_iter=1 if is_partial else self.max_iter,
+            max_iter=max_iter,
             n_iter_no_change=self.n_iter_no_change,
             is_adaptive=self.learning_rate == "adaptive",
             eta=float(self.eta0),
         )
-        return LocalSGD(query=query, progress=progress, block_steps=(encoder,))
+        why = explain_schedule(run, query.schedule)
+        spec = run.describe("stochastic gradient descent", self.loss, why)
+        try:
+            result = run.descend(LocalSGD(query=query, progress=progress), spec, summary)
+        except NotFiniteError as error:
+            raise DataError(str(error)) from None
+        final = replace(query, state=result.parameters, stop=result.step)
+        return final.to_dense() if isinstance(final, SparseSteps) else final, result.progress
 
-    def _resume_state(self, rule: StepRule, theta: Array, default: Array) -> Array:
-        """Return the last call's state, with its momentum and averages, if ``rule`` can use it."""
-        last_query: LinearSteps | None = getattr(self, "_last", None)
-        if last_query is None or last_query.rule.average_from != rule.average_from:
-            return default
-        was_assigned = not np.array_equal(theta, last_query.theta)  # to `coef_` or `intercept_`
-        if was_assigned:
-            return default
-        return last_query.state if last_query.state.shape == default.shape else default
+    def _initial_parameters(
+        self, shape: tuple[int, int], coef: ArrayLike | None, intercept: ArrayLike | None
+    ) -> KeyedValues:
+        """Return the initial coefficients, followed by the intercepts; both default to 0."""
+        n_outputs, n_features = shape
+        given_coef = np.zeros((n_outputs, 0))
+        given_intercept = np.zeros(n_outputs)
+        if coef is not None:
+            given_coef = self._reshape_initial("coef_init", coef, shape)
+        if intercept is not None:
+            given_intercept = self._reshape_initial("intercept_init", intercept, (n_outputs,))
+        nonzero = KeyedValues.of(given_coef)
+        values = np.column_stack([nonzero.values, given_intercept])
+        return KeyedValues(_list_terms(nonzero.keys, n_features), values)
 
-    def _make_schedule(self, run: Run, summary: DataSummary, seed: int) -> BlockSchedule:
+    def _recall_state(self, theta: KeyedValues) -> KeyedValues | None:
+        """Return the last call's state, with its momentum and averages, if it still applies."""
+        last: LinearSteps | None = getattr(self, "_last", None)
+        if last is None or last.rule.average_from != float(self.average):
+            return None
+        terms = _list_terms(getattr(self, "_last_columns", None), self.n_features_in_)
+        has_other_terms = not np.isin(theta.keys, terms, assume_unique=True).all()
+        if has_other_terms or not np.array_equal(theta.take(terms), last.theta):
+            return None  # The user has changed `coef_` or `intercept_`.
+        return KeyedValues(terms, last.state)
+
+    def _make_schedule(
+        self, run: Run, summary: DataSummary, seed: int, min_share: float
+    ) -> BlockSchedule:
         validation_fraction = self.validation_fraction if self.early_stopping else 0.0
         if validation_fraction * summary.n_rows > summary.n_rows - 1:
             raise DataError(
@@ -276,42 +340,27 @@ class _StochasticDescent(LinearEstimator):
             visits_randomly=self.shuffle,
             validation_fraction=validation_fraction,
         )
+        steps_per_block = schedule.n_steps / np.count_nonzero(summary.row_chunks)
+        schedule = replace(schedule, min_local_steps=math.ceil(min_share * steps_per_block))
         return adapt_to_blocks(run, summary, schedule, self.local_steps)
 
-    def _descend(
-        self, run: Run, solver: LocalSGD[LinearSteps], summary: RoundResult[DataSummary]
-    ) -> tuple[LinearSteps, DescentProgress]:
-        """Run the epochs. Return the trained model, in the form of a query, and the progress made.
-
-        That query is never run. It only holds the final parameters, step number and step rule,
-        which are needed to compute `coef_` and to continue in `partial_fit`.
-        """
-        why = explain_schedule(run, solver.schedule)
-        spec = run.describe("stochastic gradient descent", self.loss, why)
-        try:
-            result = run.descend(solver, spec, summary)
-        except NotFiniteError as error:
-            raise DataError(str(error)) from None
-        final_query = replace(solver.query, state=result.parameters, stop=result.step)
-        return final_query, result.progress
-
-    def _set_result(
-        self, solver: LocalSGD[LinearSteps], final_query: LinearSteps, progress: DescentProgress
-    ) -> None:
-        """Set the fitted attributes from `final_query`, which holds the trained parameters."""
-        self.coef_ = final_query.theta[:, :-1].copy()
-        self.intercept_ = final_query.theta[:, -1].copy()
-        (encoder,) = solver.block_steps
-        assert isinstance(encoder, EncodeTarget)
-        if encoder.classes is None:
+    def _set_result(self, descent: _Descent) -> None:
+        theta = descent.final.theta
+        used = descent.summary.columns
+        coef = theta[:, :-1]
+        self.coef_ = coef.copy() if used is None else spread(coef, used, self.n_features_in_)
+        self.intercept_ = theta[:, -1].copy()
+        if descent.encoder.classes is None:
             self.coef_ = self.coef_[0]
         else:
-            self.classes_ = np.asarray(encoder.classes)
-        self._last = final_query  # `partial_fit` continues from this state
-        self.t_ = final_query.stop
+            self.classes_ = np.asarray(descent.encoder.classes)
+        self._last = descent.final  # `partial_fit` continues from this state
+        self._last_columns = used
+        self.t_ = descent.final.stop
         self.gap_ = np.nan
-        self.n_iter_ = len(progress.objectives)
-        self.n_passes_ = 1.0 + self.n_iter_  # the data summary and the epochs
+        self.n_iter_ = len(descent.progress.objectives)
+        n_first_passes = 1.0 if used is None else 2.0  # the data summary, and `prepare_blocks`
+        self.n_passes_ = n_first_passes + self.n_iter_
 
     @property
     def _seeks_minimum(self) -> bool:
@@ -331,10 +380,18 @@ class _StochasticDescent(LinearEstimator):
         if self.loss == "perceptron":  # Its minimum is at zero, and only the signs matter.
             return None, 0
         objective = LinearObjective(run.run_query, summary, final.rule, final.class_weight)
-        tol = self.tol or 0.0
+        # A regressor's `tol` has the unit of its loss, so it cannot tell what is negligible.
+        tol = (self.tol or 0.0) if len(summary.classes) else 0.0
+        target = summary.target_moments
+        varying_share = target.scatter / target.sum_of_squares() if target.scatter else 1.0
         if self._seeks_minimum:
             outcome = measure_outcome(
-                objective, initial.theta, final.theta, n_rows=summary.n_rows, tol=tol
+                objective,
+                initial.theta,
+                final.theta,
+                n_rows=summary.n_rows,
+                tol=tol,
+                varying_share=varying_share,
             )
             n_passes = 2
         else:
@@ -390,7 +447,8 @@ class _StochasticDescent(LinearEstimator):
         mean = summary.mean
         variance = summary.feature_moments.variance
         mean_squared_norm = float((variance + mean**2).sum())  # of a sample
-        return StepRule(
+        stable_eta = 1.0 / (1.0 + mean_squared_norm)
+        rule = StepRule(
             loss=loss_code,
             width=float(self.epsilon) if width is None else width,
             is_classifier=isinstance(self, LinearClassifier),
@@ -401,7 +459,7 @@ class _StochasticDescent(LinearEstimator):
             eta=float(self.eta0),
             # The kernel may raise the learning rate up to `safe_eta` to speed up parallel blocks.
             # That would make blocks that differ drift apart.
-            safe_eta=1.0 / (1.0 + mean_squared_norm) if schedule.are_blocks_alike else 0.0,
+            safe_eta=stable_eta if schedule.are_blocks_alike else 0.0,
             # This is a rough estimate of the objective's curvature. The estimate is lower for
             # features with a non-zero mean, because they are correlated with the intercept.
             curvature=penalty_alpha + 0.1 * float(variance.mean() / (1.0 + np.sum(mean**2))),
@@ -411,18 +469,8 @@ class _StochasticDescent(LinearEstimator):
             average_from=float(self.average),  # True is step 1, and False is 0 for no averaging.
             batch_size=schedule.batch_size,
         )
-
-    def _initial_parameters(
-        self, shape: tuple[int, int], coef: ArrayLike | None, intercept: ArrayLike | None
-    ) -> Array:
-        """Stack the initial coefficients and intercepts into one array; both default to 0."""
-        n_outputs, n_features = shape
-        theta = np.zeros((n_outputs, n_features + 1))
-        if coef is not None:
-            theta[:, :-1] = self._reshape_initial("coef_init", coef, shape)
-        if intercept is not None:
-            theta[:, -1] = self._reshape_initial("intercept_init", intercept, (n_outputs,))
-        return theta
+        has_gains = summary.columns is not None and np.count_nonzero(summary.row_chunks) > 1
+        return adapt_to_gains(rule, stable_eta) if has_gains else rule
 
     def _reshape_initial(self, name: str, given: ArrayLike, shape: tuple[int, ...]) -> Array:
         if np.size(given) != np.prod(shape):

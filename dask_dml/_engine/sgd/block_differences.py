@@ -16,7 +16,9 @@ import numpy as np
 from dask_dml._engine.data_summary import DataSummary, aligned_weight
 from dask_dml._engine.query import Block, Query
 from dask_dml._engine.sums import SumRecord
+from dask_dml._engine.working_set import select_used_columns
 from dask_dml._numerics.matrix.statistics import compute_moments
+from dask_dml._partitions.values.names import select_names
 from dask_dml._utils.typing import Array
 
 # Blocks differ in a quantity if this fraction of its variance, beyond chance, lies between them.
@@ -47,7 +49,6 @@ class CompareBlocks(Query[BlockScatter]):
     mean_block_rows: float
 
     what = "differences between blocks"
-    reads = frozenset({"X", "y", "sample_weight"})
     is_aggregate = True
 
     @classmethod
@@ -72,7 +73,7 @@ class CompareBlocks(Query[BlockScatter]):
                 weight_squares=0.0,
             )
         sample_weight = aligned_weight(block.sample_weight)
-        moments = compute_moments(block.X, sample_weight)
+        moments = compute_moments(select_used_columns(block), sample_weight)
         is_classification = len(self.target_means) == 0
         if is_classification:
             block_target_means = np.empty(0)
@@ -127,7 +128,8 @@ def list_differences(
 
     column = select_most_different(scatter.features, np.asarray(summary.feature_moments.scatter))
     if column is not None:
-        differences.append(f"the feature {feature_names[column]!r}")
+        name = select_names(feature_names, summary.columns)[column]
+        differences.append(f"the feature {name!r}")
     return differences
 
 

@@ -10,16 +10,16 @@ converges fast and communicates little"; Douillard et al. 2023, "DiLoCo" (outer 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 import numpy as np
 
-from dask_dml._engine.query import Query, Step
+from dask_dml._engine.query import Block, Query
 from dask_dml._engine.sgd.schedule import BlockSchedule, Part
 from dask_dml._engine.solver import NotFiniteError, Solver, State, check_convergence
 from dask_dml._engine.sums import SumRecord
+from dask_dml._numerics.matrix.keyed import KeyedValues, Keys
 from dask_dml._utils.typing import Array
 
 # When the objective stalls, the "adaptive" schedule divides the step size by `_ADAPTIVE_FACTOR`,
@@ -43,6 +43,15 @@ class StepSums(SumRecord):
     # Each output's mean training loss, where a sample's loss is measured just before training on
     # it. If the query `has_validation`, this is the mean validation loss instead.
     losses: Array  # shape (K,)
+    change: KeyedValues | None = None  # of a sparse model, whose `state` is then empty
+
+
+class BlockUpdate(NamedTuple):
+    """The result of running SGD on one block, for a parameter server."""
+
+    change: Array  # to be added to the part of the state that the block was given
+    losses: Array  # as in `StepSums`, but not multiplied
+    penalties: Array  # Their mean over the rows of all blocks is each output's penalty.
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -59,6 +68,8 @@ class LocalSteps(Query[StepSums]):
     # The round has the steps from `start` up to but excluding `stop`, counted over all blocks.
     start: float = 1.0
     stop: float = 1.0
+
+    is_sparse = False  # whether a block needs only the part of the state that `list_keys` names
 
     @property
     def share(self) -> float:
@@ -79,7 +90,23 @@ class LocalSteps(Query[StepSums]):
 
     def average(self, sums: StepSums) -> Array:
         """Return the next `state`, given the sum of all blocks' results."""
-        return sums.state / sums.n_rows
+        if sums.change is None:
+            return sums.state / sums.n_rows
+        return self.state + sums.change.to_array(self.state.shape[2]) / sums.n_rows
+
+    def list_keys(self, block: Block) -> Keys:
+        """Return the indices along the state's last axis that a sparse block needs."""
+        raise NotImplementedError
+
+    def compute_update(self, block: Block, weight: float) -> BlockUpdate:
+        """Take the block's steps, which count with ``weight``. `state` has only its keys."""
+        sums = self(block)
+        n_rows = max(sums.n_rows, 1)
+        return BlockUpdate(
+            change=weight * (sums.state / n_rows - self.state),
+            losses=sums.losses / n_rows,
+            penalties=self.penalty(self.state[0]),  # The other entries are optimizer state.
+        )
 
 
 Q = TypeVar("Q", bound=LocalSteps)
@@ -169,7 +196,6 @@ class LocalSGD(Solver[DescentState], Generic[Q]):
     # training continues from its `state`, at the step where it would `stop`.
     query: Q
     progress: DescentProgress
-    block_steps: tuple[Step, ...] = ()  # what the query needs to have cached with each block
     # Nesterov momentum on the averaged updates, which makes up for the steps that blocks take side
     # by side instead of in turn. It may differ by parameter. Asynchronous fits do not use it.
     outer_momentum: Array | float = 0.0
@@ -193,9 +219,6 @@ class LocalSGD(Solver[DescentState], Generic[Q]):
             losses=np.zeros(n_outputs),
             progress=self.progress,
         )
-
-    def steps(self, state: DescentState) -> Sequence[Step]:
-        return self.block_steps
 
     def ask(self, state: DescentState) -> Q:
         part = self._divide_epoch(state)[state.n_parts]

@@ -36,6 +36,8 @@ class BlockSchedule:
     max_replicas: float = math.inf  # the most blocks that train in a round
     validation_fraction: float = 0.0  # the fraction of each block's rows that take no steps
     are_blocks_alike: bool = True
+    # With fewer steps in a round, a block would spend most of its time on exchanging parameters.
+    min_local_steps: float = 0.0
 
     @property
     def n_rows(self) -> int:
@@ -67,7 +69,7 @@ class BlockSchedule:
         if n_blocks == 1:
             return [Part(epoch)]
         steps_per_block = self.n_steps / n_blocks
-        slices = self._list_slices(steps_per_block, n_steps_before=step / n_blocks)
+        slices = self._list_slices(steps_per_block, max(step / n_blocks, self.min_local_steps))
         group_order = (
             np.random.default_rng([self.seed, epoch]).permutation(len(self.groups)).tolist()
         )

@@ -73,13 +73,20 @@ def measure_change(
 
 
 def measure_outcome(
-    objective: TrueObjective, start: Array, end: Array, n_rows: int, tol: float
+    objective: TrueObjective,
+    start: Array,
+    end: Array,
+    n_rows: int,
+    tol: float,
+    varying_share: float = 1.0,
 ) -> ObjectiveCheck:
     """Check whether ``end`` is worse than ``start``, and whether it is short of the minimum.
 
     It is short if one of a few trial points has a clearly lower objective, or if the fit
     `has_barely_begun`, but never if the objective is as good as zero. Differences up to ``tol`` do
     not count. This takes two passes.
+
+    ``varying_share`` is the part of the first objective that is not due to the target's mean.
     """
     value, gradient = objective.differentiate(end)
     # Fitting d parameters to the noise in n rows gains about d / n, which is not worth having.
@@ -95,7 +102,7 @@ def measure_outcome(
         start_value, further_value, *trial_values = objective.evaluate(points).tolist()
     can_improve = any(trial < value - required_fall for trial in trial_values)
     can_improve |= has_barely_begun(start_value, value, further_value, tol)
-    is_as_good_as_zero = abs(value) < _NEGLIGIBLE_FRACTION * abs(start_value)
+    is_as_good_as_zero = abs(value) < _NEGLIGIBLE_FRACTION * varying_share * abs(start_value)
     return ObjectiveCheck(
         value=value,
         start_value=start_value,

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 @dataclass(frozen=True, eq=False)
 class NumberedNames(Sequence[str]):
-    """The names x0, x1, ... of some columns. Each is made when it is read, as there may be millions."""
+    """The names x0, x1, ... of some columns. There may be millions, so each is made on demand."""
 
     numbers: range | NDArray[np.int64]
 

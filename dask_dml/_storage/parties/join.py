@@ -455,7 +455,7 @@ def join_rows(
     )
 
 
-def _select_columns(dataset: Dataset, names: list[str]) -> da.Array:
+def _select_columns(dataset: Dataset, names: Sequence[str]) -> da.Array:
     """Return the features of one store, with the columns in the order of ``names``."""
     X: da.Array = dataset.X.rechunk({1: -1})
     if dataset.feature_names != names:

@@ -2,9 +2,12 @@
 
 The parameters are divided into shards called *key ranges*, and two peers host each shard. The
 *primary* applies each update to its state and forwards it to the *replica*, which takes over if the
-primary dies. Replication is asynchronous, but the primary may only be a bounded number of updates
-ahead. If the primary dies with updates that it has not forwarded, the replica asks the peers to
-recompute them. A result is only final once both hosts have it.
+primary dies. A server with a single range may be some updates ahead of its replica, which then has
+the peers recompute them. With several ranges that would tear the model, so a primary waits for its
+replica. A result is only final once both hosts have it.
+
+If both are lost, the rendezvous begins a new era, in which every primary *claims* its piece of the
+last snapshot; see `SnapshotStore`.
 
 Both hosts apply the same updates in the same order, so their states are bit-for-bit identical. A
 replica that is new or has missed an update receives a snapshot of the whole state.
@@ -17,7 +20,9 @@ Li et al. 2014 (replicated parameter servers).
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -39,17 +44,80 @@ _MOVED = Message("moved")
 _WAIT = Message("wait")
 
 
-class ServerState(ABC):
+class SnapshotMark(NamedTuple):
+    """Says that a state is a piece of a snapshot."""
+
+    number: int  # of its last update
+    n_ranges: int
+    label: str  # such as "its snapshot after epoch 3"
+
+
+class RangeState(ABC):
+    """What a host keeps. The same updates in the same order give identical states."""
+
+    result: Message | None = None  # set once the run has finished
+    may_outrun_replica = True
+
+    @abstractmethod
+    def update(self, message: Message) -> bool:
+        """Apply an update, or return False if it is to be ignored."""
+
+    @abstractmethod
+    def answer(self, message: Message) -> Message:
+        """Return the reply to a peer."""
+
+    def is_in_turn(self, message: Message) -> bool:
+        """Whether the updates that should precede this one have been applied."""
+        return True
+
+    def is_ready(self, peer: int) -> bool:
+        """Whether a peer can proceed without waiting for slower peers."""
+        return True
+
+    def get_snapshot_mark(self) -> SnapshotMark | None:
+        """Return a mark if the state should be saved as it is now."""
+        return None
+
+    def log_sweeps(self, log: SweepLog) -> None:  # noqa: B027 - only one range knows the objective
+        """Bring the log up to date, unless training has ended."""
+
+    def _parts(self) -> tuple[object, ...]:
+        """Return the objects whose attributes make up the state."""
+        return (self,)
+
+    def save(self) -> Message:
+        """Return a snapshot of all attributes that are arrays, scalars, strings or dicts.
+
+        Other attributes are identical in all processes, so they need not be copied.
+        """
+        saved_types = (np.ndarray, np.generic, int, float, str, dict)
+        parts = [
+            {name: value for name, value in vars(part).items() if isinstance(value, saved_types)}
+            for part in self._parts()
+        ]
+        data, arrays = serialization.encode(parts)
+        return Message("state", {"data": data}, arrays)
+
+    def load(self, saved: Message) -> None:
+        """Restore the state from a snapshot made by `save`."""
+        parts = serialization.decode(serialization.Encoded(saved.values["data"], saved.arrays))
+        for part, attributes in zip(self._parts(), parts, strict=True):
+            vars(part).update(attributes)
+
+
+def pack_message(message: Message) -> NDArray[np.uint8]:
+    """Return a copy of a message as an array, which can travel inside another one."""
+    return np.frombuffer(encode_message(message), np.uint8)
+
+
+class ServerState(RangeState):
     """The state of a parameter server, which decides which data block each peer evaluates next.
 
-    After evaluating a block, a peer sends the result in an update called a *report*. The state is
-    deterministic: the same updates in the same order give identical results.
+    After evaluating a block, a peer sends the result in an update called a *report*.
 
     - ``staleness``: how many evaluations a block may be ahead of the least-evaluated block, or None
       for no limit.
     """
-
-    result: Message | None = None  # set once the run has finished
 
     def __init__(self, n_blocks: int, staleness: int | None = None) -> None:
         self._staleness = staleness
@@ -97,10 +165,6 @@ class ServerState(ABC):
             return self.result
         return self._next_task(peer) if peer in self._holders else Message("unknown")
 
-    @abstractmethod
-    def log_sweeps(self, log: SweepLog) -> None:
-        """Bring the log up to date, unless training has ended."""
-
     def _choose_block(self, peer: int) -> int:
         """Return the one among a peer's blocks that has been evaluated least often."""
         blocks = np.flatnonzero(self._holders == peer)
@@ -114,38 +178,20 @@ class ServerState(ABC):
     def _next_task(self, peer: int) -> Message:
         """Return a message with a peer's next block and the inputs needed to evaluate it."""
 
-    def _parts(self) -> tuple[object, ...]:
-        """Return the objects whose attributes make up the state."""
-        return (self,)
-
-    def save(self) -> Message:
-        """Return a snapshot of all attributes that are arrays, scalars, strings or dicts.
-
-        Other attributes are identical in all processes, so they need not be copied.
-        """
-        saved_types = (np.ndarray, np.generic, int, float, str, dict)
-        parts = [
-            {name: value for name, value in vars(part).items() if isinstance(value, saved_types)}
-            for part in self._parts()
-        ]
-        data, arrays = serialization.encode(parts)
-        return Message("state", {"data": data}, arrays)
-
-    def load(self, saved: Message) -> None:
-        """Restore the state from a snapshot made by `save`."""
-        parts = serialization.decode(serialization.Encoded(saved.values["data"], saved.arrays))
-        for part, attributes in zip(self._parts(), parts, strict=True):
-            vars(part).update(attributes)
-
 
 class ServerHost:
     """Hosts one shard (``key_range``) of the parameter server, as its primary or its replica.
 
-    - ``state``: the initial state, which must be identical in all processes.
+    - ``make_state``: returns the initial state, which must be identical in all processes.
     """
 
-    def __init__(self, registration: Registration, state: ServerState, key_range: int = 0) -> None:
-        self.state = state
+    state: RangeState
+
+    def __init__(
+        self, registration: Registration, make_state: Callable[[], RangeState], key_range: int = 0
+    ) -> None:
+        self._make_state = make_state
+        self._era = -1  # that of `state`, which exists only once this peer has been a host
         self._registration = registration
         self._key_range = key_range
         self._n_updates = 0  # number of updates applied to the state
@@ -153,31 +199,90 @@ class ServerHost:
         self._needs_snapshot = True  # whether the replica needs a full snapshot
         self._unconfirmed: list[Message] = []  # updates that the replica has not acknowledged
         self._is_copying = False
+        self._held_generation = -1  # when the rendezvous last heard that this replica has a copy
+        self._is_saving = False
+        self._saved: tuple[int, SnapshotMark] | None = None  # the last piece, and its generation
 
     def handle(self, message: Message) -> Program[Message]:
         """Handle a message from another peer and return the reply.
 
         A "copy" goes from the primary to the replica. All other messages are for the primary, so
-        any other host replies "moved", which makes the sender look up the hosts again.
+        any other host replies "moved", which makes the sender look up the hosts again. A "pull"
+        and a "push" are answered at once. Other replies are tasks, which may have to wait.
         """
         registration = self._registration
         if message.values["generation"] > registration.view.generation:
             yield from registration.renew()
         if message.kind == "copy":
-            return self._receive_copy(message)
-        if not self._is_primary:
+            return (yield from self._receive_copy(message))
+        is_sender_outdated = message.values["generation"] < registration.view.generation
+        if is_sender_outdated:
             return _MOVED
-        if message.kind == "update":
-            was_applied = self.state.update(message)
-            if was_applied:
-                yield from self._record_update(message)
+        if self._is_primary and not self._has_state:
+            yield from self._claim()
+        if self._is_serving and not self.state.is_in_turn(message):
+            # The wait is limited, as the sender of an earlier update may have died.
+            yield Until(lambda: self.state.is_in_turn(message), registration.view.reply_s)
+        if not self._is_serving:
+            return _MOVED
+        if message.kind == "pull":
+            return self.state.answer(message)
+        if message.values.get("era", self._era) != self._era:
+            return Message("rolled back")
+        was_applied = message.kind in ("update", "push") and self.state.update(message)
+        saving = self._prepare_saving()  # before another update can come in between
+        if was_applied:
+            yield from self._record_update(message)
+        if saving is not None:
+            yield Spawn(saving)
         is_still_primary = yield from self._replicate()
         if not is_still_primary:
             return _MOVED
         if self.state.result is not None:
             yield from registration.finish(self.state.result)
             return self.state.result
+        if message.kind == "push":
+            return self.state.answer(message)
         return (yield from self._answer_when_ready(message))
+
+    def _claim(self) -> Program[None]:
+        """As the first primary of an era, start from the last snapshot."""
+        reply = yield from self._registration.report_as_host(
+            Message("claim", {"key_range": self._key_range})
+        )
+        if reply is not None and not self._has_state:  # Another request may have been faster.
+            piece = reply.arrays.get("piece")
+            self._start_from(None if piece is None else decode_message(piece.data))
+
+    def _start_from(self, saved: Message | None) -> None:
+        self.state = self._make_state()
+        if saved is not None:
+            self.state.load(saved)
+        self._era = self._registration.view.era
+        self._replica = None
+
+    def _prepare_saving(self) -> Program[None] | None:
+        """Copy the state if it belongs to a snapshot, and return a program that sends the copy."""
+        mark = self.state.get_snapshot_mark()
+        generation = self._registration.view.generation
+        if mark is None or self._is_saving or self._saved == (generation, mark):
+            return None
+        self._is_saving = True
+        self._saved = generation, mark
+        values = {"key_range": self._key_range, "generation": generation, **mark._asdict()}
+        return self._save(Message("save", values, {"piece": pack_message(self.state.save())}))
+
+    def _save(self, piece: Message) -> Program[None]:
+        yield from self._registration.report_as_host(piece)
+        self._is_saving = False
+
+    @property
+    def _has_state(self) -> bool:
+        return self._era == self._registration.view.era
+
+    @property
+    def _is_serving(self) -> bool:
+        return self._is_primary and self._has_state
 
     def _record_update(self, message: Message) -> Program[None]:
         """Count an update that the state has accepted, and queue it for the replica."""
@@ -205,7 +310,8 @@ class ServerHost:
                 # This process may have been marked as inactive, which only a renewal reveals.
                 yield from registration.renew()
             return _WAIT
-        return self.state.answer(message)
+        task = self.state.answer(message)
+        return replace(task, values={**task.values, "era": self._era})
 
     @property
     def _is_primary(self) -> bool:
@@ -226,7 +332,7 @@ class ServerHost:
         host is not the primary.
         """
         registration = self._registration
-        while self._is_primary:
+        while self._is_serving:
             replica = self._refresh_replica()
             if replica is None:
                 # Another process may have become the primary while this one was stalled. With no
@@ -243,7 +349,8 @@ class ServerHost:
             if not self._is_copying:
                 self._is_copying = True
                 yield Spawn(self._send_copy(replica))
-            may_run_ahead = len(self._unconfirmed) <= _MAX_REPLICA_LAG and self.state.result is None
+            max_lag = _MAX_REPLICA_LAG if self.state.may_outrun_replica else 0
+            may_run_ahead = len(self._unconfirmed) <= max_lag and self.state.result is None
             if may_run_ahead:
                 return True
             yield Until(lambda: not self._is_copying, registration.view.reply_s)
@@ -261,6 +368,9 @@ class ServerHost:
 
     def _send_copy(self, replica: Peer) -> Program[None]:
         """Bring the replica up to date. If that fails, it gets a snapshot next time."""
+        if not self._is_serving or replica not in self._hosts:  # The view has changed meanwhile.
+            self._is_copying = False
+            return
         # While we wait for the reply, this list may grow, or be replaced if the replica changes.
         unconfirmed = self._unconfirmed
         n_sent = len(unconfirmed)
@@ -288,13 +398,10 @@ class ServerHost:
             "after": n_preceding_updates,
             "n_updates": self._n_updates,
         }
-        arrays = {
-            str(index): np.frombuffer(encode_message(message), np.uint8)
-            for index, message in enumerate(contents)
-        }
+        arrays = {str(index): pack_message(message) for index, message in enumerate(contents)}
         return Message("copy", values, arrays)
 
-    def _receive_copy(self, message: Message) -> Message:
+    def _receive_copy(self, message: Message) -> Program[Message]:
         """As the replica, apply the updates or the snapshot sent by the primary.
 
         Updates that do not follow on from this state are refused as "incomplete". The primary then
@@ -306,13 +413,18 @@ class ServerHost:
         self._replica = None  # If this host becomes the primary, it must start with a snapshot.
         received = [decode_message(array.tobytes()) for array in message.arrays.values()]
         if values["after"] == _SNAPSHOT:
-            self.state.load(received[0])
-        elif values["after"] == self._n_updates:  # They begin where our updates end.
+            self._start_from(received[0])
+        elif self._has_state and values["after"] == self._n_updates:  # They follow on from ours.
             for update in received:
                 self.state.update(update)
         else:
             return Message("incomplete")
         self._n_updates = values["n_updates"]
+        if self._held_generation != values["generation"]:
+            self._held_generation = values["generation"]
+            yield from self._registration.report_as_host(
+                Message("hold", {"key_range": self._key_range})
+            )
         return Message("copied")
 
 
@@ -340,6 +452,8 @@ class ServerClient:
             view = registration.view
             hosts = view.hosts_of(self._key_range)
             if not hosts:
+                if view.hosts.get(self._key_range):  # The holder of the last copy is silent.
+                    yield Until(lambda: False, HOLD_S)
                 yield from registration.renew(self._key_range)
                 continue
             header = {
@@ -352,7 +466,9 @@ class ServerClient:
             reply = yield from registration.call(hosts[0], message, view.reply_s + HOLD_S)
             if reply is None:
                 continue
-            if reply.kind == "wait":  # The message has arrived, so only its answer is still needed.
+            if reply.kind == "wait" or (
+                reply.kind == "rolled back" and kind == "update"
+            ):  # The message has arrived, so only its answer is still needed.
                 request = Message("next")
             elif reply.kind == "unknown":
                 yield from registration.renew()

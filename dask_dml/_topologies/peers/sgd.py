@@ -18,9 +18,9 @@ from typing import Any
 import numpy as np
 
 from dask_dml._engine.sgd.local_sgd import DescentState, LocalSGD, LocalSteps, StepSums
-from dask_dml._topologies.membership import Program, Registration, Responder
+from dask_dml._topologies.membership import OnBlock, Program, Registration, Responder
 from dask_dml._topologies.peers.gossip import Exchange, Gossip, run_gossip
-from dask_dml._topologies.sgd_steps import take_steps
+from dask_dml._topologies.sgd_steps import check_steps
 from dask_dml._topologies.topology import Grouping, Mixing, count_mixings
 from dask_dml._transport.message import Message
 from dask_dml._transport.rendezvous import Peer
@@ -104,11 +104,14 @@ class _DescendingPeer:
 
     def _sum_blocks(self, query: LocalSteps, peer: Peer) -> Program[Array]:
         """Run SGD on this peer's blocks, and return the fields of their `StepSums` as a vector."""
-        total: Array | float = 0.0
+        total: StepSums | None = None
         for block in sorted(peer.blocks):
-            sums = yield from take_steps(query, block, peer.worker)
-            total = total + np.concatenate([[sums.n_rows], sums.losses, sums.state.ravel()])
-        return np.asarray(total)
+            sums = yield OnBlock(block, query)
+            check_steps(query, sums, block, peer.worker)
+            total = sums if total is None else total + sums
+        assert total is not None
+        mean_state = query.average(total) if total.n_rows else query.state
+        return np.concatenate([[total.n_rows], total.losses, total.n_rows * mean_state.ravel()])
 
     def _advance(self, query: LocalSteps, peer_mean: Array) -> None:
         """Update the state, given the mean over all peers of the vectors from `_sum_blocks`."""

@@ -71,7 +71,8 @@ class AsynchronousFit:
     what = "asynchronous gradients of blocks"
 
     def programs(self, registration: Registration) -> tuple[Responder, Program[Message]]:
-        return ServerHost(registration, AsynchronousState(self)).handle, self._train(registration)
+        host = ServerHost(registration, lambda: AsynchronousState(self))
+        return host.handle, self._train(registration)
 
     def _train(self, registration: Registration) -> Program[Message]:
         """Report the gradients of this worker's blocks to the server until the fit ends."""

@@ -38,6 +38,7 @@ from dask_dml._numerics.matrix.kernels.simd import (
 )
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.step_rule import (
+    CONSTANT,
     HINGE,
     HUBER,
     INSENSITIVE,
@@ -90,6 +91,7 @@ def _step_types(value_dtype: DTypeLike, index_dtype: DTypeLike) -> tuple[Any, ..
         types.float64,  # pace
         writable(3),  # state
         writable(2),  # losses
+        writable(1),  # rate_sums
     )
 
 
@@ -254,12 +256,14 @@ def run_steps(
     pace: float,
     state: Array,
     losses: Array,
+    rate_sums: Array,
 ) -> None:
     """Take one step per mini-batch of the rows, updating `state` in place.
 
     `clock` is the global step count at the first step, and determines the learning rate. It
     advances by `pace` per step, to include the steps that other blocks take in parallel. `losses`
-    gets each output's total loss, without weights in its first row and with them in its second. See
+    gets each output's total loss, without weights in its first row and with them in its second.
+    `rate_sums` gets the sum of the scheduled learning rates, and that of the raised ones. See
     `LinearSteps` for the other arguments.
 
     This is one long function because moving parts of it into helpers makes the steps slower.
@@ -296,14 +300,17 @@ def run_steps(
         if rule.schedule == OPTIMAL:
             # This is scikit-learn's ``1 / (alpha * (t0 + t - 1))``, with ``t0 = alpha**-0.75``.
             eta = rule.eta_factor / (rule.alpha**0.25 + rule.alpha * (clock - 1.0))
+            eta = min(eta, rule.eta_factor * rule.max_eta)
         elif rule.schedule == INVERSE:
             eta = rule.eta_factor * rule.eta * exp(-rule.power * log(clock))
+        rate_sums[0] += rule.eta if rule.schedule == CONSTANT else eta / rule.eta_factor
         if rule.schedule < PASSIVE:  # not one of the passive-aggressive schedules
             # Blocks that run in parallel need larger steps to make as much progress as they would
             # one after another. Averaging over the blocks cancels the extra noise. The raised rate
             # is limited to ``1 / (curvature * t)``, for the block's own ``t = clock / pace`` steps.
             sequential_eta = pace * eta / rule.eta_factor
             eta = max(eta, min(sequential_eta, pace / (rule.curvature * clock), rule.safe_eta))
+        rate_sums[1] += eta
 
         # 1. For each row and output, compute the multiple of the row to add to `theta`.
         for at in range(start, stop):

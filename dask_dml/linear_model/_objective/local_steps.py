@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -15,8 +15,10 @@ from dask_dml._engine.data_summary import TARGET, DataSummary, EncodedBlock, Enc
 from dask_dml._engine.query import Block, Query
 from dask_dml._engine.sgd.local_sgd import LocalSteps, StepSums
 from dask_dml._engine.sgd.shortfall import MAX_WHITENED, whiten
+from dask_dml._engine.working_set import get_working_set, select_used_columns
 from dask_dml._numerics.matrix.block_format import BlockFormat
 from dask_dml._numerics.matrix.categorical import expand_codes
+from dask_dml._numerics.matrix.keyed import KeyedValues, Keys
 from dask_dml._numerics.matrix.operations import BlockMatrix, as_csr, as_dense
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.step_rule import StepRule
@@ -26,6 +28,15 @@ if TYPE_CHECKING:
 
 _SAMPLED_ROWS = 2_000
 _UNWEIGHTED, _WEIGHTED = range(2)  # the rows of the kernel's losses
+
+
+class Walk(NamedTuple):
+    """Where a block's steps of one round have led."""
+
+    state: Array
+    losses: Array  # the mean of each output
+    length: float  # the sum of the learning rates
+    sequential_length: float  # that sum if the steps of all blocks were taken one after another
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -62,18 +73,26 @@ class LinearSteps(LocalSteps):
         return self.rule.penalty(parameters)
 
     def __call__(self, block: Block) -> StepSums:
-        """Take this block's steps. Return its new state and mean losses, times its row count.
+        """Take this block's steps. Return its new state and mean losses, times its row count."""
+        encoded = EncodedBlock(block.X, *block.kept[TARGET])
+        n_rows = len(encoded.target)
+        walk = self.walk(encoded, self.schedule.select_rows(block.number, n_rows, self.part))
+        return StepSums(n_rows, n_rows * walk.state, n_rows * walk.losses)
+
+    def walk(self, encoded: EncodedBlock, order: NDArray[np.int64]) -> Walk:
+        """Take steps on the rows in ``order``.
 
         The losses are those of the validation rows if rows are set aside, and otherwise those seen
         during the steps.
         """
-        encoded = EncodedBlock(block.X, *block.kept[TARGET])
         n_rows = len(encoded.target)
-        order = self.schedule.select_rows(block.number, n_rows, self.part)
         state = self.state.copy()
         rate_factor = self.schedule.compute_rate_factor(n_rows, self.part)
         rule = self.rule._replace(eta=self.eta, eta_factor=rate_factor)
         n_batches = max(math.ceil(len(order) / rule.batch_size), 1)
+        # Every block advances the global step count from `start` to `stop`.
+        pace = (self.stop - self.start) / n_batches
+        rate_sums = np.zeros(2)
         losses = _run_kernel(
             rule,
             encoded,
@@ -81,8 +100,8 @@ class LinearSteps(LocalSteps):
             order=order,
             state=state,
             clock=self.start,
-            # Every block advances the global step count from `start` to `stop`.
-            pace=(self.stop - self.start) / n_batches,
+            pace=pace,
+            rate_sums=rate_sums,
         )
         n_measured = len(order)
         if self.has_validation:
@@ -93,7 +112,8 @@ class LinearSteps(LocalSteps):
             )
         # As in scikit-learn, the stopping rule ignores the weights.
         mean_losses = losses[_UNWEIGHTED] / max(n_measured, 1)
-        return StepSums(n_rows, n_rows * state, n_rows * mean_losses)
+        scheduled_sum, raised_sum = rate_sums.tolist()
+        return Walk(state, mean_losses, length=raised_sum, sequential_length=pace * scheduled_sum)
 
 
 @dataclass(frozen=True, eq=False)
@@ -107,15 +127,16 @@ class SumLosses(EncodedQuery[Array]):
     what = "true loss"
     is_aggregate = True
 
-    def evaluate(self, block: EncodedBlock) -> Array:
+    def __call__(self, block: Block) -> Array:
         """Return the block's total weighted loss at each of `points`."""
         # The SGD kernel computes the losses, with a rule that takes no steps.
         rule = self.rule.for_loss_only()
-        order = np.arange(len(block.target))
+        encoded, terms = open_block(block)
+        order = np.arange(len(encoded.target))
         totals = []
         for point in self.points:
-            state = point[None].copy()
-            losses = _run_kernel(rule, block, self.class_weight, order=order, state=state)
+            state = point[None].take(terms, axis=2)
+            losses = _run_kernel(rule, encoded, self.class_weight, order=order, state=state)
             totals.append(losses[_WEIGHTED].sum())
         return np.array(totals)
 
@@ -131,17 +152,22 @@ class SumGradients(EncodedQuery[Any]):
     what = "true loss and gradient"
     is_aggregate = True
 
-    def evaluate(self, block: EncodedBlock) -> tuple[float, Array]:
-        n_rows = max(len(block.target), 1)
+    def __call__(self, block: Block) -> tuple[float, Array | KeyedValues]:
+        encoded, terms = open_block(block)
+        n_rows = max(len(encoded.target), 1)
         # The SGD kernel subtracts `eta` times a batch's mean gradient. With one batch of all rows
         # and ``eta = n_rows``, that is the sum of their gradients.
         rule = self.rule.for_loss_only()._replace(eta=float(n_rows), batch_size=n_rows)
-        state = self.point[None].copy()
+        point = self.point.take(terms, axis=1)
+        state = point[None].copy()
         losses = _run_kernel(
-            rule, block, self.class_weight, order=np.arange(len(block.target)), state=state
+            rule, encoded, self.class_weight, order=np.arange(len(encoded.target)), state=state
         )
-        gradient_sum = self.point - state[0]  # The kernel has moved `state` in place.
-        return float(losses[_WEIGHTED].sum()), gradient_sum
+        gradient_sum = point - state[0]  # The kernel has moved `state` in place.
+        loss_sum = float(losses[_WEIGHTED].sum())
+        if get_working_set(block) is None:
+            return loss_sum, gradient_sum
+        return loss_sum, KeyedValues(terms, gradient_sum)
 
 
 @dataclass(frozen=True, eq=False)
@@ -152,7 +178,7 @@ class SampleGram(Query[Array]):
     has_intercept: bool
 
     what = "correlations of the features"
-    reads = frozenset({"X"})
+    reads = frozenset({"X", "kept"})
     is_aggregate = True
 
     def needed_blocks(self) -> list[int]:
@@ -162,7 +188,8 @@ class SampleGram(Query[Array]):
         """Return the Gram matrix of evenly spaced rows of the block, with the intercept last."""
         n_rows = block.X.shape[0]
         rows = np.arange(0, n_rows, math.ceil(n_rows / _SAMPLED_ROWS))
-        X = as_csr(block.X) if issparse(block.X) else block.X
+        X = select_used_columns(block)
+        X = as_csr(X) if issparse(X) else X
         features = np.asarray(as_dense(expand_codes(X[rows])), np.float64)
         intercept_column = np.full(len(rows), 1.0 if self.has_intercept else 0.0)
         design = np.column_stack([features, intercept_column])
@@ -183,6 +210,8 @@ class LinearObjective:
         """Return the objective, which is a mean over the outputs, and its gradient."""
         n_outputs = len(point)
         loss_sum, gradient = self.run_query(SumGradients(self.rule, self.class_weight, point))
+        if isinstance(gradient, KeyedValues):
+            gradient = gradient.to_array(point.shape[1])
         gradient = gradient / self.summary.n_rows + self.rule.differentiate_penalty(point)
         return self._compute_objective(loss_sum, point), gradient / n_outputs
 
@@ -215,6 +244,14 @@ class LinearObjective:
         return float(loss_sum / self.summary.n_rows + self.rule.penalty(point).sum()) / len(point)
 
 
+def open_block(block: Block) -> tuple[EncodedBlock, Keys]:
+    """Return a block's rows, and the model's terms for their columns and for the intercept."""
+    own = get_working_set(block)
+    if own is None:
+        return EncodedBlock(block.X, *block.kept[TARGET]), np.arange(block.X.shape[1] + 1)
+    return EncodedBlock(own.X, *block.kept[TARGET]), own.list_terms(own.n_used + 1)
+
+
 def _run_kernel(
     rule: StepRule,
     block: EncodedBlock,
@@ -224,6 +261,7 @@ def _run_kernel(
     state: Array,
     clock: float = 1.0,
     pace: float = 1.0,
+    rate_sums: Array | None = None,
 ) -> Array:
     """Run SGD over the rows in `order`, updating `state` in place, and return the total losses.
 
@@ -239,7 +277,8 @@ def _run_kernel(
     losses = np.zeros((2, state.shape[1]))
     take_steps = run_steps.variant(data.dtype, indices.dtype)
     rows = StepRows(data, indices, indptr, weight=weight, order=order, target=target)
-    take_steps(rule, rows, class_weight, clock, pace, state, losses)
+    rate_sums = np.zeros(2) if rate_sums is None else rate_sums
+    take_steps(rule, rows, class_weight, clock, pace, state, losses, rate_sums)
     return losses
 
 

@@ -59,6 +59,7 @@ class StepRule(NamedTuple):
     average_from: float  # step number at which averaging starts; 0 disables averaging
     batch_size: int
     eta_factor: float = 1.0  # multiplies the rate; see `BlockSchedule.compute_rate_factor`
+    max_eta: float = math.inf  # limits the first steps of the "optimal" schedule
 
     @property
     def is_averaged(self) -> bool:
@@ -88,11 +89,13 @@ class StepRule(NamedTuple):
             return np.asarray(theta_sum / n_averaged)
         return np.asarray(state[0])
 
-    def penalty(self, theta: Array) -> Array:
-        """Compute the penalty of each output, shape (K,)."""
+    def penalty(self, theta: Array, factors: Array | float = 1.0) -> Array:
+        """Compute the penalty of each output, shape (K,). Each feature may have a factor."""
         coef = theta[:, :-1]
-        squares = 0.5 * self.strength * np.square(coef).sum(axis=1)
-        return np.asarray(squares + self.absolute * np.abs(coef).sum(axis=1))
+        penalty = 0.5 * self.strength * (factors * np.square(coef)).sum(axis=1)
+        if self.absolute:
+            penalty += self.absolute * (factors * np.abs(coef)).sum(axis=1)
+        return np.asarray(penalty)
 
     def differentiate_penalty(self, theta: Array) -> Array:
         """Compute a subgradient of each output's penalty, with the shape of `theta`."""

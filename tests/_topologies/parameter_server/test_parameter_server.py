@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from dask_dml._topologies.membership import RENDEZVOUS, Registration, Spawn, Until
-from dask_dml._topologies.parameter_server.server import ServerHost
+from dask_dml._topologies.parameter_server.server import RangeState, ServerHost
 from dask_dml._transport.message import Message
 from dask_dml._transport.rendezvous import Rendezvous
 
 
-class Silent:
+class Silent(RangeState):
     """State that takes every update and never ends."""
 
     result = None
@@ -19,8 +19,8 @@ class Silent:
     def is_ready(self, member):
         return self.result is not None
 
-    def log_sweeps(self, log):
-        pass
+    def answer(self, message):
+        return Message("task")
 
     def save(self):
         return Message("state")
@@ -48,7 +48,7 @@ def test_a_primary_gives_up_a_replica_that_has_left_with_the_result():
     members = [Registration("worker", f"address {n}", (n,)) for n in range(2)]
     for member in (*members, members[0]):
         play(member.join() if member.number < 0 else member.renew(), directory)
-    host = ServerHost(members[0], Silent())
+    host = ServerHost(members[0], Silent)
     play(members[1].finish(Message("result")), directory)
     update = Message("update", {"member": 0, "generation": members[0].view.generation})
     play(host.handle(update), directory)  # asks the replica
@@ -60,7 +60,7 @@ def test_a_peer_that_waits_hears_of_a_result_only_when_the_rendezvous_has_it():
     state = Silent()
     member = Registration("worker", "address", (0,))
     play(member.join(), directory)
-    host = ServerHost(member, state)
+    host = ServerHost(member, lambda: state)
 
     def end(condition):
         state.result = Message("finished")
@@ -77,7 +77,7 @@ def test_a_primary_that_waits_finds_out_that_others_have_replaced_it():
     members = [Registration("worker", f"address {n}", (n,)) for n in range(3)]
     for member in members:
         play(member.join(), directory)
-    host = ServerHost(members[0], Silent())
+    host = ServerHost(members[0], Silent)
     play(members[0].renew(), directory)
     request = Message("next", {"member": 0, "generation": members[0].view.generation})
     play(members[1].call(members[1].view.peers[0], Message("next")), directory)

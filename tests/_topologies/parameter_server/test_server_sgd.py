@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import random
-from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -12,10 +11,11 @@ from support.queries import encoded_block
 from support.simulation.training import SimulatedTraining
 from support.tiers import soak
 
-from dask_dml._engine.data_summary import EncodeTarget
 from dask_dml._engine.sgd.local_sgd import DescentProgress, LocalSGD
 from dask_dml._engine.sgd.schedule import BlockSchedule
+from dask_dml._topologies.parameter_server.ranges import ServerLayout
 from dask_dml._topologies.parameter_server.sgd import AsynchronousDescent
+from dask_dml._transport.message import Message
 from dask_dml.linear_model import LogisticRegression
 from dask_dml.linear_model._objective.local_steps import LinearSteps
 from dask_dml.linear_model._objective.step_rule import LOG, OPTIMAL, StepRule
@@ -66,12 +66,11 @@ class Rows:
         schedule = BlockSchedule((N_ROWS // N_BLOCKS,) * N_BLOCKS, batch_size=1, seed=seed)
         query = LinearSteps(schedule=schedule, state=state, rule=RULE, class_weight=np.ones((1, 2)))
         progress = DescentProgress(tol=-math.inf, max_iter=max_iter, eta=RULE.eta)
-        shares = np.full(N_BLOCKS, 1.0 / N_BLOCKS)
-        local = LocalSGD(query=query, progress=progress, block_steps=(EncodeTarget(),))
-        descent = AsynchronousDescent(local, shares)
+        descent = LocalSGD(query=query, progress=progress)
+        layout = ServerLayout.of(descent, fit.pop("n_ranges", 1), fit.pop("staleness", None))
         assigned = np.split(np.arange(N_BLOCKS), 4)
         run = SimulatedTraining(
-            replace(descent, **fit),
+            AsynchronousDescent(layout, **fit),
             self.blocks,
             [own.tolist() for own in assigned],
             block_s,
@@ -80,10 +79,10 @@ class Rows:
         )
         lose_datagrams(run.network, loss, seed)
         run.strike(seed, strikes, 1.0)
-        result = run.play()
-        return self.objective(
-            result.arrays["point"][0, 0]
-        ) / self.least - 1.0, run.network.clock.now_s
+        run.play()
+        snapshot = run.network.directory.handle(Message("snapshot", {"known_number": -1}))
+        parameters, _ = layout.assemble(snapshot.arrays)
+        return self.objective(parameters[0, 0]) / self.least - 1.0, run.network.clock.now_s
 
 
 def lose_datagrams(network, share, seed):
@@ -141,7 +140,7 @@ def test_peers_that_are_killed_or_stopped_do_no_harm(rows, has_datagrams, n_sche
 def test_key_ranges_have_hosts_of_their_own_that_may_be_lost(rows):
     for seed in range(10):
         faults = {"seed": seed, "strikes": seed % 5, "is_quantized": seed % 2 == 1}
-        assert rows.play(**faults, max_range_size=2)[0] < 1e-3, seed
+        assert rows.play(**faults, n_ranges=3)[0] < 1e-3, seed
 
 
 @pytest.mark.slow
