@@ -8,7 +8,6 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
 from operator import add
 from typing import Any, NamedTuple, NoReturn, Self, TypeVar
 
@@ -22,7 +21,7 @@ from dask_dml._engine.query import Block, Query, Step
 from dask_dml._engine.sums import Summable
 from dask_dml._engine.working_set import select_used_columns
 from dask_dml._numerics.matrix.categorical import CategoricalBlock, expand_codes
-from dask_dml._numerics.matrix.keyed import Keys, drop_empty_columns, merge_keys, spread
+from dask_dml._numerics.matrix.keyed import Keys, drop_empty_columns, merge_keys
 from dask_dml._numerics.matrix.operations import BlockMatrix, describe_defect, longest_row
 from dask_dml._numerics.matrix.statistics import ColumnStatistics, Moments, compute_moments
 from dask_dml._partitions.values.targets import TEXT_ADVICE, TargetKind, read_weights
@@ -198,32 +197,42 @@ class DataSummary:
     # If the empty columns of sparse data are left out: those that the arrays above describe.
     columns: Keys | None = None
 
-    def __add__(self, other: Self) -> Self:
-        if self.columns is None or other.columns is None:
-            return self._add_aligned(other)
-        columns, own_positions, other_positions = merge_keys(self.columns, other.columns)
-        own = self._spread(columns, own_positions)
-        return own._add_aligned(other._spread(columns, other_positions))
-
-    def _spread(self, columns: Keys, positions: Keys) -> Self:
-        """Describe more columns, which are empty. The present ones move to ``positions``."""
-        widen = partial(spread, keys=positions, width=len(columns))
-        moments = self.feature_moments
+    def _add_features(self, other: Self) -> Self:
+        """Return a copy whose statistics of the features cover the other's rows too."""
+        if self.columns is not None and other.columns is not None:
+            columns, own_positions, other_positions = merge_keys(self.columns, other.columns)
+            return self._pool_features(columns, [(self, own_positions), (other, other_positions)])
         return replace(
             self,
-            feature_moments=Moments(moments.weight, widen(moments.mean), widen(moments.scatter)),
-            lower=widen(self.lower, fill=0.0 if self.n_rows else math.inf),
-            upper=widen(self.upper, fill=0.0 if self.n_rows else -math.inf),
-            columns=columns,
+            feature_moments=self.feature_moments + other.feature_moments,
+            lower=np.minimum(self.lower, other.lower),
+            upper=np.maximum(self.upper, other.upper),
         )
+
+    def _pool_features(self, columns: Keys, parts: Sequence[tuple[Self, Keys]]) -> Self:
+        """Describe ``columns`` from summaries, each with the positions of its own among them."""
+        from dask_dml._numerics.matrix.kernels.keys import add_statistics
+
+        total = np.zeros((4, len(columns)))
+        weight = 0.0
+        n_rows = 0
+        for part, positions in parts:
+            if part.n_rows:
+                arrays = part.mean, part.feature_moments.scatter, part.lower, part.upper
+                add_statistics(positions, *arrays, part.weight, weight, n_rows > 0, total)
+            weight += part.weight
+            n_rows += part.n_rows
+        mean, scatter, lower, upper = total
+        moments = Moments(weight, mean, scatter)
+        return replace(self, feature_moments=moments, lower=lower, upper=upper, columns=columns)
 
     def _including(self, columns: Keys) -> Self:
         """Describe these columns too, even if they are empty."""
         assert self.columns is not None
         union, positions, _ = merge_keys(self.columns, columns)
-        return self._spread(union, positions)
+        return self._pool_features(union, [(self, positions)])
 
-    def _add_aligned(self, other: Self) -> Self:
+    def __add__(self, other: Self) -> Self:
         classes = np.union1d(self.classes, other.classes)
 
         def add_by_class(mine: Array, theirs: Array) -> Array:
@@ -233,14 +242,11 @@ class DataSummary:
             return total
 
         return replace(
-            self,
+            self._add_features(other),
             n_rows=self.n_rows + other.n_rows,
-            feature_moments=self.feature_moments + other.feature_moments,
             target_moments=self.target_moments + other.target_moments,
             class_runs=self.class_runs + other.class_runs,
             row_chunks=self.row_chunks + other.row_chunks,
-            lower=np.minimum(self.lower, other.lower),
-            upper=np.maximum(self.upper, other.upper),
             classes=classes,
             class_rows=add_by_class(self.class_rows, other.class_rows),
             class_weight=add_by_class(self.class_weight, other.class_weight),

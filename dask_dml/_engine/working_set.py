@@ -10,12 +10,20 @@ See Li et al. 2014, "Scaling distributed machine learning with the parameter ser
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
+from functools import cached_property
 
 import numpy as np
 
 from dask_dml._engine.query import Block, Step
-from dask_dml._numerics.matrix.keyed import Keys, drop_empty_columns, merge_keys, spread_columns
+from dask_dml._numerics.matrix.keyed import (
+    Keys,
+    PackedKeys,
+    drop_empty_columns,
+    merge_keys,
+    spread_columns,
+    unpack_keys,
+)
 from dask_dml._numerics.matrix.operations import BlockMatrix, Csr
 from dask_dml.errors import DataError
 
@@ -43,28 +51,30 @@ class WorkingSet:
 class RenumberColumns(Step):
     """Computes a block's `WorkingSet`."""
 
-    used: Keys
+    used: PackedKeys
     # By block: columns to include although the block has no values in them.
-    adopted: Mapping[int, Keys] = field(default_factory=dict)
+    adopted: Mapping[int, PackedKeys] = field(default_factory=dict)
 
     name = _NAME
     reads = frozenset({"X"})
 
-    def for_block(self, number: int) -> RenumberColumns:
-        return self if number in self.adopted else replace(self, adopted={})
+    @cached_property
+    def _unpacked(self) -> Keys:
+        return unpack_keys(self.used)
 
     def __call__(self, block: Block) -> WorkingSet:
         columns, X = drop_empty_columns(block.X)
         if block.number in self.adopted:
-            columns, positions, _ = merge_keys(columns, self.adopted[block.number])
+            columns, positions, _ = merge_keys(columns, unpack_keys(self.adopted[block.number]))
             X = spread_columns(X, positions, len(columns))
-        keys = np.searchsorted(self.used, columns)
-        if not np.array_equal(self.used.take(keys, mode="clip"), columns):
+        used = self._unpacked
+        keys = np.searchsorted(used, columns)
+        if not np.array_equal(used.take(keys, mode="clip"), columns):
             raise DataError(
                 f"X has values in other columns of block {block.number} than when it was first "
                 "read: persist it or write it to a dataset, so that it cannot change during the fit"
             )
-        return WorkingSet(X, keys, len(self.used))
+        return WorkingSet(X, keys, len(used))
 
 
 def get_working_set(block: Block) -> WorkingSet | None:

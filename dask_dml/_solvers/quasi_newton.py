@@ -110,7 +110,8 @@ def max_pairs(n_coordinates: int) -> int:
 
 def append_latest(history: Array, latest: Array) -> Array:
     """Append a row to an (m, d) history, and drop the oldest row if the memory is full."""
-    return np.vstack([history, latest])[-max_pairs(len(latest)) :]
+    n_kept = max_pairs(len(latest)) - 1
+    return np.vstack([history[-n_kept:], latest])
 
 
 @dataclass(frozen=True, kw_only=True)

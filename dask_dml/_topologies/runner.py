@@ -195,6 +195,9 @@ class PeerRunner:
         finally:
             self._has_ended.set()
             self._transport.close()
+            # The transport refers back to this object, so these would wait for the collector.
+            self._blocks = {}
+            self._request_handler = None
 
     def _abort(self, error: Exception) -> None:
         """Make the training loop raise an error at its next step."""
@@ -243,7 +246,7 @@ class PeerRunner:
             address=self._transport.address,
             worker=self._worker,
             sent_s=time.perf_counter(),
-            steps=self._n_steps / len(self._blocks),
+            steps=self._n_steps / len(self._registration.blocks),
             is_computing=self._is_computing,
             busy_s=self.busy_s,
             nbytes=self.nbytes,
@@ -257,9 +260,10 @@ class PeerRunner:
 
     def handle_message(self, message: Message) -> Message:
         """Handle a message from another peer and return the reply."""
-        if self._request_handler is None:  # Training has not begun, so the sender has to retry.
+        respond = self._request_handler
+        if respond is None:  # Training is not under way, so the sender has to retry.
             return Message("moved")
-        return self._run_secondary(self._request_handler(message))
+        return self._run_secondary(respond(message))
 
     def _run_secondary(self, program: Program[T]) -> T | Message:
         """Run a request handler or background generator, and return its result.

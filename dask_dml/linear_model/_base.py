@@ -20,7 +20,7 @@ from dask_dml._engine.solver import BIASED, CONVERGED, STALLED, VANISHED
 from dask_dml._engine.working_set import RenumberColumns
 from dask_dml._inputs.rows import open_rows
 from dask_dml._numerics.matrix.block_format import BlockFormat
-from dask_dml._numerics.matrix.keyed import spread
+from dask_dml._numerics.matrix.keyed import pack_keys, spread
 from dask_dml._partitions.block_source import Source
 from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.runtime import Arrange, ColumnRequest
@@ -290,7 +290,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         sample_fraction = self._choose_sample_fraction(source) if is_sampled else 0.0
         summary_round = self._summarize_for_solver(run, sample_fraction)
         if (used := summary_round.total.columns) is not None:
-            run.executor.derive(RenumberColumns(used))
+            run.executor.derive(RenumberColumns(pack_keys(used)))
             run = replace(run, executor=WorkingSetSums(run.executor, summary_round.total))
 
         passes = 1.0  # that of the data summary

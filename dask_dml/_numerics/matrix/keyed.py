@@ -38,10 +38,11 @@ class KeyedValues:
 
     def take(self, keys: Keys) -> Array:
         """Return the values at any keys."""
+        if not len(self.keys):
+            return np.zeros((*self.values.shape[:-1], len(keys)))
         positions = np.searchsorted(self.keys, keys)
-        in_bounds = np.flatnonzero(positions < len(self.keys))
-        matches = in_bounds[self.keys[positions[in_bounds]] == keys[in_bounds]]
-        return spread(self.values.take(positions[matches], axis=-1), matches, len(keys))
+        values = self.values.take(positions, axis=-1, mode="clip")
+        return np.where(self.keys.take(positions, mode="clip") == keys, values, 0.0)
 
     def to_array(self, width: int) -> Array:
         """Return the whole array, with its zeros."""
@@ -62,13 +63,14 @@ def _unpickle(packed: PackedKeys, values: Array) -> KeyedValues:
 
 def pack_keys(keys: Keys) -> PackedKeys:
     """Return the gaps between keys, which usually take one or two bytes each."""
-    gaps = np.diff(keys, prepend=0)
+    gaps = np.ediff1d(keys, to_begin=keys[:1])
     return gaps.astype(np.min_scalar_type(gaps.max(initial=0)))
 
 
 def unpack_keys(packed: PackedKeys) -> Keys:
     """Undo `pack_keys`."""
-    return np.cumsum(packed, dtype=np.int64)
+    keys = packed.astype(np.int64)
+    return np.cumsum(keys, out=keys)
 
 
 def spread(values: Array, keys: Keys, width: int, fill: float = 0.0) -> Array:
@@ -82,7 +84,7 @@ def spread(values: Array, keys: Keys, width: int, fill: float = 0.0) -> Array:
 def add_at(total: Array, keys: Keys, values: Array) -> None:
     """Add ``values`` to ``total[..., keys]`` in place."""
     for row in np.ndindex(values.shape[:-1]):
-        total[row][keys] += values[row]
+        np.add.at(total[row], keys, values[row])
 
 
 def merge_keys(left: Keys, right: Keys) -> tuple[Keys, Keys, Keys]:
@@ -104,16 +106,15 @@ def drop_empty_columns(X: BlockMatrix) -> tuple[Keys, Csr]:
 
     Its indices must be in bounds. The result shares its values with X, if that is canonical.
     """
-    from dask_dml._numerics.matrix.kernels.keys import WORD_BITS, mark_columns, rank_columns
+    from dask_dml._numerics.matrix.kernels.keys import WORD_BITS, list_columns, rank_columns
 
     rows = as_csr(X)
     indices = rows.indices[: rows.nnz]
-    words = np.zeros(rows.shape[1] // WORD_BITS + 1, np.int64)
-    ranks = np.zeros(len(words) + 1, np.int64)
-    mark_columns.variant(indices.dtype)(indices, words, ranks)
+    words = np.zeros(rows.shape[1] // WORD_BITS + 2, np.int64)
     positions = np.empty_like(indices)
-    columns = np.empty(ranks[-1], np.int64)
-    rank_columns.variant(indices.dtype)(indices, words, ranks, positions, columns)
+    rank_columns.variant(indices.dtype)(indices, words, positions)
+    columns = np.empty(words[-1] >> WORD_BITS, np.int64)
+    list_columns(words, columns)
     return columns, _replace_indices(rows, positions, len(columns))
 
 

@@ -8,6 +8,7 @@ squared loss, its gradient and its Hessian follow for any coefficients, without 
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Self
 
@@ -194,28 +195,30 @@ class LinearDataSummary(DataSummary):
     # Reveals the one-hot groups of sparse or categorical data; see `compute_predecessors`.
     predecessors: NDArray[np.intp] | None = None
 
-    def _spread(self, columns: Keys, positions: Keys) -> Self:
-        summary = super()._spread(columns, positions)
+    def _add_features(self, other: Self) -> Self:
+        summary = super()._add_features(other)
+        if self.predecessors is None or other.predecessors is None:
+            return replace(summary, predecessors=None)
+        if self.columns is not None:  # see `_pool_features`
+            return summary
+        return replace(summary, predecessors=np.maximum(self.predecessors, other.predecessors))
+
+    def _pool_features(self, columns: Keys, parts: Sequence[tuple[Self, Keys]]) -> Self:
+        summary = super()._pool_features(columns, parts)
         if self.predecessors is None:
             return summary
         predecessors = np.full(len(columns), NO_COLUMN)
-        # The extra last entry maps `NO_COLUMN`, which is -1, to itself.
-        predecessors[positions] = np.append(positions, NO_COLUMN)[self.predecessors]
+        for part, positions in parts:
+            # The extra last entry maps `NO_COLUMN`, which is -1, to itself.
+            moved = np.append(positions, NO_COLUMN)[part.predecessors]
+            np.maximum.at(predecessors, positions, moved)
         return replace(summary, predecessors=predecessors)
 
-    def _add_aligned(self, other: Self) -> Self:
+    def __add__(self, other: Self) -> Self:
         moments = None
         if self.moments is not None and other.moments is not None:
             moments = self.moments + other.moments
-        predecessors = None
-        if self.predecessors is not None and other.predecessors is not None:
-            predecessors = np.maximum(self.predecessors, other.predecessors)
-        return replace(
-            super()._add_aligned(other),
-            sample=self.sample + other.sample,
-            moments=moments,
-            predecessors=predecessors,
-        )
+        return replace(super().__add__(other), sample=self.sample + other.sample, moments=moments)
 
     def split_targets(self) -> list[Self]:
         summaries = super().split_targets()

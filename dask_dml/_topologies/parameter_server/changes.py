@@ -3,7 +3,7 @@
 A change is a dict of arrays. "change" has the shape (S, K, m) of `LocalSteps.state`, and the packed
 "keys" say to which m columns of a range it applies. Without them, it applies to all.
 
-Each datagram has its own values and their positions, so it is of use whatever happens to the others.
+Each datagram has its own values and their positions, so it depends on no other one.
 A request over TCP then commits those that have arrived, and brings along the others.
 """
 

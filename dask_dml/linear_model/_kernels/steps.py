@@ -4,6 +4,7 @@ The coefficients are stored as ``scale * theta``, so the L2 penalty costs one mu
 step. A step on sparse rows touches only the columns with stored values, and the other columns are
 updated lazily. A column's L1 penalty is applied when a row next touches it. For averaged SGD, each
 coefficient's sum over all steps is reconstructed later from the changes made to that coefficient.
+Column indices are cast to unsigned integers, which spares numba's check for negative indices.
 
 See Tsuruoka, Tsujii & Ananiadou 2009 for the cumulative L1 penalty.
 """
@@ -154,7 +155,7 @@ def _dot(
     at = first
     if len(indices):
         for at in range(first, last):
-            sum_ += np.float64(data[at]) * theta[k, indices[at]]
+            sum_ += np.float64(data[at]) * theta[np.uint64(k), np.uint64(indices[at])]
         return sum_
     # A dense row is read one SIMD vector at a time, and its remainder value by value.
     offset = k * theta.shape[1] - first  # from an index of `data` to a flat index of `theta`
@@ -185,7 +186,7 @@ def _add(
     at = first
     if len(indices):
         for at in range(first, last):
-            theta[k, indices[at]] += factor * np.float64(data[at])
+            theta[np.uint64(k), np.uint64(indices[at])] += factor * np.float64(data[at])
         return
     # A dense row is added one SIMD vector at a time, and its remainder value by value.
     offset = k * theta.shape[1] - first  # from an index of `data` to a flat index of `theta`
@@ -322,6 +323,12 @@ def run_steps(
                 # The CPU cannot predict shuffled rows, so load a later one into its cache.
                 for entry in range(ahead, ahead + n_columns + line_values - 1, line_values):
                     prefetch(data, entry)
+            if not is_dense and at + 2 * _ROWS_AHEAD < len(order):
+                prefetch(indptr, order[at + 2 * _ROWS_AHEAD])
+                ahead = order[at + _ROWS_AHEAD]
+                for entry in range(indptr[ahead], indptr[ahead + 1] + line_values - 1, line_values):
+                    prefetch(data, entry)
+                    prefetch(indices, entry)
             if len(l1_applied):
                 for entry in range(first, last):
                     j = entry - first if is_dense else np.int64(indices[entry])

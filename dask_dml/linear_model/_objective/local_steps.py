@@ -135,7 +135,7 @@ class SumLosses(EncodedQuery[Array]):
         order = np.arange(len(encoded.target))
         totals = []
         for point in self.points:
-            state = point[None].take(terms, axis=2)
+            state = point[None].take(terms, axis=2).astype(np.float64, copy=False)
             losses = _run_kernel(rule, encoded, self.class_weight, order=order, state=state)
             totals.append(losses[_WEIGHTED].sum())
         return np.array(totals)
@@ -216,7 +216,10 @@ class LinearObjective:
         return self._compute_objective(loss_sum, point), gradient / n_outputs
 
     def evaluate(self, points: Sequence[Array]) -> Array:
-        losses = self.run_query(SumLosses(self.rule, self.class_weight, points))
+        # The points of a sparse model may be large, and are compared to a few digits only.
+        dtype = np.float64 if self.summary.columns is None else np.float32
+        sent: list[Any] = [point.astype(dtype, copy=False) for point in points]
+        losses = self.run_query(SumLosses(self.rule, self.class_weight, sent))
         return np.array(list(map(self._compute_objective, losses, points)))
 
     def list_directions(self, point: Array, gradient: Array) -> list[Array]:

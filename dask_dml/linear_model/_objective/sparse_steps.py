@@ -12,19 +12,18 @@ A key's *coverage* is the fraction of the rows that are in blocks with that key.
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import NamedTuple
 
 import numpy as np
 import scipy.sparse
+from numpy.typing import NDArray
 
-from dask_dml._engine.data_summary import DataSummary, EncodedQuery
+from dask_dml._engine.data_summary import DataSummary, EncodedBlock, EncodedQuery
 from dask_dml._engine.query import Block, Step
 from dask_dml._engine.sgd.local_sgd import BlockUpdate, StepSums
 from dask_dml._engine.sums import SumRecord
 from dask_dml._engine.working_set import RenumberColumns
-from dask_dml._numerics.matrix.keyed import KeyedValues, Keys
+from dask_dml._numerics.matrix.keyed import KeyedValues, Keys, pack_keys
 from dask_dml._numerics.matrix.operations import Csr
-from dask_dml._utils.typing import Array
 from dask_dml.core._run import Run
 from dask_dml.linear_model._objective.local_steps import LinearSteps, Walk, open_block
 from dask_dml.linear_model._objective.step_rule import (
@@ -44,18 +43,9 @@ _VALUES_PER_KEY = 4
 _RAISED_FRACTION = 0.25
 
 
-class KeyUsage(NamedTuple):
-    """How the whole data uses each of some terms."""
-
-    coverage: Array
-    # The row sums of the Gram matrix of ``abs(X)``, divided by the number of rows. As a diagonal
-    # matrix they bound that of X, however the features are correlated (Gershgorin).
-    gram_bound: Array
-
-
 @dataclass(frozen=True)
 class UsageSums(SumRecord):
-    """The fields of `KeyUsage` times the number of rows, and the sizes of the blocks."""
+    """The usage of the terms times the number of rows, and the sizes of the blocks."""
 
     by_term: KeyedValues
     n_keys: int
@@ -63,7 +53,11 @@ class UsageSums(SumRecord):
 
 
 class MeasureUsage(EncodedQuery[UsageSums]):
-    """Computes the `UsageSums`."""
+    """Measures the *usage* of each term, which has two rows.
+
+    The first is its coverage. The second has the row sums of the mean Gram matrix of ``abs(X)``. As
+    a diagonal matrix they bound that of X, however the features are correlated (Gershgorin).
+    """
 
     what = "use of the features"
     is_aggregate = True
@@ -71,8 +65,8 @@ class MeasureUsage(EncodedQuery[UsageSums]):
     def __call__(self, block: Block) -> UsageSums:
         encoded, terms = open_block(block)
         X: Csr = encoded.X
-        magnitudes = scipy.sparse.csr_array((np.abs(X.data), X.indices, X.indptr), X.shape)
-        row_norms = 1.0 + magnitudes.sum(axis=1, dtype=np.float64)  # with the intercept
+        magnitudes = X if X.data.min(initial=0.0) >= 0.0 else abs(X)
+        row_norms = 1.0 + magnitudes @ np.ones(X.shape[1])  # with the intercept
         if encoded.weight is not None:
             row_norms *= encoded.weight
         gram_sums = np.append(magnitudes.T @ row_norms, row_norms.sum())
@@ -82,16 +76,16 @@ class MeasureUsage(EncodedQuery[UsageSums]):
 
 @dataclass(frozen=True, eq=False)
 class KeepUsage(Step):
-    """Keeps the `KeyUsage` of a block's terms."""
+    """Keeps the usage of a block's terms."""
 
-    usage: Array  # of all terms, shape (2, q)
+    usage: NDArray[np.float32]  # of all terms, shape (2, q)
 
     name = "usage"
     reads = frozenset({"kept"})
 
-    def __call__(self, block: Block) -> KeyUsage:
+    def __call__(self, block: Block) -> NDArray[np.float32]:
         _, terms = open_block(block)
-        return KeyUsage(*self.usage.take(terms, axis=1))
+        return self.usage.take(terms, axis=1)
 
 
 def prepare_blocks(run: Run, summary: DataSummary, nonzero: Keys) -> tuple[DataSummary, float]:
@@ -105,18 +99,19 @@ def prepare_blocks(run: Run, summary: DataSummary, nonzero: Keys) -> tuple[DataS
     has_values = summary.longest_row > 0  # If not, the summary's only column is a placeholder.
     absent = np.setdiff1d(nonzero, summary.columns, assume_unique=True) if has_values else nonzero
     if len(absent):  # Some block must apply their penalty.
-        adopted[int(np.argmax(summary.row_chunks))] = absent
+        adopted[int(np.argmax(summary.row_chunks))] = pack_keys(absent)
         summary = summary._including(absent)
     assert summary.columns is not None
-    run.executor.derive(RenumberColumns(summary.columns, adopted))
+    run.executor.derive(RenumberColumns(pack_keys(summary.columns), adopted))
     sums = run.run_query(MeasureUsage())
-    run.executor.derive(KeepUsage(sums.by_term.to_array(len(summary.columns) + 1) / summary.n_rows))
+    usage = sums.by_term.to_array(len(summary.columns) + 1) / summary.n_rows
+    run.executor.derive(KeepUsage(usage.astype(np.float32)))
     return summary, min(_VALUES_PER_KEY * sums.n_keys / max(sums.n_values, 1), 1.0)
 
 
 def adapt_to_gains(rule: StepRule, stable_eta: float) -> StepRule:
     """Return the rule for several sparse blocks. Steps above ``stable_eta`` overshoot their row."""
-    raised_fraction = 1.0 if rule.absolute else _RAISED_FRACTION  # see `_compute_gains`
+    raised_fraction = 1.0 if rule.absolute else _RAISED_FRACTION  # see `compute_update`
     return rule._replace(safe_eta=raised_fraction * rule.safe_eta, max_eta=stable_eta)
 
 
@@ -145,55 +140,40 @@ class SparseSteps(LinearSteps):
         return StepSums(n_rows, state=np.empty(0), losses=n_rows * update.losses, change=change)
 
     def compute_update(self, block: Block, weight: float) -> BlockUpdate:
+        from dask_dml.linear_model._kernels.gains import GainRule, weigh_change
+
         encoded, _ = open_block(block)
-        usage: KeyUsage = block.kept[KeepUsage.name]
+        usage = block.kept[KeepUsage.name]
+        coverage = usage[0]
         rule = self.rule
-        before = self.state[:-1] if rule.is_averaged else self.state
-        steps = replace(self, state=before)
         order = self.schedule.select_rows(block.number, len(encoded.target), self.part)
-        walk = steps.walk(encoded, order)
-        change = walk.state - before
-        if usage.coverage.min() < 1.0:
+        walk = self.walk(encoded, order)
+        idle = self.state
+        if coverage.min() < 1.0:
             # Steps on empty rows show what the other blocks would do to keys that they lack.
-            idle = steps.walk(
-                encoded._replace(X=_make_empty_like(encoded.X)), np.arange(len(order))
-            )
-            change += (idle.state - before) * (1.0 / usage.coverage - 1.0)
+            empty = encoded._replace(X=_make_empty_like(encoded.X))
+            idle = self.walk(empty, np.arange(len(order))).state
 
-        # A slow block has a large weight, but its steps must never be amplified.
-        gains = self._compute_gains(walk, usage)
-        weights = np.minimum(weight, np.minimum(usage.coverage, 1.0 / gains))
-        change *= weights
-        change[0] *= gains
-        if rule.is_averaged:
-            n_steps = (
-                max(self.stop - max(self.start, rule.average_from), 0.0) if len(order) else 0.0
-            )
-            counts = np.broadcast_to(n_steps * weights / usage.coverage, change[:1].shape)
-            change = np.concatenate([change, counts])
-        return BlockUpdate(change, walk.losses, rule.penalty(before[0], 1.0 / usage.coverage[:-1]))
-
-    def _compute_gains(self, walk: Walk, usage: KeyUsage) -> Array | float:
-        """Return how much further sequential SGD would get than this walk, for each key.
-
-        Along a direction with the curvature h, a walk of the length t covers about ``h t / (1 + h
-        t)`` of the way to the minimum.
-        """
-        rule = self.rule
         # With an L1 penalty, a gain would push a coefficient that is clipped to zero beyond it.
-        if rule.absolute or not 0.0 < walk.length < walk.sequential_length:
-            return 1.0
-        length = walk.length / (1.0 - rule.momentum)
-        ratio = walk.sequential_length / walk.length
+        has_gains = not rule.absolute and 0.0 < walk.length < walk.sequential_length
+        is_smooth = rule.loss in _MAX_HESSIANS and rule.schedule < PASSIVE
+        gain_rule = GainRule(
+            length=walk.length / (1.0 - rule.momentum),
+            ratio=walk.sequential_length / walk.length if has_gains else 1.0,
+            strength=rule.strength,
+            max_hessian=_MAX_HESSIANS[rule.loss] * self.class_weight.max() if is_smooth else np.inf,
+        )
+        change = walk.state
+        weigh_change(gain_rule, weight, usage, self.state, idle, change)
+        return BlockUpdate(change, walk.losses, rule.penalty(self.state[0], 1.0 / coverage[:-1]))
 
-        def compute_gain(curvature: Array | float) -> Array | float:
-            return 1.0 + (ratio - 1.0) / (1.0 + ratio * length * curvature)
-
-        gains = 1.0 / usage.coverage  # the mean over the blocks with the key, as for embeddings
-        if rule.loss in _MAX_HESSIANS and rule.schedule < PASSIVE:
-            max_hessian = _MAX_HESSIANS[rule.loss] * self.class_weight.max()
-            gains = np.maximum(gains, compute_gain(max_hessian * usage.gram_bound))
-        return np.minimum(gains, compute_gain(rule.strength))
+    def walk(self, encoded: EncodedBlock, order: NDArray[np.int64]) -> Walk:
+        if not self.rule.is_averaged:
+            return super().walk(encoded, order)
+        walk = LinearSteps.walk(replace(self, state=self.state[:-1]), encoded, order)
+        n_averaged = max(self.stop - max(self.start, self.rule.average_from), 0.0)
+        counts = self.state[-1:] + (n_averaged if len(order) else 0.0)
+        return walk._replace(state=np.concatenate([walk.state, counts]))
 
     @classmethod
     def from_dense(cls, steps: LinearSteps) -> SparseSteps:

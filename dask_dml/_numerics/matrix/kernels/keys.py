@@ -14,8 +14,12 @@ from dask_dml._numerics.matrix.kernels.jit import (
     read_only,
     writable,
 )
+from dask_dml._utils.typing import Array
 
-WORD_BITS = 32  # Words are stored as int64, whose spare bits rule out overflows.
+# A word has a bit for each of 32 columns. Its upper half counts the bits in all earlier words, so
+# that a column's position takes one access to memory.
+WORD_BITS = 32
+_LOG_WORD_BITS = 5
 _KEYS = read_only(1, np.int64)
 _OUTPUT = writable(1, types.int64)
 
@@ -28,36 +32,35 @@ def _count_bits(word: int) -> int:
     return ((octets * 0x01010101) >> 24) & 0xFF
 
 
-@lazy_jit_variants(lambda dtype: (read_only(1, dtype), _OUTPUT, _OUTPUT), INTEGERS)
-def mark_columns(
-    indices: NDArray[np.integer], words: NDArray[np.int64], ranks: NDArray[np.int64]
-) -> None:
-    """Set each index's bit. ``ranks[i]`` becomes the number of bits in the first i words."""
-    for at in range(len(indices)):
-        column = np.int64(indices[at])
-        words[column // WORD_BITS] |= 1 << (column % WORD_BITS)
-    for i in range(len(words)):
-        ranks[i + 1] = ranks[i] + _count_bits(words[i])
-
-
-@lazy_jit_variants(
-    lambda dtype: (read_only(1, dtype), _KEYS, _KEYS, writable(1, dtype), _OUTPUT), INTEGERS
-)
+@lazy_jit_variants(lambda dtype: (read_only(1, dtype), _OUTPUT, writable(1, dtype)), INTEGERS)
 def rank_columns(
-    indices: NDArray[np.integer],
-    words: NDArray[np.int64],
-    ranks: NDArray[np.int64],
-    positions: NDArray[np.integer],
-    columns: NDArray[np.int64],
+    indices: NDArray[np.integer], words: NDArray[np.int64], positions: NDArray[np.integer]
 ) -> None:
-    """After `mark_columns`, list the marked ``columns`` and each index's position among them."""
+    """Fill in the ``words``, which start as zeros, and each index's position among the columns."""
     for at in range(len(indices)):
         column = np.int64(indices[at])
-        i = column // WORD_BITS
-        lower_bits = words[i] & ((1 << (column % WORD_BITS)) - 1)
-        position = ranks[i] + _count_bits(lower_bits)
-        positions[at] = position
-        columns[position] = column
+        words[np.uint64(column >> _LOG_WORD_BITS)] |= 1 << (column & (WORD_BITS - 1))
+    n_before = 0
+    for i in range(len(words)):
+        bits = words[i]
+        words[i] = bits | (n_before << WORD_BITS)
+        n_before += _count_bits(bits)
+    for at in range(len(indices)):
+        column = np.int64(indices[at])
+        word = words[np.uint64(column >> _LOG_WORD_BITS)]
+        lower_bits = word & ((1 << (column & (WORD_BITS - 1))) - 1)
+        positions[at] = (word >> WORD_BITS) + _count_bits(lower_bits)
+
+
+@lazy_jit(_KEYS, _OUTPUT)
+def list_columns(words: NDArray[np.int64], columns: NDArray[np.int64]) -> None:
+    """Write the columns whose bits are set. The last word must have none."""
+    for i in range(len(words) - 1):
+        word = words[i]
+        for position in range(word >> WORD_BITS, words[i + 1] >> WORD_BITS):
+            lowest_bit = word & -word
+            columns[position] = i * WORD_BITS + _count_bits(lowest_bit - 1)
+            word ^= lowest_bit
 
 
 @lazy_jit(_KEYS, _KEYS, _OUTPUT, _OUTPUT)
@@ -83,3 +86,40 @@ def locate_in_union(
         left_positions[at] = position + at - i
     for at in range(j, len(right)):
         right_positions[at] = position + at - j
+
+
+@lazy_jit(_KEYS, *[read_only(1)] * 4, types.float64, types.float64, types.boolean, writable(2))
+def add_statistics(
+    positions: NDArray[np.int64],
+    mean: Array,
+    scatter: Array,
+    lower: Array,
+    upper: Array,
+    weight: float,
+    earlier_weight: float,
+    has_earlier_rows: bool,
+    total: Array,
+) -> None:
+    """Merge the statistics of more rows, which are zero except at ``positions``, into ``total``.
+
+    It has a row for each of the four. This is `Moments.__add__` without its temporary arrays.
+    """
+    both = earlier_weight + weight
+    fraction = weight / both if both > 0.0 else 0.0
+    earlier_fraction = earlier_weight / both if both > 0.0 else 0.0
+    at = 0
+    for j in range(total.shape[1]):
+        is_stored = at < len(positions) and positions[at] == j
+        new_mean = mean[at] if is_stored else 0.0
+        new_scatter = scatter[at] if is_stored else 0.0
+        new_lower = lower[at] if is_stored else 0.0
+        new_upper = upper[at] if is_stored else 0.0
+        at += is_stored
+        delta = new_mean - total[0, j]
+        if earlier_fraction >= fraction:
+            total[0, j] += fraction * delta
+        else:
+            total[0, j] = new_mean - earlier_fraction * delta
+        total[1, j] = total[1, j] + new_scatter + earlier_weight * fraction * delta * delta
+        total[2, j] = min(total[2, j], new_lower) if has_earlier_rows else new_lower
+        total[3, j] = max(total[3, j], new_upper) if has_earlier_rows else new_upper

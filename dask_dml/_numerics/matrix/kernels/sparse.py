@@ -152,6 +152,9 @@ def _add_gradient(
             x = np.float64(data[at])
             if is_shifted:
                 x -= shift[j]
+            if n_outputs == 1:  # Setting up the loop would take longer than its one step.
+                gradient[j, 0] += residual[0] * x
+                continue
             for k in range(n_outputs):
                 gradient[j, k] += residual[k] * x
         for k in range(n_outputs):
