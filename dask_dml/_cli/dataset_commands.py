@@ -23,6 +23,7 @@ from dask_dml._cli.common import (
 )
 from dask_dml._cli.model_text import describe_model
 from dask_dml._partitions.chunking import Layout
+from dask_dml._partitions.values.names import NumberedNames
 from dask_dml._runtime.persistence import load_model
 from dask_dml._storage.zarr.archive import open_model
 from dask_dml._storage.zarr.atomic_write import load_arrays
@@ -184,6 +185,7 @@ def _print_dataset(dataset: Dataset) -> None:
     grid = dataset.grid
     n_values = dataset.n_values
     overview = dataset.overview()
+    is_unnamed = isinstance(dataset.feature_names, NumberedNames)  # There may be millions.
     fields = {
         "kind": "dataset",
         "url": dataset.url,
@@ -200,7 +202,7 @@ def _print_dataset(dataset: Dataset) -> None:
         "classes": dataset.classes,
         "has_sample_weight": dataset.sample_weight is not None,
         "has_ids": dataset.ids is not None,
-        "feature_names": list(dataset.feature_names),
+        "feature_names": None if is_unnamed else dataset.feature_names,
     }
     if wants_json():
         sizes = asdict(overview)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections import defaultdict, deque
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Protocol
 
@@ -86,7 +87,8 @@ def fit_asynchronously(
                 reporter.poll()
             finally:  # A callback that stops the fit should find its last epoch in the checkpoint.
                 if reader is not None and reader.wants_all and reporter.is_answered:
-                    snapshots.fetch()
+                    with suppress(TransportError):  # The next poll tries again.
+                        snapshots.fetch()
 
         try:
             reporter.fetch()  # The first request starts the clock of the rendezvous.

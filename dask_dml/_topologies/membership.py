@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Protocol, TypeAlias, TypeVar
 
 from dask_dml._engine.query import Block
+from dask_dml._engine.sums import count_bytes
 from dask_dml._transport.message import Message
 from dask_dml._transport.progress import SweepLog
 from dask_dml._transport.rendezvous import Peer, View
@@ -29,6 +30,7 @@ _JOIN_S = 0.2
 # Maximum time for which a peer delays its reply, in seconds. If the answer is still not ready, the
 # peer replies with a "wait" message.
 HOLD_S = 0.2
+_MIN_BYTES_PER_S = 5e6  # A large request gets the time that it takes on such a link.
 
 
 # -- programs: generators that yield instructions -------------------------------------------------
@@ -148,8 +150,11 @@ class Registration:
         refreshed. A peer that does not reply is also reported, so that it is marked as inactive.
         """
         reply: Message | None = None
+        transfer_s = count_bytes(dict(message.arrays)) / _MIN_BYTES_PER_S
         for _ in range(n_tries):
-            reply = yield SendMessage(peer.address, message, self.view.reply_s + hold_s)
+            reply = yield SendMessage(
+                peer.address, message, self.view.reply_s + hold_s + transfer_s
+            )
             if reply is not None:
                 break
         if reply is None:

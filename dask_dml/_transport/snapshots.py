@@ -14,6 +14,8 @@ from numpy.typing import NDArray
 
 from dask_dml._transport.message import Message
 
+_MAX_INCOMPLETE = 2  # One range may be a snapshot ahead of another.
+
 
 class RangeLoss(NamedTuple):
     """The loss of all copies of a key range. In a message it becomes a plain tuple."""
@@ -33,7 +35,7 @@ class SnapshotStore:
         self._pieces: dict[str, NDArray[np.uint8]] = {}
         self._label = "its start"
         self._taken_s = time.time()
-        self._latest: dict[int, Message] = {}  # by key range; their numbers may still differ
+        self._incomplete: dict[int, dict[str, NDArray[np.uint8]]] = {}  # by number
 
     def set_start(self, message: Message) -> None:
         """Store the pieces from which the driver wants the server to start."""
@@ -42,12 +44,17 @@ class SnapshotStore:
     def add(self, piece: Message) -> None:
         """Store a piece. If it completes a snapshot, that replaces the previous one."""
         values = piece.values
-        self._latest[values["key_range"]] = piece
-        numbers = [each.values["number"] for each in self._latest.values()]
-        if numbers == [values["number"]] * values["n_ranges"]:
-            self._pieces = {
-                str(index): each.arrays["piece"] for index, each in self._latest.items()
+        pieces = self._incomplete.setdefault(values["number"], {})
+        pieces[str(values["key_range"])] = piece.arrays["piece"]
+        for number in sorted(self._incomplete)[:-_MAX_INCOMPLETE]:
+            del self._incomplete[number]
+        if len(pieces) == values["n_ranges"]:
+            self._incomplete = {
+                number: later
+                for number, later in self._incomplete.items()
+                if number > values["number"]
             }
+            self._pieces = pieces
             self.number = values["number"]
             self._label = values["label"]
             self._taken_s = time.time()
@@ -60,7 +67,7 @@ class SnapshotStore:
         """Record that a range was lost, and drop the pieces of an incomplete snapshot."""
         now_s = time.time()
         self.losses.append(RangeLoss(now_s, key_range, self._label, now_s - self._taken_s))
-        self._latest.clear()
+        self._incomplete.clear()
 
     def describe(self, known_number: int) -> Message:
         """Return the losses, and the pieces unless the driver already has them."""

@@ -222,7 +222,7 @@ def _select_top_features(steps: FittedSteps) -> dict[str, Any] | None:
         weights = steps.outputs.orient(weights)  # Positive weights now favor that class.
     names = _get_feature_names(steps)
     if names is None or len(names) != weights.shape[1]:
-        names = list(default_names(weights.shape[1]))
+        names = default_names(weights.shape[1])
     labels = getattr(model, "classes_", np.arange(len(weights)))
     return {"title": title, "kind": value_heading, "values": _list_largest(weights, names, labels)}
 

@@ -176,6 +176,8 @@ class LinearEstimator(RunParameters, FittedLinearModel):
             solutions = self._minimize(run)
 
         self._set_solutions(solutions)
+        if (used := solutions[0].problem.summary.columns) is not None:
+            self.coef_ = spread(self.coef_, used, self.n_features_in_)
         source = run.source
         states_with_advice = [
             bound_rounding(solution, source.feature_names) for solution in solutions
@@ -205,7 +207,9 @@ class LinearEstimator(RunParameters, FittedLinearModel):
 
     def _set_solutions(self, solutions: Sequence[Solution]) -> None:
         """Set the fitted attributes, given one solution per column of y."""
-        coefs_and_intercepts = list(map(self._extract_coefficients, solutions))
+        coefs_and_intercepts = [
+            solution.problem.coefficients(solution.state.point) for solution in solutions
+        ]
         coefs = np.concatenate([coef for coef, _ in coefs_and_intercepts])
         intercepts = np.concatenate([intercept for _, intercept in coefs_and_intercepts])
         is_y_2d = bool(solutions[0].problem.summary.targets)
@@ -218,12 +222,6 @@ class LinearEstimator(RunParameters, FittedLinearModel):
             self.intercept_ = intercepts[0]
         n_iter = [max(int(solution.state.n_iter), 1) for solution in solutions]
         self.n_iter_: Any = n_iter[0] if len(n_iter) == 1 else np.array(n_iter)
-
-    def _extract_coefficients(self, solution: Solution) -> tuple[Array, Array]:
-        """Return the coefficients of all features, shape (K, p), and the intercepts."""
-        coef, intercept = solution.problem.coefficients(solution.state.point)
-        used = solution.problem.summary.columns
-        return coef if used is None else spread(coef, used, self.n_features_in_), intercept
 
     def _warn_about_leakage(self, source: Source) -> None:
         """If the fit is suspiciously good, warn about any features that leak the target."""
@@ -352,7 +350,8 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         adds what the preconditioner needs to recognize groups of one-hot columns. `is_narrowed`
         leaves out the empty columns of sparse data.
         """
-        self._check_model_fits(run, n_outputs=1)
+        n_summarized = 0 if is_narrowed else int(np.diff(run.source.columns.edges).max())
+        self._check_model_fits(run, n_outputs=1, n_trained=n_summarized)
         kernels = self._list_kernels(self._describe_blocks(run))
         fits_sample_in_driver = fraction > 0.0
         run.executor.compile_ahead(kernels, kernels if fits_sample_in_driver else list_no_kernels)
@@ -614,7 +613,7 @@ class LinearClassifier(ClassifierMixin, WeightedClasses, LinearEstimator):
         super()._set_solutions(solutions)
         # The base class keeps only the first output, but a classifier needs a row for each.
         (solution,) = solutions
-        self.coef_, self.intercept_ = self._extract_coefficients(solution)
+        self.coef_, self.intercept_ = solution.problem.coefficients(solution.state.point)
         self.classes_ = np.asarray(solution.problem.summary.classes)
 
 

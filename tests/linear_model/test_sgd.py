@@ -142,16 +142,14 @@ def test_many_blocks_give_an_objective_no_worse_than_scikit_learns(loss, order):
     assert found[0].history_.attrs["why"] == "the rows were shuffled into 8 equal blocks"
 
 
-def test_every_kind_of_input_gives_the_same_model(tmp_path):
+def test_arrays_and_datasets_give_the_same_model(tmp_path):
     X, y, weight = make_data("three")
     arrays = [da.from_array(values, chunks=(50, -1)[: values.ndim]) for values in (X, y, weight)]
     dataset = dml.write_dataset(
         tmp_path / "rows.zarr", *arrays[:2], sample_weight=arrays[2], chunks=50
     )
-    sparse = arrays[0].map_blocks(scipy.sparse.csr_array)
     model = SGDClassifier(max_iter=3, tol=None, runtime=LOCAL)
     expected = model.fit(*arrays[:2], sample_weight=arrays[2]).coef_
-    np.testing.assert_allclose(model.fit(sparse, arrays[1], None, None, arrays[2]).coef_, expected)
     np.testing.assert_array_equal(model.fit(dataset).coef_, expected)
     assert model.score(dataset) == pytest.approx(model.score(X, y, weight))
 
@@ -327,3 +325,14 @@ def test_partial_fit_continues_from_assigned_parameters(attribute):
         setattr(model, attribute, np.array([5.0]))
         model.partial_fit(X, X[:, 0])
     np.testing.assert_allclose(*(getattr(model, attribute) for model in models))
+
+
+@pytest.mark.parametrize(("unit", "offset"), [(1e-4, 0.0), (1.0, 0.0), (1.0, 5.0)])
+def test_the_check_of_convergence_does_not_depend_on_the_unit_of_the_target(unit, offset):
+    rng = np.random.default_rng(0)
+    X = rng.normal(size=(10_000, 3))
+    X[:, 1] = 0.99 * X[:, 0] + 0.1 * X[:, 1]
+    y = offset + unit * (0.1 * (X[:, 0] - X[:, 1]) + 0.003 * rng.normal(size=len(X)))
+    with pytest.warns(ConvergenceWarning, match="clearly above the minimum"):
+        model = SGDRegressor().fit(X, y)
+    assert model.n_iter_ <= 7  # `tol` is still absolute

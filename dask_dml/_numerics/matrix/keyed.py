@@ -73,9 +73,9 @@ def unpack_keys(packed: PackedKeys) -> Keys:
     return np.cumsum(keys, out=keys)
 
 
-def spread(values: Array, keys: Keys, width: int, fill: float = 0.0) -> Array:
-    """Return an array of shape (..., width) with ``values`` at ``keys``, and ``fill`` elsewhere."""
-    result = np.full((*values.shape[:-1], width), fill)
+def spread(values: Array, keys: Keys, width: int) -> Array:
+    """Return an array of shape (..., width) with ``values`` at ``keys``, and zeros elsewhere."""
+    result = np.zeros((*values.shape[:-1], width))
     for row in np.ndindex(values.shape[:-1]):  # NumPy indexes vectors several times as fast.
         result[row][keys] = values[row]
     return result

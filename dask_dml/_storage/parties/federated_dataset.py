@@ -222,7 +222,7 @@ class JoinedRows(JoinedDataset):
             X=X,
             grid=BlockGrid(row_chunks, (n_columns,)),
             block_nbytes=tuple(n * n_columns * X.dtype.itemsize for n in row_chunks),
-            feature_names=list(default_names(n_columns)),
+            feature_names=default_names(n_columns),
             sample_shape=(n_columns,),
         )
         return transformed

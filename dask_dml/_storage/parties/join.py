@@ -27,7 +27,7 @@ from dask_dml._partitions.indexing import choose_row_chunks, select_rows
 from dask_dml._partitions.integer_features import widen_integers
 from dask_dml._partitions.parties.access import NAME_SEPARATORS
 from dask_dml._partitions.parties.results import PartyArray, Placement
-from dask_dml._partitions.values.names import default_names
+from dask_dml._partitions.values.names import NumberedNames, default_names
 from dask_dml._storage.parties.federated_dataset import (
     JoinedRows,
     OwnedDataset,
@@ -272,11 +272,13 @@ def _count_matches(
     return table
 
 
-def _join_feature_names(datasets: Mapping[str, Dataset]) -> list[str]:
+def _join_feature_names(datasets: Mapping[str, Dataset]) -> Sequence[str]:
     """Return the column names of all parties. Raises DataError if two parties share a name.
 
     Default names (x0, x1, ...) are renumbered by their position in the joined dataset.
     """
+    if all(isinstance(dataset.feature_names, NumberedNames) for dataset in datasets.values()):
+        return default_names(sum(dataset.n_columns for dataset in datasets.values()))
     joined: list[str] = []
     party_of: dict[str, str] = {}
     for party, dataset in datasets.items():
@@ -473,6 +475,8 @@ def _join_column(name: str, datasets: Sequence[Dataset]) -> da.Array | None:
 def _check_columns(first: Party, other: Party) -> None:
     """Raise DataError unless the columns of ``other`` can be arranged like those of ``first``."""
     for has, lacks in ((first, other), (other, first)):
+        if has.dataset.feature_names == lacks.dataset.feature_names:
+            break
         available = set(lacks.dataset.feature_names)
         missing = [name for name in has.dataset.feature_names if name not in available]
         if missing:

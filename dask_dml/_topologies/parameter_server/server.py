@@ -201,7 +201,9 @@ class ServerHost:
         self._is_copying = False
         self._held_generation = -1  # when the rendezvous last heard that this replica has a copy
         self._is_saving = False
-        self._saved: tuple[int, SnapshotMark] | None = None  # the last piece, and its generation
+        self._is_claiming = False
+        self._last_copied = -1, -1  # the generation and the number of the last piece
+        self._unsaved: Message | None = None
 
     def handle(self, message: Message) -> Program[Message]:
         """Handle a message from another peer and return the reply.
@@ -220,23 +222,30 @@ class ServerHost:
             return _MOVED
         if self._is_primary and not self._has_state:
             yield from self._claim()
-        if self._is_serving and not self.state.is_in_turn(message):
+        era = message.values.get("era", self._era)
+        if self._is_serving and era == self._era and not self.state.is_in_turn(message):
             # The wait is limited, as the sender of an earlier update may have died.
             yield Until(lambda: self.state.is_in_turn(message), registration.view.reply_s)
         if not self._is_serving:
             return _MOVED
         if message.kind == "pull":
             return self.state.answer(message)
-        if message.values.get("era", self._era) != self._era:
+        if era != self._era:
             return Message("rolled back")
-        was_applied = message.kind in ("update", "push") and self.state.update(message)
-        saving = self._prepare_saving()  # before another update can come in between
+        return (yield from self._serve(message))
+
+    def _serve(self, message: Message) -> Program[Message]:
+        """Apply a message if it is an update, make the state safe, and reply."""
+        registration = self._registration
+        state = self.state
+        was_applied = message.kind in ("update", "push") and state.update(message)
+        piece = self._copy_piece()  # before another update can come in between
         if was_applied:
             yield from self._record_update(message)
-        if saving is not None:
-            yield Spawn(saving)
         is_still_primary = yield from self._replicate()
-        if not is_still_primary:
+        if is_still_primary and piece is not None:
+            yield from self._save(piece)
+        if not is_still_primary or state is not self.state:
             return _MOVED
         if self.state.result is not None:
             yield from registration.finish(self.state.result)
@@ -247,12 +256,16 @@ class ServerHost:
 
     def _claim(self) -> Program[None]:
         """As the first primary of an era, start from the last snapshot."""
-        reply = yield from self._registration.report_as_host(
-            Message("claim", {"key_range": self._key_range})
-        )
-        if reply is not None and not self._has_state:  # Another request may have been faster.
+        if self._is_claiming:
+            yield Until(lambda: not self._is_claiming, HOLD_S)
+            return
+        self._is_claiming = True
+        claim = Message("claim", {"key_range": self._key_range})
+        reply = yield from self._registration.report_as_host(claim)
+        self._is_claiming = False
+        if reply is not None:
             piece = reply.arrays.get("piece")
-            self._start_from(None if piece is None else decode_message(piece.data))
+            self._start_from(None if piece is None else decode_message(piece.data.toreadonly()))
 
     def _start_from(self, saved: Message | None) -> None:
         self.state = self._make_state()
@@ -261,19 +274,31 @@ class ServerHost:
         self._era = self._registration.view.era
         self._replica = None
 
-    def _prepare_saving(self) -> Program[None] | None:
-        """Copy the state if it belongs to a snapshot, and return a program that sends the copy."""
+    def _copy_piece(self) -> Message | None:
+        """Return a copy of the state, if it belongs to a snapshot and has not been saved yet."""
         mark = self.state.get_snapshot_mark()
         generation = self._registration.view.generation
-        if mark is None or self._is_saving or self._saved == (generation, mark):
+        if mark is None or (generation, mark.number) <= self._last_copied:
             return None
-        self._is_saving = True
-        self._saved = generation, mark
+        self._last_copied = generation, mark.number
         values = {"key_range": self._key_range, "generation": generation, **mark._asdict()}
-        return self._save(Message("save", values, {"piece": pack_message(self.state.save())}))
+        return Message("save", values, {"piece": pack_message(self.state.save())})
 
     def _save(self, piece: Message) -> Program[None]:
-        yield from self._registration.report_as_host(piece)
+        """Send a piece to the rendezvous in the background, unless a later one overtakes it."""
+        if self._is_saving and piece.values["n_ranges"] > 1:
+            # Ranges that skipped different pieces would never complete a snapshot.
+            yield Until(lambda: not self._is_saving, self._registration.view.reply_s)
+        if (piece.values["generation"], piece.values["number"]) == self._last_copied:
+            self._unsaved = piece
+        if not self._is_saving:
+            self._is_saving = True
+            yield Spawn(self._send_pieces())
+
+    def _send_pieces(self) -> Program[None]:
+        while (piece := self._unsaved) is not None:
+            self._unsaved = None
+            yield from self._registration.report_as_host(piece)
         self._is_saving = False
 
     @property
@@ -349,9 +374,8 @@ class ServerHost:
             if not self._is_copying:
                 self._is_copying = True
                 yield Spawn(self._send_copy(replica))
-            max_lag = _MAX_REPLICA_LAG if self.state.may_outrun_replica else 0
-            may_run_ahead = len(self._unconfirmed) <= max_lag and self.state.result is None
-            if may_run_ahead:
+            may_run_ahead = len(self._unconfirmed) <= _MAX_REPLICA_LAG and self.state.result is None
+            if may_run_ahead and self.state.may_outrun_replica:
                 return True
             yield Until(lambda: not self._is_copying, registration.view.reply_s)
         return False

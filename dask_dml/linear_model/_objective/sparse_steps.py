@@ -27,6 +27,8 @@ from dask_dml._numerics.matrix.operations import Csr
 from dask_dml.core._run import Run
 from dask_dml.linear_model._objective.local_steps import LinearSteps, Walk, open_block
 from dask_dml.linear_model._objective.step_rule import (
+    CONSTANT,
+    HINGE,
     HUBER,
     LOG,
     PASSIVE,
@@ -35,12 +37,13 @@ from dask_dml.linear_model._objective.step_rule import (
     StepRule,
 )
 
-# The largest second derivative of each loss. Those with a kink have none.
-_MAX_HESSIANS = {LOG: 0.25, HUBER: 1.0, SQUARED_HINGE: 2.0, SQUARED_INSENSITIVE: 2.0}
+# The largest second derivative of each loss. Over many rows, the hinge acts like the log loss. Other
+# losses with a kink have no such scale.
+_MAX_HESSIANS = {HINGE: 0.25, LOG: 0.25, HUBER: 1.0, SQUARED_HINGE: 2.0, SQUARED_INSENSITIVE: 2.0}
 # Exchanging a key takes at least as long as stepping over this many stored values.
 _VALUES_PER_KEY = 4
 # A raised learning rate adds noise, and gains do not, so sparse blocks raise theirs less.
-_RAISED_FRACTION = 0.25
+_RAISED_FRACTION = 0.05
 
 
 @dataclass(frozen=True)
@@ -60,6 +63,7 @@ class MeasureUsage(EncodedQuery[UsageSums]):
     """
 
     what = "use of the features"
+    reads = frozenset({"kept"})
     is_aggregate = True
 
     def __call__(self, block: Block) -> UsageSums:
@@ -156,7 +160,8 @@ class SparseSteps(LinearSteps):
 
         # With an L1 penalty, a gain would push a coefficient that is clipped to zero beyond it.
         has_gains = not rule.absolute and 0.0 < walk.length < walk.sequential_length
-        is_smooth = rule.loss in _MAX_HESSIANS and rule.schedule < PASSIVE
+        is_perceptron = rule.loss == HINGE and rule.width == 0.0
+        is_smooth = rule.loss in _MAX_HESSIANS and not is_perceptron and rule.schedule < PASSIVE
         gain_rule = GainRule(
             length=walk.length / (1.0 - rule.momentum),
             ratio=walk.sequential_length / walk.length if has_gains else 1.0,
@@ -168,9 +173,13 @@ class SparseSteps(LinearSteps):
         return BlockUpdate(change, walk.losses, rule.penalty(self.state[0], 1.0 / coverage[:-1]))
 
     def walk(self, encoded: EncodedBlock, order: NDArray[np.int64]) -> Walk:
-        if not self.rule.is_averaged:
-            return super().walk(encoded, order)
-        walk = LinearSteps.walk(replace(self, state=self.state[:-1]), encoded, order)
+        rule = self.rule
+        if rule.schedule == CONSTANT:  # The kernel would raise the raised rate again at each step.
+            n_blocks = self.schedule.n_rows / max(len(encoded.target), 1)
+            rule = rule._replace(safe_eta=min(rule.safe_eta, n_blocks * self.eta))
+        if not rule.is_averaged:
+            return LinearSteps.walk(replace(self, rule=rule), encoded, order)
+        walk = LinearSteps.walk(replace(self, rule=rule, state=self.state[:-1]), encoded, order)
         n_averaged = max(self.stop - max(self.start, self.rule.average_from), 0.0)
         counts = self.state[-1:] + (n_averaged if len(order) else 0.0)
         return walk._replace(state=np.concatenate([walk.state, counts]))

@@ -83,6 +83,8 @@ def test_key_ranges_of_many_coefficients_have_hosts_on_different_workers(client,
     columns = np.column_stack([np.zeros(n_rows, int), np.full(n_rows, n_columns - 1)])
     indptr = np.arange(0, 2 * n_rows + 1, 2)
     X = csr_array((np.repeat(signs, 2), columns.ravel(), indptr), (n_rows, n_columns))
+    rare = (np.full(n_rows, 0.01), 1 + np.arange(n_rows), np.arange(n_rows + 1))
+    X += csr_array(rare, X.shape)  # Only columns that occur count.
     y = (signs + rng.logistic(size=n_rows) > 0).astype(int)
 
     def note_hosts(directory, message):
@@ -95,7 +97,7 @@ def test_key_ranges_of_many_coefficients_have_hosts_on_different_workers(client,
     model = SGDClassifier("log_loss", max_iter=5, tol=None, runtime=runtime)
     model.fit(da.from_array(X, chunks=(250, -1), asarray=False), da.from_array(y, chunks=250))
     first, last = model.coef_[0, [0, -1]]
-    assert first == pytest.approx(last, rel=0.3)  # changes in the last moment reach one of them
+    assert first == pytest.approx(last, rel=0.01)
     assert first > 0.3
     assert any(each[0][:1] != each[1][:1] for each in hosts if len(each) == 2)
 

@@ -51,6 +51,7 @@ class SimulatedNetwork:
         self.clock = VirtualClock()
         self.directory = Rendezvous()
         self.processes: dict[str, SimulatedProcess] = {}
+        self.closed: set[str] = set()  # Processes that have ended in order refuse connections.
         self._random = random.Random(seed)
         self._latency_s = latency_s
         self._loss = loss
@@ -70,6 +71,8 @@ class SimulatedNetwork:
             elif (process := self.processes.get(to)) is not None and process.handler is not None:
                 handler = process.handler
                 process.call(lambda: process.run(handler(message), reply))
+            elif to in self.closed:
+                self.clock.after(0.0, answer, None)
 
         def reply(message: Message) -> None:
             if not self._is_lost():

@@ -87,6 +87,7 @@ class SimulatedTraining:
         self.results[address] = result
         self._n_left -= 1
         del self.network.processes[address]
+        self.network.closed.add(address)
 
     def replace(self, address: str) -> None:
         """Kill a member; unless it has a duplicate, Dask runs it again elsewhere a little later."""
