@@ -54,7 +54,8 @@ def run_sgd_on_workers(
         progress = replace(state.progress, objectives=result.objectives, reason=result.reason)
         state = _move_to(state, result, progress)
     elif not state.reason:
-        server = _ServerDriver(plan, descent, state, n_workers=len(summary.busy_s), keeper=keeper)
+        n_ranges = count_ranges(state.parameters.size, run.n_columns, len(summary.busy_s))
+        server = _ServerDriver(plan, descent, state, n_ranges, keeper)
         state = server.train(executor, rounds)
     state.progress.check_finite()
     emit(FitEnded(run, state.reason, np.nan))
@@ -85,12 +86,11 @@ class _ServerDriver:
         plan: TrainingPlan,
         descent: LocalSGD[Any],
         state: DescentState,
-        n_workers: int,
+        n_ranges: int,
         keeper: StateKeeper | None,
     ) -> None:
         query = replace(descent.query, state=state.parameters, stop=state.step)
         remaining = replace(descent, query=query, progress=state.progress)
-        n_ranges = count_ranges(state.parameters.size, n_workers)
         self._layout = ServerLayout.of(remaining, n_ranges, plan.staleness)
         self._plan = plan
         self._state = state

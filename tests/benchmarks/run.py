@@ -31,6 +31,7 @@ import far_client
 import grids
 import groups
 import growth
+import hashed_ids
 import layouts
 import networks
 import parquet
@@ -42,6 +43,7 @@ import scaling
 import simulated_fleet
 import storage
 import streaming
+import topologies
 import tree_defaults
 import tree_workers
 import trees
@@ -75,6 +77,8 @@ def main() -> int:
         scaling,
         simulated_fleet,
         waiting,
+        hashed_ids,
+        topologies,
         parquet,
         storage,
         dashboard,
@@ -99,7 +103,7 @@ def main() -> int:
     beside["months"] = bench_months
     beside |= trees.BESIDE | grids.BESIDE | recommenders.BESIDE | private_models.BESIDE
     beside["trees-tables"] = bench_tree_tables
-    beside |= parquet.BESIDE | encoding_rules.BESIDE | scaling.BESIDE
+    beside |= parquet.BESIDE | encoding_rules.BESIDE | scaling.BESIDE | hashed_ids.BESIDE
     names = [*beside, *own]
     if unmatched := set(names) ^ set(NAMES):
         parser.error(

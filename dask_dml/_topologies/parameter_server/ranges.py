@@ -37,16 +37,20 @@ from dask_dml._utils.typing import Array
 
 # How often a block sends updates is estimated from about this many of its most recent ones.
 _RATE_WINDOW = 8.0
-# A model of up to this many values costs less to handle than one more request does.
-_SMALL_MODEL = 1_024
+# A model up to this size keeps a single range, which need not wait for its replica. Only then
+# does a slow worker hold nobody up.
+_SMALL_MODEL = 65_536
+_VALUES_PER_REQUEST = 1_024  # Handling this many values costs about as much as one more request.
 # Steps are large early in the fit, so an early update that arrives late would do harm. An update is
 # discarded if the global step count has grown by more than this factor since its last step.
 _STALE_FACTOR = 4.0
 
 
-def count_ranges(n_values: int, n_workers: int) -> int:
+def count_ranges(n_values: int, n_features: int, n_workers: int) -> int:
     """Balance each host's load against the requests of an update, which visits all ranges."""
-    return min(math.ceil(math.sqrt(n_values / _SMALL_MODEL)), n_workers)
+    if max(n_values, n_features) <= _SMALL_MODEL:
+        return 1
+    return min(math.ceil(math.sqrt(n_values / _VALUES_PER_REQUEST)), n_workers)
 
 
 @dataclass(frozen=True, eq=False)

@@ -37,8 +37,8 @@ from dask_dml.linear_model._objective.step_rule import (
     StepRule,
 )
 
-# The largest second derivative of each loss. Over many rows, the hinge acts like the log loss. Other
-# losses with a kink have no such scale.
+# The largest second derivative of each loss. Over many rows, the hinge acts like the log loss.
+# Other losses with a kink have no such scale.
 _MAX_HESSIANS = {HINGE: 0.25, LOG: 0.25, HUBER: 1.0, SQUARED_HINGE: 2.0, SQUARED_INSENSITIVE: 2.0}
 # Exchanging a key takes at least as long as stepping over this many stored values.
 _VALUES_PER_KEY = 4
