@@ -90,13 +90,11 @@ def make_models(n_rows: int) -> dict[str, Any]:
     }
 
 
-def fit_vowpal_wabbit(rows: Rows, folder: str, python: str) -> Cost:
+def time_vowpal_wabbit(rows: Rows, folder: str, python: str) -> float:
     scipy.sparse.save_npz(f"{folder}/X.npz", rows.X, compressed=False)
     np.save(f"{folder}/y.npy", rows.y)
     script = Path(__file__).with_name("hashed_peer.py")
-    cpu_s = float(subprocess.check_output([python, script, folder, f"{N_EPOCHS}"]))
-    theta = np.load(f"{folder}/theta.npy")
-    return Cost(cpu_s, 0, rows.compute_objective(theta[:-1], theta[-1]))
+    return float(subprocess.check_output([python, script, folder, f"{N_EPOCHS}"]))
 
 
 def compare(
@@ -132,7 +130,7 @@ def bench_costs(scale: float, python: str) -> Part:
     limits = [(their_sgd, 5.0, 1.01), (their_sgd, math.inf, 1.01), (their_exact, 1.0, 1.0)]
     figures = []
     with tempfile.TemporaryDirectory() as folder:
-        wabbit = fit_vowpal_wabbit(rows, folder, python)
+        wabbit_s = time_vowpal_wabbit(rows, folder, python)
         dataset = dml.write_dataset(f"{folder}/narrow", *rows)
         wide = dml.write_dataset(f"{folder}/wide", *spread)
         with cluster(n_workers=3):
@@ -156,16 +154,10 @@ def bench_costs(scale: float, python: str) -> Part:
     key_bytes = (longer.nbytes - costs[0].nbytes) / (N_EPOCHS * n_keys)
     detail = f"with replicas and snapshots; {n_rows:,} rows in {n_blocks} blocks"
     figures.append(Figure("a pull and a push", key_bytes, "bytes for each key", 40.0, detail))
-    return Part(
-        figures
-        + compare(
-            "Vowpal Wabbit, from its cache and without a penalty",
-            wabbit,
-            their_sgd,
-            math.inf,
-            math.inf,
-        )
-    )
+    what = "Vowpal Wabbit, from its cache and without a penalty: CPU"
+    detail = f"{wabbit_s:.1f} s and {their_sgd.cpu_s:.1f} s"
+    figures.append(Figure(what, wabbit_s / their_sgd.cpu_s, "x scikit-learn", math.inf, detail))
+    return Part(figures)
 
 
 def bench_memory(scale: float) -> Part:

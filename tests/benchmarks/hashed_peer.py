@@ -2,8 +2,8 @@
 
     python tests/benchmarks/hashed_peer.py FOLDER N_EPOCHS
 
-Reads X.npz and y.npy, writes theta.npy, and prints the CPU seconds of training from its cache.
-It keeps its own learning rates, and has no penalty.
+Reads X.npz and y.npy, and prints the CPU seconds of training from its cache.
+It keeps its own learning rates, and has no penalty, so its objective cannot be compared.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def main(folder: str, n_epochs: str) -> None:
     start_s = time.process_time()
     model = Workspace(f"{options} --loss_function logistic --holdout_off --passes {n_epochs}")
     print(time.process_time() - start_s)
-    np.save("theta.npy", [model.get_weight(column) for column in range(n_columns + 1)])
+    model.finish()
 
 
 if __name__ == "__main__":
