@@ -35,6 +35,9 @@ from dask_dml._utils import serialization
 
 # Maximum number of updates by which a primary may be ahead of its replica.
 _MAX_REPLICA_LAG = 256
+# A replica that may lag only stores its updates, so that a slow one has time for its own blocks.
+# After this many, it gets the whole state instead.
+_MAX_STORED_UPDATES = 128
 
 _NO_PEER = -1
 # In a "copy" message, this stands for the number of preceding updates if it holds a snapshot.
@@ -201,6 +204,8 @@ class ServerHost:
         self._is_copying = False
         self._held_generation = -1  # when the rendezvous last heard that this replica has a copy
         self._is_saving = False
+        self._n_updates_in_snapshot = 0  # the last one that the replica was sent
+        self._stored: list[Message] = []  # updates that this replica has yet to apply
         self._is_claiming = False
         self._last_copied = -1, -1  # the generation and the number of the last piece
         self._unsaved: Message | None = None
@@ -228,6 +233,7 @@ class ServerHost:
             yield Until(lambda: self.state.is_in_turn(message), registration.view.reply_s)
         if not self._is_serving:
             return _MOVED
+        self._apply_stored()
         if message.kind == "pull":
             return self.state.answer(message)
         if era != self._era:
@@ -273,6 +279,12 @@ class ServerHost:
             self.state.load(saved)
         self._era = self._registration.view.era
         self._replica = None
+        self._stored = []
+
+    def _apply_stored(self) -> None:
+        for update in self._stored:
+            self.state.update(update)
+        self._stored = []
 
     def _copy_piece(self) -> Message | None:
         """Return a copy of the state, if it belongs to a snapshot and has not been saved yet."""
@@ -410,7 +422,11 @@ class ServerHost:
 
     def _make_copy_message(self) -> Message:
         """Pack the updates that the replica lacks, or a snapshot of the whole state."""
-        if self._needs_snapshot:
+        stores_updates = self.state.may_outrun_replica and self.state.result is None
+        n_stored = self._n_updates - self._n_updates_in_snapshot if stores_updates else 0
+        if self._needs_snapshot or n_stored > _MAX_STORED_UPDATES:
+            self._apply_stored()
+            self._n_updates_in_snapshot = self._n_updates
             contents = [self.state.save()]
             n_preceding_updates = _SNAPSHOT
         else:
@@ -439,8 +455,9 @@ class ServerHost:
         if values["after"] == _SNAPSHOT:
             self._start_from(received[0])
         elif self._has_state and values["after"] == self._n_updates:  # They follow on from ours.
-            for update in received:
-                self.state.update(update)
+            self._stored += received
+            if not self.state.may_outrun_replica:
+                self._apply_stored()
         else:
             return Message("incomplete")
         self._n_updates = values["n_updates"]
