@@ -59,6 +59,13 @@ class BlockFormat:
             kernels.append(codes.count_codes.variant(self.dtype))
         return kernels
 
+    def list_key_kernels(self) -> list[AnyKernel]:
+        """Return the kernels with which CSR blocks leave out their empty columns."""
+        from dask_dml._numerics.matrix.kernels import keys
+
+        rank_columns = keys.rank_columns.variant(self.index_dtype)
+        return [rank_columns, keys.list_columns, keys.locate_in_union, keys.add_statistics]
+
     def list_implicit_kernels(self) -> list[AnyKernel]:
         """Return the kernels of `ImplicitRows` for raw predictions, gradients and Gram matrices."""
         from dask_dml._numerics.matrix.kernels import codes, products, sparse

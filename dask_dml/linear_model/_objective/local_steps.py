@@ -296,6 +296,10 @@ def _to_kernel_arrays(X: BlockMatrix) -> tuple[NDArray[Any], NDArray[Any], NDArr
 
 def list_step_kernels(blocks: BlockFormat) -> list[AnyKernel]:
     """Return the kernels of a fit by SGD."""
+    from dask_dml.linear_model._kernels.gains import weigh_change
     from dask_dml.linear_model._kernels.steps import run_steps
 
-    return [*blocks.list_summary_kernels(), run_steps.variant(blocks.dtype, blocks.index_dtype)]
+    kernels = [*blocks.list_summary_kernels(), run_steps.variant(blocks.dtype, blocks.index_dtype)]
+    if blocks.storage == "csr":
+        return [*blocks.list_key_kernels(), *kernels, weigh_change]
+    return kernels

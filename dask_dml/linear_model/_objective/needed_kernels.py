@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from dask_dml._numerics.loss.losses import Loss
 from dask_dml._numerics.matrix.block_format import BlockFormat
 from dask_dml._solvers.linear_sums.block_sums import list_sum_kernels
+from dask_dml.linear_model._objective.problem import SMALL_HESSIAN_COORDINATES
 
 if TYPE_CHECKING:
     from dask_dml._numerics.matrix.kernels.jit import AnyKernel
@@ -32,6 +33,8 @@ class ProblemKernels:
         if self.copies_wide_rows:
             narrow = replace(self.blocks, n_columns=1)
             kernels += list_sum_kernels(narrow, self.loss_type, self.n_outputs)
+        if self.blocks.storage == "csr" and self.blocks.n_columns > SMALL_HESSIAN_COORDINATES:
+            kernels += self.blocks.list_key_kernels()
         if self.scores_folds:
             kernels.append(add_product)
         return kernels
