@@ -28,6 +28,8 @@ from dask_dml.linear_model import LogisticRegression, SGDClassifier
 sys.path.insert(0, str(Path(__file__).parent.parent))
 import re
 
+import dask
+from figures import say
 from support.clicks import CARDINALITIES, TARGET, make_clicks
 
 N_ROWS = 1_000_000
@@ -191,7 +193,9 @@ def bench_faults(scale: float) -> Part:
     model, *_ = make_models(len(rows.y)).values()
     objectives = []
     n_rollbacks = 0
-    with tempfile.TemporaryDirectory() as folder, cluster("4GB", n_workers=4) as client:
+    # Dask would give up a nanny whose worker takes long to start again.
+    patience = dask.config.set({"distributed.deploy.lost-worker-timeout": "1h"})
+    with patience, tempfile.TemporaryDirectory() as folder, cluster("4GB", n_workers=4) as client:
         dataset = dml.write_dataset(f"{folder}/rows", *rows)
         undisturbed = measure(model, rows, dataset).objective
         for seed in range(10):
@@ -203,6 +207,8 @@ def bench_faults(scale: float) -> Part:
             )
             objectives.append(rows.compute_objective(model.coef_, model.intercept_))
             n_rollbacks += "parameters-lost" in set(model.faults_["kind"])
+            say(f"schedule {seed}: {objectives[-1] / undisturbed:.4f} x")
+        client.wait_for_workers(4)
     detail = f"{len(rows.y):,} rows; {n_rollbacks} of the fits returned to a snapshot"
     what = "worst objective of 10 fits in which one or two of four workers are killed"
     return Part([Figure(what, max(objectives) / undisturbed, "x undisturbed", 1.01, detail)])
