@@ -106,6 +106,7 @@ class SimulatedExecutor(LocalExecutor):
         run = SimulatedTraining(
             query.trainer, blocks, assigned, machines.block_s, seed=machines.seed
         )
+        run.network.directory = query.network._rendezvous  # The driver fetches snapshots there.
         result = PeerResult(run.play(math.inf))
         seconds = run.network.clock.now_s
         machines.now_s += seconds
