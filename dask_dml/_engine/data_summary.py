@@ -345,12 +345,17 @@ class DataSummaryQuery(Query[DataSummary]):
     kind: TargetKind
     feature_names: Sequence[str]
     with_hashes: bool = field(default=False, kw_only=True)
+    # Whether to leave out the empty columns of sparse data.
+    is_narrowed: bool = field(default=False, kw_only=True)
 
     reads = frozenset({"X", "y", "sample_weight"})
     is_aggregate = True
 
     def __call__(self, block: Block) -> DataSummary:
-        return compute_block_summary(
+        columns = None
+        if self.is_narrowed:
+            columns, block = _narrow_block(block, len(self.feature_names))
+        summary = compute_block_summary(
             self.kind,
             self.feature_names,
             block=block.number,
@@ -358,7 +363,13 @@ class DataSummaryQuery(Query[DataSummary]):
             y=block.y,
             sample_weight=block.sample_weight,
             with_hashes=self.with_hashes,
+            columns=columns,
         )
+        return self._extend(summary, block)
+
+    def _extend(self, summary: DataSummary, block: Block) -> DataSummary:
+        """Add the statistics of a subclass. The block has only the columns of ``summary``."""
+        return summary
 
     @property
     def label(self) -> str:
@@ -380,7 +391,7 @@ def compute_block_summary(
 ) -> DataSummary:
     """Validate and summarize one block. ``block`` is its index, for use in error messages.
 
-    If X has been through `narrow_block`, ``columns`` are those that it has kept.
+    If X has been through `_narrow_block`, ``columns`` are those that it has kept.
     """
     n_columns = len(feature_names)
     if columns is None:
@@ -394,7 +405,7 @@ def compute_block_summary(
     return replace(summary, longest_row=longest_row(X), columns=columns)
 
 
-def narrow_block(block: Block, n_columns: int) -> tuple[Keys, Block]:
+def _narrow_block(block: Block, n_columns: int) -> tuple[Keys, Block]:
     """Validate a sparse block's indices. Return its non-empty columns, and the block of those."""
     _check_width(block.X, n_columns, block.number)
     _check_structure(block.X, block.number)

@@ -35,7 +35,6 @@ from dask_dml._runtime.runtime import (
     ColumnRequest,
     Runtime,
 )
-from dask_dml._solvers.linear_sums.summary import LinearDataSummaryQuery
 from dask_dml._topologies.topology import TrainingPlan
 from dask_dml.core._resumption import Resumption
 from dask_dml.errors import DataError
@@ -291,7 +290,7 @@ class _RunBuilder:
                 get_obstacle=lambda _: "",  # Nothing prevents another attempt.
             ),
         ):
-            query = LinearDataSummaryQuery(
+            query = DataSummaryQuery(
                 self._settings.target_kind,
                 sample.feature_names,
                 is_narrowed=describe_blocks(sample).storage == "csr",

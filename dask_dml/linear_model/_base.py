@@ -375,14 +375,12 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         n_features = len(run.source.feature_names)
         itemsize = np.dtype(np.float64).itemsize
         driver_bytes = itemsize * (n_outputs * n_features + n_driver_copies * n_trained)
-        if driver_bytes < _SMALL_MODEL_BYTES:
+        worker_bytes = itemsize * _WORKER_COPIES * n_trained
+        if max(driver_bytes, worker_bytes) < _SMALL_MODEL_BYTES:
             return
         needs = {
             "the driver": (driver_bytes, MemoryBudget.of_this_process().limit_bytes),
-            "each worker": (
-                itemsize * _WORKER_COPIES * n_trained,
-                self._runtime()._fetch_memory_bytes(),
-            ),
+            "each worker": (worker_bytes, self._runtime()._fetch_memory_bytes()),
         }
         for process, (nbytes, limit_bytes) in needs.items():
             if nbytes > limit_bytes:

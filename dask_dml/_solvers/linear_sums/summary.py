@@ -19,8 +19,6 @@ from dask_dml._engine.data_summary import (
     DataSummary,
     DataSummaryQuery,
     aligned_weight,
-    compute_block_summary,
-    narrow_block,
 )
 from dask_dml._engine.query import Block
 from dask_dml._engine.sums import values_of
@@ -243,8 +241,6 @@ class LinearDataSummaryQuery(DataSummaryQuery):
     sample_fraction: float = 0.0
     with_moments: bool = False
     with_predecessors: bool = False
-    # Whether to leave out the empty columns of sparse data. That rules out a sample and moments.
-    is_narrowed: bool = False
 
     is_bulky = True  # the subsample can be large
 
@@ -252,22 +248,9 @@ class LinearDataSummaryQuery(DataSummaryQuery):
     def is_aggregate(self) -> bool:  # type: ignore[override]
         return self.sample_fraction == 0.0
 
-    def __call__(self, block: Block) -> LinearDataSummary:
-        """Summarize a block, adding a subsample, moments or column predecessors if asked to."""
-        columns = None
-        if self.is_narrowed:
-            columns, block = narrow_block(block, len(self.feature_names))
-        basic = compute_block_summary(
-            self.kind,
-            self.feature_names,
-            block=block.number,
-            X=block.X,
-            y=block.y,
-            sample_weight=block.sample_weight,
-            with_hashes=self.with_hashes,
-            columns=columns,
-        )
-        summary = LinearDataSummary(*values_of(basic))
+    def _extend(self, summary: DataSummary, block: Block) -> LinearDataSummary:
+        """Add a subsample, moments or column predecessors if asked to."""
+        summary = LinearDataSummary(*values_of(summary))
         weight = aligned_weight(block.sample_weight)
         if self.sample_fraction > 0.0:
             seed = _SAMPLE_SEED, block.number
