@@ -27,7 +27,8 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
 
     For those inputs, the median is estimated from a random sample; see
     `dask_dml.preprocessing.RobustScaler` for the accuracy. The most frequent value is exact for
-    columns with up to 50,000 distinct values.
+    columns with up to 50,000 distinct values. If parties hold the rows, both come from counts on a
+    grid; see :doc:`/layouts`.
 
     Examples
     --------
@@ -40,6 +41,7 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
     """
 
     _column_attributes = ("statistics_",)
+    _learns_from_sums = True
 
     def _is_columnwise(self, dtype: np.dtype[Any]) -> bool:
         # For integers, the dtype of the output depends on the values of all columns.

@@ -17,7 +17,7 @@ from sklearn import naive_bayes
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._engine.data_summary import DataSummary, aligned_weight, compute_block_summary
-from dask_dml._engine.query import MIN_GROUP_ROWS, Block, Query
+from dask_dml._engine.query import Block, Query
 from dask_dml._engine.sums import Payload
 from dask_dml._inputs.rows import open_rows
 from dask_dml._numerics.matrix.categorical import expand_codes
@@ -29,6 +29,7 @@ from dask_dml._partitions.conversion import check_finite, unwrap_if_array
 from dask_dml._partitions.coordinates import read_coordinates
 from dask_dml._partitions.dask_arrays import refuse_extra_dimensions
 from dask_dml._partitions.dask_frames import as_predictions
+from dask_dml._partitions.parties.access import MIN_GROUP_ROWS
 from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
 from dask_dml._runtime.runtime import Runtime

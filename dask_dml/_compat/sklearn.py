@@ -159,6 +159,16 @@ def get_metric(scorer: Any) -> Callable[..., Any] | None:
     return scorer._score_func if is_known_class else None
 
 
+def get_metric_options(scorer: Any) -> dict[str, Any]:
+    """Return the keyword arguments that a scorer from `make_scorer` gives its metric."""
+    return dict(scorer._kwargs)
+
+
+def get_sign(scorer: Any) -> float:
+    """Return -1 if a scorer from `make_scorer` negates its metric, and otherwise 1."""
+    return float(scorer._sign)
+
+
 def get_scorer_base() -> Any:
     """Return the class of the scorers from `make_scorer`, whose hook is `_score`."""
     with internals_of("scikit-learn"):

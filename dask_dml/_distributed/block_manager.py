@@ -29,6 +29,7 @@ from dask.typing import Key
 from distributed import Future, futures_of
 
 from dask_dml._compat.distributed import address_of
+from dask_dml._distributed.confidential import call_in_envelope
 from dask_dml._distributed.context import ClusterContext
 from dask_dml._distributed.load_balancer import split_blocks
 from dask_dml._distributed.placement import BlockPlacement, Holders
@@ -832,7 +833,14 @@ class BlockManager:
             return []
         snapshot = query._snapshot()
         steps = tuple(self._steps)
-        return [(receipt, Computation(snapshot, receipt.block, steps)) for receipt in receipts]
+        is_confidential = self.is_confidential(query)
+        return [
+            (
+                receipt,
+                Computation(snapshot, receipt.block, steps, shows_only_totals=is_confidential),
+            )
+            for receipt in receipts
+        ]
 
     def get_source_loader(self, column_block: int) -> BlockLoader | None:
         """Return a function that reads a column block, or None if it cannot be read singly."""
@@ -897,8 +905,14 @@ class BlockManager:
         worker = self.placed[numbers[0]]
         n_threads = 1 if query.is_collective else self.placement.count_task_threads(worker)
         inputs = self._collect_inputs(numbers, query, n_threads)
-        is_owned = self.has_owned_rows
-        return [submit(evaluate_as_task, payload, inputs, receipt_request, is_owned=is_owned)]
+        evaluate: Callable[..., object] = evaluate_as_task
+        if self.is_confidential(query):
+            evaluate = partial(call_in_envelope, evaluate)
+        return [submit(evaluate, payload, inputs, receipt_request, is_owned=self.has_owned_rows)]
+
+    def is_confidential(self, query: Query[Any]) -> bool:
+        """Whether the results of a query must not pass through other workers."""
+        return self.has_owned_rows and query.is_confidential
 
     def pack_for_rpc(self, shards: Sequence[Shard], query: Query[Any]) -> Mapping[str, bytes]:
         """Return the pickled `ShardInputs` of each worker, with the driver's own worker first.

@@ -314,6 +314,8 @@ class ClusterExecutor(Executor):
 
     def _should_sum_on_workers(self, query: Query[A], n_shards: int) -> bool:
         """Whether the shards' results are so large that the driver should get only their total."""
+        if self.blocks.is_confidential(query):
+            return False
         if self.blocks.has_column_parts or n_shards <= _FEW_SHARDS:
             return False
         return query.is_bulky or self._estimate_result_nbytes(query) * n_shards > _LARGE_BYTES
@@ -349,6 +351,7 @@ class ClusterExecutor(Executor):
             self._rpc.call,
             delta_query,
             is_bulky=is_bulky,
+            is_confidential=self.blocks.is_confidential(query),
             limit_s=limit_s,
             inputs=inputs,
             receipt_request=receipt_request,

@@ -9,6 +9,7 @@ from typing import Any
 from distributed import Client, Future
 
 from dask_dml._compat.distributed import gather_shielded, in_loop
+from dask_dml._distributed.confidential import Envelope, ResultLostError, fetch_content
 from dask_dml._distributed.context import ClusterContext
 from dask_dml._faults.client import wait_in_loop
 
@@ -36,7 +37,15 @@ def start_fetch(
         if keep_remote:
             return list(futures)
         try:
-            return await gather_shielded(client, futures, is_direct)
+            results = await gather_shielded(client, futures, is_direct)
+            return [
+                await fetch_content(client, future.key, result)
+                if isinstance(result, Envelope)
+                else result
+                for future, result in zip(futures, results, strict=True)
+            ]
+        except ResultLostError as lost:
+            return lost
         except Exception:
             # A result may have been lost on the way, and its task may then have failed.
             if (error := await _get_error(futures)) is not None:

@@ -26,6 +26,7 @@ from dask_dml._compat.distributed import (
 )
 from dask_dml._compat.stdlib import wait
 from dask_dml._distributed.block_manager import BlockManager
+from dask_dml._distributed.confidential import ResultLostError
 from dask_dml._distributed.context import ClusterContext
 from dask_dml._distributed.fetch import Outcome, start_fetch
 from dask_dml._distributed.rpc import RPCResult
@@ -404,7 +405,7 @@ class ClusterRound(Generic[A]):
 
         If the task was the sum of the stored results, these are fetched one by one instead.
         """
-        if not isinstance(error, KilledWorker | MemoryError):
+        if not isinstance(error, KilledWorker | MemoryError | ResultLostError):
             self.receipts += get_receipts(error)
             raise error
         if key == _SUM:
@@ -419,6 +420,8 @@ class ClusterRound(Generic[A]):
             # blocks.
             worker = str(error.last_worker.address)
             self._recovery.record_death(worker, [key], time.monotonic())
+        elif isinstance(error, ResultLostError):
+            reason = "its result was lost"
         else:
             reason = "its worker ran out of memory"
         self._recovery.record_failure(key, time.monotonic(), reason)

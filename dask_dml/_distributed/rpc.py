@@ -135,10 +135,12 @@ class RPCClient:
         limit_s: float,
         inputs: Mapping[str, bytes],
         receipt_request: ReceiptRequest | None,
+        is_confidential: bool = False,
     ) -> RPCResult:
         """Evaluate a query on the shards of every worker, with a timeout of ``limit_s`` seconds.
 
-        ``inputs`` has the result of `pack_inputs` for each worker.
+        ``inputs`` has the result of `pack_inputs` for each worker. With ``is_confidential``, each
+        worker answers the driver itself.
         """
         request = RoundRequest(
             query=dumps(query),
@@ -148,17 +150,17 @@ class RPCClient:
             subtree=inputs,
             receipt_request=receipt_request,
         )
-        result = self._broadcast(request)
+        # The driver talks to the first worker of each branch, and `pack_for_rpc` lists its host
+        # first. With a single branch, that machine gets each sum once, as the root of the tree.
+        n_branches = 1 if self._host in inputs else None
+        result = self._broadcast(request, len(inputs) if is_confidential else n_branches)
         if len(result.done) < len(inputs):
             logger.info("run %s: an RPC was incomplete: %s", self._run_id, list(result.undone))
             self._backoff_until_s = time.monotonic() + _BACKOFF_S
         return result
 
-    def _broadcast(self, request: RoundRequest) -> RPCResult:
+    def _broadcast(self, request: RoundRequest, n_branches: int | None) -> RPCResult:
         """Send a request down the tree of workers, and wait for the sum of their results."""
-        # The driver talks to the first worker of each branch, and `pack_for_rpc` lists its host
-        # first. With a single branch, that machine gets each sum once, as the root of the tree.
-        n_branches = 1 if self._host in request.subtree else None
         pool = connection_pool(self._client)
         future = in_loop(self._client, forward_rpc(pool, request, n_branches))
         try:

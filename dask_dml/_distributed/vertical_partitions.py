@@ -281,7 +281,7 @@ class VerticalBlockManager(BlockManager):
                 receipt.block,
                 steps=(),
                 input_holders=input_holders,
-                is_confidential=self._columns.is_owned,
+                shows_only_totals=self._columns.is_owned,
             )
             self._matched_receipts.append((receipt, computation))
 

@@ -24,6 +24,7 @@ from dask_dml._numerics.matrix.categorical import CategoricalBlock, expand_codes
 from dask_dml._numerics.matrix.keyed import Keys, drop_empty_columns, merge_keys
 from dask_dml._numerics.matrix.operations import BlockMatrix, describe_defect, longest_row
 from dask_dml._numerics.matrix.statistics import ColumnStatistics, Moments, compute_moments
+from dask_dml._partitions.parties.access import naming_party
 from dask_dml._partitions.values.targets import TEXT_ADVICE, TargetKind, read_weights
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
@@ -347,11 +348,16 @@ class DataSummaryQuery(Query[DataSummary]):
     with_hashes: bool = field(default=False, kw_only=True)
     # Whether to leave out the empty columns of sparse data.
     is_narrowed: bool = field(default=False, kw_only=True)
+    block_parties: Sequence[str] = field(default=(), kw_only=True)  # for errors, if rows are owned
 
     reads = frozenset({"X", "y", "sample_weight"})
     is_aggregate = True
 
     def __call__(self, block: Block) -> DataSummary:
+        with naming_party(self.block_parties[block.number] if self.block_parties else ""):
+            return self._summarize(block)
+
+    def _summarize(self, block: Block) -> DataSummary:
         columns = None
         if self.is_narrowed:
             columns, block = _narrow_block(block, len(self.feature_names))

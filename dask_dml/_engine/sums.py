@@ -51,7 +51,7 @@ class SumRecord(Payload):
     __slots__ = ()
 
     def __add__(self, other: Self) -> Self:
-        return type(self)(*map(_add, values_of(self), values_of(other)))
+        return type(self)(*map(add_results, values_of(self), values_of(other)))
 
 
 def values_of(record: object) -> tuple[Any, ...]:
@@ -65,7 +65,7 @@ def _field_names(kind: type) -> tuple[str, ...]:
     return tuple(field.name for field in fields(kind)) if is_dataclass(kind) else ()
 
 
-def _add(a: Any, b: Any) -> Any:
+def add_results(a: Any, b: Any) -> Any:
     """Add two results. Lists, tuples and dicts are added item by item.
 
     If either is None, so is the sum. A key that only one of two dicts has keeps its value.
@@ -75,7 +75,7 @@ def _add(a: Any, b: Any) -> Any:
     # Subclasses that define their own addition, such as `Counter`, keep it.
     add_method = getattr(type(a), "__add__", None)
     if add_method is None and isinstance(a, dict):
-        sums_of_shared_keys = {key: _add(a[key], b[key]) for key in a.keys() & b.keys()}
+        sums_of_shared_keys = {key: add_results(a[key], b[key]) for key in a.keys() & b.keys()}
         return a | b | sums_of_shared_keys
     would_concatenate = add_method is list.__add__ or add_method is tuple.__add__
     if not would_concatenate:
@@ -85,7 +85,7 @@ def _add(a: Any, b: Any) -> Any:
             f"the results of blocks are added item by item, but one has {len(a)} items and another "
             f"{len(b)}: to collect a value from each block, return {{block.number: value}}"
         )
-    return rebuild_sequence(a, map(_add, a, b))
+    return rebuild_sequence(a, map(add_results, a, b))
 
 
 def rebuild_sequence(template: T, items: Iterable[object]) -> T:
@@ -101,7 +101,7 @@ def _merge(left: Any, right: Any) -> Any:
         return right
     if right is None:
         return left
-    return _add(left, right)
+    return add_results(left, right)
 
 
 def count_bytes(value: object) -> int:

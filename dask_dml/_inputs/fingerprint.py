@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+import dask.array as da
 import numpy as np
 from dask.base import is_dask_collection
 from dask.delayed import Delayed, delayed
 
-from dask_dml._inputs.rows import open_rows
+from dask_dml._inputs.rows import get_parties, open_rows
 from dask_dml._partitions.compute import compute_tasks, to_parts
 from dask_dml._partitions.conversion import unwrap_array
 from dask_dml._partitions.dask_frames import check_partition_sizes, is_dask_frame
@@ -19,6 +20,9 @@ from dask_dml._utils.hashing import hash_value
 def hash_data(X: object, *others: object) -> str:
     """Read X and other arguments of a fit once, and return a hash that any process would get."""
     data: list[Any] = [*_open_features(X), *_flatten(others)]
+    if get_parties(X) is not None:
+        # It cannot be read here, but the names of its arrays depend on the ids of the stores.
+        return hash_value([each.name if isinstance(each, da.Array) else each for each in data])
     check_partition_sizes(*filter(is_dask_frame, data))
     parts = [part for values in filter(is_dask_collection, data) for part in _list_parts(values)]
     tasks = [delayed(hash_value, pure=False)(part) for part in parts]

@@ -45,6 +45,7 @@ from dask_dml._partitions.values.dtypes import float_type, plain_values
 from dask_dml._partitions.values.names import default_names
 from dask_dml._partitions.values.targets import TEXT_ADVICE, TargetKind
 from dask_dml._storage.parties.federated_dataset import (
+    JoinedRows,
     OwnedDataset,
     TransformedRows,
     require_features,
@@ -74,6 +75,14 @@ class TargetConsumer(Protocol):
     def _target_kind(self) -> TargetKind: ...
     @property
     def _is_multi_output(self) -> bool: ...
+
+
+class _AnyTarget:
+    _target_kind = TargetKind.NONE
+    _is_multi_output = True
+
+
+_ANY_TARGET = _AnyTarget()
 
 
 def open_rows(
@@ -191,6 +200,16 @@ class Rows:
         """Whether the data must stay on the workers of its `parties`."""
         return self.parties is not None
 
+    @property
+    def has_party_rows(self) -> bool:
+        """Whether parties hold different rows, which must stay with them."""
+        return isinstance(self.X, JoinedRows) and self.is_pinned
+
+    def warn_of_bins(self, operation: str) -> None:
+        """Say once for each dataset of parties that ``operation`` can reveal single values."""
+        if self.has_party_rows:
+            self.X._warn_of_bins(operation)
+
     def require_poolable(self, operation: str) -> None:
         """Raise IncompatibleError, which names ``operation``, if the data must stay with parties.
 
@@ -200,7 +219,8 @@ class Rows:
         if self.parties is not None:
             raise IncompatibleError(
                 f"{operation} needs values of single rows, and those of {self.parties} must stay "
-                "with their parties: have each party do this on its own store and machines"
+                "with their parties: see the guide to federated learning for the calls that work "
+                "from sums, such as SimpleImputer, the scalers, searches and evaluate"
             )
 
     @property
@@ -329,10 +349,11 @@ class Rows:
                 weight = plain_values(weight, "sample_weight")
         return X, refuse_missing(y, "y"), refuse_missing(weight, "sample_weight")
 
-    def source(self, estimator: TargetConsumer) -> Source:
+    def source(self, estimator: TargetConsumer = _ANY_TARGET) -> Source:
         """Return a `Source`, which supplies the data in blocks for fitting.
 
-        ``estimator`` determines which kinds of target are accepted.
+        ``estimator`` determines which kinds of target are accepted. By default, the blocks
+        have ``y`` as it is given, or zeros.
         """
         refuse_extra_dimensions(self.X)
         if self.y is None and estimator._target_kind is TargetKind.NONE:

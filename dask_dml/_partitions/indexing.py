@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 import dask.array as da
 import numpy as np
@@ -45,6 +45,9 @@ class DatasetView(BaseDataset):
     url: str
 
 
+View = TypeVar("View", bound=DatasetView)
+
+
 @dataclass(frozen=True, eq=False, repr=False)
 class DatasetRows(DatasetView):
     """Selected rows of a dataset, made by `select_rows`."""
@@ -69,7 +72,7 @@ def select_rows(
         stored_chunks = dataset.grid.row_chunks
         row_chunks = choose_row_chunks(np.sort(rows), stored_chunks, max(stored_chunks))
     row_nbytes = sum(dataset.block_nbytes) / dataset.n_rows
-    take = partial(_take, rows, row_chunks)
+    take = partial(take_chunked, rows, row_chunks)
     return DatasetRows(
         X=cast(da.Array, take(with_whole_samples(dataset.X))),  # Unlike y, X is never None.
         y=take(dataset.y),
@@ -87,7 +90,22 @@ def select_rows(
     )
 
 
-def _take(
+def take_view(view: View, rows: NDArray[np.int64], row_chunks: tuple[int, ...]) -> View:
+    """Return a view of the same class with only some rows, in chunks of the given lengths."""
+    take = partial(take_chunked, rows, row_chunks)
+    row_nbytes = sum(view.block_nbytes) / view.n_rows
+    return replace(
+        view,
+        X=cast(da.Array, take(view.X)),
+        y=take(view.y),
+        sample_weight=take(view.sample_weight),
+        ids=take(view.ids),
+        grid=BlockGrid(row_chunks, view.grid.column_chunks),
+        block_nbytes=tuple(round(n_rows * row_nbytes) for n_rows in row_chunks),
+    )
+
+
+def take_chunked(
     rows: NDArray[np.int64], row_chunks: tuple[int, ...], array: da.Array | None
 ) -> da.Array | None:
     """Select rows of a dask array and split them into ``row_chunks``; None is passed through.

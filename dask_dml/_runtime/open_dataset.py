@@ -39,6 +39,12 @@ def open_dataset(
 
 
 @overload
+def open_dataset(
+    store: Any, *, owners: Sequence[str], storage_options: Mapping[str, Any] | None = ...
+) -> JoinedRows: ...
+
+
+@overload
 def open_dataset(store: Any, *, storage_options: Mapping[str, Any] | None = ...) -> Dataset: ...
 
 
@@ -55,15 +61,16 @@ def open_dataset(
 
     Parameters
     ----------
-    store : str, Path or zarr store, or a list of two or more
+    store : str, Path or zarr store, or a list of them
         A path, an fsspec URL such as ``s3://bucket/name.zarr``, or a zarr store. For federated
         learning, pass a list with one store per party, where each party holds some of the columns
-        or some of the rows. All other parameters except ``storage_options`` apply only to lists.
+        or some of the rows. One store can have an owner too.
     join : {"id", "rows"}
         "id": the parties hold different columns of the same rows. Rows are matched by the ids that
         `write_dataset` or `ingest` stored. Rows whose id is missing at any party are dropped, and
         their number is reported in the log and in ``alignment``.
         "rows": the parties hold different rows with the same columns, which are matched by name.
+        A column gets the categories of all parties.
     owners : sequence of str, optional
         Names of the parties, in the same order as the stores. A named party is *pinned*: only its
         own workers read its data. Its workers are those with a Dask resource named after the party.
@@ -106,6 +113,12 @@ def open_dataset(
         ``join="rows"``, if the stores differ in their columns, float types, sample shapes, type of
         target or weights.
 
+    Warns
+    -----
+    DataWarning
+        With ``join="rows"``, if no party has all classes, or if classes or categories differ only
+        in case or spacing.
+
     Notes
     -----
     This process matches the ids (or their hashes) and sends row indices to the workers. If all of a
@@ -126,8 +139,10 @@ def open_dataset(
     ...     dataset.X.compute().tolist()
     [[1.0, 2.0], [3.0, 4.0], [5.0, 6.0]]
     """
+    if owners is not None and not isinstance(store, list | tuple):
+        store = [store]
     if not isinstance(store, list | tuple):
-        given = {"join": join, "owners": owners, "key": key, "target": target}
+        given = {"join": join, "key": key, "target": target}
         for name, value in given.items():
             if value is not None:
                 raise IncompatibleError(
@@ -135,6 +150,8 @@ def open_dataset(
                     f"store: leave it out, or give a list, [{without_secrets(repr(store))}, ...]"
                 )
         return open_single_dataset(store, storage_options)
+    if len(store) == 1 and owners is not None and join is None:
+        join = "rows"
     _check_join(len(store), join, key, target)
     check_options(storage_options, store, "store")
     from dask_dml._storage.parties.join import (
@@ -163,10 +180,10 @@ def open_dataset(
 def _check_join(
     n_stores: int, join: str | None, key: bytes | str | None, target: str | None
 ) -> None:
-    if n_stores < 2:
+    if n_stores < (1 if join == "rows" else 2):
         raise IncompatibleError(
             f"open_dataset joins a list of two or more stores, and {n_stores} were given: give "
-            "the stores of all parties, or one store that is not in a list"
+            "the stores of all parties, or use join='rows' for a single one"
         )
     if join not in ("id", "rows"):
         raise IncompatibleError(

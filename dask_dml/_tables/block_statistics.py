@@ -92,12 +92,15 @@ class Columns:
         )
 
 
+def count_sample_rows(n_columns: int) -> int:
+    """Return the size of a sample for quantiles, which has fewer rows if they are wide."""
+    return min(max(_SAMPLE_VALUES // n_columns, _BLOCK_SAMPLE_ROWS), _SAMPLE_ROWS)
+
+
 def summarize(values: da.Array, names: Sequence[str], is_local: bool = False) -> Columns:
     """Compute the statistics and quantiles of each column of a 2-D dask array, in one pass."""
     row_chunks, column_chunks = values.chunks
-    # The quantiles come from a sample, which has fewer rows if the blocks are wide.
-    n_affordable = _SAMPLE_VALUES // max(column_chunks)
-    n_sampled = min(max(n_affordable, _BLOCK_SAMPLE_ROWS), _SAMPLE_ROWS)
+    n_sampled = count_sample_rows(max(column_chunks))
     n_sampled_by_chunk = [len(positions) for positions in draw_sample(row_chunks, n_sampled)]
     starts = np.cumsum((0, *row_chunks)).tolist()
     summarize_later = delayed(summarize_block, nout=2, pure=False)
@@ -113,7 +116,7 @@ def summarize(values: da.Array, names: Sequence[str], is_local: bool = False) ->
         delayed(stack_rows)(pieces[first : first + len(row_chunks)])
         for first in range(0, len(pieces), len(row_chunks))
     ]
-    sample_quantiles = [delayed(_summarize_sample)(sample) for sample in samples]
+    sample_quantiles = [delayed(summarize_sample)(sample) for sample in samples]
     summaries_by_row, quantiles_by_column = compute_tasks([summaries, sample_quantiles], is_local)
 
     blocks = tuple(StatisticsTable.concatenate(row_summaries) for row_summaries in summaries_by_row)
@@ -128,7 +131,7 @@ def summarize(values: da.Array, names: Sequence[str], is_local: bool = False) ->
     )
 
 
-def _summarize_sample(X: BlockMatrix) -> tuple[Quantiles, Quantiles]:
+def summarize_sample(X: BlockMatrix) -> tuple[Quantiles, Quantiles]:
     """Return the quantiles of all values, and of the rare values of mostly constant columns.
 
     A column is mostly constant if more than half of its quantiles equal its median, and its rare
@@ -183,10 +186,11 @@ def summarize_block(X: Any, start: int, n_sampled: int) -> tuple[StatisticsTable
 
 def count_classes(y: da.Array, classes: Sequence[Hashable]) -> list[list[int]]:
     """Count the rows of each class in each block."""
-    count = delayed(_count_in_block, pure=False)
+    count = delayed(count_in_block, pure=False)
     return compute_tasks([count(block, classes) for block in y.to_delayed()], is_local=False)
 
 
-def _count_in_block(y: NDArray[Any], classes: Sequence[Hashable]) -> list[int]:
+def count_in_block(y: NDArray[Any], classes: Sequence[Hashable]) -> list[int]:
+    """Count the rows of each class in one block."""
     counter = Counter(y.tolist())
     return [counter[label] for label in classes]

@@ -18,7 +18,6 @@ from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._engine.compile_ahead import describe_blocks
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
-from dask_dml._engine.query import MIN_GROUP_ROWS
 from dask_dml._engine.solver import SequentialSolver, Solver
 from dask_dml._inputs.rows import open_rows
 from dask_dml._numerics.matrix.operations import BlockMatrix
@@ -27,6 +26,7 @@ from dask_dml._partitions.compute import compute
 from dask_dml._partitions.conversion import check_finite, lazy_arrays, refuse_missing
 from dask_dml._partitions.dask_arrays import align_row_chunks, has_column_chunks, ravel_column
 from dask_dml._partitions.dask_frames import as_predictions
+from dask_dml._partitions.parties.access import MIN_GROUP_ROWS
 from dask_dml._runtime.set_output import RowTransformer
 from dask_dml._runtime.supervision import supervised
 from dask_dml._storage.parties.federated_dataset import OwnedDataset

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from dask_dml._engine.data_summary import aligned_weight
 from dask_dml._engine.malformed import check_sampled_rows, is_malformed
-from dask_dml._engine.query import MIN_GROUP_ROWS, Block, Query
+from dask_dml._engine.query import Block, Query
 from dask_dml._engine.solver import Solver, State, check_convergence
 from dask_dml._engine.sums import SumRecord
 from dask_dml._numerics.matrix.block_format import BlockFormat
@@ -29,6 +29,7 @@ from dask_dml._numerics.matrix.operations import (
     take_rows,
 )
 from dask_dml._numerics.matrix.sampling import rank_rows
+from dask_dml._partitions.parties.access import MIN_GROUP_ROWS
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
 

@@ -24,9 +24,10 @@ from numpy.typing import NDArray
 from sklearn.cluster import kmeans_plusplus
 
 from dask_dml._engine.data_summary import DataSummary
-from dask_dml._engine.query import MIN_GROUP_ROWS, Query
+from dask_dml._engine.query import Query
 from dask_dml._engine.solver import CONVERGED, Solver, State
 from dask_dml._numerics.matrix.operations import BlockMatrix
+from dask_dml._partitions.parties.access import MIN_GROUP_ROWS
 from dask_dml._utils.typing import Array
 from dask_dml.cluster._lloyd import (
     Nearest,

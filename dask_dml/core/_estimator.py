@@ -441,7 +441,7 @@ class Estimator(FitsNearWorkers, Storable):
         a Dask DataFrame, federated rows if a transformer is given those, or else a dask array.
         """
         rows = self._open_rows(X)
-        if isinstance(rows.dataset, OwnedDataset):  # Each party holds some of the columns.
+        if rows.is_pinned and isinstance(rows.dataset, OwnedDataset):
             raise IncompatibleError(
                 f"{type(self).__name__} needs all columns of a row, and those of "
                 f"{rows.dataset.url} may not be brought together: use a linear model"

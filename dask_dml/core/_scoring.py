@@ -22,8 +22,8 @@ def compute_score(estimator: Estimator, X: object, y: object, sample_weight: obj
         return score_predictions(estimator, target, estimator.predict(features), weight)
     # Only sums may leave a party, not its predictions.
     if is_classifier(estimator):
-        return compute_lazy_accuracy(estimator, features, target, weight)
-    return compute_explained_deviance(estimator, features, target, weight)
+        return compute_lazy_accuracy(estimator, X, target, weight)
+    return compute_explained_deviance(estimator, X, target, weight)
 
 
 def score_predictions(

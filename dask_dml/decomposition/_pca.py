@@ -43,7 +43,6 @@ from dask_dml._runtime.set_output import RowTransformer, like_rows
 from dask_dml._runtime.supervision import supervised
 from dask_dml._solvers.linear_sums.block_sums import list_sum_kernels
 from dask_dml._solvers.linear_sums.summary import LinearDataSummary, LinearDataSummaryQuery
-from dask_dml._storage.parties.federated_dataset import OwnedDataset
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import (
@@ -359,12 +358,11 @@ def _compute_feature_moments(summary: LinearDataSummary) -> Moments:
 
 def _choose_arrangement(rows: Rows) -> Arrange:
     """Decide whether data that is partitioned by columns may stay so."""
-    is_federated = isinstance(rows.dataset, OwnedDataset)
     shape: tuple[int, ...] = getattr(rows.X, "shape", ())
     width = shape[1] if len(shape) > 1 else 0  # 0 if it is not known yet
     # Computing the full scatter matrix needs all features of a sample on one worker. The
     # iterative solver, used for wide data, also works on data that is partitioned by columns.
-    may_stay_split = width > MAX_GRAM_FEATURES and not is_federated
+    may_stay_split = width > MAX_GRAM_FEATURES and not rows.is_pinned
     return Arrange.FASTEST if may_stay_split else Arrange.WHOLE_ROWS
 
 

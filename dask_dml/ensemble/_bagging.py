@@ -83,6 +83,8 @@ class FindTargetRange(Query[TargetRange]):
     """Finds the `TargetRange`."""
 
     reads = frozenset({"y", "sample_weight"})
+    is_aggregate = True
+    is_confidential = True
 
     def __call__(self, block: Block) -> TargetRange:
         y = np.asarray(block.y, np.float64)
@@ -280,6 +282,8 @@ class SparseHistograms:
 @dataclass(frozen=True)
 class BuildSparseHistograms(HistogramQuery[SparseHistograms]):
     """Builds the histograms of some nodes, for the features that each has drawn."""
+
+    is_aggregate = True
 
     def _build(self, states: Sequence[Any], addresses: NDArray[Any]) -> SparseHistograms:
         objective = self.start.objective

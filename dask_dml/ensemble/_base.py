@@ -19,7 +19,7 @@ from dask_dml._compat.sklearn import check_monotonic_cst
 from dask_dml._engine.compile_ahead import describe_blocks
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.query import Block
-from dask_dml._inputs.rows import Rows, check_offset, open_rows
+from dask_dml._inputs.rows import Rows, check_offset, get_parties, open_rows
 from dask_dml._numerics.loss.losses import Link, Loss
 from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense
 from dask_dml._partitions.block_source import ArraySource, Source
@@ -32,8 +32,10 @@ from dask_dml._partitions.dask_frames import (
     map_frame,
     map_paired_partitions,
 )
+from dask_dml._partitions.parties.access import MIN_GROUP_ROWS
 from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.coordinates import check_coordinates
+from dask_dml._runtime.party_sums import PartySums
 from dask_dml._runtime.supervision import supervised
 from dask_dml._tables.encoding.category_codes import (
     FrameCategories,
@@ -54,13 +56,14 @@ from dask_dml._utils.typing import Array
 from dask_dml.core._encoded_features import check_features_for_trees
 from dask_dml.core._estimator import Estimator, RunParameters, WeightedClasses
 from dask_dml.core._run import Run
-from dask_dml.core._scoring import score_predictions
+from dask_dml.core._scoring import compute_score, score_predictions
 from dask_dml.ensemble._binning import (
     BinnedSummaryQuery,
     Binner,
     BinningSample,
     SampleRows,
     bin_source,
+    count_binning_sample,
 )
 from dask_dml.ensemble._grower import TreeParameters
 from dask_dml.ensemble._needed_kernels import TreeKernels
@@ -244,6 +247,14 @@ class TreeEstimator(RunParameters, Estimator):
 
         ``inputs`` are further arguments of `fit`, which a checkpoint has to match.
         """
+        if not rows.has_party_rows and rows.is_pinned:
+            raise IncompatibleError(
+                f"{type(self).__name__} needs all columns of a row, but the data of "
+                f"{rows.parties} may not be pooled: use a linear model"
+            )
+        if rows.offset is not None:
+            rows.require_poolable("offset")
+        rows.warn_of_bins(type(self).__name__)
         if rows.origin is None:  # The categories of a dataset reach the trees whole.
             check_features_for_trees(rows.names or ())
         with self._track_call() as call, ExitStack() as resources:
@@ -274,6 +285,7 @@ class TreeEstimator(RunParameters, Estimator):
             with (
                 self._open_run(schema_rows, source=binned, cache=cache, inputs=inputs) as run,
                 closing(HelperThreads()) as helpers,
+                ExitStack() as solver_resources,
             ):
                 self._compile_ahead(run)
                 summary = run.summarize(BinnedSummaryQuery(self._target_kind, binned.feature_names))
@@ -283,6 +295,7 @@ class TreeEstimator(RunParameters, Estimator):
                     seed=seed,
                     helpers=helpers,
                     executor=run.executor,
+                    resources=solver_resources,
                 )
                 solver = make_solver(setup)
                 self._compile_ahead(run, type(self._get_loss()))
@@ -393,12 +406,6 @@ class TreeEstimator(RunParameters, Estimator):
 
     def _learn_bins(self, source: Source, seed: int) -> Binner:
         """Learn the bin thresholds from a subsample, which takes one pass over the data."""
-        parties = ", ".join(repr(party) for party in source.columns.all_parties if party)
-        if parties:
-            raise IncompatibleError(
-                f"{type(self).__name__} needs a sample of all rows, but the data of {parties} may "
-                "not be pooled: use a linear model"
-            )
         is_category = self.is_categorical_
         categorical_columns = (
             () if is_category is None else tuple(np.flatnonzero(is_category).tolist())
@@ -412,19 +419,27 @@ class TreeEstimator(RunParameters, Estimator):
             with self._open_pass(source) as run:
                 self._compile_ahead(run)
                 query = replace(query, row_chunks=run.source.row_chunks)
-                sample = run.executor.run_round(query).total
+                if source.columns.is_owned:
+                    sample = count_binning_sample(PartySums(run.executor), query)
+                else:
+                    sample = run.executor.run_round(query).total
         return Binner.learn(
             sample,
             categorical_columns,
             max_bins=self.max_bins,
             names=source.feature_names,
-            min_samples_leaf=self._count_min_samples_leaf(n_rows),
+            min_samples_leaf=self._count_leaf_rows(source),
             equal_width_fraction=self._equal_width_fraction,
         )
 
     def _count_min_samples_leaf(self, n_rows: int) -> int:
         """Return `min_samples_leaf` as a number of samples."""
         return int(self.min_samples_leaf)
+
+    def _count_leaf_rows(self, source: Source) -> int:
+        """Return the fewest rows of a leaf. Its value must not show a party's row to the others."""
+        n_requested = self._count_min_samples_leaf(sum(source.row_chunks))
+        return max(n_requested, MIN_GROUP_ROWS) if source.columns.is_owned else n_requested
 
     def __sklearn_is_fitted__(self) -> bool:
         return "n_features_in_" in vars(self)
@@ -486,7 +501,7 @@ class TreeEstimator(RunParameters, Estimator):
             max_leaf_nodes=math.inf if self.max_leaf_nodes is None else self.max_leaf_nodes,
             max_depth=math.inf if self.max_depth is None else self.max_depth,
             min_samples_split=min_samples_split,
-            min_samples_leaf=self._count_min_samples_leaf(setup.summary.n_rows),
+            min_samples_leaf=self._count_leaf_rows(setup.executor.source),
         )
 
     def predict(self, X: Any) -> Any:
@@ -527,8 +542,9 @@ class TreeEstimator(RunParameters, Estimator):
         return self._score(X, y, sample_weight, self.predict)
 
     def _score(self, X: Any, y: Any, sample_weight: Any, predict: Callable[[Any], Any]) -> float:
+        if get_parties(X) is not None:
+            return compute_score(self, X, y, sample_weight)
         X, y, weight = self._open_rows(X, y, sample_weight).to_score(self)
-        open_rows(X).require_poolable(f"{type(self).__name__}.score")
         # Wrapping X in `Rows` keeps `predict` from encoding its categories a second time.
         return score_predictions(self, y, predict(Rows(X)), weight)
 

@@ -6,8 +6,8 @@ import math
 from collections.abc import Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
-from functools import cached_property, partial
-from operator import call
+from functools import cached_property, partial, reduce
+from operator import add, call
 from typing import Any, Self
 
 import dask.array as da
@@ -35,6 +35,7 @@ from dask_dml._numerics.matrix.sampling import is_sampled
 from dask_dml._partitions.block_source import ArraySource, DaskSource, Source, merge_column_blocks
 from dask_dml._partitions.chunking import MIN_PARTS
 from dask_dml._partitions.compute import sent_once_if_large
+from dask_dml._runtime.party_sums import PartySums
 from dask_dml._utils.resources import n_cores
 from dask_dml._utils.serialization import check_arrays, require
 from dask_dml._utils.typing import Array
@@ -131,6 +132,23 @@ class SampleRows(Query[BinningSample]):
     @property
     def what(self) -> str:
         return "rows sampled for bin thresholds"
+
+
+def count_binning_sample(sums: PartySums, query: SampleRows) -> BinningSample:
+    """Have parties count the subsample on a grid, and make up one with the same distributions."""
+    select = partial(_draw_rows, replace(query, categories=()))
+    statistics = reduce(add, sums.describe_columns(select).values())
+    rows = sums.make_sample(statistics, sum(query.row_chunks), select)
+    return replace(sums.total(partial(_leave_out_rows, query)), rows=rows)
+
+
+def _draw_rows(query: SampleRows, block: Block) -> BlockMatrix:
+    rows: BlockMatrix = query(block).rows
+    return rows
+
+
+def _leave_out_rows(query: SampleRows, block: Block) -> BinningSample:
+    return replace(query(block), rows=np.empty((0, block.X.shape[1])))
 
 
 def _check_sparse(X: Any) -> Any:
@@ -512,6 +530,8 @@ def split_offset(columns: NDArray[Any] | None) -> tuple[Any, Array | None]:
 @dataclass(frozen=True, slots=True)
 class BinnedSummaryQuery(DataSummaryQuery):
     """Computes the `DataSummary` of binned data."""
+
+    is_aggregate = True
 
     def __call__(self, block: Block) -> DataSummary:
         X = as_csr(block.X) if is_csr(block.X) else block.X

@@ -135,6 +135,8 @@ class StartTrees(Query[Any]):
     last: GrownTrees | None  # the most recent batch of trees
 
     reads = _KEPT
+    is_aggregate = True
+    is_confidential = True  # A scorer may count in bins.
     what = "trees grown"
 
     @property
@@ -183,6 +185,7 @@ class HistogramQuery(Query[A]):
 
     reads = _KEPT
     is_bulky = True
+    is_confidential = True
 
     @property
     def delta(self) -> Self:

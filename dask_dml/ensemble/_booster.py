@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._engine.query import Block, Query
+from dask_dml._engine.query import Query
 from dask_dml._engine.solver import check_convergence
 from dask_dml._numerics.matrix.sampling import rank_rows
 from dask_dml._utils.resources import free_memory_bytes
@@ -111,11 +111,13 @@ def round_mantissa(values: Array | float) -> Array:
     return np.asarray(np.ldexp(np.rint(fractions * 2.0**32), exponents - 32))
 
 
+ValidationPart = Callable[[Query[BoostingSums]], BoostingSums]
+
+
 class BoostingSolver(EnsembleSolver):
     """Grows boosted trees.
 
-    ``validation_blocks`` is the binned validation set ``X_val``, which is held in this process.
-    Each of those blocks already has its `BoostingBlockState`.
+    ``validation_parts`` evaluate a query on the binned validation set ``X_val``.
     """
 
     def __init__(
@@ -127,13 +129,13 @@ class BoostingSolver(EnsembleSolver):
         objective: BoostingObjective,
         settings: BoostingSettings,
         stopping: EarlyStopping,
-        validation_blocks: Sequence[Block],
+        validation_parts: Sequence[ValidationPart],
     ) -> None:
         super().__init__(setup, parameters, init_step, max_iter)
         self._objective = objective
         self._settings = settings
         self.stopping = stopping
-        self._validation_blocks = validation_blocks
+        self._validation_parts = validation_parts
         self._quantile = objective.loss.quantile
         self._trees_per_iteration = len(objective.baseline)
         self._n_bins = int(parameters.layout.offsets[-1])
@@ -219,10 +221,10 @@ class BoostingSolver(EnsembleSolver):
 
     def _add_validation_set(self, query: Query[BoostingSums], sums: BoostingSums) -> BoostingSums:
         """Evaluate the query on the blocks of ``X_val``, and add their answers to ``sums``."""
-        for block in self._validation_blocks:
+        for evaluate in self._validation_parts:
             # Validation samples must not influence the quantization of the gradients.
             no_magnitudes = sums.magnitudes[:0]
-            sums += replace(query(block), magnitudes=no_magnitudes)
+            sums += replace(evaluate(query), magnitudes=no_magnitudes)
         return sums
 
     def _start_trees(self, state: EnsembleState, sums: BoostingSums) -> EnsembleState:

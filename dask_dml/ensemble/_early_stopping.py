@@ -7,28 +7,27 @@ and NaN stands for a value that is not available.
 
 from __future__ import annotations
 
-import inspect
 import logging
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
-from functools import wraps
+from dataclasses import dataclass, replace
 from typing import Any, Self
 
 import numpy as np
-import sklearn.metrics
 from numpy.typing import NDArray
 from sklearn.base import BaseEstimator, ClassifierMixin, RegressorMixin
 
-from dask_dml._compat.sklearn import get_metric, with_metric
+from dask_dml._compat.sklearn import get_sign
 from dask_dml._numerics.loss.losses import Loss
 from dask_dml._numerics.matrix.sampling import is_sampled
+from dask_dml._partitions.base_dataset import Parties
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._block_state import BlockSamples
 from dask_dml.ensemble._kernels.scores import TRAINING, VALIDATION
 from dask_dml.ensemble._predictor import Trees
 from dask_dml.metrics._plan import ScoredSamples, concatenate_samples
-from dask_dml.metrics._reductions import Metric, SinglePass
+from dask_dml.metrics._ranking import ScoreGrid
+from dask_dml.metrics._reductions import Metric, SinglePass, capture_samples, scoring_error
 from dask_dml.metrics._scorer import is_standard_scorer
 
 # As in scikit-learn, the training set is scored on a subsample of about this many samples.
@@ -100,7 +99,6 @@ class BlockScorer:
     scorer: Any
     model: _RawRegressor | _RawClassifier
     reduction: SinglePass | None
-    sign: float
 
     @classmethod
     def create(cls, scorer: Any, loss: Loss, classes: NDArray[Any] | None) -> Self:
@@ -118,15 +116,16 @@ class BlockScorer:
             # One sample per class, predicted correctly. Two classes have a single output, which is
             # that of the second class.
             raw_predictions = np.eye(len(classes))[:, -loss.n_outputs :] - 0.5
-        examples, options, sign = _capture_arguments(scorer, model, raw_predictions, y)
-        function: Any = get_metric(scorer)
+        examples = capture_samples(scorer, model, raw_predictions, y)
         if not is_standard_scorer(scorer):
-            return cls(scorer, model, reduction=None, sign=sign)
-        # A metric of this package is replaced with the one of scikit-learn that it wraps.
-        function = getattr(sklearn.metrics, function.__name__, function)
-        data_names = list(inspect.signature(function).parameters)[:2]  # such as y_true and y_pred
-        metric = Metric(function, data_names, options)
-        return cls(scorer, model, SinglePass.of(metric, examples), sign)
+            return cls(scorer, model, reduction=None)
+        return cls(scorer, model, SinglePass.of(Metric.of_scorer(scorer), examples))
+
+    def for_parties(self, parties: Parties) -> Self:
+        """Return a scorer whose summaries hold no rows, or raise if the metric needs them."""
+        if self.reduction is None:
+            raise scoring_error(self.scorer, parties)
+        return replace(self, reduction=replace(self.reduction, grid=ScoreGrid()))
 
     def summarize(self, samples: BlockSamples, raw_predictions: Array) -> dict[int, Any]:
         """Summarize a block's samples, under the keys `TRAINING` and `VALIDATION`.
@@ -152,7 +151,7 @@ class BlockScorer:
         if self.reduction is None:
             return [ScoredSamples(y, raw, weight)]
         # Let the scorer turn raw predictions into its metric's input, such as labels.
-        metric_input, _, _ = _capture_arguments(self.scorer, self.model, raw, y)
+        metric_input = capture_samples(self.scorer, self.model, raw, y)
         return self.reduction.summarize(metric_input._replace(sample_weight=weight))
 
     def finish(self, summary: Any) -> float:
@@ -163,28 +162,11 @@ class BlockScorer:
         if summary is None:
             return math.nan
         if self.reduction is not None:
-            return self.sign * self.reduction.finish(summary)
+            return get_sign(self.scorer) * self.reduction.finish(summary)
         rows = concatenate_samples(*summary)
         assert rows is not None
         weights = {} if rows.sample_weight is None else {"sample_weight": rows.sample_weight}
         return float(self.scorer(self.model, rows.scores, rows.y, **weights))
-
-
-def _capture_arguments(
-    scorer: Any, model: _RawRegressor | _RawClassifier, raw_predictions: Array, y: NDArray[Any]
-) -> tuple[ScoredSamples, dict[str, Any], float]:
-    """Return the data and the options that a scorer passes to its metric, and the metric's sign."""
-    captured = []
-
-    @wraps(get_metric(scorer))  # type: ignore[arg-type]
-    def capture(y_true: Any, y_pred: Any, **options: Any) -> float:
-        captured.append((ScoredSamples(y_true, y_pred), options))
-        return 1.0
-
-    # A scorer multiplies its metric by its sign, so with a metric of 1 it returns the sign.
-    sign = with_metric(scorer, capture)(model, raw_predictions, y)
-    samples, options = captured[0]
-    return samples, options, float(sign)
 
 
 @dataclass(frozen=True)

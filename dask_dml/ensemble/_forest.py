@@ -167,7 +167,10 @@ class BaseForest(TreeEstimator):
                 "n_estimators, or set warm_start=False",
                 UserWarning,
             )
-        training = self._grow(self._open_training(X, y, sample_weight), self._make_solver)
+        rows = self._open_training(X, y, sample_weight)
+        if callable(self.oob_score):
+            rows.require_poolable("oob_score=<function>")
+        training = self._grow(rows, self._make_solver)
         # Prediction adds up the trees, as in boosting. Dividing the leaf values by the number of
         # trees turns that sum into an average.
         trees = training.state.trees

@@ -295,6 +295,8 @@ class BuildHistograms(HistogramQuery[Histograms]):
     scales: NDArray[Any]  # the `GradientScale` of each tree
     dtype: np.dtype[Any]  # integer type of the histograms
 
+    is_aggregate = True
+
     def _build(self, states: Sequence[BoostingBlockState], addresses: NDArray[Any]) -> Histograms:
         layout = states[0].layout
         return self._sum(states, addresses, layout.n_narrow, layout.offsets)
@@ -334,6 +336,8 @@ class BuildResidualHistograms(BuildHistograms):
 
     # The upper 10 bits of each leaf's quantile, as found by the first pass. Empty during that pass.
     upper: NDArray[np.int64]
+
+    is_aggregate = True
 
     def _build(self, states: Sequence[BoostingBlockState], addresses: NDArray[Any]) -> Histograms:
         bins = [state.bin_residuals(self.nodes[:, 0], self.upper) for state in states]

@@ -5,13 +5,14 @@ from __future__ import annotations
 import inspect
 import math
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
 from copy import copy
 from dataclasses import field, replace
 from functools import partial, reduce
 from itertools import combinations
 from numbers import Integral
-from operator import add
+from operator import add, methodcaller
 from typing import Any, ClassVar, Literal, Self, get_args
 
 import numpy as np
@@ -36,6 +37,7 @@ from dask_dml._partitions.block_source import Source
 from dask_dml._partitions.conversion import unwrap_array
 from dask_dml._partitions.coordinates import check_same_coordinates
 from dask_dml._partitions.dask_frames import as_predictions
+from dask_dml._runtime.party_sums import open_party_sums
 from dask_dml._runtime.supervision import supervised
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.param_validation import (
@@ -53,7 +55,12 @@ from dask_dml.core._estimator import rollback_on_error
 from dask_dml.ensemble._base import OutputTransform, TreeClassifier, TreeEstimator, TreeRegressor
 from dask_dml.ensemble._binning import BinnedSummaryQuery, Binner, bin_source
 from dask_dml.ensemble._block_state import BlockSamples, InitBlockState
-from dask_dml.ensemble._booster import BoostingSettings, BoostingSolver, round_mantissa
+from dask_dml.ensemble._booster import (
+    BoostingSettings,
+    BoostingSolver,
+    ValidationPart,
+    round_mantissa,
+)
 from dask_dml.ensemble._early_stopping import SCORES, BlockScorer, EarlyStopping, select_scored_rows
 from dask_dml.ensemble._foreign_names import (
     constructor_explains_foreign_names,
@@ -66,7 +73,7 @@ from dask_dml.ensemble._needed_kernels import BoostingKernels
 from dask_dml.ensemble._predictor import Ensemble, Trees
 from dask_dml.ensemble._solver import TrainingSetup
 from dask_dml.errors import DataError, DataWarning, IncompatibleError
-from dask_dml.metrics._scorer import is_standard_scorer, uses_only_predictions
+from dask_dml.metrics._scorer import check_party_scoring, is_standard_scorer, uses_only_predictions
 
 # As in scikit-learn, `early_stopping="auto"` enables early stopping above this many samples.
 _AUTO_EARLY_STOPPING_ROWS = 10_000
@@ -267,6 +274,7 @@ class BaseHistGradientBoosting(TreeEstimator):
         argument = f"{type(self).__name__}(scoring=<callable>)"
         if scorer is None or not self.early_stopping:
             return
+        check_party_scoring(self, scorer, rows.X)
         if rows.is_lazy and not (uses_only_predictions(scorer) and is_standard_scorer(scorer)):
             raise IncompatibleError(
                 f"{argument} needs the validation set in memory, but it is lazy: pass X_val and "
@@ -314,16 +322,21 @@ class BaseHistGradientBoosting(TreeEstimator):
             validation_fraction=validation_fraction,
             seed=seed,
         )
-        validation_blocks = tuple[Block, ...]()
+        validation_parts: Sequence[ValidationPart] = ()
         if validation is not None:
-            validation_blocks = self._load_validation_set(validation, binner, encoder, summary)
+            validation_parts = self._load_validation_set(
+                validation, binner, encoder, summary, setup.resources
+            )
 
         has_weights = self._is_any_weighted(rows, validation, encoder)
         stopping = self._make_early_stopping(
             n_initial=len(initial.trees) // loss.n_outputs,
-            has_validation_set=len(validation_blocks) > 0 or validation_fraction > 0.0,
+            has_validation_set=len(validation_parts) > 0 or validation_fraction > 0.0,
             has_weights=has_weights,
         )
+        parties = rows.parties or (None if validation is None else validation.parties)
+        if parties is not None and stopping.block_scorer is not None:
+            stopping = replace(stopping, block_scorer=stopping.block_scorer.for_parties(parties))
         has_scorer = stopping.score_name != ""
         scorer_needs_model = has_scorer and stopping.block_scorer is None
         if self.do_early_stopping_ and scorer_needs_model:
@@ -334,19 +347,20 @@ class BaseHistGradientBoosting(TreeEstimator):
         baseline = (
             initial.baseline if is_warm_start else round_mantissa(loss.best_constant(target_mean))
         )
-        settings = self._make_settings(loss, binner)
+        parameters = self._tree_parameters(setup)
+        settings = self._make_settings(loss, binner, parameters.min_samples_leaf)
         objective = BoostingObjective(
             loss, baseline, subsample=self.subsample, seed=seed, scorer=stopping.block_scorer
         )
         return BoostingSolver(
             setup,
-            parameters=self._tree_parameters(setup),
+            parameters=parameters,
             init_step=init_step,
             max_iter=self.max_iter,
             objective=objective,
             settings=settings,
             stopping=stopping,
-            validation_blocks=validation_blocks,
+            validation_parts=validation_parts,
         )
 
     def _is_any_weighted(self, rows: Rows, validation: Rows | None, encoder: EncodeTarget) -> bool:
@@ -358,11 +372,11 @@ class BaseHistGradientBoosting(TreeEstimator):
                 has_weights |= weight is not None
         return has_weights
 
-    def _make_settings(self, loss: Loss, binner: Binner) -> BoostingSettings:
+    def _make_settings(self, loss: Loss, binner: Binner, min_samples_leaf: int) -> BoostingSettings:
         splits = SplitSettings(
             l1_regularization=float(self.l1_regularization),
             l2_regularization=float(self.l2_regularization),
-            min_samples_leaf=float(self.min_samples_leaf),
+            min_samples_leaf=float(min_samples_leaf),
             min_hessian_leaf=float(self.min_hessian_leaf),
             min_gain=float(self.min_gain_to_split),
         )
@@ -491,27 +505,38 @@ class BaseHistGradientBoosting(TreeEstimator):
         return tuple(scores)
 
     def _load_validation_set(
-        self, rows: Rows, binner: Binner, encoder: EncodeTarget, training_summary: DataSummary
-    ) -> tuple[Block, ...]:
-        """Load and check the validation set, keeping only the binned form of its features."""
-        rows.require_poolable("X_val")
-        unbinned = self._open_validation_source(rows)
+        self,
+        rows: Rows,
+        binner: Binner,
+        encoder: EncodeTarget,
+        training_summary: DataSummary,
+        resources: ExitStack,
+    ) -> Sequence[ValidationPart]:
+        """Load and check the validation set, keeping only the binned form of its features.
 
-        source = bin_source(unbinned, binner)
-        blocks = [Block(number, *load()) for number, load in enumerate(source.loaders())]
+        It is held in this process, or by its parties until ``resources`` is closed.
+        """
+        if not rows.has_party_rows:
+            rows.require_poolable("X_val")
+        source = bin_source(self._open_validation_source(rows), binner)
         summarize = BinnedSummaryQuery(self._target_kind, source.feature_names)
-        val_summary = reduce(add, map(summarize, blocks))
-        self._check_validation_summary(val_summary, training_summary)
-        # As in scikit-learn, class weights are not applied to the validation set.
-        encoder = replace(encoder, class_weight=None)
         step = InitBlockState(
             BoostingBlockState,
-            encoder=encoder,
+            # As in scikit-learn, class weights are not applied to the validation set.
+            encoder=replace(encoder, class_weight=None),
             layout=binner.layout,
             row_chunks=source.row_chunks,
             validation_fraction=1.0,
         )
-        return tuple(block.after([step]) for block in blocks)
+        if rows.has_party_rows:
+            rows.warn_of_bins("X_val")
+            executor = resources.enter_context(open_party_sums(source, self)).executor
+            self._check_validation_summary(executor.run_round(summarize).total, training_summary)
+            executor.derive(step)
+            return [lambda query: executor.run_round(query).total]
+        blocks = [Block(number, *load()) for number, load in enumerate(source.loaders())]
+        self._check_validation_summary(reduce(add, map(summarize, blocks)), training_summary)
+        return [methodcaller("__call__", block.after([step])) for block in blocks]
 
     def _open_validation_source(self, rows: Rows) -> Source:
         """Encode the validation set like the training data, and check that their features match."""

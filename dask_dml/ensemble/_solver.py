@@ -5,6 +5,7 @@ Trees are grown in batches, and each request to the workers builds the histogram
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
@@ -36,6 +37,7 @@ class TrainingSetup(NamedTuple):
     seed: int
     helpers: HelperThreads  # threads that search for splits
     executor: Executor
+    resources: ExitStack  # closed when the trees are grown
 
 
 @dataclass(frozen=True, kw_only=True)

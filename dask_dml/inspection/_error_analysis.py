@@ -29,7 +29,7 @@ _SAMPLE_ROWS = 100_000
 _SAMPLE_SEED = 0x1F6C9D42
 # The confusion matrix shows at most this many classes, and omits the rarest.
 _MAX_CLASSES = 8
-_N_RESIDUAL_BINS = 40
+N_RESIDUAL_BINS = 40
 _N_CURVE_POINTS = 20
 _MAX_PERIODS = 60
 # The periods by which a time plot can be grouped: (length in days, pandas frequency, display name).
@@ -41,7 +41,7 @@ _PERIODS = (
     (91.0, "Q", "quarter"),
     (365.0, "Y", "year"),
 )
-_METRICS = {
+METRICS = {
     "accuracy": ("accuracy", "fraction of predictions that are correct"),
     "balanced_accuracy": ("balanced accuracy", "accuracy with equal weight for each class"),
     "roc_auc": ("AUC", "how often a positive row outranks a negative one; 0.5 is chance"),
@@ -89,9 +89,9 @@ def analyze_predictions(
         baseline = _evaluate_constant(plan, blocks, totals, outputs)
         errors = plan.map(_tabulate_errors, blocks)
         error_quantiles = compute_exact_quantiles(plan, errors, [0.5, 0.9])
-    describe_metrics = partial(_describe_metrics, outputs=outputs, target=target)
-    results = plan.apply(describe_metrics, totals, baseline, overview)
-    return plan.apply(_add_plots, results, totals, bins, counts, error_quantiles, overview, outputs)
+    describe = partial(describe_metrics, outputs=outputs, target=target)
+    results = plan.apply(describe, totals, baseline, overview)
+    return plan.apply(add_plots, results, totals, bins, counts, error_quantiles, overview, outputs)
 
 
 def _check(totals: dict[Any, Any], outputs: Outputs) -> dict[Any, Any]:
@@ -100,7 +100,7 @@ def _check(totals: dict[Any, Any], outputs: Outputs) -> dict[Any, Any]:
     return totals
 
 
-class _Constant(NamedTuple):
+class Constant(NamedTuple):
     """A regressor's baseline: a value for each target, and its result of `sum_metrics`."""
 
     values: Array
@@ -108,29 +108,31 @@ class _Constant(NamedTuple):
 
 
 def _evaluate_constant(plan: Plan, blocks: list[Any], totals: Any, outputs: Outputs) -> Any:
-    """Return the `_Constant` that always predicts the mean, or the quantile, of the targets."""
+    """Return the `Constant` that always predicts the mean, or the quantile, of the targets."""
     quantiles = None
     if outputs.quantile is not None:
         quantiles = compute_exact_quantiles(
-            plan, plan.map(_tabulate_targets, blocks), [outputs.quantile]
+            plan, plan.map(tabulate_targets, blocks), [outputs.quantile]
         )
-    values = plan.apply(_choose_constant, totals, quantiles)
-    predictions = plan.map(_predict_constant, blocks, values)
-    return plan.apply(_Constant, values, sum_metrics(plan, predictions, outputs))
+    values = plan.apply(choose_constant, totals, quantiles)
+    predictions = plan.map(predict_constant, blocks, values)
+    return plan.apply(Constant, values, sum_metrics(plan, predictions, outputs))
 
 
-def _tabulate_targets(scored: ScoredSamples) -> Tables:
+def tabulate_targets(scored: ScoredSamples) -> Tables:
+    """Tabulate the values of each target with their weights."""
     targets = scored.y.reshape(len(scored.y), -1).T
     return {n: tabulate(target, scored.weight[:, None]) for n, target in enumerate(targets)}
 
 
-def _choose_constant(totals: dict[Any, Any], quantiles: dict[int, list[float]] | None) -> Array:
+def choose_constant(totals: dict[Any, Any], quantiles: dict[int, list[float]] | None) -> Array:
     """Return the baseline's prediction for each target: its quantile if given, or its mean."""
     mean, _ = compute_target_moments(totals)
     return mean if quantiles is None else np.ravel(list(quantiles.values()))
 
 
-def _predict_constant(scored: ScoredSamples, values: Array) -> ScoredSamples:
+def predict_constant(scored: ScoredSamples, values: Array) -> ScoredSamples:
+    """Replace the predictions by the same value of each target."""
     return scored._replace(scores=np.zeros(scored.y.shape) + values)
 
 
@@ -139,9 +141,9 @@ def _tabulate_errors(scored: ScoredSamples) -> Tables:
     return tabulate_errors(scored._replace(sample_weight=None)) if scored.y.ndim == 1 else {}
 
 
-def _describe_metrics(
+def describe_metrics(
     totals: dict[Any, Any],
-    constant: _Constant | None,
+    constant: Constant | None,
     overview: dict[str, Any],
     outputs: Outputs,
     target: str,
@@ -185,7 +187,7 @@ def _name_statistic(outputs: Outputs) -> str:
 
 
 def _compare_with_baseline(
-    totals: dict[Any, Any], constant: _Constant | None, outputs: Outputs
+    totals: dict[Any, Any], constant: Constant | None, outputs: Outputs
 ) -> tuple[list[_MetricRow], str]:
     """Compare the model with the best constant prediction, which is the baseline.
 
@@ -213,7 +215,7 @@ def _compare_with_baseline(
             description = f"always the {_name_statistic(outputs)}s"
     rows = [
         _MetricRow(name, explanation, model_metrics[key], baseline_metrics[key])
-        for key, (name, explanation) in _METRICS.items()
+        for key, (name, explanation) in METRICS.items()
         if key in model_metrics
     ]
     return rows, description
@@ -241,7 +243,7 @@ def _compare_losses(metrics: list[_MetricRow], outputs: Outputs) -> tuple[str, b
     """
     by_display_name = {row.name: row for row in metrics}
     by_key = {
-        key: by_display_name[name] for key, (name, _) in _METRICS.items() if name in by_display_name
+        key: by_display_name[name] for key, (name, _) in METRICS.items() if name in by_display_name
     }
     loss_keys = ("log_loss", "pinball_loss", "rmse")
     loss = next((by_key[key] for key in loss_keys if key in by_key), None)
@@ -370,18 +372,23 @@ def _choose_bins(samples: list[Array], totals: dict[Any, Any], outputs: Outputs)
     if outputs.classes is None:
         return _choose_regression_bins(predicted, actual, outputs)
     if len(outputs.classes) > 2:
-        _, support, n_predicted = totals["by_class"]
-        counts = np.maximum(support, n_predicted)
-        n_kept = min(_MAX_CLASSES, np.count_nonzero(counts))
-        return {"kept": np.argsort(-counts, kind="stable")[:n_kept]}
+        return {"kept": choose_shown_classes(totals)}
     return _choose_binary_bins(predicted, outputs)
+
+
+def choose_shown_classes(totals: dict[Any, Any]) -> NDArray[np.intp]:
+    """Return the indices of the classes in the confusion matrix, the most frequent first."""
+    _, support, n_predicted = totals["by_class"]
+    counts = np.maximum(support, n_predicted)
+    n_kept = min(_MAX_CLASSES, np.count_nonzero(counts))
+    return np.argsort(-counts, kind="stable")[:n_kept]
 
 
 def _choose_regression_bins(predicted: Array, actual: Array, outputs: Outputs) -> dict[str, Any]:
     """Return the "edges" for the central 99 % of the residuals, and the calibration "curve"."""
     errors = actual - predicted
     low, high = np.quantile(errors, [0.005, 0.995])
-    edges = np.histogram_bin_edges(errors[(errors >= low) & (errors <= high)], _N_RESIDUAL_BINS)
+    edges = np.histogram_bin_edges(errors[(errors >= low) & (errors <= high)], N_RESIDUAL_BINS)
     n_points = min(_N_CURVE_POINTS, len(errors))
     parts = np.array_split(np.argsort(predicted, kind="stable"), n_points)
     curve = [_describe_bin(predicted[part], actual[part], outputs) for part in parts]
@@ -438,7 +445,7 @@ def _count_in_bins(
         return None
     classes = outputs.classes
     if classes is not None and len(classes) > 2:
-        return {"confusion": _count_confusions(scored, classes, bins["kept"])}
+        return {"confusion": count_confusions(scored, classes, bins["kept"])}
     predicted, actual = _compare_for_plots(scored, outputs)
     if classes is None:
         return {"residuals": np.histogram(actual - predicted, bins["edges"])[0]}
@@ -460,7 +467,7 @@ def _count_in_bins(
     return {"by_threshold": np.array(by_threshold), "by_decile": np.array(by_decile)}
 
 
-def _count_confusions(
+def count_confusions(
     scored: ScoredSamples, classes: NDArray[Any], kept: NDArray[np.intp]
 ) -> NDArray[Any]:
     """Return the confusion matrix of the classes with the indices ``kept``."""
@@ -474,7 +481,7 @@ def _count_confusions(
     return matrix[:-1, :-1]
 
 
-def _add_plots(
+def add_plots(
     results: dict[str, Any],
     totals: dict[Any, Any],
     bins: dict[str, Any] | None,

@@ -43,7 +43,6 @@ from dask_dml._partitions.values.dtypes import (
 )
 from dask_dml._partitions.values.names import default_names
 from dask_dml._runtime.interop import as_standard
-from dask_dml._storage.parties.federated_dataset import OwnedDataset
 from dask_dml._tables.encoding.category_codes import as_table
 from dask_dml._tables.encoding.encoders import NamedBlock, NumberEncoder, TimeEncoder
 from dask_dml._utils.pipelines import list_first_steps
@@ -158,7 +157,7 @@ class EvaluationData(NamedTuple):
 
 
 @dataclass(frozen=True)
-class _GroupSums(SizedByAttributes):
+class GroupSums(SizedByAttributes):
     """A table with one row per category or hour, and a column for each term of `compute_terms`.
 
     The table is None if it would have more than ``max_rows`` rows. ``+`` merges two parts.
@@ -167,10 +166,10 @@ class _GroupSums(SizedByAttributes):
     table: pd.DataFrame | None
     max_rows: float = np.inf
 
-    def __add__(self, other: _GroupSums) -> _GroupSums:
+    def __add__(self, other: GroupSums) -> GroupSums:
         """Add the sums of matching groups. A table of None means that there are too many groups."""
         if self.table is None or other.table is None:
-            return _GroupSums(None)
+            return GroupSums(None)
         table = pd.concat([self.table, other.table]).groupby(level=0).sum()
         return replace(self, table=table if len(table) <= self.max_rows else None)
 
@@ -212,12 +211,12 @@ def run_test_pass(
     if y is None and opened.origin is None:
         raise DataError("write_report needs the target of X: pass y as well, or omit X")
     steps = FittedSteps(model, pos_label)
-    names = _get_column_names(opened)
+    names = get_column_names(opened)
     plan = Plan()
     test_part = partial(_test_part, steps=steps, names=names)
     outcomes: list[Any]
-    if opened.is_pinned or isinstance(opened.dataset, OwnedDataset):
-        # In federated data, the features must stay with their parties. Only the model's outputs are
+    if opened.is_pinned:
+        # Parties hold different columns, which must stay with them. Only the model's outputs are
         # collected, without any sums by category or sample of rows.
         scored = score_rows(model, opened.dataset, y, sample_weight)
         outcomes = [(scored, {"missing": 0, "unknown": {}})]
@@ -232,7 +231,7 @@ def run_test_pass(
     # Each outcome is a pair: the scored rows of one part, and its summary.
     blocks = plan.map(getitem, outcomes, 0)
     summary = plan.sum(plan.map(getitem, outcomes, 1))
-    overview = plan.call(_unwrap_tables, summary)
+    overview = plan.call(unwrap_tables, summary)
     results = analyze_predictions(
         plan, blocks, outputs=steps.outputs, overview=overview, target=target_name
     )
@@ -241,8 +240,8 @@ def run_test_pass(
     return EvaluationData(results | {"is_weighted": weight is not None}, sample)
 
 
-def _unwrap_tables(summary: dict[str, Any]) -> dict[str, Any]:
-    """Return the overview that `analyze_predictions` takes, with plain tables for `_GroupSums`.
+def unwrap_tables(summary: dict[str, Any]) -> dict[str, Any]:
+    """Return the overview that `analyze_predictions` takes, with plain tables for `GroupSums`.
 
     Columns with too many categories have no table, and are left out.
     """
@@ -259,16 +258,22 @@ def _finish(
 ) -> tuple[dict[str, Any], EvaluationSample | None]:
     """Return the results and the sampled rows, if any. Raises if no row had a usable target."""
     if results is None:
-        if outputs.classes is not None and summary["unknown"]:
-            raise unknown_classes_error(outputs.classes, np.array(list(summary["unknown"]), object))
-        raise DataError("X has no rows with a target: pass a test set whose y is known")
+        raise no_targets_error(summary, outputs)
     if (rows := summary.get("sample")) is None:
         return results, None
     rebuild = partial(_from_table, like=rows.like, names=names)
     return results, EvaluationSample(rows.table.reset_index(drop=True), rows.y, rebuild)
 
 
-def _get_column_names(rows: Rows) -> list[Any]:
+def no_targets_error(summary: dict[str, Any], outputs: Outputs) -> DataError:
+    """Return the error for a test set whose rows were all excluded."""
+    if outputs.classes is not None and summary["unknown"]:
+        return unknown_classes_error(outputs.classes, np.array(list(summary["unknown"]), object))
+    return DataError("X has no rows with a target: pass a test set whose y is known")
+
+
+def get_column_names(rows: Rows) -> list[Any]:
+    """Return the names of the columns, or default names."""
     columns = getattr(rows.X, "columns", None)
     if columns is not None:
         return list(columns)
@@ -329,28 +334,18 @@ def _test_part(
     Rows whose target is missing or is an unknown class are excluded. ``number`` identifies the
     chunk, and seeds the random sampling.
     """
-    y = flatten_labels(steps.last, y)
-    is_usable, summary = _screen_targets(steps, y)
-    if not is_usable.all():
-        X = safe_indexing(X, is_usable)
-        y = y[is_usable]
-        weight = None if weight is None else weight[is_usable]
-    if not len(y):
+    X, scored, summary = score_part(X, y, weight, steps=steps, names=names)
+    if scored is None:
         return None, summary
+    y = scored.y
 
-    # Attach column names to the block. Without names, the model would convert it to a dense matrix.
-    if type(X) is CategoricalBlock:
-        X = NamedBlock(X.numbers, X.codes, X.sizes, pd.Index(names, dtype=object))
-    encoded = steps.encode(X)
-    scores = np.asarray(compute_scores(steps.last, encoded))
-    scored = ScoredSamples(y, scores, weight, predict_labels(steps.decider, encoded))
-    table = _as_table(X, names) if has_one_target(scored, steps.outputs) else None
+    table = to_table(X, names) if has_one_target(scored, steps.outputs) else None
     if table is None:
         return scored, summary
 
     terms = compute_terms(scored, steps.outputs)
     summary["uncompared"] = len(y) - int(terms["rows"].sum())
-    summary |= _sum_by_columns(steps, table, terms)
+    summary |= sum_by_columns(steps, table, terms)
 
     kept, ranks = _draw_sample_rows(len(y), number, n_parts)
     summary["sample"] = _RankedRows(
@@ -360,6 +355,28 @@ def _test_part(
         like=safe_indexing(X, slice(1)),
     )
     return scored, summary
+
+
+def score_part(
+    X: Any, y: NDArray[Any], weight: Array | None, *, steps: FittedSteps, names: Sequence[Any]
+) -> tuple[Any, ScoredSamples | None, dict[str, Any]]:
+    """Return the rows of X that have a usable target, their samples, and counts of the others."""
+    y = flatten_labels(steps.last, y)
+    is_usable, summary = _screen_targets(steps, y)
+    if not is_usable.all():
+        X = safe_indexing(X, is_usable)
+        y = y[is_usable]
+        weight = None if weight is None else weight[is_usable]
+    if not len(y):
+        return X, None, summary
+
+    # Attach column names to the block. Without names, the model would convert it to a dense matrix.
+    if type(X) is CategoricalBlock:
+        X = NamedBlock(X.numbers, X.codes, X.sizes, pd.Index(names, dtype=object))
+    encoded = steps.encode(X)
+    scores = np.asarray(compute_scores(steps.last, encoded))
+    scored = ScoredSamples(y, scores, weight, predict_labels(steps.decider, encoded))
+    return X, scored, summary
 
 
 def _draw_sample_rows(n_rows: int, number: int, n_parts: int) -> tuple[NDArray[np.intp], Array]:
@@ -388,15 +405,15 @@ def _screen_targets(
     return is_usable, {"missing": int(is_missing.sum()), "unknown": Counter(unknown)}
 
 
-def _sum_by_columns(
+def sum_by_columns(
     steps: FittedSteps, table: pd.DataFrame, terms: dict[str, Array]
-) -> dict[str, dict[str, _GroupSums]]:
+) -> dict[str, dict[str, GroupSums]]:
     """Sum the terms by the categories of each column, and by the hours of the first time column.
 
     The time column may be any of the table's. The others count only if the model uses them.
     """
-    by_category: dict[str, _GroupSums] = {}
-    by_hour: dict[str, _GroupSums] = {}
+    by_category: dict[str, GroupSums] = {}
+    by_hour: dict[str, GroupSums] = {}
     fitted_columns = steps.select_columns(table.columns)
     for name in table.columns:
         column = table[name]
@@ -404,11 +421,11 @@ def _sum_by_columns(
         if datetimes is not None:
             if not by_hour:
                 hours, codes = np.unique(datetimes.astype("M8[h]"), return_inverse=True)
-                by_hour[str(name)] = _GroupSums(_sum_by_code(terms, codes, hours))
+                by_hour[str(name)] = GroupSums(_sum_by_code(terms, codes, hours))
         elif name in fitted_columns:
             sums = _sum_by_category(column, terms)
             # The extra row is for missing values.
-            by_category[str(name)] = _GroupSums(sums, max_rows=_MAX_CATEGORIES + 1)
+            by_category[str(name)] = GroupSums(sums, max_rows=_MAX_CATEGORIES + 1)
     return {"groups": by_category, "times": by_hour}
 
 
@@ -443,7 +460,7 @@ def _sum_by_code(terms: dict[str, Array], codes: NDArray[np.integer], names: Any
 # -- conversion to and from DataFrames ----------------------------------------------------------
 
 
-def _as_table(X: Any, names: Any) -> pd.DataFrame | None:
+def to_table(X: Any, names: Any) -> pd.DataFrame | None:
     """Convert a block to a DataFrame with its original columns, before any one-hot encoding.
 
     Returns None if the block holds images, or is a matrix with too many columns.
@@ -460,7 +477,7 @@ def _as_table(X: Any, names: Any) -> pd.DataFrame | None:
 
 
 def _from_table(table: pd.DataFrame, like: Any, names: Sequence[Any]) -> Any:
-    """Invert `_as_table`: convert a DataFrame back to the same type as ``like``."""
+    """Invert `to_table`: convert a DataFrame back to the same type as ``like``."""
     if isinstance(like, pd.DataFrame):
         return table
     if np.ndim(like) == 1:

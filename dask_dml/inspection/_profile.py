@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial, reduce
+from operator import add, attrgetter
 from os import PathLike
 from typing import TYPE_CHECKING, Any
 
@@ -10,11 +13,14 @@ import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 
-from dask_dml._inputs.rows import open_rows
+from dask_dml._engine.query import Block
+from dask_dml._inputs.rows import Rows, open_rows
 from dask_dml._numerics.matrix.statistics import (
     ColumnStatistics,
     indicator_statistics,
 )
+from dask_dml._runtime.party_sums import PartySums, SelectMatrix, open_party_sums
+from dask_dml._storage.parties.federated_dataset import JoinedRows
 from dask_dml._storage.zarr.dataset import open_single_dataset
 from dask_dml._storage.zarr.write_dataset import read_rows
 from dask_dml._tables.block_statistics import (
@@ -23,7 +29,10 @@ from dask_dml._tables.block_statistics import (
     Columns,
     StatisticsTable,
     count_classes,
+    count_in_block,
+    count_sample_rows,
     summarize,
+    summarize_sample,
 )
 from dask_dml._utils.display import Printed
 from dask_dml._utils.paths import without_secrets
@@ -120,16 +129,17 @@ class Profile(Printed):
         response: Columns | None = None,
         class_counts: pd.DataFrame | None = None,
         raw_columns: Mapping[str, RawColumn] | None = None,
+        parties: Sequence[str] = (),
     ) -> None:
         self._raw_columns = raw_columns or {}
         self.source = source
         self.features = features
         self.response = response
         self.n_rows = int((features.statistics.count + features.statistics.missing)[0])
-        n_blocks = len(features.blocks)
-        block_index = pd.Index(["all", *range(n_blocks)], name="block", dtype=object)
+        labels: list[str | int] = [*(parties or range(len(features.blocks)))]
+        block_index = pd.Index(["all", *labels], name="block", dtype=object)
         block_column_index = pd.MultiIndex.from_product(
-            [range(n_blocks), features.names], names=["block", "column"]
+            [labels, features.names], names=["block", "column"]
         )
         self.columns = _table([features.summary], pd.Index(features.names, name="column"))
         self.blocks = _table(features.blocks, block_column_index)
@@ -142,7 +152,7 @@ class Profile(Printed):
             counts = np.vstack([class_counts.sum(), class_counts])
             fractions = counts / np.maximum(counts.sum(axis=1, keepdims=True), 1)
             self.class_fractions = pd.DataFrame(fractions, block_index, class_counts.columns)
-        self.outliers = _detect_outliers(features, response, class_counts)
+        self.outliers = _detect_outliers(features, response, class_counts, labels)
         self.categories = self._list_categories()
         self.times = self._list_times()
         if raw_columns:
@@ -233,7 +243,7 @@ def profile(data: Any) -> Profile:
     DataError
         If the data is not 2-D, is empty or has duplicate column names, or an array is not numeric.
     IncompatibleError
-        If the dataset was opened with ``owners=``, so that its rows must stay with their parties.
+        If parties hold different columns of the dataset, and it was opened with ``owners=``.
     StoreError
         If there is no dataset at the given location.
 
@@ -242,6 +252,9 @@ def profile(data: Any) -> Profile:
     Each block is read once, by the workers of the current client or, without one, by threads.
     In-memory data is always processed by threads in this process. Blocks are never concatenated. A
     dask DataFrame, files, and a dask array with unknown chunk sizes are read twice.
+
+    If parties hold the rows, each party counts as one block, which has its name and no quantiles.
+    The quantiles of the whole table come from counts on a grid; see :doc:`/layouts`.
 
     The statistics of one-hot encoded columns are computed directly from the category codes. A row
     with a missing category counts as missing in all the one-hot columns of that feature.
@@ -267,18 +280,56 @@ def profile(data: Any) -> Profile:
         columns = summarize(given.X, given.names, given.is_local)
         source = without_secrets(data) if isinstance(data, str | PathLike) else type(data).__name__
         return Profile(source, columns, raw_columns=raw_columns)
+    if rows.has_party_rows:
+        return _profile_at_parties(rows)
     features = summarize(rows.collections("profile").X, dataset.feature_names)
     response = None
     counts = None
     y = dataset.y
     classes = dataset.classes
     if y is not None and classes is not None:
-        labels = pd.Index(classes, name="class")
-        counts = pd.DataFrame(count_classes(y, classes.tolist()), columns=labels)
-        counts = counts.rename_axis("block")
+        counts = _tabulate_classes(count_classes(y, classes.tolist()), classes)
     elif y is not None:
         response = summarize(y[:, None], [dataset.target or "y"])
     return Profile(dataset.url, features, response, counts)
+
+
+def _tabulate_classes(counts: Sequence[Sequence[int]], classes: NDArray[Any]) -> pd.DataFrame:
+    return pd.DataFrame(counts, columns=pd.Index(classes, name="class")).rename_axis("block")
+
+
+def _profile_at_parties(rows: Rows) -> Profile:
+    rows.warn_of_bins("profile")
+    dataset: JoinedRows = rows.X
+    parties = list(dataset.party_rows)
+    response = None
+    counts = None
+    with open_party_sums(replace(rows, y=dataset.y).source()) as sums:
+        features = _summarize_at_parties(sums, attrgetter("X"), dataset.feature_names)
+        if dataset.classes is not None:
+            by_party = sums.by_party(partial(_count_block_classes, dataset.classes))
+            counts = _tabulate_classes(list(by_party.values()), dataset.classes)
+            counts = counts.rename(index=dict(enumerate(parties)))
+        elif dataset.y is not None:
+            response = _summarize_at_parties(sums, _select_target, [dataset.target or "y"])
+    return Profile(dataset.url, features, response, counts, parties=parties)
+
+
+def _summarize_at_parties(sums: PartySums, select: SelectMatrix, names: Sequence[str]) -> Columns:
+    by_party = sums.describe_columns(select).values()
+    statistics = reduce(add, by_party)
+    sample = sums.make_sample(statistics, count_sample_rows(len(names)), select)
+    no_quantiles = np.full((len(SHOWN_RANKS), len(names)), np.nan)
+    blocks = tuple(StatisticsTable(own, no_quantiles) for own in by_party)
+    return Columns(tuple(names), statistics, *summarize_sample(sample), blocks)
+
+
+def _count_block_classes(classes: NDArray[Any], block: Block) -> list[int]:
+    return count_in_block(block.y, classes.tolist())
+
+
+def _select_target(block: Block) -> NDArray[np.float64]:
+    return np.asarray(block.y, np.float64)[:, None]
 
 
 def _table(summaries: Sequence[StatisticsTable], index: pd.Index) -> pd.DataFrame:
@@ -326,7 +377,10 @@ def _list_block_statistics(
 
 
 def _detect_outliers(
-    features: Columns, response: Columns | None, class_counts: pd.DataFrame | None
+    features: Columns,
+    response: Columns | None,
+    class_counts: pd.DataFrame | None,
+    labels: Sequence[str | int],
 ) -> pd.DataFrame:
     """Detect the blocks that differ from the rest of the data; see `Profile.outliers`."""
     quantities, blocks = _list_block_statistics(features, response, class_counts)
@@ -354,7 +408,7 @@ def _detect_outliers(
     outliers = pd.DataFrame(
         [quantities[j] for j in quantity_indices], columns=["what", "name"], dtype=object
     )
-    outliers.insert(0, "block", block_numbers)
+    outliers.insert(0, "block", np.array(labels)[block_numbers])
     outliers["value"] = np.array([block.mean for block in blocks])[is_outlier]
     outliers["rest"] = rest.mean[quantity_indices]
     outliers["effect"] = effect.size[is_outlier]
@@ -410,4 +464,5 @@ def _describe(row: Any) -> str:
             f"the mean of {row.name} is {row.value:.4g}, {abs(row.effect):.2g} standard deviations "
             f"{side} the {row.rest:.4g} of the rest"
         )
-    return f"block {row.block}: {description}"
+    unit = "party" if isinstance(row.block, str) else "block"
+    return f"{unit} {row.block}: {description}"

@@ -13,9 +13,11 @@ import numpy as np
 from sklearn.base import BaseEstimator
 from sklearn.utils.validation import check_is_fitted
 
+from dask_dml._inputs.rows import get_parties, open_rows
 from dask_dml._jobs.placement import near_workers
 from dask_dml._monitoring.dashboard import Board, fill_page
 from dask_dml._numerics.matrix.operations import as_dense
+from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.values.names import default_names
 from dask_dml._utils.display import plain_json
 from dask_dml._utils.paths import atomic_path
@@ -23,6 +25,7 @@ from dask_dml._utils.version import __version__
 from dask_dml.errors import DataError
 from dask_dml.inspection._evaluation_pass import FittedSteps, run_test_pass
 from dask_dml.inspection._importance import compute_feature_importance
+from dask_dml.inspection._party_report import analyze_at_parties
 from dask_dml.metrics._labels import Label
 from dask_dml.metrics._nested_models import iter_layers, split_model
 from dask_dml.metrics._outputs import Outputs
@@ -128,6 +131,8 @@ def write_report(
     }
     if X is not None:
         target_name = y if isinstance(y, str) else getattr(y, "name", None)
+        if y is None and isinstance(X, BaseDataset):
+            target_name = X.target
         subject = _Subject(model, str(target_name or "y"), n_fitted, pos_label)
         report["results"] = _test_model(subject, X, y, sample_weight)
         if target_name and not title:
@@ -177,6 +182,8 @@ class _Subject:
 @near_workers
 def _test_model(subject: _Subject, X: Any, y: Any, sample_weight: Any) -> dict[str, Any]:
     """Return the report's results on the test set."""
+    if get_parties(X) is not None and (rows := open_rows(X, y, sample_weight)).has_party_rows:
+        return analyze_at_parties(subject.model, rows, subject.target, subject.pos_label)
     results, sample = run_test_pass(
         subject.model, X, y, sample_weight, target_name=subject.target, pos_label=subject.pos_label
     )

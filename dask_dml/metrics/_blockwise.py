@@ -10,7 +10,7 @@ import pandas as pd
 from numpy.typing import NDArray
 from sklearn.base import BaseEstimator, is_classifier, is_regressor
 
-from dask_dml._inputs.rows import open_rows
+from dask_dml._inputs.rows import Rows, open_rows
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
 from dask_dml._partitions.dask_arrays import map_row_blocks
 from dask_dml._partitions.dask_frames import is_of_frame, map_frame, open_blocks
@@ -69,8 +69,7 @@ class _BlockwiseModel:
         """Apply the model's method to each block of X, and return the lazy result."""
         # For the X that this stand-in was made for, reuse the check that `__init__` has set up.
         rows = open_rows(self._checked_X if X is self._X else X)
-        expects_names = hasattr(list_first_steps(self._fitted)[0], "feature_names_in_")
-        names = rows.names if expects_names and rows.dataset is not None else None
+        names = get_expected_names(self._fitted, rows)
         features = rows.collections("an estimator of another package").X
         empty = self._make_empty_result(method)
         predict = partial(_predict, model=self._fitted, method=method, names=names, empty=empty)
@@ -96,10 +95,19 @@ def _predict(
     """Apply a method to a block. ``empty`` is its result for no rows, which sets the shape."""
     if not X.shape[0]:  # scikit-learn rejects empty input
         return empty
+    result = np.asarray(getattr(model, method)(as_model_input(X, model, names)))
+    return result.reshape(len(result), *empty.shape[1:])
+
+
+def get_expected_names(model: BaseEstimator, rows: Rows) -> list[str] | None:
+    """Return the column names of a dataset, if the model was fitted with names."""
+    expects_names = hasattr(list_first_steps(model)[0], "feature_names_in_")
+    return rows.names if expects_names and rows.dataset is not None else None
+
+
+def as_model_input(X: Any, model: BaseEstimator, names: list[str] | None) -> Any:
+    """Give a block the form that a model takes, with the result of `get_expected_names`."""
     if isinstance(X, CategoricalBlock) and names and takes_lazy_data(list_first_steps(model)[0]):
         # This package's estimators take category codes, which saves expanding them.
-        X = NamedBlock(X.numbers, X.codes, X.sizes, pd.Index(names, dtype=object))
-    else:
-        X = as_standard(X, names)
-    result = np.asarray(getattr(model, method)(X))
-    return result.reshape(len(result), *empty.shape[1:])
+        return NamedBlock(X.numbers, X.codes, X.sizes, pd.Index(names, dtype=object))
+    return as_standard(X, names)

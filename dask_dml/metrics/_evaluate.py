@@ -19,6 +19,7 @@ from dask_dml._storage.parties.federated_dataset import OwnedDataset
 from dask_dml._tables.readers.read_frame import are_table_files, open_for_model
 from dask_dml._utils.pipelines import iter_steps, list_first_steps
 from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.metrics._at_parties import open_party_scores
 from dask_dml.metrics._blockwise import adapt_to_input
 from dask_dml.metrics._labels import Label, warn_of_guess
 from dask_dml.metrics._outputs import Outputs, describe_outputs
@@ -91,15 +92,30 @@ def evaluate(
     1.0
     """
     outputs = describe_outputs(model, pos_label)
-    columns = _open_scores(model, open_test_set(model, X, y, sample_weight))
-    if can_reduce(columns):
-        totals = reduce_columns(columns, partial(sum_metrics, outputs=outputs))
-        metrics = finish_metrics(totals, outputs)
-    else:
-        metrics = compute_metrics(outputs, _collect_scores(model, columns))
+    rows = open_test_set(model, X, y, sample_weight)
+    metrics = _compute_all_metrics(model, rows, outputs)
     if outputs.is_positive_guessed:
         warn_of_guess(model.classes_)
     return metrics
+
+
+def _compute_all_metrics(model: BaseEstimator, rows: Rows, outputs: Outputs) -> dict[str, float]:
+    if rows.has_party_rows:
+        if outputs.pos_label is not None:
+            rows.warn_of_bins("the AUC of evaluate")
+        with open_party_scores(model, rows, _score_samples) as scores:
+            totals, _ = scores.sum_metrics(outputs)
+        return finish_metrics(totals, outputs)
+    columns = _open_scores(model, rows)
+    if can_reduce(columns):
+        totals = reduce_columns(columns, partial(sum_metrics, outputs=outputs))
+        return finish_metrics(totals, outputs)
+    return compute_metrics(outputs, _collect_scores(model, columns))
+
+
+def _score_samples(model: BaseEstimator, X: object, y: NDArray[Any]) -> ScoredSamples:
+    scores = np.asarray(compute_scores(model, X))
+    return ScoredSamples(y, scores, predicted_labels=predict_labels(model, X))
 
 
 def open_test_set(model: BaseEstimator, X: Any, y: Any, sample_weight: Any) -> Rows:

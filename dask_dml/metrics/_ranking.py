@@ -12,18 +12,23 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
+from dask_dml._numerics.matrix.grid_counts import GRID_BITS, round_to_grid
+from dask_dml._numerics.matrix.statistics import Moments
 from dask_dml._utils.typing import Array
 from dask_dml.metrics._plan import Plan, group_blocks
 
 # The splitters are chosen from this many values per range and group. No range then has more than
 # about 1 + 1 / _OVERSAMPLING times its share of the tables' rows.
 _OVERSAMPLING = 4
+_FINE_BITS = 16
+_CENTER_BITS = 32  # The last bits of a mean depend on how the rows are divided into blocks.
 
 
 class Table(NamedTuple):
@@ -31,6 +36,9 @@ class Table(NamedTuple):
 
     values: Array
     weights: Array
+
+    def __add__(self, other: Table) -> Table:  # type: ignore[override]
+        return _join_tables([self, other])
 
 
 Tables = dict[Any, Table]
@@ -59,6 +67,28 @@ def tabulate_scores(scores: NDArray[Any], is_positive: NDArray[Any], weight: Arr
     # The masks put each weight into the column of its class.
     weights = np.column_stack([weight * is_positive, weight * ~is_positive])
     return tabulate(-np.asarray(scores, np.float64), weights)
+
+
+@dataclass(frozen=True)
+class ScoreGrid:
+    """The bins in which parties count their scores, instead of sending each; see `grid_counts`."""
+
+    center: float = 0.0
+    n_bits: int = GRID_BITS
+
+    @classmethod
+    def around(cls, scores: Moments) -> ScoreGrid:
+        """Return a grid that is finest at the mean of the scores."""
+        (center,) = round_to_grid(np.nan_to_num([scores.mean]), n_bits=_CENTER_BITS)
+        # Among a few rows, a single false tie would show in the area.
+        return cls(center, _FINE_BITS if scores.weight < 2**GRID_BITS else GRID_BITS)
+
+    def coarsen(self, table: Table) -> Table:
+        """Merge the rows of a table by bins. Weights are rounded too, unless they are counts."""
+        origins = [-self.center, -1.0]  # Scores are negated, and probabilities crowd at 1.
+        is_count = table.weights == np.rint(table.weights)
+        weights = np.where(is_count, table.weights, round_to_grid(table.weights, n_bits=_FINE_BITS))
+        return tabulate(round_to_grid(table.values, origins, self.n_bits), weights)
 
 
 def divide(numerator: Array, denominator: Array) -> Array:

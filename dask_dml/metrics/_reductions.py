@@ -6,10 +6,11 @@ called on these. It therefore checks the arguments and the labels, and gives its
 
 from __future__ import annotations
 
+import inspect
 import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import partial, wraps
 from itertools import permutations
 from typing import Any, NamedTuple
 
@@ -18,11 +19,14 @@ import pandas as pd
 import sklearn.metrics
 from numpy.typing import NDArray
 
+from dask_dml._compat.sklearn import get_metric, get_metric_options, with_metric
 from dask_dml._numerics.matrix.statistics import Moments
 from dask_dml._utils.typing import Array
+from dask_dml.errors import IncompatibleError
 from dask_dml.metrics._plan import Plan, ScoredSamples, concatenate_samples, record_warnings
 from dask_dml.metrics._ranking import (
     Areas,
+    ScoreGrid,
     Tables,
     compute_areas,
     compute_exact_quantiles,
@@ -42,6 +46,20 @@ class Metric:
     @property
     def name(self) -> str:
         return self.function.__name__
+
+    @property
+    def takes_class_scores(self) -> bool:
+        """Whether it takes probabilities or other scores of classes, rather than predictions."""
+        return _REDUCTIONS.get(self.name) in (_reduce_areas, _reduce_probabilities)
+
+    @classmethod
+    def of_scorer(cls, scorer: object) -> Metric:
+        """Return the metric of a built-in scorer from `make_scorer`, without our wrapper."""
+        wrapped = get_metric(scorer)
+        assert wrapped is not None
+        function = getattr(sklearn.metrics, wrapped.__name__, wrapped)
+        data_names = list(inspect.signature(function).parameters)[:2]  # such as y_true and y_pred
+        return cls(function, data_names, get_metric_options(scorer))
 
     def __call__(self, rows: ScoredSamples, **changes: Any) -> Any:
         target_name, scores_name = self.names
@@ -103,7 +121,7 @@ def _refuse_continuous(metric: Metric, rows: ScoredSamples, labels: Sequence[NDA
 def _reduce_labels(metric: Metric, plan: Plan, blocks: list[Any]) -> LastStep:
     """Replace equal rows with a single row that has their total weight."""
     tables = plan.map(_group_block, blocks, metric)
-    return _score_groups, plan.sum(tables, _merge_groups), metric
+    return _score_groups, plan.sum(tables), metric
 
 
 class _Groups(NamedTuple):
@@ -112,22 +130,17 @@ class _Groups(NamedTuple):
     table: ScoredSamples
     is_weighted: bool  # whether the user gave weights
 
+    def __add__(self, other: _Groups) -> _Groups:  # type: ignore[override]
+        rows = concatenate_samples(self.table, other.table)
+        assert rows is not None
+        return _Groups(_group_equal_rows(rows), self.is_weighted)
+
 
 def _group_block(rows: ScoredSamples, metric: Metric) -> _Groups:
     """Group a block's equal rows. Its scores are predicted labels, unless the metric is a curve."""
     label_columns = [rows.y] if metric.name.endswith("_curve") else [rows.y, rows.scores]
     _refuse_continuous(metric, rows, label_columns)
     return _Groups(_group_equal_rows(rows), is_weighted=rows.sample_weight is not None)
-
-
-def _merge_groups(*parts: _Groups | None) -> _Groups | None:
-    """Combine the blocks' distinct rows, and add up the weights of those that are equal."""
-    given = [part for part in parts if part is not None]
-    tables = [part.table for part in given]
-    rows = concatenate_samples(*tables)
-    if rows is None:
-        return None
-    return _Groups(_group_equal_rows(rows), given[0].is_weighted)
 
 
 def _group_equal_rows(rows: ScoredSamples) -> ScoredSamples:
@@ -514,12 +527,19 @@ class SinglePass:
 
     A reduction first finds out which classes there are. Here they are known in advance from the
     ``examples``, a few rows that include every class. Summaries are added by `add_summaries`. For
-    metrics that rank the samples, they grow with the number of distinct scores.
+    metrics that rank the samples, they grow with the number of distinct scores, unless these are
+    counted on a ``grid``.
     """
 
     metric: Metric
     examples: ScoredSamples
     reduction: Reduction
+    grid: ScoreGrid | None = None
+
+    @property
+    def ranks_samples(self) -> bool:
+        """Whether the summaries list scores or errors, and not only sums."""
+        return self.reduction is _reduce_areas or self.metric.name == "median_absolute_error"
 
     @classmethod
     def of(cls, metric: Metric, examples: ScoredSamples) -> SinglePass | None:
@@ -533,25 +553,29 @@ class SinglePass:
         """Summarize one block."""
         metric = self.metric
         if self.reduction is _reduce_labels:
-            return {"groups": [_group_block(rows, metric)]}
+            return {"groups": _group_block(rows, metric)}
         if self.reduction is _reduce_probabilities:
             return _sum_losses_by_label(rows, metric)
         if self.reduction is _reduce_areas:
             classes = _list_classes(self.examples, metric)
-            return {"tables": [_tabulate_problems(rows, classes, metric)]}
+            return {"tables": self._coarsen(_tabulate_problems(rows, classes, metric))}
         sums = _sum_regression(rows, metric)
-        is_median = metric.name == "median_absolute_error"
-        sums["tables"] = [tabulate_errors(rows)] if is_median else []
+        if self.ranks_samples:
+            sums["tables"] = self._coarsen(tabulate_errors(rows))
         return sums
+
+    def _coarsen(self, tables: Tables) -> Tables:
+        if self.grid is None:
+            return tables
+        return {key: self.grid.coarsen(table) for key, table in tables.items()}
 
     def finish(self, total: dict[str, Any]) -> float:
         """Return the metric, given the sum of the summaries."""
         metric = self.metric
-        tables = total.get("tables", [])
+        tables = [total["tables"]] if self.ranks_samples else []
         # A plain `Plan` runs each step at once, in this process.
         if self.reduction is _reduce_labels:
-            groups = Plan().call(_merge_groups, *total["groups"])
-            return float(_score_groups(groups, metric))
+            return float(_score_groups(total["groups"], metric))
         if self.reduction is _reduce_probabilities:
             return _average_losses(total, self.examples, metric)
         if self.reduction is _reduce_areas:
@@ -559,6 +583,42 @@ class SinglePass:
             return float(_average_areas(self.examples, areas, metric))
         medians = compute_exact_quantiles(Plan(), tables, [0.5]) if tables else None
         return float(_average_outputs(total, medians, metric))
+
+
+def make_examples(metric: Metric, classes: NDArray[Any] | None) -> ScoredSamples:
+    """Make up the ``examples`` of a `SinglePass`, for a regressor if there are no classes."""
+    if classes is None:
+        return ScoredSamples(np.array([0.5, 1.5, 2.5]), np.array([0.6, 1.4, 2.1]))
+    if not metric.takes_class_scores:
+        return ScoredSamples(classes, classes)
+    probabilities = np.eye(len(classes))
+    return ScoredSamples(classes, probabilities[:, 1] if len(classes) == 2 else probabilities)
+
+
+def has_single_pass(metric: Metric) -> bool:
+    """Whether a metric can be computed from summaries of blocks, for the usual shapes of data."""
+    return metric.name in _REDUCTIONS
+
+
+def scoring_error(scorer: object, parties: object) -> IncompatibleError:
+    """Return the error for a scorer that has no single pass, and so cannot score parties."""
+    return IncompatibleError(
+        f"scoring={scorer!r} needs single rows, which stay with the parties {parties}: name a "
+        "metric that follows from sums or counts, such as 'roc_auc', 'neg_log_loss', 'f1' or 'r2'"
+    )
+
+
+def capture_samples(scorer: Any, model: object, X: object, y: NDArray[Any]) -> ScoredSamples:
+    """Return what a scorer from `make_scorer` would pass to its metric."""
+    captured = []
+
+    @wraps(get_metric(scorer))  # type: ignore[arg-type]
+    def capture(y_true: NDArray[Any], y_pred: NDArray[Any], **options: object) -> float:
+        captured.append(ScoredSamples(y_true, np.asarray(y_pred)))
+        return 0.0
+
+    with_metric(scorer, capture)(model, X, y)
+    return captured[0]
 
 
 _NAMES: dict[Reduction, str] = {

@@ -23,11 +23,13 @@ from dask_dml._compat.sklearn import (
     with_metric,
     with_scorers,
 )
+from dask_dml._inputs.rows import get_parties, open_rows
 from dask_dml._partitions.conversion import compute_columns, compute_known_columns
 from dask_dml._partitions.parties.results import refuse_party_results
 from dask_dml._runtime.interop import to_memory
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.dask_ml_names import accepts_dask_ml_arguments
+from dask_dml.errors import IncompatibleError
 from dask_dml.metrics._plan import (
     GraphPlan,
     Plan,
@@ -36,7 +38,7 @@ from dask_dml.metrics._plan import (
     record_warnings,
     reduce_columns,
 )
-from dask_dml.metrics._reductions import Metric, select_reduction
+from dask_dml.metrics._reductions import Metric, has_single_pass, scoring_error, select_reduction
 
 
 def accept_lazy_inputs(metric: Callable[..., Any]) -> Callable[..., Any]:
@@ -137,12 +139,24 @@ class _LazyScorer(get_scorer_base()):  # type: ignore[misc]
     def __init__(self, scorer: object) -> None:
         self.__dict__.update(vars(scorer))
 
+    def __call__(
+        self, estimator: BaseEstimator, X: Any, y_true: Any = None, *args: Any, **kwargs: Any
+    ) -> Any:
+        """Return the score. A dataset brings its own target."""
+        if y_true is None:
+            y_true, _ = open_rows(X).target_and_weight(estimator)
+        return super().__call__(estimator, X, y_true, *args, **kwargs)
+
     def _score(
         self, method_caller: Any, estimator: BaseEstimator, X: Any, y_true: Any, **kwargs: Any
     ) -> Any:
         # Imported here because scikit-learn's meta-estimators are slow to import.
+        from dask_dml.metrics._at_parties import score_at_parties
         from dask_dml.metrics._blockwise import adapt_to_input
 
+        if get_parties(X) is not None and open_rows(X).has_party_rows:
+            check_party_scoring(estimator, self, X)
+            return score_at_parties(self, estimator, X, y_true, **kwargs)
         adapted = adapt_to_input(estimator, X, y_true)
         return super()._score(method_caller, adapted, X, y_true, **kwargs)
 
@@ -177,6 +191,24 @@ def is_standard_scorer(scorer: object) -> bool:
     return all(_get_package(function) in ("sklearn", "dask_dml") for function in functions)
 
 
+def check_party_scoring(estimator: BaseEstimator, scoring: Any, X: object) -> None:
+    """Refuse a scorer that needs the rows of parties. A search would turn its error into NaN."""
+    parties = get_parties(X)
+    if parties is None or scoring is None:
+        return
+    if not open_rows(X).has_party_rows:
+        raise IncompatibleError(
+            f"scoring={scoring!r} is not available if the parties {parties} hold different "
+            "columns: leave it out to use the model's score, or call evaluate on a test set"
+        )
+    combined = sklearn.metrics.check_scoring(estimator, scoring)
+    for scorer in (get_scorers(combined) or {"": combined}).values():
+        if is_passthrough_scorer(scorer):
+            continue
+        if not (is_standard_scorer(scorer) and has_single_pass(Metric.of_scorer(scorer))):
+            raise scoring_error(scorer, parties)
+
+
 def _get_package(function: Callable[..., Any]) -> str:
     # `__globals__` tells us in which module a function was defined. `__module__` is unreliable,
     # because a user's decorator may copy that attribute from the metric that it wraps.
@@ -207,7 +239,7 @@ def adapt_to_lazy_data(scorer: Any) -> Any:
         in_memory_metric = wraps(metric)(partial(_call_metric, metric))
         return with_metric(scorer, in_memory_metric)
     is_adapted = _get_package(metric) == "dask_dml"
-    return scorer if is_adapted else with_metric(scorer, accept_lazy_inputs(metric))
+    return _LazyScorer(scorer if is_adapted else with_metric(scorer, accept_lazy_inputs(metric)))
 
 
 def _call_metric(metric: Callable[..., Any], y_true: Any, y_pred: Any, **metadata: Any) -> Any:

@@ -27,14 +27,18 @@ def sum_metrics(plan: Plan, blocks: list[Any], outputs: Outputs) -> Any:
 
     For a binary classifier, they include the "areas" under the ROC and precision-recall curves.
     """
-    classes = outputs.classes
-    if classes is None:
-        return plan.sum(plan.map(_sum_regression, blocks, outputs.quantile))
-    totals = plan.sum(plan.map(_sum_classification, blocks, classes))
-    if len(classes) > 2:
+    totals = plan.sum(plan.map(sum_block, blocks, outputs))
+    if outputs.classes is None or len(outputs.classes) > 2:
         return totals
-    areas = compute_areas(plan, plan.map(_tabulate_binary, blocks, classes, outputs))
+    areas = compute_areas(plan, plan.map(tabulate_binary, blocks, outputs))
     return plan.apply(add_summaries, totals, areas)
+
+
+def sum_block(block: ScoredSamples, outputs: Outputs) -> dict[str, Any]:
+    """Return a block's part of the totals, except for the areas."""
+    if outputs.classes is None:
+        return _sum_regression(block, outputs.quantile)
+    return _sum_classification(block, outputs.classes)
 
 
 def finish_metrics(totals: dict[Any, Any], outputs: Outputs) -> dict[str, float]:
@@ -124,7 +128,7 @@ def _compute_log_and_brier_losses(scores: Array, codes: NDArray[np.intp]) -> tup
     return log_losses, (errors**2).sum(axis=1)
 
 
-def _tabulate_binary(block: ScoredSamples, classes: NDArray[Any], outputs: Outputs) -> Tables:
+def tabulate_binary(block: ScoredSamples, outputs: Outputs) -> Tables:
     """Tabulate a block's scores for the areas under the ROC and precision-recall curves.
 
     With more than two classes, the scores are a matrix, and there is no table.
@@ -132,7 +136,7 @@ def _tabulate_binary(block: ScoredSamples, classes: NDArray[Any], outputs: Outpu
     rows = _select_counted(block)
     if rows.scores.ndim > 1:
         return {}
-    is_positive = rows.y == classes[outputs.positive_index]
+    is_positive = rows.y == outputs.pos_label
     return {"areas": tabulate_scores(outputs.orient(rows.scores), is_positive, rows.weight)}
 
 

@@ -51,7 +51,9 @@ def cache_data(X: Any, *aligned: Any) -> Iterator[list[Any]]:
     It is held in memory if it fits, and in the disk cache otherwise.
     """
     rows = open_rows(X)
-    rows.require_poolable("splitting into folds")
+    if rows.is_pinned:  # Dask could copy cached rows, so the parties read them for each fit.
+        yield [X, *aligned]
+        return
     dataset = rows.dataset
     with Scope() as scope, ExitStack() as cleanup:
         if dataset is None:

@@ -28,6 +28,7 @@ from dask_dml.metrics._labels import Label, check_pos_label, is_guess, warn_of_g
 from dask_dml.metrics._summary import is_known_class
 from dask_dml.model_selection._cache import cache_data
 from dask_dml.model_selection._candidate_fits import as_indices, select_target
+from dask_dml.model_selection._party_splits import PartyColumn, resolve_cv
 from dask_dml.wrappers import ParallelPostFit
 
 
@@ -146,13 +147,21 @@ def _compare(
     rows = open_rows(X, y)
     first_model = next(iter(models.values()))
     target, _ = rows.target_and_weight(first_model)
-    labels = flatten_labels(first_model, compute_known_columns(y=target)["y"])
-    classes = np.sort(pd.unique(labels.ravel())) if is_classification else None
+    if not takes_lazy_data(models):
+        rows.require_poolable("an estimator of another package")
+    cv = resolve_cv(cv, first_model, X, target, groups)
+    if rows.is_pinned:
+        classes = rows.X.classes if is_classification else None
+        splits = cv
+        y = PartyColumn.wrap(y, rows.X)
+    else:
+        labels = flatten_labels(first_model, compute_known_columns(y=target)["y"])
+        classes = np.sort(pd.unique(labels.ravel())) if is_classification else None
+        splits = _make_splits(X, labels, groups, cv=cv, is_classification=is_classification)
     check_pos_label(classes, pos_label)
     # Warn here, once for all models and folds, if we have to guess the positive class.
     if classes is not None and is_guess(classes, pos_label):
         warn_of_guess(classes)
-    splits = _make_splits(X, labels, groups, cv=cv, is_classification=is_classification)
     scores = _score_on_splits(
         models, X, y, splits=splits, pos_label=pos_label, is_lazy=rows.is_lazy
     )

@@ -30,12 +30,13 @@ from dask_dml._compat.sklearn import (
 )
 from dask_dml._engine.checkpoint import Checkpoint
 from dask_dml._engine.job_context import current_driver
-from dask_dml._inputs.rows import open_rows
+from dask_dml._inputs.rows import get_parties, open_rows
 from dask_dml._jobs.placement import FitsNearWorkers, near_workers
 from dask_dml._numerics.matrix.operations import stack_rows
 from dask_dml._partitions.compute import compute
 from dask_dml._partitions.conversion import compute_columns, unwrap_if_array
 from dask_dml._partitions.coordinates import read_coordinates
+from dask_dml._partitions.parties.results import PartyArray
 from dask_dml._partitions.values.masks import widen_and_fill
 from dask_dml._partitions.values.parse_warnings import warned_once
 from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
@@ -51,10 +52,11 @@ from dask_dml._utils.param_validation import (
     wrong_argument,
 )
 from dask_dml.errors import IncompatibleError
-from dask_dml.metrics._scorer import adapt_to_lazy_data
+from dask_dml.metrics._scorer import adapt_to_lazy_data, check_party_scoring
 from dask_dml.model_selection._cache import cache_data
 from dask_dml.model_selection._candidate_fits import as_indices
 from dask_dml.model_selection._joblib_backend import SharedPasses
+from dask_dml.model_selection._party_splits import PartyColumn, resolve_cv
 from dask_dml.model_selection._result_store import ResultStore, open_records
 from dask_dml.wrappers import ParallelPostFit
 
@@ -94,6 +96,9 @@ def _open_data(
             X = rows.dataset
             y = rows.dataset.y if y is None else y
             params = route_weights(estimator, X.sample_weight, params)
+        if rows.is_pinned:
+            y = PartyColumn.wrap(y, X)
+            params = {name: PartyColumn.wrap(value, X) for name, value in params.items()}
         if not stays_lazy:
             X, y, *metadata = to_memory(X, y, *params.values())
             params = dict(zip(params, metadata, strict=True))
@@ -152,6 +157,8 @@ class _SearchMixin(FitsNearWorkers):
     pre_dispatch: Any = "all"  # only some searches expose this as a parameter
     _checked_cv_orig: Any
     estimator: Any
+    cv: Any
+    scoring: Any
     scorer_: Any
     _coordinates = None  # see `remember_coordinates`
 
@@ -206,13 +213,23 @@ class _SearchMixin(FitsNearWorkers):
 
     def _search(self, X: Any, y: Any, params: dict[str, Any]) -> None:
         """Run scikit-learn's `fit` with our joblib backend, which shares work between the fits."""
+        check_party_scoring(self.estimator, self.scoring, X)
+        given_cv = self.cv
+        cv = resolve_cv(self._get_cv(), self.estimator, X, y, params.get("groups"))
         backend = SharedPasses(self._open_result_store(X, y, params))
         config = parallel_config(backend=backend)
         # joblib calls `terminate` after the last candidate is scored. Unregistering the backend
         # there keeps the final refit from using it.
         backend.__dict__["terminate"] = config.unregister
         with _raising_original_error(backend, self.estimator), config:
-            super().fit(X, y, **params)  # type: ignore[misc]
+            self.cv = cv  # scikit-learn has no other way to be given the splits.
+            try:
+                super().fit(X, y, **params)  # type: ignore[misc]
+            finally:
+                self.cv = given_cv
+
+    def _get_cv(self) -> Any:
+        return self.cv
 
     def _open_result_store(self, X: Any, y: Any, params: dict[str, Any]) -> ResultStore | None:
         """Return where finished fits are saved: in the checkpoint, or else with the current job."""
@@ -359,6 +376,12 @@ class HalvingRandomSearchCV(
 
     def fit(self, X: Any, y: Any = None, *, classes: Any = None, **params: Any) -> Self:
         """Run the search. ``classes`` is not needed, as the classes are inferred from y."""
+        starts_tiny = self.resource == "n_samples" and isinstance(self.min_resources, str)
+        if starts_tiny and (parties := get_parties(X)) is not None:
+            raise IncompatibleError(
+                f"min_resources={self.min_resources!r} could leave one of the parties {parties} "
+                "with a single row: give a number of rows, or use RandomizedSearchCV"
+            )
         return super().fit(X, y, **params)
 
 
@@ -425,14 +448,17 @@ class HyperbandSearchCV(_SearchParameters, _SearchMixin, BaseSearchCV):
             raise wrong_argument(self, "refit", "the metric of scoring=... that ranks candidates")
         return super().fit(X, y, **params)
 
+    def _get_cv(self) -> Any:
+        if self.cv is None:
+            return ShuffleSplit(1, test_size=self.test_size, random_state=self.random_state)
+        return self.cv
+
     def _check_input_parameters(self, X: Any, y: Any, split_params: Mapping[str, Any]) -> None:
         """Split the data once, so that all models are scored on the same validation samples.
 
         scikit-learn's `fit` sets ``_checked_cv_orig``, and calls this hook before `_run_search`.
         """
         cv = self._checked_cv_orig
-        if self.cv is None:
-            cv = ShuffleSplit(1, test_size=self.test_size, random_state=self.random_state)
         self._checked_cv_orig = check_cv(list(cv.split(X, y, **split_params)))
 
     def _run_search(self, evaluate_candidates: Callable[..., dict[str, Any]]) -> None:
@@ -575,7 +601,9 @@ def _open_arguments(
     metadata = {**(options.get("params") or {}), "": options.get("groups")}
     with _open_data(estimator, X, y, metadata) as (features, target, params):
         data = {"X": features, "y": target, "groups": params.pop(""), "params": params}
-        yield {**options, "estimator": estimator, **data}
+        check_party_scoring(estimator, options.get("scoring"), features)
+        cv = resolve_cv(options.get("cv"), estimator, features, target, data["groups"])
+        yield {**options, "estimator": estimator, "cv": cv, **data}
 
 
 def _predict_lazy_folds(
@@ -589,10 +617,15 @@ def _predict_lazy_folds(
     if not is_each_row_tested_once:
         raise ValueError(_NO_PARTITION)
     is_by_class = method in ("predict_proba", "predict_log_proba", "decision_function")
-    classes = np.unique(compute_columns(y=y)["y"]) if is_by_class and y is not None else None
+    classes = None
+    if is_by_class and open_rows(X).is_pinned:
+        classes = np.unique(np.concatenate([fitted.classes_ for fitted in results["estimator"]]))
+    elif is_by_class and y is not None:
+        classes = np.unique(compute_columns(y=y)["y"])
     parts = []
     for fitted, test in zip(results["estimator"], test_sets, strict=True):
-        (part,) = to_memory(getattr(fitted, method)(safe_indexing(X, test)))
+        lazy = getattr(fitted, method)(safe_indexing(X, test))
+        part = lazy.compute() if isinstance(lazy, PartyArray) else to_memory(lazy)[0]
         part = part if scipy.sparse.issparse(part) else np.asarray(part)
         if classes is not None:  # a training fold may lack some classes
             columns = np.searchsorted(classes, fitted.classes_)

@@ -28,7 +28,7 @@ from dask_dml._compat.sklearn import (
     safe_indexing,
     score_fitted,
 )
-from dask_dml._inputs.rows import open_rows
+from dask_dml._inputs.rows import get_parties, open_rows
 from dask_dml._numerics.matrix.operations import stack_rows
 from dask_dml._partitions.dask_arrays import with_known_chunks
 from dask_dml._partitions.indexing import DatasetRows, select_rows
@@ -86,6 +86,8 @@ def fit_together(fits: Sequence[CandidateFit]) -> list[dict[str, Any]] | None:
     """
     started_s = time.perf_counter()
     first = fits[0]
+    if get_parties(first.X) is not None:  # A joint fit reads the target.
+        return None
     options = first.options
     steps = first.build_steps(first.parameters)
     candidates = {_get_candidate_key(fit): fit for fit in fits}
@@ -303,7 +305,7 @@ def on_one_matrix(fits: Mapping[Key, LastStepFit]) -> dict[Key, CandidateFit]:
     """
     linear = {key: fit for key, fit in fits.items() if fit.is_linear}
     first = next(iter(linear.values()), None)
-    if first is None or first.options["return_train_score"]:
+    if first is None or first.options["return_train_score"] or get_parties(first.X.train):
         return {}
     train, test = first.split
     rows = np.concatenate([train, test])

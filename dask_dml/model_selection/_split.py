@@ -27,7 +27,7 @@ from numpy.typing import NDArray
 from sklearn.utils import check_consistent_length, check_random_state
 
 from dask_dml._faults.scope import Scope
-from dask_dml._inputs.rows import open_rows
+from dask_dml._inputs.rows import get_parties, open_rows
 from dask_dml._partitions.compute import compute_tasks
 from dask_dml._partitions.conversion import (
     compute_columns,
@@ -40,9 +40,9 @@ from dask_dml._partitions.dask_arrays import known_lengths, with_known_chunks
 from dask_dml._partitions.dask_frames import count_rows, freeze_frames, is_dask_frame
 from dask_dml._partitions.indexing import take_partitions
 from dask_dml._partitions.values.dtypes import SortKey, category_name, factorize, infer_sort_key
-from dask_dml._storage.parties.federated_dataset import JoinedDataset
 from dask_dml._utils.dask_ml_names import accepts_dask_ml_arguments
 from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.model_selection._party_splits import PartyColumn, stratify_at_parties
 
 
 def compute_n_splits(cv: Any, X: Any, y: Any = None, groups: Any = None) -> int:
@@ -162,9 +162,17 @@ def _split_by_row_numbers(
     """
     chunks_by_input = [_get_chunk_lengths(array) for array in opened]
     n_rows = _count_common_rows(opened, chunks_by_input)
-    if key is not None:
-        key = _read_column(key, rule, n_rows)
-    train_and_test = _split_indices(n_rows, rule, key, sizes=sizes, random_state=random_state)
+    joined = next(filter(get_parties, opened), None)
+    if joined is not None:
+        opened = [PartyColumn.wrap(array, joined) for array in opened]
+    if joined is not None and rule == "stratify" and isinstance(key, da.Array):
+        n_train, n_test = map(len, _split_indices(n_rows, "position", None, sizes, None))
+        set_sizes = [n_train, n_test, n_rows - n_train - n_test]
+        sets = stratify_at_parties(joined, key, set_sizes, random_state)
+        train_and_test = [np.flatnonzero(sets == 0), np.flatnonzero(sets == 1)]
+    else:
+        key = None if key is None else _read_column(key, rule, n_rows)
+        train_and_test = _split_indices(n_rows, rule, key, sizes=sizes, random_state=random_state)
 
     # To keep lazy rows in their chunks, the selected indices are grouped by the chunks of the first
     # lazy input. All inputs use this order, so their rows stay aligned.
@@ -229,14 +237,7 @@ def _open(data: Any) -> Any:
     """
     if is_dask_frame(data):
         return data
-    opened = open_rows(data, argument="arrays", reads_files=True).X
-    if isinstance(opened, JoinedDataset):
-        raise IncompatibleError(
-            f"train_test_split cannot split {opened.url}, which joins the stores of parties: "
-            "let the parties write separate stores for training and testing, and open each set "
-            "with open_dataset"
-        )
-    return opened
+    return open_rows(data, argument="arrays", reads_files=True).X
 
 
 def _are_partitioned_alike(given: Sequence[Any]) -> bool:

@@ -45,7 +45,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from copy import copy
 from dataclasses import replace
-from functools import partial
+from functools import partial, reduce
+from operator import add
 from typing import TYPE_CHECKING, Any, Self
 
 import dask
@@ -60,11 +61,18 @@ from sklearn.utils.metaestimators import available_if
 from sklearn.utils.validation import check_is_fitted, validate_data
 
 from dask_dml._compat.sklearn import default_output, with_default_output
-from dask_dml._inputs.rows import Rows, open_rows
+from dask_dml._engine.query import Block
+from dask_dml._inputs.rows import Rows, get_parties, open_rows
 from dask_dml._jobs.placement import FitsNearWorkers
 from dask_dml._monitoring.stages import track_call
-from dask_dml._numerics.matrix.categorical import CategoricalBlock, CodedMatrix
-from dask_dml._numerics.matrix.operations import as_csr, as_dense, is_csr, max_row_nbytes
+from dask_dml._numerics.matrix.categorical import CategoricalBlock, CodedMatrix, expand_codes
+from dask_dml._numerics.matrix.operations import (
+    BlockMatrix,
+    as_csr,
+    as_dense,
+    is_csr,
+    max_row_nbytes,
+)
 from dask_dml._partitions.chunking import BLOCK_BYTES
 from dask_dml._partitions.compute import sent_once_if_large
 from dask_dml._partitions.conversion import column_names, is_frame, unwrap_array, unwrap_if_array
@@ -86,13 +94,19 @@ from dask_dml._partitions.dask_frames import (
     map_frame,
     unchanged,
 )
+from dask_dml._partitions.integer_features import widen_integers
 from dask_dml._partitions.values.dtypes import check_numeric, float_type, plain_decimals, type_of
 from dask_dml._partitions.values.nested import is_nested_dtype
 from dask_dml._partitions.values.notation import get_decimals
 from dask_dml._partitions.values.parse_warnings import warn_of_columns
 from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
+from dask_dml._runtime.party_sums import open_party_sums
 from dask_dml._runtime.persistence import SavedWhole
+from dask_dml._runtime.runtime import default_runtime
 from dask_dml._runtime.set_output import in_container, like_rows, names_out
+from dask_dml._storage.parties.federated_dataset import JoinedRows, TransformedRows
+from dask_dml._tables.block_statistics import count_sample_rows
+from dask_dml._tables.encoding.encoders import NamedBlock
 from dask_dml._tables.encoding.summaries import TableSummary
 from dask_dml._tables.encoding.summarize import Summarizer, sum_partitions
 from dask_dml._tables.encoding.surrogate import SurrogateSample, make_summarizer
@@ -119,7 +133,7 @@ def open_for_transformer(X: Any) -> Any:
         return X
     rows = open_rows(X, reads_files=True)
     refuse_extra_dimensions(rows.X)
-    X = rows.collections("preprocessing").X
+    X = rows.collections("this transformer").X
     # The lazy output of an earlier step is used as it is, unless it has sparse blocks.
     if isinstance(X, EncodedRows) and X.encoding.meta is None:
         return X.encoding
@@ -248,6 +262,17 @@ def _transform_partition(step: LazyTransformer, dtype: DTypeLike, rows: Any) -> 
     return np.asarray(as_dense(result))
 
 
+def _transform_block(step: LazyTransformer, columns: pd.Index[Any], X: BlockMatrix) -> NDArray[Any]:
+    transformed = step._transform_rows(pd.DataFrame(as_dense(X), columns=columns))
+    return np.asarray(as_dense(transformed), X.dtype)
+
+
+def _select_one_hot(block: Block) -> BlockMatrix:
+    """Return the features as `transform` gets them, with zeros for a missing category."""
+    expanded: BlockMatrix = expand_codes(block.X)
+    return expanded
+
+
 def _restore(function: Callable[[Any], Any], empty: NDArray[Any], rows: Any) -> Any:
     """Apply `inverse_transform` to a block; scikit-learn rejects empty ones, so skip those."""
     rows = CodedMatrix(rows) if isinstance(rows, CategoricalBlock) else rows
@@ -261,6 +286,8 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
     _needs_counts = False
     _needs_quantiles = False
     _needs_target = False
+    # Whether statistics of numeric columns suffice for `fit`, so that parties can provide them.
+    _learns_from_sums = False
     # The fitted attributes that have an entry for each column along their last axis. Only a
     # transformer that maps each column by itself, to at most one output column, lists them.
     _column_attributes: tuple[str, ...] = ()
@@ -287,7 +314,10 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         """
         coordinates = read_coordinates(X)
         X = self._open_training(X)
-        if isinstance(X, FrameEncoding):
+        if isinstance(X, Rows):
+            self._reject_options(options)
+            self._fit_at_parties(X)
+        elif isinstance(X, FrameEncoding):
             self._fit_table(X, y, **self._check_fit_options(options))
         elif isinstance(X, da.Array):
             self._reject_options(options)
@@ -301,7 +331,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
 
     def fit_transform(self, X: Any, y: Any = None, **options: Any) -> Any:
         """Fit to X and transform it; see `fit` and `transform`."""
-        if self._open_wide(X) is not None:
+        if self._open_wide(X) is not None or get_parties(X) is not None:
             return self.fit(X, y, **options).transform(X)
         original = X
         X = self._open_training(X)
@@ -330,6 +360,9 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
             same library with the same index, unless the result is stored as category codes.
         """
         check_is_fitted(self)
+        if (party_rows := self._open_party_rows(X)) is not None:
+            self._reject_options(options)
+            return in_container(self._transform_at_parties(party_rows), X, self)
         original = X
         X = open_for_model(self, X).frame if are_table_files(X) else X
         wide_array = None if hasattr(self, "feature_names_in_") else self._open_wide(X)
@@ -357,6 +390,13 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
             self._reject_options(options)
             result = transform_chunks(self, wide_array)
         else:
+            if (
+                self._learns_from_sums
+                and isinstance(X, NamedBlock)
+                and hasattr(self, "feature_names_in_")
+            ):
+                X = pd.DataFrame(X.toarray(), columns=X.columns)  # a block of a dataset
+                original = X
             result = with_default_output(self)._transform_rows(X, **options)
         return in_container(result, original, self)
 
@@ -402,6 +442,50 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
     def _restore_rows(self, X: NDArray[Any]) -> NDArray[Any]:
         return np.asarray(super().inverse_transform(X))
 
+    def _open_party_rows(self, X: object) -> Rows | None:
+        """Open X if parties hold its rows, and return None if it may be pooled."""
+        if get_parties(X) is None:
+            return None
+        rows = open_rows(X)
+        if not (rows.has_party_rows and self._learns_from_sums):
+            rows.require_poolable(type(self).__name__)
+        if issparse(rows.X.X._meta):
+            raise IncompatibleError(
+                f"{type(self).__name__} needs dense blocks, but the stores of the parties "
+                f"{rows.parties} are sparse: leave out this step, or write dense stores"
+            )
+        return rows
+
+    def _fit_at_parties(self, rows: Rows) -> None:
+        columns = pd.Index(rows.names or range(rows.X.n_columns))
+        needs_bins = self._needs_quantiles or self._needs_counts
+        if needs_bins:
+            rows.warn_of_bins(repr(self))
+        with open_party_sums(rows.source()) as sums:
+            statistics = reduce(add, sums.describe_columns(_select_one_hot).values())
+            sample = np.empty((0, len(columns)))
+            if needs_bins:
+                sample = sums.make_sample(
+                    statistics, count_sample_rows(len(columns)), _select_one_hot
+                ).toarray()
+        self._fit_surrogate(
+            SurrogateSample.of_statistics(columns, statistics, sample, self._needs_counts)
+        )
+
+    def _transform_at_parties(self, rows: Rows) -> TransformedRows:
+        dataset: JoinedRows = rows.X
+        assert dataset.parties is not None
+        X = widen_integers(dataset.X)
+        columns = pd.Index(rows.names or range(X.shape[1]))
+        validate_data(self, pd.DataFrame(columns=columns), reset=False, skip_check_array=True)
+        transform = partial(_transform_block, with_default_output(self), columns)
+        names = self._names_out
+        transformed = map_row_blocks(transform, X, X.dtype, len(names))
+        placement = default_runtime().place(dataset.parties)
+        return dataset.with_features(
+            transformed, placement, list(map(str, names)) if rows.names else None
+        )
+
     def _open_wide(self, X: Any) -> da.Array | None:
         """Return X as a Dask array if it is to be handled by column chunks, and otherwise None.
 
@@ -419,8 +503,8 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
 
     def _open_training(self, X: Any) -> Any:
         """Open the training data, and record its text columns and decimal separators."""
-        wide_array = self._open_wide(X)
-        X = open_for_transformer(X) if wide_array is None else wide_array
+        opened = self._open_party_rows(X) or self._open_wide(X)
+        X = open_for_transformer(X) if opened is None else opened
         # Forget the last fit's xarray coordinates. scikit-learn's `fit` may call `partial_fit` or
         # `transform`, which would check X against them.
         remember_coordinates(self, None)
@@ -649,6 +733,8 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
 
 class NumberTransformer(LazyTransformer):
     """Base class for transformers that accept only numeric columns."""
+
+    _learns_from_sums = True
 
     def _check_types(self, source: pd.DataFrame) -> None:
         check_numeric(source)

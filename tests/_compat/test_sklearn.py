@@ -216,6 +216,8 @@ def test_metric_of_a_scorer():
     model = DummyRegressor().fit(X, Y)
     assert compat.with_metric(scorer, max_error)(model, X, Y) == -0.5
     assert compat.get_metric(scorer) is mean_squared_error
+    assert compat.get_sign(scorer) == -1.0
+    assert compat.get_metric_options(check_scoring(model, "f1_macro"))["average"] == "macro"
     assert compat.get_metric(check_scoring(model)) is None
     assert type(scorer) is compat.get_scorer_base()
 

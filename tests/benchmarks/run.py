@@ -35,6 +35,7 @@ import hashed_ids
 import layouts
 import networks
 import parquet
+import parties
 import private_models
 import recommenders
 import recovery
@@ -80,6 +81,7 @@ def main() -> int:
         hashed_ids,
         topologies,
         parquet,
+        parties,
         storage,
         dashboard,
         trees,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import uuid
+from copy import copy
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -75,6 +76,24 @@ class Federation:
             for party, rows in rows_of.items()
         ]
 
+    def with_blocks_of(self, *selections):
+        """Return a copy in which the extremes of these datasets' blocks are no secret either."""
+        blocks = [
+            block.compute().reshape(block.shape[0], -1).astype(float)
+            for dataset in selections
+            for array in (dataset.X, dataset.y)
+            for block in array.blocks.ravel()
+        ]
+        extremes = [value for block in blocks for value in (*block.min(axis=0), *block.max(axis=0))]
+        return self.disclosing(extremes)
+
+    def disclosing(self, values):
+        """Return a copy in which these values are no secret."""
+        known = mark_values("", "", values).patterns
+        copied = copy(self)
+        copied.marks = [mark._replace(patterns=mark.patterns - known) for mark in self.marks]
+        return copied
+
     def _select_rows(self, party):
         if self.layout == "horizontal":
             return SECRETS[ROWS_OF[party]]
@@ -121,9 +140,9 @@ class Federation:
         if self.storage[party] == "categorical":
             yield mark_runs("features", party, rows["region"])
         if self._has_target(party):
-            lowest = rows["amount"].to_numpy().reshape(-1, BLOCK_ROWS).min(axis=1)
-            yield mark_values("target summary", party, lowest)
-            yield mark_values("target", party, np.setdiff1d(rows["amount"], lowest))
+            extremes = select_extremes(MATCHED["amount"].to_numpy())
+            yield mark_values("target summary", party, np.intersect1d(rows["amount"], extremes))
+            yield mark_values("target", party, np.setdiff1d(rows["amount"], extremes))
             yield mark_runs("target", party, rows["label"])
             yield mark_values("sample weights", party, rows["weight"])
         yield mark_values("ids", party, rows["id"])

@@ -45,7 +45,7 @@ class Computation(NamedTuple):
     steps: Sequence[Step]  # those that had run before the query
     # If the columns are split, a query takes the results of its earlier phases from these workers.
     input_holders: frozenset[str] = frozenset()
-    is_confidential: bool = False  # whether the driver may see only totals of the answer's arrays
+    shows_only_totals: bool = False  # whether the answer's arrays must stay on the worker
 
 
 @dataclass(frozen=True)
@@ -138,7 +138,7 @@ def _repeat(
         block = open_block(raw._replace(X=jitter(deepcopy(raw.X))))
         jittered_answer = block.evaluate(computation._replace(query=jitter(computation.query)))
     tolerances = estimate_tolerances(arrays, flatten(jittered_answer))
-    if computation.is_confidential:
+    if computation.shows_only_totals:
         arrays, tolerances = reduce_to_totals(arrays, tolerances)
     del raw, block  # free the memory before the next read
 

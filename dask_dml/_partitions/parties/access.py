@@ -6,13 +6,13 @@ effect. Code that knows nothing of parties therefore fails, wherever Dask happen
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from contextlib import AbstractContextManager
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
 from dask_dml._utils.context import set_within
-from dask_dml.errors import IncompatibleError
+from dask_dml.errors import DataError, IncompatibleError
 
 if TYPE_CHECKING:
     from distributed import Worker
@@ -21,6 +21,9 @@ _reading_worker: ContextVar[Worker | None] = ContextVar("reading_worker", defaul
 
 # Characters that may separate a party's name from the rest of a worker's name, as in "bank-0".
 NAME_SEPARATORS = ("-", "_", ".", "/")
+# Sums over a group of rows, such as a k-means cluster, may leave a party only if the group has at
+# least this many rows. Sums over one or two rows would reveal the individual values.
+MIN_GROUP_ROWS = 3
 
 
 class Locked:
@@ -80,8 +83,18 @@ def access_error(party: str) -> IncompatibleError:
     """Return the error for an attempt to use a party's data outside a federated computation."""
     return IncompatibleError(
         f"the data of party {party!r} was opened with owners=, so only that party's workers may "
-        "read it, and only for a model: pass the joined dataset itself to fit, predict or score, "
-        "on the cluster and without Runtime(client='local'). Call compute() on the result of "
-        "transform before you work with it. For anything else, the party has to open its store "
-        "by itself, on its own machines"
+        "read it, and only for a model: pass the joined dataset itself, or its party(...), to fit, "
+        "predict, evaluate or profile, on the cluster and without Runtime(client='local'). Call "
+        "compute() on the result of transform before you work with it"
     )
+
+
+@contextmanager
+def naming_party(party: str) -> Iterator[None]:
+    """Say in a `DataError` whose data it is about, unless ``party`` is empty."""
+    try:
+        yield
+    except DataError as error:
+        if party:
+            error.args = (f"at party {party!r}: {error}",)
+        raise

@@ -5,17 +5,30 @@ The module `join` opens the stores and matches their rows by id.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import accumulate, chain, pairwise
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import dask.array as da
+import numpy as np
+from numpy.typing import NDArray
 
 from dask_dml._partitions.base_dataset import BaseDataset, Parties
 from dask_dml._partitions.chunking import BlockGrid, Layout, as_html
-from dask_dml._partitions.indexing import DatasetView
+from dask_dml._partitions.dask_arrays import concatenate_columns
+from dask_dml._partitions.indexing import (
+    DatasetView,
+    choose_row_chunks,
+    select_indices,
+    select_rows,
+    take_view,
+)
+from dask_dml._partitions.parties.access import MIN_GROUP_ROWS
 from dask_dml._partitions.parties.results import PartyArray, Placement
 from dask_dml._partitions.values.names import default_names
-from dask_dml.errors import DataError, IncompatibleError
+from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml.errors import DataError, DataWarning, IncompatibleError
 
 if TYPE_CHECKING:
     # These imports are deferred because workers import this module: pandas takes 65 MB, and zarr is
@@ -40,15 +53,59 @@ class Party:
 class JoinedDataset(DatasetView):
     """Base class of the datasets of several parties, which refuse to be used as arrays."""
 
-    def _refuse_values(self, *args: object, **kwargs: object) -> NoReturn:
+    def __array__(self, *args: object, **kwargs: object) -> NoReturn:
         raise IncompatibleError(
-            f"this call needs an array or single rows, but {self!r} joins the stores of several "
-            "parties: pass it to fit, predict or score of a model that supports federated data, or "
-            "have each party do this on its own store"
+            f"this call needs an array, but {self!r} joins the stores of parties: use the "
+            "estimator or function of the same name from dask_dml, such as "
+            "dask_dml.impute.SimpleImputer or dask_dml.preprocessing.StandardScaler"
         )
 
-    __array__ = _refuse_values
-    __getitem__ = _refuse_values
+    __iter__ = __array__
+
+    @property
+    def chunk_owners(self) -> tuple[str, ...]:
+        """For each row chunk, the name of the party that holds its target."""
+        raise NotImplementedError
+
+    @property
+    def party_rows(self) -> dict[str, range]:
+        """The positions of the rows whose target each party holds."""
+        ends = dict(zip(self.chunk_owners, accumulate(self.grid.row_chunks), strict=True))
+        spans = pairwise([0, *ends.values()])
+        return {name: range(*span) for name, span in zip(ends, spans, strict=True)}
+
+    def __getitem__(self, key: object) -> BaseDataset:
+        """Select rows by positions, a mask or a slice. They keep their owners."""
+        if isinstance(key, tuple) and key[1:] not in ((), (...,), (slice(None),)):
+            raise IncompatibleError(
+                f"only rows can be selected from {self!r}, which joins the stores of parties: "
+                "leave out columns when the stores are written, with ingest(drop=[...])"
+            )
+        rows = select_indices(key, np.arange(self.n_rows))
+        if not len(rows):
+            raise DataError(f"no rows of {self!r} are selected: select at least {MIN_GROUP_ROWS}")
+        return self._select(rows)
+
+    def _select(self, rows: NDArray[np.int64]) -> BaseDataset:
+        raise NotImplementedError
+
+    def _choose_chunks(self, party: str, rows: NDArray[np.int64]) -> tuple[int, ...]:
+        """Divide a party's selected rows into chunks, none of which is small enough to show one."""
+        n_distinct = len(np.unique(rows))
+        if self.parties is not None and n_distinct < MIN_GROUP_ROWS:
+            raise IncompatibleError(
+                f"the selection leaves party {party!r} with only {n_distinct} of its rows, which "
+                f"their sums would reveal: select none or at least {MIN_GROUP_ROWS}, for example "
+                "with a larger test_size, fewer folds, or cv='parties'"
+            )
+        stored = self.grid.row_chunks
+        chunks: list[int] = []
+        for n_rows in choose_row_chunks(np.sort(rows), stored, max(stored)):
+            if chunks and min(chunks[-1], n_rows) < MIN_GROUP_ROWS:
+                chunks[-1] += n_rows
+            else:
+                chunks.append(n_rows)
+        return tuple(chunks)
 
 
 @dataclass(frozen=True, repr=False, eq=False)
@@ -119,7 +176,22 @@ class OwnedDataset(JoinedDataset):
         if not self.target_party.is_pinned:
             return None
         names = tuple(party.name for party in self.owners)
-        return Parties(names, by_chunk=(self.target_party.name,) * len(self.grid.row_chunks))
+        return Parties(names, self.chunk_owners)
+
+    @property
+    def chunk_owners(self) -> tuple[str, ...]:
+        """For each row chunk, the name of the party that holds its target."""
+        return (self.target_party.name,) * len(self.grid.row_chunks)
+
+    def _select(self, rows: NDArray[np.int64]) -> OwnedDataset:
+        row_chunks = self._choose_chunks(self.target_party.name, rows)
+        views = [take_view(replace(self, X=part), rows, row_chunks) for part in self.parts]
+        parts = tuple(view.X for view in views)
+        selected = replace(views[0], X=concatenate_columns(parts), parts=parts)
+        if isinstance(self.ids, PartyArray) and selected.ids is not None:
+            placement = Placement(self.ids.placement.reader, selected.chunk_owners)
+            return replace(selected, ids=PartyArray.wrap(selected.ids, placement))
+        return selected
 
     @property
     def column_block_nbytes(self) -> tuple[float, ...]:
@@ -163,7 +235,18 @@ class OwnedDataset(JoinedDataset):
 
     def __dask_tokenize__(self) -> tuple[Any, ...]:
         stores = [(party.name, party.dataset) for party in self.owners]
-        return "dask_dml.OwnedDataset", stores, self.target_party.name, self.ids is None
+        return (
+            "dask_dml.OwnedDataset",
+            self.X.name,
+            stores,
+            self.target_party.name,
+            self.ids is None,
+        )
+
+
+@dataclass
+class _Once:
+    is_given: bool = False
 
 
 @dataclass(frozen=True, repr=False, eq=False)
@@ -172,12 +255,15 @@ class JoinedRows(JoinedDataset):
 
     It is returned by `dask_dml.open_dataset([store_a, store_b, ...], join="rows")`. Its columns are
     ordered as in the first store. If it was opened with ``owners=`` on a cluster, computing ``X``,
-    ``y``, ``sample_weight`` or ``ids`` raises `IncompatibleError`.
+    ``y``, ``sample_weight`` or ``ids`` raises `IncompatibleError`. `party` and ``dataset[rows]``
+    select rows, which keep their owners.
 
     Attributes
     ----------
     owners : tuple of Party
-        The parties, in the order of their rows.
+        The parties that have rows in this dataset, in the order of those rows.
+    categories : dict
+        The categories that any party has, for each column that is stored as codes.
     X, y, sample_weight, ids, layout, grid, feature_names, sample_shape, target, classes
         See `Dataset`. An optional attribute is None if any store lacks it.
 
@@ -195,10 +281,87 @@ class JoinedRows(JoinedDataset):
     (5, 2)
     >>> [party.name for party in joined.owners]
     ['north', 'south']
+    >>> joined.party("south").shape
+    (2, 2)
     """
 
     owners: tuple[Party, ...]
+    _chunk_owners: tuple[str, ...]
+    categories: Mapping[str, Sequence[object]]
     layout: Layout = "horizontal"
+    _warning: _Once = field(default_factory=_Once)  # All selections of a dataset share it.
+
+    @property
+    def chunk_owners(self) -> tuple[str, ...]:
+        """For each row chunk, the name of the party that holds it."""
+        return self._chunk_owners
+
+    def party(self, name: str) -> JoinedRows:
+        """Select the rows of one party, which stay with it.
+
+        Parameters
+        ----------
+        name : str
+            The party, as named in ``owners=``.
+
+        Returns
+        -------
+        JoinedRows
+            A dataset with the same columns, categories and classes as this one.
+
+        Raises
+        ------
+        DataError
+            If this dataset has no rows of that party.
+        """
+        spans = self.party_rows
+        if name not in spans:
+            raise DataError(
+                f"this dataset has no rows of party {name!r}: use one of "
+                f"{', '.join(map(repr, spans))}"
+            )
+        return self._take([(name, np.arange(spans[name].start, spans[name].stop))])
+
+    def _select(self, rows: NDArray[np.int64]) -> BaseDataset:
+        if (by_party := self._divide(rows)) is not None:
+            return self._take(by_party)
+        if self.parties is None:
+            return select_rows(self, rows)
+        raise IncompatibleError(
+            f"the selection mixes the rows of the parties {self.parties}, but each party's must "
+            "stay together: sort the positions, or split and search with dask_dml.model_selection"
+        )
+
+    def _divide(self, rows: NDArray[np.int64]) -> list[tuple[str, NDArray[np.int64]]] | None:
+        """Return each party with its part of ``rows``, or None if the parties take turns."""
+        spans = self.party_rows
+        numbers = np.searchsorted([span.stop for span in spans.values()], rows, side="right")
+        starts = np.flatnonzero(np.diff(numbers, prepend=-1))
+        if len(np.unique(numbers[starts])) < len(starts):
+            return None
+        names = [list(spans)[number] for number in numbers[starts]]
+        return list(zip(names, np.split(rows, starts[1:]), strict=True))
+
+    def _take(self, by_party: Sequence[tuple[str, NDArray[np.int64]]]) -> JoinedRows:
+        chunks = {name: self._choose_chunks(name, rows) for name, rows in by_party}
+        positions = np.concatenate([rows for _, rows in by_party])
+        owners = {party.name: party for party in self.owners}
+        return replace(
+            take_view(self, positions, tuple(chain.from_iterable(chunks.values()))),
+            owners=tuple(owners[name] for name in chunks),
+            _chunk_owners=tuple(name for name in chunks for _ in chunks[name]),
+        )
+
+    def _warn_of_bins(self, operation: str) -> None:
+        """Warn that counts in bins leave the parties, unless this dataset has done so before."""
+        if not self._warning.is_given:
+            warn_at_call_site(
+                f"{operation} needs counts in bins from the parties. They are sent only to this "
+                "client, but a bin can hold one row, so single values and their targets can be "
+                "inferred here; see 'What the parties learn' in the guide to federated learning",
+                DataWarning,
+            )
+            self._warning.is_given = True
 
     @property
     def parties(self) -> Parties | None:
@@ -206,10 +369,11 @@ class JoinedRows(JoinedDataset):
         if not self.owners[0].is_pinned:
             return None
         names = tuple(party.name for party in self.owners)
-        by_chunk = tuple(party.name for party in self.owners for _ in party.dataset.grid.row_chunks)
-        return Parties(names, by_chunk)
+        return Parties(names, self.chunk_owners)
 
-    def with_features(self, X: da.Array, placement: Placement) -> TransformedRows:
+    def with_features(
+        self, X: da.Array, placement: Placement, names: Sequence[str] | None = None
+    ) -> TransformedRows:
         """Wrap ``X`` in an array that records which party owns each of its rows.
 
         ``X`` holds dense features that were computed from this dataset, such as by a transformer.
@@ -222,13 +386,14 @@ class JoinedRows(JoinedDataset):
             X=X,
             grid=BlockGrid(row_chunks, (n_columns,)),
             block_nbytes=tuple(n * n_columns * X.dtype.itemsize for n in row_chunks),
-            feature_names=default_names(n_columns),
+            feature_names=default_names(n_columns) if names is None else names,
+            categories={},
             sample_shape=(n_columns,),
         )
         return transformed
 
     def __repr__(self) -> str:
-        rows = " + ".join(f"{party.dataset.n_rows:,} of {party.name!r}" for party in self.owners)
+        rows = " + ".join(f"{len(span):,} of {name!r}" for name, span in self.party_rows.items())
         return (
             f"<JoinedRows: {rows} rows x {self.n_columns:,} columns, "
             f"{len(self.grid.row_chunks)} blocks, target {self.target or 'y'}>"

@@ -28,6 +28,7 @@ from dask_dml._partitions.integer_features import widen_integers
 from dask_dml._partitions.parties.access import NAME_SEPARATORS
 from dask_dml._partitions.parties.results import PartyArray, Placement
 from dask_dml._partitions.values.names import NumberedNames, default_names
+from dask_dml._storage.parties.common_columns import CommonColumns, list_first, unite_classes
 from dask_dml._storage.parties.federated_dataset import (
     JoinedRows,
     OwnedDataset,
@@ -72,14 +73,18 @@ class PartyReader:
         """Fetch an array from a party, without leaving it anywhere that Dask could copy it from."""
         if needs_cluster(dict(array.dask)):  # The user has put these values on the cluster.
             return compute_columns(values=array)["values"]
-        # The full graph may hold tasks of other parties, with the positions of their rows.
-        needed, _ = cull(dict(array.dask), array.__dask_keys__())
-        array = da.Array(needed, array.name, array.chunks, meta=array._meta)
+        array = cull_array(array)
         return np.asarray(self.run(party, methodcaller("compute", scheduler="synchronous"), array))
 
     def pin(self, array: da.Array, chunk_parties: Sequence[str]) -> da.Array:
         """Return the array unchanged. Subclasses compute each row chunk at the party given."""
         return array
+
+
+def cull_array(array: da.Array) -> da.Array:
+    """Drop the tasks that an array does not need. They may hold row positions of other parties."""
+    needed, _ = cull(dict(array.dask), array.__dask_keys__())
+    return da.Array(needed, array.name, array.chunks, meta=array._meta)
 
 
 def default_party_names(
@@ -226,12 +231,6 @@ def _encode_key(key: object) -> bytes:
     return secret
 
 
-def _list_first(values: Sequence[object], limit: int = 5) -> str:
-    """Format the first few values for a message."""
-    shown = ", ".join(map(repr, values[:limit]))
-    return f"{shown}, ..." if len(values) > limit else shown
-
-
 def _require_ids(datasets: Mapping[str, Dataset]) -> dict[str, da.Array]:
     """Return each party's ids. Raises DataError if a party has none, or if their types differ."""
     ids = {}
@@ -287,7 +286,7 @@ def _join_feature_names(datasets: Mapping[str, Dataset]) -> Sequence[str]:
             columns = [f"x{len(joined) + j}" for j in range(dataset.n_columns)]
         twice = [column for column in columns if column in party_of]
         if twice:
-            shown = _list_first(twice)
+            shown = list_first(twice)
             raise DataError(
                 f"parties {party_of[twice[0]]!r} and {party!r} both have a column {shown}: write "
                 "one of their stores with other feature_names, or without these columns"
@@ -375,7 +374,7 @@ def _index_ids(name: str, ids: NDArray[Any]) -> pd.Index[Any]:
     shown = duplicates[0].hex() if isinstance(duplicates[0], bytes) else repr(duplicates[0])
     raise DataError(
         f"party {name!r} has {len(duplicates):,} ids more than once: {shown} occurs {len(rows)} "
-        f"times, in rows {_list_first(rows, limit=3)}. An id "
+        f"times, in rows {list_first(rows, limit=3)}. An id "
         "identifies one row: drop the duplicates, or merge them"
     )
 
@@ -418,80 +417,53 @@ def join_rows(
 
     ``stores`` maps party names to stores.
     """
-    parties = []
-    for name, store in stores.items():
-        dataset = reader.open(name, store, options_of(store, storage_options))
+    opened = {
+        name: reader.open(name, store, options_of(store, storage_options))
+        for name, store in stores.items()
+    }
+    datasets = list(opened.values())
+    for dataset in datasets:
         require_features(dataset)
-        column_range = (0, dataset.n_columns)
-        parties.append(
-            Party(
-                name,
-                dataset,
-                column_range,
-                holds_target=dataset.y is not None,
-                is_pinned=reader.is_pinned,
-            )
+    columns = CommonColumns(opened)
+    n_columns = len(columns.names)
+    parties = [
+        Party(
+            name,
+            dataset,
+            (0, n_columns),
+            holds_target=dataset.y is not None,
+            is_pinned=reader.is_pinned,
         )
+        for name, dataset in opened.items()
+    ]
     first, *others = parties
     for other in others:
-        _check_columns(first, other)
         _check_formats(first, other)
 
-    datasets = [party.dataset for party in parties]
-    feature_names = datasets[0].feature_names
     row_chunks = chain.from_iterable(dataset.grid.row_chunks for dataset in datasets)
-    classes = [dataset.classes for dataset in datasets if dataset.classes is not None]
+    sample_shape = first.dataset.sample_shape
     return JoinedRows(
-        X=da.concatenate([_select_columns(dataset, feature_names) for dataset in datasets]),
+        X=da.concatenate([columns.arrange(dataset) for dataset in datasets]),
         y=_join_column("y", datasets),
         sample_weight=_join_column("sample_weight", datasets),
         ids=_join_column("ids", datasets),
-        grid=BlockGrid(tuple(row_chunks), (len(feature_names),)),
+        grid=BlockGrid(tuple(row_chunks), (n_columns,)),
         block_nbytes=tuple(chain.from_iterable(dataset.block_nbytes for dataset in datasets)),
-        feature_names=feature_names,
-        sample_shape=datasets[0].sample_shape,
-        target=datasets[0].target,
-        classes=np.unique(np.concatenate(classes)) if len(classes) == len(datasets) else None,
+        feature_names=columns.names,
+        sample_shape=sample_shape if len(sample_shape) > 1 else (n_columns,),
+        target=first.dataset.target,
+        classes=unite_classes(opened),
         url=", ".join(dataset.url for dataset in datasets),
         owners=tuple(parties),
+        _chunk_owners=tuple(name for name in opened for _ in opened[name].grid.row_chunks),
+        categories=columns.categories,
     )
-
-
-def _select_columns(dataset: Dataset, names: Sequence[str]) -> da.Array:
-    """Return the features of one store, with the columns in the order of ``names``."""
-    X: da.Array = dataset.X.rechunk({1: -1})
-    if dataset.feature_names != names:
-        index_of = {name: j for j, name in enumerate(dataset.feature_names)}
-        X = X[:, [index_of[name] for name in names]]
-    return X
 
 
 def _join_column(name: str, datasets: Sequence[Dataset]) -> da.Array | None:
     """Concatenate "y", "sample_weight" or "ids", or return None if any dataset lacks it."""
     columns = [getattr(dataset, name) for dataset in datasets]
     return None if any(column is None for column in columns) else da.concatenate(columns)
-
-
-def _check_columns(first: Party, other: Party) -> None:
-    """Raise DataError unless the columns of ``other`` can be arranged like those of ``first``."""
-    for has, lacks in ((first, other), (other, first)):
-        if has.dataset.feature_names == lacks.dataset.feature_names:
-            break
-        available = set(lacks.dataset.feature_names)
-        missing = [name for name in has.dataset.feature_names if name not in available]
-        if missing:
-            shown = _list_first(missing)
-            raise DataError(
-                f"{lacks.name!r} lacks {len(missing):,} of the columns of {has.name!r}: {shown}. "
-                "Rows are joined by the names of their columns: write both stores with the same "
-                "feature_names, and the same categories"
-            )
-    is_reordered = first.dataset.feature_names != other.dataset.feature_names
-    if is_reordered and first.dataset.storage == "categorical":
-        raise DataError(
-            f"{other.name!r} has the columns of {first.name!r} in another order, and columns with "
-            "categories cannot be put in order here: write both stores with the same order"
-        )
 
 
 def _check_formats(first: Party, other: Party) -> None:
@@ -513,7 +485,7 @@ def _describe(dataset: Dataset) -> dict[str, str]:
         target = f"{dataset.target or 'y'!r} with {kind}"
     return {
         "features": f"{dataset.storage} {working_type(dataset.X.dtype)}",
-        "sample shapes": str(dataset.sample_shape),
+        "sample shapes": str(dataset.sample_shape) if len(dataset.sample_shape) > 1 else "flat",
         "targets": target,
         "weights": "none" if dataset.sample_weight is None else "sample_weight",
     }

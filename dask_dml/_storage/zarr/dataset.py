@@ -132,6 +132,7 @@ class Dataset(BaseDataset):
         n_values_by_block = manifest["features"].get("values")  # only in sparse stores
         self.n_values: int | None = None if n_values_by_block is None else sum(n_values_by_block)
         self.categories: dict[str, list[Any]] = manifest["features"].get("categories", {})
+        self._one_hot: dict[str, list[Any]] = manifest.get("one_hot", {})
         self.block_nbytes = self._features.block_nbytes(grid)
         self.url = location.url
         self.classes = _read_classes(manifest)

@@ -281,7 +281,7 @@ class CategoricalFeatures(FeatureFormat):
             return ArraySpec((grid.n_rows, width), dtype, chunks=(grid.row_chunks[0], width))
 
         # Negating the size makes NumPy choose the smallest signed dtype that holds all codes.
-        code_type = np.min_scalar_type(-max(self.sizes))
+        code_type = np.min_scalar_type(-max(*self.sizes, 1))
         codes = chunked_by_rows(len(self.sizes), code_type)
         numbers = chunked_by_rows(self.n_numbers, self.dtype)
         return (codes, numbers) if self.n_numbers else (codes,)

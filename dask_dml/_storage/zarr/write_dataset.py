@@ -262,6 +262,7 @@ class InputRows:
     - ``target_name``: the name of y, if it has one.
     - ``is_local``: whether the arrays are computed by threads in this process.
     - ``sample_shape``: the shape that a row of X had, if it was flattened.
+    - ``one_hot``: the categories of the columns that have become a column of numbers for each.
     """
 
     X: da.Array
@@ -271,6 +272,7 @@ class InputRows:
     is_local: bool
     categories: Mapping[str, list[Any]] = field(default_factory=dict)
     sample_shape: tuple[int, ...] | None = None
+    one_hot: Mapping[str, list[Any]] = field(default_factory=dict)
 
 
 def read_rows(
@@ -628,6 +630,8 @@ def write_rows(
             "classes": None if target is None else _list_classes(target, written),
             "sample": {"rows": n_sampled, "seed": seed},
         }
+        if rows.one_hot:
+            manifest["one_hot"] = dict(rows.one_hot)
         if rows.sample_shape is not None:
             manifest["sample_shape"] = list(rows.sample_shape)
         mark_complete(zarr_group, "dataset", [*arrays, *sample_array_names], manifest)

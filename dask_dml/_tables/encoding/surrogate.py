@@ -153,6 +153,26 @@ class SurrogateSample(pd.DataFrame):
         return surrogate
 
     @classmethod
+    def of_statistics(
+        cls, names: pd.Index[Any], statistics: ColumnStatistics, sample: Array, was_counted: bool
+    ) -> SurrogateSample:
+        """Build a stand-in for numeric columns from their statistics and a made-up ``sample``.
+
+        The weights give the exact moments, or with ``was_counted``, the frequencies in the sample.
+        """
+        n_rows = int(statistics.count[0] + statistics.missing[0])
+        values, counts = _match_moments(statistics)
+        values[statistics.n_finite == 0] = np.nan
+        if was_counted:
+            values = sample.T
+            counts = np.ones(values.shape)
+        for special, n_special in ((np.inf, statistics.infinite), (np.nan, statistics.missing)):
+            values, counts = _append_value(values, counts, special, n_special)
+        is_counted = np.zeros(len(names), bool)
+        columns = ColumnValues(np.arange(len(names)), values, counts, is_counted, sample.T)
+        return cls.of_columns(names, [columns], n_rows)
+
+    @classmethod
     def of_summary(
         cls, summary: TableSummary, source: pd.DataFrame, was_counted: bool
     ) -> SurrogateSample:
@@ -553,15 +573,22 @@ def _complete_columns(
     ``values`` and ``counts`` have a row for each of the table's columns at ``positions``.
     """
     for special, n_special in ((np.inf, n_infinite), (np.nan, summary.n_missing[positions])):
-        if n_special.any():
-            # A column without such rows repeats its last value, with a count of zero.
-            appended = np.where(n_special > 0, np.float64(special), values[:, -1])
-            values = np.column_stack([values, appended])
-            counts = np.column_stack([counts, n_special])
+        values, counts = _append_value(values, counts, special, n_special)
     sample = _generate_sample(values, counts, len(summary.ranks))
     if values.dtype.kind in "biuf":
         sample = _follow_real_sample(sample, _read_sample(summary, positions), values, is_counted)
     return ColumnValues(positions, values, counts, is_counted=is_counted, sample=sample)
+
+
+def _append_value(
+    values: NDArray[Any], counts: Array, value: float, n_rows: NDArray[np.int64]
+) -> tuple[NDArray[Any], Array]:
+    """Append a value that each column has in ``n_rows`` of its rows, unless none has it."""
+    if not n_rows.any():
+        return values, counts
+    # A column without such rows repeats its last value, with a count of zero.
+    appended = np.where(n_rows > 0, np.float64(value), values[:, -1])
+    return np.column_stack([values, appended]), np.column_stack([counts, n_rows])
 
 
 def _generate_sample(values: NDArray[Any], counts: Array, n_sampled: int) -> NDArray[Any]:

@@ -323,7 +323,8 @@ def _ingest_frame(
             columns=arrays,
             target_name=target,
             is_local=is_local,
-            categories=categories,
+            categories={name: categories[name] for name in categories if name in roles.categorical},
+            one_hot={name: categories[name] for name in categories if name in roles.one_hot},
         )
         return write_rows(rows, stored_target, location, **write_options)
     except DataError as error:
@@ -517,7 +518,8 @@ def _check_missing(summary: TableSummary, roles: ColumnRoles, missing: Missing, 
     if missing == "keep":
         raise IngestError(
             f"{label} has missing values where none can be kept: {listed}. Use missing='drop', "
-            "which leaves out all rows with a missing value"
+            "which leaves out all rows with any missing value, or leave out only these: ingest "
+            f"read_frame(...).dropna(subset={list(missing_counts)})"
         )
     if n_complete == 0:
         raise IngestError(
@@ -530,7 +532,7 @@ def _check_missing(summary: TableSummary, roles: ColumnRoles, missing: Missing, 
 def _choose_encoder(
     columns: Mapping[str, ColumnSummary], roles: ColumnRoles, dtype: str | None, label: str
 ) -> tuple[TableEncoder, dict[str, list[Any]]]:
-    """Return the feature encoder, and the categories of each column in ``roles.categorical``."""
+    """Return the feature encoder, and the categories of each column in ``roles.encoded``."""
     encoders: list[Encoder] = []
     categories = {}
     for column in roles.features:
@@ -539,10 +541,10 @@ def _choose_encoder(
             continue
         values = _list_categories(columns[column], column)
         observed_names = [category_name(value) for value in values]
+        categories[column] = values
         if column in roles.one_hot:
             encoders.append(CategoryEncoder(column, observed_names, is_dense=True))
         elif (given := roles.categorical[column]) is None:
-            categories[column] = values
             encoders.append(CategoryEncoder(column, observed_names))
         else:
             categories[column] = list(given)
@@ -568,9 +570,9 @@ def _check_categories(observed: Sequence[str], allowed: set[str], label: str) ->
     unknown = [name for name in observed if name not in allowed]
     if unknown:
         raise IngestError(
-            f"{label} has values that are not among its categories: {shorten_list(unknown)}. Drop "
-            "their rows, or make them missing and pass missing='keep', which leaves them in no "
-            "category"
+            f"{label} has values that are not among its categories: {shorten_list(unknown)}. The "
+            f"categories are {shorten_list(sorted(map(repr, allowed)))}. Spell the values like "
+            "them, drop their rows, or make them missing and pass missing='keep'"
         )
 
 

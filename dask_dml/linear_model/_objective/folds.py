@@ -62,6 +62,11 @@ def check_folds(name: str, cv: Any) -> None:
         if cv < 2:
             raise ValueError(f"{name}(cv={cv!r}): there must be at least 2 folds")
         return
+    if isinstance(cv, str) and cv == "parties":
+        raise IncompatibleError(
+            f"{name} does not take cv='parties': pass it to dask_dml.model_selection.GridSearchCV "
+            f"over a {name.removesuffix('CV')}, or give a number of folds"
+        )
     is_splitter = hasattr(cv, "split") and not isinstance(cv, str | bytes)
     if cv is None or is_splitter or isinstance(cv, Iterator):
         return

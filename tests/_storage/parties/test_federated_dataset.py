@@ -368,7 +368,7 @@ def test_a_missing_target_is_refused(bank, tmp_path):
 
 @pytest.mark.parametrize(
     ("argument", "value"),
-    [("join", "id"), ("owners", ["bank"]), ("key", b"secret"), ("target", "bank")],
+    [("join", "id"), ("key", b"secret"), ("target", "bank")],
 )
 def test_arguments_for_several_stores_are_refused_with_one(bank, argument, value):
     assert dml.open_dataset(bank).n_rows == N

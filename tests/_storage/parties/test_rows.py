@@ -79,7 +79,7 @@ def test_stores_that_differ_are_refused(north, write, options, match):
 @pytest.mark.parametrize(
     ("stores", "options", "match"),
     [
-        (1, {}, "two or more stores"),
+        (0, {}, "two or more stores"),
         (2, {"owners": ["north", "north"]}, "different names, found 'north' twice"),
         (2, {"key": "secret"}, r"leave out key=.*join='id'"),
     ],
@@ -91,6 +91,6 @@ def test_arguments_that_do_not_go_together_are_refused(north, stores, options, m
 
 def test_joined_rows_say_why_they_are_no_array(north, write):
     joined = dml.open_dataset([north, write()], join="rows", owners=["north", "south"])
-    for use in (np.asarray, list, lambda rows: rows[:3], StandardScaler().partial_fit):
-        with pytest.raises(IncompatibleError, match=r"'north'.*stores of several parties"):
+    for use in (np.asarray, list, lambda rows: rows[:, :2], StandardScaler().partial_fit):
+        with pytest.raises(IncompatibleError, match=r"'north'.*stores of parties"):
             use(joined)

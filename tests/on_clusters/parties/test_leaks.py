@@ -13,6 +13,7 @@ import time
 from contextlib import suppress
 from functools import cache, partial
 from itertools import cycle, product
+from unittest import mock
 
 import dask
 import dask.array as da
@@ -44,6 +45,7 @@ from support.leaks import (
     COMPUTED,
     COPIED,
     EVALUATED,
+    Marks,
     WatchedCluster,
     mark_values,
     read_allowances,
@@ -54,12 +56,27 @@ from support.tripwire import FEATURES
 
 import dask_dml as dml
 from dask_dml._cli import main
+from dask_dml._inputs.rows import open_rows
+from dask_dml._numerics.matrix.grid_counts import GridCounts
+from dask_dml._storage.parties.federated_dataset import JoinedDataset
 from dask_dml.cluster import KMeans
 from dask_dml.decomposition import PCA, TruncatedSVD
-from dask_dml.ensemble import RandomForestClassifier
+from dask_dml.ensemble import (
+    HistGradientBoostingClassifier,
+    HistGradientBoostingRegressor,
+    RandomForestClassifier,
+    RandomForestRegressor,
+)
+from dask_dml.ensemble._bagging import SparseHistograms
+from dask_dml.ensemble._block_state import HistogramQuery
+from dask_dml.ensemble._gradients import Histograms
 from dask_dml.errors import IncompatibleError, NoWorkersError
+from dask_dml.impute import SimpleImputer
+from dask_dml.inspection._party_report import analyze_at_parties
 from dask_dml.linear_model import LogisticRegression, PoissonRegressor, Ridge, SGDClassifier
 from dask_dml.metrics import evaluate, get_scorer, log_loss
+from dask_dml.metrics._ranking import Table
+from dask_dml.model_selection import GridSearchCV, train_test_split
 from dask_dml.naive_bayes import GaussianNB, MultinomialNB
 from dask_dml.preprocessing import StandardScaler
 
@@ -134,7 +151,9 @@ def attempt(function, *arguments):
 def assert_close(result, expected, tolerance=1e-6):
     if isinstance(result, Exception):
         raise result
-    if isinstance(expected, dict):
+    if isinstance(expected, JoinedDataset):
+        assert (result.parties, result.grid) == (expected.parties, expected.grid)
+    elif isinstance(expected, dict):
         assert_close([*result.items()], [*expected.items()], tolerance)
     elif isinstance(expected, list | tuple):
         for pair in zip(result, expected, strict=True):
@@ -179,6 +198,7 @@ def mark_intermediate_values(federation, model):
 # -- the entry points of the fault matrix ---------------------------------------------------------
 
 FILE_READERS = {"read_frame", "read_frame of Parquet", "ingest"}
+PASS_FEATURES_ON = {"impute.SimpleImputer", "preprocessing.PolynomialFeatures"}
 EVALUATIONS = {"metrics.evaluate", "write_report"}
 LINEAR_MODELS = (
     "LogisticRegression, LinearRegression, Ridge, Lasso, ElasticNet, PoissonRegressor, "
@@ -203,6 +223,12 @@ SUPPORTED = {
         *qualify("decomposition", "PCA, PCA score, PCA score_samples, TruncatedSVD"),
         *qualify("naive_bayes", "GaussianNB, GaussianNB score, MultinomialNB"),
         *qualify("cluster", "KMeans, KMeans score, KMeans transform, KMeans fit_predict"),
+        *qualify("ensemble", "RandomForestClassifier, RandomForestRegressor"),
+        *qualify("ensemble", "HistGradientBoostingClassifier, HistGradientBoostingRegressor"),
+        *qualify("preprocessing", "StandardScaler, MinMaxScaler, RobustScaler"),
+        *qualify("model_selection", "GridSearchCV, cross_val_score, cross_val_predict"),
+        "impute.SimpleImputer",
+        *EVALUATIONS,
     },
 }
 
@@ -228,6 +254,20 @@ def is_missing_method(error):
     return isinstance(error, AttributeError) and error.name == "repartition"
 
 
+def list_selections(function):
+    """Return the selections of rows that a call makes. Their blocks have ranges of their own."""
+    select = JoinedDataset.__getitem__
+    selections = []
+
+    def record(dataset, rows):
+        selections.append(select(dataset, rows))
+        return selections[-1]
+
+    with mock.patch.object(JoinedDataset, "__getitem__", record):
+        attempt(function)
+    return selections
+
+
 def check_entry_point(watched, federation, name, make_source, folder):
     """Check that a call leaks nothing, and is right or refuses. Return its result or error."""
     run = partial(call_on, name, make_source, folder=folder)
@@ -237,7 +277,12 @@ def check_entry_point(watched, federation, name, make_source, folder):
     marks = mark_result(federation, outcome)
     if marks:
         conditions.append(COMPUTED)
-    watched.assert_no_leak(federation, *conditions, marks=marks)
+    secrets = federation
+    if name.startswith(("model_selection.", "compare_models")):
+        secrets = federation.with_blocks_of(*list_selections(partial(run, federation.open)))
+    elif marks and name in PASS_FEATURES_ON:
+        secrets = federation.disclosing(outcome)  # `marks` has them as computed rows.
+    watched.assert_no_leak(secrets, *conditions, marks=marks)
     if not isinstance(outcome, Exception):
         assert_close(outcome, run(federation.open))
     elif not (is_refusal(outcome) or is_missing_method(outcome)):
@@ -297,7 +342,8 @@ DIRECT_READS = {
     "weights": lambda dataset: np.asarray(dataset.sample_weight),
     "persisted": lambda dataset: dataset.X.persist().compute(),
     "copied": lambda dataset: copy.deepcopy(dataset).X.compute(),
-    "profile": dml.profile,
+    "selected": lambda dataset: dataset[::2].X.compute(),
+    "selected y": lambda dataset: dataset[::2].y.compute(),
     "owner's X": lambda dataset: dataset.owners[-1].dataset.X.compute(),
     "owner's ids": lambda dataset: dataset.owners[-1].dataset.ids.compute(),
     "owner's rows": lambda dataset: dataset.owners[-1].dataset[:60].X.compute(),
@@ -472,9 +518,11 @@ COMBINATIONS = {
         SGDClassifier(early_stopping=True, max_iter=2, random_state=0).fit(ds).coef_
     ),
     "scaled components": lambda _, ds: StandardScaler().fit(transform(ds)).scale_,
-    "trees on components": lambda _, ds: RandomForestClassifier(2).fit(transform(ds), ds.y),
+    "trees on components": lambda _, ds: (
+        RandomForestClassifier(2).fit(transform(ds), ds.y).oob_score_
+    ),
     "a sum of components": lambda _, ds: transform(ds).sum(),
-    "a profile of components": lambda _, ds: dml.profile(transform(ds)),
+    "a profile of components": lambda _, ds: dml.profile(transform(ds)).columns,
     "a fit on one component": lambda _, ds: (
         Ridge().fit(transform(ds)[:, :1], np.arange(N_ROWS)).coef_
     ),
@@ -712,6 +760,123 @@ def test_a_disturbed_prediction_leaks_no_rows(watched, federation, name, disturb
     watched.assert_no_leak(federation, COPIED, marks=mark_intermediate_values(federation, model))
     watched.assert_no_leak(federation, COPIED, COMPUTED, marks=mark_outputs(federation, model))
     assert_close(result, apply(model, federation).compute())
+
+
+# -- a whole study --------------------------------------------------------------------------------
+
+
+def search_pipeline(dataset, callbacks=()):
+    pipeline = make_pipeline(
+        SimpleImputer(strategy="median"), StandardScaler(), LogisticRegression(callbacks=callbacks)
+    )
+    search = GridSearchCV(
+        pipeline,
+        {"logisticregression__C": [0.01, 1.0]},
+        scoring="roc_auc",
+        cv="parties",
+        error_score="raise",
+    )
+    search.fit(dataset)
+    return [search.cv_results_["mean_test_score"], search.best_estimator_[-1].coef_]
+
+
+def boost(dataset, callbacks=()):
+    model = HistGradientBoostingClassifier(max_iter=3, scoring="roc_auc", callbacks=callbacks)
+    model.fit(dataset, X_val=dataset.party("bank"))
+    return [model.validation_score_, model.score(dataset)]
+
+
+def report_on(model, dataset):
+    results = analyze_at_parties(model.fit(dataset), open_rows(dataset), "y", None)
+    return [results["metrics"], results["parties"]]
+
+
+STEPS = {
+    "boosting": ("label", boost),
+    "search": ("label", search_pipeline),
+    "forest": ("amount", lambda ds: RandomForestRegressor(2, max_depth=3).fit(ds).score(ds)),
+    "median boosting": (
+        "amount",
+        lambda ds: (
+            HistGradientBoostingRegressor(loss="absolute_error", max_iter=2).fit(ds).score(ds)
+        ),
+    ),
+    "evaluate": ("label", lambda ds: evaluate(LogisticRegression().fit(ds), ds.party("shop"))),
+    "profile": ("amount", lambda ds: dml.profile(ds).columns.to_numpy()),
+    "report": ("label", lambda ds: report_on(LogisticRegression(), ds)),
+    "report of amounts": ("amount", lambda ds: report_on(Ridge(), ds)),
+}
+
+
+def mark_study(federation):
+    """Mark the classes of all binned messages, which their pickles name, and a model's outputs."""
+    kinds = (GridCounts, Table, Histograms, SparseHistograms)
+    names = frozenset(
+        bytes([len(kind.__name__)]) + kind.__name__.encode() + b"\x94\x93\x94" for kind in kinds
+    )
+    scores = (
+        fit(LogisticRegression(), federation).decision_function(federation.open("label")).compute()
+    )
+    # They belong to nobody here, so that no worker at all may receive them.
+    return [Marks("binned counts", "nobody", names), *federation.mark_rows("predictions", scores)]
+
+
+@pytest.mark.parametrize("name", STEPS)
+@parametrize("federation", ["horizontal categorical", soak("horizontal")])
+def test_a_step_of_a_study_sends_its_bins_only_to_the_client(watched, federation, name):
+    target, step = STEPS[name]
+    with watched.watch():
+        result = step(federation.open(target))
+    marks = mark_study(federation)
+    if name == "median boosting":  # It starts from the median, which is one row's target.
+        amounts, weights = MATCHED[["amount", "weight"]].sort_values("amount").to_numpy().T
+        federation = federation.disclosing(amounts[weights.cumsum() >= weights.sum() / 2][0])
+    watched.assert_no_leak(federation, marks=marks)
+    assert {
+        each.process for each in watched.list_sightings(marks[:1]) if each.party == "nobody"
+    } == {"client"}
+    assert_close(result, step(federation.open(target)))
+
+
+@pytest.mark.exhaustive
+@parametrize("federation", ["horizontal"])
+def test_histograms_that_pass_through_workers_are_noticed(watched, federation, monkeypatch):
+    monkeypatch.setattr(HistogramQuery, "is_confidential", False)
+    with watched.watch():
+        boost(federation.open("label"))
+    with pytest.raises(AssertionError, match=r"-\d+ received binned counts"):
+        watched.assert_no_leak(federation, marks=mark_study(federation))
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("disturb", [kill, replace_all, soak(retire), soak(replicate_and_kill)])
+@pytest.mark.parametrize("step", [boost, search_pipeline], ids=["boosting", "search"])
+@parametrize("federation", ["horizontal"])
+def test_a_disturbed_study_leaks_nothing_and_has_the_same_result(
+    watched, federation, on_round, step, disturb
+):
+    with watched.watch() as client:
+        disturbance = on_round(1, partial(disturb, watched, client, "shop"))
+        # A search would copy any callback that is not a plain function.
+        result = step(federation.open("label"), [lambda event: disturbance(event)])  # noqa: PLW0108
+        watched.restore()
+    assert disturbance.done
+    watched.assert_no_leak(federation, marks=mark_study(federation))
+    assert_close(result, step(federation.open("label")), tolerance=1e-12)
+
+
+@pytest.mark.exhaustive
+@parametrize("federation", LAYOUTS)
+def test_a_stratified_split_leaks_no_target(watched, federation):
+    def run():
+        train, test = train_test_split(federation.open("label"), stratify="label", random_state=0)
+        return train, LogisticRegression().fit(train).score(test)
+
+    with watched.watch():
+        _, result = run()
+    train, expected = run()
+    watched.assert_no_leak(federation.with_blocks_of(train))
+    assert_close(result, expected)
 
 
 # -- a party without workers ----------------------------------------------------------------------

@@ -1,0 +1,58 @@
+"""Results of tasks that only the driver can get; see `Query.is_confidential`.
+
+Dask may copy the result of a task to any worker, for example when it retires one. It gets only an
+empty `Envelope`, and the driver asks the party's worker for the content.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from dask.typing import Key
+from distributed import Client, Worker, get_worker
+
+from dask_dml.errors import ClusterError
+
+
+class ResultLostError(ClusterError):
+    """The worker that had an envelope's content is gone."""
+
+
+@dataclass(frozen=True)
+class Envelope:
+    """Stands for a result that ``worker`` keeps out of Dask's reach until the driver takes it."""
+
+    worker: str
+
+
+def call_in_envelope(function: Callable[..., object], *arguments: object) -> Envelope | None:
+    """Call a function in a task, and set its result aside if it has one."""
+    content = function(*arguments)
+    if content is None:
+        return None
+    worker = get_worker()
+    contents = _get_contents(worker)
+    for key in list(contents):
+        if key not in worker.state.tasks:  # The driver has given up that task.
+            contents.pop(key, None)
+    contents[worker.get_current_task()] = content
+    return Envelope(worker.address)
+
+
+async def fetch_content(client: Client, key: Key, envelope: Envelope) -> object:
+    """Return what the task ``key`` has put into an envelope, or raise `ResultLostError`."""
+    replies = await client.run(_take_content, key, workers=[envelope.worker], on_error="return")
+    content = replies.get(envelope.worker)
+    if content is None or isinstance(content, BaseException):
+        raise ResultLostError(f"worker {envelope.worker} no longer has the result of {key}")
+    return content
+
+
+def _take_content(key: Key, dask_worker: Worker) -> object:
+    return _get_contents(dask_worker).pop(key, None)
+
+
+def _get_contents(worker: Worker) -> dict[Key, object]:
+    contents: dict[Key, object] = vars(worker).setdefault("dml_envelopes", {})
+    return contents
