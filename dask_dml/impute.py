@@ -28,7 +28,7 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
     For those inputs, the median is estimated from a random sample; see
     `dask_dml.preprocessing.RobustScaler` for the accuracy. The most frequent value is exact for
     columns with up to 50,000 distinct values. If parties hold the rows, both come from counts on a
-    grid; see :doc:`/layouts`.
+    grid; see the guide to federated learning.
 
     Examples
     --------

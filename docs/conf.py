@@ -25,7 +25,7 @@ extensions = [
     "sphinx_design",
 ]
 templates_path = ["_templates"]
-exclude_patterns = ["examples", "_build", "_templates", "performance_figures.md"]
+exclude_patterns = ["examples", "_build", "_templates", "background/performance_figures.md"]
 # Docstrings of scikit-learn, which our classes inherit, refer to its own pages.
 suppress_warnings = ["config.cache", "ref.ref", "ref.term"]
 

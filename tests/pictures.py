@@ -43,7 +43,7 @@ def run_page(name, until):
 
 def draw_tutorial():
     with (
-        run_page("tutorial.md", until="dashboard_link") as names,
+        run_page("getting-started/tutorial.md", until="dashboard_link") as names,
         names["client"] as client,
         open_page() as page,
     ):
@@ -69,9 +69,9 @@ def draw_tutorial():
 def main():
     os.environ["MLFLOW_DISABLE_TELEMETRY"] = "true"
     draw_tutorial()
-    with run_page("deployment.md", until="drift.plot()") as names:
+    with run_page("production/deployment.md", until="drift.plot()") as names:
         names["drift"].plot().savefig(IMAGES / "drift.png")
-    with run_page("xarray.md", until="components.png"):
+    with run_page("data/xarray.md", until="components.png"):
         shutil.copy("components.png", IMAGES)
 
 

@@ -22,9 +22,10 @@ ROOT = Path(__file__).resolve().parent.parent
 EXAMPLE = re.compile(r"^```python\n(.*?)^```", re.DOTALL | re.MULTILINE)
 # The commands in blocks that are fenced as ```bash run between the examples.
 STEP = re.compile(r"^```(python|bash)\n(.*?)^```", re.DOTALL | re.MULTILINE)
+GUIDES = sorted([ROOT / "docs" / "index.md", *(ROOT / "docs").glob("[a-z]*/*.md")])
 PAGES = [
     page
-    for page in (ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")))
+    for page in (ROOT / "README.md", *GUIDES)
     if EXAMPLE.search(page.read_text("utf-8"))
 ]
 
@@ -55,11 +56,11 @@ def test_the_examples_of_a_page_run(page, tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("term", "page"),
     [
-        ("deterministic", "versions"),
-        ("fault toleran", "faults"),  # The search stems "tolerant" and "tolerance" alike.
-        ("federated", "layouts"),
-        ("hyperparameter", "models"),
-        ("one-hot", "tables"),
+        ("deterministic", "reference/versions"),
+        ("fault toleran", "distributed/fault-tolerance"),  # The search stems its words.
+        ("federated", "distributed/federated-learning"),
+        ("hyperparameter", "models/evaluation"),
+        ("one-hot", "data/preprocessing"),
     ],
 )
 def test_a_common_search_term_is_in_a_heading_of_its_page(term, page):
@@ -79,7 +80,7 @@ def public_names(module):
 
 
 def test_the_api_reference_lists_every_public_name():
-    sections = (ROOT / "docs" / "api.md").read_text("utf-8").split("\n## ")[1:]
+    sections = (ROOT / "docs" / "reference/api.md").read_text("utf-8").split("\n## ")[1:]
     listed = {
         (re.search(r"currentmodule:: (\S+)", section)[1], entry or mention)
         for section in sections
@@ -89,7 +90,7 @@ def test_the_api_reference_lists_every_public_name():
 
 
 @pytest.mark.slow(ci_cases=2)
-@pytest.mark.parametrize("page", ["CONTRIBUTING.md", "docs/architecture.md"])
+@pytest.mark.parametrize("page", ["CONTRIBUTING.md", "docs/background/architecture.md"])
 def test_the_files_and_names_that_a_page_for_developers_mentions_exist(page):
     text = (ROOT / page).read_text("utf-8")
     files = [*(ROOT / "dask_dml").rglob("*.py*"), *(ROOT / "tests").rglob("*.py")]
@@ -110,12 +111,12 @@ def test_the_files_and_names_that_a_page_for_developers_mentions_exist(page):
 
 
 def test_the_gallery_has_a_card_for_every_notebook():
-    gallery = (ROOT / "docs" / "gallery.md").read_text("utf-8")
+    gallery = (ROOT / "docs" / "getting-started/gallery.md").read_text("utf-8")
     notebooks = sorted(path.stem for path in (ROOT / "notebooks").glob("*.ipynb"))
-    assert re.findall(r":link: generated/(\w+)", gallery) == notebooks
+    assert re.findall(r":link: ../generated/(\w+)", gallery) == notebooks
 
 
-@pytest.mark.parametrize("page", sorted((ROOT / "docs").glob("*.md")), ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", GUIDES, ids=lambda page: page.stem)
 def test_every_link_has_a_text_of_its_own(page):
     # Sphinx fills empty ones in. Editors and Git hosts show a sentence without them.
     assert re.findall(r"\[\]\([^)]*\)|{(?:doc|ref)}", page.read_text("utf-8")) == []
@@ -125,7 +126,7 @@ def test_every_link_has_a_text_of_its_own(page):
 def test_the_commands_of_the_command_line_page_run_one_after_the_other(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     flights.write("flights", days=10)
-    text = (ROOT / "docs" / "command-line.md").read_text("utf-8").replace("\\\n", "")
+    text = (ROOT / "docs" / "reference/command-line.md").read_text("utf-8").replace("\\\n", "")
     commands = re.findall(r"^\$ dask dml (.*)", text.split("| Command |")[0], re.MULTILINE)
     run_commands(commands)
 
@@ -141,7 +142,7 @@ def run_commands(commands):
 def test_the_maps_of_the_xarray_guide_show_the_planted_patterns(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     names = {}
-    exec("".join(EXAMPLE.findall((ROOT / "docs" / "xarray.md").read_text("utf-8"))), names)
+    exec("".join(EXAMPLE.findall((ROOT / "docs" / "data/xarray.md").read_text("utf-8"))), names)
     maps = names["maps"]
     assert (maps.isnull() == names["sst"][0].isnull()).all()
     assert abs(names["xr"].corr(maps[0], maps.lat.broadcast_like(maps[0]))) > 0.99

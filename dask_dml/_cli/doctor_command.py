@@ -43,7 +43,7 @@ _NEIGHBORS = 3
 _MAX_CLOCK_SKEW_S = 1.0
 # The memory limits of a machine's workers may add up to this multiple of its memory.
 _MAX_OVERCOMMIT = 1.05
-# The best number of threads for a worker; see docs/clusters.md.
+# The best number of threads for a worker; see docs/distributed/clusters.md.
 _BEST_THREADS = 4
 # Below this speed, in bytes per second, reading the data takes longer than the fit's computation.
 _MIN_READ_BYTES_PER_S = 100e6

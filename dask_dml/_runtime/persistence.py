@@ -651,7 +651,7 @@ class Storable(BaseEstimator):
         _write(encode(model, get_object_state, _INLINE_BELOW), store, overwrite, storage_options)
 
     def _state(self) -> dict[str, Any]:
-        """Return the dict of values to save. Its keys are listed in `docs/export.md`."""
+        """Return the dict of values to save. Its keys are listed in `docs/production/export.md`."""
         self._check_whole("be saved again")
         names = getattr(self, "feature_names_in_", None)
         state: dict[str, object] = {

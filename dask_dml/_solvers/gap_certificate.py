@@ -38,7 +38,7 @@ class GapCertificate(Optimizer[GapCertificateState]):
     By convexity, the value and gradient at any point define a function that never exceeds the
     objective. This optimizer evaluates more points along the unpenalized ("free") directions, until
     a weighted average of these functions has zero slope along every free direction. The minimum of
-    that average is a lower bound on the optimal objective. See `docs/solvers.md`.
+    that average is a lower bound on the optimal objective. See `docs/background/solvers.md`.
     """
 
     goal: Goal

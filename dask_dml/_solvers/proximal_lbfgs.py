@@ -32,7 +32,7 @@ class ProximalLBFGS(Optimizer[QuasiNewtonState]):
 
     The Hessian is approximated by a diagonal matrix plus a low-rank one. Each step's L1-penalized
     quadratic subproblem can therefore be solved in this process, and needs only a few vectors of
-    memory. See `docs/solvers.md`.
+    memory. See `docs/background/solvers.md`.
     """
 
     goal: Goal

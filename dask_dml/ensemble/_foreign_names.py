@@ -9,7 +9,7 @@ from typing import ParamSpec, TypeVar
 P = ParamSpec("P")
 T = TypeVar("T")
 
-# What to use here, and the names that it replaces. `docs/trees.md` has the same table.
+# What to use here, and the names that it replaces. `docs/models/trees.md` has the same table.
 _REPLACEMENTS = {
     "max_iter": "n_estimators num_iterations num_boost_round num_round num_trees",
     "learning_rate": "eta shrinkage_rate",

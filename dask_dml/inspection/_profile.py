@@ -254,7 +254,7 @@ def profile(data: Any) -> Profile:
     dask DataFrame, files, and a dask array with unknown chunk sizes are read twice.
 
     If parties hold the rows, each party counts as one block, which has its name and no quantiles.
-    The quantiles of the whole table come from counts on a grid; see :doc:`/layouts`.
+    The quantiles of the whole table come from counts on a grid; see the guide to federated learning.
 
     The statistics of one-hot encoded columns are computed directly from the category codes. A row
     with a missing category counts as missing in all the one-hot columns of that feature.

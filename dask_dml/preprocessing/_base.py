@@ -30,8 +30,8 @@ To add a transformer (`MinMaxScaler` is a short example):
    which saves the next step a pass. Override `_empty_output` unless the output is dense floats.
 4. If the class inherits ``partial_fit``, wrap it with `_wrap_partial_fit`, and derive from
    `_Scaler`, as the scalers do.
-5. Export it in `__init__.pyi`, which also lets `save` store it. List it in `docs/api.md`,
-   `docs/tables.md` and `CHANGELOG.md`.
+5. Export it in `__init__.pyi`, which also lets `save` store it. List it in `docs/reference/api.md`,
+   `docs/data/preprocessing.md` and `CHANGELOG.md`.
 6. Add it above ``fit_transform`` in `tests/support/entry_points.py`, which gives it the shared
    tests of faults, federated data and foreign arrays, and to ``FEATURES`` in
    `tests/fuzzing/programs/catalog.py`. Compare it with scikit-learn in `tests/preprocessing`.

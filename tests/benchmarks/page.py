@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from figures import DOCS, Contender, Part, format_contenders, format_table, load_parts
 
-PAGE = DOCS / "performance_figures.md"
+PAGE = DOCS / "background/performance_figures.md"
 
 LINEAR = "Linear models, library by library"
 # The headings of the page, each with the names of its benchmarks.

@@ -5,7 +5,7 @@
 Without names everything is measured; names choose, and figures of other names stay on the page.
 Prints tables on stdout, progress on stderr, and ends with status 1 when a target is missed.
 ``--write`` stores the figures in figures.json, and shows them without their targets in
-docs/performance_figures.md. The other programs run under the interpreter PYTHON, which `make bench`
+docs/background/performance_figures.md. The other programs run under the interpreter PYTHON, which `make bench`
 makes.
 """
 

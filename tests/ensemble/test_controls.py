@@ -173,7 +173,7 @@ def test_names_of_other_libraries_are_translated():
         HistGradientBoostingRegressor().set_params(reg_alpha=1.0)
     with pytest.raises(TypeError, match=r"eval_set, use fit.*X_val"):
         HistGradientBoostingRegressor().fit(X, STEP, eval_set=[(X, STEP)])
-    page = (Path(__file__).parents[2] / "docs" / "trees.md").read_text("utf-8")
+    page = (Path(__file__).parents[2] / "docs" / "models/trees.md").read_text("utf-8")
     assert all(f"`{name}`" in page for name in OUR_NAMES)
 
 

@@ -113,7 +113,7 @@ class PerspectiveNewton(Optimizer[PerspectiveNewtonState]):
     def _bound_gap(self, scale: float, evaluation: Evaluation, newton: Array | None) -> float:
         """Bound the absolute gap by how much the Newton step can change the losses and the penalty.
 
-        The bound is inf without a Newton step. `docs/solvers.md` derives it.
+        The bound is inf without a Newton step. `docs/background/solvers.md` derives it.
         """
         if newton is None:
             return np.inf

@@ -89,7 +89,7 @@ class SmoothingNewton(Optimizer[SmoothingState]):
     The loss is not differentiable at a residual of zero, so it is replaced by a quadratic in a
     region around zero. The *width* of this smoothed region shrinks in stages, until the exact
     optimum can be computed. Only rows whose residuals lie in the region contribute to the Hessian;
-    names in the code call these rows "in the kink". See `docs/solvers.md`.
+    names in the code call these rows "in the kink". See `docs/background/solvers.md`.
     """
 
     # The stopping criterion and problem constants. Its arrays cover only the coefficients, and not

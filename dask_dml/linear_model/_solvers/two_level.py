@@ -4,7 +4,7 @@ The one-hot columns of a feature add up to the intercept's column, so along thei
 penalty has curvature. A diagonal preconditioner overestimates that curvature by orders of
 magnitude. This one uses the Hessian of a small *coarse* problem, which keeps the features of most
 curvature and merges the other categories of each one-hot group into one. The diagonal serves only
-for what is left. See `docs/solvers.md`.
+for what is left. See `docs/background/solvers.md`.
 """
 
 from __future__ import annotations

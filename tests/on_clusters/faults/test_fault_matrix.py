@@ -133,7 +133,7 @@ def check_cell(client, folder, baseline, name, fault, read):
 def test_every_public_name_is_in_the_matrix_or_reads_no_data():
     covered = {name.split()[0] for name in ENTRY_POINTS}
     # Another test checks that the API reference lists every public name.
-    reference = (ROOT / "docs" / "api.md").read_text(encoding="utf-8")
+    reference = (ROOT / "docs" / "reference/api.md").read_text(encoding="utf-8")
     sections = re.findall(r"currentmodule:: dask_dml\.?(\S*)(.*?)```", reference, re.DOTALL)
     reading = set()
     for module, text in sections:

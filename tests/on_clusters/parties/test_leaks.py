@@ -1,4 +1,4 @@
-"""Nothing leaves a party but what the table "What the parties learn" in docs/layouts.md lists.
+"""Nothing leaves a party but what the table "What the parties learn" in docs/distributed/federated-learning.md lists.
 
 Every call on parties' data either refuses, or gives the result that it gives without a cluster.
 """
@@ -212,7 +212,7 @@ def qualify(module, names):
     return {f"{module}.{name}" for name in names.split(", ")}
 
 
-# What docs/layouts.md lists as supported must not refuse the dataset.
+# What docs/distributed/federated-learning.md lists as supported must not refuse the dataset.
 SUPPORTED = {
     "vertical": {"open_dataset", *qualify("linear_model", LINEAR_MODELS), *EVALUATIONS},
     "horizontal": {
