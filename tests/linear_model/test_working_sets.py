@@ -136,8 +136,9 @@ def test_columns_may_come_and_go_between_batches(options):
     )
 
 
+# Without a bound on staleness, it is up to the threads how often the column's block reports.
 @pytest.mark.parametrize(
-    "plan", [{}, {"consistency": "async"}, {"topology": "peer-to-peer"}], ids=str
+    "plan", [{}, {"consistency": "bounded", "staleness": 1}, {"topology": "peer-to-peer"}], ids=str
 )
 def test_the_penalty_reaches_a_warm_start_on_absent_columns(plan):
     X, y = make_hashed(2_000, WIDTH)

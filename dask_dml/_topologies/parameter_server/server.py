@@ -36,7 +36,7 @@ from dask_dml._utils import serialization
 # Maximum number of updates by which a primary may be ahead of its replica.
 _MAX_REPLICA_LAG = 256
 # A replica that may lag only stores its updates, so that a slow one has time for its own blocks.
-# After this many, it gets the whole state instead.
+# After this many, it gets the whole state instead, as soon as that is smaller than they are.
 _MAX_STORED_UPDATES = 128
 
 _NO_PEER = -1
@@ -87,6 +87,12 @@ class RangeState(ABC):
     def _parts(self) -> tuple[object, ...]:
         """Return the objects whose attributes make up the state."""
         return (self,)
+
+    @property
+    def nbytes(self) -> int:
+        """The size of the state's arrays."""
+        values = (value for part in self._parts() for value in vars(part).values())
+        return sum(value.nbytes for value in values if isinstance(value, np.ndarray))
 
     def save(self) -> Message:
         """Return a snapshot of all attributes that are arrays, scalars, strings or dicts.
@@ -205,6 +211,7 @@ class ServerHost:
         self._held_generation = -1  # when the rendezvous last heard that this replica has a copy
         self._is_saving = False
         self._n_updates_in_snapshot = 0  # the last one that the replica was sent
+        self._bytes_since_snapshot = 0
         self._stored: list[Message] = []  # updates that this replica has yet to apply
         self._is_claiming = False
         self._last_copied = -1, -1  # the generation and the number of the last piece
@@ -325,6 +332,7 @@ class ServerHost:
         """Count an update that the state has accepted, and queue it for the replica."""
         self._n_updates += 1
         self._unconfirmed.append(message)
+        self._bytes_since_snapshot += sum(array.nbytes for array in message.arrays.values())
         self.state.log_sweeps(self._registration.sweep_log)
         if self._n_updates % _MAX_REPLICA_LAG == 0:
             # Refresh the membership now and then, because another host may have finished the fit
@@ -424,9 +432,13 @@ class ServerHost:
         """Pack the updates that the replica lacks, or a snapshot of the whole state."""
         stores_updates = self.state.may_outrun_replica and self.state.result is None
         n_stored = self._n_updates - self._n_updates_in_snapshot if stores_updates else 0
-        if self._needs_snapshot or n_stored > _MAX_STORED_UPDATES:
+        has_too_many = (
+            n_stored > _MAX_STORED_UPDATES and self._bytes_since_snapshot > self.state.nbytes
+        )
+        if self._needs_snapshot or has_too_many:
             self._apply_stored()
             self._n_updates_in_snapshot = self._n_updates
+            self._bytes_since_snapshot = 0
             contents = [self.state.save()]
             n_preceding_updates = _SNAPSHOT
         else:
@@ -507,9 +519,8 @@ class ServerClient:
             reply = yield from registration.call(hosts[0], message, view.reply_s + HOLD_S)
             if reply is None:
                 continue
-            if reply.kind == "wait" or (
-                reply.kind == "rolled back" and kind == "update"
-            ):  # The message has arrived, so only its answer is still needed.
+            is_void = reply.kind == "rolled back" and kind == "update"
+            if reply.kind == "wait" or is_void:  # Only the message's answer is still needed.
                 request = Message("next")
             elif reply.kind == "unknown":
                 yield from registration.renew()
