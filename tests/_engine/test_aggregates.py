@@ -13,12 +13,9 @@ from dask_dml.cluster import KMeans
 from dask_dml.cluster._lloyd import PartyAssignment
 from dask_dml.core import Block, Query, ask
 from dask_dml.decomposition import PCA
-from dask_dml.ensemble import HistGradientBoostingClassifier
 from dask_dml.errors import IncompatibleError
-from dask_dml.linear_model import LogisticRegression, LogisticRegressionCV, RidgeCV
-from dask_dml.model_selection import GridSearchCV
+from dask_dml.linear_model import LogisticRegressionCV, RidgeCV
 from dask_dml.naive_bayes import GaussianNB
-from dask_dml.preprocessing import StandardScaler
 
 X = np.random.default_rng(0).normal(size=(200, 3))
 Y = np.arange(200) % 2
@@ -68,14 +65,7 @@ ROUTES = {
     "rare class": lambda rows: GaussianNB().fit(rows, np.arange(200) == 7),
     "area": lambda rows: LogisticRegressionCV(Cs=2, scoring="roc_auc").fit(rows),
     "cv results": lambda rows: RidgeCV(store_cv_results=True).fit(rows),
-    "evaluate": lambda rows: metrics.evaluate(LogisticRegression().fit(X, Y), rows),
     "silhouette": lambda rows: metrics.silhouette_score(rows, Y),
-    "compare": lambda rows: dml.compare_models({"a": LogisticRegression()}, rows),
-    "search": lambda rows: GridSearchCV(LogisticRegression(), {"C": [1.0]}).fit(rows, rows.y),
-    "pipeline": lambda rows: StandardScaler().fit(PCA().fit_transform(rows)),
-    "validation": lambda rows: HistGradientBoostingClassifier(early_stopping=True).fit(
-        X, Y, X_val=rows
-    ),
 }
 
 

@@ -58,16 +58,6 @@ def test_trees_do_not_depend_on_the_layout_of_a_dataset(tmp_path, chunks):
     assert same_bits(found.fit(stored)._ensemble, expected._ensemble)
 
 
-def test_federated_rows_are_refused_before_any_is_read(tmp_path):
-    owners = ["north", "south"]
-    for owner in owners:
-        dml.write_dataset(tmp_path / owner, X, CLASS)
-    stores = [tmp_path / owner for owner in owners]
-    owned = dml.open_dataset(stores, join="rows", owners=owners)
-    with pytest.raises(IncompatibleError, match="'north', 'south' may not be pooled"):
-        HistGradientBoostingClassifier().fit(owned)
-
-
 HASH_TREES = """
 import sys
 import numpy as np

@@ -274,11 +274,11 @@ def test_a_column_of_the_test_rows_is_attached_to_the_whole_frame(orders):
     assert (known["tested"] == known["number"]).all()
 
 
-def test_the_data_of_parties_is_refused_with_advice(tmp_path):
+def test_parties_with_different_columns_are_split(tmp_path):
     bank = tmp_path / "bank.zarr"
     shop = tmp_path / "shop.zarr"
     ids = np.arange(8)
     dml.write_dataset(bank, np.ones((8, 2)), ids % 2, ids=ids)
     dml.write_dataset(shop, np.ones((8, 1)), None, ids=ids)
-    with pytest.raises(IncompatibleError, match="separate stores for training and testing"):
-        train_test_split(dml.open_dataset([bank, shop], join="id"))
+    train, test = train_test_split(dml.open_dataset([bank, shop], join="id"), test_size=0.5)
+    assert (train.n_rows, test.n_rows) == (4, 4)

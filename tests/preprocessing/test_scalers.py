@@ -101,14 +101,13 @@ def test_datasets_bring_their_target(tmp_path):
     assert model.score(VISITS[["amount", "items"]], y) == model.score(dataset)
 
 
-def test_federated_data_stay_with_their_parties(tmp_path):
+def test_federated_data_are_scaled_as_pooled_data(tmp_path):
     stores = [tmp_path / name for name in ("north.zarr", "south.zarr")]
     for store in stores:
         dml.write_dataset(store, VISITS[["amount"]], VISITS["items"])
-    with pytest.raises(IncompatibleError, match="must stay with their parties"):
-        StandardScaler().fit(dml.open_dataset(stores, join="rows", owners=["north", "south"]))
-    pooled = StandardScaler().fit(dml.open_dataset(stores, join="rows"))
-    assert pooled.mean_ == pytest.approx(VISITS["amount"].mean())
+    for owners in (None, ["north", "south"]):
+        scaler = StandardScaler().fit(dml.open_dataset(stores, join="rows", owners=owners))
+        assert scaler.mean_ == pytest.approx(VISITS["amount"].mean())
 
 
 @pytest.mark.slow

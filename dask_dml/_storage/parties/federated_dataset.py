@@ -53,6 +53,8 @@ class Party:
 class JoinedDataset(DatasetView):
     """Base class of the datasets of several parties, which refuse to be used as arrays."""
 
+    owners: tuple[Party, ...]
+
     def __array__(self, *args: object, **kwargs: object) -> NoReturn:
         raise IncompatibleError(
             f"this call needs an array, but {self!r} joins the stores of parties: use the "

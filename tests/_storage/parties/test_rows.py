@@ -61,7 +61,7 @@ def test_joined_rows_are_fitted_like_one_dataset(north, write, owners):
 @pytest.mark.parametrize(
     ("options", "match"),
     [
-        ({"columns": [0, 1]}, r"'south' lacks 1 of the columns of 'north': 'rent'.*feature_names"),
+        ({"columns": [0, 1]}, r"'south' lacks 1 of the columns of 'north': 'rent'.*same columns"),
         ({"feature_names": [*NAMES[:2], "tax"]}, "'south' lacks 1 .*'rent'"),
         ({"values": X.astype(np.float32)}, "features .*dense float64 and dense float32: write"),
         ({"values": scipy.sparse.csr_array(X)}, "features .*dense float64 and sparse float64"),
