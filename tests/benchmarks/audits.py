@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import psutil
 from distributed import Client, wait
 from figures import Figure, Part
-from trees import GROWN, make_ours
+from trees import make_ours
 from works import cluster
 
 import dask_dml as dml
@@ -71,7 +71,7 @@ def bench_audits(scale: float) -> Part:
     fits = {
         "logistic regression": (LogisticRegression(), 8_000_000),
         "logistic regression by L-BFGS": (LogisticRegression(solver="lbfgs"), 8_000_000),
-        "50 trees of 255 leaves": (make_ours(GROWN._replace(n_trees=50)), 2_000_000),
+        "50 trees of 255 leaves": (make_ours(n_trees=50), 2_000_000),
     }
     figures: list[Figure] = []
     for name, (model, full_rows) in fits.items():

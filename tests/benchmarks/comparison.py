@@ -49,12 +49,12 @@ class PeerError(Exception):
 class PeerProcess:
     """Another program, at work in a process group of its own."""
 
-    def __init__(self, python: str, folder: Path, peer: str, script: str = "peers.py") -> None:
+    def __init__(self, python: str, folder: Path, peer: str) -> None:
         # It must not find our package, and its BLAS uses as many threads as it likes.
         hidden = ("PYTHONPATH", "OPENBLAS")
         with (folder / "peer.log").open("ab") as log:
             self._process = subprocess.Popen(
-                [python, str(Path(__file__).with_name(script)), str(folder), peer],
+                [python, str(Path(__file__).with_name("peers.py")), str(folder), peer],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=log,

@@ -212,7 +212,7 @@ def bench_rare_outcomes(scale: float, python: str) -> Part:
 
 
 def draw_accuracy(python: str) -> None:
-    """Draw the plot for docs/models/differential-privacy.md: `python tests/benchmarks/private_models.py PEERS`."""
+    """Draw the guide's plot: `python tests/benchmarks/private_models.py PEERS`."""
     import matplotlib.pyplot as plt
 
     tasks = load_tasks(python)

@@ -5,8 +5,8 @@
 Without names everything is measured; names choose, and figures of other names stay on the page.
 Prints tables on stdout, progress on stderr, and ends with status 1 when a target is missed.
 ``--write`` stores the figures in figures.json, and shows them without their targets in
-docs/background/performance_figures.md. The other programs run under the interpreter PYTHON, which `make bench`
-makes.
+docs/background/performance_figures.md. The other programs run under the interpreter PYTHON, which
+`make bench` makes.
 """
 
 from __future__ import annotations
@@ -29,7 +29,6 @@ import encoding_rules
 import exports
 import far_client
 import grids
-import groups
 import growth
 import hashed_ids
 import layouts
@@ -71,7 +70,6 @@ def main() -> int:
         costs,
         streaming,
         layouts,
-        groups,
         growth,
         recovery,
         audits,
@@ -103,7 +101,7 @@ def main() -> int:
     beside["codecs"] = bench_codecs
     beside["tables"] = bench_tables
     beside["months"] = bench_months
-    beside |= trees.BESIDE | grids.BESIDE | recommenders.BESIDE | private_models.BESIDE
+    beside |= grids.BESIDE | recommenders.BESIDE | private_models.BESIDE
     beside["trees-tables"] = bench_tree_tables
     beside |= parquet.BESIDE | encoding_rules.BESIDE | scaling.BESIDE | hashed_ids.BESIDE
     names = [*beside, *own]
