@@ -30,6 +30,7 @@ from ._jobs.lookup import jobs as jobs
 from ._monitoring.progress_bar import ProgressBar as ProgressBar
 from ._runtime.io import ingest as ingest
 from ._runtime.io import read_frame as read_frame
+from ._runtime.io import write_dataset as write_dataset
 from ._runtime.open_dataset import open_dataset as open_dataset
 from ._runtime.persistence import load_model as load_model
 from ._runtime.persistence import save as save
@@ -38,7 +39,6 @@ from ._runtime.supervision import supervise as supervise
 from ._storage.parties.federated_dataset import JoinedRows as JoinedRows
 from ._storage.parties.federated_dataset import OwnedDataset as OwnedDataset
 from ._storage.zarr.dataset import Dataset as Dataset
-from ._storage.zarr.write_dataset import write_dataset as write_dataset
 from ._utils.version import __version__ as __version__
 from .inspection._drift import compare as compare
 from .inspection._profile import profile as profile

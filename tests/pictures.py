@@ -10,12 +10,18 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import signal
 from contextlib import chdir, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from distributed import Client
 from support.browser import open_page
 from test_docs import ROOT, STEP, run_commands
+
+from dask_dml.callbacks import RoundEnded
+from dask_dml.datasets import synthetic
+from dask_dml.ensemble import HistGradientBoostingClassifier
 
 IMAGES = ROOT / "docs" / "images"
 KEEP_TITLE_AND_EFFECTS = """() => {
@@ -66,9 +72,33 @@ def draw_tutorial():
         narrow.locator("main").screenshot(path=IMAGES / "late_flights.png")
 
 
+def draw_lost_worker():
+    """Kill one of three workers during a fit, and show the dashboard some rounds later."""
+    X, y = synthetic.higgs_like(600_000, chunk_rows=50_000)
+    with (
+        Client(n_workers=3, threads_per_worker=1, dashboard_address=":0") as client,
+        open_page() as page,
+    ):
+        page.set_viewport_size({"width": 1200, "height": 600})
+
+        def disturb(event):
+            number = event.round if isinstance(event, RoundEnded) else None
+            if number == 15:
+                os.kill(min(client.run(os.getpid).values()), signal.SIGKILL)
+            elif number == 30:
+                page.goto(client.dashboard_link.replace("status", "dml"))
+                page.wait_for_selector("svg")
+                faults = page.locator("section", has_text="worker-lost").first.bounding_box()
+                top = {"x": 0, "y": 0, "width": 1200, "height": faults["y"] + faults["height"] + 10}
+                page.screenshot(path=IMAGES / "lost_worker.png", full_page=True, clip=top)
+
+        HistGradientBoostingClassifier(max_iter=50, callbacks=[disturb]).fit(X, y)
+
+
 def main():
     os.environ["MLFLOW_DISABLE_TELEMETRY"] = "true"
     draw_tutorial()
+    draw_lost_worker()
     with run_page("production/deployment.md", until="drift.plot()") as names:
         names["drift"].plot().savefig(IMAGES / "drift.png")
     with run_page("data/xarray.md", until="components.png"):

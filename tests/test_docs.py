@@ -23,11 +23,7 @@ EXAMPLE = re.compile(r"^```python\n(.*?)^```", re.DOTALL | re.MULTILINE)
 # The commands in blocks that are fenced as ```bash run between the examples.
 STEP = re.compile(r"^```(python|bash)\n(.*?)^```", re.DOTALL | re.MULTILINE)
 GUIDES = sorted([ROOT / "docs" / "index.md", *(ROOT / "docs").glob("[a-z]*/*.md")])
-PAGES = [
-    page
-    for page in (ROOT / "README.md", *GUIDES)
-    if EXAMPLE.search(page.read_text("utf-8"))
-]
+PAGES = [page for page in (ROOT / "README.md", *GUIDES) if EXAMPLE.search(page.read_text("utf-8"))]
 
 
 @pytest.mark.slow(ci_cases=4)

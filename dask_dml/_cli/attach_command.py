@@ -11,13 +11,13 @@ from distributed import Client
 from sklearn.base import BaseEstimator
 
 from dask_dml._cli.common import (
-    json_option,
+    output_options,
     overwrite_option,
     print_result,
     scheduler_option,
     use_scheduler,
 )
-from dask_dml._cli.fit_command import summarize_fit
+from dask_dml._cli.fitting import summarize_fit
 from dask_dml._jobs.estimators import get_saved_part
 from dask_dml._jobs.handle import Job
 from dask_dml._jobs.lookup import attach, jobs
@@ -37,7 +37,7 @@ from dask_dml.errors import DaskDMLError, FitError, StoreError
 )
 @scheduler_option
 @overwrite_option
-@json_option
+@output_options
 def attach_command(name: str, model: str | None, scheduler: str, overwrite: bool) -> None:
     """Wait for a job, such as one of `dask dml fit --detach`, and save its model.
 

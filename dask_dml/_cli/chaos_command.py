@@ -15,7 +15,7 @@ import click
 import numpy as np
 from distributed import Client
 
-from dask_dml._cli.common import cluster_options, json_option, use_cluster, wants_json
+from dask_dml._cli.common import cluster_options, output_options, use_cluster, wants_json
 from dask_dml._faults.policy import FaultPolicy
 from dask_dml._runtime.runtime import Runtime
 from dask_dml._storage.zarr.dataset import open_single_dataset
@@ -84,7 +84,7 @@ def _parse_kinds(value: str) -> tuple[str, ...]:
     help="Dataset to fit; by default, random data that only this machine can read.",
 )
 @cluster_options
-@json_option
+@output_options
 def chaos_command(
     seeds: range,
     kinds: tuple[str, ...],

@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 import json
+import logging
+import math
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from importlib.util import find_spec
 from itertools import islice
 from typing import Any, TypeVar
 
 import click
+import dask
 import fsspec
 from distributed import Client, LocalCluster, Security
 
 from dask_dml._cli.gateway import connect_to_gateway
 from dask_dml._engine.blas import blas_environment
 from dask_dml._faults.scope import Scope
+from dask_dml._faults.worker_plugins import COMPILING_LOGGER
 from dask_dml._storage.zarr.locations import explain_access_errors
 from dask_dml._storage.zarr.overwrite import check_output_file
 from dask_dml._utils.display import plain_json
@@ -23,6 +29,7 @@ from dask_dml._utils.paths import without_secrets
 from dask_dml.errors import ClusterError, StoreExistsError
 
 Command = TypeVar("Command", bound=Callable[..., Any])
+_LINE_INTERVAL_S = 10.0
 
 _NAMES_SHOWN = 10
 
@@ -41,7 +48,6 @@ def get_option(name: str) -> Any:
     return click.get_current_context().meta[name]
 
 
-json_option = shared_option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 overwrite_option = click.option("--overwrite", is_flag=True, help="Overwrite existing output.")
 scheduler_option = click.option(
     "--scheduler", metavar="ADDRESS", required=True, help="Scheduler of the cluster."
@@ -51,6 +57,36 @@ scheduler_option = click.option(
 def columns_option(name: str, help: str) -> Callable[[Command], Command]:
     """Create a repeatable option that takes a column name."""
     return click.option(name, multiple=True, metavar="COLUMN", help=f"{help} Repeatable.")
+
+
+def output_options(command: Command) -> Command:
+    """Add the options `--json` and `--quiet`."""
+
+    def set_quiet(ctx: click.Context, parameter: click.Parameter, is_quiet: bool) -> None:
+        ctx.meta["quiet"] = is_quiet
+        if is_quiet:
+            ctx.with_resource(dask.config.set({"dml.progress": False}))
+            logger = logging.getLogger(COMPILING_LOGGER)
+            ctx.call_on_close(partial(logger.setLevel, logger.level))
+            logger.setLevel(logging.ERROR)
+
+    add_quiet = click.option(
+        "--quiet", is_flag=True, expose_value=False, callback=set_quiet, help="Print no progress."
+    )
+    add_json = shared_option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+    return add_json(add_quiet(command))
+
+
+def stores_argument(command: Command) -> Command:
+    """Add the STORE... argument and the --owner and --key options to a command.
+
+    STORE... may be table files, one Zarr store, or one store for each of several parties.
+    """
+    key_help = "File with a secret shared by the parties; ids are then compared as keyed hashes."
+    owner_help = "Party that owns a STORE; only its workers read it. Give one per store, in order."
+    command = shared_option("--key", type=click.File("rb"), metavar="FILE", help=key_help)(command)
+    command = shared_option("--owner", multiple=True, metavar="NAME", help=owner_help)(command)
+    return click.argument("stores", nargs=-1, required=True, metavar="STORE...")(command)
 
 
 def cluster_options(command: Command) -> Command:
@@ -128,8 +164,23 @@ def check_output_free(path: str, overwrite: bool) -> None:
 
 
 def print_status(line: str) -> None:
-    """Print a progress or diagnostic line to stderr."""
-    click.echo(line, err=True)
+    """Print a progress or diagnostic line to stderr, unless the command has `--quiet`."""
+    context = click.get_current_context(silent=True)
+    if context is None or not context.meta.get("quiet"):
+        click.echo(line, err=True)
+
+
+class ProgressLines:
+    """Prints the first line that it is given, and then one in ten seconds at most."""
+
+    def __init__(self) -> None:
+        self._due_s = -math.inf
+
+    def offer(self, line: str) -> None:
+        """Print a line if one is due."""
+        if time.monotonic() >= self._due_s:
+            self._due_s = time.monotonic() + _LINE_INTERVAL_S
+            print_status(line)
 
 
 def wants_json() -> bool:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from dask_dml._cli.common import json_option, print_result, print_status
+from dask_dml._cli.common import ProgressLines, output_options, print_result
 from dask_dml._compat.numba import settings
 from dask_dml._numerics.matrix.kernels.disk_cache import is_writable, list_cache_folders
 from dask_dml._numerics.matrix.kernels.jit import AnyKernel, Kernel, KernelFamily
@@ -22,7 +22,7 @@ _REMEDY = (
 
 
 @click.command("compile")
-@json_option
+@output_options
 def compile_command() -> None:
     """Compile all numerical kernels now, so that no fit has to.
 
@@ -34,15 +34,17 @@ def compile_command() -> None:
     On ARM, the name is generic.
     """
     if settings.CPU_NAME is not None and settings.CPU_FEATURES is None:
-        print_status(
+        click.echo(
             f"Warning: with NUMBA_CPU_NAME={settings.CPU_NAME} alone, numba uses all features "
-            'of this CPU, so other CPUs will compile again: also set NUMBA_CPU_FEATURES=""'
+            'of this CPU, so other CPUs will compile again: also set NUMBA_CPU_FEATURES=""',
+            err=True,
         )
     folder = _choose_folder()
     kernels = list_all_kernels()
     missing = [kernel for kernel in kernels if kernel.cache_entry.read_from(folder) is None]
+    lines = ProgressLines()
     for number, kernel in enumerate(missing, start=1):
-        print_status(f"compiling {number} of {len(missing)}: {kernel.name}")
+        lines.offer(f"compiling {number} of {len(missing)}: {kernel.name}")
         try:
             kernel.compile(save=partial(kernel.cache_entry.write_to, folder))
         except OSError as error:

@@ -14,7 +14,7 @@ from dask.utils import parse_bytes
 from dask_dml._cli.common import (
     cluster_options,
     columns_option,
-    json_option,
+    output_options,
     overwrite_option,
     print_result,
     print_status,
@@ -114,7 +114,7 @@ chunks_option = click.option(
 @layout_option(default="horizontal")
 @chunks_option
 @overwrite_option
-@json_option
+@output_options
 def ingest_command(sources: tuple[str, ...], store: str, sep: str | None, **options: Any) -> None:
     """Convert CSV, Parquet or svmlight files to a dataset.
 
@@ -132,7 +132,7 @@ def ingest_command(sources: tuple[str, ...], store: str, sep: str | None, **opti
 @click.command("info")
 @click.argument("store")
 @cluster_options
-@json_option
+@output_options
 def info_command(store: str) -> None:
     """Describe a dataset or a model.
 
@@ -163,7 +163,7 @@ def info_command(store: str) -> None:
 )
 @cluster_options
 @overwrite_option
-@json_option
+@output_options
 def repartition_command(
     store: str, target: str, layout: Layout, chunks: Any, memory: int | None, overwrite: bool
 ) -> None:
@@ -250,7 +250,7 @@ def _save_plot(result: Profile | Drift, path: str | None) -> None:
 @click.argument("store")
 @plot_option
 @cluster_options
-@json_option
+@output_options
 def profile_command(store: str, plot: str | None) -> None:
     """Summarize the columns and blocks of a dataset, or of CSV or Parquet files.
 
@@ -278,7 +278,7 @@ def profile_command(store: str, plot: str | None) -> None:
 @drop_option
 @plot_option
 @cluster_options
-@json_option
+@output_options
 def compare_command(
     old: str, new: str, fail_on: str | None, drop: tuple[str, ...], plot: str | None
 ) -> None:
@@ -299,7 +299,7 @@ def compare_command(
     if fail_on is None:
         return
     if drifted := drift.drifted(fail_on):
-        print_status(f"Error: drift is {fail_on} or worse in {shorten_list(drifted)}")
+        click.echo(f"Error: drift is {fail_on} or worse in {shorten_list(drifted)}", err=True)
         click.get_current_context().exit(1)
 
 

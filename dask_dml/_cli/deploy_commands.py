@@ -10,7 +10,7 @@ from dask_dml._cli.common import (
     check_output_free,
     cluster_options,
     columns_option,
-    json_option,
+    output_options,
     overwrite_option,
     print_result,
     use_cluster,
@@ -38,7 +38,7 @@ from dask_dml.inspection._report import write_report
 )
 @click.option("--connection", metavar="URL", help="The PostgreSQL server that runs --check.")
 @overwrite_option
-@json_option
+@output_options
 def export_command(model: str, out: str, overwrite: bool, **options: Any) -> None:
     """Write a saved MODEL, from raw columns to predictions, as ONNX or as an SQL query.
 
@@ -64,7 +64,7 @@ def export_command(model: str, out: str, overwrite: bool, **options: Any) -> Non
 @pos_label_option
 @cluster_options
 @overwrite_option
-@json_option
+@output_options
 def report_command(
     model: str,
     sources: tuple[str, ...],

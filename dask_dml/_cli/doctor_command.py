@@ -16,7 +16,7 @@ from distributed import Client, Worker, connect
 
 from dask_dml._cli.common import (
     cluster_options,
-    json_option,
+    output_options,
     print_result,
     print_status,
     use_cluster,
@@ -57,7 +57,7 @@ CheckResult: TypeAlias = tuple[str, str]
 @click.command("doctor")
 @click.argument("dataset", required=False)
 @cluster_options
-@json_option
+@output_options
 def doctor_command(dataset: str | None) -> None:
     """Check whether a cluster, and optionally a DATASET, are ready for training.
 

@@ -11,7 +11,7 @@ from typing import Any
 import click
 from distributed import Client
 
-from dask_dml._cli.common import json_option, open_cluster, scheduler_option, wants_json
+from dask_dml._cli.common import open_cluster, output_options, scheduler_option, wants_json
 from dask_dml._compat.distributed import is_connected
 from dask_dml._faults.fault_events import TOPIC, FaultEvent
 
@@ -24,7 +24,7 @@ _EVENT = "{:<8}  {:<18} {:<27} {:>6} {:>6}  {}"
 @click.command("faults")
 @scheduler_option
 @click.option("--follow", is_flag=True, help="Keep printing new events until Ctrl-C.")
-@json_option
+@output_options
 def faults_command(scheduler: str, follow: bool) -> None:
     """Print the worker fault events that a cluster recorded during fits.
 

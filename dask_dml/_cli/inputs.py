@@ -11,10 +11,7 @@ from sklearn.base import BaseEstimator
 
 from dask_dml import open_dataset
 from dask_dml._cli.common import (
-    Command,
     get_option,
-    print_status,
-    shared_option,
 )
 from dask_dml._partitions.compute import compute
 from dask_dml._storage.parties.federated_dataset import OwnedDataset
@@ -24,18 +21,6 @@ from dask_dml._tables.readers.read_frame import (
     open_for_model,
 )
 from dask_dml.errors import DataError
-
-
-def stores_argument(command: Command) -> Command:
-    """Add the STORE... argument and the --owner and --key options to a command.
-
-    STORE... may be table files, one Zarr store, or one store for each of several parties.
-    """
-    key_help = "File with a secret shared by the parties; ids are then compared as keyed hashes."
-    owner_help = "Party that owns a STORE; only its workers read it. Give one per store, in order."
-    command = shared_option("--key", type=click.File("rb"), metavar="FILE", help=key_help)(command)
-    command = shared_option("--owner", multiple=True, metavar="NAME", help=owner_help)(command)
-    return click.argument("stores", nargs=-1, required=True, metavar="STORE...")(command)
 
 
 def open_stores(stores: tuple[str, ...]) -> Dataset | OwnedDataset:
@@ -92,7 +77,7 @@ def _drop_rows_without_target(frame: Any, target: str) -> Any:
     (n_missing,) = compute((~has_target).sum())
     if not n_missing:
         return frame
-    print_status(f"dropped {n_missing:,} rows with a missing target")
+    click.echo(f"dropped {n_missing:,} rows with a missing target", err=True)
     return frame[has_target]
 
 

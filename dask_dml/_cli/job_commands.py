@@ -5,13 +5,13 @@ from __future__ import annotations
 import click
 import pandas as pd
 
-from dask_dml._cli.common import json_option, print_result, scheduler_option, use_scheduler
+from dask_dml._cli.common import output_options, print_result, scheduler_option, use_scheduler
 from dask_dml._jobs.lookup import attach, jobs
 
 
 @click.command("jobs")
 @scheduler_option
-@json_option
+@output_options
 def jobs_command(scheduler: str) -> None:
     """List the jobs of all users of a cluster, oldest first.
 
@@ -35,7 +35,7 @@ def _format_table(table: pd.DataFrame) -> str:
 @click.command("logs")
 @click.argument("name")
 @scheduler_option
-@json_option
+@output_options
 def logs_command(name: str, scheduler: str) -> None:
     """Print a job's log so far, with the traceback if it has failed."""
     log = attach(name, use_scheduler(scheduler)).logs()
@@ -45,7 +45,7 @@ def logs_command(name: str, scheduler: str) -> None:
 @click.command("cancel")
 @click.argument("name")
 @scheduler_option
-@json_option
+@output_options
 def cancel_command(name: str, scheduler: str) -> None:
     """Stop a job, and print its status. A job that has already ended is left alone."""
     job = attach(name, use_scheduler(scheduler))

@@ -14,19 +14,21 @@ from sklearn.base import BaseEstimator
 from dask_dml._cli.common import (
     cluster_options,
     columns_option,
-    json_option,
+    output_options,
     overwrite_option,
     print_result,
     print_status,
+    stores_argument,
     use_cluster,
 )
-from dask_dml._cli.inputs import open_inputs, stores_argument
+from dask_dml._cli.inputs import open_inputs
 from dask_dml._inputs.rows import open_rows
+from dask_dml._monitoring.stages import with_progress
 from dask_dml._partitions.indexing import DatasetRows
+from dask_dml._runtime.io import write_dataset
 from dask_dml._runtime.persistence import load_model
 from dask_dml._storage.zarr.locations import resolve_location
 from dask_dml._storage.zarr.overwrite import check_free
-from dask_dml._storage.zarr.write_dataset import write_dataset
 from dask_dml._tables.readers.file_schema import CsvOptions
 from dask_dml._tables.readers.listing import list_files
 from dask_dml._tables.readers.read_frame import (
@@ -60,7 +62,7 @@ from dask_dml.model_selection import train_test_split
 @columns_option("--as-text", "Column of ids or codes, such as 1.10, that must not become numbers.")
 @cluster_options
 @overwrite_option
-@json_option
+@output_options
 def split_command(
     sources: tuple[str, ...],
     train: str,
@@ -106,7 +108,7 @@ def split_command(
         if isinstance(rows, DatasetRows):
             counts[f"{name}_rows"] = _write_rows(location, rows, overwrite)
         else:
-            write_frame(rows, location, overwrite)
+            with_progress(f"writing the {name} set")(write_frame)(rows, location, overwrite)
             counts[f"{name}_rows"] = len(read_frame(location))
     print_result({"train": train, "test": test, **counts})
 
@@ -150,11 +152,11 @@ def _write_rows(location: str, rows: DatasetRows, overwrite: bool) -> int:
     type=click.IntRange(min=5, max=365),
     help="Use only this many days from the start of the year, for a quick run.",
 )
-@json_option
+@output_options
 def demo_command(directory: Path, days: int | None) -> None:
     """Train on the New York flights of 2013, and kill a worker during the fit.
 
-    Requires the example data and matplotlib: pip install 'dask-dml[examples]'.
+    Requires the example data and matplotlib: pip install '.[examples]' in your clone.
     """
     from dask_dml._cli import demo
 
@@ -191,7 +193,7 @@ def parse_pos_label(text: str | None, model: BaseEstimator) -> Label | None:
 @cluster_options
 @click.option("--target", metavar="COLUMN", help="Target column, if the input is files.")
 @pos_label_option
-@json_option
+@output_options
 def evaluate_command(
     model: str, stores: tuple[str, ...], target: str | None, pos_label: str | None
 ) -> None:

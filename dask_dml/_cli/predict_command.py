@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
@@ -18,15 +17,17 @@ from dask_dml._cli.common import (
     check_output_free,
     cluster_options,
     columns_option,
-    json_option,
+    output_options,
     overwrite_option,
     print_result,
+    stores_argument,
     use_cluster,
 )
-from dask_dml._cli.inputs import open_stores, require_columns, stores_argument
+from dask_dml._cli.inputs import open_stores, require_columns
 from dask_dml._cli.prediction_files import WRITERS, prediction_frame, write_frames
 from dask_dml._faults.client import current_client
 from dask_dml._faults.scope import using_cluster
+from dask_dml._monitoring.stages import report_stage, track_call
 from dask_dml._partitions.compute import to_parts
 from dask_dml._partitions.dask_frames import EncodedRows, is_dask_frame
 from dask_dml._runtime.persistence import load_model
@@ -65,7 +66,7 @@ def _parse_out(value: str) -> str:
 )
 @cluster_options
 @overwrite_option
-@json_option
+@output_options
 def predict_command(
     model: str,
     stores: tuple[str, ...],
@@ -124,7 +125,8 @@ def predict_command(
                 f"--keep {name}: the output has a column of that name; rename it in the input"
             )
     frames = (prediction_frame(block, proba_names) for block in _compute(outputs))
-    n_rows = write_frames(out, frames)
+    with track_call(predictor.predict):
+        n_rows = write_frames(out, frames)
     print_result({"predictions": without_secrets(out), "n_rows": n_rows})
 
 
@@ -204,10 +206,8 @@ def _compute(columns: dict[str, Any]) -> Iterator[dict[str, Any]]:
     client = current_client()
     n_threads = n_cores() if client is None else max(sum(client.nthreads().values()), 1)
     batch_size = 2 * n_threads
-    with click.progressbar(length=len(row_blocks), label="predicting", file=sys.stderr) as bar:
-        for start in range(0, len(row_blocks), batch_size):
-            with using_cluster():
-                computed = dask.compute(*row_blocks[start : start + batch_size])
-            for block in computed:
-                yield block
-                bar.update(1)
+    for start in range(0, len(row_blocks), batch_size):
+        report_stage("writing the blocks", start, len(row_blocks))
+        with using_cluster():
+            computed = dask.compute(*row_blocks[start : start + batch_size])
+        yield from computed

@@ -303,6 +303,37 @@ def per_partition(values: Sequence[object]) -> Expr:
     return _PerPartition(list(values))
 
 
+class _SkipPartitions(Expr):
+    # Dask takes two expressions as aligned if their operands are equal, apart from a few names
+    # such as "_series". That operand therefore holds the frame.
+    _parameters = ["_series", "n_skipped", "alignment"]  # noqa: RUF012 - as in Dask
+
+    @property
+    def _meta(self) -> Any:
+        return self.operand("_series")._meta
+
+    def _divisions(self) -> tuple[object, ...]:
+        return tuple(self.operand("_series").divisions[self.n_skipped :])
+
+    def _task(self, key: Key, index: int) -> Task:
+        return Task(key, _first, TaskRef((self.operand("_series")._name, index + self.n_skipped)))
+
+
+def skip_partitions(frames: Sequence[Any], n_skipped: int) -> list[Any]:
+    """Drop the first partitions of frozen frames. Frames that share a source stay aligned.
+
+    ``frame.partitions[n:]`` would not keep them aligned. Dask would also move it before steps such
+    as ``sample``, whose rows depend on the number of their partition.
+    """
+    if not n_skipped:
+        return list(frames)
+    results = []
+    for frame in frames:
+        leader = next(other for other in frames if other is frame or share_source([other, frame]))
+        results.append(new_collection(_SkipPartitions(frame.expr, n_skipped, leader.expr._name)))
+    return results
+
+
 class _WithPosition(Blockwise):
     _parameters = ["frame", "function"]  # noqa: RUF012 - as in Dask
 

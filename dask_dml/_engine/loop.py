@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Generic, TypeVar
 
 from dask_dml._engine.blas import single_threaded_blas
@@ -65,6 +65,9 @@ class StageStarted:
 
     estimator: str  # class name of the estimator or transformer
     what: str
+    # A stage that counts its steps, such as the fits of a search, starts again after each.
+    n_done: int = field(default=0, repr=False)
+    n_total: int = field(default=0, repr=False)
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,8 @@ Detecting a hung worker
 5. `monitor_client`: the fit receives the event and gives the work to other workers.
    For a plain graph Dask does that, helped by `recovery.graphs`.
 
-`FaultPolicy` has the thresholds, and ``docs/distributed/fault-tolerance.md`` the guarantees. Some losses can be
-anticipated, either from a cloud's preemption notice (`preemption`) or from the worker's memory
-usage (`detection`). Such a worker is *drained*: its data is copied to other workers in advance.
+`FaultPolicy` has the thresholds, and ``docs/distributed/fault-tolerance.md`` the guarantees. Some
+losses can be anticipated, either from a cloud's preemption notice (`preemption`) or from the
+worker's memory usage (`detection`). Such a worker is *drained*: its data is copied to other workers
+in advance.
 """

@@ -70,7 +70,8 @@ class Board:
         # A new fit starts without steps, which come from the workers through `note_steps`.
         self._fits[fit["id"]] = {"steps": {}, **fit, "client": client}
         while len(self._fits) > _MAX_FITS:
-            oldest = next(iter(self._fits))
+            # A search must not be pushed out by its own fits.
+            oldest = next(run for run in self._fits if run != fit["outer_id"])
             del self._fits[oldest]
 
     def note(self, event: Mapping[str, Any]) -> None:
@@ -93,15 +94,21 @@ class Board:
         """Return the fits, newest first. ``present`` has the addresses of the current workers.
 
         Only the ``chosen`` fit (by default the newest) is returned in full. The others have just an
-        ID, an estimator name and their start and end times.
+        ID, an estimator name and their start and end times. The fits inside a search are not
+        listed, but the latest is its "inner" one.
         """
-        fits = list(reversed(self._fits.values()))
-        if chosen not in self._fits:
+        newest_first = list(reversed(self._fits.values()))
+        fits = [fit for fit in newest_first if fit["outer_id"] not in self._fits]
+        if chosen not in [fit["id"] for fit in fits]:
             chosen = fits[0]["id"] if fits else ""
         shown = []
         for fit in fits:
             if fit["id"] == chosen:
-                shown.append(self._complete(fit, present))
+                parts = (
+                    each for each in newest_first if each["outer_id"] == chosen and each["solver"]
+                )
+                inner = next((self._complete(each, present) for each in parts), None)
+                shown.append(self._complete(fit, present) | {"inner": inner})
             else:
                 shown.append({name: fit[name] for name in _BRIEF_FIELDS})
         return shown

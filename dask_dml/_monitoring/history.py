@@ -159,11 +159,13 @@ class History:
 
     estimator: str = ""  # class name
     run_id: str = ""
+    outer_id: str | None = None  # the run ID of the call, such as a search, that made this one
     # The start and end of the fit, as Unix timestamps.
     started_s: float = field(default_factory=time.time)
     ended_s: float | None = None
     ending: str = ""  # why the fit stopped
     stage: str = ""  # what the fit is doing now, such as "reading the rows"
+    steps_done: str = ""  # such as "2 of 6", if the stage counts its steps
     stages_s: dict[str, float] = field(default_factory=dict)  # seconds spent in each earlier stage
     run: RunSpec | None = None  # None until the size of the data is known
     workers: WorkerTimes = field(default_factory=WorkerTimes)
@@ -184,6 +186,7 @@ class History:
     def __call__(self, event: Event) -> None:
         if isinstance(event, StageStarted):
             self._begin(event.what)
+            self.steps_done = f"{event.n_done:,} of {event.n_total:,}" if event.n_total else ""
         elif isinstance(event, FitStarted):
             self.run = event.run
             self.solver = event.run.solver
@@ -261,6 +264,8 @@ class History:
             "ended_s": self.ended_s,
             "reason": self.ending,
             "stage": self.stage,
+            "steps_done": self.steps_done,
+            "outer_id": self.outer_id,
             "stages_s": self._measure_stages(),
             "where": self.where,
             "is_on_cluster": self.where.startswith("on a cluster"),

@@ -100,7 +100,10 @@ class ProgressBar:
         if self._is_in_rounds:
             bar.set_postfix_str(event.what, refresh=False)
         else:
-            bar.bar_format = _STAGE_FORMAT
+            bar.bar_format = _ROUNDS_FORMAT if event.n_total else _STAGE_FORMAT
+            bar.n = 100.0 * event.n_done / max(event.n_total, 1)
+            steps = f"{event.n_done:,} of {event.n_total:,}" if event.n_total else ""
+            bar.set_postfix_str(steps, refresh=False)
             bar.set_description_str(f"{event.estimator}, {event.what}", refresh=False)
         _redraw(bar)
 

@@ -27,6 +27,7 @@ from dask_dml._faults.worker_plugins import COMPILING, COMPILING_LOGGER
 from dask_dml._monitoring.dashboard_client import shown_on_dashboard
 from dask_dml._monitoring.history import DONE, History
 from dask_dml._monitoring.progress_bar import ProgressBar
+from dask_dml._utils.call_site import without_repeated_warnings
 from dask_dml._utils.config import shows_progress_bars
 from dask_dml._utils.context import set_within
 
@@ -90,16 +91,16 @@ def track_call(
 ) -> Iterator[TrackedCall]:
     """Report the progress of a call, such as ``fit``, on the estimator or function ``owner``.
 
-    A nested call on the same ``owner`` is reported as part of the outer call.
+    A nested call on the same ``owner`` is reported as part of the outer call. Any other
+    nested call has a history of its own, but no progress bar.
     ``client`` has the same meaning as in `Runtime`.
     """
-    outer_ref = _current_call.get()
-    outer = None if outer_ref is None else outer_ref()
+    outer = _get_running_call()
     if outer is not None and outer.owner is owner:
         yield outer
         return
 
-    call = _start_call(owner, callbacks)
+    call = _start_call(owner, callbacks, outer)
     client = _get_dashboard_client(client)
     try:
         with (
@@ -116,10 +117,35 @@ def track_call(
                 callback.close()
 
 
-def _start_call(owner: object, user_callbacks: Sequence[Callback]) -> TrackedCall:
+def _get_running_call() -> TrackedCall | None:
+    reference = _current_call.get()
+    call = None if reference is None else reference()
+    return call if call is not None and call.history.ended_s is None else None
+
+
+def report_stage(stage: str, n_done: int = 0, n_total: int = 0) -> None:
+    """Say how far the innermost call has come, if any is being tracked."""
+    if (call := _get_running_call()) is not None:
+        call.emit(StageStarted(call.history.estimator, stage, n_done, n_total), internal_only=True)
+
+
+@contextmanager
+def track_fits(owner: object) -> Iterator[None]:
+    """Track a call that fits many models, such as a search. They give each warning only once."""
+    with track_call(owner) as call, without_repeated_warnings():
+        call.begin("reading the rows")
+        yield
+
+
+def _start_call(
+    owner: object, user_callbacks: Sequence[Callback], outer: TrackedCall | None
+) -> TrackedCall:
     name = getattr(owner, "__name__", type(owner).__name__)
     history = History(estimator=name, run_id=new_run_id())
-    callbacks: list[Callback] = [history, *_default_bars(history.run_id), *user_callbacks]
+    if outer is not None:
+        history.outer_id = outer.history.outer_id or outer.history.run_id
+    bars = _default_bars(history.run_id) if outer is None else []
+    callbacks: list[Callback] = [history, *bars, *user_callbacks]
     driver = current_driver()
     if driver is not None:
         history.driver = "worker"
@@ -127,16 +153,19 @@ def _start_call(owner: object, user_callbacks: Sequence[Callback]) -> TrackedCal
     return TrackedCall(owner, history, callbacks)
 
 
-def with_progress(function: Callable[P, T], stage: str) -> Callable[P, T]:
-    """Wrap a function so that it runs in one scope, and its progress shows as a single stage."""
+def with_progress(stage: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
+    """Decorate a function so that it runs in one scope, and shows its progress from ``stage``."""
 
-    @functools.wraps(function)
-    def call(*args: P.args, **kwargs: P.kwargs) -> T:
-        with Scope(), track_call(function) as current:
-            current.begin(stage)
-            return function(*args, **kwargs)
+    def decorate(function: Callable[P, T]) -> Callable[P, T]:
+        @functools.wraps(function)
+        def call(*args: P.args, **kwargs: P.kwargs) -> T:
+            with Scope(), track_call(function) as current:
+                current.begin(stage)
+                return function(*args, **kwargs)
 
-    return call
+        return call
+
+    return decorate
 
 
 def _default_bars(run_id: str) -> list[Callback]:
@@ -180,7 +209,8 @@ def _report_compilation(client: Client | None, call: TrackedCall) -> Iterator[No
         """Turn a message about compilation into a stage, and say whether to log it too."""
         nonlocal is_reported
         stage = StageStarted(call.history.estimator, "compiling, once for this kind of fit")
-        call.emit(stage, internal_only=True)
+        if not call.history.steps_done:  # A count says more.
+            call.emit(stage, internal_only=True)
         should_log = not is_reported
         is_reported = True
         return should_log

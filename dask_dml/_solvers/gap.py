@@ -379,8 +379,8 @@ def penalized_gap(evaluation: Evaluation, goal: Goal) -> float:
     from their optimum.
 
     It has three terms: what the intercepts can gain without curvature and with it, and what the
-    other coefficients can gain after that. `docs/background/solvers.md` derives the last under "With free
-    intercepts", in the symbols used here.
+    other coefficients can gain after that. `docs/background/solvers.md` derives the last under
+    "With free intercepts", in the symbols used here.
     """
     hessian = cast("Array", evaluation.hessian)
     gradient = evaluation.gradient

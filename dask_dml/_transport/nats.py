@@ -58,7 +58,7 @@ class MQTransport(Transport):
             from nats.aio.client import Client
         except ImportError as error:
             raise TransportError(
-                "transport='mq' needs the package nats-py: `pip install 'dask-dml[mq]'`"
+                "transport='mq' needs the package nats-py: `pip install nats-py`"
             ) from error
         self.address = f"dml.{secrets.token_hex(16)}"
         self.dropped: Counter[str] = Counter()

@@ -2,16 +2,36 @@
 
 from __future__ import annotations
 
+import re
 import sys
 import warnings
+from contextlib import AbstractContextManager
+from contextvars import ContextVar
+
+from dask_dml._utils.context import set_within
 
 # Stack frames in these packages are skipped when looking for the user's call site.
 _LIBRARY_PREFIXES = ("dask_dml.", "sklearn.", "joblib.", "contextlib.")
 
+_NAME_OR_NUMBER = re.compile(r"(?P<name>\B'[^']*')|\b\d[\d.,]*(e[-+]?\d+)?")
+_given_warnings: ContextVar[set[str] | None] = ContextVar("given_warnings", default=None)
+
+
+def without_repeated_warnings() -> AbstractContextManager[None]:
+    """Drop the warnings that differ from an earlier one in this context only by their numbers."""
+    outer = _given_warnings.get()
+    return set_within(_given_warnings, set() if outer is None else outer)
+
 
 def warn_at_call_site(message: str, category: type[Warning]) -> None:
     """Issue a warning that points to the line from which the user called this package."""
+    given = _given_warnings.get()
+    wording = _NAME_OR_NUMBER.sub(r"\g<name>", message)
+    if given is not None and wording in given:
+        return
     warnings.warn(message, category, stacklevel=_count_library_frames() + 1)
+    if given is not None:  # A warning that is raised as an error must be raised each time.
+        given.add(wording)
 
 
 def get_call_site() -> tuple[str, int]:

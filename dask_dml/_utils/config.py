@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
@@ -80,7 +81,8 @@ def shows_progress_bars() -> bool:
         return client_settings.shows_progress
     choice = dask.config.get("dml.progress", "auto")
     if choice == "auto":
-        return sys.stderr.isatty() or is_in_notebook()
+        is_child = multiprocessing.parent_process() is not None  # such as joblib's, for n_jobs
+        return (sys.stderr.isatty() and not is_child) or is_in_notebook()
     return bool(choice)
 
 

@@ -21,7 +21,8 @@ def import_extra(name: str, extra: str, purpose: str) -> Any:
         return import_module(name)
     except ModuleNotFoundError as error:
         raise ModuleNotFoundError(
-            f"{purpose} needs the package {error.name}: pip install 'dask-dml[{extra}]'",
+            f"{purpose} needs the package {error.name}: install it, or run "
+            f"pip install '.[{extra}]' in your clone of dask_dml",
             name=error.name,
         ) from error
 

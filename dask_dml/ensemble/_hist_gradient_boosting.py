@@ -52,6 +52,7 @@ from dask_dml._utils.param_validation import (
 )
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import rollback_on_error
+from dask_dml.core._validation_set import PIPELINE_RECIPE, warn_of_first_round
 from dask_dml.ensemble._base import OutputTransform, TreeClassifier, TreeEstimator, TreeRegressor
 from dask_dml.ensemble._binning import BinnedSummaryQuery, Binner, bin_source
 from dask_dml.ensemble._block_state import BlockSamples, InitBlockState
@@ -200,8 +201,8 @@ class BaseHistGradientBoosting(TreeEstimator):
         sample_weight : array-like, dask array or Series of shape (n,), optional
         X_val, y_val, sample_weight_val : like X, y and sample_weight, optional
             Validation set for early stopping. It is binned and kept in the memory of this process,
-            at one byte per value. A `Pipeline` does not apply its transformers to ``X_val`` unless
-            it was created with ``transform_input=["X_val"]``.
+            at one byte per value. A `Pipeline` does not apply its transformers to ``X_val``: fit
+            ``pipeline[:-1]`` first, and pass ``X_val=pipeline[:-1].transform(X_val)``.
         offset, offset_val : array-like, dask array or Series of shape (n,), optional
             A known term that is added to each sample's raw prediction, such as the logarithm of the
             exposure for ``loss="poisson"``. The model then needs an offset for prediction too. Not
@@ -248,6 +249,8 @@ class BaseHistGradientBoosting(TreeEstimator):
         if problem := solver.stopping.describe_problem(state.curve):
             message = f"{type(self).__name__}(scoring={self.scoring!r}): the score {problem}"
             warn_at_call_site(message, DataWarning)
+        elif has_validation_score and self.n_iter_ == 1 < state.n_iter:
+            warn_of_first_round(self, has_given_set=validation is not None)
         return self
 
     def _open_validation_set(self, X: Any, y: Any, sample_weight: Any, offset: Any) -> Rows | None:
@@ -544,15 +547,14 @@ class BaseHistGradientBoosting(TreeEstimator):
             opened = self._open_rows(rows.X, rows.y, rows.sample_weight)
             unbinned = replace(opened, offset=rows.offset).source(self)
             self._feature_schema.check_width(len(unbinned.feature_names))
-        except DataError as error:
+        except (DataError, TypeError, ValueError) as error:
             # Make the error name the argument that the user passed, such as y_val and not y.
             message, n_renamed = re.subn(
                 r"\b(y|sample_weight|offset)\b", r"\1_val", str(error), count=1
             )
             is_about_features = not n_renamed or "feature" in message
             if is_about_features:
-                remedy = "Pipeline(transform_input=['X_val']) does this for X_val"
-                raise DataError(f"X_val does not match X: {error}. {remedy}") from error
+                raise DataError(f"X_val does not match X: {error}. {PIPELINE_RECIPE}") from error
             raise DataError(message) from None
         return unbinned
 

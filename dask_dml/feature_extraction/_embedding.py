@@ -84,7 +84,7 @@ class TextEmbedder(  # type: ignore[call-arg]
 
     Notes
     -----
-    Requires ``pip install 'dask-dml[embeddings]'``, on the workers too. A saved estimator stores
+    Requires the extra ``embeddings``, on the workers too. A saved estimator stores
     the name and revision of its model, not the weights.
 
     References
@@ -270,7 +270,7 @@ def _fetch_model_files(model: str, revision: str) -> Path:
     except ImportError as error:
         raise ImportError(
             "TextEmbedder needs onnxruntime, tokenizers and huggingface_hub, also on the workers: "
-            "pip install 'dask-dml[embeddings]'",
+            "pip install onnxruntime tokenizers huggingface_hub",
             name=error.name,
         ) from error
     folder = Path(model)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pandas as pd
 
+from dask_dml._monitoring.stages import report_stage, with_progress
 from dask_dml._numerics.matrix.statistics import (
     Counts,
     Quantiles,
@@ -158,6 +159,7 @@ class Drift(Printed):
         return [head, self.columns, *target]
 
 
+@with_progress("reading the tables")
 def compare(old: Any, new: Any) -> Drift:
     """Measure how the columns and the target have drifted from old data to new data.
 
@@ -191,6 +193,7 @@ def compare(old: Any, new: Any) -> Drift:
     {'x1': 'large', 'x0': 'none'}
     """
     before = old if isinstance(old, Profile) else profile(old)
+    report_stage("reading the tables", n_done=1, n_total=2)
     after = new if isinstance(new, Profile) else profile(new)
     return Drift(
         old=before.source,

@@ -32,6 +32,8 @@ _MAX_CLASSES = 8
 N_RESIDUAL_BINS = 40
 _N_CURVE_POINTS = 20
 _MAX_PERIODS = 60
+# A class is rare if it has less than this fraction of the rows of the largest one.
+RARE_SHARE = 0.2
 # The periods by which a time plot can be grouped: (length in days, pandas frequency, display name).
 _PERIODS = (
     (1 / 24, "h", "hour"),
@@ -150,6 +152,7 @@ def describe_metrics(
 ) -> dict[str, Any]:
     """Return the report's section on metrics, under the keys that `report.html` reads."""
     metrics, baseline_description = _compare_with_baseline(totals, constant, outputs)
+    metrics = _put_main_metric_first(metrics, totals, outputs)
     loss_name, is_worse = _compare_losses(metrics, outputs)
     unknown = Counter({str(label): count for label, count in overview["unknown"].items()})
     return {
@@ -166,6 +169,21 @@ def describe_metrics(
         "loss": loss_name,
         "is_worse": is_worse,
     }
+
+
+def _put_main_metric_first(
+    metrics: list[_MetricRow], totals: dict[Any, Any], outputs: Outputs
+) -> list[_MetricRow]:
+    """Lead with another metric than accuracy if that would favor ignoring a class."""
+    if outputs.classes is None:
+        return metrics
+    _, support, _ = totals["by_class"]
+    is_rare = (support > 0.0) & (support < RARE_SHARE * support.max())
+    if not (is_rare.any() or outputs.has_class_weights):
+        return metrics
+    detects_rare = outputs.pos_label is not None and is_rare[outputs.positive_index]
+    main_name, _ = METRICS["average_precision" if detects_rare else "balanced_accuracy"]
+    return sorted(metrics, key=lambda row: (row.name != main_name, row.name == "accuracy"))
 
 
 def _name_predicted_quantity(outputs: Outputs, target: str) -> str:
@@ -247,10 +265,10 @@ def _compare_losses(metrics: list[_MetricRow], outputs: Outputs) -> tuple[str, b
     }
     loss_keys = ("log_loss", "pinball_loss", "rmse")
     loss = next((by_key[key] for key in loss_keys if key in by_key), None)
-    if loss is None:
-        accuracy = by_key["accuracy"]
+    if loss is None or outputs.has_class_weights:
+        accuracy = by_key["balanced_accuracy" if outputs.has_class_weights else "accuracy"]
         loss = _MetricRow(
-            name="error rate",
+            name="balanced error rate" if outputs.has_class_weights else "error rate",
             description="",
             model=1.0 - accuracy.model,
             baseline=1.0 - accuracy.baseline,
@@ -494,9 +512,10 @@ def add_plots(
     if bins is None:
         return results
     plots: dict[str, Any] = {}
-    if "groups" in overview:
+    # With class weights, all groups and periods would seem to be predicted wrongly.
+    if "groups" in overview and not outputs.has_class_weights:
         plots["groups"] = detect_biased_groups(overview["groups"], outputs)
-    if overview.get("times"):
+    if overview.get("times") and not outputs.has_class_weights:
         column, by_hour = next(iter(overview["times"].items()))
         plots["times"] = {"column": column, **_average_by_period(by_hour, outputs)}
     if outputs.classes is None:

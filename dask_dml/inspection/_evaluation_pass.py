@@ -66,6 +66,8 @@ from dask_dml.metrics._plan import GraphPlan, Plan, ScoredSamples
 from dask_dml.metrics._summary import is_known_class, unknown_classes_error
 
 _SAMPLE_ROWS = 5_000
+SHUFFLED_ROWS = 2_000  # for permutation importance
+_MAX_STRATA = 20
 _SAMPLE_SEED = 0x5A3B1E07
 # The model is applied to in-memory data in slices of this many rows, one per thread at a time.
 _PART_ROWS = 250_000
@@ -147,6 +149,8 @@ class EvaluationSample(NamedTuple):
     table: pd.DataFrame
     y: NDArray[Any]
     rebuild: Callable[[pd.DataFrame], Any]  # converts a table to the model's input type
+    # For a classifier, a random sample of each class, with the number of rows that it stands for.
+    strata: Sequence[tuple[pd.DataFrame, NDArray[Any], int]] = ()
 
 
 class EvaluationData(NamedTuple):
@@ -182,14 +186,19 @@ class _RankedRows(SizedByAttributes):
     table: pd.DataFrame
     y: NDArray[Any]
     like: Any  # the first row, as an example of the model's input type
+    n_drawn_from: int
+    max_rows: int
 
     def __add__(self, other: _RankedRows) -> _RankedRows:
         ranks = np.append(self.ranks, other.ranks)
         y = np.concatenate([self.y, other.y])
         # The sample stays in random order, so that any prefix of it is a random sample too.
-        kept = np.argsort(ranks)[:_SAMPLE_ROWS]
+        kept = np.argsort(ranks)[: self.max_rows]
         table = pd.concat([self.table, other.table], ignore_index=True)
-        return _RankedRows(ranks[kept], table.iloc[kept], y[kept], self.like)
+        n_drawn_from = self.n_drawn_from + other.n_drawn_from
+        return replace(
+            self, ranks=ranks[kept], table=table.iloc[kept], y=y[kept], n_drawn_from=n_drawn_from
+        )
 
 
 # What `_test_part` returns for one part of the test set: its scored rows (None if all of them were
@@ -262,7 +271,8 @@ def _finish(
     if (rows := summary.get("sample")) is None:
         return results, None
     rebuild = partial(_from_table, like=rows.like, names=names)
-    return results, EvaluationSample(rows.table.reset_index(drop=True), rows.y, rebuild)
+    strata = [(each.table, each.y, each.n_drawn_from) for each in summary["strata"].values()]
+    return results, EvaluationSample(rows.table.reset_index(drop=True), rows.y, rebuild, strata)
 
 
 def no_targets_error(summary: dict[str, Any], outputs: Outputs) -> DataError:
@@ -347,13 +357,24 @@ def _test_part(
     summary["uncompared"] = len(y) - int(terms["rows"].sum())
     summary |= sum_by_columns(steps, table, terms)
 
-    kept, ranks = _draw_sample_rows(len(y), number, n_parts)
-    summary["sample"] = _RankedRows(
-        ranks=ranks,
-        table=table[steps.select_columns(table.columns)].iloc[kept],
-        y=y[kept],
-        like=safe_indexing(X, slice(1)),
-    )
+    features = table[steps.select_columns(table.columns)]
+
+    def draw(rows: NDArray[np.intp], max_rows: int) -> _RankedRows:
+        positions, ranks = _draw_sample_rows(len(rows), number, n_parts)
+        kept = rows[positions[:max_rows]]
+        like = safe_indexing(X, slice(1))
+        return _RankedRows(
+            ranks[:max_rows], features.iloc[kept], y[kept], like, len(rows), max_rows
+        )
+
+    summary["sample"] = draw(np.arange(len(y)), _SAMPLE_ROWS)
+    summary["strata"] = {}
+    classes = steps.outputs.classes
+    if classes is not None and len(classes) <= _MAX_STRATA:
+        for label in pd.unique(y).tolist():
+            summary["strata"][label] = draw(
+                np.flatnonzero(y == label), SHUFFLED_ROWS // len(classes)
+            )
     return scored, summary
 
 

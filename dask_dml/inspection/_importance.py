@@ -11,30 +11,35 @@ from contextlib import suppress
 from copy import copy, deepcopy
 from typing import Any, Literal, NamedTuple
 
-import dask
 import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
-from scipy.special import logsumexp
+from scipy.special import logsumexp, softmax
 from sklearn.base import BaseEstimator, clone
-from sklearn.inspection import permutation_importance
 from sklearn.metrics import mean_pinball_loss
 from sklearn.utils.validation import has_fit_parameter
 
 from dask_dml._compat.sklearn import safe_indexing
+from dask_dml._monitoring.stages import report_stage
 from dask_dml._partitions.values.dtypes import category_name, factorize
 from dask_dml._partitions.values.names import default_names
 from dask_dml._utils.typing import Array
-from dask_dml.inspection._evaluation_pass import MISSING, EvaluationSample, FittedSteps
+from dask_dml.inspection._error_analysis import RARE_SHARE
+from dask_dml.inspection._evaluation_pass import (
+    MISSING,
+    SHUFFLED_ROWS,
+    EvaluationSample,
+    FittedSteps,
+)
 from dask_dml.metrics._evaluate import compute_scores
 from dask_dml.metrics._nested_models import iter_layers
 
-# Numbers of sampled rows used for permutation importance, partial dependence and SHAP values.
+# Numbers of sampled rows used for partial dependence and SHAP values.
 # Partial dependence uses few, because it needs a prediction for every row at every grid value.
-_SHUFFLED_ROWS = 2_000
 _EFFECT_ROWS = 300
 _SHAP_ROWS = 400
 _N_SHUFFLES = 3
+_N_SCALING_STEPS = 100
 # At most `_MAX_SHUFFLED` columns are permuted, and `_MAX_EFFECTS` get a partial dependence plot.
 _MAX_SHUFFLED = 50
 _MAX_EFFECTS = 8
@@ -77,6 +82,15 @@ class _Importance(NamedTuple):
     std: float
 
 
+class _ScoredRows(NamedTuple):
+    """The rows on which the loss is measured, before and after a column is permuted."""
+
+    table: pd.DataFrame
+    y: NDArray[Any]
+    weight: Array | None = None  # if given, all classes have the same total weight
+    logit_shift: Array | float = 0.0  # adapts the model to those weights
+
+
 class _Replicates(NamedTuple):
     """Perturbed copies of the final estimator, from which error bands are computed."""
 
@@ -92,22 +106,22 @@ def compute_feature_importance(
 
     ``n_fitted`` is the size of the training set, if it is known.
     """
-    with dask.config.set({"dml.progress": False}):
-        importances = _compute_permutation_importance(steps, sample)
-        largest = max((importance.mean for importance in importances), default=0.0)
-        min_importance = max(_MIN_IMPORTANCE_FRACTION * largest, 0.0)
-        top_columns = [
-            name for name, mean, _ in importances[:_MAX_EFFECTS] if mean > min_importance
-        ]
-        replicates = _make_replicates(steps, sample, n_fitted)
-        effects = [
-            _compute_partial_dependence(steps, sample, replicates, name=name, grid=grid)
-            for name in top_columns
-            for grid in _build_grids(steps, sample, name)
-        ]
-        shap = _explain_trees(steps, sample, top_columns)
+    scored = _choose_scored_rows(steps, sample)
+    importances = _compute_permutation_importance(steps, sample, scored)
+    report_stage("computing the effects")
+    largest = max((importance.mean for importance in importances), default=0.0)
+    min_importance = max(_MIN_IMPORTANCE_FRACTION * largest, 0.0)
+    top_columns = [name for name, mean, _ in importances[:_MAX_EFFECTS] if mean > min_importance]
+    replicates = _make_replicates(steps, sample, n_fitted)
+    effects = [
+        _compute_partial_dependence(steps, sample, replicates, name=name, grid=grid)
+        for name in top_columns
+        for grid in _build_grids(steps, sample, name)
+    ]
+    shap = _explain_trees(steps, sample, top_columns)
     return {
-        "rows": min(len(sample.y), _SHUFFLED_ROWS),
+        "rows": len(scored.y),
+        "class_loss": _name_class_loss(steps, scored) if steps.is_classifier else None,
         "columns": sample.table.shape[1],
         "importances": importances,
         "effect_rows": min(len(sample.y), _EFFECT_ROWS),
@@ -118,29 +132,71 @@ def compute_feature_importance(
 
 
 def _compute_permutation_importance(
-    steps: FittedSteps, sample: EvaluationSample
+    steps: FittedSteps, sample: EvaluationSample, scored: _ScoredRows
 ) -> list[_Importance]:
     """Return the importance of each column, most important first.
 
     If the table has more than `_MAX_SHUFFLED` columns, only that many are permuted: those most
     strongly associated with the predictions.
     """
-    table = sample.table[:_SHUFFLED_ROWS]
-    y = sample.y[:_SHUFFLED_ROWS]
-    positions = _select_shuffled_columns(steps, sample, table)
-    chosen = table.iloc[:, positions]
-    others = table.drop(columns=table.columns[positions])
+    table = scored.table
+    names = table.columns[_select_shuffled_columns(steps, sample, table)]
+    baseline = _compute_loss(steps, scored, _score(steps, sample, table))
+    # The new values come from the random sample, in which no class is overrepresented.
+    generator = np.random.default_rng(0)
+    donors = [generator.permutation(len(table)) % len(sample.y) for _ in range(_N_SHUFFLES)]
+    importances: list[_Importance] = []
+    for name in names:
+        report_stage("shuffling the columns", len(importances), len(names))
+        rises = []
+        for rows in donors:
+            shuffled = table.copy()
+            shuffled[name] = sample.table[name].take(rows).set_axis(table.index)
+            rises.append(_compute_loss(steps, scored, _score(steps, sample, shuffled)) - baseline)
+        importances.append(_Importance(name, float(np.mean(rises)), float(np.std(rises))))
+    return sorted(importances, key=lambda importance: -importance.mean)
 
-    def negative_loss(_: BaseEstimator, shuffled: pd.DataFrame, y: NDArray[Any]) -> float:
-        whole = pd.concat([shuffled, others], axis=1)[table.columns]
-        return -_compute_loss(steps, y, _score(steps, sample, whole))
 
-    result = permutation_importance(
-        steps.last, chosen, y, scoring=negative_loss, n_repeats=_N_SHUFFLES, random_state=0
-    )
-    means = result.importances_mean
-    deviations = result.importances_std
-    return [_Importance(chosen.columns[j], means[j], deviations[j]) for j in np.argsort(-means)]
+def _choose_scored_rows(steps: FittedSteps, sample: EvaluationSample) -> _ScoredRows:
+    """Return random rows, or a weighted sample of each class if those would miss a rare one."""
+    outputs = steps.outputs
+    sizes = np.array([n_rows for _, _, n_rows in sample.strata])
+    if not len(sizes) or not (outputs.has_class_weights or sizes.min() < RARE_SHARE * sizes.max()):
+        return _ScoredRows(sample.table[:SHUFFLED_ROWS], sample.y[:SHUFFLED_ROWS])
+    tables, targets, _ = zip(*sample.strata, strict=True)
+    lengths = np.array(list(map(len, targets)))
+    weight = np.repeat(1.0 / lengths, lengths)
+    scored = _ScoredRows(pd.concat(tables, ignore_index=True), np.concatenate(targets), weight)
+    if not outputs.has_probabilities:
+        return scored
+    logits = _as_logits(_score(steps, sample, scored.table))
+    is_present = np.isin(steps.last.classes_, scored.y)
+    shift = np.full(len(is_present), -np.inf)
+    shift[is_present] = _fit_logit_shift(logits[:, is_present], weight)
+    return scored._replace(logit_shift=shift)
+
+
+def _fit_logit_shift(logits: Array, weight: Array) -> Array:
+    """Return the intercepts that make all classes equally probable, by iterative scaling.
+
+    As in a case-control study, balancing the classes changes nothing else in a correct model. The
+    unbalanced loss would be much noisier, since a few sampled rows of high risk dominate it.
+    """
+    shift = np.zeros(logits.shape[1])
+    for _ in range(_N_SCALING_STEPS):
+        shares = np.average(softmax(logits + shift, axis=1), axis=0, weights=weight)
+        shift -= np.log(np.maximum(len(shift) * shares, np.finfo(float).tiny))
+    return shift
+
+
+def _as_logits(scores: Array) -> Array:
+    """Return a column of logits for each class. With two classes, that of the first is 0."""
+    return np.column_stack([np.zeros(len(scores)), scores]) if scores.ndim == 1 else scores
+
+
+def _name_class_loss(steps: FittedSteps, scored: _ScoredRows) -> str:
+    name = "log loss" if steps.outputs.has_probabilities else "error rate"
+    return name if scored.weight is None else f"balanced {name}"
 
 
 def _select_shuffled_columns(
@@ -177,19 +233,22 @@ def _measure_association(column: pd.Series[Any], predicted: Array) -> float:
     return float(counts @ (means - predicted.mean()) ** 2)
 
 
-def _compute_loss(steps: FittedSteps, y: NDArray[Any], scores: Array) -> float:
+def _compute_loss(steps: FittedSteps, scored: _ScoredRows, scores: Array) -> float:
     """Return the pinball loss, RMSE or log loss; without probabilities, the error rate."""
+    y = scored.y
     if steps.outputs.quantile is not None:
         return float(mean_pinball_loss(y, scores, alpha=steps.outputs.quantile))
     if not steps.is_classifier:
         return float(np.sqrt(np.mean((y - scores) ** 2)))
     if not hasattr(steps.last, "predict_proba"):
         classes = steps.last.classes_
-        return float(np.mean(classes[steps.outputs.classify(scores)] != y))
-    # The scores are logits. With two classes, that of the first is 0.
-    logits = np.column_stack([np.zeros(len(y)), scores]) if scores.ndim == 1 else scores
+        return float(
+            np.average(classes[steps.outputs.classify(scores)] != y, weights=scored.weight)
+        )
+    logits = _as_logits(scores) + scored.logit_shift
     codes = np.searchsorted(steps.last.classes_, y)
-    return float(np.mean(logsumexp(logits, axis=1) - logits[np.arange(len(y)), codes]))
+    losses = logsumexp(logits, axis=1) - logits[np.arange(len(y)), codes]
+    return float(np.average(losses, weights=scored.weight))
 
 
 # -- partial dependence -------------------------------------------------------------------------

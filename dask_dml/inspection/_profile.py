@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 from dask_dml._engine.query import Block
 from dask_dml._inputs.rows import Rows, open_rows
+from dask_dml._monitoring.stages import with_progress
 from dask_dml._numerics.matrix.statistics import (
     ColumnStatistics,
     indicator_statistics,
@@ -224,6 +225,7 @@ class Profile(Printed):
         ]
 
 
+@with_progress("reading the rows")
 def profile(data: Any) -> Profile:
     """Compute statistics of a table or dataset.
 
@@ -254,7 +256,8 @@ def profile(data: Any) -> Profile:
     dask DataFrame, files, and a dask array with unknown chunk sizes are read twice.
 
     If parties hold the rows, each party counts as one block, which has its name and no quantiles.
-    The quantiles of the whole table come from counts on a grid; see the guide to federated learning.
+    The quantiles of the whole table come from counts on a grid; see the guide to federated
+    learning.
 
     The statistics of one-hot encoded columns are computed directly from the category codes. A row
     with a missing category counts as missing in all the one-hot columns of that feature.

@@ -16,6 +16,7 @@ from sklearn.utils.validation import check_is_fitted
 from dask_dml._inputs.rows import get_parties, open_rows
 from dask_dml._jobs.placement import near_workers
 from dask_dml._monitoring.dashboard import Board, fill_page
+from dask_dml._monitoring.stages import track_call
 from dask_dml._numerics.matrix.operations import as_dense
 from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.values.names import default_names
@@ -126,6 +127,7 @@ def write_report(
         "fitted": {"rows": n_fitted, "columns": getattr(model, "n_features_in_", None)},
         "chosen": {key: str(value) for key, value in getattr(model, "best_params_", {}).items()},
         **_describe_predictions(steps.outputs),
+        "has_class_weights": steps.outputs.has_class_weights,
         "features": _select_top_features(steps),
         "version": __version__,
     }
@@ -182,6 +184,12 @@ class _Subject:
 @near_workers
 def _test_model(subject: _Subject, X: Any, y: Any, sample_weight: Any) -> dict[str, Any]:
     """Return the report's results on the test set."""
+    with track_call(write_report) as call:
+        call.begin("predicting the test set")
+        return _analyze_test_set(subject, X, y, sample_weight)
+
+
+def _analyze_test_set(subject: _Subject, X: Any, y: Any, sample_weight: Any) -> dict[str, Any]:
     if get_parties(X) is not None and (rows := open_rows(X, y, sample_weight)).has_party_rows:
         return analyze_at_parties(subject.model, rows, subject.target, subject.pos_label)
     results, sample = run_test_pass(

@@ -217,8 +217,8 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
     r"""Logistic regression whose penalty is chosen by cross-validation.
 
     Each pass over the data is shared by the models for all folds and penalties, as explained in
-    `docs/background/how-training-works.md`. The model with the best penalty is then refitted on all samples. See
-    `LogisticRegression` for the objective.
+    `docs/background/how-training-works.md`. The model with the best penalty is then refitted on all
+    samples. See `LogisticRegression` for the objective.
 
     Parameters
     ----------

@@ -50,6 +50,7 @@ class Outputs:
     has_probabilities: bool = False
     positive_index: int = 1
     is_positive_guessed: bool = False
+    has_class_weights: bool = False  # If so, the probabilities are not meant to be frequencies.
     threshold: Threshold | None = None  # None if the class with the highest score is predicted
     quantile: float | None = None  # None if a regressor predicts the mean
     variance_power: float = 0.0  # the variance of the target is proportional to mean ** power
@@ -117,6 +118,7 @@ def describe_outputs(model: BaseEstimator, pos_label: Label | None = None) -> Ou
         has_probabilities=hasattr(predictor, "predict_proba"),
         positive_index=get_positive_index(classes, pos_label),
         is_positive_guessed=is_guess(classes, pos_label),
+        has_class_weights=getattr(predictor, "class_weight", None) is not None,
         threshold=threshold,
     )
 

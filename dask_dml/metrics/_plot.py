@@ -32,7 +32,7 @@ def require_matplotlib() -> None:
     """Raise a `ModuleNotFoundError` with installation instructions if matplotlib is missing."""
     if find_spec("matplotlib") is None:
         raise ModuleNotFoundError(
-            "plots need matplotlib: pip install 'dask-dml[plots]'", name="matplotlib"
+            "plots need matplotlib: pip install matplotlib", name="matplotlib"
         )
 
 

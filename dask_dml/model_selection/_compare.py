@@ -17,7 +17,9 @@ from sklearn.model_selection import GroupKFold, StratifiedGroupKFold, check_cv
 from dask_dml._compat.sklearn import safe_indexing
 from dask_dml._inputs.rows import open_rows, open_with_target
 from dask_dml._jobs.placement import near_workers
+from dask_dml._monitoring.stages import report_stage, track_fits
 from dask_dml._partitions.conversion import compute_known_columns
+from dask_dml._partitions.values.parse_warnings import warned_once
 from dask_dml._runtime.interop import takes_lazy_data, to_memory
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml.errors import DataError, DataWarning, IncompatibleError
@@ -127,7 +129,7 @@ def compare_models(
         groups = X[groups]
     if groups is not None and isinstance(cv, Integral):
         cv = StratifiedGroupKFold(cv) if is_classification else GroupKFold(cv)
-    with cache_data(X, y, groups) as (X, y, groups):
+    with track_fits(compare_models), warned_once(), cache_data(X, y, groups) as (X, y, groups):
         return _compare(
             models, X, y, groups, cv=cv, pos_label=pos_label, is_classification=is_classification
         )
@@ -198,8 +200,9 @@ def _score_on_splits(
     """
     scores: dict[str, list[dict[str, float]]] = {name: [] for name in models}
     errors: dict[str, Exception] = {}
-    for split in splits:
-        for name, model in models.items():
+    for fold, split in enumerate(splits):
+        for n_done, (name, model) in enumerate(models.items(), fold * len(models)):
+            report_stage("fitting the folds", n_done, len(splits) * len(models))
             if name in errors:
                 continue
             prepared, train, test = _prepare_fit(model, X, y, split=split, is_lazy=is_lazy)
@@ -210,7 +213,7 @@ def _score_on_splits(
                 if len(errors) == len(models):
                     first_name = next(iter(models))
                     raise errors[first_name] from None
-                message = f"{name} failed, so its row is empty. {type(error).__name__}: {error}"
+                message = f"{name!r} failed, so its row is empty. {type(error).__name__}: {error}"
                 warn_at_call_site(message, FitFailedWarning)
         _check_same_quantile(scores)
     return {name: pd.DataFrame(records) for name, records in scores.items() if name not in errors}

@@ -29,6 +29,7 @@ from dask_dml._compat.sklearn import (
 )
 from dask_dml._engine.job_context import current_driver
 from dask_dml._faults.client import cluster_client, is_in_task
+from dask_dml._monitoring.stages import report_stage
 from dask_dml.model_selection._candidate_fits import (
     CandidateFit,
     get_split_key,
@@ -86,6 +87,8 @@ class SharedPasses(ParallelBackendBase):
         # fits, since leaving them out would change the last digits of the others' results.
         self._stored: dict[_Batch, dict[str, Any]] = {}
         self._n_jobs: int | None = None
+        self._n_fits = 0
+        self._n_finished = 0
         # If all fits of the latest run failed, this is the first fit; otherwise it is None.
         self.failed: CandidateFit | None = None
 
@@ -136,6 +139,8 @@ class SharedPasses(ParallelBackendBase):
         """
         fits = {batch: fit for batch in batches if (fit := batch.fit) is not None}
         self._stored = self._read_stored(fits)
+        self._n_fits += len(fits)
+        self._count_finished(len(self._stored))
         with parallel_config(backend=self._fallback_backend):
             sharing = {batch: fit for batch, fit in fits.items() if fit.may_share}
             self._run_together(sharing)
@@ -231,8 +236,13 @@ class SharedPasses(ParallelBackendBase):
             if (driver := current_driver()) is not None:
                 driver.record_progress()
             batch.results = [result]
+            self._count_finished(1)
             if self._store is not None and batch in self._keys and not batch.has_failed:
                 self._store.write(self._keys[batch], result)
+
+    def _count_finished(self, n_more: int) -> None:
+        self._n_finished += n_more
+        report_stage("fitting the folds", self._n_finished, self._n_fits)
 
 
 register_parallel_backend("dask_dml", SharedPasses)

@@ -32,6 +32,7 @@ from dask_dml._engine.checkpoint import Checkpoint
 from dask_dml._engine.job_context import current_driver
 from dask_dml._inputs.rows import get_parties, open_rows
 from dask_dml._jobs.placement import FitsNearWorkers, near_workers
+from dask_dml._monitoring.stages import report_stage, track_fits
 from dask_dml._numerics.matrix.operations import stack_rows
 from dask_dml._partitions.compute import compute
 from dask_dml._partitions.conversion import compute_columns, unwrap_if_array
@@ -175,7 +176,7 @@ class _SearchMixin(FitsNearWorkers):
         ``groups`` for the splitter, and additional arguments for the estimator's `fit`.
         """
         grids = [getattr(self, name, None) for name in _GRIDS]
-        with _open_data(self.estimator, X, y, params, candidates=grids) as opened:
+        with track_fits(self), _open_data(self.estimator, X, y, params, candidates=grids) as opened:
             features, target, metadata = opened
             self._search(features, target, metadata)
         remember_coordinates(self, read_coordinates(X))
@@ -218,9 +219,14 @@ class _SearchMixin(FitsNearWorkers):
         cv = resolve_cv(self._get_cv(), self.estimator, X, y, params.get("groups"))
         backend = SharedPasses(self._open_result_store(X, y, params))
         config = parallel_config(backend=backend)
+
+        def begin_refit() -> None:
+            config.unregister()
+            report_stage("fitting the best candidate")
+
         # joblib calls `terminate` after the last candidate is scored. Unregistering the backend
         # there keeps the final refit from using it.
-        backend.__dict__["terminate"] = config.unregister
+        backend.__dict__["terminate"] = begin_refit
         with _raising_original_error(backend, self.estimator), config:
             self.cv = cv  # scikit-learn has no other way to be given the splits.
             try:
@@ -528,6 +534,7 @@ def cross_validate(estimator: BaseEstimator, X: Any, y: Any = None, **options: A
     """
     backend = SharedPasses()
     with (
+        track_fits(cross_validate),
         _open_arguments(estimator, X, y, options) as arguments,
         _raising_original_error(backend, estimator),
         parallel_config(backend),
@@ -555,6 +562,7 @@ def cross_val_score(estimator: BaseEstimator, X: Any, y: Any = None, **options: 
     """
     backend = SharedPasses()
     with (
+        track_fits(cross_val_score),
         _open_arguments(estimator, X, y, options) as arguments,
         _raising_original_error(backend, estimator),
         parallel_config(backend),
@@ -580,7 +588,8 @@ def cross_val_predict(
     >>> cross_val_predict(Ridge(alpha=1e-6), X, 2 * X[:, 0], cv=3).round(2).tolist()
     [2.0, 4.0, 6.0, 8.0, 10.0, 12.0]
     """
-    with _open_arguments(estimator, X, y, options) as arguments:
+    with track_fits(cross_val_predict), _open_arguments(estimator, X, y, options) as arguments:
+        report_stage("fitting the folds")
         if open_rows(arguments["X"]).is_lazy:
             return _predict_lazy_folds(method=method, **arguments)
         try:
@@ -625,7 +634,7 @@ def _predict_lazy_folds(
     parts = []
     for fitted, test in zip(results["estimator"], test_sets, strict=True):
         lazy = getattr(fitted, method)(safe_indexing(X, test))
-        part = lazy.compute() if isinstance(lazy, PartyArray) else to_memory(lazy)[0]
+        part = np.asarray(lazy) if isinstance(lazy, PartyArray) else to_memory(lazy)[0]
         part = part if scipy.sparse.issparse(part) else np.asarray(part)
         if classes is not None:  # a training fold may lack some classes
             columns = np.searchsorted(classes, fitted.classes_)
@@ -637,10 +646,7 @@ def _predict_lazy_folds(
 
 def _fit_folds(estimator: BaseEstimator, X: Any, y: Any, options: dict[str, Any]) -> Any:
     """Fit a model on each training set; return the "estimator" and "indices" of all folds."""
-    if current_driver() is not None:
-        options = options | {"n_jobs": 1}  # joblib's threads would not see the driver's client
-    # `cross_validate` only fits the models. It must use threads, which share the cached data.
-    with parallel_config(require="sharedmem"):
+    with parallel_config(backend=SharedPasses()):
         return sklearn.model_selection.cross_validate(
             estimator,
             X,

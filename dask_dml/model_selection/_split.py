@@ -190,6 +190,9 @@ def _split_by_row_numbers(
             else:
                 part = _take(original, array, rows)
             results.append(part)
+    if rule == "time" and any(map(is_dask_frame, results)):
+        n_empty = [int(np.flatnonzero(n_taken)[0]) for _, n_taken in selections]
+        return _skip_empty_partitions(results, n_empty)
     return results
 
 
@@ -413,11 +416,12 @@ def _split_frames(
     key_or_last_frame = frames_and_key[-1]
     # Only a split by position needs real starts. The others take the partition's number as a seed.
     starts: Any = range(count_partitions(frames_and_key[0]))
+    n_empty = [0, 0]
     if rule == "position":
         *starts, n_rows = accumulate(count_rows(key_or_last_frame), initial=0)
         split = _plan_by_position(n_rows, fractions, seed)
     elif rule == "time":
-        split = _plan_by_time(key_or_last_frame, key.name, fractions, seed)
+        split, n_empty = _plan_by_time(key_or_last_frame, key.name, fractions, seed)
     elif rule == "groups":
         split = _plan_by_groups(key_or_last_frame, key.name, fractions, seed)
     else:
@@ -430,7 +434,7 @@ def _split_frames(
     # `companions`. The last companion is the stratify, group or time column, if there is one. If
     # the frames may be misaligned, they are all companions, so that tasks can compare lengths.
     companions = frames_and_key[len(frames) :] if is_aligned else frames_and_key
-    return [
+    parts = [
         frame.map_partitions(
             split.select,
             per_partition(starts),
@@ -441,6 +445,23 @@ def _split_frames(
         for frame in frames_and_key[: len(frames)]
         for is_test in (False, True)
     ]
+    return _skip_empty_partitions(parts, n_empty)
+
+
+def _skip_empty_partitions(parts: Sequence[Any], n_empty: Sequence[int]) -> list[Any]:
+    """Start each dask frame at its first row, since `head` reads only the first partition.
+
+    ``parts`` alternates between the training and the test set, and ``n_empty`` has the number of
+    leading partitions without rows in each of the two.
+    """
+    from dask_dml._compat.dask import skip_partitions
+
+    results = dict(enumerate(parts))
+    for side, n_skipped in enumerate(n_empty):
+        positions = [i for i in range(side, len(parts), 2) if is_dask_frame(parts[i])]
+        shortened = skip_partitions([parts[i] for i in positions], n_skipped)
+        results.update(zip(positions, shortened, strict=True))
+    return list(results.values())
 
 
 def _plan_by_position(n_rows: int, fractions: tuple[float, float], seed: int) -> _PartitionSplit:
@@ -455,11 +476,14 @@ def _plan_by_position(n_rows: int, fractions: tuple[float, float], seed: int) ->
 
 def _plan_by_time(
     times: Any, name: object, fractions: tuple[float, float], seed: int
-) -> _PartitionSplit:
-    """Read a lazy column of times, and plan to test on the latest rows."""
-    to_values, values = _to_sortable(pd.concat(compute_tasks(times.to_delayed(), is_local=False)))
-    thresholds = _compute_thresholds(values, fractions, f"time={name!r}")
-    return _PartitionSplit("time", to_values, thresholds, seed)
+) -> tuple[_PartitionSplit, list[int]]:
+    """Plan to test on the latest rows. Also count the partitions before each set's first row."""
+    parts = compute_tasks(times.to_delayed(), is_local=False)
+    to_values, values = _to_sortable(pd.concat(parts))
+    train_limit, test_limit = _compute_thresholds(values, fractions, f"time={name!r}")
+    first_rows = np.argmin(values > train_limit), np.argmax(values > test_limit)
+    n_empty = np.searchsorted(np.cumsum(list(map(len, parts))), first_rows, side="right")
+    return _PartitionSplit("time", to_values, (train_limit, test_limit), seed), n_empty.tolist()
 
 
 def _plan_by_groups(

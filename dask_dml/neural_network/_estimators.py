@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import field, replace
@@ -46,6 +47,7 @@ from dask_dml.core._estimator import Estimator, RunParameters, draw_seed
 from dask_dml.core._run import Run
 from dask_dml.core._scoring import score_predictions
 from dask_dml.core._sgd import adapt_to_blocks, explain_schedule, plan_shuffle
+from dask_dml.core._validation_set import PIPELINE_RECIPE, warn_of_first_round
 from dask_dml.errors import DataError, DataWarning, IncompatibleError
 from dask_dml.neural_network._criterion import Criterion
 from dask_dml.neural_network._network import (
@@ -271,6 +273,12 @@ class _TorchEstimator(RunParameters, Estimator):
             self.classes_ = recipe.criterion.classes
         if warning:
             warn_at_call_site(warning, ConvergenceWarning)
+        if (
+            state.best_parameters is not None
+            and np.argmin(state.validation_losses) == 0
+            and state.n_iter > 1
+        ):
+            warn_of_first_round(self, has_given_set=X_val is not None)
         return self
 
     def _diagnose(
@@ -474,7 +482,7 @@ class _TorchEstimator(RunParameters, Estimator):
             try:
                 validation_summary = validation_executor.run_round(query).total
             except DataError as error:
-                raise DataError(f"in X_val or y_val: {error}") from error
+                raise _as_validation_error(error) from error
             if recipe.criterion.classes is not None:
                 recipe.criterion.check_labels(validation_summary.classes, "y_val", known_from="y")
             elif len(validation_summary.split_targets()) != len(summary.split_targets()):
@@ -488,7 +496,10 @@ class _TorchEstimator(RunParameters, Estimator):
         """Open X_val and y_val, and check that they have the columns of the training set."""
         if isinstance(X, tuple):
             raise IncompatibleError("X_val is a tuple: pass the samples as X_val, and y_val apart")
-        rows, form = open_samples(self, X, y)
+        try:
+            rows, form = open_samples(self, X, y)
+        except DataError as error:
+            raise _as_validation_error(error) from error
         rows.require_poolable("X_val")
         if rows.y is None:
             raise IncompatibleError("X_val is given without y_val: pass both, or neither")
@@ -497,14 +508,14 @@ class _TorchEstimator(RunParameters, Estimator):
             if isinstance(source, DaskSource) and source.columns.n_parts > 1:
                 source = merge_column_blocks(source, is_recut=False)
         except ValueError as error:
-            raise DataError(f"in X_val or y_val: {error}") from error
+            raise _as_validation_error(error) from error
         shape = form.shape or (len(source.feature_names),)
         has_other_names = None not in (rows.names, training.names) and rows.names != training.names
         if shape != recipe.network.shape or has_other_names:
             raise DataError(
                 f"the features of X_val are {rows.names or shape}, but those of X are "
                 f"{training.names or recipe.network.shape}: prepare both alike. "
-                "A pipeline does not transform X_val unless it is told to"
+                f"{PIPELINE_RECIPE}"
             )
         target_names = list(getattr(rows.y, "columns", ()))
         expected_names = list(getattr(training.y, "columns", ()))
@@ -733,3 +744,9 @@ class TorchRegressor(RegressorMixin, _TorchEstimator):
 
 def _reshape_rows(shape: tuple[int, ...], outputs: NDArray[Any]) -> NDArray[Any]:
     return outputs.reshape(len(outputs), *shape)
+
+
+def _as_validation_error(error: Exception) -> DataError:
+    is_about_target = re.search(r"\b(y|target)\b", str(error))
+    advice = "" if is_about_target else f". {PIPELINE_RECIPE}"
+    return DataError(f"in X_val or y_val: {error}{advice}")

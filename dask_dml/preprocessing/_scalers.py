@@ -149,7 +149,8 @@ class RobustScaler(_Scaler, sklearn.preprocessing.RobustScaler):
     For such input, quantiles are estimated from a random sample, which contains every row of a
     small table. With up to 32 features, the sample has 65,536 rows and the rank error is below
     0.5 % with 99 % probability. With 512 features or more, it has 4,096 rows and the rank error is
-    below 2 %. If parties hold the rows, quantiles come from counts on a grid; see the guide to federated learning.
+    below 2 %. If parties hold the rows, quantiles come from counts on a grid; see the guide to
+    federated learning.
 
     Examples
     --------

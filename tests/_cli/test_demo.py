@@ -89,5 +89,5 @@ def test_matplotlib_that_is_missing_is_named_first(monkeypatch, tmp_path):
     monkeypatch.setitem(sys.modules, "matplotlib", None)
     done = CliRunner().invoke(main, ["demo", "--directory", str(tmp_path / "out")])
     assert done.exit_code == 1
-    assert done.stderr == "Error: plots need matplotlib: pip install 'dask-dml[plots]'\n"
+    assert done.stderr == "Error: plots need matplotlib: pip install matplotlib\n"
     assert not (tmp_path / "out").exists()

@@ -15,7 +15,7 @@ from dask_dml.errors import ClusterError
 def test_without_the_package_the_error_says_how_to_install_it(monkeypatch):
     monkeypatch.setitem(sys.modules, "dask_gateway", None)
     result = call("doctor", "--scheduler", "gateway://127.0.0.1:9/team.1f", status=1)
-    assert "pip install 'dask-dml[gateway]'" in result.stderr
+    assert "pip install '.[gateway]' in your clone" in result.stderr
 
 
 @pytest.mark.parametrize("address", ["gateway://127.0.0.1:9", "gateway://127.0.0.1/1f"])

@@ -88,7 +88,7 @@ class TestFit:
         expected = HistGradientBoostingClassifier(max_iter=3, max_leaf_nodes=5, early_stopping=True)
         assert model.get_params() == expected.get_params()
         assert (found["stopped"], found["rounds"], found["gap"]) == ("all rounds done", 3, None)
-        assert re.search(r"round 2: objective 0\.\d+, validation 0\.\d+, \d", result.stderr)
+        assert re.search(r"round 0: objective 0\.\d+, validation 0\.\d+, \d", result.stderr)
 
     @pytest.mark.slow
     @pytest.mark.parametrize(

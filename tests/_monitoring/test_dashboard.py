@@ -15,6 +15,7 @@ def describe(run="a", first=0, n_rounds=3, **changed):
     rounds = range(first, first + n_rounds)
     fit = {
         "id": run,
+        "outer_id": None,
         "estimator": "LogisticRegression",
         "started_s": 100.0,
         "ended_s": None,

@@ -154,5 +154,5 @@ def test_the_first_days_alone(table):
 
 
 def test_a_package_that_is_missing_is_named():
-    with pytest.raises(IngestError, match=r"no_such_package.*dask-dml\[examples\]"):
+    with pytest.raises(IngestError, match=r"no_such_package.*pip install no_such_package"):
         package_folder("no_such_package")

@@ -121,7 +121,7 @@ def test_a_model_that_is_not_there_is_an_error_that_says_what_to_do(tmp_path, mo
         with pytest.raises(ModelError, match="Check the name and the network, or download"):
             TextEmbedder(name).fit(TEXTS)
     monkeypatch.setitem(sys.modules, "tokenizers", None)
-    with pytest.raises(ImportError, match=r"pip install 'dask-dml\[embeddings\]'"):
+    with pytest.raises(ImportError, match=r"pip install onnxruntime"):
         TextEmbedder().fit(TEXTS)
 
 

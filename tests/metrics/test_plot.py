@@ -112,5 +112,5 @@ def test_a_figure_is_made_where_none_is_given():
 
 def test_missing_matplotlib_says_what_to_install(monkeypatch):
     monkeypatch.setitem(sys.modules, "matplotlib", None)
-    with pytest.raises(ModuleNotFoundError, match=r"pip install 'dask-dml\[plots\]'"):
+    with pytest.raises(ModuleNotFoundError, match=r"pip install matplotlib"):
         plot_history(HISTORY)

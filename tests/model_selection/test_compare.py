@@ -100,7 +100,7 @@ def test_a_model_that_fails_has_an_empty_row(orders):
         "text": sklearn.linear_model.LogisticRegression(),
         "vectorized": make_pipeline(TableVectorizer(), LogisticRegression()),
     }
-    with pytest.warns(FitFailedWarning, match="text failed.*could not convert string to float"):
+    with pytest.warns(FitFailedWarning, match="'text' failed.*could not convert string to float"):
         found = dml.compare_models(models, X, y, cv=2, pos_label="yes")
     assert found.loc["text"].isna().all()
     assert found.loc["vectorized"].notna().all()

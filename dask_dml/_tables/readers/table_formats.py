@@ -99,7 +99,7 @@ def _open_delta_table(folder: File) -> tuple[ds.FileSystemDataset, list[str]]:
     except ImportError as error:
         raise IngestError(
             f"{folder.url} is a Delta table, which needs the package deltalake: pip install "
-            "'dask-dml[delta]'"
+            "deltalake"
         ) from error
     # deltalake has storage clients and credentials of its own. Given a copy, it needs neither.
     with TemporaryDirectory(prefix="dml-delta-") as copy:

@@ -111,7 +111,7 @@ def test_the_files_of_a_delta_table_are_not_read_without_its_log(lake, part):
 
 def test_a_delta_table_names_the_extra_that_it_needs(lake, monkeypatch):
     monkeypatch.setitem(sys.modules, "deltalake", None)
-    with pytest.raises(IngestError, match=r"orders is a Delta table.*dask-dml\[delta\]"):
+    with pytest.raises(IngestError, match=r"orders is a Delta table.*pip install deltalake"):
         read(lake)
 
 

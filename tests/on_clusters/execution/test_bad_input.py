@@ -152,7 +152,7 @@ def test_workers_without_the_package(client, problem, until, monkeypatch):
         message = str(raised.value)
         assert f"{addresses['bare']}: missing" in message
         assert f"{addresses['old']}: 0.0.1" in message
-        assert f"pip install dask-dml=={dml.__version__}" in message
+        assert "from the same clone or wheel" in message
         assert message.count("tcp://") == 2
 
 

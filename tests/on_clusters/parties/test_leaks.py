@@ -1,4 +1,4 @@
-"""Nothing leaves a party but what the table "What the parties learn" in docs/distributed/federated-learning.md lists.
+"""Nothing leaves a party but what the guide's table "What the parties learn" lists.
 
 Every call on parties' data either refuses, or gives the result that it gives without a cluster.
 """
