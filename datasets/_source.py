@@ -64,7 +64,7 @@ def package_folder(package: str) -> Path:
     if spec is None or not spec.submodule_search_locations:
         raise IngestError(
             f"this dataset is read from the package {package!r}, which is not installed: "
-            f"install it with `pip install 'dask-dml[examples]'`"
+            f"install it with `pip install {package}`"
         )
     return Path(next(iter(spec.submodule_search_locations)))
 
