@@ -7,12 +7,14 @@ import subprocess
 import sys
 import textwrap
 import warnings
+from contextlib import nullcontext
 
 import dask
 import dask.dataframe as dd
 import numpy as np
 import pandas as pd
 import pytest
+from distributed import Client
 from sklearn.pipeline import make_pipeline
 from support.commands import call
 from support.networks import require_torch
@@ -43,8 +45,8 @@ LONG_CALLS = {
     "cross_val_score": (lambda _: cross_val_score(PIPELINE, X, Y, cv=3), 3),
     "compare_models": (lambda _: dml.compare_models({"one": PIPELINE}, X, Y, cv=2), 2),
     "compare": (lambda _: dml.compare(X, X), 2),
-    "profile": (lambda _: dml.profile(X), 0),
-    "write_dataset": (lambda path: dml.write_dataset(path, X, Y), 0),
+    "profile": (lambda _: dml.profile(X), 1),
+    "write_dataset": (lambda path: dml.write_dataset(path, X, Y, chunks=(200, -1)), 3),
     "write_report": (lambda path: dml.write_report(PIPELINE, path, X, Y), 2),
 }
 
@@ -61,6 +63,19 @@ def test_a_long_call_has_one_progress_bar(name, monkeypatch, tmp_path):
     assert len({bar for bar, _ in shown}) == 1
     assert {stage.estimator for stage in stages} == {name}
     assert max(stage.n_total for stage in stages) == total
+
+
+@pytest.mark.parametrize("is_on_cluster", [False, True])
+def test_a_writer_counts_its_blocks_to_the_end(is_on_cluster, monkeypatch, tmp_path):
+    events = []
+    monkeypatch.setattr(dml.ProgressBar, "__call__", lambda _, event: events.append(event))
+    client = Client(processes=False, dashboard_address=":0") if is_on_cluster else nullcontext()
+    with client, dask.config.set({"dml.progress": True}):
+        dml.write_dataset(
+            tmp_path / "rows", dd.from_pandas(X, npartitions=3), Y, chunks=(200, -1)
+        )
+    counts = [event.n_done for event in events if getattr(event, "n_total", 0)]
+    assert (counts[0], counts[-1]) == (0, 3)
 
 
 def test_the_dashboard_keeps_showing_a_search_beside_its_latest_fit():

@@ -24,6 +24,7 @@ from dask_dml._cli.common import (
 from dask_dml._cli.model_text import describe_model
 from dask_dml._partitions.chunking import Layout
 from dask_dml._partitions.values.names import NumberedNames
+from dask_dml._runtime.io import ingest
 from dask_dml._runtime.persistence import load_model
 from dask_dml._storage.zarr.archive import open_model
 from dask_dml._storage.zarr.atomic_write import load_arrays
@@ -31,7 +32,6 @@ from dask_dml._storage.zarr.dataset import Dataset, open_single_dataset
 from dask_dml._storage.zarr.job_folder import locate_model
 from dask_dml._storage.zarr.overwrite import check_output_file
 from dask_dml._storage.zarr.store import read_manifest
-from dask_dml._tables.readers.ingest import ingest
 from dask_dml._tables.readers.listing import shorten_list
 from dask_dml._tables.readers.read_frame import are_table_files, read_frame
 from dask_dml._utils.paths import atomic_path, without_secrets

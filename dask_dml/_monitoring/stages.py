@@ -27,6 +27,7 @@ from dask_dml._faults.worker_plugins import COMPILING, COMPILING_LOGGER
 from dask_dml._monitoring.dashboard_client import shown_on_dashboard
 from dask_dml._monitoring.history import DONE, History
 from dask_dml._monitoring.progress_bar import ProgressBar
+from dask_dml._utils.block_progress import block_observer
 from dask_dml._utils.call_site import without_repeated_warnings
 from dask_dml._utils.config import shows_progress_bars
 from dask_dml._utils.context import set_within
@@ -159,7 +160,7 @@ def with_progress(stage: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
         @functools.wraps(function)
         def call(*args: P.args, **kwargs: P.kwargs) -> T:
-            with Scope(), track_call(function) as current:
+            with Scope(), track_call(function) as current, set_within(block_observer, report_stage):
                 current.begin(stage)
                 return function(*args, **kwargs)
 

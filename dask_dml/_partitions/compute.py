@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import operator
 import uuid
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -15,15 +16,18 @@ import dask
 import dask.threaded
 import numpy as np
 from dask.base import get_scheduler, is_dask_collection, unpack_collections
+from dask.core import flatten
 from dask.delayed import Delayed, delayed
 from dask.highlevelgraph import HighLevelGraph
 from dask.task_spec import List, Task, TaskRef
 from dask.typing import Key
+from distributed import Client
 from numpy.typing import NDArray
 
 from dask_dml._compat.distributed import fetch_workers
-from dask_dml._faults.client import cluster_client
+from dask_dml._faults.client import cluster_client, is_in_task, wait_for_futures
 from dask_dml._faults.scope import get_memory_budgets, using_cluster
+from dask_dml._utils.block_progress import OnProgress
 from dask_dml._utils.packing import as_layered, collect_tasks, pack_graph
 from dask_dml._utils.resources import n_cores
 from dask_dml._utils.worker_memory import MemoryBudget
@@ -37,6 +41,7 @@ _ADDITIONS_PER_TASK = 3
 # A value that pickles to at most this many bytes is copied into every task that needs it. A
 # larger one is sent once, as a task of its own.
 INLINE_BYTES = 2**16
+_PROGRESS_INTERVAL_S = 0.5
 
 
 def sent_once_if_large(function: Callable[..., Any]) -> Any:
@@ -78,7 +83,9 @@ def is_cluster(workers: Sequence[Worker]) -> bool:
     return [worker.name for worker in workers] != [THIS_PROCESS]
 
 
-def compute_tasks(tasks: list[Any], is_local: bool) -> list[Any]:
+def compute_tasks(
+    tasks: list[Any], is_local: bool, on_progress: OnProgress | None = None
+) -> list[Any]:
     """Compute delayed tasks, and make sure that none is left running after an error.
 
     With ``is_local``, the tasks run on threads of this process. Otherwise they run on the current
@@ -86,7 +93,7 @@ def compute_tasks(tasks: list[Any], is_local: bool) -> list[Any]:
     """
     collections, repack = unpack_collections(*tasks)
     keys = [collection.__dask_keys__() for collection in collections]
-    results = _run_graph(collections, keys, is_local) if collections else []
+    results = _run_graph(collections, keys, is_local, on_progress) if collections else []
     values = []
     for collection, result in zip(collections, results, strict=True):
         finalize, arguments = collection.__dask_postcompute__()
@@ -94,16 +101,53 @@ def compute_tasks(tasks: list[Any], is_local: bool) -> list[Any]:
     return list(repack(values))
 
 
-def _run_graph(collections: Sequence[object], keys: list[Any], is_local: bool) -> Any:
+def _run_graph(
+    collections: Sequence[object], keys: list[Any], is_local: bool, on_progress: OnProgress | None
+) -> Any:
     """Run the collections as one graph, since `dask.compute` is quadratic in their number."""
     if not is_local:
         with using_cluster() as client:
             if client is not None:
-                return client.get(as_layered(pack_graph(collections)), keys)
+                graph = as_layered(pack_graph(collections))
+                if on_progress is None or is_in_task():  # Only `get` frees a task's thread.
+                    return client.get(graph, keys)
+                return _gather_with_progress(
+                    client, client.get(graph, keys, sync=False), on_progress
+                )
             if (get := get_scheduler()) is not None:  # The user has configured a scheduler.
                 return get(collect_tasks(collections), keys)
+    callbacks = None if on_progress is None else [_make_callback(keys, on_progress)]
     with ThreadPoolExecutor(n_cores()) as pool:
-        return dask.threaded.get(collect_tasks(collections), keys, pool=pool)
+        return dask.threaded.get(collect_tasks(collections), keys, pool=pool, callbacks=callbacks)
+
+
+def _gather_with_progress(client: Client, nested: list[Any], on_progress: OnProgress) -> Any:
+    futures = list(flatten(nested))
+    try:
+        while True:
+            wait_for_futures(client, futures, _PROGRESS_INTERVAL_S)
+            counts = Counter(future.status for future in futures)
+            on_progress(counts["finished"] / len(futures))
+            if counts["error"] or counts["cancelled"] or not counts["pending"]:
+                return client.gather(nested)
+    finally:
+        for future in futures:
+            future.release()
+
+
+def _make_callback(keys: list[Any], on_progress: OnProgress) -> tuple[object, ...]:
+    """Return a callback of Dask's local scheduler, whose fourth entry runs after each task."""
+    pending = set(flatten(keys))
+    n_keys = len(pending)
+    one_percent = max(n_keys // 100, 1)
+
+    def after_task(key: Key, *_: object) -> None:
+        if key in pending:
+            pending.remove(key)
+            if len(pending) % one_percent == 0:
+                on_progress(1.0 - len(pending) / n_keys)
+
+    return None, None, None, after_task, None
 
 
 def compute(*values: Any) -> tuple[Any, ...]:

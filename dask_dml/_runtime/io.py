@@ -9,4 +9,4 @@ __all__ = ["ingest", "read_frame", "write_dataset"]
 
 read_frame = with_progress("reading the files")(read_frame)
 ingest = with_progress("reading the table")(ingest)
-write_dataset = with_progress("writing the blocks")(write_dataset)
+write_dataset = with_progress("reading the rows")(write_dataset)

@@ -28,6 +28,7 @@ from dask_dml._numerics.matrix.statistics import (
 )
 from dask_dml._partitions.compute import compute_tasks
 from dask_dml._storage.zarr.write_dataset import dense_block
+from dask_dml._utils.block_progress import follow_blocks
 from dask_dml._utils.packing import in_one_layer
 from dask_dml._utils.typing import Array
 
@@ -117,7 +118,11 @@ def summarize(values: da.Array, names: Sequence[str], is_local: bool = False) ->
         for first in range(0, len(pieces), len(row_chunks))
     ]
     sample_quantiles = [delayed(summarize_sample)(sample) for sample in samples]
-    summaries_by_row, quantiles_by_column = compute_tasks([summaries, sample_quantiles], is_local)
+    summaries_by_row, quantiles_by_column = compute_tasks(
+        [summaries, sample_quantiles],
+        is_local,
+        follow_blocks("reading the blocks", len(row_chunks)),
+    )
 
     blocks = tuple(StatisticsTable.concatenate(row_summaries) for row_summaries in summaries_by_row)
     first, *others = (block.statistics for block in blocks)

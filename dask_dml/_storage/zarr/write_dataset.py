@@ -72,6 +72,7 @@ from dask_dml._storage.zarr.store import (
     write_arrays,
     write_chunk,
 )
+from dask_dml._utils.block_progress import follow_blocks
 from dask_dml.errors import DataError, IncompatibleError
 
 # Each dataset stores a random sample of its rows, by default of at most this many bytes. It is kept
@@ -669,7 +670,8 @@ def _write_row_chunks(
             computed = _RowChunk(chunk.number, blocks, columns)
             results += compute_tasks([plan(computed)], is_local=True)
     else:
-        results = compute_tasks([plan(chunk) for chunk in row_chunks], is_local)
+        on_progress = follow_blocks("writing the blocks", len(row_chunks))
+        results = compute_tasks([plan(chunk) for chunk in row_chunks], is_local, on_progress)
     return [_WrittenChunk(*fields) for fields in results]
 
 
