@@ -71,9 +71,7 @@ def test_a_writer_counts_its_blocks_to_the_end(is_on_cluster, monkeypatch, tmp_p
     monkeypatch.setattr(dml.ProgressBar, "__call__", lambda _, event: events.append(event))
     client = Client(processes=False, dashboard_address=":0") if is_on_cluster else nullcontext()
     with client, dask.config.set({"dml.progress": True}):
-        dml.write_dataset(
-            tmp_path / "rows", dd.from_pandas(X, npartitions=3), Y, chunks=(200, -1)
-        )
+        dml.write_dataset(tmp_path / "rows", dd.from_pandas(X, npartitions=3), Y, chunks=(200, -1))
     counts = [event.n_done for event in events if getattr(event, "n_total", 0)]
     assert (counts[0], counts[-1]) == (0, 3)
 

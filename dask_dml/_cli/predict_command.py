@@ -43,7 +43,9 @@ from dask_dml.wrappers import ParallelPostFit
 
 def _parse_out(value: str) -> str:
     if Path(value).suffix.lower() not in WRITERS:
-        raise click.BadParameter(f"{value} must end in {', '.join(WRITERS)}")
+        raise click.BadParameter(
+            f"expected a file, whose name must end in {', '.join(WRITERS)}; found {value!r}"
+        )
     return value
 
 

@@ -210,8 +210,7 @@ def _report_compilation(client: Client | None, call: TrackedCall) -> Iterator[No
         """Turn a message about compilation into a stage, and say whether to log it too."""
         nonlocal is_reported
         stage = StageStarted(call.history.estimator, "compiling, once for this kind of fit")
-        if not call.history.steps_done:  # A count says more.
-            call.emit(stage, internal_only=True)
+        call.emit(stage, internal_only=True)
         should_log = not is_reported
         is_reported = True
         return should_log
