@@ -221,6 +221,11 @@ def uses_only_predictions(scorer: object) -> bool:
     return get_metric(scorer) is not None
 
 
+def skip_scoring(*_: object) -> float:
+    """Stand in for a scorer when only the fitted models are wanted."""
+    return 0.0
+
+
 def adapt_to_lazy_data(scorer: Any) -> Any:
     """Wrap a scorer so that the user's scoring code never receives lazy data.
 
@@ -228,7 +233,7 @@ def adapt_to_lazy_data(scorer: Any) -> Any:
     predictions and metadata in memory, while the estimator still predicts from lazy features. A
     callable ``scorer(estimator, X, y)`` receives X in memory too.
     """
-    if is_passthrough_scorer(scorer):
+    if is_passthrough_scorer(scorer) or scorer is skip_scoring:
         return scorer
     if scorers := get_scorers(scorer):
         adapted = {name: adapt_to_lazy_data(inner) for name, inner in scorers.items()}

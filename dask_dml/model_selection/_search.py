@@ -53,7 +53,7 @@ from dask_dml._utils.param_validation import (
     wrong_argument,
 )
 from dask_dml.errors import IncompatibleError
-from dask_dml.metrics._scorer import adapt_to_lazy_data, check_party_scoring
+from dask_dml.metrics._scorer import adapt_to_lazy_data, check_party_scoring, skip_scoring
 from dask_dml.model_selection._cache import cache_data
 from dask_dml.model_selection._candidate_fits import as_indices
 from dask_dml.model_selection._joblib_backend import SharedPasses
@@ -651,13 +651,9 @@ def _fit_folds(estimator: BaseEstimator, X: Any, y: Any, options: dict[str, Any]
             estimator,
             X,
             y,
-            scoring=_skip_scoring,
+            scoring=skip_scoring,
             return_estimator=True,
             return_indices=True,
             error_score="raise",
             **options,
         )
-
-
-def _skip_scoring(*_: object) -> float:
-    return 0.0
