@@ -50,15 +50,20 @@ def test_a_stopped_fit_closes_its_transport(fit_until_stopped, transport):
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("plan", ["async", "peer-to-peer"])
 def test_a_callback_follows_a_fit_that_has_lost_all_workers(client, fit_until_stopped, plan):
-    pids = client.run(os.getpid).values()
+    pids = client.run(os.getpid)
 
     def stop_after_restart(event):
         if not isinstance(event, RoundEnded):
             return
         if event.round == 200:
-            for pid in pids:
+            for pid in pids.values():
                 os.kill(pid, signal.SIGKILL)
-        if event.round > 200 > event.n_iter:
+        if plan == "async":  # The server continues from a snapshot, while peers start again.
+            assert event.round <= 200 or event.n_iter > 100
+            has_resumed = event.round > 400 and pids.keys().isdisjoint(event.result.busy_s)
+        else:
+            has_resumed = event.round > 200 > event.n_iter
+        if has_resumed:
             raise InterruptedError("enough")
         assert event.round < 1_000, "the repeated sweeps were not reported"
 
