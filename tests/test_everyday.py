@@ -14,7 +14,9 @@ import dask.dataframe as dd
 import numpy as np
 import pandas as pd
 import pytest
+from dask.diagnostics import Profiler
 from distributed import Client
+from joblib.externals.loky import get_reusable_executor
 from sklearn.pipeline import make_pipeline
 from support.commands import call
 from support.networks import require_torch
@@ -22,13 +24,19 @@ from support.networks import require_torch
 import dask_dml as dml
 from dask_dml._monitoring.dashboard import Board
 from dask_dml._monitoring.history import History
+from dask_dml._partitions.compute import compute_tasks
 from dask_dml.callbacks import StageStarted
 from dask_dml.ensemble import HistGradientBoostingClassifier
 from dask_dml.errors import DataError, DataWarning
 from dask_dml.inspection._evaluation_pass import FittedSteps, run_test_pass
 from dask_dml.inspection._importance import compute_feature_importance
 from dask_dml.linear_model import LogisticRegression
-from dask_dml.model_selection import GridSearchCV, cross_val_score, train_test_split
+from dask_dml.model_selection import (
+    GridSearchCV,
+    cross_val_predict,
+    cross_val_score,
+    train_test_split,
+)
 from dask_dml.neural_network import TorchClassifier
 from dask_dml.preprocessing import StandardScaler, TableVectorizer
 
@@ -43,12 +51,19 @@ LONG_CALLS = {
         6,
     ),
     "cross_val_score": (lambda _: cross_val_score(PIPELINE, X, Y, cv=3), 3),
+    "cross_val_predict": (lambda _: cross_val_predict(PIPELINE, X, Y, cv=3), 3),
+    "split": (lambda path: split_a_file(path.parent), 2),
     "compare_models": (lambda _: dml.compare_models({"one": PIPELINE}, X, Y, cv=2), 2),
     "compare": (lambda _: dml.compare(X, X), 2),
     "profile": (lambda _: dml.profile(X), 1),
     "write_dataset": (lambda path: dml.write_dataset(path, X, Y, chunks=(200, -1)), 3),
     "write_report": (lambda path: dml.write_report(PIPELINE, path, X, Y), 2),
 }
+
+
+def split_a_file(folder):
+    X.to_csv(folder / "table.csv", index=False)
+    call("split", folder / "table.csv", "--train", folder / "train", "--test", folder / "test")
 
 
 @pytest.mark.parametrize("name", LONG_CALLS)
@@ -87,10 +102,30 @@ def test_the_dashboard_keeps_showing_a_search_beside_its_latest_fit():
     assert (search["id"], search["inner"]["id"]) == ("search", "29")
 
 
-def test_the_folds_do_not_repeat_a_warning():
-    with warnings.catch_warnings(record=True, action="always") as caught:
-        cross_val_score(LogisticRegression(solver="lbfgs", max_iter=1), X, Y, cv=3)
-    assert len(caught) == 1
+@pytest.mark.parametrize("n_jobs", [None, pytest.param(2, marks=pytest.mark.slow)])
+def test_the_folds_do_not_repeat_a_warning(n_jobs):
+    model = LogisticRegression(solver="lbfgs", max_iter=1)
+    try:
+        for function in (cross_val_score, cross_val_predict):
+            with warnings.catch_warnings(record=True, action="always") as caught:
+                function(model, X, Y, cv=3, n_jobs=n_jobs)
+            assert len(caught) == 1
+    finally:
+        if n_jobs:
+            get_reusable_executor(reuse=True).shutdown()
+
+
+def test_dasks_diagnostics_see_the_tasks_of_a_call_with_a_bar():
+    with Profiler() as profiler:
+        compute_tasks([dask.delayed(abs)(-1)], is_local=True, on_progress=lambda _: None)
+    assert len(profiler.results) == 1
+
+
+def test_a_command_advises_its_own_option_for_an_unused_column(tmp_path):
+    X.assign(y=Y, constant=1).to_csv(tmp_path / "table.csv", index=False)
+    with warnings.catch_warnings(action="always"):
+        result = call("fit", tmp_path / "table.csv", "--target=y", "--model", tmp_path / "m")
+    assert "--encode COLUMN=KIND" in result.stderr
 
 
 def test_a_piped_fit_prints_few_lines_and_a_quiet_one_none(tmp_path):

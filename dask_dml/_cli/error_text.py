@@ -39,6 +39,7 @@ def format_for_command(message: object, command: click.Command | None) -> str:
     """
     text = " ".join(str(message).split()) or type(message).__name__
     text = text.replace("output=...", "--model")  # `fit --detach` gives that option to `submit`.
+    text = text.replace("`encodings`", "--encode COLUMN=KIND")
     options = [] if command is None else command.params
     for option in options:
         if isinstance(option, click.Option):

@@ -23,7 +23,7 @@ from dask_dml._cli.common import (
 )
 from dask_dml._cli.inputs import open_inputs
 from dask_dml._inputs.rows import open_rows
-from dask_dml._monitoring.stages import with_progress
+from dask_dml._monitoring.stages import report_stage, with_progress
 from dask_dml._partitions.indexing import DatasetRows
 from dask_dml._runtime.io import write_dataset
 from dask_dml._runtime.persistence import load_model
@@ -86,6 +86,22 @@ def split_command(
         )
     _check_sources_survive(sources, train=train, test=test)
     use_cluster()
+    counts = split(
+        sources, train, test, as_text=as_text, overwrite=overwrite, random_state=seed, **rules
+    )
+    print_result({"train": train, "test": test, **counts})
+
+
+@with_progress("reading the rows")
+def split(
+    sources: Sequence[str],
+    train: str,
+    test: str,
+    as_text: Sequence[str],
+    overwrite: bool,
+    **rules: Any,
+) -> dict[str, int]:
+    """Write both sets, and return their numbers of rows. ``rules`` go to `train_test_split`."""
     source: Any = sources[0]
     if are_table_files(list(sources)):
         file_format, files = list_files(sources, given=None)
@@ -96,21 +112,22 @@ def split_command(
         raise click.UsageError(f"--as-text is for files, but {source} is a dataset: leave it out")
     elif len(sources) > 1:
         raise click.UsageError(f"expected one dataset, got {len(sources)}: split each by itself")
-    parts = train_test_split(source, random_state=seed, **rules)
+    parts = train_test_split(source, **rules)
     # Both are checked first, so that a refusal does not leave the halves of two different splits.
     for location, rows in zip((train, test), parts, strict=True):
         if isinstance(rows, DatasetRows):
             check_free(resolve_location(location), overwrite, "dataset")
         else:
             check_frame_free(location, overwrite)
-    counts = {}
+    counts: dict[str, int] = {}
     for name, location, rows in zip(("train", "test"), (train, test), parts, strict=True):
+        report_stage(f"writing the {name} set", len(counts), len(parts))
         if isinstance(rows, DatasetRows):
             counts[f"{name}_rows"] = _write_rows(location, rows, overwrite)
         else:
-            with_progress(f"writing the {name} set")(write_frame)(rows, location, overwrite)
+            write_frame(rows, location, overwrite)
             counts[f"{name}_rows"] = len(read_frame(location))
-    print_result({"train": train, "test": test, **counts})
+    return counts
 
 
 def _check_sources_survive(sources: Sequence[str], train: str, test: str) -> None:

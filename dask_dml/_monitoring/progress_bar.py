@@ -52,6 +52,7 @@ class ProgressBar:
         # The (fraction done, time) after the first round, which is the baseline for the speed.
         self._baseline: tuple[float, float] | None = None
         self._is_in_rounds = False
+        self._steps_done = ""  # such as "2 of 6", if the stage counts its steps
 
     def __call__(self, event: Event) -> None:
         if isinstance(event, StageStarted | FitStarted) and self._bar is None:
@@ -102,8 +103,8 @@ class ProgressBar:
         else:
             bar.bar_format = _ROUNDS_FORMAT if event.n_total else _STAGE_FORMAT
             bar.n = 100.0 * event.n_done / max(event.n_total, 1)
-            steps = f"{event.n_done:,} of {event.n_total:,}" if event.n_total else ""
-            bar.set_postfix_str(steps, refresh=False)
+            self._steps_done = f"{event.n_done:,} of {event.n_total:,}" if event.n_total else ""
+            bar.set_postfix_str(self._steps_done, refresh=False)
             bar.set_description_str(f"{event.estimator}, {event.what}", refresh=False)
         _redraw(bar)
 
@@ -121,6 +122,14 @@ class ProgressBar:
             text += f", {qualifier} {left_s:,.0f} s left"
         bar.set_postfix_str(text, refresh=False)
         bar.update(100.0 * fraction - bar.n)
+
+    def _show_inner_round(self, event: Event) -> None:
+        """Show that a fit within a search advances, since one such fit may cover all its steps."""
+        bar = self._bar
+        is_counting_steps = self._steps_done and not self._is_in_rounds
+        if bar is not None and is_counting_steps and isinstance(event, RoundEnded):
+            bar.set_postfix_str(f"{self._steps_done}, round {event.round + 1}", refresh=False)
+            bar.update(0)
 
     def _estimate_left_s(self, fraction: float) -> float:
         """Extrapolate the remaining time once ``fraction`` is done, or return 0 if we cannot."""

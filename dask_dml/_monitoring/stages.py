@@ -46,6 +46,7 @@ class TrackedCall:
     owner: object
     history: History
     callbacks: Sequence[Callback]  # `history`, any progress bars and the user's callbacks
+    bar: ProgressBar | None  # that of the outermost call, if this process shows it
     size: tuple[int, int, int] = (0, 0, 0)  # number of rows, columns and blocks, once known
 
     def emit(self, event: Event, *, internal_only: bool = False) -> None:
@@ -93,7 +94,7 @@ def track_call(
     """Report the progress of a call, such as ``fit``, on the estimator or function ``owner``.
 
     A nested call on the same ``owner`` is reported as part of the outer call. Any other
-    nested call has a history of its own, but no progress bar.
+    nested call has a history of its own, and shows its rounds on the outer call's bar.
     ``client`` has the same meaning as in `Runtime`.
     """
     outer = _get_running_call()
@@ -143,15 +144,19 @@ def _start_call(
 ) -> TrackedCall:
     name = getattr(owner, "__name__", type(owner).__name__)
     history = History(estimator=name, run_id=new_run_id())
-    if outer is not None:
+    if outer is None:
+        bars = _default_bars(history.run_id)
+        bar = next((each for each in bars if isinstance(each, ProgressBar)), None)
+    else:
         history.outer_id = outer.history.outer_id or outer.history.run_id
-    bars = _default_bars(history.run_id) if outer is None else []
+        bar = outer.bar
+        bars = [] if bar is None else [bar._show_inner_round]
     callbacks: list[Callback] = [history, *bars, *user_callbacks]
     driver = current_driver()
     if driver is not None:
         history.driver = "worker"
         callbacks.append(driver.record_progress)
-    return TrackedCall(owner, history, callbacks)
+    return TrackedCall(owner, history, callbacks, bar)
 
 
 def with_progress(stage: str) -> Callable[[Callable[P, T]], Callable[P, T]]:

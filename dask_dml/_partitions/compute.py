@@ -16,6 +16,7 @@ import dask
 import dask.threaded
 import numpy as np
 from dask.base import get_scheduler, is_dask_collection, unpack_collections
+from dask.callbacks import local_callbacks
 from dask.core import flatten
 from dask.delayed import Delayed, delayed
 from dask.highlevelgraph import HighLevelGraph
@@ -116,8 +117,10 @@ def _run_graph(
                 )
             if (get := get_scheduler()) is not None:  # The user has configured a scheduler.
                 return get(collect_tasks(collections), keys)
-    callbacks = None if on_progress is None else [_make_callback(keys, on_progress)]
-    with ThreadPoolExecutor(n_cores()) as pool:
+    with local_callbacks() as user_callbacks, ThreadPoolExecutor(n_cores()) as pool:
+        callbacks = list(user_callbacks)
+        if on_progress is not None:
+            callbacks.append(_make_callback(keys, on_progress))
         return dask.threaded.get(collect_tasks(collections), keys, pool=pool, callbacks=callbacks)
 
 

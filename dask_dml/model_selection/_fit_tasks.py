@@ -1,4 +1,4 @@
-"""Runs the fits of other libraries' estimators as Dask tasks."""
+"""Runs the fits of a search as Dask tasks or with joblib, and brings back their warnings."""
 
 from __future__ import annotations
 
@@ -7,12 +7,15 @@ import pickle
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError
 from contextlib import ExitStack
-from dataclasses import replace
-from typing import Any
+from contextvars import copy_context
+from dataclasses import dataclass, replace
+from typing import Any, Generic, TypeVar
 
 import dask
 from distributed import Client, Future, KilledWorker, as_completed
+from joblib import effective_n_jobs
 from sklearn import config_context, get_config
+from sklearn.utils.parallel import Parallel, delayed
 
 from dask_dml._compat.stdlib import redirect_warnings
 from dask_dml._engine.job_context import current_driver
@@ -27,9 +30,46 @@ from dask_dml.model_selection._candidate_fits import (
 )
 
 logger = logging.getLogger(__name__)
+T = TypeVar("T")
 
 # These options of `fit_and_score` grow with the number of samples, and many fits share them.
 _LARGE_OPTIONS = ("train", "test", "fit_params", "score_params")
+
+
+@dataclass(frozen=True)
+class _Outcome(Generic[T]):
+    """The result and the warnings of a call in another process."""
+
+    result: T
+    warnings: Sequence[tuple[str, type[Warning]]]
+
+    def deliver(self) -> T:
+        """Issue the warnings in this process, and return the result."""
+        for message, category in self.warnings:
+            warn_at_call_site(message, category)
+        return self.result
+
+
+def _catch_warnings(call: Callable[[], T]) -> _Outcome[T]:
+    caught: list[tuple[str, type[Warning]]] = []
+    with redirect_warnings(lambda message, category: caught.append((message, category))):
+        return _Outcome(call(), caught)
+
+
+def run_with_joblib(
+    calls: Sequence[Callable[[], T]], n_jobs: int | None, is_lazy: bool
+) -> Iterator[T]:
+    """Yield the results of calls, in order. ``is_lazy`` says whether any has lazy data."""
+    # Lazy data requires threads: other processes have no Dask client, and each would receive a
+    # copy of the cached data. A driver on a worker is not allowed to start processes.
+    if is_lazy or current_driver() or effective_n_jobs(n_jobs) == 1:
+        # The context holds the current client, and joblib's threads do not inherit it.
+        tasks = [delayed(copy_context().run)(call) for call in calls]
+        yield from Parallel(n_jobs, return_as="generator", require="sharedmem")(tasks)
+    else:
+        tasks = [delayed(_catch_warnings)(call) for call in calls]
+        for outcome in Parallel(n_jobs, return_as="generator")(tasks):
+            yield outcome.deliver()
 
 
 def run_as_tasks(fits: Sequence[CandidateFit]) -> Iterator[tuple[int, dict[str, Any]]]:
@@ -53,16 +93,14 @@ def run_as_tasks(fits: Sequence[CandidateFit]) -> Iterator[tuple[int, dict[str, 
             index = index_by_future[future]
             try:
                 # If the result has been lost meanwhile, this waits until Dask has it again.
-                result, caught_warnings = future.result()
+                outcome = future.result()
             except (KilledWorker, CancelledError, ClusterError):
                 raise  # A fit that has killed workers might kill this process too.
             except Exception as error:  # noqa: BLE001 - the caller repeats the fit
                 logger.info("%s failed on a worker, and runs here: %r", fits[index].name, error)
                 continue
             future.release()  # Dask would otherwise repeat the fit if its worker were lost.
-            for message, category in caught_warnings:
-                warn_at_call_site(message, category)
-            yield index, result
+            yield index, outcome.deliver()
 
 
 def _submit_fits(
@@ -97,8 +135,7 @@ def _submit_fits(
     return index_by_future
 
 
-def _run_in_task(fit: CandidateFit, config: Mapping[str, Any]) -> tuple[dict[str, Any], list[Any]]:
-    """Run a fit with the caller's scikit-learn configuration; return its result and warnings."""
-    caught: list[Any] = []
-    with config_context(**config), redirect_warnings(lambda *warning: caught.append(warning)):
-        return fit.run(), caught
+def _run_in_task(fit: CandidateFit, config: Mapping[str, Any]) -> _Outcome[dict[str, Any]]:
+    """Run a fit with the caller's scikit-learn configuration."""
+    with config_context(**config):
+        return _catch_warnings(fit.run)

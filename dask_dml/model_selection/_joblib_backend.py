@@ -16,12 +16,11 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
-from contextvars import copy_context
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from joblib import ParallelBackendBase, parallel_config, register_parallel_backend
-from sklearn.utils.parallel import Parallel, delayed
 
 from dask_dml._compat.joblib import active_backend
 from dask_dml._compat.sklearn import (
@@ -34,7 +33,7 @@ from dask_dml.model_selection._candidate_fits import (
     CandidateFit,
     get_split_key,
 )
-from dask_dml.model_selection._fit_tasks import run_as_tasks
+from dask_dml.model_selection._fit_tasks import run_as_tasks, run_with_joblib
 from dask_dml.model_selection._result_store import ResultStore
 from dask_dml.model_selection._shared_work import fit_together, on_one_matrix, transform_once
 
@@ -208,16 +207,9 @@ class SharedPasses(ParallelBackendBase):
         if may_use_tasks:
             self._run_on_cluster(fits)
         pending = [batch for batch in fits if batch.results is None]
-        # Lazy data requires threads: other processes have no Dask client, and each would receive a
-        # copy of the cached data. A driver on a worker is not allowed to start processes.
-        if current_driver() or any(fits[batch].is_lazy for batch in pending):
-            # The context holds the current client, and joblib's threads do not inherit it.
-            calls = [delayed(copy_context().run)(fits[batch].run) for batch in pending]
-            parallel = Parallel(self._n_jobs, return_as="generator", require="sharedmem")
-        else:
-            calls = [delayed(fits[batch].run)() for batch in pending]
-            parallel = Parallel(self._n_jobs, return_as="generator")
-        self._finish(pending, parallel(calls))
+        calls = [fits[batch].run for batch in pending]
+        is_lazy = any(fits[batch].is_lazy for batch in pending)
+        self._finish(pending, run_with_joblib(calls, self._n_jobs, is_lazy))
 
     def _run_on_cluster(self, fits: Mapping[_Batch, CandidateFit]) -> None:
         """Run those of the unfinished fits that can be tasks."""
@@ -230,7 +222,7 @@ class SharedPasses(ParallelBackendBase):
         for number, result in run_as_tasks([seeded[batch] for batch in pending]):
             self._finish([pending[number]], [result])
 
-    def _finish(self, batches: Sequence[_Batch], results: Iterable[dict[str, Any]]) -> None:
+    def _finish(self, batches: Sequence[_Batch], results: Iterable[Any]) -> None:
         """Give each batch its result, and store it for resuming unless the fit has failed."""
         for batch, result in zip(batches, results, strict=True):
             if (driver := current_driver()) is not None:
@@ -246,6 +238,20 @@ class SharedPasses(ParallelBackendBase):
 
 
 register_parallel_backend("dask_dml", SharedPasses)
+
+
+class CountedFolds(SharedPasses):
+    """Runs and counts the folds of `cross_val_predict` on data in memory. They share no work."""
+
+    def _run(self, batches: list[_Batch]) -> None:
+        calls = []
+        for batch in batches:
+            ((function, arguments, options),) = batch.calls.items
+            calls.append(partial(function, *arguments, **options))
+        self._n_fits += len(calls)
+        self._count_finished(0)
+        with parallel_config(backend=self._fallback_backend):
+            self._finish(batches, run_with_joblib(calls, self._n_jobs, is_lazy=False))
 
 
 def _group_fits(

@@ -56,7 +56,7 @@ from dask_dml.errors import IncompatibleError
 from dask_dml.metrics._scorer import adapt_to_lazy_data, check_party_scoring, skip_scoring
 from dask_dml.model_selection._cache import cache_data
 from dask_dml.model_selection._candidate_fits import as_indices
-from dask_dml.model_selection._joblib_backend import SharedPasses
+from dask_dml.model_selection._joblib_backend import CountedFolds, SharedPasses
 from dask_dml.model_selection._party_splits import PartyColumn, resolve_cv
 from dask_dml.model_selection._result_store import ResultStore, open_records
 from dask_dml.wrappers import ParallelPostFit
@@ -589,11 +589,11 @@ def cross_val_predict(
     [2.0, 4.0, 6.0, 8.0, 10.0, 12.0]
     """
     with track_fits(cross_val_predict), _open_arguments(estimator, X, y, options) as arguments:
-        report_stage("fitting the folds")
         if open_rows(arguments["X"]).is_lazy:
             return _predict_lazy_folds(method=method, **arguments)
         try:
-            return sklearn.model_selection.cross_val_predict(method=method, **arguments)
+            with parallel_config(backend=CountedFolds()):
+                return sklearn.model_selection.cross_val_predict(method=method, **arguments)
         except ValueError as error:
             if "only works for partitions" in str(error):
                 raise ValueError(_NO_PARTITION) from None

@@ -740,8 +740,8 @@ def _warn_about_unused_data(choices: Sequence[EncoderChoice]) -> None:
     warn_of_columns(
         dropped | partly_read,
         "TableVectorizer does not use all of the table. If that is as you intend, drop these "
-        "columns to silence this warning; otherwise, correct them or set their `encodings`. "
-        "`describe` shows how each column was encoded.",
+        "columns to silence this warning; otherwise, correct them or set their kinds with "
+        "`encodings`.",
     )
 
 

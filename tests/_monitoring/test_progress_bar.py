@@ -21,6 +21,7 @@ from dask_dml._monitoring.progress_bar import ProgressBar
 from dask_dml.ensemble import HistGradientBoostingClassifier
 from dask_dml.errors import DataError
 from dask_dml.linear_model import LogisticRegression, SGDClassifier
+from dask_dml.model_selection import GridSearchCV
 from dask_dml.preprocessing import TableVectorizer
 
 
@@ -50,6 +51,13 @@ def test_a_bar_goes_towards_the_wanted_gap(shown, rows):
     assert shares[-1] == 100
     assert "newton, 2,000 rows" in text
     assert re.search(r"converged, at most \de-\d\d above the optimum", text)
+
+
+def test_a_search_that_fits_its_candidates_together_shows_their_rounds(shown, rows):
+    GridSearchCV(LogisticRegression(), {"C": [0.1, 1.0]}, cv=3).fit(*rows)
+    text = shown()
+    assert "0 of 6, round 2" in text
+    assert text.count("\n") == 1
 
 
 def test_a_bar_copes_with_a_tolerance_of_one(shown, rows):
