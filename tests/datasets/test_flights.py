@@ -8,6 +8,7 @@ import dask.dataframe as dd
 import numpy as np
 import pandas as pd
 import pytest
+from distributed import Client
 
 import dask_dml as dml
 from dask_dml.datasets import flights
@@ -156,3 +157,11 @@ def test_the_first_days_alone(table):
 def test_a_package_that_is_missing_is_named():
     with pytest.raises(IngestError, match=r"no_such_package.*pip install no_such_package"):
         package_folder("no_such_package")
+
+
+@pytest.mark.slow
+def test_the_files_are_written_without_sending_the_rows_to_a_cluster(tmp_path):
+    with Client(processes=False, dashboard_address=":0") as client:
+        train, _, report = flights.write(tmp_path, days=5)
+        assert not client.cluster.scheduler.transition_log
+    assert len(pd.read_parquet(train)) == report.rows_train
