@@ -16,7 +16,10 @@ import pandas as pd
 import pytest
 from dask.diagnostics import Profiler
 from distributed import Client
+from joblib import parallel_config
 from joblib.externals.loky import get_reusable_executor
+from sklearn.exceptions import InconsistentVersionWarning
+from sklearn.naive_bayes import GaussianNB
 from sklearn.pipeline import make_pipeline
 from support.commands import call
 from support.networks import require_torch
@@ -37,6 +40,7 @@ from dask_dml.model_selection import (
     cross_val_score,
     train_test_split,
 )
+from dask_dml.model_selection._fit_tasks import _catch_warnings
 from dask_dml.neural_network import TorchClassifier
 from dask_dml.preprocessing import StandardScaler, TableVectorizer
 
@@ -113,6 +117,29 @@ def test_the_folds_do_not_repeat_a_warning(n_jobs):
     finally:
         if n_jobs:
             get_reusable_executor(reuse=True).shutdown()
+
+
+@pytest.mark.parametrize("function", [cross_val_score, cross_val_predict])
+@pytest.mark.parametrize(
+    "config", [{"prefer": "processes"}, {"backend": "dask_dml"}, {"backend": "multiprocessing"}]
+)
+def test_the_folds_run_under_any_configuration_of_joblib(function, config):
+    with parallel_config(**config):
+        found = function(GaussianNB(), X, Y)
+    np.testing.assert_array_equal(found, function(GaussianNB(), X, Y))
+
+
+def test_an_error_from_another_process_tells_of_the_warnings_before_it():
+    def warn_and_fail():
+        versions = {"current_sklearn_version": "2", "original_sklearn_version": "1"}
+        warnings.warn(InconsistentVersionWarning(estimator_name="Old", **versions), stacklevel=1)
+        raise KeyError("coef_")
+
+    with (
+        warnings.catch_warnings(action="always"),
+        pytest.raises(KeyError, match=r"UserWarning.*Old"),
+    ):
+        _catch_warnings(warn_and_fail)
 
 
 def test_dasks_diagnostics_see_the_tasks_of_a_call_with_a_bar():

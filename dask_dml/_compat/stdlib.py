@@ -33,8 +33,12 @@ class _Dispatcher:
     ) -> None:
         if (receive := _receiver.get()) is None:
             self.show(message, category, *args, **kwargs)
-        else:
-            receive(str(message), category)
+            return
+        try:
+            category(str(message))  # The receiver will issue the warning in this way.
+        except TypeError:
+            category = UserWarning
+        receive(str(message), category)
 
 
 def redirect_warnings(receive: Receiver) -> AbstractContextManager[None]:

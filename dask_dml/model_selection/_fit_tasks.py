@@ -17,6 +17,7 @@ from joblib import effective_n_jobs
 from sklearn import config_context, get_config
 from sklearn.utils.parallel import Parallel, delayed
 
+from dask_dml._compat.joblib import active_backend
 from dask_dml._compat.stdlib import redirect_warnings
 from dask_dml._engine.job_context import current_driver
 from dask_dml._faults.scope import using_cluster
@@ -52,23 +53,31 @@ class _Outcome(Generic[T]):
 
 def _catch_warnings(call: Callable[[], T]) -> _Outcome[T]:
     caught: list[tuple[str, type[Warning]]] = []
-    with redirect_warnings(lambda message, category: caught.append((message, category))):
-        return _Outcome(call(), caught)
+    try:
+        with redirect_warnings(lambda message, category: caught.append((message, category))):
+            return _Outcome(call(), caught)
+    except Exception as error:
+        for message, category in caught:
+            error.add_note(f"Before this error: {category.__name__}: {message}")
+        raise
 
 
 def run_with_joblib(
     calls: Sequence[Callable[[], T]], n_jobs: int | None, is_lazy: bool
 ) -> Iterator[T]:
     """Yield the results of calls, in order. ``is_lazy`` says whether any has lazy data."""
+    return_as = "generator" if active_backend().supports_return_generator else "list"
     # Lazy data requires threads: other processes have no Dask client, and each would receive a
     # copy of the cached data. A driver on a worker is not allowed to start processes.
     if is_lazy or current_driver() or effective_n_jobs(n_jobs) == 1:
         # The context holds the current client, and joblib's threads do not inherit it.
         tasks = [delayed(copy_context().run)(call) for call in calls]
-        yield from Parallel(n_jobs, return_as="generator", require="sharedmem")(tasks)
+        yield from Parallel(n_jobs, return_as=return_as, prefer="threads", require="sharedmem")(
+            tasks
+        )
     else:
         tasks = [delayed(_catch_warnings)(call) for call in calls]
-        for outcome in Parallel(n_jobs, return_as="generator")(tasks):
+        for outcome in Parallel(n_jobs, return_as=return_as)(tasks):
             yield outcome.deliver()
 
 

@@ -80,7 +80,10 @@ class SharedPasses(ParallelBackendBase):
         super().__init__(**options)
         self._store = store
         self._keys: dict[_Batch, str] = {}  # of the results in the store
-        self._fallback_backend = active_backend()
+        outer = active_backend()
+        self._fallback_backend: ParallelBackendBase = (
+            outer._fallback_backend if isinstance(outer, SharedPasses) else outer
+        )
         self._waiting: list[_Batch] = []
         # The results that an interrupted search has saved. These fits still take part in joint
         # fits, since leaving them out would change the last digits of the others' results.
