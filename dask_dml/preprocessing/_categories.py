@@ -39,6 +39,7 @@ from dask_dml._partitions.values.distinct_values import (
 from dask_dml._partitions.values.dtypes import as_pandas
 from dask_dml._runtime.persistence import SavedWhole
 from dask_dml._runtime.set_output import in_container
+from dask_dml._tables.encoding.category_codes import warn_of_temporal_categories
 from dask_dml.errors import DataError
 
 
@@ -163,6 +164,7 @@ class Categorizer(_FrameTransformer, TransformerMixin):
                 X = X.categorize(columns=columns, index=False)
         else:
             X = X.astype("category")
+        warn_of_temporal_categories(X._meta if is_dask_frame(X) else X)
         # Dask names the categories after their column and changes their string dtype, so the
         # dtypes are rebuilt from plain lists.
         return {
@@ -227,6 +229,7 @@ class DummyEncoder(_FrameTransformer, TransformerMixin):
                     f"{dtype}: put Categorizer() before DummyEncoder(), or name the other "
                     "columns in DummyEncoder(columns=...)"
                 )
+        warn_of_temporal_categories(meta[list(columns)])
         self.columns_ = pd.Index(list(X.columns))
         self.transformed_columns_ = pd.Index(list(self._convert(meta).columns))
         self._names_out = self.transformed_columns_

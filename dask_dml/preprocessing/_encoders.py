@@ -22,6 +22,7 @@ from dask_dml._partitions.dask_frames import compose_converters
 from dask_dml._partitions.values.category_keys import ABSENT
 from dask_dml._partitions.values.dtypes import INEXACT_INTEGER, as_pandas, category_name
 from dask_dml._partitions.values.parse_warnings import warn_of_columns
+from dask_dml._tables.encoding.category_codes import warn_of_temporal_categories
 from dask_dml._tables.encoding.encoders import NamedBlock
 from dask_dml._tables.encoding.summaries import MAX_COUNTED_CATEGORIES
 from dask_dml._tables.encoding.surrogate import SurrogateSample
@@ -60,7 +61,10 @@ class BaseEncoder(LazyTransformer):
         If X is a `SurrogateSample`, a small stand-in for the data, its rows do not reflect how
         often each category occurs. Infrequent categories are then found from its stored counts.
         """
-        fit_results = super()._fit(plain_text(as_pandas(X)), **options)
+        X = as_pandas(X)
+        if is_frame(X):  # Lazy data is checked earlier, in `_summarizer`.
+            self._check_types(X)
+        fit_results = super()._fit(plain_text(X), **options)
         if isinstance(X, SurrogateSample) and self._infrequent_enabled:
             counts = [
                 X.totals(j).reindex(categories, fill_value=0).to_numpy()
@@ -69,6 +73,9 @@ class BaseEncoder(LazyTransformer):
             missing = fit_results.get("missing_indices", {})
             self._fit_infrequent_category_mapping(X.n_rows, counts, missing)
         return fit_results
+
+    def _check_types(self, source: pd.DataFrame) -> None:
+        warn_of_temporal_categories(source)
 
     def _warn_of_changed_types(self, table: Any) -> None:
         """Also warn of long ids that were floats in training, as decimals were in version 0.1.0."""
@@ -290,12 +297,8 @@ class OrdinalEncoder(BaseEncoder, sklearn.preprocessing.OrdinalEncoder):
     [1.0, 0.0, 1.0]
     """
 
-    def _fit(self, X: Any, **options: Any) -> Any:
-        if is_frame(X):  # lazy data is checked earlier, in `_summarizer`
-            self._check_types(X)
-        return super()._fit(X, **options)
-
     def _check_types(self, source: pd.DataFrame) -> None:
+        super()._check_types(source)
         numbers = [name for name, dtype in source.dtypes.items() if dtype.kind in "iuf"]
         if numbers and any(isinstance(dtype, pd.CategoricalDtype) for dtype in source.dtypes):
             warn_at_call_site(

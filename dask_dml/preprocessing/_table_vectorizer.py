@@ -140,7 +140,8 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
 
         - "number", "date", "text" (hashed words), "vector" or "drop".
         - "category" is "one-hot" or ``high_cardinality``, depending on the number of categories.
-        - "one-hot", "target" or "frequency". Trees get "one-hot" as one categorical column.
+        - "one-hot", "target" or "frequency". Trees get "one-hot" as one categorical column. Like
+          "category", these refuse dates and durations, which each file format spells differently.
         - "calendar" is a date with all its parts, including each day of the month.
         - "trend" is a date along which a linear model extrapolates a steady trend: for as long
           again as the training period, or for a quarter of it if that is shorter than a year.
@@ -573,9 +574,6 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         _check_columns("encodings", self._encodings, dtypes)
         if self._fold_by not in ("auto", None):
             _check_columns("fold_by", [str(self.fold_by)], dtypes)
-        for name in self._list_columns(*CATEGORY_KINDS):
-            if isinstance(dtypes[name], pd.PeriodDtype):
-                raise DataError(f"column {name!r} has periods: for categories, use astype(str)")
         return SummaryOptions(
             counted=[
                 name for name in self._list_columns(*CATEGORY_KINDS) if not _is_text(dtypes[name])

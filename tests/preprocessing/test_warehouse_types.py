@@ -131,7 +131,8 @@ def test_an_encoder_warns_of_dates_that_it_knows_as_text(tmp_path):
     encoder = OneHotEncoder(handle_unknown="ignore", sparse_output=False).fit(days.astype(str))
     with pytest.warns(DataWarning, match="'day'.*training had text"):
         encoder.transform(tmp_path)
-    assert_array_equal(np.asarray(encoder.fit_transform(tmp_path)), np.eye(2))
+    with pytest.warns(DataWarning, match="JSON"):
+        assert_array_equal(np.asarray(encoder.fit_transform(tmp_path)), np.eye(2))
 
 
 @pytest.mark.parametrize("first", [2**60, 10**22])

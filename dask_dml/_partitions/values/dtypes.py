@@ -65,6 +65,9 @@ _OBJECT_TYPES = {
     "period": "dates",
 }
 NUMERIC = ("bool", "integer", "single", "float")
+# Every format spells values of these types differently, so they make poor categories.
+TEMPORAL = ("dates", "durations")
+TEMPORAL_ADVICE = "convert dates with .dt.strftime('%Y%m%d'), or durations with .dt.total_seconds()"
 # How a column is read: as numbers, categories or times. `kind_of` derives this from its type.
 NUMBER = "number"
 CATEGORY = "level"
@@ -82,8 +85,9 @@ R_MISSING_INTEGER = -(2**31)
 INEXACT_INTEGER = 2**53
 # A longer exponent is the end of a hash, such as "12e45678".
 PLAIN_NUMBER = re.compile(r"[-+]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][-+]?[0-9]{1,2})?")
+_LOCAL_TIME = re.compile(r"([0-9]{4}-[0-9]{2}-[0-9]{2})[T ]([0-9:]{8})(?:\.0+)?")
 # This matches all text that `plain_name` may change, other than by stripping spaces and zeros.
-_RESPELLED = rf"^(?:{PLAIN_NUMBER.pattern}|{'|'.join(BOOLEANS)})$"
+_RESPELLED = rf"^(?:{PLAIN_NUMBER.pattern}|{_LOCAL_TIME.pattern}|{'|'.join(BOOLEANS)})$"
 # Up to this many names are looked up faster in Python than by Arrow's kernels.
 _FEW_NAMES = 100
 # These match dates without separators. The year comes last in 052023 and 31122024, and first in
@@ -159,6 +163,12 @@ def type_of(column: pd.Series[Any]) -> str:
     if dtype.kind in "biu":
         return "bool" if dtype.kind == "b" else "integer"
     return "single" if dtype.kind == "f" and dtype.itemsize <= 4 else "float"
+
+
+def is_temporal(column: pd.Series[Any]) -> bool:
+    """Whether a column holds dates or durations, even as the categories of a categorical."""
+    values = column.cat.categories.to_series() if column.dtype.name == "category" else column
+    return type_of(values) in TEMPORAL
 
 
 def join_types(first: str, second: str) -> str:
@@ -400,11 +410,14 @@ def _plain_objects(values: NDArray[Any], kind: str) -> NDArray[Any]:
 def plain_column(column: pd.Series[Any]) -> Any:
     """Convert sparse columns, and Arrow floats, dates and durations, to NumPy dtypes.
 
-    Periods become their start times, and R's missing integer becomes NaN.
+    Periods become their start times, a categorical of times becomes those times, and R's missing
+    integer becomes NaN.
     """
     import pandas as pd
 
     dtype = value_type(column.dtype)
+    if isinstance(column.dtype, pd.CategoricalDtype) and is_temporal(column):
+        column = column.astype(dtype)
     if isinstance(column.dtype, pd.SparseDtype):
         return pd.Series(np.asarray(column), column.index)
     if isinstance(dtype, pd.ArrowDtype):
@@ -418,7 +431,7 @@ def plain_column(column: pd.Series[Any]) -> Any:
             plain = column.to_numpy(cast(Any, dtype).numpy_dtype, na_value=np.nan)
             return pd.Series(plain, column.index)
     if isinstance(dtype, pd.PeriodDtype):
-        return column.astype(dtype).dt.to_timestamp()
+        return column.dt.to_timestamp()
     return _mask_missing_integers(column)
 
 
@@ -633,12 +646,17 @@ def cast_categories(names: Sequence[str] | pa.Array, dtype: object) -> NDArray[A
 
 
 def plain_name(text: str) -> str:
-    """Normalize a number or boolean written as text: "1.10" gives "1.1", "01067" gives "1067"."""
+    """Normalize a number, boolean or ISO time that is written as text.
+
+    "1.10" gives "1.1", "01067" gives "1067", and "2024-12-31T00:00:00.000" gives "2024-12-31".
+    """
     if text in BOOLEANS:
         return str(BOOLEANS[text])
     text = text.strip()
     if text.isdecimal() and text.isascii():
         return text.lstrip("0") or "0"
+    if time := _LOCAL_TIME.fullmatch(text):
+        return " ".join(time.groups()).removesuffix(" 00:00:00")
     return category_name(float(text)) if PLAIN_NUMBER.fullmatch(text) else text
 
 
@@ -652,7 +670,7 @@ def plain_names(names: pa.LargeStringArray) -> pa.LargeStringArray:
     is_integer = compute.ascii_is_decimal(plain)
     without_zeros = compute.ascii_ltrim(plain.filter(is_integer), "0")
     integers = compute.ascii_lpad(without_zeros, width=1, padding="0")  # Zero keeps one digit.
-    # Other numbers and booleans are rare, so they are left to Python.
+    # Other numbers, booleans and times are rare, so they are left to Python.
     is_unusual = compute.and_not(compute.match_substring_regex(plain, _RESPELLED), is_integer)
     respelled = [plain_name(name) for name in names.filter(is_unusual).to_pylist()]
     unusual = pa.array(respelled, names.type)

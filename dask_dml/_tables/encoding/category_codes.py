@@ -28,13 +28,16 @@ from dask_dml._partitions.values.category_keys import ABSENT
 from dask_dml._partitions.values.distinct_values import CodeLookup
 from dask_dml._partitions.values.dtypes import (
     NUMERIC,
+    TEMPORAL_ADVICE,
     as_text,
     factorize,
+    is_temporal,
     plain_names,
     read_categories,
     read_codes,
     type_of,
 )
+from dask_dml._partitions.values.parse_warnings import warn_of_columns
 from dask_dml._tables.encoding.encoders import FEW_ROWS, NamedBlock
 from dask_dml.errors import DataError
 
@@ -117,6 +120,15 @@ def _get_categories(X: object) -> Mapping[str, Sequence[Any]]:
     return getattr(dataset, "categories", {})
 
 
+def warn_of_temporal_categories(frame: pd.DataFrame) -> None:
+    """Warn of dates and durations among the columns whose categories are being learned."""
+    warn_of_columns(
+        {str(name): TEMPORAL_ADVICE for name, column in frame.items() if is_temporal(column)},
+        "Dates and durations that are categories may count as unseen if new rows have another "
+        "dtype, as they do from JSON or CSV.",
+    )
+
+
 def _list_columns_to_encode(meta: pd.DataFrame, is_category: NDArray[np.bool_] | None) -> list[int]:
     """Return the categorical columns that are not plain numbers, and refuse text in the others."""
     columns = []
@@ -164,6 +176,7 @@ class FrameCategories:
             labels = [local_frame.columns[column] for column in columns]
             with using_cluster():
                 local_frame = X.categorize(labels, index=False)._meta
+        warn_of_temporal_categories(local_frame.iloc[:, columns])
         category_names = {}
         for column in columns:
             _, categories = factorize(local_frame.iloc[:, column])

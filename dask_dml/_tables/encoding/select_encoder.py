@@ -22,6 +22,8 @@ from dask_dml._partitions.values.dates import DAY_OF_MONTH, DAYS, STEADY_TREND, 
 from dask_dml._partitions.values.dtypes import (
     ANY_FORM,
     NEARLY_ALL,
+    TEMPORAL,
+    TEMPORAL_ADVICE,
     as_text,
     category_name,
     read_floats,
@@ -189,6 +191,9 @@ def choose_encoder(name: str, table: TableSummary, options: EncoderOptions) -> E
     elif kind == "number":
         choice = _try_numbers(name, table, options)
     elif kind in CATEGORY_KINDS:
+        if column.type in TEMPORAL:
+            problem = f"it has {column.type}, which would not match their text in JSON or CSV"
+            raise _cannot_encode(name, kind, f"{problem}: {TEMPORAL_ADVICE}")
         choice = _choose_categories(name, table, options)
     elif kind == "text" and len(column.name_counts):
         choice = _hash_words(name)
