@@ -22,12 +22,13 @@ from dask_dml._faults.policy import FaultPolicy
 from dask_dml._faults.scope import Scope, using_cluster
 from dask_dml._faults.shortage import wait_for_workers
 from dask_dml._faults.worker_demand import claim_cluster
-from dask_dml._partitions.parties.access import granting_access, party_worker_addresses
+from dask_dml._partitions.parties.access import granting_access
 from dask_dml._partitions.parties.sealed import PartyGraph
 from dask_dml._storage.parties.join import PartyReader
 from dask_dml._storage.zarr.dataset import Dataset, lock_dataset, open_single_dataset
 from dask_dml._storage.zarr.locations import is_process_local, resolve_location
 from dask_dml._utils.packing import as_layered, packed_function
+from dask_dml._utils.party_names import party_worker_addresses
 from dask_dml._utils.paths import without_secrets
 from dask_dml.errors import ClusterError, DaskDMLError, StoreError
 

@@ -31,8 +31,8 @@ from dask_dml._faults.shortage import (
     wait_for_workers,
 )
 from dask_dml._faults.worker_plugins import importer
-from dask_dml._partitions.parties.access import party_worker_addresses
 from dask_dml._utils.packing import packed_function
+from dask_dml._utils.party_names import FEDERATIONS_KEY, party_worker_addresses
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.version import __version__
 from dask_dml.errors import NoWorkersError, WorkerPackageError
@@ -102,6 +102,8 @@ class WorkerRegistry:
         wait_for_workers(client, self.shortage, patience_s)
         self._parties = tuple(parties)
         self._require_all_parties()
+        if parties:  # The fault monitor then leaves each party a worker, also in later calls.
+            client.set_metadata([FEDERATIONS_KEY, str(self._parties)], self._parties)
         self.threads = self.refresh()
         self._require_same_version()
 

@@ -37,7 +37,7 @@ class FaultPolicy:
         Seconds after which a worker is declared dead if neither it nor its nanny can be reached.
     loss_probability : float
         If a worker's predicted probability of being lost within 30 s reaches this threshold, its
-        data is copied to other workers and it is retired.
+        data is copied to other workers and it is retired, unless no other worker may do its work.
     predictor : object, optional
         The model that predicts the probability of losing a worker. It must have a `probabilities`
         method. By default, a pretrained model that ships with the package is used.

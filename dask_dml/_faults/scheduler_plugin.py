@@ -19,11 +19,12 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence, Set
 from dataclasses import dataclass, field, replace
 from functools import reduce
 from typing import Any, NamedTuple
 
+import dask
 from dask.typing import Key
 from distributed import Scheduler, SchedulerPlugin, Status
 from distributed.active_memory_manager import (
@@ -63,6 +64,7 @@ from dask_dml._faults.task_keys import attempt_of, is_dml_key, task_kind_of
 from dask_dml._faults.worker_plugins import FAILURES_TOPIC, Helpers, run_in_background
 from dask_dml._transport.message import decode_message, encode_message
 from dask_dml._transport.rendezvous import Rendezvous
+from dask_dml._utils.party_names import FEDERATIONS_KEY, party_worker_addresses
 from dask_dml._utils.version import __version__
 from dask_dml._utils.worker_memory import MemoryBudget
 from dask_dml.errors import ClusterError
@@ -168,7 +170,9 @@ class FaultMonitor(SchedulerPlugin):
         # Hashes of the tasks that have finished since the first such restart; None before it.
         self._finished: set[int] | None = None
         self._policy = FaultPolicy()
-        self._detector = FailureDetector(self._policy, is_starting=self._is_starting)
+        self._detector = FailureDetector(
+            self._policy, is_starting=self._is_starting, is_replaceable=self._is_replaceable
+        )
         self._helpers = Helpers(scheduler, self._report_task_failure)
         self._graphs = GraphRecovery(scheduler, self.publish)
         self._replicas = KeepReplicas(scheduler)
@@ -362,7 +366,9 @@ class FaultMonitor(SchedulerPlugin):
             overridden = {name for run in self._runs.values() for name in run.enclosing_runs}
             policies = (run.policy for name, run in self._runs.items() if name not in overridden)
             policy = reduce(FaultPolicy.most_patient, policies)
-            self._policy = replace(policy, predictor=policy.predictor or packaged_predictor())
+            predictor = policy.predictor or packaged_predictor()
+            is_limit_enforced = dask.config.get("distributed.worker.memory.terminate")
+            self._policy = replace(policy, predictor=predictor if is_limit_enforced else None)
         self._graphs.quarantine.adapt(self._policy)
         self._detector.adapt(self._policy, heartbeat_interval(len(self._scheduler.workers)))
 
@@ -686,6 +692,20 @@ class FaultMonitor(SchedulerPlugin):
             return True
         assigned_kinds = {task_kind_of(task.key) for task in tasks if is_dml_key(task.key)}
         return not assigned_kinds.issubset(known_kinds)
+
+    def _is_replaceable(self, worker: str, others: Set[str]) -> bool:
+        """Whether each run and each party that may use a worker has a running one in ``others``."""
+        scheduler = self._scheduler
+        states = scheduler.workers.values()
+        groups = [
+            [state.address for state in states if run.restriction.allows(state)]
+            for run in self._runs.values()
+        ]
+        for parties in scheduler.get_metadata([FEDERATIONS_KEY], default={}).values():
+            identities = {state.address: state.identity() for state in states}
+            groups += [party_worker_addresses(party, identities) for party in parties]
+        substitutes = others & {state.address for state in scheduler.running}
+        return not any(worker in group and substitutes.isdisjoint(group) for group in groups)
 
     def dml_notice(self, worker: str, deadline_s: float, source: str, detail: str) -> bool:
         """Handle a worker's report that it will be preempted at the Unix time ``deadline_s``.

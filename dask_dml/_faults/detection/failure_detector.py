@@ -12,7 +12,7 @@ observations and executes the actions that the methods return. With the default 
   ``policy.confirm_s``, or when both worker and nanny are unreachable for ``policy.unreachable_s``.
 - A suspect *recovers* as soon as it responds again.
 - A worker is *drained* when the cloud announces that its machine will be preempted, or when its
-  loss is predicted twice in a row.
+  loss is predicted twice in a row and other workers can do its work.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ import json
 import math
 import random
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass
 from functools import cache
 from importlib.resources import files
@@ -146,7 +146,8 @@ class FailureDetector:
 
     Methods return the actions to execute, in order. Times are in seconds on a monotonic clock.
     Reports about unknown workers are ignored. ``is_starting`` returns whether a worker is still
-    importing modules and compiling kernels.
+    importing modules and compiling kernels, and ``is_replaceable`` whether a set of other workers
+    may do all of its work.
     """
 
     def __init__(
@@ -155,8 +156,10 @@ class FailureDetector:
         interval_s: float = 0.5,
         seed: int = 0,
         is_starting: Callable[[str], bool] = lambda worker: False,
+        is_replaceable: Callable[[str, Set[str]], bool] = lambda worker, others: bool(others),
     ) -> None:
         self._is_starting = is_starting
+        self._is_replaceable = is_replaceable
         self._random = random.Random(seed)  # selects the workers for indirect probes
         self._clock = PauseAwareClock(TICK_S)
         self._workers: dict[str, _WorkerHealth] = {}
@@ -404,7 +407,7 @@ class FailureDetector:
     def _drain_predicted(self) -> list[Action]:
         """Return a `Drain` action for workers that were predicted to fail twice in a row.
 
-        Only a few workers are drained at a time, and at least one healthy worker is always kept.
+        Only a few workers are drained at a time, and only if healthy ones can replace them.
         """
         workers = self._workers.values()
         healthy = [health for health in workers if not (health.is_suspect or health.is_draining)]
@@ -412,12 +415,18 @@ class FailureDetector:
         if not loss_probabilities:
             return []
         max_draining = max(1, int(_DRAINED_FRACTION * len(workers)))
-        n_allowed = min(max_draining - len(self.draining), len(healthy) - 1)
+        n_allowed = max_draining - len(self.draining)
+        staying = {health.address for health in healthy}
         worst_first = sorted(
             loss_probabilities, key=lambda health: loss_probabilities[health], reverse=True
         )
         actions: list[Action] = []
-        for health in worst_first[: max(n_allowed, 0)]:
+        for health in worst_first:
+            if len(actions) >= n_allowed:
+                break
+            if not self._is_replaceable(health.address, staying - {health.address}):
+                continue
+            staying.remove(health.address)
             health.is_draining = True
             evidence = (
                 f"probability of loss within {HORIZON_S:.0f} s: {loss_probabilities[health]:.3f}"

@@ -6,12 +6,13 @@ effect. Code that knows nothing of parties therefore fails, wherever Dask happen
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from dask_dml._utils.context import set_within
+from dask_dml._utils.party_names import party_worker_addresses
 from dask_dml.errors import DataError, IncompatibleError
 
 if TYPE_CHECKING:
@@ -19,8 +20,6 @@ if TYPE_CHECKING:
 
 _reading_worker: ContextVar[Worker | None] = ContextVar("reading_worker", default=None)
 
-# Characters that may separate a party's name from the rest of a worker's name, as in "bank-0".
-NAME_SEPARATORS = ("-", "_", ".", "/")
 # Sums over a group of rows, such as a k-means cluster, may leave a party only if the group has at
 # least this many rows. Sums over one or two rows would reveal the individual values.
 MIN_GROUP_ROWS = 3
@@ -30,32 +29,6 @@ class Locked:
     """Marks the locked store of a party, so that it can be recognized without importing Zarr."""
 
     party: str
-
-
-def party_worker_addresses(party: str, workers: Mapping[str, Mapping[str, Any]]) -> list[str]:
-    """Return the addresses of a party's workers, given the scheduler's information on all workers.
-
-    A party's workers are those that provide a Dask resource with its name. If there are none, they
-    are the workers named after the party: ``bank``, ``bank-0``, ``bank_0``, ``bank.0`` or
-    ``bank/0``.
-
-    Examples
-    --------
-    >>> party_worker_addresses("bank", {"tcp://a": {"name": "bank-0"}, "tcp://b": {"name": "b"}})
-    ['tcp://a']
-    """
-    by_resource = [
-        address
-        for address, worker in workers.items()
-        if (worker.get("resources") or {}).get(party, 0) > 0
-    ]
-    if by_resource:
-        return by_resource
-    names = {address: str(worker.get("name", "")) for address, worker in workers.items()}
-    prefixes = tuple(party + separator for separator in NAME_SEPARATORS)
-    return [
-        address for address, name in names.items() if name == party or name.startswith(prefixes)
-    ]
 
 
 def granting_access(worker: Worker) -> AbstractContextManager[None]:

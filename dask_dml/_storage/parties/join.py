@@ -25,7 +25,6 @@ from dask_dml._partitions.conversion import compute_columns
 from dask_dml._partitions.dask_arrays import concatenate_columns
 from dask_dml._partitions.indexing import choose_row_chunks, select_rows
 from dask_dml._partitions.integer_features import widen_integers
-from dask_dml._partitions.parties.access import NAME_SEPARATORS
 from dask_dml._partitions.parties.results import PartyArray, Placement
 from dask_dml._partitions.values.names import NumberedNames, default_names
 from dask_dml._storage.parties.common_columns import CommonColumns, list_first, unite_classes
@@ -38,6 +37,7 @@ from dask_dml._storage.parties.federated_dataset import (
 from dask_dml._storage.zarr.dataset import Dataset, open_single_dataset
 from dask_dml._storage.zarr.feature_formats import working_type
 from dask_dml._storage.zarr.locations import options_of, resolve_location
+from dask_dml._utils.party_names import NAME_SEPARATORS
 from dask_dml.errors import DataError, IncompatibleError
 
 if TYPE_CHECKING:

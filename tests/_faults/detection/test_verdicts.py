@@ -314,6 +314,19 @@ def test_predictions_drain_a_quarter_at_a_time_and_never_the_last(n, at_once):
     assert len(world.find(Drain)) == at_once
 
 
+def test_irreplaceable_workers_stay_and_do_not_keep_others_from_being_drained():
+    groups = [{"w0"}, {"w1", "w2"}]
+
+    def is_replaceable(worker, others):
+        return all(group & others for group in groups)
+
+    shares = {"w0": 0.99, "w1": 0.98, "w2": 0.97, "w3": 0.96}
+    world, _ = make_predicted_world(8, shares)
+    world.membership._is_replaceable = is_replaceable
+    world.run(10.0)
+    assert world.membership.draining in ({"w1", "w3"}, {"w2", "w3"})
+
+
 def test_a_notice_drains_at_once_even_the_last_worker():
     world = make_world(1)
     [drain] = world.membership.record_notice("w0", 118.0, "aws")

@@ -14,7 +14,7 @@ import scipy.sparse
 import dask_dml as dml
 from dask_dml import ingest, write_dataset
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
-from dask_dml._partitions.parties.access import party_worker_addresses
+from dask_dml._utils.party_names import party_worker_addresses
 from dask_dml.errors import DataError, IncompatibleError
 
 N = 60
