@@ -7,7 +7,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import sklearn.linear_model as sk
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from support.oracles import translated
 from support.solving import Case
@@ -37,6 +37,8 @@ def made(n, p, n_informative=8, seed=0):
     away=st.floats(0.0, 0.3),
     n_more=st.integers(0, 3),
 )
+@example(seed=0, is_logistic=True, strength=0.5, absolute=10.0, away=0.0, n_more=0)
+@example(seed=0, is_logistic=True, strength=0.5, absolute=10.0, away=1e-5, n_more=0)
 def test_a_gap_by_the_hessian_of_some_columns_is_not_below_the_true_one(
     seed, is_logistic, strength, absolute, away, n_more
 ):
@@ -54,9 +56,10 @@ def test_a_gap_by_the_hessian_of_some_columns_is_not_below_the_true_one(
     state = replace(solver.start(point), terms=terms)
     state = solver.tell(state, case.evaluate(solver.ask(state)))
     left = (state.value - best.value) / state.value
-    assert np.isnan(state.gap) or left <= state.gap + 1e-13
+    may_lack_bound = away > 1e-5
+    assert left <= state.gap + 1e-13 or (may_lack_bound and np.isnan(state.gap))
     if away == 0.0:
-        assert np.isnan(state.gap) or state.gap <= 1e-9
+        assert state.gap <= 1e-9
 
 
 @pytest.mark.slow
