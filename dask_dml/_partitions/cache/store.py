@@ -6,6 +6,7 @@ that cannot be read counts as missing, so that the caller reads it from the sour
 
 from __future__ import annotations
 
+import glob
 import logging
 import os
 import shutil
@@ -276,10 +277,10 @@ class BlockStore:
 
     def _list_folders(self, token: str) -> list[Path]:
         """Return this user's cache folders on this machine for a fit, or with "*" for all fits."""
-        with suppress(OSError):
-            folders = self._parent.glob(f"{self._glob_prefix}-{token}-*")
-            return [folder for folder in folders if _is_of_this_user(folder)]
-        return []
+        # `Path.glob` would give up if any worker on this machine removed its folder meanwhile.
+        paths = glob.glob(f"{self._glob_prefix}-{token}-*", root_dir=self._parent)  # noqa: PTH207
+        folders = [self._parent / path for path in paths]
+        return list(filter(_is_of_this_user, folders))
 
     def _remove_abandoned(self) -> None:
         """Remove the folders of processes that were killed."""

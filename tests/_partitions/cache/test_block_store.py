@@ -120,6 +120,23 @@ def test_a_bad_setting_is_named(name, value):
         CacheSettings.from_config(is_shared=True)
 
 
+def test_a_neighbor_is_found_while_another_worker_removes_its_folder(tmp_path, monkeypatch):
+    for name in ("reader", "writer", "leaving"):
+        (tmp_path / name).mkdir()
+    writer = BlockStore(SETTINGS, tmp_path / "writer", neighbors="../*")
+    writer.write("a", [X])
+    scandir = os.scandir
+
+    def scan_too_late(path):
+        if str(path).rstrip(os.sep).endswith("leaving"):
+            (tmp_path / "leaving").rmdir()
+        return scandir(path)
+
+    monkeypatch.setattr(os, "scandir", scan_too_late)
+    reader = BlockStore(SETTINGS, tmp_path / "reader", neighbors="../*")
+    np.testing.assert_array_equal(reader.read("a"), [X])
+
+
 def test_the_memory_of_a_chunk_that_was_taken_is_used_again(tmp_path):
     store = BlockStore(CacheSettings.from_config(is_shared=False), tmp_path, memory_bytes=1_000)
     for name in "abc":
