@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import groupby, zip_longest
@@ -27,6 +28,7 @@ _MAX_COMPARISONS = 8
 _MAX_TRIES = 3
 # An audit needs two workers: the one that has answered, and another.
 _WORKER_AND_AUDITOR = 2
+_ALL_WORKERS = sys.maxsize
 
 RerunFunction = Callable[[Sequence[Computation], Sources, int, str], list[Rerun]]
 
@@ -187,19 +189,25 @@ class Auditor:
     def _rerun_elsewhere(self, wave: Sequence[Sequence[Entry]]) -> list[Sequence[Rerun]]:
         """Have another worker rerun each batch, and return the reruns by batch.
 
-        A batch that fails is tried again if its possible auditors have changed. If it never
-        succeeds, its reruns are empty.
+        A batch that fails is tried again if the responsive workers have changed, even if only for a
+        moment. If it never succeeds, its reruns are empty.
         """
         reruns_by_batch: list[Sequence[Rerun]] = [() for _ in wave]
-        last_auditors: list[Sequence[str]] = [[] for _ in wave]
+        # For each batch, the workers that were responsive throughout its last try.
+        failed_with: dict[int, Sequence[str]] = {}
+        n_awaited = _WORKER_AND_AUDITOR
         for _ in range(_MAX_TRIES):
             requests = {}
             for batch_index, batch in enumerate(wave):
                 if reruns_by_batch[batch_index]:
                     continue
-                auditors = self._await_auditors(batch[0].receipt)
-                if auditors != last_auditors[batch_index]:
-                    last_auditors[batch_index] = auditors
+                receipt = batch[0].receipt
+                if self._sees_every_answer:
+                    self._workers.await_workers(receipt.block, n_awaited)
+                responsive = self._workers.list_workers(receipt.block)
+                auditors = self._list_auditors(receipt) or self._last_resort
+                if auditors and responsive != failed_with.get(batch_index):
+                    failed_with[batch_index] = responsive
                     computations = [entry.computation for entry in batch]
                     requests[batch_index] = RerunRequest(
                         computations, auditors, may_fall_back_to_copies=True
@@ -209,13 +217,11 @@ class Auditor:
             results = self._workers.run(rerun, list(requests.values()))
             for batch_index, result in zip(requests, results, strict=True):
                 reruns_by_batch[batch_index] = result
+                block = wave[batch_index][0].receipt.block
+                if self._workers.list_workers(block) != failed_with[batch_index]:
+                    del failed_with[batch_index]
+            n_awaited = _ALL_WORKERS  # A silent one may have the only copy of a block.
         return reruns_by_batch
-
-    def _await_auditors(self, receipt: Receipt) -> list[str]:
-        """Return who could audit a receipt. If all answers are audited, wait for lost workers."""
-        if self._sees_every_answer:
-            self._workers.await_workers(receipt.block, _WORKER_AND_AUDITOR)
-        return self._list_auditors(receipt) or self._last_resort
 
     def _drop_rounding_errors(self, mismatches: Sequence[_Mismatch]) -> Iterator[_Mismatch]:
         """Yield the mismatches that rounding does not explain.

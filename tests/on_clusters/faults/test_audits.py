@@ -34,7 +34,9 @@ from support.tiers import soak
 
 import dask_dml as dml
 from dask_dml import privacy
+from dask_dml._distributed.audit_tasks import AuditTasks
 from dask_dml._distributed.corruption import Corruption
+from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._engine.audit.auditor import Auditor
 from dask_dml.callbacks import FitStarted, RoundEnded
 from dask_dml.errors import DataError, FitError
@@ -384,6 +386,23 @@ def test_a_block_that_only_its_worker_can_read_is_copied(three):
     assert "copied, since no auditor could read them" in model.history_.attrs["audits"]
     assert list_accused(model) == [faulty]
     assert is_undisturbed("ridge", model)
+
+
+@slow
+@pytest.mark.parametrize("n_silent", [3, 1])
+def test_a_passing_silence_exempts_no_answer_from_its_audit(three, monkeypatch, n_silent):
+    run = AuditTasks.run
+
+    def run_once_in_silence(*arguments):
+        monkeypatch.setattr(AuditTasks, "run", run)
+        with patch.object(WorkerRegistry, "paused", set(workers_of(three)[:n_silent])):
+            return run(*arguments)
+
+    monkeypatch.setattr(AuditTasks, "run", run_once_in_silence)
+    X, y = make_data()
+    # Auditors need copies of these blocks, so the silence of their holder stops an audit too.
+    model = fit("ridge", three, (X.persist(), y.persist()), EVERY_ANSWER)
+    assert re.fullmatch(r"(\d+) of \1 answers", model.history_.attrs["audits"])
 
 
 def test_a_solver_may_update_the_arrays_of_its_query_in_place(three):
