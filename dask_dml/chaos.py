@@ -24,6 +24,7 @@ from dask_dml._distributed.corruption import (
     extend_corruption,
     start_corruption,
 )
+from dask_dml._faults.python_versions import check_cluster_python
 from dask_dml._utils.threads import repeating
 from dask_dml.errors import ClusterError
 
@@ -180,6 +181,7 @@ class Chaos:
         self.faults: list[Fault] = []
 
     def __enter__(self) -> Self:
+        check_cluster_python(self._client)
         self._start_s = time.monotonic()
         self._thread.start()
         # A corrupt worker recovers when its lease expires, so keep renewing the lease.

@@ -247,7 +247,7 @@ class NoWorkersError(ClusterError):
 
 
 class WorkerPackageError(ClusterError):
-    """Some workers do not have dask_dml installed, or have a different version of it.
+    """Workers lack this version of dask_dml, or the cluster has another minor version of Python.
 
     Examples
     --------

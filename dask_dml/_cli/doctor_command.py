@@ -28,12 +28,13 @@ from dask_dml._faults.client import current_client
 from dask_dml._faults.fault_events import LOSSES
 from dask_dml._faults.monitor_client import MonitorClient
 from dask_dml._faults.policy import FaultPolicy, Restriction
+from dask_dml._faults.python_versions import check_cluster_python
 from dask_dml._faults.scope import Scope
 from dask_dml._numerics.matrix.operations import matrix_nbytes
 from dask_dml._storage.parties.federated_dataset import require_features
 from dask_dml._storage.zarr.dataset import Dataset, open_single_dataset
 from dask_dml._utils.resources import memory_bytes
-from dask_dml.errors import ClusterError
+from dask_dml.errors import ClusterError, WorkerPackageError
 
 _PACKAGES = ("dask-dml", "dask", "distributed", "numpy", "numba", "scikit-learn", "zarr")
 _CONNECT_S = 3.0
@@ -83,7 +84,11 @@ def doctor_command(dataset: str | None) -> None:
 def _examine(client: Client | None, dataset: Dataset | None) -> Iterator[tuple[str, CheckResult]]:
     """Yield the subject and result of each check, and then any worker lost during them."""
     with Scope() as scope:
-        yield from _run_checks(client, dataset)
+        try:
+            yield from _run_checks(client, dataset)
+        except WorkerPackageError as error:
+            remedy = "run this again afterwards, since the other checks were skipped"
+            yield "python", (str(error), remedy)
     # A check that waits for a frozen worker has it replaced, and then passes.
     for event, _ in scope.list_faults():
         if event.kind in LOSSES:
@@ -100,6 +105,7 @@ def _run_checks(
             "only this process is checked: specify a cluster with --scheduler or --workers"
         )
     else:
+        check_cluster_python(client)
         yield "plugins", _check_plugins(client)
         yield "ports", _check_ports(client)
         yield "link", _check_link(client)

@@ -52,7 +52,7 @@ with internals_of("distributed"):
     from distributed.versions import get_versions
     from distributed.worker import _worker_cvar
 
-    require_attributes(Client, "sync", "_release_key", "_send_to_scheduler")
+    require_attributes(Client, "sync", "_graph_to_futures", "_release_key", "_send_to_scheduler")
 
 
 __all__ = [
@@ -96,7 +96,6 @@ __all__ = [
     "reconnecting_for",
     "restore_workers",
     "run_on_worker",
-    "run_without_waiting",
     "runs_its_scheduler",
     "runs_its_workers",
     "shorten_batch_interval",
@@ -303,6 +302,19 @@ def _run_and_wait(client: Client, request: Callable[[], Any], wait: Wait) -> Any
     return reply.result()
 
 
+def intercept_graphs(client: Client, check: Callable[[Client], None]) -> None:
+    """Call ``check`` whenever a client is about to send tasks, from now on.
+
+    This includes the graphs that other libraries compute, as in ``numpy.asarray(lazy)``.
+    """
+
+    def graph_to_futures(*args: Any, **kwargs: Any) -> object:
+        check(client)
+        return type(client)._graph_to_futures(client, *args, **kwargs)
+
+    vars(client).setdefault("_graph_to_futures", graph_to_futures)
+
+
 def disconnect_from(client: Client, worker: str) -> None:
     """Close a client's connections to a worker, so that requests to a frozen or dead one fail."""
     client.rpc.remove(worker)
@@ -358,12 +370,6 @@ def shorten_batch_interval(client: Client) -> Iterator[None]:
             stream.interval = original_s
 
 
-def run_without_waiting(client: Client, function: Callable[..., object]) -> None:
-    """Run a function on every worker, ignoring errors. Unlike `Client.run`, this cannot hang."""
-    loop: Any = client.loop
-    loop.add_callback(client.run, function, on_error="ignore")
-
-
 def retry_key(client: Client, key: Hashable) -> None:
     """Run a failed task again, together with its failed ancestors.
 
@@ -413,6 +419,42 @@ def fetch_workers(client: Client) -> dict[str, dict[str, Any]]:
     scheduler: Any = client.scheduler
     workers: dict[str, dict[str, Any]] = client.sync(scheduler.identity, n_workers=-1)["workers"]
     return workers
+
+
+def get_scheduler_python(client: Client) -> str | None:
+    """Return the scheduler's minor version of Python, or None if the client has no connection."""
+    connection = getattr(client.scheduler_comm, "comm", None)
+    if connection is None:
+        return None
+    major, minor, _ = connection.remote_info["python"]
+    return f"{major}.{minor}"
+
+
+def get_worker_python(worker: WorkerState) -> str:
+    """Return the minor version of Python with which a worker has registered, such as "3.11"."""
+    return _to_minor_version(worker.versions["host"]["python"])
+
+
+async def fetch_worker_pythons(client: Client) -> dict[str, str]:
+    """Fetch `get_worker_python` of each worker. The scheduler must have the client's Python."""
+
+    # This is a local function, so that it is pickled by value for a scheduler without the package.
+    def read_pythons(dask_scheduler: Scheduler) -> dict[str, str]:
+        workers = dask_scheduler.workers.values()
+        return {worker.address: worker.versions["host"]["python"] for worker in workers}
+
+    try:
+        pythons = await client.run_on_scheduler(read_pythons)
+    except ValueError:
+        # The scheduler runs no code of its clients. Asking the workers waits for frozen ones.
+        request = {"op": "versions"}
+        replies = await call_scheduler(client, "broadcast", msg=request, on_error="ignore")
+        pythons = {worker: versions["host"]["python"] for worker, versions in replies.items()}
+    return {worker: _to_minor_version(python) for worker, python in pythons.items()}
+
+
+def _to_minor_version(version: str) -> str:
+    return ".".join(version.split(".")[:2])
 
 
 def fetch_idle_timeout_s(client: Client) -> float:

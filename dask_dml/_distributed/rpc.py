@@ -19,7 +19,6 @@ import math
 import pickle
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from threading import Event
 from typing import Any, NamedTuple
@@ -43,6 +42,7 @@ from dask_dml._distributed.threads import call_like_task
 from dask_dml._engine.audit.receipts import ReceiptRequest
 from dask_dml._engine.query import Query, ShardResult
 from dask_dml._engine.sums import TreeSum, count_bytes
+from dask_dml._faults.python_versions import tell_workers
 from dask_dml._partitions.parties.access import granting_access
 from dask_dml._partitions.parties.sealed import unseal
 from dask_dml._utils.packing import call_packed, pack_call
@@ -180,13 +180,9 @@ class RPCClient:
                 del dask_worker.handlers["dml_call"]
             runs.discard(run_id)
 
-        async def tell_workers() -> None:
-            with suppress(OSError, RuntimeError):  # raised if the cluster is closing
-                async with asyncio.timeout(_CLOSE_S):
-                    await self._client.run(stop_serving, on_error="ignore")
-
         if is_connected(self._client):
-            wait([in_loop(self._client, tell_workers())], 2 * _CLOSE_S)
+            request = tell_workers(self._client, stop_serving, _CLOSE_S)
+            wait([in_loop(self._client, request)], 2 * _CLOSE_S)
 
 
 async def forward_rpc(

@@ -23,6 +23,7 @@ from dask_dml._engine.compile_ahead import (
 )
 from dask_dml._faults.client import require_synchronous
 from dask_dml._faults.policy import Restriction
+from dask_dml._faults.python_versions import check_cluster_python
 from dask_dml._faults.shortage import (
     USABLE_STATUSES,
     WORKER_WAIT_S,
@@ -59,8 +60,8 @@ class WorkerRegistry:
     - ``faulty``: workers that an audit has found faulty, and that must not be used.
 
     Raises `ClusterError` if the client is asynchronous, and `WorkerPackageError` if workers lack
-    this version of the package. Raises `NoWorkersError` if no worker starts in time, if the
-    caller's annotations exclude all workers, or if a party has no worker.
+    this version of Python or of the package. Raises `NoWorkersError` if no worker starts in time,
+    if the caller's annotations exclude all workers, or if a party has no worker.
     """
 
     def __init__(
@@ -145,7 +146,10 @@ class WorkerRegistry:
         now_s = time.monotonic()
         if now_s - self._refreshed_s >= max_age_s:
             self._refreshed_s = now_s
-            self._workers = fetch_workers(self._client)
+            workers = fetch_workers(self._client)
+            if workers.keys() - self._workers.keys():
+                check_cluster_python(self._client)
+            self._workers = workers
             self._usable = self._select_usable()
             # A version check fails if the worker is starting or leaving. Dropping the failed check
             # here causes it to be repeated.

@@ -29,6 +29,7 @@ from dask_dml._compat.distributed import (
     using_client,
 )
 from dask_dml._compat.stdlib import wait as wait_for_threads
+from dask_dml._faults.python_versions import check_scheduler_python
 from dask_dml.errors import ClusterError
 
 logger = logging.getLogger(__name__)
@@ -113,6 +114,7 @@ def import_on_scheduler(client: Client, module: str) -> Any:
     Without this, the scheduler would import the module while unpickling a message, which blocks its
     event loop for seconds. If called from the client's event loop, the result must be awaited.
     """
+    check_scheduler_python(client)
     return client.run_on_scheduler(asyncio.to_thread, import_module, module)
 
 

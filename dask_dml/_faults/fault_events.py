@@ -53,6 +53,7 @@ KINDS = {
     TOO_LATE: "a worker was so slow that some of its parameter updates were discarded",
     PARAMETERS_LOST: "a part of the parameter server was lost, so it returned to a snapshot",
     "blas-differs": "workers have different BLAS kernels: the last digits may vary between fits",
+    "python-differs": "a worker joined with another minor version of Python: it gets no tasks",
     "driver-lost": "the worker that hosted the driver was lost, and another one took over",
     "checkpoint-resumed": "the fit resumed from a checkpoint",
     FAULTY: "an audit has shown that a worker miscalculates: it gets no more blocks",
@@ -67,7 +68,7 @@ WARNING_KINDS = frozenset(
     {
         "worker-lost", "worker-suspected", "worker-evicted", "worker-draining",
         "workers-awaited", "workers-paused", "owner-awaited", "monitor-failed",
-        "driver-lost", "worker-out-of-memory", FAULTY, NOT_DETERMINISTIC,
+        "driver-lost", "worker-out-of-memory", "python-differs", FAULTY, NOT_DETERMINISTIC,
     }
 )  # fmt: skip
 

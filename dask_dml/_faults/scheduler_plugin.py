@@ -35,7 +35,7 @@ from distributed.active_memory_manager import (
 )
 from distributed.scheduler import WorkerState, heartbeat_interval
 
-from dask_dml._compat.distributed import dumps, loads
+from dask_dml._compat.distributed import dumps, get_worker_python, loads
 from dask_dml._compat.scheduler import set_death_count, set_worker_status
 from dask_dml._faults.detection.failure_detector import (
     PROBE_S,
@@ -58,6 +58,7 @@ from dask_dml._faults.fault_events import (
     make_fault_event,
 )
 from dask_dml._faults.policy import FaultPolicy, Restriction
+from dask_dml._faults.python_versions import PYTHON, SET_ASIDE
 from dask_dml._faults.recovery.graphs import GraphRecovery, can_recompute_data
 from dask_dml._faults.shortage import detect_shortage
 from dask_dml._faults.task_keys import attempt_of, is_dml_key, task_kind_of
@@ -161,6 +162,8 @@ class FaultMonitor(SchedulerPlugin):
         self._scheduler = scheduler
         self._runs: dict[str, _WatchedRun] = {}
         self._workers: dict[str, _WatchedWorker] = {}
+        # The workers with another Python, and the status that each has last reported.
+        self._set_aside: dict[str, str] = {}
         # For each worker being removed: whether the removal was expected, and the worker's tasks.
         # Dask logs these details just before it calls `remove_worker`.
         self._removals: dict[str, tuple[bool, Iterable[Key]]] = {}
@@ -206,6 +209,8 @@ class FaultMonitor(SchedulerPlugin):
                 del scheduler.handlers[name]
         for worker in self._workers:
             self._resume(worker)
+        for worker in self._set_aside.keys() & scheduler.workers.keys():
+            set_worker_status(scheduler, scheduler.workers[worker], self._set_aside.pop(worker))
         self._helpers.remove_all()
 
     # -- requests of fits -------------------------------------------------------------------
@@ -236,7 +241,7 @@ class FaultMonitor(SchedulerPlugin):
         if self._watch_loop.done():  # It has crashed.
             self._watch_loop = run_in_background(self._watch(), self._suspend_detection)
         for worker in self._scheduler.workers:
-            if worker not in self._workers:
+            if worker not in self._workers and worker not in self._set_aside:
                 self._watch_worker(worker)
 
         # The client is subscribed here, before we reply, so that it cannot miss any later event.
@@ -386,17 +391,29 @@ class FaultMonitor(SchedulerPlugin):
     def _watch_worker(self, worker: str) -> None:
         """Start watching a worker if at least one running fit may use it."""
         worker_state = self._scheduler.workers[worker]
-        if any(run.restriction.allows(worker_state) for run in self._runs.values()):
+        python = get_worker_python(worker_state)
+        if self._runs and python != PYTHON:
+            self._keep_aside(worker_state)
+            evidence = f"it has Python {python}, but the scheduler and the client have {PYTHON}"
+            self.publish("python-differs", worker, evidence, "given no tasks, which could crash it")
+        elif any(run.restriction.allows(worker_state) for run in self._runs.values()):
             self._workers[worker] = _WatchedWorker(worker_state)
             self._memory_limits_bytes[worker] = worker_state.memory_limit
             self._detector.add_worker(worker, time.monotonic())
             self._helpers.install(worker, worker_state.nanny)
+
+    def _keep_aside(self, worker: WorkerState) -> None:
+        """Keep all tasks from a worker until the monitor is uninstalled."""
+        if worker.status.name != SET_ASIDE:
+            self._set_aside[worker.address] = worker.status.name
+            set_worker_status(self._scheduler, worker, SET_ASIDE)
 
     def remove_worker(
         self, scheduler: Scheduler, worker: str, *, stimulus_id: str, **kwargs: Any
     ) -> None:
         """Publish that a worker has left, and why. Dask has already rescheduled its tasks."""
         is_expected, processing = self._removals.pop(worker, (False, ()))
+        self._set_aside.pop(worker, None)
         watched = self._workers.pop(worker, None)
         if watched is None:
             return
@@ -528,6 +545,9 @@ class FaultMonitor(SchedulerPlugin):
         if action == "remove-worker" and topic == "all":
             self._removals[msg["worker"]] = msg["expected"], frozenset(msg["processing-tasks"])
             self._blame_tasks(msg["worker"], msg["processing-tasks"], is_expected=msg["expected"])
+        elif action == "worker-status-change" and topic in self._set_aside:
+            # Dask logs a new status before it acts on it, so no task slips through.
+            self._keep_aside(self._scheduler.workers[topic])
         elif action == "worker-status-change" and topic in self._workers:
             if msg["status"] == "closing":  # The topic of this event is the worker's address.
                 self._workers[topic].is_closing = True

@@ -1,8 +1,9 @@
 """The supervised scope, which surrounds everything that this package computes on a cluster.
 
-A scope gives two things to the code inside it:
+A scope gives three things to the code inside it:
 
 - The scheduler's fault monitor watches the workers, and has the work of lost ones redone.
+- No tasks are sent to a cluster with another version of Python; see `python_versions`.
 - Every blocking call of the Dask client has a deadline. It ends with an error if no worker can
   make progress, or the scheduler is silent, for `FaultPolicy.wait_for_workers_s`.
 
@@ -29,10 +30,11 @@ from distributed import Client
 
 from dask_dml._compat.distributed import (
     Wait,
+    in_loop,
+    intercept_graphs,
     intercept_waits,
     is_connected,
     keep_planned_workers,
-    run_without_waiting,
 )
 from dask_dml._faults.client import (
     cluster_client,
@@ -43,6 +45,7 @@ from dask_dml._faults.client import (
 from dask_dml._faults.fault_events import FaultEvent
 from dask_dml._faults.monitor_client import MonitorClient
 from dask_dml._faults.policy import FaultPolicy, Restriction
+from dask_dml._faults.python_versions import check_cluster_python, tell_workers
 from dask_dml._faults.shortage import ShortageTimer, fetch_shortage, wait_for_workers
 from dask_dml._faults.worker_demand import submit_keepalive
 from dask_dml._utils.context import set_within
@@ -100,7 +103,7 @@ class Scope:
             # An earlier nested call has already waited for workers in vain, so do not wait again.
             raise NoWorkersError(self._outer._no_workers_message)
         if (client := current_client()) is not None:
-            intercept_waits(client, _choose_wait)
+            _intercept(client)
         _scope.set(self)
         return self
 
@@ -195,30 +198,34 @@ class Scope:
             for monitor in open_monitors:
                 if monitor.client is client and monitor.restriction in sufficient_restrictions:
                     return monitor
+            _intercept(client)
+            _check_python(client)
             # Keep the cluster from going idle, restart closed workers, and shield them from Ctrl-C.
             outermost._resources.callback(submit_keepalive(client).release)
             outermost._resources.enter_context(keep_planned_workers(client))
-            run_without_waiting(client, make_interrupt_guard())
+            in_loop(client, tell_workers(client, make_interrupt_guard()))
             return outermost.open_monitor(client, uuid.uuid4().hex[:12], restriction)
 
     def open_monitor(self, client: Client, run_id: str, restriction: Restriction) -> MonitorClient:
         """Register a run with the fault monitor, until this scope ends."""
-        # Route the client's blocking calls through the `wait` of whichever scope is current.
-        intercept_waits(client, _choose_wait)
-        monitors = (monitor for scope in self._outwards() for monitor in scope._monitors)
-        enclosing_runs = [monitor.run_id for monitor in monitors if monitor.client is client]
+        _intercept(client)
         with _checking():  # Waiting for the registration must not start a check of the workers.
             monitor = MonitorClient(
                 client,
                 self.policy,
                 run_id,
                 restriction,
-                enclosing_runs=enclosing_runs,
+                enclosing_runs=self._list_runs(client),
                 on_event=self.record,
             )
         self._resources.callback(monitor.close, limit_s=0.0)
         self._monitors.append(monitor)
         return monitor
+
+    def _list_runs(self, client: Client) -> list[str]:
+        """Return the IDs of the runs that this scope and the enclosing ones have on a cluster."""
+        monitors = (monitor for scope in self._outwards() for monitor in scope._monitors)
+        return [monitor.run_id for monitor in monitors if monitor.client is client]
 
     def wait(self, client: Client, reply: Future[Any]) -> None:
         """Wait for a blocking call of a client, as long as the cluster can make progress."""
@@ -277,6 +284,21 @@ def record_large_input(name: str, explanation: str) -> None:
     """Have the enclosing call add ``explanation`` to its error if workers run out of memory."""
     if (scope := _current_scope()) is not None:
         scope._large_inputs[name] = explanation
+
+
+def _intercept(client: Client) -> None:
+    """Route a client's graphs and blocking calls through whichever scope is current."""
+    intercept_graphs(client, _check_python)
+    intercept_waits(client, _choose_wait)
+
+
+def _check_python(client: Client) -> None:
+    """Check a cluster that the current scope is about to use, unless it is being watched."""
+    scope = _current_scope()
+    if scope is None or scope._list_runs(client) or client.asynchronous:
+        return
+    with _checking(), suppress(OSError):  # The next request deals with a broken connection.
+        check_cluster_python(client)
 
 
 def _choose_wait() -> Wait | None:

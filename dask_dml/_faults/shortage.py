@@ -12,6 +12,7 @@ from distributed import Client
 
 from dask_dml._compat.distributed import address_of, count_running_tasks, fetch_workers
 from dask_dml._faults.fault_events import FaultEvent, make_fault_event
+from dask_dml._faults.python_versions import PYTHON, SET_ASIDE, check_cluster_python
 from dask_dml._faults.worker_demand import submit_keepalive
 from dask_dml._utils.worker_memory import RESIDENT_FRACTION, read_threshold
 from dask_dml.errors import NoWorkersError
@@ -46,8 +47,10 @@ def detect_shortage(
     """
     usable = [worker for worker in workers.values() if worker["status"] in USABLE_STATUSES]
     if not usable:
-        advice = "start some (cluster.scale(2))"
-        return Shortage("workers-awaited", f"the cluster at {scheduler} has no workers", advice)
+        reason = f"the cluster at {scheduler} has no workers"
+        if any(worker["status"] == SET_ASIDE for worker in workers.values()):
+            reason += f" with Python {PYTHON}"
+        return Shortage("workers-awaited", reason, "start some (cluster.scale(2))")
     for worker in usable:
         # A paused worker may resume when a running task finishes and frees its memory.
         if count_running_tasks(worker) or worker.get("status") != "paused":
@@ -78,8 +81,11 @@ def _megabytes(nbytes: float) -> str:
 
 
 def fetch_shortage(client: Client) -> Shortage | None:
-    """Ask the scheduler for its workers, and apply `detect_shortage`."""
-    return detect_shortage(fetch_workers(client), address_of(client))
+    """Ask the scheduler for its workers, check their Python, and apply `detect_shortage`."""
+    workers = fetch_workers(client)
+    if workers:
+        check_cluster_python(client)
+    return detect_shortage(workers, address_of(client))
 
 
 class ShortageTimer:

@@ -26,6 +26,7 @@ from dask_dml._faults.client import (
     SilentSchedulerError,
     require_synchronous,
 )
+from dask_dml._faults.python_versions import check_scheduler_python
 
 logger = logging.getLogger(__name__)
 
@@ -46,6 +47,7 @@ def submit_keepalive(client: Client) -> Future[Any]:
     worker for it. The task disappears when its future is released or its client disconnects.
     """
     require_synchronous(client)
+    check_scheduler_python(client)
     key = (f"{KEEPALIVE_PREFIX}{uuid.uuid4().hex[:12]}", 0)
     submit = partial(client.submit, int, key=key, resources={UNAVAILABLE_RESOURCE: 1}, pure=False)
     # An empty context ignores the caller's dask.annotate.

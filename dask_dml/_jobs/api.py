@@ -12,6 +12,7 @@ from sklearn.base import BaseEstimator
 
 from dask_dml._compat.distributed import fetch_idle_timeout_s
 from dask_dml._faults.client import require_client
+from dask_dml._faults.python_versions import check_cluster_python
 from dask_dml._faults.worker_demand import claim_cluster
 from dask_dml._jobs.call import Call
 from dask_dml._jobs.estimators import check_takes_input, collect_functions
@@ -117,6 +118,7 @@ def submit(
     storage = None if output is None else Output.prepare(output, storage_options, estimator)
 
     with open_scope(estimator), claim_cluster(client) as claim:
+        check_cluster_python(client)
         call = Call(_fit, (estimator, X, y), fit_params)
         if storage is None:
             _warn_of_idle_timeout(client)

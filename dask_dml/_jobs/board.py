@@ -27,8 +27,16 @@ from dask.typing import Key
 from distributed import Scheduler, SchedulerPlugin
 from distributed.scheduler import WorkerState
 
-from dask_dml._compat.distributed import TaskState, call_handler, dumps, loads, run_on_worker
+from dask_dml._compat.distributed import (
+    TaskState,
+    call_handler,
+    dumps,
+    get_worker_python,
+    loads,
+    run_on_worker,
+)
 from dask_dml._faults.policy import Restriction
+from dask_dml._faults.python_versions import PYTHON, make_python_error
 from dask_dml._faults.recovery.graphs import list_unfinished
 from dask_dml._faults.scheduler_plugin import FaultMonitor
 from dask_dml._faults.task_keys import is_dml_key
@@ -470,7 +478,8 @@ class JobBoard(SchedulerPlugin):
             return is_ordinary, -ws.memory_limit, ws.address
 
         def is_allowed(ws: WorkerState) -> bool:
-            if ws.address in job.unfit or ws.address in self._closing:
+            is_unfit = ws.address in job.unfit or get_worker_python(ws) != PYTHON
+            if is_unfit or ws.address in self._closing:
                 return False
             return DRIVER_RESOURCE in ws.resources or job.settings.restriction.allows(ws)
 
@@ -554,6 +563,9 @@ class JobBoard(SchedulerPlugin):
     def _check_shortage(self, job: _JobState, waited_s: float) -> None:
         """Raise an error if no worker can start a driver, or the wait for one has been too long."""
         workers = self._scheduler.workers
+        pythons = {address: get_worker_python(ws) for address, ws in workers.items()}
+        if workers and PYTHON not in pythons.values():
+            raise make_python_error(pythons)
         are_all_unfit = workers.keys() <= job.unfit.keys()
         if workers and are_all_unfit:
             worker = next(iter(workers))

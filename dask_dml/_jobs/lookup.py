@@ -8,6 +8,7 @@ import pandas as pd
 from distributed import Client, Scheduler
 
 from dask_dml._faults.client import require_client, require_connection, require_synchronous
+from dask_dml._faults.python_versions import check_scheduler_python
 from dask_dml._faults.scope import Scope
 from dask_dml._jobs.handle import Job, unknown_job_error
 from dask_dml._jobs.messages import JobSummary
@@ -102,6 +103,7 @@ def jobs(client: Client | None = None) -> pd.DataFrame:
 def _fetch_summaries(client: Client) -> Sequence[JobSummary]:
     require_synchronous(client)
     require_connection(client)
+    check_scheduler_python(client)
 
     # Before the first job, a request to the board would put a traceback in Dask's log.
     def list_jobs(dask_scheduler: Scheduler) -> object:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import re
+import sysconfig
 import threading
 import time
 from importlib import import_module
@@ -181,9 +182,11 @@ def test_client_scheduler_comm_interval(client):
     assert client.scheduler_comm.interval == original_s
 
 
-def test_client_run_as_a_loop_callback(client, worker):
-    compat.run_without_waiting(client, lambda dask_worker: setattr(dask_worker, "was_run", True))
-    wait_until(lambda: hasattr(worker, "was_run"), "the function has run")
+def test_processes_report_their_python_when_they_connect(client, scheduler, worker):
+    python = sysconfig.get_python_version()
+    assert compat.get_scheduler_python(client) == python
+    assert compat.get_worker_python(scheduler.workers[worker.address]) == python
+    assert client.sync(compat.fetch_worker_pythons, client)[worker.address] == python
 
 
 def test_client_release_key_cancels_a_submitted_task(client):

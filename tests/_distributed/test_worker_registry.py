@@ -22,6 +22,7 @@ def fleet(monkeypatch):
     monkeypatch.setattr(
         worker_registry, "fetch_workers", lambda _: {f"tcp://{name}:1": running for name in answers}
     )
+    monkeypatch.setattr(worker_registry, "check_cluster_python", lambda _: None)
     monkeypatch.setattr(worker_registry, "in_loop", lambda _, worker: answers[worker[6:-2]])
     monkeypatch.setattr(WorkerRegistry, "_fetch_version", lambda _, worker: worker)
     answers["a"].set_result(__version__)

@@ -19,6 +19,7 @@ from distributed import Status
 from distributed.protocol.pickle import dumps
 from distributed.scheduler import heartbeat_interval
 
+from dask_dml._compat.distributed import get_versions
 from dask_dml._faults.detection.failure_detector import TICK_S
 from dask_dml._faults.policy import FaultPolicy, Restriction
 from dask_dml._faults.scheduler_plugin import FaultMonitor
@@ -38,7 +39,7 @@ class FleetScheduler:
             worker: SimpleNamespace(
                 nthreads=1, nanny=f"{worker}0", status=Status.running,
                 last_seen=time.time(), metrics=METRICS, memory_limit=10**9,
-                processing=(),
+                processing=(), versions=get_versions(),
             )
             for worker in workers
         }  # fmt: skip

@@ -25,6 +25,7 @@ from distributed import Client, Future, Status, Worker, get_worker
 from dask_dml._compat.distributed import call_scheduler, in_loop, is_connected
 from dask_dml._compat.stdlib import wait
 from dask_dml._faults.client import is_in_task
+from dask_dml._faults.python_versions import tell_workers
 from dask_dml._faults.worker_demand import submit_keepalive
 from dask_dml._partitions.cache.store import BlockStore, CacheSettings
 from dask_dml._utils.call_site import warn_at_call_site
@@ -180,10 +181,5 @@ def _close_on_workers(client: Client, token: str) -> None:
         if (module := sys.modules.get(module_name)) is not None:
             await module.close_store(token, dask_worker.address)
 
-    async def tell_workers() -> None:
-        with suppress(OSError, RuntimeError):  # raised if the cluster is closing
-            async with asyncio.timeout(_CLOSE_S):
-                await client.run(close, on_error="ignore")
-
     if is_connected(client):
-        wait([in_loop(client, tell_workers())], 2 * _CLOSE_S)
+        wait([in_loop(client, tell_workers(client, close, _CLOSE_S))], 2 * _CLOSE_S)
