@@ -235,7 +235,7 @@ def _read_number(encoder: NumberEncoder, feature: Feature, schema: ColumnSchema)
     x = as_number(feature, "duration" if is_duration else "number")
     # R marks a missing integer with a special value. Float columns may have it too, since integers
     # become floats if any is missing.
-    if schema.type in ("integer", "float", "double"):
+    if schema.type in ("integer", "float"):
         return if_equal(x, R_MISSING_INTEGER, then=math.nan, otherwise=x)
     return x
 

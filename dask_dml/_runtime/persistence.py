@@ -30,6 +30,7 @@ from dask_dml._storage.parties.ownership import SLICE, Ownership, join_slices, s
 from dask_dml._tables.encoding import encoders, schema, select_encoder
 from dask_dml._tables.encoding.category_table import CategoryTable
 from dask_dml._tables.encoding.high_cardinality import PackedNames
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.functions import SavedFunction
 from dask_dml._utils.param_validation import names_without_effect
 from dask_dml._utils.paths import without_secrets
@@ -38,12 +39,15 @@ from dask_dml._utils.serialization import Encoded, build_array, decode, encode, 
 from dask_dml.errors import (
     MALFORMED_CONTENT_ERRORS,
     DaskDMLError,
+    DataWarning,
     IncompatibleError,
     StoreFormatError,
 )
 
 WHOLE = "model"
 PIPELINE = "pipeline"
+# This is saved with a model. Increase it whenever the same files are read as other values.
+_READER_VERSION = 1
 
 # The public estimators of these packages can be saved. The slowest to import are listed last.
 _PACKAGES = (
@@ -203,8 +207,9 @@ def _write(
     # Imported here because zarr is slow to import.
     from dask_dml._storage.zarr.atomic_write import save_arrays
 
+    attributes = {**model.data, "reader_version": _READER_VERSION}
     save_arrays(
-        store, dict(model.arrays), model.data, overwrite=overwrite, storage_options=storage_options
+        store, dict(model.arrays), attributes, overwrite=overwrite, storage_options=storage_options
     )
 
 
@@ -346,6 +351,11 @@ def load_model(
         If a list does not contain exactly one slice per party, all from the same fit, or if a
         class or function that the model needs is missing.
 
+    Warns
+    -----
+    DataWarning
+        If the version that saved the model read some types of columns differently.
+
     Examples
     --------
     >>> import tempfile
@@ -385,6 +395,13 @@ def load_model(
         raise IncompatibleError(
             f"load_model({min(unused_functions)}=...): no parameter of that name was a function "
             f"when this {type(model).__name__} was saved; leave the argument out"
+        )
+    if any(content.data.get("reader_version") != _READER_VERSION for _, content in named_contents):
+        warn_at_call_site(
+            f"{without_secrets(store)} was saved by a version of dask_dml that read decimals, "
+            "dates, lists and bytes differently. If the model was trained on such columns, fit it "
+            "again; otherwise, save it again to silence this warning",
+            DataWarning,
         )
     return model
 

@@ -56,7 +56,6 @@ from dask_dml.neural_network._network import (
     Weights,
     get_weights,
     import_torch,
-    list_embeddings,
     single_threaded,
 )
 from dask_dml.neural_network._probe import Probe, probe
@@ -571,7 +570,7 @@ class _TorchEstimator(RunParameters, Estimator):
         }
 
     def _restore(self, state: dict[str, Any]) -> None:
-        super()._restore({"loss": math.nan} | state)  # Earlier versions did not save the loss.
+        super()._restore(state)
         self.sample_shape_ = tuple(state["sample_shape"])
         self._target_shape = tuple(state["target_shape"])
         require(np.prod(self.sample_shape_) == self.n_features_in_, "sample_shape")
@@ -580,9 +579,7 @@ class _TorchEstimator(RunParameters, Estimator):
         except import_torch("safetensors").SafetensorError as error:
             raise ValueError(str(error)) from error
         self.module_ = Network(self.make_module, self.sample_shape_).build(weights)
-        # Earlier versions gave integers to any module with an embedding, if X had them.
-        took_ids = state.get("has_integers") and list_embeddings(self.module_)
-        self._takes_ids = bool(state.get("takes_ids", took_ids))
+        self._takes_ids = bool(state["takes_ids"])
 
 
 def _choose_outer_momentum(replica: Replica, vector: NDArray[Any], n_replicas: int) -> NDArray[Any]:

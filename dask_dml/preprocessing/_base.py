@@ -96,7 +96,6 @@ from dask_dml._partitions.dask_frames import (
 )
 from dask_dml._partitions.integer_features import widen_integers
 from dask_dml._partitions.values.dtypes import check_numeric, float_type, plain_decimals, type_of
-from dask_dml._partitions.values.nested import is_nested_dtype
 from dask_dml._partitions.values.notation import get_decimals
 from dask_dml._partitions.values.parse_warnings import warn_of_columns
 from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
@@ -368,7 +367,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         wide_array = None if hasattr(self, "feature_names_in_") else self._open_wide(X)
         X = open_for_transformer(X) if wide_array is None else wide_array
         check_coordinates(self, original if is_data_array(original) else X)
-        self._warn_of_changed_types(X.source if isinstance(X, FrameEncoding) else X)
+        self._warn_of_parsed_dates(X.source if isinstance(X, FrameEncoding) else X)
 
         # A dataset that was written from a DataArray has its coordinates as column names. They have
         # just been compared, so scikit-learn need not warn that only one of the two has names.
@@ -513,14 +512,14 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         self._decimals = get_decimals(X.frame if isinstance(X, FrameEncoding) else X)
         return X
 
-    def _warn_of_changed_types(self, table: Any) -> None:
-        """Warn of dates, lists and bytes in place of text, as which version 0.1.0 read them."""
+    def _warn_of_parsed_dates(self, table: Any) -> None:
+        """Warn of parsed dates in place of text, since they would not match its categories."""
         if not (self._text_columns and is_frame(table)):
             return
         changes = {
             str(name): f"{dtype} values, but training had text: convert them, or fit again"
             for name, dtype in table.dtypes.items()
-            if (dtype.kind == "M" or is_nested_dtype(dtype)) and str(name) in self._text_columns
+            if dtype.kind == "M" and str(name) in self._text_columns
         }
         warn_of_columns(changes)
 

@@ -20,8 +20,7 @@ from dask_dml._numerics.matrix.operations import as_dense
 from dask_dml._partitions.conversion import is_frame
 from dask_dml._partitions.dask_frames import compose_converters
 from dask_dml._partitions.values.category_keys import ABSENT
-from dask_dml._partitions.values.dtypes import INEXACT_INTEGER, as_pandas, category_name
-from dask_dml._partitions.values.parse_warnings import warn_of_columns
+from dask_dml._partitions.values.dtypes import as_pandas, category_name
 from dask_dml._tables.encoding.category_codes import warn_of_temporal_categories
 from dask_dml._tables.encoding.encoders import NamedBlock
 from dask_dml._tables.encoding.summaries import MAX_COUNTED_CATEGORIES
@@ -76,19 +75,6 @@ class BaseEncoder(LazyTransformer):
 
     def _check_types(self, source: pd.DataFrame) -> None:
         warn_of_temporal_categories(source)
-
-    def _warn_of_changed_types(self, table: Any) -> None:
-        """Also warn of long ids that were floats in training, as decimals were in version 0.1.0."""
-        super()._warn_of_changed_types(table)
-        if not (is_frame(table) and hasattr(self, "feature_names_in_")):
-            return
-        rounded = (
-            name
-            for name, categories in zip(self.feature_names_in_, self.categories_, strict=True)
-            if categories.dtype.kind == "f" and (abs(categories) >= INEXACT_INTEGER).any()
-        )
-        exact = [name for name in rounded if name in table and table[name].dtype.kind != "f"]
-        warn_of_columns(dict.fromkeys(exact, "exact ids, but training had them rounded: fit again"))
 
     def _empty_output(self, dtype: DTypeLike) -> Any:
         return super()._empty_output(self.dtype)

@@ -14,9 +14,17 @@ from support.saved_models import ARCHIVE, MODELS, fit_and_save, predict
 
 import dask_dml as dml
 from dask_dml._storage.zarr.atomic_write import load_arrays
+from dask_dml.errors import DataWarning
 
 # These have defaults, so the archive need not be replaced, and keeps the models of version 0.1.0.
-OPTIONAL_KEYS = {"encodings", "high_cardinality", "target_type", "fold_by", "counts_days"}
+OPTIONAL_KEYS = {
+    "encodings",
+    "high_cardinality",
+    "target_type",
+    "fold_by",
+    "counts_days",
+    "reader_version",
+}
 ADVICE = (
     "The format of saved models has changed, which affects the files that users already have. If "
     "that is deliberate, run `python tests/support/saved_models.py`, commit the new archive, and "
@@ -68,7 +76,9 @@ def test_a_model_that_was_saved_earlier_predicts_the_same(fixtures, name):
     stores = [*(fixtures / name).iterdir()]
     expected = json.loads((fixtures / "expected.json").read_text(encoding="utf-8"))[name]
     try:
-        model = dml.load_model(stores if len(stores) > 1 else stores[0])
+        with pytest.warns(DataWarning, match="read decimals.*fit it again") as caught:
+            model = dml.load_model(stores if len(stores) > 1 else stores[0])
+        assert [each.category for each in caught].count(DataWarning) == 1
         # Some features are float32, and their last bits depend on the CPU.
         np.testing.assert_allclose(predict(name, model), expected, rtol=1e-5, atol=1e-6)
     except Exception as error:

@@ -1,6 +1,5 @@
 """`TableVectorizer` and its exports, on embeddings, structs, bytes and decimals."""
 
-from dataclasses import replace
 from decimal import Decimal
 
 import dask.dataframe as dd
@@ -67,22 +66,6 @@ def prices(tmp_path):
     return tmp_path / "prices.parquet"
 
 
-@pytest.mark.parametrize("encoder", [TableVectorizer(), OneHotEncoder(sparse_output=False)])
-def test_prices_that_version_0_1_rounded_still_match(prices, encoder):
-    before = np.asarray(encoder.fit_transform(ROUNDED))
-    assert_array_equal(np.asarray(encoder.transform(dml.read_frame(prices))), before)
-
-
-def test_version_0_1s_categories_of_decimals_or_bytes_cause_a_warning(prices):
-    vectorizer = TableVectorizer().fit(dml.read_frame(prices).astype("category"))
-    vectorizer.transform(prices).compute()
-    vectorizer._schema["price"] = replace(vectorizer._schema["price"], type="float")
-    with pytest.warns(DataWarning, match="'price'.*inexactly"):
-        vectorizer.transform(prices).compute()
-    with pytest.warns(DataWarning, match="'key'.*training had text"):
-        TableVectorizer().fit({"key": ["a", "b"] * 9}).transform({"key": b"a"})
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "options"), [("a.sql", {"dialect": "duckdb", "table": "t"}), ("a.onnx", {})]
@@ -133,12 +116,3 @@ def test_an_encoder_warns_of_dates_that_it_knows_as_text(tmp_path):
         encoder.transform(tmp_path)
     with pytest.warns(DataWarning, match="JSON"):
         assert_array_equal(np.asarray(encoder.fit_transform(tmp_path)), np.eye(2))
-
-
-@pytest.mark.parametrize("first", [2**60, 10**22])
-def test_an_encoder_warns_of_ids_that_it_knows_as_floats(tmp_path, first):
-    ids = pd.DataFrame({"id": [Decimal(first), Decimal(first + 1)]})
-    ids.to_parquet(tmp_path / "a.parquet")
-    encoder = OneHotEncoder(handle_unknown="ignore").fit(ids.astype(float))
-    with pytest.warns(DataWarning, match="'id'.*rounded"):
-        encoder.transform(tmp_path)

@@ -606,17 +606,14 @@ def list_float_aliases(
     """Return the *aliases* of fractional categories, and the category index of each.
 
     An alias is what a category becomes when it is rounded to float32, such as 0.10000000149 for
-    0.1, or to 15 digits: version 0.1.0 read the decimal 19.99 as 19.990000000000002. Aliases that
-    are categories themselves are left out. If several categories have the same alias,
-    the first one gets it.
+    0.1. Aliases that are categories themselves are left out. If several categories have the same
+    alias, the first one gets it.
     """
     fractional_indices = np.flatnonzero(np.floor(categories) < categories)
-    fractions = categories[fractional_indices]
-    decimals = [float(f"{x:.15g}") for x in fractions.tolist()]
-    rounded = np.concatenate([fractions.astype(np.float32), decimals], dtype=np.float64)
+    rounded = categories[fractional_indices].astype(np.float32).astype(np.float64)
     aliases, first_occurrences = np.unique(rounded, return_index=True)
     is_new = ~np.isin(aliases, categories)
-    return aliases[is_new], np.tile(fractional_indices, 2)[first_occurrences[is_new]]
+    return aliases[is_new], fractional_indices[first_occurrences[is_new]]
 
 
 def with_float_aliases(codes: dict[float, int]) -> dict[float, int]:

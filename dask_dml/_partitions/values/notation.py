@@ -29,7 +29,6 @@ class Notation:
     - ``factor``: the number (1000 or 0.001) by which the values must be multiplied if the guessed
       decimal mark is wrong. It is None if no single factor would correct all values.
     - ``has_offset``: whether the timestamps had a UTC offset and were converted to UTC.
-    - ``was_decimal``: whether the column had a decimal type in Parquet files.
     """
 
     decimal: str = ""
@@ -37,7 +36,6 @@ class Notation:
     factor: float | None = None
     time: str = ISO
     has_offset: bool = False
-    was_decimal: bool = False
 
 
 def as_attrs(notations: Mapping[str, Notation]) -> dict[str, str]:
@@ -67,7 +65,9 @@ def get_notations(table: Any) -> dict[str, Notation]:
     variants_by_column: dict[str, set[Notation]] = {}
     for text in filter(None, recorded):
         for name, fields in json.loads(text).items():
-            variants_by_column.setdefault(name, set()).add(Notation(**fields))
+            # A Parquet file may have further fields, from the version that wrote it.
+            known = {key: value for key, value in fields.items() if hasattr(Notation, key)}
+            variants_by_column.setdefault(name, set()).add(Notation(**known))
     return {
         name: variants.pop() for name, variants in variants_by_column.items() if len(variants) == 1
     }

@@ -39,7 +39,6 @@ from dask_dml._partitions.values.dtypes import (
     is_missing_value,
     plain_column,
 )
-from dask_dml._partitions.values.nested import is_nested
 from dask_dml._partitions.values.notation import Notation
 from dask_dml._partitions.values.parse_text import DURATION, ISO, MISSING_MARKS, NumberFormat
 from dask_dml._partitions.values.parse_warnings import (
@@ -58,7 +57,6 @@ from dask_dml._tables.encoding.encoders import (
     RowMask,
     TableEncoder,
     TimeEncoder,
-    VectorEncoder,
 )
 from dask_dml._tables.encoding.select_encoder import EncoderChoice
 from dask_dml._tables.encoding.summaries import ColumnSummary, TableSummary
@@ -94,7 +92,6 @@ class ColumnSchema:
     - ``is_duration``: whether the values were durations rather than numbers. If None, new data is
       not checked for this.
     - ``type``: the type of the values; see `type_of`.
-      "float" is spelled "double", except by version 0.1.0, whose reader rounded decimals.
     """
 
     missing: float
@@ -146,7 +143,7 @@ def _learn_column(
         missing=n_missing / n_rows,
         rare=n_rare / n_rows,
         is_guess=notation.is_guess,
-        type="double" if column.type == "float" else column.type,
+        type=column.type,
     )
     if isinstance(encoder, NumberEncoder):
         is_duration = encoder.form == DURATION
@@ -364,13 +361,11 @@ def _describe_far_times(encoder: Encoder, values: Column) -> str:
 
 
 def _describe_unit_change(encoder: Encoder, schema: ColumnSchema, values: Column) -> str:
-    """Return a warning message if a column's type, unit or time zone may differ from training.
+    """Return a warning message if a column's unit or time zone may differ from training.
 
     Examples are durations instead of plain numbers, and times that have gained or lost a UTC
     offset. Returns "" if there is no such difference.
     """
-    if schema.type == "text" and not isinstance(encoder, VectorEncoder) and is_nested(values):
-        return "nested or binary values, but training had text: convert them, or fit again"
     if isinstance(encoder, NumberEncoder) and schema.is_duration is not None:
         if schema.is_duration and _has_numbers(values):
             return "numbers count as seconds, but training had durations: use pandas.to_timedelta"
@@ -477,11 +472,6 @@ def reconcile(
             if notation.is_guess and notation.factor is not None:
                 # The factor is 1000 or 0.001, so further decimals are rounding errors.
                 corrected[name] = (table[name] * notation.factor).round(3)
-        elif notation.was_decimal and check.schema[name].type == "float":
-            misread[name] = (
-                "dask_dml 0.1.0, which fitted this model, read decimals inexactly, so some of "
-                "these categories may count as unseen: fit it again"
-            )
     if corrected:
         table = table.assign(**corrected)
     return table, replace(check, misread=misread)

@@ -17,7 +17,7 @@ import pyarrow.parquet as pq
 from fsspec.implementations.local import LocalFileSystem
 
 from dask_dml._partitions.file_parts import File, ParquetPart, split_file
-from dask_dml._partitions.values.notation import ATTRIBUTE, Notation, as_attrs
+from dask_dml._partitions.values.notation import ATTRIBUTE
 from dask_dml._tables.readers.file_schema import ColumnType, convert_column, unique_names
 from dask_dml.errors import IngestError
 
@@ -231,13 +231,8 @@ def with_pandas_types(schema: TableSchema, footers: Sequence[Footer]) -> TableSc
             return pa.int64()
         return dtype
 
-    decimals = {
-        field.name: Notation(was_decimal=True)
-        for field in schema.types
-        if pa.types.is_decimal(field.type)
-    }
     types = pa.schema({field.name: choose_type(field) for field in schema.types})
-    return replace(schema, types=types, attrs=schema.attrs or as_attrs(decimals))
+    return replace(schema, types=types)
 
 
 # -- the rows -------------------------------------------------------------------------------------
