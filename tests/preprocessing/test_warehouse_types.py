@@ -2,6 +2,7 @@
 
 from decimal import Decimal
 
+import dask
 import dask.dataframe as dd
 import numpy as np
 import pandas as pd
@@ -15,6 +16,7 @@ from sklearn.preprocessing import scale
 
 import dask_dml as dml
 from dask_dml.errors import DataWarning, IncompatibleError
+from dask_dml.impute import SimpleImputer
 from dask_dml.linear_model import Ridge
 from dask_dml.naive_bayes import GaussianNB
 from dask_dml.preprocessing import OneHotEncoder, TableVectorizer
@@ -116,3 +118,12 @@ def test_an_encoder_warns_of_dates_that_it_knows_as_text(tmp_path):
         encoder.transform(tmp_path)
     with pytest.warns(DataWarning, match="JSON"):
         assert_array_equal(np.asarray(encoder.fit_transform(tmp_path)), np.eye(2))
+
+
+@pytest.mark.parametrize("neighbor", ["1.0", "1.5"])
+def test_a_long_decimal_id_is_one_category_whatever_shares_its_partition(neighbor):
+    ids = pd.DataFrame({"id": map(Decimal, [2**53 + 1, 2**53, 2**53 + 1, neighbor])})
+    steps = make_pipeline(SimpleImputer(strategy="most_frequent"), OneHotEncoder())
+    with dask.config.set({"dataframe.convert-string": False}):
+        for X in (ids, dd.from_pandas(ids, npartitions=2)):
+            assert_array_equal(np.asarray(steps.fit_transform(X)), np.eye(3)[[2, 1, 2, 0]])

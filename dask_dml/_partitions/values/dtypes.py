@@ -347,8 +347,8 @@ def plain_values(values: Any, argument: str) -> NDArray[Any]:
         values = plain_decimals(values)
         if pd.api.types.infer_dtype(values) == "decimal":
             raise DataError(
-                f"{argument} holds integers beyond 64 bits: convert labels or ids with "
-                "astype(str), and amounts with astype(float)"
+                f"{argument} holds decimals that a float would round: convert labels or ids "
+                "with astype(str), and amounts with astype(float)"
             )
     dtype = value_type(getattr(values, "dtype", None))
     if isinstance(dtype, pd.api.extensions.ExtensionDtype) and not non_numeric_kind(dtype):
@@ -441,11 +441,14 @@ def plain_decimals(column: pd.Series[Any]) -> pd.Series[Any]:
 
     if column.dtype.kind != "O" or pd.api.types.infer_dtype(column) != "decimal":
         return column
+    values = column.to_numpy(object, na_value=np.nan)
     if isinstance(column.dtype, pd.ArrowDtype):
         is_whole = column.dtype.pyarrow_dtype.scale == 0
     else:
-        is_whole = all(value.as_tuple().exponent == 0 for value in column.dropna())
-    values = column.to_numpy(object, na_value=np.nan)
+        whole = [value for value in column.dropna() if value.as_tuple().exponent == 0]
+        is_whole = len(whole) == column.count()
+        if not is_whole and any(abs(value) >= INEXACT_INTEGER for value in whole):
+            return column  # A long id must stay exact, whatever shares its partition.
     if not is_whole:
         return pd.Series(values.astype(np.float64), column.index, name=column.name)
     with suppress(OverflowError, TypeError):  # Longer ids stay decimals.
