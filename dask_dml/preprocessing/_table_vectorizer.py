@@ -73,7 +73,6 @@ from dask_dml._tables.encoding.schema import (
 from dask_dml._tables.encoding.select_encoder import (
     CATEGORY_KINDS,
     DATE_KINDS,
-    DROPPED_ON_REQUEST,
     KINDS,
     EncoderChoice,
     EncoderOptions,
@@ -416,8 +415,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         encoder = choice.encoder
         if encoder is None:
             return "drop", 0, choice.reason
-        is_calendar = self._encodings.get(choice.column) == "calendar"
-        became = "calendar" if is_calendar else encoder.kind.removesuffix(" mean")
+        became = choice.encoding or encoder.kind.removesuffix(" mean")
         one_column_encoder = replace(self._encoder, encoders=[encoder], pairs=())
         return became, len(one_column_encoder.names), choice.reason
 
@@ -727,7 +725,7 @@ def _warn_about_unused_data(choices: Sequence[EncoderChoice]) -> None:
     dropped = {}
     partly_read = {}
     for choice in choices:
-        if choice.reason == DROPPED_ON_REQUEST:
+        if choice.encoding == "drop":
             continue
         if choice.encoder is None:
             dropped[choice.column] = f"left out, {choice.reason}"

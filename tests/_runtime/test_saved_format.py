@@ -18,6 +18,7 @@ from dask_dml.errors import DataWarning
 
 # These have defaults, so the archive need not be replaced, and keeps the models of version 0.1.0.
 OPTIONAL_KEYS = {
+    "encoding",
     "encodings",
     "high_cardinality",
     "target_type",
@@ -96,7 +97,7 @@ def test_a_model_is_saved_with_the_same_keys_as_earlier(fixtures, name, tmp_path
         # These transformers inherit their parameters and private attributes from scikit-learn.
         earlier = without_private_details(earlier)
         today = without_private_details(today)
-    today = {key for key in today if key.rpartition("/")[2] not in OPTIONAL_KEYS}
+    today = {key for key in today if key in earlier or key.rpartition("/")[2] not in OPTIONAL_KEYS}
     added = sorted(today - earlier)
     removed = sorted(earlier - today)
     assert today == earlier, f"Added: {added}. Removed: {removed}. {ADVICE}"

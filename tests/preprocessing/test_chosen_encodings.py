@@ -25,11 +25,17 @@ Y = RNG.normal(size=300)[CUSTOMER] + RNG.normal(size=1_500)
 
 
 @pytest.mark.parametrize("for_trees", [False, True])
-def test_writing_down_the_choices_changes_nothing(for_trees):
+@pytest.mark.parametrize("y", [Y, None], ids=["target", "no target"])
+def test_writing_down_the_choices_changes_nothing(for_trees, y):
     vectorizer = TableVectorizer(for_trees=for_trees)
-    expected = np.asarray(vectorizer.fit_transform(X, Y))
+    expected = np.asarray(vectorizer.fit_transform(X, y))
     vectorizer.set_params(encodings=vectorizer.describe()["became"].to_dict())
-    assert_array_equal(np.asarray(vectorizer.fit_transform(X, Y)), expected)
+    assert_array_equal(np.asarray(vectorizer.fit_transform(X, y)), expected)
+
+
+def test_the_description_is_that_of_the_fit():
+    vectorizer = TableVectorizer(encodings={"day": "calendar"}).fit(X)
+    assert vectorizer.set_params(encodings=None).describe()["became"]["day"] == "calendar"
 
 
 @pytest.mark.slow(quick_cases=2, ci_cases=4)

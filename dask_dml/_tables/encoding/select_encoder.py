@@ -90,7 +90,6 @@ _MAX_ROW_NUMBER_STEP = 10
 CATEGORY_KINDS = ("category", "one-hot", "target", "frequency")
 DATE_KINDS = ("date", "calendar", "trend", "interval")
 KINDS = ("number", *CATEGORY_KINDS, *DATE_KINDS, "text", "vector", "drop")
-DROPPED_ON_REQUEST = "as requested"
 
 
 @dataclass(frozen=True)
@@ -118,6 +117,9 @@ class EncoderChoice:
     ``unread`` is a warning message about training values that the encoder ignores, for example
     because they cannot be parsed. It is "" if there are none.
 
+    ``encoding`` is the entry of ``encodings`` that repeats this choice, or "" for the encoder's own
+    kind. It is "drop" only if the user has asked for that.
+
     The last two fields belong to a `HighCardinalityEncoder`, and are kept apart because workers
     need neither. ``table_names`` names the categories of its table, unless they are too many to
     export. ``target_means`` serves for cross fitting, and is discarded after `fit`.
@@ -127,6 +129,7 @@ class EncoderChoice:
     encoder: Encoder | None
     reason: str
     unread: str = ""
+    encoding: str = ""
     table_names: PackedNames | None = None
     target_means: TargetMeans | None = None
 
@@ -166,12 +169,16 @@ def _leave_out(name: str, reason: str) -> EncoderChoice:
     return EncoderChoice(name, encoder=None, reason=reason)
 
 
+def _drop_on_request(name: str) -> EncoderChoice:
+    return EncoderChoice(name, encoder=None, reason="as requested", encoding="drop")
+
+
 def choose_encoder(name: str, table: TableSummary, options: EncoderOptions) -> EncoderChoice:
     """Encode a column as the user asks, or else as dates, as numbers, or at last as categories."""
     column = table.columns[name]
     kind = options.encodings.get(name)
     if kind == "drop":
-        return _leave_out(name, DROPPED_ON_REQUEST)
+        return _drop_on_request(name)
     n_not_null = table.n_rows - column.n_missing
     if n_not_null == column.n_infinite:
         return _leave_out(name, "no row has a finite value" if n_not_null else "no row has a value")
@@ -431,7 +438,8 @@ def _choose_time(
     if kind == "trend":
         encoder = _with_trend(encoder, training)
         reason += "; a steady trend is extrapolated"
-    return EncoderChoice(name, encoder, _reason(reason, {"missing": n_missing}), unread)
+    reason = _reason(reason, {"missing": n_missing})
+    return EncoderChoice(name, encoder, reason, unread, encoding=kind or "")
 
 
 def _with_trend(encoder: TimeEncoder, training: TrainingPeriod) -> TimeEncoder:
@@ -677,7 +685,7 @@ def _choose_categories(name: str, table: TableSummary, options: EncoderOptions) 
             f"{options.max_categories:,}. high_cardinality='one-hot' keeps only the most frequent",
         )
     if kind == "drop":
-        return _leave_out(name, DROPPED_ON_REQUEST)
+        return _drop_on_request(name)
     if kind == "one-hot":
         has_few = counts.n_distinct < _MANY_CATEGORIES and not has_free_text
         # On real tables, pooling rare categories harms more fits than it helps.
@@ -785,7 +793,11 @@ def _choose_statistic(
     if has_target:
         reason += f"; {table.options.folds}"
     reason = _reason(reason, {"frequent ones keep their names": len(frequent)})
-    return EncoderChoice(name, encoder, reason, table_names=table_names, target_means=means)
+    # The kind "frequency" would lose the names, and "target" needs a y.
+    encoding = "category" if frequent and not has_target else ""
+    return EncoderChoice(
+        name, encoder, reason, encoding=encoding, table_names=table_names, target_means=means
+    )
 
 
 def _select_dominant(
