@@ -17,13 +17,9 @@ from dask_dml._export.pipelines import list_columns
 from dask_dml._export.runtimes import Results, reread_with_duckdb
 from dask_dml._inputs.rows import open_rows
 from dask_dml._numerics.matrix.operations import as_dense
+from dask_dml._partitions.file_parts import ParquetPart
 from dask_dml._runtime.interop import to_memory
-from dask_dml._tables.readers.listing import list_files
-from dask_dml._tables.readers.read_frame import (
-    are_table_files,
-    get_csv_options,
-    open_tables,
-)
+from dask_dml._tables.readers.read_frame import are_table_files, open_for_model
 from dask_dml.errors import DataError, IncompatibleError
 
 # Runtimes differ in the last bit of functions and sums, which may tip a rounding to float32.
@@ -37,9 +33,10 @@ def check_export(
     """Raise IncompatibleError unless ``run`` gives the pipeline's results for the rows of X."""
     parquet_files = []
     if are_table_files(X):
-        file_format, files = list_files(X, given=None)
-        X = open_tables(file_format, files, get_csv_options(pipeline)).frame
-        parquet_files = files if file_format == "parquet" else []
+        opened = open_for_model(pipeline, X)
+        X = opened.frame
+        parquet_parts = (part for part in opened.parts if isinstance(part, ParquetPart))
+        parquet_files = [part.file for part in parquet_parts if part.row_groups.start == 0]
     rows = _load_rows(pipeline, graph, X)
     expected = _predict(pipeline, graph, rows)
     rows = rows.rename(columns=str)[graph.input_names]

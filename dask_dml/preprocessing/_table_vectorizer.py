@@ -41,7 +41,7 @@ from dask_dml._partitions.dask_arrays import (
     with_whole_samples,
 )
 from dask_dml._partitions.dask_frames import EncodedRows, FrameEncoding, is_dask_frame
-from dask_dml._partitions.values.dtypes import are_named_rows
+from dask_dml._partitions.values.dtypes import CATEGORY, are_named_rows, kind_of
 from dask_dml._partitions.values.names import default_names
 from dask_dml._partitions.values.notation import get_decimals, get_notations
 from dask_dml._partitions.values.parse_text import ISO
@@ -568,13 +568,17 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
 
     def _make_summary_options(self, source: pd.DataFrame) -> SummaryOptions:
         """Check the columns that the parameters name, and say what the first pass must collect."""
-        dtypes = {str(name): dtype for name, dtype in source.dtypes.items()}
-        _check_columns("encodings", self._encodings, dtypes)
+        labels = {str(label): label for label in source.columns}
+        _check_columns("encodings", self._encodings, labels)
         if self._fold_by not in ("auto", None):
-            _check_columns("fold_by", [str(self.fold_by)], dtypes)
+            _check_columns("fold_by", [str(self.fold_by)], labels)
+        # Text and categoricals are counted anyway. Objects may turn out to be numbers.
+        requested = (source[labels[name]] for name in self._list_columns(*CATEGORY_KINDS))
         return SummaryOptions(
             counted=[
-                name for name in self._list_columns(*CATEGORY_KINDS) if not _is_text(dtypes[name])
+                str(column.name)
+                for column in requested
+                if kind_of(column) != CATEGORY or column.dtype == object
             ],
             parsed=self._list_columns("number", *DATE_KINDS),
             min_categories=max(2 * self.max_categories, SummaryOptions.min_categories),
@@ -690,10 +694,6 @@ def _check_columns(argument: str, names: Iterable[str], columns: Collection[str]
                 f"TableVectorizer({argument}=...) names the column {name!r:.80}, which X does not "
                 f"have: use one of {shorten_list(list(columns))}"
             )
-
-
-def _is_text(dtype: object) -> bool:
-    return isinstance(dtype, pd.StringDtype | pd.CategoricalDtype)
 
 
 def _open_weight(table: Any, sample_weight: Any) -> Any:

@@ -533,19 +533,13 @@ def read_floats(column: Column, form: NumberFormat = ANY_FORM) -> NDArray[np.flo
         floats = np.full(len(series), np.nan)
     elif series.dtype.kind == "m":
         floats = series.dt.total_seconds().to_numpy(np.float64)
-    elif series.dtype == np.dtype(object) and not _is_text(series):
+    elif series.dtype == np.dtype(object) and type_of(series) != "text":
         floats = read_floats(series.tolist(), form)
     elif kind_of(series) == NUMBER:
         floats = series.to_numpy(np.float64, na_value=np.nan)
     else:
         floats = _read_text(as_text(series), form)
     return floats
-
-
-def _is_text(series: pd.Series[Any]) -> bool:
-    import pandas as pd
-
-    return pd.api.types.infer_dtype(series, skipna=True) == "string"
 
 
 def _read_text(text: pa.Array, form: NumberFormat) -> NDArray[np.float64]:
@@ -807,7 +801,7 @@ def read_times(column: Column, zone: str | None, form: str = ISO) -> Times:
         return times
 
     # Text is parsed in bulk, which may reveal its format.
-    if series.dtype != np.dtype(object) or _is_text(series):
+    if series.dtype != np.dtype(object) or type_of(series) == "text":
         times, form = _read_times_in_bulk(as_text(series), zone, form)
     # What remains, such as datetime objects, is read once for each distinct value.
     is_unread = np.isnat(times)

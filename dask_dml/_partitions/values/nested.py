@@ -25,16 +25,11 @@ _PYTHON_TYPES = (list, np.ndarray, dict, bytes)
 BATCH_ROWS = 1_024
 
 
-def is_nested_dtype(dtype: np.dtype[Any] | pd.api.extensions.ExtensionDtype) -> bool:
-    """Whether a dtype is one of Arrow's for lists, structs or bytes."""
-    return issubclass(dtype.type, _PYTHON_TYPES)
-
-
 def is_nested(column: Column) -> bool:
     """Whether all values of a column are lists, structs or bytes."""
     dtype = getattr(column, "dtype", np.dtype(object))
     if dtype.type is not np.object_:
-        return is_nested_dtype(dtype)
+        return issubclass(dtype.type, _PYTHON_TYPES)
     matches = (isinstance(x, _PYTHON_TYPES) for x in column if not is_missing_value(x))
     return next(matches, False) and all(matches)
 
@@ -91,7 +86,7 @@ class NestedSummary:
         lengths = [] if lists is None else compute.list_value_length(lists).unique().to_pylist()
         if len(lengths) != 1 or not lengths[0]:
             return cls()
-        vectors = read_vectors(column, lengths[0])
+        vectors = np.asarray(compute.list_flatten(lists), np.float64).reshape(-1, lengths[0])
         return cls(lengths[0], value_statistics(np.ascontiguousarray(vectors.T)))
 
     def __add__(self, other: NestedSummary) -> NestedSummary:

@@ -34,7 +34,7 @@ from dask_dml._tables.encoding.select_encoder import (
     EncoderChoice,
     EncoderOptions,
     choose_encoder,
-    select_time_format,
+    detect_times,
 )
 from dask_dml._tables.encoding.summaries import TableSummary
 from dask_dml._tables.encoding.target_sums import group_rows
@@ -57,11 +57,12 @@ def list_folds(table: TableSummary, fold_by: str | None, dropped: Sequence[str])
         return [AtRandom()]
     dates = []
     for name in table.names if fold_by == "auto" else [fold_by]:
-        form = select_time_format(table.columns[name])
-        days = table.times(name, form).days
-        span_days = days.maximum - days.minimum
-        n_given = table.n_rows - (0 if fold_by == "auto" else table.columns[name].n_missing)
-        if 2 * days.n_finite > n_given and span_days > 0.0:
+        if (detected := detect_times(name, table)) is None:
+            continue
+        form, times = detected
+        span_days = times.days.maximum - times.days.minimum
+        covers_most_rows = 2 * times.days.n_finite > table.n_rows
+        if span_days > 0.0 and (covers_most_rows or name == fold_by):
             dates.append((span_days, name, form))
     # The dates of events have a shorter span than those of births or contracts.
     periods: list[Folds] = [
@@ -88,11 +89,9 @@ def choose_folds(
         if means is None or not means.is_confined:
             break
         # Identical rows that also agree in their target are copies, unless the id is all they have.
-        if (
-            isinstance(folds, ByValues)
-            and means.do_rows_agree
-            and len(table.names) - len(folds.dropped) > 1
-        ):
+        compares_rows = isinstance(folds, ByValues) and len(table.names) - len(folds.dropped) > 1
+        are_copies = compares_rows and means.do_rows_agree
+        if are_copies:  # The random folds that come next would leak their target.
             break
     return choice
 

@@ -16,7 +16,7 @@ import pyarrow as pa
 from numpy.typing import NDArray
 from pyarrow import compute
 
-from dask_dml._numerics.matrix.statistics import ColumnStatistics, value_statistics
+from dask_dml._numerics.matrix.statistics import ColumnStatistics
 from dask_dml._partitions.values import parse_text
 from dask_dml._partitions.values.dates import DAY_OF_MONTH, DAYS, STEADY_TREND, TrainingPeriod
 from dask_dml._partitions.values.dtypes import (
@@ -221,13 +221,21 @@ def _count_given(column: ColumnSummary, n_rows: int) -> int:
     return n_rows - column.n_missing - n_marked_missing - column.n_infinite
 
 
+def detect_times(name: str, table: TableSummary) -> tuple[str, Calendar] | None:
+    """Return the format and the statistics of a column's times, if most of its values are times."""
+    column = table.columns[name]
+    form = _select_time_format(column)
+    times = table.times(name, form)
+    return (form, times) if 2 * times.days.n_finite > _count_given(column, table.n_rows) else None
+
+
 def _try_times(name: str, table: TableSummary, options: EncoderOptions) -> EncoderChoice | None:
     column = table.columns[name]
-    form = select_time_format(column)
-    times = table.times(name, form)
-    unread = _describe_unparsed(name, table, options, form=form, n_read=times.days.n_finite)
-    if unread is not None:
-        return _choose_time(name, table, options, times=times, form=form, unread=unread)
+    if detected := detect_times(name, table):
+        form, times = detected
+        unread = _describe_unparsed(name, table, options, form=form, n_read=times.days.n_finite)
+        if unread is not None:
+            return _choose_time(name, table, options, times=times, form=form, unread=unread)
     # No single format fits. Dates are then usable only as categories, if there are few.
     is_mostly_dates = 2 * column.text.times.total() > _count_given(column, table.n_rows)
     if is_mostly_dates and len(column.categories) > _FEW_NUMBERS and name not in options.encodings:
@@ -242,11 +250,7 @@ def _try_numbers(name: str, table: TableSummary, options: EncoderOptions) -> Enc
         form = parse_text.DURATION
     else:
         form = parse_text.guess_number_format(column.text) or ANY_FORM
-    numbers = table.numbers(name, form)
-    if is_requested and (n_padded := _count_padded(column)):
-        sample = table.sampled(name, form)
-        n_numbers = column.numbers.n_finite + parse_text.count_numeric_rows(column.text, form)
-        numbers = value_statistics(sample[np.isfinite(sample)]).with_weight(n_numbers + n_padded)
+    numbers = table.numbers(name, form, n_padded=_count_padded(column) if is_requested else 0)
     unread = _describe_unparsed(name, table, options, form=form, n_read=numbers.n_finite)
     if unread is None or (_has_long_digits(column) and not is_requested):
         return None
@@ -318,7 +322,7 @@ def _has_long_digits(column: ColumnSummary) -> bool:
     return n_long > 0 and 2 * n_long > column.text.n_known
 
 
-def select_time_format(column: ColumnSummary) -> str:
+def _select_time_format(column: ColumnSummary) -> str:
     """Return the datetime format that parses the most rows.
 
     The result is ISO 8601 if the column is not text, and also if several formats tie, since the

@@ -348,14 +348,17 @@ class TableSummary:
             numbers[rows] = read_floats(text.to_pandas(), form)
         return numbers
 
-    def numbers(self, name: str, form: NumberFormat) -> ColumnStatistics:
+    def numbers(self, name: str, form: NumberFormat, n_padded: int = 0) -> ColumnStatistics:
         """Return a column's numeric statistics, including numbers stored as text in ``form``.
 
         If there is such text, only the count is exact, and the rest is estimated from the sample.
-        `ANY_FORM` means that no format was found for the text, which is then ignored.
+        `ANY_FORM` means that no format was found for the text, which is then ignored, unless
+        ``n_padded`` rows with leading zeros, such as "01067", are to count as numbers too.
         """
         column = self.columns[name]
-        n_in_text = 0 if form == ANY_FORM else parse_text.count_numeric_rows(column.text, form)
+        n_in_text = n_padded
+        if n_padded or form != ANY_FORM:
+            n_in_text += parse_text.count_numeric_rows(column.text, form)
         if not n_in_text:
             return column.numbers
         sample = self.sampled(name, form)
