@@ -639,6 +639,43 @@ def _hash_words(name: str) -> EncoderChoice:
     )
 
 
+@dataclass(frozen=True)
+class _Cardinality:
+    """How the ``n_known`` rows that have a value divide into frequent and rare categories."""
+
+    n_known: int
+    n_frequent: int
+    n_rare: int
+    n_rare_rows: int
+
+    @property
+    def do_rare_repeat(self) -> bool:
+        return self.n_rare < _NEARLY_UNIQUE * self.n_rare_rows
+
+    @property
+    def lacks_frequent(self) -> bool:
+        return self.n_known - self.n_rare_rows < _MIN_COVERAGE * self.n_known
+
+    @property
+    def is_nearly_unique(self) -> bool:
+        """Whether the values repeat too little to learn from."""
+        return self.lacks_frequent and not self.do_rare_repeat
+
+    @property
+    def is_often_unique(self) -> bool:
+        """Whether enough rows have a value of their own for the column to be free text."""
+        are_rare_distinct = self.n_rare >= _MOSTLY_DISTINCT * self.n_rare_rows
+        return are_rare_distinct and self.n_rare_rows >= _FREE_TEXT_FRACTION * self.n_known
+
+    @property
+    def is_high(self) -> bool:
+        """Whether one-hot features would be too many, or would cover too few rows."""
+        n_repeating = self.n_rare if self.do_rare_repeat else 0
+        exceeds_byte = self.n_frequent + n_repeating > _MANY_CATEGORIES
+        is_mostly_rare = self.n_rare_rows >= _RARE_FRACTION * self.n_known
+        return exceeds_byte or self.lacks_frequent or (is_mostly_rare and n_repeating >= _MANY_RARE)
+
+
 def _choose_categories(name: str, table: TableSummary, options: EncoderOptions) -> EncoderChoice:
     """Encode a column as words, as one-hot features or by target means, or else drop it."""
     column = table.columns[name]
@@ -653,32 +690,26 @@ def _choose_categories(name: str, table: TableSummary, options: EncoderOptions) 
         return _leave_out(name, f"always {example!r}")
 
     frequent = _select_frequent(top_counts, options.min_frequency)
-    n_rare_values = counts.n_distinct - len(frequent)
-    n_frequent_rows = sum(frequent.values())
-    n_rare_rows = n_known - n_frequent_rows
+    n_rare_rows = n_known - sum(frequent.values())
+    cardinality = _Cardinality(
+        n_known=n_known,
+        n_frequent=len(frequent),
+        n_rare=counts.n_distinct - len(frequent),
+        n_rare_rows=n_rare_rows,
+    )
 
-    # Is it free text?
+    # Unless the user has named a kind, free text and ids are no categories.
     has_words = kind is None and _count_rare_words(counts, list(frequent)) >= _FREE_TEXT_WORDS
-    are_rare_distinct = n_rare_values >= _MOSTLY_DISTINCT * n_rare_rows
-    has_free_text = has_words and are_rare_distinct and n_rare_rows >= _FREE_TEXT_FRACTION * n_known
+    has_free_text = has_words and cardinality.is_often_unique
     is_mostly_words = has_words and 2 * n_rare_rows > n_known
     if options.text == "hash" and (has_free_text or is_mostly_words):
         return _hash_words(name)
-
-    # Do its values repeat enough to learn from?
-    do_rare_repeat = n_rare_values < _NEARLY_UNIQUE * n_rare_rows
-    frequent_cover_enough = n_frequent_rows >= _MIN_COVERAGE * n_known
-    is_learnable = frequent_cover_enough or do_rare_repeat or column.is_categorical
-    if kind is None and not is_learnable:
+    if kind is None and cardinality.is_nearly_unique and not column.is_categorical:
         if has_words:
             return _leave_out(name, "free text; text='hash' turns its words into features")
         return _leave_out(name, f"an id: nearly every row has its own value, such as {example!r}")
 
-    # Are one-hot features enough?
-    n_usable_rare = n_rare_values if do_rare_repeat else 0
-    exceeds_byte = len(frequent) + n_usable_rare > _MANY_CATEGORIES
-    is_mostly_rare = n_usable_rare >= _MANY_RARE and n_rare_rows >= _RARE_FRACTION * n_known
-    has_many = exceeds_byte or is_mostly_rare or not frequent_cover_enough
+    has_many = cardinality.is_high
     if kind in (None, "category"):
         kind = options.high_cardinality if has_many else "one-hot"
     elif kind == "one-hot" and has_many and counts.n_distinct > options.max_categories:
