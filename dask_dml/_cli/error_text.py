@@ -10,6 +10,9 @@ import click
 
 from dask_dml.errors import DaskDMLError
 
+# The Python argument behind each option of another name. `fit --detach` gives --model to `submit`.
+_ARGUMENTS = {"--encode": "encodings", "--model": "output"}
+
 
 def list_user_errors() -> tuple[type[BaseException], ...]:
     """Return the errors that users can fix. Any other error is a bug, and keeps its traceback."""
@@ -38,26 +41,28 @@ def format_for_command(message: object, command: click.Command | None) -> str:
     For example, ``missing='drop'`` becomes ``--missing drop`` if the command has that option.
     """
     text = " ".join(str(message).split()) or type(message).__name__
-    text = text.replace("output=...", "--model")  # `fit --detach` gives that option to `submit`.
-    text = text.replace("`encodings`", "--encode COLUMN=KIND")
     options = [] if command is None else command.params
     for option in options:
         if isinstance(option, click.Option):
-            # The value is True, a quoted string or a list.
-            argument_pattern = rf"\b{option.name}=(True|'[^']*'|\[[^\]]*\])"
-            text = re.sub(argument_pattern, partial(_as_option, option.opts[0]), text)
+            name = _ARGUMENTS.get(option.opts[0], option.name)
+            # The value is True, an ellipsis, a quoted string or a list.
+            argument_pattern = rf"\b{name}=(True|\.\.\.|'[^']*'|\[[^\]]*\])"
+            text = re.sub(argument_pattern, partial(_as_option, option), text)
     text = re.sub(r"\w+\((--[^()]*)\)", r"\1", text)  # "Class(--x y)" becomes "--x y".
     return text.replace("pass --", "use --")
 
 
-def _as_option(option: str, argument: re.Match[str]) -> str:
+def _as_option(option: click.Option, argument: re.Match[str]) -> str:
     """Rewrite a matched argument: ``drop=['a', 'b c']`` becomes ``--drop a --drop 'b c'``."""
     literal = argument[1]
+    flag = option.opts[0]
     if literal == "True":
-        return option
+        return flag
+    if literal == "...":
+        return f"{flag} {option.metavar or literal}"
     values = re.findall(r"'([^']*)'", literal) or ["..."]
     words = []
     for value in values:
         needs_quotes = re.fullmatch(r"[\w.-]+", value) is None
-        words += [option, repr(value) if needs_quotes else value]
+        words += [flag, repr(value) if needs_quotes else value]
     return " ".join(words)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import ast
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from itertools import product
 from typing import Any
 
 import click
@@ -146,6 +147,19 @@ def fit_and_save(
     given = [*vectorizer_options, *filter(of_columns.get, of_columns)]
     _check_vectorizer_options(given, estimator_class, stores)
     encodings = _read_encodings(encode)
+    if (fold_by := vectorizer_options.get("fold_by")) in drop:
+        # The folds need this column, so it is left to the vectorizer to drop it.
+        drop = tuple(column for column in drop if column != fold_by)
+        encodings[fold_by] = "drop"
+    _check_roles(
+        removed={"--target": [target], "--drop": drop},
+        needed={
+            "--categorical": categorical,
+            "--encode": encodings,
+            "--fold-by": [fold_by],
+            "--sample-weight": [sample_weight],
+        },
+    )
     estimator_options |= _read_settings(estimator_class, settings)
     if not detach:
         check_model_free(model, overwrite)
@@ -191,6 +205,16 @@ def fit_and_save(
         if wants_json():
             summary["encodings"] = pipeline[0].describe()["became"].to_dict()
     print_result({"model": without_secrets(model), **summary})
+
+
+def _check_roles(
+    removed: Mapping[str, Iterable[str | None]], needed: Mapping[str, Iterable[str | None]]
+) -> None:
+    """Raise a usage error if an option needs a column that another removes from the features."""
+    for first, second in product(removed, needed):
+        for column in filter(None, removed[first]):
+            if column in needed[second]:
+                raise click.UsageError(f"{first} and {second} both name {column!r}: leave one out")
 
 
 def _prepend_vectorizer(predictor: BaseEstimator, options: dict[str, Any]) -> BaseEstimator:

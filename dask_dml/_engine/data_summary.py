@@ -25,7 +25,7 @@ from dask_dml._numerics.matrix.keyed import Keys, drop_empty_columns, merge_keys
 from dask_dml._numerics.matrix.operations import BlockMatrix, describe_defect, longest_row
 from dask_dml._numerics.matrix.statistics import ColumnStatistics, Moments, compute_moments
 from dask_dml._partitions.parties.access import naming_party
-from dask_dml._partitions.values.targets import TEXT_ADVICE, TargetKind, read_weights
+from dask_dml._partitions.values.targets import TargetKind, advise_on_text, read_weights
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
 
@@ -606,7 +606,7 @@ def _summarize_target(y: NDArray[np.generic], weight: Array | None, block: int) 
     except (TypeError, ValueError) as error:
         raise DataError(
             f"Input y of block {block} holds {y.dtype} values, and numbers are needed: {error}; "
-            + TEXT_ADVICE
+            + advise_on_text(y)
         ) from error
     # Even if all values are finite, their squares can overflow.
     if not np.isfinite(moments.scatter[0]):

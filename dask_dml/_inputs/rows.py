@@ -43,7 +43,7 @@ from dask_dml._partitions.parties.access import access_error
 from dask_dml._partitions.parties.results import refuse_party_results
 from dask_dml._partitions.values.dtypes import float_type, plain_values
 from dask_dml._partitions.values.names import default_names
-from dask_dml._partitions.values.targets import TEXT_ADVICE, TargetKind
+from dask_dml._partitions.values.targets import TargetKind, advise_on_text
 from dask_dml._storage.parties.federated_dataset import (
     JoinedRows,
     OwnedDataset,
@@ -464,7 +464,7 @@ def _read_local_target(y: object, is_numeric: bool) -> NDArray[Any]:
             return target.astype(np.float64)
         except (TypeError, ValueError) as error:
             raise DataError(
-                f"Input y holds text, and numbers are needed: {error}; {TEXT_ADVICE}"
+                f"Input y holds text, and numbers are needed: {error}; {advise_on_text(target)}"
             ) from error
     return target
 

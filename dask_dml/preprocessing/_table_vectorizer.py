@@ -737,7 +737,7 @@ def _warn_about_unused_data(choices: Sequence[EncoderChoice]) -> None:
         dropped | partly_read,
         "TableVectorizer does not use all of the table. If that is as you intend, drop these "
         "columns to silence this warning; otherwise, correct them or set their kinds with "
-        "`encodings`.",
+        "encodings=...",
     )
 
 

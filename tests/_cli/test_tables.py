@@ -283,3 +283,23 @@ def test_fit_takes_encodings_and_weights(tmp_path, orders):
         None,
     ]
     assert "shop: weighted target mean" in dml.load_model(tmp_path / "model")[-1].feature_names_in_
+
+
+@pytest.mark.slow
+def test_a_dropped_column_can_decide_the_folds(tmp_path, orders):
+    orders.assign(session=orders.index // 4).to_csv(tmp_path / "a.csv", index=False)
+    fit = ["fit", tmp_path / "a.csv", "--target", "returned", "--model", tmp_path / "model"]
+    refusal = call(*fit, "--drop=session", "--categorical=session", status=2)
+    assert "--drop and --categorical both name 'session'" in refusal.stderr
+    call(*fit, "--drop=session", "--fold-by=session", "--encode=merchant=target")
+    model = dml.load_model(tmp_path / "model")
+    assert "folds by 'session'" in model[0].describe()["reason"]["merchant"]
+    assert len(model.predict(orders)) == N_ROWS
+
+
+def test_a_target_of_prices_is_not_taken_for_classes(tmp_path):
+    (tmp_path / "a.csv").write_text("size,price\n1,$272.00\n2,$301.50\n3,$99.00\n")
+    options = ["--target=price", "--estimator=ridge", "--model", tmp_path / "model"]
+    message = call("fit", tmp_path / "a.csv", *options, status=1).stderr
+    assert "without a unit" in message
+    assert "classifier" not in message

@@ -7,14 +7,10 @@ from enum import Enum
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from dask_dml._partitions.values.dtypes import as_text
+from dask_dml._partitions.values.parse_text import guess_number_format, summarize_text
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
-
-# This hint is appended to the error when a regression target contains strings.
-TEXT_ADVICE = (
-    "to predict classes, use a classifier such as LogisticRegression, or give a custom model "
-    "scikit-learn's ClassifierMixin"
-)
 
 
 class TargetKind(Enum):
@@ -29,6 +25,16 @@ def count_numbers(y: ArrayLike) -> int:
     """Count the distinct values of a numeric target. Returns 0 for text and booleans."""
     values = np.asarray(y)
     return len(np.unique(values)) if values.dtype.kind in "iuf" else 0
+
+
+def advise_on_text(y: NDArray[np.generic]) -> str:
+    """Return the remedy for a regression target that contains strings."""
+    if guess_number_format(summarize_text(as_text(y.ravel()))):
+        return "write all its values as plain numbers, such as 1234.5, without a unit"
+    return (
+        "to predict classes, use a classifier such as LogisticRegression, or give a custom model "
+        "scikit-learn's ClassifierMixin"
+    )
 
 
 def read_weights(sample_weight: NDArray[np.generic], block: int) -> Array:

@@ -165,7 +165,7 @@ def test_a_fit_detaches_before_any_worker_has_started(empty_cluster):
 def test_the_warning_about_an_idle_timeout_names_the_option(empty_cluster):
     empty_cluster.scheduler.idle_timeout = 600
     result = call("fit", "rows.zarr", "--detach", "--scheduler", empty_cluster.scheduler_address)
-    assert "use --model to have the model written" in result.stderr
+    assert "use --model STORE to have the model written" in result.stderr
 
 
 @pytest.mark.slow
