@@ -1,6 +1,7 @@
 """Checks of what `TableVectorizer` could not know about the model behind it.
 
-They go by the names of the features, so a step that returns a plain array switches them off.
+They go by the names of the features, which our scalers and imputer pass on. A step that drops the
+names, such as PCA or a scaler of scikit-learn, switches them off.
 """
 
 from __future__ import annotations

@@ -312,7 +312,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         self
         """
         coordinates = read_coordinates(X)
-        X = self._open_training(X)
+        X = self._open_training(self._name_features(X))
         if isinstance(X, Rows):
             self._reject_options(options)
             self._fit_at_parties(X)
@@ -332,6 +332,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         """Fit to X and transform it; see `fit` and `transform`."""
         if self._open_wide(X) is not None or get_parties(X) is not None:
             return self.fit(X, y, **options).transform(X)
+        X = self._name_features(X)
         original = X
         X = self._open_training(X)
         if isinstance(X, FrameEncoding):
@@ -362,6 +363,8 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         if (party_rows := self._open_party_rows(X)) is not None:
             self._reject_options(options)
             return in_container(self._transform_at_parties(party_rows), X, self)
+        if hasattr(self, "feature_names_in_"):
+            X = self._name_features(X)
         original = X
         X = open_for_model(self, X).frame if are_table_files(X) else X
         wide_array = None if hasattr(self, "feature_names_in_") else self._open_wide(X)
@@ -389,13 +392,6 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
             self._reject_options(options)
             result = transform_chunks(self, wide_array)
         else:
-            if (
-                self._learns_from_sums
-                and isinstance(X, NamedBlock)
-                and hasattr(self, "feature_names_in_")
-            ):
-                X = pd.DataFrame(X.toarray(), columns=X.columns)  # a block of a dataset
-                original = X
             result = with_default_output(self)._transform_rows(X, **options)
         return in_container(result, original, self)
 
@@ -440,6 +436,12 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
 
     def _restore_rows(self, X: NDArray[Any]) -> NDArray[Any]:
         return np.asarray(super().inverse_transform(X))
+
+    def _name_features(self, X: Any) -> Any:
+        """Turn encoded rows into a DataFrame, so that their names reach the next step."""
+        if self._learns_from_sums and isinstance(X, NamedBlock):
+            return pd.DataFrame(X.toarray(), columns=X.columns)
+        return X
 
     def _open_party_rows(self, X: object) -> Rows | None:
         """Open X if parties hold its rows, and return None if it may be pooled."""

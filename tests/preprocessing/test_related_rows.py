@@ -128,6 +128,13 @@ def test_a_model_warns_of_weights_that_only_it_has(last):
     assert last.feature_names_in_[0] == "shop.weighted_target_mean"
 
 
+def test_a_scaler_does_not_hide_target_means_from_a_linear_model():
+    model = make_pipeline(TableVectorizer(), StandardScaler(), Ridge())
+    with pytest.warns(DataWarning, match="(?s)tablevectorizer__sample_weight.*'shop'"):
+        model.fit(X, Y, ridge__sample_weight=WEIGHT)
+    assert_allclose(model.predict(X.iloc[0].to_dict()), model.predict(X)[:1], atol=1e-6)
+
+
 @pytest.mark.parametrize("wrap", [lambda step: step, make_pipeline])
 def test_a_column_transformer_routes_lazy_weights(wrap):
     def encode(rows):
