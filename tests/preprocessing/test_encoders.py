@@ -90,6 +90,7 @@ def test_a_column_may_be_text_in_one_partition_and_a_number_in_another():
     assert encoder.categories_[0].tolist() == ["1", "2", "b"]
 
 
+@pytest.mark.filterwarnings("ignore:Dates and durations that are categories")
 def test_other_types_are_encoded():
     frame = pd.DataFrame(
         {
