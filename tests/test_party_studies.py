@@ -39,7 +39,8 @@ from dask_dml.errors import DataError, DataWarning, IncompatibleError
 from dask_dml.impute import SimpleImputer
 from dask_dml.inspection._evaluation_pass import run_test_pass
 from dask_dml.inspection._party_report import analyze_at_parties
-from dask_dml.linear_model import LogisticRegression, Ridge
+from dask_dml.linear_model import LogisticRegression, Ridge, RidgeCV, SGDRegressor
+from dask_dml.linear_model._objective.local_steps import LinearSteps
 from dask_dml.metrics import evaluate, get_scorer
 from dask_dml.model_selection import (
     GridSearchCV,
@@ -120,6 +121,39 @@ def test_numbers_at_one_party_and_text_at_another_are_refused(tmp_path):
         dml.open_dataset([tmp_path / "north", tmp_path / "west"], join="rows")
 
 
+def test_a_party_with_two_rows_is_refused(tmp_path):
+    with pytest.raises(IncompatibleError, match="party 'west' has only 2 of the 3 rows"):
+        open_clinics(tmp_path, table=PATIENTS[:802])
+
+
+def test_a_last_block_of_one_row_joins_its_neighbor(tmp_path):
+    dataset = open_clinics(tmp_path, table=PATIENTS[99:])
+    assert dataset.grid.row_chunks == (200, 201, 200, 100, 160)
+    np.testing.assert_array_equal(read_features(dataset), ONE_HOT[99:])
+
+
+def test_a_join_by_id_has_no_block_of_one_or_two_rows(tmp_path):
+    def join(n_matches):
+        ids = np.arange(n_matches)
+        store = tmp_path / str(n_matches)
+        dml.write_dataset(store, np.ones((n_matches, 1)), None, ids=ids)
+        return dml.open_dataset([tmp_path / "north", store], join="id", owners=SITES[:2])
+
+    dml.write_dataset(tmp_path / "north", np.eye(12), np.ones(12), ids=np.arange(12), chunks=4)
+    assert join(9).grid.row_chunks == (4, 5)
+    with pytest.raises(IncompatibleError, match=r"'north' has only 2 .* in common"):
+        join(2)
+
+
+@pytest.mark.parametrize(
+    "labels",
+    [[0, 1, 2, 3, 4, 9], [100, 100, 100, 100, 404, 500], ["1", "20", "30", "40", "50", "60"]],
+)
+def test_rare_classes_are_not_taken_for_amounts(tmp_path, labels):
+    dataset = join_arrays(tmp_path, np.eye(18), np.tile(labels, 3))
+    np.testing.assert_array_equal(LogisticRegression().fit(dataset).classes_, np.unique(labels))
+
+
 def test_an_error_about_values_names_their_party(clinics):
     with pytest.raises(DataError, match=r"party 'west'.*NaN.*'dose'"):
         LogisticRegression().fit(clinics().party("west"))
@@ -188,6 +222,35 @@ def test_a_search_has_the_scores_and_coefficients_of_scikit_learn(clinics, cv):
     np.testing.assert_allclose(
         search.best_estimator_[-1].coef_, expected.best_estimator_[-1].coef_, atol=1e-6
     )
+
+
+def test_a_fold_of_a_cv_model_cuts_no_single_row_off_a_party(tmp_path):
+    X = np.random.default_rng(0).normal(size=(30, 2))
+    y = np.exp(X[:, 0])
+    dataset = join_arrays(tmp_path, X, y)
+    # KFold would cut at the rows 8, 16 and 23, and the first party has ten.
+    folds = sklearn.model_selection.PredefinedSplit(np.repeat(range(4), [10, 6, 7, 7]))
+    expected = sklearn.linear_model.RidgeCV(cv=folds).fit(X, y)
+    assert RidgeCV(cv=4).fit(dataset).best_score_ == pytest.approx(expected.best_score_)
+    with pytest.raises(IncompatibleError, match="use fewer folds"):
+        RidgeCV(cv=10).fit(dataset)
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_sgd_sends_no_update_from_one_or_two_rows(tmp_path, monkeypatch):
+    take_steps = LinearSteps.__call__
+    n_changed = set()
+
+    def count_changes(query, block):
+        sums = take_steps(query, block)
+        is_same = np.isclose(sums.state / sums.n_rows, query.state, rtol=1e-12, atol=0.0)
+        n_changed.add(np.count_nonzero(~is_same[0, 0]))
+        return sums
+
+    monkeypatch.setattr(LinearSteps, "__call__", count_changes)
+    dataset = join_arrays(tmp_path, np.eye(90), np.ones(90))  # Each row has its own coefficient.
+    SGDRegressor(penalty=None, fit_intercept=False, max_iter=1, tol=None).fit(dataset[:63])
+    assert min(n_changed) == 3
 
 
 def test_cross_validation_uses_the_stored_weights(clinics):

@@ -25,12 +25,12 @@ from dask_dml._faults.worker_demand import claim_cluster
 from dask_dml._partitions.parties.access import granting_access
 from dask_dml._partitions.parties.sealed import PartyGraph
 from dask_dml._storage.parties.join import PartyReader
-from dask_dml._storage.zarr.dataset import Dataset, lock_dataset, open_single_dataset
+from dask_dml._storage.zarr.dataset import Dataset, lock_dataset, open_party_dataset
 from dask_dml._storage.zarr.locations import is_process_local, resolve_location
 from dask_dml._utils.packing import as_layered, packed_function
 from dask_dml._utils.party_names import party_worker_addresses
 from dask_dml._utils.paths import without_secrets
-from dask_dml.errors import ClusterError, DaskDMLError, StoreError
+from dask_dml.errors import ClusterError, DaskDMLError, IncompatibleError, StoreError
 
 logger = logging.getLogger(__name__)
 Result = TypeVar("Result")
@@ -97,8 +97,10 @@ class PartyWorkers(PartyReader):
             )
         opened = {}
         store_name = without_secrets(store)
-        results = self._run_on(party, open_single_dataset, store, storage_options)
+        results = self._run_on(party, open_party_dataset, party, store, storage_options)
         for address, result in results.items():
+            if isinstance(result, IncompatibleError):
+                raise result
             if not isinstance(result, Dataset):
                 raise StoreError(
                     f"worker {address} of party {party!r} cannot read {store_name}: {result!r}. "

@@ -139,13 +139,14 @@ def aligned_weight(sample_weight: NDArray[np.generic] | None) -> Array | None:
 class BlockClasses(NamedTuple):
     """The c classes that occur in one block.
 
-    For each class, ``rows`` is its number of rows and ``first`` is the index of its first row.
+    For each class, ``rows`` is its number of rows and ``order`` is its rank in the order of
+    appearance. The index of its first row would reveal the label of that row.
     """
 
     block: int
     classes: NDArray[np.generic]
     rows: Array
-    first: NDArray[np.intp]
+    order: NDArray[np.intp]
 
 
 @dataclass(frozen=True, slots=True)
@@ -649,12 +650,13 @@ def _with_classes(
             f"Input y of block {block} holds labels of different types, {' and '.join(kinds)}: "
             "make all of them strings or all of them numbers, and drop missing ones"
         ) from error
+    order = np.argsort(np.argsort(first_rows))
     return replace(
         summary,
         classes=classes,
         class_rows=class_rows,
         class_weight=class_weight,
-        class_runs=(BlockClasses(block, classes, class_rows, first_rows),) if len(y) else (),
+        class_runs=(BlockClasses(block, classes, class_rows, order),) if len(y) else (),
     )
 
 

@@ -12,6 +12,7 @@ import dask.array as da
 import numpy as np
 from dask.base import is_dask_collection
 from numpy.typing import NDArray
+from sklearn.base import BaseEstimator, is_classifier
 from sklearn.utils.validation import check_array, check_X_y
 
 from dask_dml._compat.dask import register_row_indexer
@@ -45,6 +46,7 @@ from dask_dml._partitions.values.dtypes import float_type, plain_values
 from dask_dml._partitions.values.names import default_names
 from dask_dml._partitions.values.targets import TargetKind, advise_on_text
 from dask_dml._storage.parties.federated_dataset import (
+    JoinedDataset,
     JoinedRows,
     OwnedDataset,
     TransformedRows,
@@ -289,6 +291,9 @@ class Rows:
             raise ValueError(
                 f"{type(estimator).__name__} requires y to be passed, but the target y is None"
             )
+        is_estimator = isinstance(estimator, BaseEstimator)
+        if isinstance(dataset, JoinedDataset) and is_estimator and is_classifier(estimator):
+            dataset._require_classes(y, type(estimator).__name__)
         return self._split_by_party(y, "y"), self._split_by_party(weight, "sample_weight")
 
     def _split_by_party(self, values: Any, argument: str) -> Any:

@@ -106,7 +106,8 @@ def open_dataset(
     NoWorkersError
         If a pinned party has no worker.
     IncompatibleError
-        If the arguments are incompatible, such as ``storage_options`` with a local directory.
+        If the arguments are incompatible, such as ``storage_options`` with a local directory, or if
+        a pinned party has fewer than three rows.
     DataError
         If ids are missing, duplicated, of different types or have no matches, if two parties have a
         column with the same name or disagree on the target, or if no party has columns. With

@@ -15,6 +15,7 @@ from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.sgd.block_differences import CompareBlocks, list_differences
 from dask_dml._engine.sgd.schedule import BlockSchedule
 from dask_dml._partitions.block_source import Source
+from dask_dml._partitions.parties.access import MIN_GROUP_ROWS
 from dask_dml._partitions.shuffle.plan import USUAL_BLOCKS, ShufflePlan, count_shuffled_blocks
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml.core._run import Run
@@ -42,6 +43,8 @@ def adapt_to_blocks(
 
     ``local_steps`` is the user's choice of `BlockSchedule.max_local_steps`, if there is one.
     """
+    if run.source.columns.is_owned:  # A step on one row is a multiple of that row.
+        schedule = replace(schedule, min_part_rows=MIN_GROUP_ROWS)
     if local_steps is not None:
         schedule = replace(schedule, max_local_steps=local_steps)
     if run.is_shuffled or np.count_nonzero(summary.row_chunks) == 1:

@@ -223,7 +223,7 @@ class BoostingSolver(EnsembleSolver):
         """Evaluate the query on the blocks of ``X_val``, and add their answers to ``sums``."""
         for evaluate in self._validation_parts:
             # Validation samples must not influence the quantization of the gradients.
-            no_magnitudes = sums.magnitudes[:0]
+            no_magnitudes = np.zeros_like(sums.magnitudes)
             sums += replace(evaluate(query), magnitudes=no_magnitudes)
         return sums
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, NamedTuple, Self
 
 import numpy as np
@@ -14,7 +14,7 @@ from dask_dml._numerics.loss.losses import Loss
 from dask_dml._numerics.matrix.operations import BlockMatrix
 from dask_dml._numerics.matrix.sampling import is_sampled
 from dask_dml._utils.typing import Array
-from dask_dml.ensemble._block_state import BlockSamples, HistogramQuery, TreeBlockState
+from dask_dml.ensemble._block_state import HistogramQuery, TreeBlockState
 from dask_dml.ensemble._early_stopping import BlockScorer
 from dask_dml.ensemble._kernels.histograms import (
     GRADIENT_SCALE,
@@ -26,7 +26,14 @@ from dask_dml.ensemble._kernels.histograms import (
     quantize_gradients,
 )
 from dask_dml.ensemble._kernels.partition import IN_BAG, has_sparse_blocks
-from dask_dml.ensemble._kernels.scores import Derivatives, add_losses, store_gradients
+from dask_dml.ensemble._kernels.scores import (
+    EXPONENT_BIAS,
+    N_EXPONENTS,
+    Derivatives,
+    add_losses,
+    count_exponents,
+    store_gradients,
+)
 from dask_dml.ensemble._leaf_quantiles import OFFSETS, bin_digits, rank_residuals
 from dask_dml.ensemble._predictor import Trees
 from dask_dml.errors import DataError
@@ -35,9 +42,8 @@ from dask_dml.metrics._plan import add_summaries
 # Losses are computed in batches of this many values, so that they stay in the CPU cache.
 _PIECE_VALUES = 32_768
 _MIN_PIECE_ROWS = 1024
-# The size of a typical gradient is this quantile of the sizes of about this many samples.
+# The size of a typical gradient is this quantile of the sizes of all samples.
 _TYPICAL_QUANTILE = 0.9
-_N_MAGNITUDES = 512
 _MAX_LOG_LOSS_HESSIAN = 0.25
 _WITH_HESSIAN = 2  # the `order` of `Loss.evaluate`
 
@@ -60,8 +66,8 @@ class BoostingSums:
     loss: Array
     weight: Array
     gradient_stats: Array  # one row per field of `GradientStats`, and one column per tree
-    # The absolute gradients and hessians of a few samples, shape (m, 2).
-    magnitudes: NDArray[np.float32]
+    # How many gradients and hessians have each binary exponent, shape (2, N_EXPONENTS).
+    magnitudes: NDArray[np.int64]
     scores: Any = None  # the result of `BlockScorer.summarize`
 
     def __add__(self, other: Self) -> Self:
@@ -70,7 +76,7 @@ class BoostingSums:
             loss=self.loss + other.loss,
             weight=self.weight + other.weight,
             gradient_stats=np.array(stats),
-            magnitudes=np.concatenate([self.magnitudes, other.magnitudes]),
+            magnitudes=self.magnitudes + other.magnitudes,
             scores=add_summaries(self.scores, other.scores),
         )
 
@@ -100,8 +106,7 @@ class BoostingSums:
         ``dtype``. If that rounds typical samples too coarsely, they stay apart, and it is int64.
         """
         stats = self.stats
-        typical_gradient = _get_typical(self.magnitudes[:, 0])
-        typical_hessian = _get_typical(self.magnitudes[:, 1])
+        typical_gradient, typical_hessian = map(_find_typical, self.magnitudes)
         scales = [GradientScale.choose(tree_stats, dtype) for tree_stats in stats]
         if not all(scale.resolves(typical_gradient, typical_hessian) for scale in scales):
             scales = [GradientScale.unpacked(tree_stats) for tree_stats in stats]
@@ -109,12 +114,22 @@ class BoostingSums:
         return np.array(scales, GRADIENT_SCALE), dtype
 
 
-def _get_typical(sizes: NDArray[np.float32]) -> float:
-    """Return the `_TYPICAL_QUANTILE` of the positive sizes, or 0 if there are none."""
-    positive = np.sort(sizes[sizes > 0.0])
-    if not len(positive):
+def _count_magnitudes(bits: NDArray[np.int32]) -> NDArray[np.int64]:
+    counts = np.zeros((2, N_EXPONENTS), np.int64)
+    count_exponents(bits, counts)
+    return counts
+
+
+def _find_typical(counts: NDArray[np.int64]) -> float:
+    """Return the `_TYPICAL_QUANTILE` of the positive sizes, or 0 if there are none.
+
+    It is rounded down to a power of two, which loses nothing, since scales are powers of two too.
+    """
+    n_positive = counts.cumsum() - counts[0]
+    if not n_positive[-1]:
         return 0.0
-    return float(positive[int(_TYPICAL_QUANTILE * (len(positive) - 1))])
+    exponent = np.argmax(n_positive > _TYPICAL_QUANTILE * (n_positive[-1] - 1))
+    return float(2.0 ** (exponent - EXPONENT_BIAS))
 
 
 def _transpose_for_kernel(values: Array | None) -> Array:
@@ -204,35 +219,30 @@ class BoostingBlockState(TreeBlockState):
             )
 
         scorer = objective.scorer
-        magnitudes = self._sample_magnitudes(objective.loss)
+        if objective.loss.link == "logit":
+            magnitudes = self._weight_magnitudes
+        else:
+            magnitudes = _count_magnitudes(self._contributions[0])
         scores = None if scorer is None else scorer.summarize(samples, self.raw_predictions)
         return BoostingSums(
             loss=loss_sums,
             weight=weight_sums,
-            gradient_stats=stats,
+            gradient_stats=np.array(GradientStats(*stats).coarsen()),
             magnitudes=magnitudes,
             scores=scores,
         )
 
-    def _sample_magnitudes(self, loss: Loss) -> NDArray[np.float32]:
-        """Return the absolute gradients and hessians of evenly spaced samples, shape (m, 2).
+    @cached_property
+    def _weight_magnitudes(self) -> NDArray[np.int64]:
+        """The magnitudes of the largest gradients and hessians that a classifier's weights allow.
 
-        They tell the solver how finely it must quantize. A classifier returns the largest values
-        that the sample weights allow instead, or no rows if there are no weights.
+        Its small gradients belong to samples that it already predicts well, and may be rounded
+        coarsely. Only small weights call for more precision.
         """
-        samples: BlockSamples = self.samples
-        # We take the samples whose index in the whole dataset is a multiple of an odd step.
-        step = max(samples.n_total // _N_MAGNITUDES, 1) | 1
-        first_multiple = -samples.first % step  # as an index into this block
-        chosen = slice(first_multiple, None, step)
-        if loss.link != "logit":
-            # The array holds the floats of `store_gradients` until `quantize` is called.
-            pairs = self._contributions[0].view(np.float32).reshape(-1, 2)
-            return np.asarray(np.abs(pairs[chosen]))
-        # A classifier's small gradients belong to samples that it already predicts well, and may be
-        # rounded coarsely. Only small weights call for more precision.
-        weight = np.empty(0) if samples.weight is None else samples.weight[chosen]
-        return np.outer(weight, [1.0, _MAX_LOG_LOSS_HESSIAN]).astype(np.float32)
+        weight = np.empty(0) if self.samples.weight is None else self.samples.weight
+        with np.errstate(over="ignore"):  # `BoostingSums.stats` reports that.
+            largest = np.outer(weight, [1.0, _MAX_LOG_LOSS_HESSIAN]).astype(np.float32)
+        return _count_magnitudes(largest.ravel().view(np.int32))
 
     def quantize(self, scales: NDArray[Any]) -> None:
         """Convert the gradients and hessians to packed integers in place, once per batch.

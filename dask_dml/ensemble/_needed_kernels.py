@@ -74,6 +74,7 @@ class BoostingKernels(TreeKernels):
         return [
             *list_evaluator_kernels(self.loss_type),
             scores.store_gradients,
+            scores.count_exponents,
             scores.add_losses,
             histograms.quantize_gradients,
             build.variant(histograms.choose_histogram_dtype(self.n_rows)),

@@ -12,10 +12,10 @@ from numpy.typing import NDArray
 from sklearn.base import BaseEstimator, is_classifier
 from sklearn.model_selection import StratifiedKFold, check_cv
 from sklearn.utils import check_random_state
-from sklearn.utils.multiclass import type_of_target
 
 from dask_dml._inputs.rows import open_rows
 from dask_dml._partitions.indexing import select_indices, take_chunked
+from dask_dml._partitions.parties.access import amounts_error, are_amounts
 from dask_dml._runtime.runtime import default_runtime
 from dask_dml._storage.parties.federated_dataset import JoinedDataset, JoinedRows
 from dask_dml._storage.parties.join import cull_array
@@ -111,7 +111,9 @@ def stratify_at_parties(
         party: cull_array(labels[span.start : span.stop])
         for party, span in dataset.party_rows.items()
     }
-    counts = {party: reader.run(party, _count_labels, own) for party, own in own_labels.items()}
+    counts = {
+        party: reader.run(party, _count_labels, party, own) for party, own in own_labels.items()
+    }
     # One class is dealt at all parties before the next, so that even a rare one reaches all sets.
     groups = sorted((label, party) for party in counts for label in counts[party])
     ends = np.cumsum([counts[party][label] for label, party in groups])
@@ -125,15 +127,17 @@ def stratify_at_parties(
     return np.concatenate(dealt)
 
 
-def _count_labels(labels: da.Array) -> dict[Any, int]:
+def _count_labels(party: str, labels: da.Array) -> dict[Any, int]:
     """Return the size of each class, in ascending order of the classes."""
     values = labels.compute(scheduler="synchronous")
-    if type_of_target(values) not in ("binary", "multiclass"):  # The counts would list its values.
+    if values.size != len(values):
         raise DataError(
-            "stratifying needs one column of class labels, but this target is "
-            f"{type_of_target(values)}: leave out stratify=, or use KFold"
+            "stratifying needs one column of class labels, but this target has the shape "
+            f"{values.shape}: leave out stratify=, or use KFold"
         )
     classes, counts = np.unique(values, return_counts=True)
+    if are_amounts(classes, counts):
+        raise amounts_error(party, "stratifying", "Leave out stratify=, use KFold")
     return dict(zip(classes.tolist(), counts.tolist(), strict=True))
 
 

@@ -95,6 +95,18 @@ def test_one_heavy_row_does_not_drown_the_others(loss):
 
 
 @pytest.mark.slow
+def test_coarse_maxima_select_the_scale_of_the_exact_ones():
+    rng = np.random.default_rng(0)
+    dtype = np.dtype(np.int32)
+    near_limits = (1.0 - 2.0 ** -rng.uniform(1, 26, (500, 2))) * 2.0 ** rng.integers(
+        -9, 20, (500, 2)
+    )
+    for maxima in np.vstack([near_limits, np.ceil(near_limits)]).astype(np.float32).astype(float):
+        totals = maxima * 10 ** rng.uniform(0, 7, 2)
+        stats = GradientStats(*maxima, *totals, maxima[1] % 1.0, 0.0)
+        assert GradientScale.choose(stats.coarsen(), dtype) == GradientScale.choose(stats, dtype)
+
+
 def test_boosting_resolves_the_other_targets_beside_a_huge_one():
     y = np.append(1e9, Y[1:2_000])
     settings = {"learning_rate": 0.5, "min_samples_leaf": 1, "max_iter": 80}

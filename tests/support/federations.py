@@ -179,6 +179,40 @@ FEDERATIONS = {
 }
 
 
+EVALUATIONS = {"metrics.evaluate", "write_report"}
+LINEAR_MODELS = (
+    "LogisticRegression, LinearRegression, Ridge, Lasso, ElasticNet, PoissonRegressor, "
+    "PoissonRegression, GammaRegressor, TweedieRegressor, LinearSVC, LinearSVR, "
+    "Ridge of small data, LogisticRegression score, LogisticRegression predict_proba, "
+    "LogisticRegression decision_function, PoissonRegressor score, PoissonRegressor predict"
+)
+
+
+def qualify(module, names):
+    return {f"{module}.{name}" for name in names.split(", ")}
+
+
+# What docs/distributed/federated-learning.md lists as supported must not refuse the dataset.
+SUPPORTED = {
+    "vertical": {"open_dataset", *qualify("linear_model", LINEAR_MODELS), *EVALUATIONS},
+    "horizontal": {
+        "open_dataset",
+        *qualify("linear_model", LINEAR_MODELS),
+        *qualify("linear_model", "HuberRegressor, QuantileRegressor, SGDClassifier, SGDRegressor"),
+        *qualify("linear_model", "RidgeCV, LassoCV, ElasticNetCV, LogisticRegressionCV"),
+        *qualify("decomposition", "PCA, PCA score, PCA score_samples, TruncatedSVD"),
+        *qualify("naive_bayes", "GaussianNB, GaussianNB score, MultinomialNB"),
+        *qualify("cluster", "KMeans, KMeans score, KMeans transform, KMeans fit_predict"),
+        *qualify("ensemble", "RandomForestClassifier, RandomForestRegressor"),
+        *qualify("ensemble", "HistGradientBoostingClassifier, HistGradientBoostingRegressor"),
+        *qualify("preprocessing", "StandardScaler, MinMaxScaler, RobustScaler"),
+        *qualify("model_selection", "GridSearchCV, cross_val_score, cross_val_predict"),
+        "impute.SimpleImputer",
+        *EVALUATIONS,
+    },
+}
+
+
 # -- stand-ins for `tripwire.Source` --------------------------------------------------------------
 
 

@@ -38,6 +38,7 @@ class BlockSchedule:
     are_blocks_alike: bool = True
     # With fewer steps in a round, a block would spend most of its time on exchanging parameters.
     min_local_steps: float = 0.0
+    min_part_rows: int = 1  # If a part has fewer rows of a block, this many are drawn instead.
 
     @property
     def n_rows(self) -> int:
@@ -97,9 +98,13 @@ class BlockSchedule:
         rows = np.arange(part.first, n_rows, part.stride, dtype=np.int64)
         if self.validation_fraction:
             rows = rows[~self.mark_validation_rows(n_rows)[rows]]
-        if not self.visits_randomly:
-            return rows
-        return np.random.default_rng([self.seed, part.epoch, part.first, block]).permutation(rows)
+        rng = np.random.default_rng([self.seed, part.epoch, part.first, block])
+        if 0 < len(rows) < self.min_part_rows:
+            training_rows = np.flatnonzero(~self.mark_validation_rows(n_rows))
+            return rng.choice(
+                training_rows, min(self.min_part_rows, len(training_rows)), replace=False
+            )
+        return rng.permutation(rows) if self.visits_randomly else rows
 
     def mark_validation_rows(self, n_rows: int) -> NDArray[np.bool_]:
         """Return whether each row of a block is in the validation set."""

@@ -9,7 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from numpy.typing import NDArray
 
 from dask_dml._utils.context import set_within
 from dask_dml._utils.party_names import party_worker_addresses
@@ -23,6 +26,8 @@ _reading_worker: ContextVar[Worker | None] = ContextVar("reading_worker", defaul
 # Sums over a group of rows, such as a k-means cluster, may leave a party only if the group has at
 # least this many rows. Sums over one or two rows would reveal the individual values.
 MIN_GROUP_ROWS = 3
+# Whole numbers may be amounts rather than classes if they span more than this many values.
+MAX_INTEGER_CLASSES = 10
 
 
 class Locked:
@@ -59,6 +64,37 @@ def access_error(party: str) -> IncompatibleError:
         "read it, and only for a model: pass the joined dataset itself, or its party(...), to fit, "
         "predict, evaluate or profile, on the cluster and without Runtime(client='local'). Call "
         "compute() on the result of transform before you work with it"
+    )
+
+
+def require_enough_rows(party: str, n_rows: int, where: str) -> None:
+    """Raise IncompatibleError if sums over a party's rows would reveal them."""
+    if n_rows < MIN_GROUP_ROWS:
+        raise IncompatibleError(
+            f"party {party!r} has only {n_rows} of the {MIN_GROUP_ROWS} rows that it needs "
+            f"{where}, so their sums would reveal them: wait until it has more, or leave it out"
+        )
+
+
+def are_amounts(values: NDArray[Any], counts: NDArray[np.intp]) -> bool:
+    """Whether the distinct values of a party's target must not leave it as a list of classes.
+
+    Whole numbers are amounts if they span a wide range, and more than two of them are rare. As
+    many leave any numeric target, as its minimum and maximum.
+    """
+    if values.dtype.kind not in "iuf":
+        return False
+    is_wide = np.ptp(values.astype(float)) >= MAX_INTEGER_CLASSES
+    n_rare = np.count_nonzero(counts < MIN_GROUP_ROWS)
+    return bool(np.any(values != np.trunc(values)) or (is_wide and n_rare > 2))
+
+
+def amounts_error(party: str, operation: str, advice: str) -> DataError:
+    """Return the error for an attempt to list values for which `are_amounts` holds."""
+    return DataError(
+        f"{operation} needs class labels, but party {party!r} has amounts: continuous values, or "
+        f"several whole numbers with fewer than {MIN_GROUP_ROWS} rows each, which a list of "
+        f"classes would reveal. {advice}, or store the labels as text if they are classes"
     )
 
 

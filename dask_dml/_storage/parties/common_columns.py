@@ -13,13 +13,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml._numerics.matrix.categorical import NO_CATEGORY, CategoricalBlock
+from dask_dml._partitions.parties.access import MAX_INTEGER_CLASSES
 from dask_dml._partitions.values.dtypes import category_name
 from dask_dml._storage.zarr.dataset import Dataset
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml.errors import DataError, DataWarning
-
-# A target with more different integers is taken for an amount, of which each party has its own.
-_MAX_INTEGER_CLASSES = 10
 
 
 def list_first(values: Sequence[object], limit: int = 5) -> str:
@@ -173,7 +171,7 @@ def unite_classes(datasets: Mapping[str, Dataset]) -> NDArray[Any] | None:
         return None
     classes: NDArray[Any] = np.unique(np.concatenate(list(known.values())))
     by_party = {party: own.tolist() for party, own in known.items()}
-    is_amount = classes.dtype.kind in "iu" and len(classes) > _MAX_INTEGER_CLASSES
+    is_amount = classes.dtype.kind in "iu" and len(classes) > MAX_INTEGER_CLASSES
     if is_amount or _warn_of_spellings("the classes of the target", by_party):
         return classes
     if max(map(len, by_party.values())) < len(classes):

@@ -24,7 +24,7 @@ from dask_dml._partitions.indexing import (
     select_rows,
     take_view,
 )
-from dask_dml._partitions.parties.access import MIN_GROUP_ROWS
+from dask_dml._partitions.parties.access import MIN_GROUP_ROWS, amounts_error
 from dask_dml._partitions.parties.results import PartyArray, Placement
 from dask_dml._partitions.values.names import default_names
 from dask_dml._utils.call_site import warn_at_call_site
@@ -101,13 +101,25 @@ class JoinedDataset(DatasetView):
                 "with a larger test_size, fewer folds, or cv='parties'"
             )
         stored = self.grid.row_chunks
-        chunks: list[int] = []
-        for n_rows in choose_row_chunks(np.sort(rows), stored, max(stored)):
-            if chunks and min(chunks[-1], n_rows) < MIN_GROUP_ROWS:
-                chunks[-1] += n_rows
-            else:
-                chunks.append(n_rows)
-        return tuple(chunks)
+        return merge_tiny_chunks(choose_row_chunks(np.sort(rows), stored, max(stored)))
+
+    def _require_classes(self, y: object, operation: str) -> None:
+        """Raise DataError if ``y`` is the stored target, and a party has amounts in it."""
+        if isinstance(y, da.Array) and self.y is not None and y.name == self.y.name:
+            for party in self.owners:
+                if party.holds_target and party.dataset._has_amounts:
+                    raise amounts_error(party.name, operation, "Use a regressor")
+
+
+def merge_tiny_chunks(row_chunks: Sequence[int]) -> tuple[int, ...]:
+    """Join each chunk whose sums would reveal its rows to a neighbor."""
+    merged: list[int] = []
+    for n_rows in row_chunks:
+        if merged and min(merged[-1], n_rows) < MIN_GROUP_ROWS:
+            merged[-1] += n_rows
+        else:
+            merged.append(n_rows)
+    return tuple(merged)
 
 
 @dataclass(frozen=True, repr=False, eq=False)

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain, pairwise
 from operator import methodcaller
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import dask.array as da
 import numpy as np
@@ -25,6 +25,7 @@ from dask_dml._partitions.conversion import compute_columns
 from dask_dml._partitions.dask_arrays import concatenate_columns
 from dask_dml._partitions.indexing import choose_row_chunks, select_rows
 from dask_dml._partitions.integer_features import widen_integers
+from dask_dml._partitions.parties.access import MIN_GROUP_ROWS, require_enough_rows
 from dask_dml._partitions.parties.results import PartyArray, Placement
 from dask_dml._partitions.values.names import NumberedNames, default_names
 from dask_dml._storage.parties.common_columns import CommonColumns, list_first, unite_classes
@@ -32,9 +33,10 @@ from dask_dml._storage.parties.federated_dataset import (
     JoinedRows,
     OwnedDataset,
     Party,
+    merge_tiny_chunks,
     require_features,
 )
-from dask_dml._storage.zarr.dataset import Dataset, open_single_dataset
+from dask_dml._storage.zarr.dataset import Dataset, open_party_dataset, open_single_dataset
 from dask_dml._storage.zarr.feature_formats import working_type
 from dask_dml._storage.zarr.locations import options_of, resolve_location
 from dask_dml._utils.party_names import NAME_SEPARATORS
@@ -63,6 +65,8 @@ class PartyReader:
 
     def open(self, party: str, store: object, storage_options: Mapping[str, Any] | None) -> Dataset:
         """Open a party's store, and check that all of the party's processes can read it."""
+        if self.is_pinned:
+            return open_party_dataset(party, store, storage_options)
         return open_single_dataset(store, storage_options)
 
     def run(self, party: str, function: Callable[..., Result], *arguments: object) -> Result:
@@ -173,6 +177,9 @@ def join_stores(
     row_chunks = choose_row_chunks(
         row_indices[leader], datasets[leader].grid.row_chunks, target_size=min(chunk_size_by_party)
     )
+    if reader.is_pinned and target_holder is not None:  # A single row may still be predicted.
+        require_enough_rows(leader, sum(row_chunks), "in common with the others")
+        row_chunks = merge_tiny_chunks(row_chunks)
     if len(parties_with_target) > 1:
         digests = {
             name: reader.run(name, target_digests, datasets[name].y, row_indices[name], row_chunks)
@@ -422,8 +429,10 @@ def join_rows(
         for name, store in stores.items()
     }
     datasets = list(opened.values())
-    for dataset in datasets:
+    for name, dataset in opened.items():
         require_features(dataset)
+        if reader.is_pinned:
+            require_enough_rows(name, dataset.n_rows, "in its store")
     columns = CommonColumns(opened)
     n_columns = len(columns.names)
     parties = [
@@ -442,7 +451,7 @@ def join_rows(
 
     row_chunks = chain.from_iterable(dataset.grid.row_chunks for dataset in datasets)
     sample_shape = first.dataset.sample_shape
-    return JoinedRows(
+    joined = JoinedRows(
         X=da.concatenate([columns.arrange(dataset) for dataset in datasets]),
         y=_join_column("y", datasets),
         sample_weight=_join_column("sample_weight", datasets),
@@ -458,6 +467,9 @@ def join_rows(
         _chunk_owners=tuple(name for name in opened for _ in opened[name].grid.row_chunks),
         categories=columns.categories,
     )
+    if reader.is_pinned and min(joined.grid.row_chunks) < MIN_GROUP_ROWS:
+        return cast(JoinedRows, joined[:])  # A selection merges tiny chunks.
+    return joined
 
 
 def _join_column(name: str, datasets: Sequence[Dataset]) -> da.Array | None:

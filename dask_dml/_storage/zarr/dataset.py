@@ -8,6 +8,7 @@ the rows.
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -28,7 +29,11 @@ from dask_dml._partitions.chunking import (
 )
 from dask_dml._partitions.compute import current_workers
 from dask_dml._partitions.indexing import DatasetRows, select_indices, select_rows
-from dask_dml._partitions.parties.access import access_error
+from dask_dml._partitions.parties.access import (
+    access_error,
+    are_amounts,
+    require_enough_rows,
+)
 from dask_dml._partitions.values.names import default_names
 from dask_dml._partitions.values.targets import count_numbers
 from dask_dml._storage.zarr.feature_formats import features_of
@@ -38,6 +43,9 @@ from dask_dml.errors import IncompatibleError, StoreFormatError
 
 if TYPE_CHECKING:
     from dask_dml._storage.zarr.rechunk import ProgressCallback
+
+# The distinct values of an integer y are recorded as classes only if there are at most this many.
+MAX_STORED_CLASSES = 1_000
 
 
 @dataclass(frozen=True)
@@ -136,6 +144,7 @@ class Dataset(BaseDataset):
         self.block_nbytes = self._features.block_nbytes(grid)
         self.url = location.url
         self.classes = _read_classes(manifest)
+        self._has_amounts = bool(manifest.get("has_amounts"))  # see `open_party_dataset`
         stores_label_indices = manifest["labels"] is not None  # Integers are stored as they are.
         self._labels = self.classes if stores_label_indices else None
 
@@ -352,6 +361,31 @@ def open_single_dataset(store: Any, storage_options: Mapping[str, Any] | None = 
     """Open one store; see `dask_dml.open_dataset`."""
     location = resolve_location(store, storage_options)
     return read_store(location, "dataset", partial(_open_arrays, location))
+
+
+def open_party_dataset(
+    party: str, store: object, storage_options: Mapping[str, Any] | None
+) -> Dataset:
+    """Open a store at its party, and keep single targets out of the metadata, which leaves it."""
+    dataset = open_single_dataset(store, storage_options)
+    if dataset.y is None:
+        return dataset
+    require_enough_rows(party, dataset.n_rows, "in its store")
+    if dataset._labels is not None or not _holds_amounts(dataset.y):
+        return dataset
+    manifest = dataset._manifest | {"classes": None, "has_amounts": True}
+    return Dataset(dataset._location, manifest, dataset.grid, dataset._arrays)
+
+
+def _holds_amounts(y: da.Array) -> bool:
+    """Apply `are_amounts` to a target, with only one of its chunks in memory at a time."""
+    sizes: Counter[float] = Counter()
+    for chunk in y.to_delayed():
+        values, counts = np.unique(chunk.compute(scheduler="synchronous"), return_counts=True)
+        sizes.update(dict(zip(values.tolist(), counts.tolist(), strict=True)))
+        if len(sizes) > MAX_STORED_CLASSES:
+            return True
+    return are_amounts(np.array(list(sizes)), np.array(list(sizes.values())))
 
 
 def count_target_numbers(dataset: Dataset) -> int:

@@ -51,7 +51,7 @@ from dask_dml._partitions.values.dtypes import (
 )
 from dask_dml._partitions.values.names import default_names
 from dask_dml._storage.zarr.atomic_write import staged_write
-from dask_dml._storage.zarr.dataset import Dataset, open_single_dataset
+from dask_dml._storage.zarr.dataset import MAX_STORED_CLASSES, Dataset, open_single_dataset
 from dask_dml._storage.zarr.feature_formats import (
     CategoricalFeatures,
     FeatureFormat,
@@ -83,8 +83,6 @@ _SAMPLE_ROWS = 10_000
 _SAMPLE_ROWS_PER_COLUMN = 40
 # The maximum number of distinct labels in y.
 MAX_LABELS = 10_000
-# The distinct values of an integer y are recorded as classes only if there are at most this many.
-_MAX_INTEGER_CLASSES = 1_000
 
 
 def write_dataset(
@@ -530,8 +528,8 @@ def _distinct_labels(block: ArrayLike, index: int) -> NDArray[Any]:
 
 
 def _distinct_integers(values: NDArray[Any]) -> list[int]:
-    """Return the distinct integers in a block of y, but at most ``_MAX_INTEGER_CLASSES + 1``."""
-    distinct: list[int] = np.unique(values)[: _MAX_INTEGER_CLASSES + 1].tolist()
+    """Return the distinct integers in a block of y, but at most ``MAX_STORED_CLASSES + 1``."""
+    distinct: list[int] = np.unique(values)[: MAX_STORED_CLASSES + 1].tolist()
     return distinct
 
 
@@ -685,7 +683,7 @@ def _list_classes(
     if not target.is_integer:
         return None
     integers = {value for chunk in written for value in chunk.distinct_integers}
-    return sorted(integers) if len(integers) <= _MAX_INTEGER_CLASSES else None
+    return sorted(integers) if len(integers) <= MAX_STORED_CLASSES else None
 
 
 def _plan_features(

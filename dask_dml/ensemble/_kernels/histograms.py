@@ -92,6 +92,25 @@ class GradientStats(NamedTuple):
             signed_gradient=self.signed_gradient + other.signed_gradient,
         )
 
+    def coarsen(self) -> Self:
+        """Keep only what `GradientScale` needs of the maxima, each of which is one row's value."""
+        return self._replace(
+            max_gradient=_keep_leading_ones(self.max_gradient),
+            max_hessian=_keep_leading_ones(self.max_hessian),
+            max_hessian_fraction=np.ceil(self.max_hessian_fraction),
+        )
+
+
+def _keep_leading_ones(values: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Round down to the leading run of binary ones, as from 110101 to 110000.
+
+    The limits of all scales have that form, so each value stays on its side of them.
+    """
+    fractions, exponents = np.frexp(values)
+    with np.errstate(invalid="ignore"):  # An overflow becomes NaN.
+        gaps = 2.0 ** np.ceil(np.log2(1.0 - fractions))
+    return np.asarray(np.ldexp(1.0 - gaps, exponents))
+
 
 class GradientScale(NamedTuple):
     """Scale factors, both powers of two, that quantize gradients and hessians to integers.

@@ -20,6 +20,10 @@ from dask_dml.ensemble._kernels.histograms import GradientStats
 
 # Indices of the training set and the validation set in the losses and weights of `BoostingSums`.
 TRAINING, VALIDATION = range(2)
+# The layout of a float32. The exponent 0 is that of zero.
+N_EXPONENTS = 256
+EXPONENT_BIAS = 127
+_FRACTION_BITS = 23
 
 
 class Derivatives(NamedTuple):
@@ -97,6 +101,13 @@ def store_gradients(
         stats.total_hessian[t] += total_h
         stats.signed_gradient[t] += signed_g
         stats.max_hessian_fraction[t] = max(stats.max_hessian_fraction[t], max_fraction)
+
+
+@lazy_jit(read_only(1, np.int32), writable(2, types.int64))
+def count_exponents(bits: NDArray[np.int32], counts: NDArray[np.int64]) -> None:
+    """Count the exponents of alternating gradients and hessians, given the bits of their floats."""
+    for i in range(len(bits)):
+        counts[i & 1, (bits[i] >> _FRACTION_BITS) & (N_EXPONENTS - 1)] += 1
 
 
 @lazy_jit(read_only(1), read_only(1), read_only(1, np.bool_), types.int64, writable(1), writable(1))

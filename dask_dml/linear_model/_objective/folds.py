@@ -40,6 +40,7 @@ from dask_dml._numerics.matrix.operations import (
     score_blocks,
 )
 from dask_dml._partitions.block_source import ArraySource, Source
+from dask_dml._partitions.parties.access import MIN_GROUP_ROWS
 from dask_dml._solvers.linear_sums.block_sums import Statistics, take_encoded_rows
 from dask_dml._solvers.linear_sums.request import Request
 from dask_dml._utils.call_site import warn_at_call_site
@@ -86,6 +87,7 @@ class RunningFolds(NamedTuple):
     # fold k starts at position ``edges[i, k]``. Unstratified folds treat all rows as one class.
     edges: NDArray[Any]
     before: NDArray[np.intp]  # number of rows of each class in earlier blocks, shape (c,)
+    min_rows: int = 1  # The block's largest fold takes over the rows of any that has fewer here.
 
     def assign(self, target: NDArray[np.generic]) -> NDArray[np.intp]:
         """Return the fold number of each row, given the encoded targets of shape (n,)."""
@@ -96,7 +98,8 @@ class RunningFolds(NamedTuple):
             rows = np.flatnonzero(target == label) if is_stratified else np.arange(len(target))
             positions = n_before + np.arange(len(rows))
             folds[rows] = np.searchsorted(class_edges, positions, side="right") - 1
-        return folds
+        sizes = np.bincount(folds, minlength=1)
+        return np.where(sizes[folds] < self.min_rows, sizes.argmax(), folds)
 
 
 # The assignment of a block's rows to folds. A `RunningFolds` derives it from the row positions. An
@@ -121,7 +124,8 @@ def make_folds(
     if cv is None or isinstance(cv, Integral):
         cv = default_splitter(DEFAULT_FOLDS if cv is None else int(cv))
     if type(cv) is KFold and not cv.shuffle:
-        return cv.n_splits, consecutive_folds(source.row_chunks, cv.n_splits)
+        block_folds = consecutive_folds(source.row_chunks, cv.n_splits)
+        return cv.n_splits, _hide_single_rows(name, block_folds, source)
     if is_stratified and type(cv) is StratifiedKFold and not cv.shuffle:
         block_folds = stratified_folds(summary, len(source.row_chunks), cv.n_splits)
         n_rarest = summary.class_rows.min()
@@ -131,7 +135,7 @@ def make_folds(
                 f"than n_splits={cv.n_splits}.",
                 DataWarning,
             )
-        return cv.n_splits, block_folds
+        return cv.n_splits, _hide_single_rows(name, block_folds, source)
     if not isinstance(source, ArraySource):
         cv_name = type(cv).__name__ if isinstance(cv, BaseCrossValidator) else "an iterable"
         raise IncompatibleError(
@@ -139,6 +143,20 @@ def make_folds(
             "use a number of folds, KFold or StratifiedKFold without shuffling, or NumPy arrays"
         )
     return _read_splits(name, check_cv(cv, source.y, classifier=is_stratified), source)
+
+
+def _hide_single_rows(name: str, folds: list[RunningFolds], source: Source) -> list[RunningFolds]:
+    """Keep the edge of a fold from cutting so few rows off a party's block that sums show them."""
+    if not source.columns.is_owned:
+        return folds
+    # A run of rows can lose a few at each of its ends, and no fold may become empty.
+    n_needed = 2 * MIN_GROUP_ROWS - 1
+    if np.diff(folds[0].edges).max(axis=0).min() < n_needed:
+        raise IncompatibleError(
+            f"{name}(cv=...) makes folds so small that their sums would reveal the parties' rows: "
+            f"use fewer folds, so that each has {n_needed} rows (of one class, for a classifier)"
+        )
+    return [block._replace(min_rows=MIN_GROUP_ROWS) for block in folds]
 
 
 def _read_splits(name: str, cv: Any, source: ArraySource) -> tuple[int, Sequence[BlockFolds]]:
@@ -169,7 +187,7 @@ def _read_splits(name: str, cv: Any, source: ArraySource) -> tuple[int, Sequence
     return n_folds, np.split(fold_of_row, np.cumsum(source.row_chunks)[:-1])
 
 
-def consecutive_folds(row_chunks: Sequence[int], n_folds: int) -> list[BlockFolds]:
+def consecutive_folds(row_chunks: Sequence[int], n_folds: int) -> list[RunningFolds]:
     """Assign each block's rows to contiguous folds, like scikit-learn's ``KFold(n_folds)``.
 
     `row_chunks` holds the number of rows in each block.
@@ -189,12 +207,12 @@ def consecutive_folds(row_chunks: Sequence[int], n_folds: int) -> list[BlockFold
     return [RunningFolds(edges, block_starts[[block]]) for block in range(len(row_chunks))]
 
 
-def stratified_folds(summary: DataSummary, n_blocks: int, n_folds: int) -> list[BlockFolds]:
+def stratified_folds(summary: DataSummary, n_blocks: int, n_folds: int) -> list[RunningFolds]:
     """Assign each block's rows to folds, like scikit-learn's ``StratifiedKFold(n_folds)``.
 
     `summary` must cover all blocks.
     """
-    block_counts, first_row_of_class = _locate_classes(summary, n_blocks)
+    block_counts, first_appearance = _locate_classes(summary, n_blocks)
     class_sizes = block_counts.sum(axis=0)
     if np.all(n_folds > class_sizes):
         raise DataError(
@@ -202,26 +220,26 @@ def stratified_folds(summary: DataSummary, n_blocks: int, n_folds: int) -> list[
             f"have {class_sizes[:10].tolist()} rows; use fewer folds"
         )
 
-    order_of_appearance = np.argsort(first_row_of_class, kind="stable")
+    order_of_appearance = np.argsort(first_appearance, kind="stable")
     fold_edges = _deal_to_folds(class_sizes, order_of_appearance, n_folds)
     counts_before_block = np.cumsum(block_counts, axis=0) - block_counts
     return [RunningFolds(fold_edges, counts) for counts in counts_before_block]
 
 
 def _locate_classes(summary: DataSummary, n_blocks: int) -> tuple[NDArray[np.intp], NDArray[Any]]:
-    """Return the row counts, shape (n_blocks, n_classes), and the first row of each class."""
+    """Return the row counts, shape (n_blocks, n_classes), and when each class first appears."""
     classes = summary.classes
     block_counts = np.zeros((n_blocks, len(classes)), dtype=np.intp)
-    first_row_of_class = np.full(len(classes), np.iinfo(np.intp).max)
+    first_appearance = np.full(len(classes), np.iinfo(np.intp).max)
     block_start = 0
     for in_block in summary.class_runs:
         class_indices = np.searchsorted(classes, in_block.classes)
         block_counts[in_block.block, class_indices] = in_block.rows
-        first_row_of_class[class_indices] = np.minimum(
-            first_row_of_class[class_indices], block_start + in_block.first
+        first_appearance[class_indices] = np.minimum(
+            first_appearance[class_indices], block_start + in_block.order
         )
         block_start += int(in_block.rows.sum())
-    return block_counts, first_row_of_class
+    return block_counts, first_appearance
 
 
 def _deal_to_folds(

@@ -29,10 +29,12 @@ from support.custom import Call, OneQuery
 from support.entry_points import ENTRY_POINTS, LOCAL, target_of
 from support.federations import (
     COLUMN_OF,
+    EVALUATIONS,
     FEDERATIONS,
     MATCHED,
     N_ROWS,
     ROWS_OF,
+    SUPPORTED,
     AmountNeededError,
     ArraySource,
     DatasetSource,
@@ -199,38 +201,6 @@ def mark_intermediate_values(federation, model):
 
 FILE_READERS = {"read_frame", "read_frame of Parquet", "ingest"}
 PASS_FEATURES_ON = {"impute.SimpleImputer", "preprocessing.PolynomialFeatures"}
-EVALUATIONS = {"metrics.evaluate", "write_report"}
-LINEAR_MODELS = (
-    "LogisticRegression, LinearRegression, Ridge, Lasso, ElasticNet, PoissonRegressor, "
-    "PoissonRegression, GammaRegressor, TweedieRegressor, LinearSVC, LinearSVR, "
-    "Ridge of small data, LogisticRegression score, LogisticRegression predict_proba, "
-    "LogisticRegression decision_function, PoissonRegressor score, PoissonRegressor predict"
-)
-
-
-def qualify(module, names):
-    return {f"{module}.{name}" for name in names.split(", ")}
-
-
-# What docs/distributed/federated-learning.md lists as supported must not refuse the dataset.
-SUPPORTED = {
-    "vertical": {"open_dataset", *qualify("linear_model", LINEAR_MODELS), *EVALUATIONS},
-    "horizontal": {
-        "open_dataset",
-        *qualify("linear_model", LINEAR_MODELS),
-        *qualify("linear_model", "HuberRegressor, QuantileRegressor, SGDClassifier, SGDRegressor"),
-        *qualify("linear_model", "RidgeCV, LassoCV, ElasticNetCV, LogisticRegressionCV"),
-        *qualify("decomposition", "PCA, PCA score, PCA score_samples, TruncatedSVD"),
-        *qualify("naive_bayes", "GaussianNB, GaussianNB score, MultinomialNB"),
-        *qualify("cluster", "KMeans, KMeans score, KMeans transform, KMeans fit_predict"),
-        *qualify("ensemble", "RandomForestClassifier, RandomForestRegressor"),
-        *qualify("ensemble", "HistGradientBoostingClassifier, HistGradientBoostingRegressor"),
-        *qualify("preprocessing", "StandardScaler, MinMaxScaler, RobustScaler"),
-        *qualify("model_selection", "GridSearchCV, cross_val_score, cross_val_predict"),
-        "impute.SimpleImputer",
-        *EVALUATIONS,
-    },
-}
 
 
 def fetch(result):
