@@ -16,7 +16,7 @@ from dask_dml._engine.blas import blas_name, blas_uses
 from dask_dml._engine.phases import Phases
 from dask_dml._engine.sums import Node, Payload, Summable, TreeSum
 from dask_dml._numerics.matrix.operations import ColumnBlocks, column_edges
-from dask_dml._partitions.block_source import RowRange, make_raw_block, slice_rows
+from dask_dml._partitions.block_source import RawBlock, RowRange, make_raw_block, slice_block
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError
@@ -319,12 +319,12 @@ def cut_block(
     number: int,
     X: object,
     y: object,
-    sample_weight: object,
+    sample_weight: Array | None,
     rows: RowRange,
     kept: Mapping[str, object] | None,
 ) -> Block:
     """Create a block from a range of rows of a chunk."""
-    parts = [None if part is None else slice_rows(part, rows) for part in (X, y, sample_weight)]
+    parts = slice_block(RawBlock(X, y, sample_weight), rows)
     return Block(number, *make_raw_block(parts), kept or {})
 
 

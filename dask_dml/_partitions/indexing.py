@@ -71,15 +71,13 @@ def select_rows(
     if row_chunks is None:
         stored_chunks = dataset.grid.row_chunks
         row_chunks = choose_row_chunks(np.sort(rows), stored_chunks, max(stored_chunks))
-    row_nbytes = sum(dataset.block_nbytes) / dataset.n_rows
-    take = partial(take_chunked, rows, row_chunks)
-    return DatasetRows(
-        X=cast(da.Array, take(with_whole_samples(dataset.X))),  # Unlike y, X is never None.
-        y=take(dataset.y),
-        sample_weight=take(dataset.sample_weight),
-        ids=take(dataset.ids),
-        grid=BlockGrid(row_chunks, (dataset.n_columns,)),
-        block_nbytes=tuple(round(n_rows * row_nbytes) for n_rows in row_chunks),
+    whole = DatasetRows(
+        X=with_whole_samples(dataset.X),
+        y=dataset.y,
+        sample_weight=dataset.sample_weight,
+        ids=dataset.ids,
+        grid=BlockGrid(dataset.grid.row_chunks, (dataset.n_columns,)),
+        block_nbytes=dataset.block_nbytes,
         feature_names=dataset.feature_names,
         sample_shape=dataset.sample_shape,
         target=dataset.target,
@@ -88,6 +86,7 @@ def select_rows(
         dataset=dataset,
         rows=rows,
     )
+    return take_view(whole, rows, row_chunks)
 
 
 def take_view(view: View, rows: NDArray[np.int64], row_chunks: tuple[int, ...]) -> View:
