@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from threading import Lock
 from typing import Any, NamedTuple, TypeAlias
 
 from distributed import get_worker
@@ -44,7 +43,6 @@ def evaluate_on_threads(
     states = stream.open_states()
     was_compiling = has_compiler_thread()
     total: TreeSum[A] = TreeSum(inputs.n_blocks)
-    adding = Lock()
 
     def evaluate(given: Mapping[int, BlockParts | BlockLoader]) -> ShardResult[A]:
         sources = {
@@ -62,8 +60,7 @@ def evaluate_on_threads(
         result = evaluate_with_receipts(query, inputs.n_blocks, blocks, address, receipt_request)
         if query.is_kept_on_worker:  # The result is the state of a chain, and not a `ShardResult`.
             return result
-        with adding:
-            total.update(result.nodes)
+        total.update(result.nodes)
         return replace(result, nodes=[])
 
     results = map_on_threads(evaluate, inputs.by_thread)

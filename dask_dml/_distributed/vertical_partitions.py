@@ -15,22 +15,20 @@ needs in every round, such as the Cholesky factor of a preconditioner, remain on
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
-from threading import Lock
 from typing import Any, TypeVar
 
 from distributed import Future, get_worker
 
 from dask_dml._distributed.block_manager import RECOMPUTE_S, BlockManager, SubmitTask
 from dask_dml._distributed.context import ClusterContext
+from dask_dml._distributed.load_balancer import split_blocks
 from dask_dml._distributed.phase_queries import PhaseRunner, ScoresQuery, SumsQuery, TargetQuery
 from dask_dml._distributed.placement import BlockPlacement
 from dask_dml._distributed.shards import BlockParts
 from dask_dml._distributed.streaming import StreamContext
-from dask_dml._distributed.tasks import TaskRecord, split_branches
+from dask_dml._distributed.tasks import TaskRecord
 from dask_dml._distributed.threads import map_on_threads, stop_if_abandoned
 from dask_dml._engine.audit.receipts import ReceiptRequest
 from dask_dml._engine.audit.rerun import Computation
@@ -222,14 +220,16 @@ class VerticalBlockManager(BlockManager):
         filled_phases = {part: self._fill_in_value(part, phase) for part, phase in phases.items()}
         numbers = [self._columns.in_block(block)[part] for block, part in column_blocks]
         n_threads = self._limit_readers(numbers, self.placement.count_task_threads(worker))
+        shares = split_blocks(numbers, self.layout.column_block_nbytes, n_threads)
         task = ColumnTask(
             column_blocks=tuple(column_blocks),
-            X=[self._get_future_or_reader(block, part) for block, part in column_blocks],
+            by_thread=[
+                {number: self._get_future_or_reader(number) for number in share} for share in shares
+            ],
             phases=filled_phases,
             n_parts=self._columns.n_parts,
             n_blocks=self._n_blocks,
             context=self._describe_stream(worker, n_threads),
-            n_threads=n_threads,
         )
         is_owned = any(self._columns.parties[part] for part in parts)
         return task, {"worker": worker, "is_owned": is_owned, "nbytes": nbytes}
@@ -248,8 +248,7 @@ class VerticalBlockManager(BlockManager):
             )
         return replace(phase, **{phase.own_field: self._part_values[part]})
 
-    def _get_future_or_reader(self, block: int, part: int) -> object:
-        number = self._columns.in_block(block)[part]
+    def _get_future_or_reader(self, number: int) -> object:
         X = self._data[number].X
         is_streamed = callable(X)
         return self._choose_reader(number, may_miss=False) if is_streamed else X
@@ -364,50 +363,33 @@ class ColumnTask:
     """The column blocks that one task processes, and the functions that it applies to them."""
 
     column_blocks: tuple[ColumnBlock, ...]
-    X: Sequence[Any]  # for each column block, its matrix or a function that loads it
+    # Each thread's column blocks by their numbers, as matrices or as functions that load them.
+    by_thread: Sequence[Mapping[int, Any]]
     phases: Mapping[int, Any]  # maps each column part to the function that is applied to it
     # Total numbers of column parts and of blocks in the dataset.
     n_parts: int
     n_blocks: int
     context: StreamContext
-    n_threads: int
-
-    def number_of(self, block: int, part: int) -> int:
-        """Return the row-major index of a column block."""
-        return block * self.n_parts + part
 
     def run_on_threads(self, handle: Callable[[int, int, Block], None]) -> float:
         """Call ``handle(block, part, data)`` for each column block; return the threads' seconds."""
 
-        def run(share: Sequence[tuple[ColumnBlock, Any]]) -> float:
+        def run(share: Mapping[int, Any]) -> float:
             watch = Stopwatch()
-            # An item of `X` is an array in memory, or a function that reads a streamed block.
-            blocks_or_readers = (X if callable(X) else make_raw_block([X]) for _, X in share)
+            blocks_or_readers = (X if callable(X) else make_raw_block([X]) for X in share.values())
             loaded: Iterator[Any] = read_ahead(blocks_or_readers, self.context.n_ahead)
-            for (block, part), _ in share:
+            for number in share:
                 stop_if_abandoned()
+                block, part = divmod(number, self.n_parts)
                 # Binding the values to a variable would keep them in memory during the next read.
-                handle(block, part, Block(self.number_of(block, part), next(loaded).X))
+                handle(block, part, Block(number, next(loaded).X))
             return watch.seconds
 
-        inputs = list(zip(self.column_blocks, self.X, strict=True))
-        return sum(map_on_threads(run, split_branches(inputs, self.n_threads)))
+        return sum(map_on_threads(run, self.by_thread))
 
 
-class _SharedSums:
-    """A `TreeSum` for each key, to which several threads may add."""
-
-    def __init__(self, n_leaves: int) -> None:
-        self._totals = defaultdict[int, TreeSum[Any]](partial(TreeSum, n_leaves))
-        self._lock = Lock()
-
-    def add(self, key: int, leaf: int, value: object) -> None:
-        with self._lock:
-            self._totals[key].add((0, leaf), value)
-
-    @property
-    def nodes(self) -> dict[int, list[tuple[Node, Any]]]:
-        return {key: self._totals[key].nodes for key in sorted(self._totals)}
+def _list_nodes(totals: Mapping[int, TreeSum[Any]]) -> dict[int, list[tuple[Node, Any]]]:
+    return {key: totals[key].nodes for key in sorted(totals)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -447,14 +429,14 @@ class PhaseResult:
 def evaluate_scores(task: ColumnTask, request: ReceiptRequest | None) -> PhaseResult:
     """Compute the contribution of this worker's columns to each row's raw prediction."""
     runner = PhaseRunner(task.n_blocks * task.n_parts, request)
-    totals = _SharedSums(task.n_parts)
+    totals = {block: TreeSum[Any](task.n_parts) for block, _ in task.column_blocks}
 
     def add_scores(block: int, part: int, data: Block) -> None:
-        totals.add(block, part, runner.run(ScoresQuery(task.phases[part]), data))
+        totals[block].add((0, part), runner.run(ScoresQuery(task.phases[part]), data))
 
     busy_s = task.run_on_threads(add_scores)
     records = [TaskRecord(get_worker().address, column_blocks=(), busy_s=busy_s, blas="")]
-    return PhaseResult(totals.nodes, records, receipts=runner.receipts)
+    return PhaseResult(_list_nodes(totals), records, receipts=runner.receipts)
 
 
 def evaluate_targets(
@@ -474,7 +456,7 @@ def evaluate_targets(
     """
     address = get_worker().address
     runner = PhaseRunner(n_blocks * query.n_parts, request)
-    totals = _SharedSums(n_blocks)
+    total = TreeSum[Any](n_blocks)
     row_values: dict[int, Array | None] = {}
 
     def evaluate(share: Mapping[int, BlockParts]) -> float:
@@ -482,7 +464,7 @@ def evaluate_targets(
         for column_block, parts in share.items():
             block = column_block // query.n_parts
             sums, row_values[block] = runner.run(query, cut_block(column_block, *parts))
-            totals.add(_TARGET, block, sums)
+            total.add((0, block), sums)
         return watch.seconds
 
     busy_s = sum(map_on_threads(evaluate, targets))
@@ -497,7 +479,7 @@ def evaluate_targets(
         if worker_scores.worker != address:
             moved_nbytes += worker_scores.nbytes
     return PhaseResult(
-        nodes=totals.nodes,
+        nodes={_TARGET: total.nodes},
         records=records,
         moved_nbytes=moved_nbytes,
         row_values=row_values,
@@ -518,16 +500,16 @@ def evaluate_sums(
     was_compiling = has_compiler_thread()
     address = get_worker().address
     runner = PhaseRunner(task.n_blocks * task.n_parts, request)
-    totals = _SharedSums(task.n_blocks)
+    totals = {part: TreeSum[Any](task.n_blocks) for part in task.phases}
 
     def add_sums(block: int, part: int, data: Block) -> None:
         query = SumsQuery(task.phases[part], target_result, task.n_parts)
-        totals.add(part, block, runner.run(query, data))
+        totals[part].add((0, block), runner.run(query, data))
 
     busy_s = task.run_on_threads(add_sums)
-    nodes = totals.nodes
+    nodes = _list_nodes(totals)
 
-    numbers = tuple(task.number_of(block, part) for block, part in task.column_blocks)
+    numbers = tuple(number for share in task.by_thread for number in share)
     record = TaskRecord(
         worker=address,
         column_blocks=numbers,

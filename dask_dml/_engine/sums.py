@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import fields, is_dataclass
 from functools import cache, reduce
+from threading import Lock
 from typing import Any, Generic, Protocol, Self, TypeVar
 
 from dask_dml.errors import IncompatibleError
@@ -122,7 +123,7 @@ class TreeSum(Generic[T]):
     block indices. Node ``(level, i)`` is the sum of blocks ``i * 2**level`` up to
     ``(i + 1) * 2**level``, computed as its left child plus its right child. A worker merges every
     pair of siblings that it holds and sends the remaining nodes, and the receiver continues the
-    reduction.
+    reduction. Several threads may add nodes at once.
 
     Sums of integers do not depend on their order. Such a value can say so with an attribute
     ``zero``, its neutral element. `nodes` then adds up all values, so that only one is sent.
@@ -144,12 +145,16 @@ class TreeSum(Generic[T]):
         self._nodes: dict[Node, T] = {}
         # Every node that was added, and all nodes above it. This set detects overlapping nodes.
         self._touched: set[Node] = set()
+        self._adding = Lock()
 
     def add(self, node: Node, value: T) -> None:
         """Insert a partial sum, and merge it up the tree as far as its siblings are available."""
-        self._claim(node)
+        with self._adding:
+            self._claim(node)
+            self._merge_upward(node, value)
+
+    def _merge_upward(self, node: Node, total: T) -> None:
         level, index = node
-        total = value
         while level < self._root_level:
             is_right_child = index % 2 == 1
             sibling = (level, index - 1 if is_right_child else index + 1)
