@@ -22,7 +22,7 @@ from dask_dml._engine.sums import Summable
 from dask_dml._engine.working_set import select_used_columns
 from dask_dml._numerics.matrix.categorical import CategoricalBlock, expand_codes
 from dask_dml._numerics.matrix.keyed import Keys, drop_empty_columns, merge_keys
-from dask_dml._numerics.matrix.operations import BlockMatrix, describe_defect, longest_row
+from dask_dml._numerics.matrix.operations import BlockMatrix, check_structure, longest_row
 from dask_dml._numerics.matrix.statistics import ColumnStatistics, Moments, compute_moments
 from dask_dml._partitions.parties.access import naming_party
 from dask_dml._partitions.values.targets import TargetKind, advise_on_text, read_weights
@@ -415,7 +415,7 @@ def compute_block_summary(
 def _narrow_block(block: Block, n_columns: int) -> tuple[Keys, Block]:
     """Validate a sparse block's indices. Return its non-empty columns, and the block of those."""
     _check_width(block.X, n_columns, block.number)
-    _check_structure(block.X, block.number)
+    check_structure(block.X, f"X of block {block.number}")
     columns, X = drop_empty_columns(block.X)
     return columns, block._replace(X=X)
 
@@ -474,7 +474,7 @@ class FeatureSummaryPhase(Phase):
         return f"column {self.first + column} ({self.feature_names[column]!r})"
 
     def __call__(self, block: int, X: BlockMatrix, weight: Array | None, /) -> ColumnSummary:
-        _check_structure(X, block)
+        check_structure(X, f"X of block {block}")
         moments = compute_moments(X, weight)
         is_bad_column = ~np.isfinite(moments.scatter)
         if not is_bad_column.any():
@@ -512,18 +512,6 @@ class FeatureSummaryPhase(Phase):
             f"Input X contains {kind} in block {block}, {self._describe_column(column)}, "
             f"first at row {rows[leftmost]} of the block"
             f"{others}: fill in or drop such values before fit (NaN and inf cannot be fitted)"
-        )
-
-
-def _check_structure(X: BlockMatrix, block: int) -> None:
-    """Raise a `DataError` if a sparse or categorical block has invalid indices."""
-    if isinstance(X, np.ndarray):
-        return
-    if defect := describe_defect(X):
-        form = "matrix of categories" if isinstance(X, CategoricalBlock) else "CSR matrix"
-        raise DataError(
-            f"X of block {block} is not a valid {form}: it has {defect}. Rebuild it, "
-            "for example from its source"
         )
 
 

@@ -23,7 +23,7 @@ from dask_dml._numerics.matrix.operations import (
     BlockMatrix,
     Csr,
     as_csr,
-    describe_defect,
+    check_structure,
     design_blocks,
     empty_csr,
     is_csr,
@@ -155,8 +155,7 @@ def _check_sparse(X: Any) -> Any:
     """Return a sparse block in canonical form after checking its indices, and others unchanged."""
     if not is_csr(X):
         return X
-    if defect := describe_defect(X):
-        raise DataError(f"X is not a valid CSR matrix: it has {defect}. Rebuild it")
+    check_structure(X)
     return as_csr(X)
 
 

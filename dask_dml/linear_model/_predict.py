@@ -16,12 +16,11 @@ import dask.array as da
 import numpy as np
 from dask.base import is_dask_collection
 from numpy.typing import DTypeLike, NDArray
-from scipy.sparse import issparse
 from sklearn.base import RegressorMixin
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._numerics.matrix.keyed import KeyedValues, drop_empty_columns
-from dask_dml._numerics.matrix.operations import BlockMatrix, describe_defect, is_csr
+from dask_dml._numerics.matrix.operations import BlockMatrix, check_structure, is_csr
 from dask_dml._partitions.base_dataset import Parties
 from dask_dml._partitions.column_sums import ColumnSum
 from dask_dml._partitions.conversion import check_finite
@@ -33,7 +32,7 @@ from dask_dml._storage.parties.federated_dataset import OwnedDataset
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import Estimator
 from dask_dml.core._scoring import compute_explained_deviance
-from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._inference import Summary, compute_inference_summary
 
 # A function that converts raw predictions of shape (n, K) to outputs of shape (n,) or (n, m).
@@ -237,8 +236,7 @@ def _multiply(X: Any, coef: Array) -> Array:
 
 
 def _multiply_sparse(X: BlockMatrix, coef: KeyedValues) -> Array:
-    if issparse(X) and (defect := describe_defect(X)):
-        raise DataError(f"X is not a valid CSR matrix: it has {defect}. Rebuild it from its source")
+    check_structure(X)
     columns, narrow = drop_empty_columns(X)
     return _multiply(narrow, coef.take(columns))
 

@@ -13,6 +13,7 @@ from numpy.typing import DTypeLike, NDArray
 
 from dask_dml._numerics.matrix.categorical import CategoricalBlock, coded_row_nbytes, expand_codes
 from dask_dml._utils.typing import Array
+from dask_dml.errors import DataError
 
 BlockMatrix: TypeAlias = (
     NDArray[np.generic] | scipy.sparse.csr_array | scipy.sparse.csr_matrix | CategoricalBlock
@@ -147,6 +148,15 @@ def row_counts(X: Csr) -> NDArray[np.int64]:
 def empty_csr(n_columns: int, dtype: np.dtype[Any]) -> Csr:
     """Return a CSR array with zero rows, for use as the ``meta`` of a dask array of CSR blocks."""
     return scipy.sparse.csr_array((0, n_columns), dtype=dtype)
+
+
+def check_structure(X: BlockMatrix, name: str = "X") -> None:
+    """Raise a `DataError` if a sparse or categorical block has invalid indices."""
+    if not isinstance(X, np.ndarray) and (defect := describe_defect(X)):
+        form = "matrix of categories" if isinstance(X, CategoricalBlock) else "CSR matrix"
+        raise DataError(
+            f"{name} is not a valid {form}: it has {defect}. Rebuild it from its source"
+        )
 
 
 def describe_defect(X: Any) -> str:

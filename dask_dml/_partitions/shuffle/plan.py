@@ -18,7 +18,7 @@ from scipy.sparse import issparse
 
 from dask_dml._numerics.matrix.operations import (
     as_csr,
-    describe_defect,
+    check_structure,
     is_csr,
     stack_rows,
     take_rows,
@@ -174,9 +174,7 @@ def check_chunk(chunk: RawBlock, number: int, n_rows: int) -> RawBlock:
                 f"{name} has {values.shape[0]} rows in chunk {number}, but its array declares "
                 f"{n_rows}: call compute_chunk_sizes() on the array"
             )
-    defect = None if isinstance(chunk.X, np.ndarray) else describe_defect(chunk.X)
-    if defect:
-        raise DataError(f"X has {defect} in chunk {number}: rebuild it from its source")
+    check_structure(chunk.X, f"X of chunk {number}")
     return chunk
 
 
