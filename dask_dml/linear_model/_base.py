@@ -398,6 +398,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
             n_outputs=problem.loss.n_outputs,
             copies_wide_rows=problem.loss.has_width or not problem.penalty.is_smooth,
             scores_folds=scores_folds,
+            is_narrowed=problem.summary.columns is not None,
         )
         run.executor.compile_ahead(kernels)
 

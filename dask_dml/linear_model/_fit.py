@@ -241,6 +241,7 @@ def solve(
         solution = certify_perfect_fit(executor, solution, run.tol)
     if _has_whole_rows(run):
         solution = recheck_certificate(executor, solution, run.tol)
+    # Empty columns are left out only of data that has more features than `summary()` allows.
     if _has_whole_rows(run) and problem.summary.columns is None:
         solution = with_likelihood(executor, solution)
     return solution

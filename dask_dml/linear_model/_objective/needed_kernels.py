@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 from dask_dml._numerics.loss.losses import Loss
 from dask_dml._numerics.matrix.block_format import BlockFormat
 from dask_dml._solvers.linear_sums.block_sums import list_sum_kernels
-from dask_dml.linear_model._objective.problem import SMALL_HESSIAN_COORDINATES
 
 if TYPE_CHECKING:
     from dask_dml._numerics.matrix.kernels.jit import AnyKernel
@@ -25,6 +24,7 @@ class ProblemKernels:
     # L1 penalty asks for the Gram matrix of a few columns.
     copies_wide_rows: bool
     scores_folds: bool  # whether many models are scored at once, for cross-validation
+    is_narrowed: bool  # whether the empty columns of sparse data are left out
 
     def __call__(self) -> list[AnyKernel]:
         from dask_dml._numerics.matrix.kernels.products import add_product
@@ -33,7 +33,7 @@ class ProblemKernels:
         if self.copies_wide_rows:
             narrow = replace(self.blocks, n_columns=1)
             kernels += list_sum_kernels(narrow, self.loss_type, self.n_outputs)
-        if self.blocks.storage == "csr" and self.blocks.n_columns > SMALL_HESSIAN_COORDINATES:
+        if self.is_narrowed:
             kernels += self.blocks.list_key_kernels()
         if self.scores_folds:
             kernels.append(add_product)

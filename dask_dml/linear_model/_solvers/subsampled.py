@@ -472,7 +472,7 @@ def _compute_preconditioned_direction(state: SubsampledState) -> Array:
 
     def precondition(alpha: Array, vector: Array) -> Array:
         vector = np.asarray(scipy.linalg.cho_solve((state.factor, True), vector))
-        if len(alpha):  # The history has at least one step.
+        if len(state.steps):
             # The preconditioner may be too small if it came from a linearly separable
             # subsample. Rescale it to match the curvature observed along the first step.
             first_step = state.steps[0]
