@@ -153,6 +153,11 @@ def _format_ranges(blocks: list[int]) -> str:
     return ", ".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)
 
 
+def format_steps_done(event: StageStarted) -> str:
+    """Return a text such as "2 of 6", or "" if the stage does not count its steps."""
+    return f"{event.n_done:,} of {event.n_total:,}" if event.n_total else ""
+
+
 @dataclass
 class History:
     """A callback that records the rounds and fault events of a fit."""
@@ -186,7 +191,7 @@ class History:
     def __call__(self, event: Event) -> None:
         if isinstance(event, StageStarted):
             self._begin(event.what)
-            self.steps_done = f"{event.n_done:,} of {event.n_total:,}" if event.n_total else ""
+            self.steps_done = format_steps_done(event)
         elif isinstance(event, FitStarted):
             self.run = event.run
             self.solver = event.run.solver

@@ -11,6 +11,7 @@ import weakref
 from typing import TYPE_CHECKING, Any, TextIO
 
 from dask_dml._engine.loop import Event, FitEnded, FitStarted, RoundEnded, RunSpec, StageStarted
+from dask_dml._monitoring.history import format_steps_done
 from dask_dml._utils.config import DELAY_S, is_in_notebook
 
 if TYPE_CHECKING:
@@ -103,7 +104,7 @@ class ProgressBar:
         else:
             bar.bar_format = _ROUNDS_FORMAT if event.n_total else _STAGE_FORMAT
             bar.n = 100.0 * event.n_done / max(event.n_total, 1)
-            self._steps_done = f"{event.n_done:,} of {event.n_total:,}" if event.n_total else ""
+            self._steps_done = format_steps_done(event)
             bar.set_postfix_str(self._steps_done, refresh=False)
             bar.set_description_str(f"{event.estimator}, {event.what}", refresh=False)
         _redraw(bar)
@@ -122,14 +123,6 @@ class ProgressBar:
             text += f", {qualifier} {left_s:,.0f} s left"
         bar.set_postfix_str(text, refresh=False)
         bar.update(100.0 * fraction - bar.n)
-
-    def _show_inner_round(self, event: Event) -> None:
-        """Show that a fit within a search advances, since one such fit may cover all its steps."""
-        bar = self._bar
-        is_counting_steps = self._steps_done and not self._is_in_rounds
-        if bar is not None and is_counting_steps and isinstance(event, RoundEnded):
-            bar.set_postfix_str(f"{self._steps_done}, round {event.round + 1}", refresh=False)
-            bar.update(0)
 
     def _estimate_left_s(self, fraction: float) -> float:
         """Extrapolate the remaining time once ``fraction`` is done, or return 0 if we cannot."""
@@ -154,6 +147,18 @@ class ProgressBar:
             text += f", at most {event.gap:.0e} above the optimum"
         bar.set_postfix_str(text, refresh=False)
         bar.update(100.0 - bar.n)
+
+
+class DefaultBar(ProgressBar):
+    """The bar of the outermost call, which the fits within that call share."""
+
+    def show_inner_round(self, event: Event) -> None:
+        """Show that a fit within a search advances, since one such fit may cover all its steps."""
+        bar = self._bar
+        is_counting_steps = self._steps_done and not self._is_in_rounds
+        if bar is not None and is_counting_steps and isinstance(event, RoundEnded):
+            bar.set_postfix_str(f"{self._steps_done}, round {event.round + 1}", refresh=False)
+            bar.update(0)
 
 
 class _ProgressEstimator:

@@ -26,7 +26,7 @@ from dask_dml._faults.scope import Scope
 from dask_dml._faults.worker_plugins import COMPILING, COMPILING_LOGGER
 from dask_dml._monitoring.dashboard_client import shown_on_dashboard
 from dask_dml._monitoring.history import DONE, History
-from dask_dml._monitoring.progress_bar import ProgressBar
+from dask_dml._monitoring.progress_bar import DefaultBar, ProgressBar
 from dask_dml._utils.block_progress import block_observer
 from dask_dml._utils.call_site import without_repeated_warnings
 from dask_dml._utils.config import shows_progress_bars
@@ -46,7 +46,7 @@ class TrackedCall:
     owner: object
     history: History
     callbacks: Sequence[Callback]  # `history`, any progress bars and the user's callbacks
-    bar: ProgressBar | None  # that of the outermost call, if this process shows it
+    bar: DefaultBar | None  # that of the outermost call, if this process shows it
     size: tuple[int, int, int] = (0, 0, 0)  # number of rows, columns and blocks, once known
 
     def emit(self, event: Event, *, internal_only: bool = False) -> None:
@@ -146,11 +146,11 @@ def _start_call(
     history = History(estimator=name, run_id=new_run_id())
     if outer is None:
         bars = _default_bars(history.run_id)
-        bar = next((each for each in bars if isinstance(each, ProgressBar)), None)
+        bar = next((each for each in bars if isinstance(each, DefaultBar)), None)
     else:
         history.outer_id = outer.history.outer_id or outer.history.run_id
         bar = outer.bar
-        bars = [] if bar is None else [bar._show_inner_round]
+        bars = [] if bar is None else [bar.show_inner_round]
     callbacks: list[Callback] = [history, *bars, *user_callbacks]
     driver = current_driver()
     if driver is not None:
@@ -182,7 +182,7 @@ def _default_bars(run_id: str) -> list[Callback]:
     if not shows_progress_bars():
         return []
     driver = current_driver()
-    return [ProgressBar() if driver is None else EventForwarder(driver, run_id)]
+    return [DefaultBar() if driver is None else EventForwarder(driver, run_id)]
 
 
 def _is_bar(callback: Callback) -> bool:

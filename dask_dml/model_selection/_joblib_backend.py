@@ -13,6 +13,7 @@ unchanged. All others, including subclasses of known ones, go through scikit-lea
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
@@ -67,8 +68,8 @@ class _Batch:
         return bool(self.results and self.results[0]["fit_error"])
 
 
-class SharedPasses(ParallelBackendBase):
-    """A joblib backend that runs the fits of a search together; see `GridSearchCV`."""
+class _CollectingBackend(ParallelBackendBase):
+    """A joblib backend that collects all calls before it runs any, and reports their progress."""
 
     uses_threads = True
     supports_sharedmem = True
@@ -76,23 +77,16 @@ class SharedPasses(ParallelBackendBase):
     # own default.
     default_n_jobs = 0
 
-    def __init__(self, store: ResultStore | None = None, **options: Any) -> None:
+    def __init__(self, **options: Any) -> None:
         super().__init__(**options)
-        self._store = store
-        self._keys: dict[_Batch, str] = {}  # of the results in the store
         outer = active_backend()
         self._fallback_backend: ParallelBackendBase = (
-            outer._fallback_backend if isinstance(outer, SharedPasses) else outer
+            outer._fallback_backend if isinstance(outer, _CollectingBackend) else outer
         )
         self._waiting: list[_Batch] = []
-        # The results that an interrupted search has saved. These fits still take part in joint
-        # fits, since leaving them out would change the last digits of the others' results.
-        self._stored: dict[_Batch, dict[str, Any]] = {}
         self._n_jobs: int | None = None
         self._n_fits = 0
         self._n_finished = 0
-        # If all fits of the latest run failed, this is the first fit; otherwise it is None.
-        self.failed: CandidateFit | None = None
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
         """Return a large number, so that joblib submits all fits before the first one runs."""
@@ -131,6 +125,38 @@ class SharedPasses(ParallelBackendBase):
         # joblib and the batch form a reference cycle, which would keep the data alive.
         vars(out).clear()
         return results
+
+    @abstractmethod
+    def _run(self, batches: list[_Batch]) -> None:
+        """Run the batches, and pass their results to `_finish`."""
+
+    def _finish(self, batches: Sequence[_Batch], results: Iterable[Any]) -> None:
+        for batch, result in zip(batches, results, strict=True):
+            self._finish_batch(batch, result)
+
+    def _finish_batch(self, batch: _Batch, result: Any) -> None:
+        if (driver := current_driver()) is not None:
+            driver.record_progress()
+        batch.results = [result]
+        self._count_finished(1)
+
+    def _count_finished(self, n_more: int) -> None:
+        self._n_finished += n_more
+        report_stage("fitting the folds", self._n_finished, self._n_fits)
+
+
+class SharedPasses(_CollectingBackend):
+    """A joblib backend that runs the fits of a search together; see `GridSearchCV`."""
+
+    def __init__(self, store: ResultStore | None = None, **options: Any) -> None:
+        super().__init__(**options)
+        self._store = store
+        self._keys: dict[_Batch, str] = {}  # of the results in the store
+        # The results that an interrupted search has saved. These fits still take part in joint
+        # fits, since leaving them out would change the last digits of the others' results.
+        self._stored: dict[_Batch, dict[str, Any]] = {}
+        # If all fits of the latest run failed, this is the first fit; otherwise it is None.
+        self.failed: CandidateFit | None = None
 
     def _run(self, batches: list[_Batch]) -> None:
         """Run the batches, sharing as much work between them as possible.
@@ -225,25 +251,17 @@ class SharedPasses(ParallelBackendBase):
         for number, result in run_as_tasks([seeded[batch] for batch in pending]):
             self._finish([pending[number]], [result])
 
-    def _finish(self, batches: Sequence[_Batch], results: Iterable[Any]) -> None:
-        """Give each batch its result, and store it for resuming unless the fit has failed."""
-        for batch, result in zip(batches, results, strict=True):
-            if (driver := current_driver()) is not None:
-                driver.record_progress()
-            batch.results = [result]
-            self._count_finished(1)
-            if self._store is not None and batch in self._keys and not batch.has_failed:
-                self._store.write(self._keys[batch], result)
-
-    def _count_finished(self, n_more: int) -> None:
-        self._n_finished += n_more
-        report_stage("fitting the folds", self._n_finished, self._n_fits)
+    def _finish_batch(self, batch: _Batch, result: dict[str, Any]) -> None:
+        """Also store the result for resuming, unless the fit has failed."""
+        super()._finish_batch(batch, result)
+        if self._store is not None and batch in self._keys and not batch.has_failed:
+            self._store.write(self._keys[batch], result)
 
 
 register_parallel_backend("dask_dml", SharedPasses)
 
 
-class CountedFolds(SharedPasses):
+class CountedFolds(_CollectingBackend):
     """Runs and counts the folds of `cross_val_predict` on data in memory. They share no work."""
 
     def _run(self, batches: list[_Batch]) -> None:
