@@ -67,6 +67,7 @@ from dask_dml._utils.paths import retry_if_locked
 from dask_dml._utils.serialization import build_array, check_shape
 from dask_dml.errors import (
     CorruptChunkError,
+    DaskDMLError,
     DataError,
     StoreError,
     StoreExistsError,
@@ -110,15 +111,8 @@ def save_arrays(
     kind = "checkpoint" if arrays.keys() == CHECKPOINT_NAMES else "model"
     with staged_write(location, overwrite, kind) as group:
         # Models are uncompressed so that other languages can read them without Blosc.
-        try:
+        with explaining_write_errors(location, "save again. The store is left as it was"):
             write_arrays(group, plain, compress=False)
-        except StoreError:
-            raise
-        except OSError as error:
-            raise StoreError(
-                f"{location.url} could not be written ({error}), and is left as it was: check "
-                "its free space and permissions, and save again"
-            ) from error
         dtypes = {name: np.asarray(values).dtype.str for name, values in arrays.items()}
         checksums = {name: _checksum(values) for name, values in plain.items()}
         # A finished checkpoint is marked as a model too, which is what `load_arrays` opens.
@@ -182,6 +176,20 @@ def _checksum(values: NDArray[Any]) -> int:
     is_text = values.dtype.kind == "O"
     content = "\0".join(values.ravel()).encode() if is_text else values.ravel().view(np.uint8)
     return int(google_crc32c.value(content))
+
+
+@contextmanager
+def explaining_write_errors(location: StoreLocation, next_step: str) -> Iterator[None]:
+    """Turn an `OSError` into a `StoreError`. ``next_step`` completes its advice."""
+    try:
+        yield
+    except DaskDMLError:
+        raise
+    except OSError as error:
+        raise StoreError(
+            f"{location.url} could not be written ({error}): check its free space and "
+            f"permissions, and {next_step}"
+        ) from error
 
 
 @contextmanager

@@ -32,7 +32,7 @@ from dask_dml._partitions.chunking import (
     chunk_region,
 )
 from dask_dml._partitions.compute import Worker, compute_tasks, current_workers, is_cluster
-from dask_dml._storage.zarr.atomic_write import staged_write
+from dask_dml._storage.zarr.atomic_write import explaining_write_errors, staged_write
 from dask_dml._storage.zarr.feature_formats import FeatureFormat, SparseFeatures
 from dask_dml._storage.zarr.locations import StoreLocation, is_process_local
 from dask_dml._storage.zarr.store import (
@@ -51,7 +51,7 @@ from dask_dml._storage.zarr.store import (
 )
 from dask_dml._utils.config import DELAY_S, shows_progress_bars
 from dask_dml._utils.worker_memory import MemoryBudget
-from dask_dml.errors import DaskDMLError, DataError, StoreError
+from dask_dml.errors import DataError
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,28 +123,22 @@ def repartition(
         n_at_once, window_bytes = plan_budget(workers, is_local, memory_bytes, chunk_bytes)
         batch_size = n_at_once if is_local else _BATCH_PER_THREAD * n_at_once
 
-        try:
-            with staged_write(location, overwrite, job=resume_key) as group:
-                target.arrays.update(_create_target_arrays(group, source, target))
-                tasks = _plan_tasks(source, target, n_at_once, window_bytes)
-                _run(tasks, batch_size, is_local, callbacks)
-                check_all_chunks_arrived(target.arrays, location)
-                sample = {
-                    name: array
-                    for name, array in source.arrays.items()
-                    if name.startswith("sample/")
-                }
-                write_arrays(group, read_arrays(sample))
-                kept = {key: value for key, value in manifest.items() if key not in MANAGED_KEYS}
-                changed = {"layout": layout, "features": features.manifest()}
-                mark_complete(group, "dataset", source.arrays, kept | changed)
-        except DaskDMLError:
-            raise
-        except OSError as error:
-            raise StoreError(
-                f"{location.url} could not be written ({error}). The finished part is kept beside "
-                "it: repeat the call to resume"
-            ) from error
+        next_step = "repeat the call to resume. The finished part is kept beside it"
+        with (
+            explaining_write_errors(location, next_step),
+            staged_write(location, overwrite, job=resume_key) as group,
+        ):
+            target.arrays.update(_create_target_arrays(group, source, target))
+            tasks = _plan_tasks(source, target, n_at_once, window_bytes)
+            _run(tasks, batch_size, is_local, callbacks)
+            check_all_chunks_arrived(target.arrays, location)
+            sample = {
+                name: array for name, array in source.arrays.items() if name.startswith("sample/")
+            }
+            write_arrays(group, read_arrays(sample))
+            kept = {key: value for key, value in manifest.items() if key not in MANAGED_KEYS}
+            changed = {"layout": layout, "features": features.manifest()}
+            mark_complete(group, "dataset", source.arrays, kept | changed)
 
 
 def _create_target_arrays(group: Group, source: Stored, target: Stored) -> dict[str, ZarrArray]:
