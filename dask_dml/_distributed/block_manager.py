@@ -48,6 +48,7 @@ from dask_dml._engine.audit.rerun import Computation
 from dask_dml._engine.query import Query, Receipt, Step
 from dask_dml._engine.residency import choose_resident, group_reads
 from dask_dml._engine.sums import Node
+from dask_dml._engine.working_set import list_needed_fields
 from dask_dml._faults.client import wait_for_futures
 from dask_dml._partitions.block_source import (
     READ_AHEAD,
@@ -962,31 +963,31 @@ class BlockManager:
     def _collect_inputs(
         self, blocks: Sequence[int], query: Query[Any], n_threads: int
     ) -> ShardInputs:
-        sources: dict[int, BlockParts | BlockLoader] = {}
-        steps = {}
-        for block in blocks:
-            if self._data[block].is_in_memory:
-                sources[block] = self._select_parts(block, query.reads)
-            else:
-                can_repeat_alone = not query.is_collective
-                sources[block] = self._choose_reader(block, may_miss=can_repeat_alone)
-                steps[block] = [step.for_block(block) for step in self._steps]
+        """Return what one worker needs for its blocks, which may be in memory or streamed."""
+        streamed = [block for block in blocks if not self._data[block].is_in_memory]
         shares = self._share_out(blocks, self._limit_readers(blocks, n_threads))
         return ShardInputs(
             n_blocks=self._n_blocks,
-            by_thread=[{block: sources[block] for block in share} for share in shares],
-            steps=steps,
+            by_thread=[
+                {block: self._choose_source(block, query) for block in share} for share in shares
+            ],
+            steps={block: [step.for_block(block) for step in self._steps] for block in streamed},
             stream=self._describe_stream(self.placed[blocks[0]], len(shares)),
         )
 
-    def _choose_reader(self, column_block: int, may_miss: bool) -> BlockLoader:
-        """Return a streamed block's loader.
-
-        ``may_miss`` allows a loader that relies on the cache. Its task is repeated after a miss.
-        """
+    def _choose_source(self, block: int, query: Query[Any]) -> BlockParts | BlockLoader:
+        """Return a block's parts if it is in memory, and otherwise the smallest safe loader."""
+        if self._data[block].is_in_memory:
+            return self._select_parts(block, list_needed_fields(query.reads, self._steps))
         assert self._stream is not None
-        if may_miss and self._stream.is_cached(column_block, self.placed[column_block]):
-            return self._stream.get_cache_only(column_block)
+        # A task is repeated if its block has left the cache, but a peer cannot be repeated alone.
+        if self._is_at_hand(block) and not query.is_collective:
+            return self._stream.get_cache_only(block)
+        return self._get_complete_reader(block)
+
+    def _get_complete_reader(self, column_block: int) -> BlockLoader:
+        """Return a loader of a streamed block that does not depend on the cache."""
+        assert self._stream is not None
         if not self._may_share_tasks:
             return self._readers[column_block]
         persist = partial(self._persist, name="shared", column_block=column_block)

@@ -251,7 +251,7 @@ class VerticalBlockManager(BlockManager):
     def _get_future_or_reader(self, number: int) -> object:
         X = self._data[number].X
         is_streamed = callable(X)
-        return self._choose_reader(number, may_miss=False) if is_streamed else X
+        return self._get_complete_reader(number) if is_streamed else X
 
     def read_results(
         self, numbers: Sequence[int], query: Query[Any], results: Sequence[Any]

@@ -9,7 +9,7 @@ See Li et al. 2014, "Scaling distributed machine learning with the parameter ser
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 
@@ -49,7 +49,7 @@ class WorkingSet:
 
 @dataclass(frozen=True, eq=False)
 class RenumberColumns(Step):
-    """Computes a block's `WorkingSet`."""
+    """Computes a block's `WorkingSet`. Later queries must use that, since X may be missing."""
 
     used: PackedKeys
     # By block: columns to include although the block has no values in them.
@@ -75,6 +75,12 @@ class RenumberColumns(Step):
                 "read: persist it or write it to a dataset, so that it cannot change during the fit"
             )
         return WorkingSet(X, keys, len(used))
+
+
+def list_needed_fields(reads: Collection[str], steps: Iterable[Step]) -> Collection[str]:
+    """Leave X out of a query's ``reads`` if a working set replaces it, so it can stay spilled."""
+    gets_working_set = "kept" in reads and any(isinstance(step, RenumberColumns) for step in steps)
+    return set(reads) - {"X"} if gets_working_set else reads
 
 
 def get_working_set(block: Block) -> WorkingSet | None:

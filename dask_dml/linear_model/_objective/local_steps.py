@@ -186,9 +186,9 @@ class SampleGram(Query[Array]):
 
     def __call__(self, block: Block) -> Array:
         """Return the Gram matrix of evenly spaced rows of the block, with the intercept last."""
-        n_rows = block.X.shape[0]
-        rows = np.arange(0, n_rows, math.ceil(n_rows / _SAMPLED_ROWS))
         X = select_used_columns(block)
+        n_rows = X.shape[0]
+        rows = np.arange(0, n_rows, math.ceil(n_rows / _SAMPLED_ROWS))
         X = as_csr(X) if issparse(X) else X
         features = np.asarray(as_dense(expand_codes(X[rows])), np.float64)
         intercept_column = np.full(len(rows), 1.0 if self.has_intercept else 0.0)

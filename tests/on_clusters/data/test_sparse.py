@@ -8,9 +8,12 @@ import numpy as np
 import pandas as pd
 import pytest
 import scipy.sparse
+from sklearn.base import clone
 
 import dask_dml as dml
-from dask_dml.linear_model import LogisticRegression
+from dask_dml._distributed.block_manager import BlockManager
+from dask_dml._engine.data_summary import DataSummaryQuery
+from dask_dml.linear_model import LogisticRegression, SGDClassifier
 
 pytestmark = pytest.mark.usefixtures("quiet", "small_blocks")
 
@@ -37,6 +40,30 @@ def test_workers_sum_the_same_preconditioner(client, problem, local, same_bits, 
     fitted = LogisticRegression().fit(wide, problem.three, problem.weight)
     assert "preconditioner" in fitted.history_.attrs["why"]
     same_bits(fitted, LogisticRegression(runtime=local).fit(wide, problem.three, problem.weight))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "model", [SGDClassifier("log_loss", alpha=0.1, random_state=0), LogisticRegression()]
+)
+def test_only_the_summary_of_wide_rows_needs_their_original_columns(
+    client, problem, local, same_bits, sparse, monkeypatch, model
+):
+    choose_source = BlockManager._choose_source
+    given_X = set()
+
+    def record(manager, block, query):
+        parts = choose_source(manager, block, query)
+        if parts[0] is not None:
+            given_X.add(type(query))
+        return parts
+
+    monkeypatch.setattr(BlockManager, "_choose_source", record)
+    wide = scipy.sparse.hstack([scipy.sparse.csr_array((1_000, 5_000)), sparse], format="csr")
+    data = da.from_array(wide, chunks=(250, -1), asarray=False), problem.lazy(problem.two, 250)
+    same_bits(clone(model).fit(*data), clone(model).set_params(runtime=local).fit(*data))
+    assert given_X
+    assert all(issubclass(kind, DataSummaryQuery) for kind in given_X)
 
 
 @pytest.mark.slow
