@@ -96,13 +96,17 @@ def rebuild_sequence(template: T, items: Iterable[object]) -> T:
     return build(items)
 
 
-def _merge(left: Any, right: Any) -> Any:
-    """Add two nodes of a `TreeSum`, where None stands for blocks without a result."""
-    if left is None:
-        return right
-    if right is None:
-        return left
-    return add_results(left, right)
+def add_all(*results: Any) -> Any:
+    """Add results from left to right. None stands for blocks without a result, and is skipped."""
+    given = [result for result in results if result is not None]
+    return reduce(add_results, given) if given else None
+
+
+class Collected(list[T]):
+    """A list whose items a sum collects in block order, instead of adding them."""
+
+    def __add__(self, other: list[T]) -> Collected[T]:  # type: ignore[override]
+        return Collected([*self, *other])
 
 
 def count_bytes(value: object) -> int:
@@ -162,7 +166,7 @@ class TreeSum(Generic[T]):
             has_sibling = _first_block(sibling) < self.n_blocks
             if sibling in self._nodes:
                 other = self._nodes.pop(sibling)
-                total = _merge(other, total) if is_right_child else _merge(total, other)
+                total = add_all(other, total) if is_right_child else add_all(total, other)
             elif has_sibling:
                 break  # The merging goes on when the sibling arrives.
             level += 1
@@ -199,7 +203,7 @@ class TreeSum(Generic[T]):
         values = [self._nodes[node] for node in nodes]
         zero = getattr(values[0], "zero", None) if len(values) > 1 else None
         if zero is not None:
-            values = [reduce(_merge, values)] + [zero] * (len(values) - 1)
+            values = [add_all(*values)] + [zero] * (len(values) - 1)
         return list(zip(nodes, values, strict=True))
 
     @property

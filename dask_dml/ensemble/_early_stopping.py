@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from sklearn.base import BaseEstimator, ClassifierMixin, RegressorMixin
 
 from dask_dml._compat.sklearn import get_sign
+from dask_dml._engine.sums import Collected
 from dask_dml._numerics.loss.losses import Loss
 from dask_dml._numerics.matrix.sampling import is_sampled
 from dask_dml._partitions.base_dataset import Parties
@@ -131,7 +132,7 @@ class BlockScorer:
         """Summarize a block's samples, under the keys `TRAINING` and `VALIDATION`.
 
         A set that has no samples here has no entry. Without a ``reduction``, a summary is a list
-        that holds the samples themselves. Use `add_summaries` to combine the results of blocks.
+        that holds the samples themselves. Use `add_all` to combine the results of blocks.
         """
         summaries: dict[int, Any] = {}
         for part, indices in zip((TRAINING, VALIDATION), select_scored_rows(samples), strict=True):
@@ -149,7 +150,7 @@ class BlockScorer:
             y = self.model.classes_[y]
         weight = None if samples.weight is None else samples.weight[indices]
         if self.reduction is None:
-            return [ScoredSamples(y, raw, weight)]
+            return Collected([ScoredSamples(y, raw, weight)])
         # Let the scorer turn raw predictions into its metric's input, such as labels.
         metric_input = capture_samples(self.scorer, self.model, raw, y)
         return self.reduction.summarize(metric_input._replace(sample_weight=weight))

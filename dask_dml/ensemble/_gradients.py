@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, Self
 import numpy as np
 from numpy.typing import NDArray
 
+from dask_dml._engine.sums import add_all
 from dask_dml._numerics.loss.losses import Loss
 from dask_dml._numerics.matrix.operations import BlockMatrix
 from dask_dml._numerics.matrix.sampling import is_sampled
@@ -37,7 +38,6 @@ from dask_dml.ensemble._kernels.scores import (
 from dask_dml.ensemble._leaf_quantiles import OFFSETS, bin_digits, rank_residuals
 from dask_dml.ensemble._predictor import Trees
 from dask_dml.errors import DataError
-from dask_dml.metrics._plan import add_summaries
 
 # Losses are computed in batches of this many values, so that they stay in the CPU cache.
 _PIECE_VALUES = 32_768
@@ -77,7 +77,7 @@ class BoostingSums:
             weight=self.weight + other.weight,
             gradient_stats=np.array(stats),
             magnitudes=self.magnitudes + other.magnitudes,
-            scores=add_summaries(self.scores, other.scores),
+            scores=add_all(self.scores, other.scores),
         )
 
     @property

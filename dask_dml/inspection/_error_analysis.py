@@ -10,6 +10,7 @@ import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 
+from dask_dml._engine.sums import Collected
 from dask_dml._utils.typing import Array
 from dask_dml.inspection._group_errors import average_terms, compare_outputs, detect_biased_groups
 from dask_dml.metrics._outputs import Outputs
@@ -376,7 +377,7 @@ def _sample(
         return None
     draws = np.random.default_rng([_SAMPLE_SEED, number]).random(len(scored.y))
     sampled = scored.take(draws < _SAMPLE_ROWS / totals["n_rows"])
-    return [np.stack(_compare_for_plots(sampled, outputs))] if len(sampled.y) else None
+    return Collected([np.stack(_compare_for_plots(sampled, outputs))]) if len(sampled.y) else None
 
 
 def _choose_bins(samples: list[Array], totals: dict[Any, Any], outputs: Outputs) -> dict[str, Any]:

@@ -15,6 +15,7 @@ from sklearn.exceptions import UndefinedMetricWarning
 
 from dask_dml._compat.sklearn import get_sign
 from dask_dml._engine.query import Block
+from dask_dml._engine.sums import add_all
 from dask_dml._inputs.rows import Rows, open_rows
 from dask_dml._numerics.matrix.statistics import Moments
 from dask_dml._partitions.conversion import refuse_missing
@@ -24,7 +25,7 @@ from dask_dml.errors import DataError
 from dask_dml.metrics._blockwise import as_model_input, get_expected_names
 from dask_dml.metrics._nested_models import copy_for_blocks, split_model
 from dask_dml.metrics._outputs import Outputs
-from dask_dml.metrics._plan import Plan, ScoredSamples, add_summaries
+from dask_dml.metrics._plan import Plan, ScoredSamples
 from dask_dml.metrics._ranking import ScoreGrid, Tables, compute_areas
 from dask_dml.metrics._reductions import (
     Metric,
@@ -60,7 +61,7 @@ class PartyScores:
 
     def total(self, function: Callable[[ScoredSamples], T]) -> T:
         """Return the sum of a function over all blocks."""
-        total: T = add_summaries(*self.by_party(function).values())
+        total: T = add_all(*self.by_party(function).values())
         return total
 
     def choose_grid(self, outputs: Outputs) -> ScoreGrid:
@@ -71,7 +72,7 @@ class PartyScores:
     def sum_metrics(self, outputs: Outputs) -> tuple[Totals, dict[str, Totals]]:
         """Return the totals for `finish_metrics`: of all rows, and of each party's."""
         by_party = self.by_party(partial(sum_block, outputs=outputs))
-        total = add_summaries(*by_party.values())
+        total = add_all(*by_party.values())
         if outputs.pos_label is not None:
             grid = self.choose_grid(outputs)
             tables = self.by_party(partial(_count_scores, outputs=outputs, grid=grid))

@@ -10,11 +10,10 @@ None stands for a block without rows, and for anything that is computed from suc
 from __future__ import annotations
 
 import math
-import operator
 import threading
 import warnings
 from collections.abc import Callable, Sequence
-from functools import partial, reduce
+from functools import partial
 from itertools import pairwise
 from typing import Any, NamedTuple, TypeVar
 
@@ -27,6 +26,7 @@ from dask.utils import funcname
 from numpy.typing import NDArray
 
 from dask_dml._engine.data_summary import aligned_weight
+from dask_dml._engine.sums import add_all
 from dask_dml._partitions.compute import TaskGraph, compute_tasks, reduce_in_tree
 from dask_dml._partitions.conversion import lazy_arrays, refuse_missing, unwrap_array, warn_of_order
 from dask_dml._partitions.coordinates import check_same_coordinates
@@ -76,24 +76,6 @@ def concatenate_samples(*blocks: ScoredSamples | None) -> ScoredSamples | None:
     )
 
 
-def add_summaries(*summaries: Any) -> Any:
-    """Add summaries from left to right. Dicts are added key by key, and may have different keys.
-
-    Summaries that are None are skipped. If all are, the result is None.
-    """
-    given = [summary for summary in summaries if summary is not None]
-    if not given:
-        return None
-    if not isinstance(given[0], dict):
-        return reduce(operator.add, given)
-    keys = dict.fromkeys(key for summary in given for key in summary)
-    totals = {}
-    for key in keys:
-        values = [summary.get(key) for summary in given]
-        totals[key] = add_summaries(*values)
-    return totals
-
-
 def group_blocks(n_blocks: int) -> list[tuple[int, int]]:
     """Divide blocks into groups of neighbors for a shuffle; return each group's (start, stop).
 
@@ -133,7 +115,7 @@ class Plan:
         """Apply a function to each block."""
         return [self.apply(function, block, *others) for block in blocks]
 
-    def sum(self, parts: Sequence[Any], add: Callable[..., Any] = add_summaries) -> Any:
+    def sum(self, parts: Sequence[Any], add: Callable[..., Any] = add_all) -> Any:
         """Combine the parts along a fixed tree, so that rounding does not depend on the workers."""
         return reduce_in_tree(partial(self.call, add), parts)
 

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from dask_dml._engine.sums import Collected
 from dask_dml._numerics.matrix.grid_counts import GRID_BITS, round_to_grid
 from dask_dml._numerics.matrix.statistics import Moments
 from dask_dml._utils.typing import Array
@@ -151,24 +152,23 @@ def _join_tables(tables: Sequence[Table]) -> Table:
     )
 
 
-def _sketch(tables: Tables, size: int) -> dict[Any, list[Table]]:
+def _sketch(tables: Tables, size: int) -> Tables:
     """Return evenly spaced values of each table, weighted by the number of rows they stand for.
 
-    Each sketch has at most ``size`` values, and comes in a list that `Plan.sum` concatenates.
+    Each sketch has at most ``size`` values.
     """
     sketches = {}
     for key, (values, _) in tables.items():
         step = len(values) // size + 1
         spaced = values[::step].copy()
-        sketches[key] = [Table(spaced, weights=np.full((len(spaced), 1), step))]
+        sketches[key] = Table(spaced, weights=np.full((len(spaced), 1), step))
     return sketches
 
 
-def _choose_splitters(sketches: dict[Any, list[Table]], n_ranges: int) -> dict[Any, Array]:
+def _choose_splitters(sketches: Tables, n_ranges: int) -> dict[Any, Array]:
     """Return the values that cut each table into ranges of about equally many rows."""
     splitters = {}
-    for key, tables in sketches.items():
-        values, counts = _join_tables(tables)
+    for key, (values, counts) in sketches.items():
         ranks = counts.sum() * np.arange(1, n_ranges) / n_ranges
         positions = np.searchsorted(counts.cumsum(), ranks)
         splitters[key] = np.append(values, np.inf)[positions]  # inf if the table is empty
@@ -187,7 +187,7 @@ def _select_range(tables: Tables, splitters: dict[Any, Array], number: int) -> T
 
 def _weigh(tables: Tables) -> dict[Any, list[Array]]:
     """Return the total weights of each table, in a list that `Plan.sum` concatenates."""
-    return {key: [table.weights.sum(axis=0)] for key, table in tables.items()}
+    return {key: Collected([table.weights.sum(axis=0)]) for key, table in tables.items()}
 
 
 def _measure_range(
@@ -298,7 +298,7 @@ def _bracket_quantiles(
         # A share within `eps` of the fraction reaches it, but does not exceed it.
         first_reaching, first_exceeding = np.searchsorted(excess, [-eps, eps])
         brackets.append(values[[first_reaching, first_exceeding]])
-    return [np.array(brackets)]
+    return Collected([np.array(brackets)])
 
 
 def _average_brackets(candidates: dict[Any, list[Array]]) -> dict[Any, list[float]]:

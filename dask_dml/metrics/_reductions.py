@@ -526,7 +526,7 @@ class SinglePass:
     """A metric as a summary of each block and a final step, for a training loop to evaluate.
 
     A reduction first finds out which classes there are. Here they are known in advance from the
-    ``examples``, a few rows that include every class. Summaries are added by `add_summaries`. For
+    ``examples``, a few rows that include every class. Summaries are added by `add_all`. For
     metrics that rank the samples, they grow with the number of distinct scores, unless these are
     counted on a ``grid``.
     """

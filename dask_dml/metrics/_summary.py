@@ -11,10 +11,11 @@ from numpy.typing import NDArray
 from scipy.special import expit, logsumexp, softmax
 from sklearn import metrics
 
+from dask_dml._engine.sums import add_all
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
 from dask_dml.metrics._outputs import Outputs
-from dask_dml.metrics._plan import Plan, ScoredSamples, add_summaries
+from dask_dml.metrics._plan import Plan, ScoredSamples
 from dask_dml.metrics._ranking import Tables, compute_areas, divide, tabulate_scores
 from dask_dml.metrics._reductions import compute_r2, compute_target_moments, sum_errors, sum_squares
 
@@ -31,7 +32,7 @@ def sum_metrics(plan: Plan, blocks: list[Any], outputs: Outputs) -> Any:
     if outputs.classes is None or len(outputs.classes) > 2:
         return totals
     areas = compute_areas(plan, plan.map(tabulate_binary, blocks, outputs))
-    return plan.apply(add_summaries, totals, areas)
+    return plan.apply(add_all, totals, areas)
 
 
 def sum_block(block: ScoredSamples, outputs: Outputs) -> dict[str, Any]:

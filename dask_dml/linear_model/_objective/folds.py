@@ -10,10 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import reduce
 from importlib import import_module
 from numbers import Integral
-from operator import add
 from typing import Any, ClassVar, NamedTuple, Self
 
 import numpy as np
@@ -31,7 +29,7 @@ from dask_dml._engine.data_summary import (
     aligned_weight,
 )
 from dask_dml._engine.query import Block, Step
-from dask_dml._engine.sums import SumRecord
+from dask_dml._engine.sums import SumRecord, add_all
 from dask_dml._numerics.loss.losses import LossTerms, make_log_loss
 from dask_dml._numerics.matrix.operations import (
     BlockMatrix,
@@ -307,12 +305,6 @@ def fold_rows(fold_of_row: NDArray[np.intp]) -> Iterator[tuple[int, slice | NDAr
         yield int(fold), slice(first, last + 1) if is_contiguous else rows
 
 
-def _add_optional(left: Statistics | None, right: Statistics | None) -> Statistics | None:
-    if left is None:
-        return right
-    return left if right is None else left + right
-
-
 @dataclass(frozen=True, slots=True)
 class FoldStatistics(SumRecord):
     """The loss and its derivatives, summed separately over the rows of each fold.
@@ -325,8 +317,7 @@ class FoldStatistics(SumRecord):
     weight: Array
 
     def __add__(self, other: Self) -> Self:
-        pairs = zip(self.folds, other.folds, strict=True)
-        folds = (_add_optional(left, right) for left, right in pairs)
+        folds = map(add_all, self.folds, other.folds)
         return type(self)(tuple(folds), self.weight + other.weight)
 
     @property
@@ -343,14 +334,13 @@ class FoldStatistics(SumRecord):
 
     def add_folds(self, numbers: Iterable[int]) -> Statistics:
         """Sum the folds with the given indices."""
-        selected = [self.folds[k] for k in numbers]
-        present = [fold for fold in selected if fold is not None]
-        if not present:
+        total: Statistics | None = add_all(*(self.folds[k] for k in numbers))
+        if total is None:
             raise DataError(
                 f"all rows are in the same one of {len(self.folds)} folds, so none is left to "
                 "train on: use a cv that spreads the rows over the folds"
             )
-        return reduce(add, present)
+        return total
 
     def training_weight(self, held_out: int) -> float:
         """Sum the training weights of all folds but one."""
