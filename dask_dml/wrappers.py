@@ -64,7 +64,7 @@ from dask_dml._utils.param_validation import no_effect, with_parameters
 from dask_dml._utils.pipelines import check_can_predict, get_wrapped, list_first_steps
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.metrics._nested_models import check_whole_frame, skip_batch_checks
-from dask_dml.metrics._scorer import adapt_to_lazy_data, uses_only_predictions
+from dask_dml.metrics._scorer import adapt_to_lazy_data, resolve_scoring, uses_only_predictions
 from dask_dml.preprocessing import TableVectorizer
 
 __all__ = ["Incremental", "ParallelPostFit"]
@@ -193,7 +193,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         rows = _open_rows(X, y, sample_weight)
         check_coordinates(self, X)
         scoring = _default_scoring(model) if self.scoring is None else self.scoring
-        scorer = check_scoring(model, scoring)
+        scorer = check_scoring(model, resolve_scoring(scoring))
         weight_kwargs = {} if rows.sample_weight is None else {"sample_weight": rows.sample_weight}
         # Given this wrapper in place of the model, the scorer gets lazy predictions.
         if rows.is_lazy and uses_only_predictions(scorer):
@@ -413,7 +413,7 @@ class Incremental(FitsNearWorkers, ParallelPostFit):
         """Set `estimator_` to the result of training ``model`` for one pass."""
         _require_partial_fit(model)
         if self.scoring is not None:
-            check_scoring(model, self.scoring)  # fail early, before training
+            check_scoring(model, resolve_scoring(self.scoring))  # fail early, before training
         options = dict(options)
         rows = _open_rows(X, y, options.pop("sample_weight", None))
         options = dict(zip(options, to_memory(*options.values()), strict=True))

@@ -30,10 +30,11 @@ from dask_dml._storage.zarr.archive import check_model_free
 from dask_dml._utils.paths import atomic_path
 from dask_dml.datasets import flights
 from dask_dml.linear_model import LogisticRegression
-from dask_dml.metrics._evaluate import compute_metrics, score_rows
+from dask_dml.metrics._evaluate import score_rows
 from dask_dml.metrics._outputs import describe_outputs
 from dask_dml.metrics._plan import ScoredSamples
 from dask_dml.metrics._plot import plot_history, plot_roc, require_matplotlib
+from dask_dml.metrics._summary import compute_metrics
 from dask_dml.preprocessing import TableVectorizer
 
 if TYPE_CHECKING:

@@ -164,11 +164,6 @@ def compute(*values: Any) -> tuple[Any, ...]:
         return tuple(dask.compute(*values, traverse=False))
 
 
-def compute_number(value: Any) -> float:
-    """Return a scalar as a float, and compute it first if it is lazy."""
-    return float(compute_tasks([value], is_local=False)[0] if is_dask_collection(value) else value)
-
-
 def key_about(name: str, subject: str) -> tuple[str, ...]:
     """Return a new task key. If the task kills its workers, the error names ``subject``."""
     return f"{name}-{uuid.uuid4().hex}", "about", subject

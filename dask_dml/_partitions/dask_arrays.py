@@ -451,10 +451,3 @@ def _chunks_from_shapes(
         edge = tuple(slice(None) if other == axis else 0 for other in range(ndim))
         chunks.append(tuple(grid[edge][:, axis].tolist()))
     return tuple(chunks)
-
-
-def mean_of_rows(values: da.Array, weight: da.Array | None) -> da.Array:
-    """Compute the optionally weighted mean over the rows of an array of shape (n,) or (n, T)."""
-    if weight is None:
-        return cast(da.Array, values.mean(axis=0))
-    return cast(da.Array, (values.T * weight).sum(axis=-1) / weight.sum())

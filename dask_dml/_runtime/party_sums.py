@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial, reduce
 from operator import attrgetter
 from typing import Any, TypeVar
@@ -13,7 +13,7 @@ import numpy as np
 
 from dask_dml._distributed.tasks import new_run_id
 from dask_dml._engine.executor import Executor
-from dask_dml._engine.query import Block, Query
+from dask_dml._engine.query import Block, Query, Step
 from dask_dml._engine.sums import add_results
 from dask_dml._numerics.matrix.grid_counts import GridCounts
 from dask_dml._numerics.matrix.operations import BlockMatrix, Csr
@@ -30,6 +30,8 @@ from dask_dml._utils.typing import Array
 T = TypeVar("T")
 SelectMatrix = Callable[[Block], BlockMatrix]
 _FEATURES = attrgetter("X")
+_COLUMNS = frozenset({"X", "y", "sample_weight"})
+KEPT = "party-value"  # the key in `Block.kept` of what `PartySums.keep` computes
 _CENTER_ROWS = 101  # A center need only be near the median.
 
 
@@ -37,8 +39,8 @@ _CENTER_ROWS = 101  # A center need only be near the median.
 class _SumByParty(Query[Any]):
     function: Callable[[Block], object]
     block_parties: Sequence[str]
+    reads: frozenset[str] = _COLUMNS
 
-    reads = frozenset({"X", "y", "sample_weight"})
     is_aggregate = True
     is_confidential = True
     label = "party-sums"
@@ -50,6 +52,19 @@ class _SumByParty(Query[Any]):
 
 
 @dataclass(frozen=True)
+class _Keep(Step):
+    function: Callable[[Block], object]
+    block_parties: Sequence[str]
+
+    name = KEPT
+    reads = _COLUMNS
+
+    def __call__(self, block: Block) -> object:
+        with naming_party(self.block_parties[block.number]):
+            return self.function(block)
+
+
+@dataclass(frozen=True)
 class PartySums:
     """Adds up functions of the parties' blocks in this process, as the results of a `Query`.
 
@@ -57,10 +72,16 @@ class PartySums:
     """
 
     executor: Executor
+    reads: frozenset[str] = _COLUMNS
+
+    def keep(self, function: Callable[[Block], object]) -> PartySums:
+        """Keep a value with each block, and return sums whose functions read only that `KEPT`."""
+        self.executor.derive(_Keep(function, self.executor.source.columns.block_parties))
+        return replace(self, reads=frozenset({KEPT}))
 
     def by_party(self, function: Callable[[Block], T]) -> dict[str, T]:
         """Return each party's sum."""
-        query = _SumByParty(function, self.executor.source.columns.block_parties)
+        query = _SumByParty(function, self.executor.source.columns.block_parties, self.reads)
         return dict(self.executor.run_round(query).total)
 
     def total(self, function: Callable[[Block], T]) -> T:

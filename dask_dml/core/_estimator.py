@@ -42,7 +42,6 @@ from dask_dml._partitions.column_sums import ColumnSum
 from dask_dml._partitions.dask_arrays import (
     has_column_chunks,
     map_row_blocks,
-    mean_of_rows,
     refuse_calibration,
     with_whole_samples,
 )
@@ -531,11 +530,6 @@ class Estimator(FitsNearWorkers, Storable):
         """
         parties = get_parties(X)
         return values if parties is None else self._runtime().place(parties).pin(values)
-
-    def _choose_mean(self, X: object) -> Callable[[Any, Any], Any]:
-        """Return a function like `mean_of_rows` for the rows of X, which may be federated."""
-        parties = get_parties(X)
-        return mean_of_rows if parties is None else self._runtime().place(parties).mean
 
 
 def _as_row_shape(width: int | tuple[int, ...]) -> tuple[int, ...]:

@@ -37,6 +37,7 @@ from dask_dml._partitions.column_sums import ColumnSum
 from dask_dml._partitions.conversion import check_finite
 from dask_dml._partitions.dask_arrays import map_row_blocks, with_whole_samples
 from dask_dml._partitions.dask_frames import has_partitions, map_frame
+from dask_dml._partitions.parties.results import PartyArray
 from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.runtime import Arrange, ColumnRequest
 from dask_dml._runtime.set_output import RowTransformer, like_rows
@@ -555,8 +556,11 @@ class PCA(_Decomposition):
     @supervised
     def score(self, X: Any, y: Any = None) -> float:
         """Return the mean of `score_samples`."""
-        compute_mean = self._choose_mean(X)
-        return float(compute_mean(self.score_samples(X), None))
+        scores = self.score_samples(X)
+        if isinstance(scores, PartyArray):
+            sums = scores.placement.summarize(partial(np.sum, dtype=np.float64), scores)
+            return float(sum(sums) / len(scores))
+        return float(scores.mean())
 
     @property
     def _max_iter(self) -> int:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import astuple, dataclass, replace
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, Self
 
 import numpy as np
@@ -43,6 +43,7 @@ from dask_dml.ensemble._kernels.sparse_histograms import (
 from dask_dml.ensemble._predictor import Trees
 from dask_dml.ensemble._solver import EnsembleSolver, EnsembleState, TrainingSetup
 from dask_dml.errors import FitError
+from dask_dml.metrics._r2 import SquaredErrors
 
 # The trees that grow at the same time may take this much memory in the driver, and as much again on
 # the blocks. A tree takes `_TREE_ROW_BYTES` for each sample.
@@ -93,26 +94,13 @@ class FindTargetRange(Query[TargetRange]):
         return TargetRange(float(y.min(initial=np.inf)), float(y.max(initial=-np.inf)))
 
 
-@dataclass(frozen=True, slots=True)
-class OutOfBagSums(SumRecord):
-    """Sums over the samples that have an out-of-bag prediction."""
-
-    n_samples: int
-    loss: float  # the number of wrong classes, or the sum of the squared errors
-    # The sum of the targets and of their squares, measured from the smallest target.
-    targets: float
-    squares: float
+class OutOfBagSums(SquaredErrors):
+    """Sums over the samples that have an out-of-bag prediction. A wrong class is an error of 1."""
 
     @property
     def mean_loss(self) -> float:
         """The error rate or the mean squared error; NaN if there are no such samples."""
-        return self.loss / self.n_samples if self.n_samples else math.nan
-
-    @property
-    def r2(self) -> float:
-        """The R2 of a regressor; 1 minus the mean squared error if the target is constant."""
-        scatter = self.squares - self.targets**2 / max(self.n_samples, 1)
-        return 1.0 - (self.loss / scatter if scatter > 0.0 else self.mean_loss)
+        return float(self.squares[0] / self.n_rows) if self.n_rows else math.nan
 
 
 class ForestBlockState(TreeBlockState):
@@ -178,17 +166,9 @@ class ForestBlockState(TreeBlockState):
         if settings.n_classes:
             is_binary = predictions.shape[1] == 1
             labels = predictions[:, 0] > 0.5 if is_binary else predictions.argmax(axis=1)
-            n_wrong = np.count_nonzero(labels != target)
-            return OutOfBagSums(len(target), loss=float(n_wrong), targets=0.0, squares=0.0)
-        errors = predictions[:, 0] - target
-        # R^2 needs the variance of the targets. Shifting them reduces cancellation in it.
-        shifted = target - settings.origin
-        return OutOfBagSums(
-            len(target),
-            loss=float((errors**2).sum()),
-            targets=float(shifted.sum()),
-            squares=float((shifted**2).sum()),
-        )
+            predictions = (labels != target)[:, None]
+            target = np.zeros(len(target))
+        return OutOfBagSums.of(target[:, None], predictions, weight=np.ones(len(target)))
 
     def _convert_to_integers(self, settings: ImpuritySettings) -> NDArray[np.int64]:
         """Return each sample's weight, and its class or weighted target, as integers (n, 2).
@@ -445,7 +425,7 @@ class ForestSolver(EnsembleSolver):
             self._grower.table.values[:n_next_trees] = self._prior  # the roots
         return replace(
             state,
-            sums=np.array(astuple(sums), np.float64),
+            sums=np.append(sums.mean_loss, sums.r2),
             value=sums.mean_loss,
             n_iter=n_iter,
             reason=check_convergence(n_iter=n_iter, max_iter=self._max_iter),

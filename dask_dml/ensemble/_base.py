@@ -19,7 +19,7 @@ from dask_dml._compat.sklearn import check_monotonic_cst
 from dask_dml._engine.compile_ahead import describe_blocks
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.query import Block
-from dask_dml._inputs.rows import Rows, check_offset, get_parties, open_rows
+from dask_dml._inputs.rows import Rows, check_offset, open_rows
 from dask_dml._numerics.loss.losses import Link, Loss
 from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense
 from dask_dml._partitions.block_source import ArraySource, Source
@@ -56,7 +56,7 @@ from dask_dml._utils.typing import Array
 from dask_dml.core._encoded_features import check_features_for_trees
 from dask_dml.core._estimator import Estimator, RunParameters, WeightedClasses
 from dask_dml.core._run import Run
-from dask_dml.core._scoring import compute_score, score_predictions
+from dask_dml.core._scoring import score_predictions
 from dask_dml.ensemble._binning import (
     BinnedSummaryQuery,
     Binner,
@@ -542,8 +542,6 @@ class TreeEstimator(RunParameters, Estimator):
         return self._score(X, y, sample_weight, self.predict)
 
     def _score(self, X: Any, y: Any, sample_weight: Any, predict: Callable[[Any], Any]) -> float:
-        if get_parties(X) is not None:
-            return compute_score(self, X, y, sample_weight)
         X, y, weight = self._open_rows(X, y, sample_weight).to_score(self)
         # Wrapping X in `Rows` keeps `predict` from encoding its categories a second time.
         return score_predictions(self, y, predict(Rows(X)), weight)

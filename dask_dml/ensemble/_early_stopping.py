@@ -18,7 +18,6 @@ from numpy.typing import NDArray
 from sklearn.base import BaseEstimator, ClassifierMixin, RegressorMixin
 
 from dask_dml._compat.sklearn import get_sign
-from dask_dml._engine.sums import Collected
 from dask_dml._numerics.loss.losses import Loss
 from dask_dml._numerics.matrix.sampling import is_sampled
 from dask_dml._partitions.base_dataset import Parties
@@ -26,10 +25,15 @@ from dask_dml._utils.typing import Array
 from dask_dml.ensemble._block_state import BlockSamples
 from dask_dml.ensemble._kernels.scores import TRAINING, VALIDATION
 from dask_dml.ensemble._predictor import Trees
-from dask_dml.metrics._plan import ScoredSamples, concatenate_samples
+from dask_dml.metrics._plan import record_warnings
 from dask_dml.metrics._ranking import ScoreGrid
-from dask_dml.metrics._reductions import Metric, SinglePass, capture_samples, scoring_error
-from dask_dml.metrics._scorer import is_standard_scorer
+from dask_dml.metrics._reductions import Metric
+from dask_dml.metrics._scorer import (
+    capture_samples,
+    check_disclosure,
+    get_scorer_metric,
+    is_standard_scorer,
+)
 
 # As in scikit-learn, the training set is scored on a subsample of about this many samples.
 _SCORED_TRAINING_ROWS = 10_000
@@ -92,14 +96,12 @@ class _RawClassifier(ClassifierMixin, BaseEstimator):
 
 @dataclass(frozen=True)
 class BlockScorer:
-    """Evaluates a scorer from `make_scorer` on the raw predictions that the blocks keep.
-
-    If ``reduction`` is None, the metric needs all rows, and the blocks return them.
-    """
+    """Evaluates a scorer from `make_scorer` on the raw predictions that the blocks keep."""
 
     scorer: Any
     model: _RawRegressor | _RawClassifier
-    reduction: SinglePass | None
+    metric: Metric
+    is_at_parties: bool = False
 
     @classmethod
     def create(cls, scorer: Any, loss: Loss, classes: NDArray[Any] | None) -> Self:
@@ -118,21 +120,20 @@ class BlockScorer:
             # that of the second class.
             raw_predictions = np.eye(len(classes))[:, -loss.n_outputs :] - 0.5
         examples = capture_samples(scorer, model, raw_predictions, y)
-        if not is_standard_scorer(scorer):
-            return cls(scorer, model, reduction=None)
-        return cls(scorer, model, SinglePass.of(Metric.of_scorer(scorer), examples))
+        metric = get_scorer_metric(scorer)
+        if is_standard_scorer(scorer):
+            record_warnings(metric.compute, examples)
+        return cls(scorer, model, metric.for_model(classes))
 
     def for_parties(self, parties: Parties) -> Self:
         """Return a scorer whose summaries hold no rows, or raise if the metric needs them."""
-        if self.reduction is None:
-            raise scoring_error(self.scorer, parties)
-        return replace(self, reduction=replace(self.reduction, grid=ScoreGrid()))
+        check_disclosure(self.metric, self.scorer, parties)
+        return replace(self, is_at_parties=True)
 
     def summarize(self, samples: BlockSamples, raw_predictions: Array) -> dict[int, Any]:
         """Summarize a block's samples, under the keys `TRAINING` and `VALIDATION`.
 
-        A set that has no samples here has no entry. Without a ``reduction``, a summary is a list
-        that holds the samples themselves. Use `add_all` to combine the results of blocks.
+        A set that has no samples here has no entry.
         """
         summaries: dict[int, Any] = {}
         for part, indices in zip((TRAINING, VALIDATION), select_scored_rows(samples), strict=True):
@@ -149,11 +150,11 @@ class BlockScorer:
         if isinstance(self.model, _RawClassifier):
             y = self.model.classes_[y]
         weight = None if samples.weight is None else samples.weight[indices]
-        if self.reduction is None:
-            return Collected([ScoredSamples(y, raw, weight)])
         # Let the scorer turn raw predictions into its metric's input, such as labels.
-        metric_input = capture_samples(self.scorer, self.model, raw, y)
-        return self.reduction.summarize(metric_input._replace(sample_weight=weight))
+        rows = capture_samples(self.scorer, self.model, raw, y)._replace(sample_weight=weight)
+        if self.is_at_parties:
+            return self.metric.summarize_at_party(rows, ScoreGrid())
+        return self.metric.summarize(rows)
 
     def finish(self, summary: Any) -> float:
         """Return the score of the training or the validation set, from the sum of its summaries.
@@ -162,12 +163,7 @@ class BlockScorer:
         """
         if summary is None:
             return math.nan
-        if self.reduction is not None:
-            return get_sign(self.scorer) * self.reduction.finish(summary)
-        rows = concatenate_samples(*summary)
-        assert rows is not None
-        weights = {} if rows.sample_weight is None else {"sample_weight": rows.sample_weight}
-        return float(self.scorer(self.model, rows.scores, rows.y, **weights))
+        return get_sign(self.scorer) * float(self.metric.from_summaries(summary))
 
 
 @dataclass(frozen=True)

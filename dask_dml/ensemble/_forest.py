@@ -38,7 +38,6 @@ from dask_dml.ensemble._bagging import (
     ForestBlockState,
     ForestObjective,
     ForestSolver,
-    OutOfBagSums,
     TargetRange,
     predict_out_of_bag,
 )
@@ -177,9 +176,8 @@ class BaseForest(TreeEstimator):
         trees = replace(trees, values=trees.values / self.n_estimators)
         self._ensemble = replace(self._ensemble, trees=trees)
         self._check_warm_start_rows(training)
-        sums = OutOfBagSums(*training.state.sums.tolist())
-        self.oob_score_ = 1.0 - sums.mean_loss if is_classifier(self) else sums.r2
-        self._oob_loss = sums.mean_loss
+        self._oob_loss, r2 = training.state.sums.tolist()
+        self.oob_score_ = 1.0 - self._oob_loss if is_classifier(self) else r2
         if self._oob_name in vars(self):  # out-of-bag predictions of an earlier fit
             delattr(self, self._oob_name)
         if self.oob_score:

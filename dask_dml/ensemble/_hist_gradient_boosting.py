@@ -17,7 +17,7 @@ from typing import Any, ClassVar, Literal, Self, get_args
 
 import numpy as np
 from sklearn.base import is_classifier
-from sklearn.metrics import get_scorer, get_scorer_names
+from sklearn.metrics import get_scorer
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._compat.sklearn import get_metric, is_passthrough_scorer, safe_indexing
@@ -74,7 +74,13 @@ from dask_dml.ensemble._needed_kernels import BoostingKernels
 from dask_dml.ensemble._predictor import Ensemble, Trees
 from dask_dml.ensemble._solver import TrainingSetup
 from dask_dml.errors import DataError, DataWarning, IncompatibleError
-from dask_dml.metrics._scorer import check_party_scoring, is_standard_scorer, uses_only_predictions
+from dask_dml.metrics._scorer import (
+    check_party_scoring,
+    is_standard_scorer,
+    list_scorer_names,
+    resolve_scoring,
+    uses_only_predictions,
+)
 
 # As in scikit-learn, `early_stopping="auto"` enables early stopping above this many samples.
 _AUTO_EARLY_STOPPING_ROWS = 10_000
@@ -295,7 +301,7 @@ class BaseHistGradientBoosting(TreeEstimator):
             scoring = "accuracy" if is_classifier(self) else "r2"
         if isinstance(scoring, str) and scoring == "loss":
             return None
-        return get_scorer(scoring)
+        return get_scorer(resolve_scoring(scoring))
 
     def _make_solver(
         self, rows: Rows, validation: Rows | None, setup: TrainingSetup
@@ -588,7 +594,7 @@ class BaseHistGradientBoosting(TreeEstimator):
             check_choice(self, "interaction_cst", "pairwise", "no_interactions")
         scoring = self.scoring
         loss = getattr(self, "loss")  # noqa: B009 - a field of the subclasses
-        is_scoring_name = isinstance(scoring, str) and scoring in ("loss", *get_scorer_names())
+        is_scoring_name = isinstance(scoring, str) and scoring in ("loss", *list_scorer_names())
         if not (scoring is None or callable(scoring) or is_scoring_name):
             expected = "'loss', a name from sklearn.metrics.get_scorer_names(), a callable or None"
             raise wrong_argument(self, "scoring", expected)

@@ -14,16 +14,14 @@ from dask_dml._engine.sums import Collected
 from dask_dml._utils.typing import Array
 from dask_dml.inspection._group_errors import average_terms, compare_outputs, detect_biased_groups
 from dask_dml.metrics._outputs import Outputs
-from dask_dml.metrics._plan import Plan, ScoredSamples
+from dask_dml.metrics._plan import Plan, ScoredSamples, check_weight
 from dask_dml.metrics._ranking import Tables, compute_exact_quantiles, tabulate
-from dask_dml.metrics._reductions import compute_target_moments, tabulate_errors
 from dask_dml.metrics._summary import (
-    check_totals,
-    classification_metrics,
-    compute_class_indices,
+    compute_metrics,
     finish_metrics,
     sum_metrics,
 )
+from dask_dml.metrics._table import METRICS
 
 # The bins of the plots are chosen from a random sample of about this many rows.
 _SAMPLE_ROWS = 100_000
@@ -44,7 +42,7 @@ _PERIODS = (
     (91.0, "Q", "quarter"),
     (365.0, "Y", "year"),
 )
-METRICS = {
+METRIC_TEXTS = {
     "accuracy": ("accuracy", "fraction of predictions that are correct"),
     "balanced_accuracy": ("balanced accuracy", "accuracy with equal weight for each class"),
     "roc_auc": ("AUC", "how often a positive row outranks a negative one; 0.5 is chance"),
@@ -79,7 +77,7 @@ def analyze_predictions(
     "groups" and "times". The result is None if no rows are left. All metrics and counts are exact.
     """
     # `plan.apply(f, x, ...)` calls f now or in a Dask task, but gives None if x is None.
-    totals = plan.apply(_check, sum_metrics(plan, blocks, outputs), outputs)
+    totals = plan.apply(complete_totals, sum_metrics(plan, blocks, outputs), outputs)
     samples = [
         plan.apply(partial(_sample, number=number), block, totals, outputs)
         for number, block in enumerate(blocks)
@@ -97,10 +95,19 @@ def analyze_predictions(
     return plan.apply(add_plots, results, totals, bins, counts, error_quantiles, overview, outputs)
 
 
-def _check(totals: dict[Any, Any], outputs: Outputs) -> dict[Any, Any]:
-    """Return the totals unchanged, or raise DataError if they define no metrics."""
-    check_totals(totals, outputs.classes)
-    return totals
+def complete_totals(totals: dict[Any, Any], outputs: Outputs) -> dict[Any, Any]:
+    """Check the totals, and add "by_class": the true positives, support and predictions of each."""
+    check_weight(totals["weight"])
+    if outputs.classes is None:
+        return totals
+    pairs = totals["labels"].table
+    count = partial(np.bincount, minlength=len(outputs.classes))
+    by_class = [
+        count(pairs.y, pairs.weight * (pairs.y == pairs.scores)),
+        count(pairs.y, pairs.weight),
+        count(pairs.scores, pairs.weight),
+    ]
+    return totals | {"by_class": np.array(by_class)}
 
 
 class Constant(NamedTuple):
@@ -130,7 +137,7 @@ def tabulate_targets(scored: ScoredSamples) -> Tables:
 
 def choose_constant(totals: dict[Any, Any], quantiles: dict[int, list[float]] | None) -> Array:
     """Return the baseline's prediction for each target: its quantile if given, or its mean."""
-    mean, _ = compute_target_moments(totals)
+    mean: Array = totals["r2"].target.mean
     return mean if quantiles is None else np.ravel(list(quantiles.values()))
 
 
@@ -141,7 +148,8 @@ def predict_constant(scored: ScoredSamples, values: Array) -> ScoredSamples:
 
 def _tabulate_errors(scored: ScoredSamples) -> Tables:
     """Tabulate the absolute errors without weights. There is no table unless y is a vector."""
-    return tabulate_errors(scored._replace(sample_weight=None)) if scored.y.ndim == 1 else {}
+    unweighted = scored._replace(sample_weight=None)
+    return METRICS["median_absolute_error"].summarize(unweighted) if scored.y.ndim == 1 else {}
 
 
 def describe_metrics(
@@ -183,7 +191,7 @@ def _put_main_metric_first(
     if not (is_rare.any() or outputs.has_class_weights):
         return metrics
     detects_rare = outputs.pos_label is not None and is_rare[outputs.positive_index]
-    main_name, _ = METRICS["average_precision" if detects_rare else "balanced_accuracy"]
+    main_name, _ = METRIC_TEXTS["average_precision" if detects_rare else "balanced_accuracy"]
     return sorted(metrics, key=lambda row: (row.name != main_name, row.name == "accuracy"))
 
 
@@ -217,7 +225,7 @@ def _compare_with_baseline(
     model_metrics = finish_metrics(totals, outputs)
     if classes is not None:
         _, support, _ = totals["by_class"]
-        baseline_metrics = _evaluate_priors(classes, support, outputs.positive_index)
+        baseline_metrics = _evaluate_priors(classes, support, outputs)
         description = f"always {classes[support.argmax()]}"
         if not outputs.has_probabilities:
             for key in _PROBABILITY_METRICS:
@@ -234,24 +242,20 @@ def _compare_with_baseline(
             description = f"always the {_name_statistic(outputs)}s"
     rows = [
         _MetricRow(name, explanation, model_metrics[key], baseline_metrics[key])
-        for key, (name, explanation) in METRICS.items()
+        for key, (name, explanation) in METRIC_TEXTS.items()
         if key in model_metrics
     ]
     return rows, description
 
 
-def _evaluate_priors(
-    classes: NDArray[Any], support: Array, positive_index: int
-) -> dict[str, float]:
+def _evaluate_priors(classes: NDArray[Any], support: Array, outputs: Outputs) -> dict[str, float]:
     """Return the metrics of always predicting the class frequencies."""
     # All rows get the same prediction, so one weighted row per class is enough.
     log_priors = np.log(np.maximum(support / support.sum(), np.finfo(float).eps))
     scores = np.tile(log_priors, (len(classes), 1))
     if len(classes) == 2:
         scores = scores[:, 1] - scores[:, 0]
-    return classification_metrics(
-        classes, y=classes, scores=scores, sample_weight=support, positive_index=positive_index
-    )
+    return compute_metrics(outputs, ScoredSamples(classes, scores, support))
 
 
 def _compare_losses(metrics: list[_MetricRow], outputs: Outputs) -> tuple[str, bool]:
@@ -262,7 +266,9 @@ def _compare_losses(metrics: list[_MetricRow], outputs: Outputs) -> tuple[str, b
     """
     by_display_name = {row.name: row for row in metrics}
     by_key = {
-        key: by_display_name[name] for key, (name, _) in METRICS.items() if name in by_display_name
+        key: by_display_name[name]
+        for key, (name, _) in METRIC_TEXTS.items()
+        if name in by_display_name
     }
     loss_keys = ("log_loss", "pinball_loss", "rmse")
     loss = next((by_key[key] for key in loss_keys if key in by_key), None)
@@ -384,14 +390,15 @@ def _choose_bins(samples: list[Array], totals: dict[Any, Any], outputs: Outputs)
     """Choose the bins of the report's plots, from samples of predicted and actual values.
 
     For a regressor, these are the "edges" of a histogram of residuals; it also gets its "curve" of
-    actual against predicted values. For many classes, the most frequent ones are "kept". For two,
-    there are decision "thresholds", and "deciles" for the calibration curve.
+    actual against predicted values. For many classes, the most frequent ones are "kept" for the
+    "confusion" matrix. For two, there are decision "thresholds", and "deciles" for calibration.
     """
     predicted, actual = np.concatenate(samples, axis=1)
     if outputs.classes is None:
         return _choose_regression_bins(predicted, actual, outputs)
     if len(outputs.classes) > 2:
-        return {"kept": choose_shown_classes(totals)}
+        kept = choose_shown_classes(totals)
+        return {"kept": kept, "confusion": count_confusions(totals, kept)}
     return _choose_binary_bins(predicted, outputs)
 
 
@@ -459,14 +466,11 @@ def _convert_threshold(outputs: Outputs) -> float | None:
 def _count_in_bins(
     scored: ScoredSamples, bins: dict[str, Any] | None, outputs: Outputs
 ) -> dict[str, Any] | None:
-    """Count a block's rows in the bins of `_choose_bins`; return None if there are no bins."""
-    if bins is None:
+    """Count a block's rows in the bins of `_choose_bins`; return None if none are to be filled."""
+    if bins is None or "confusion" in bins:
         return None
-    classes = outputs.classes
-    if classes is not None and len(classes) > 2:
-        return {"confusion": count_confusions(scored, classes, bins["kept"])}
     predicted, actual = _compare_for_plots(scored, outputs)
-    if classes is None:
+    if outputs.classes is None:
         return {"residuals": np.histogram(actual - predicted, bins["edges"])[0]}
 
     # The weights of all rows and of the positive ones, by how many thresholds they reach.
@@ -486,18 +490,12 @@ def _count_in_bins(
     return {"by_threshold": np.array(by_threshold), "by_decile": np.array(by_decile)}
 
 
-def count_confusions(
-    scored: ScoredSamples, classes: NDArray[Any], kept: NDArray[np.intp]
-) -> NDArray[Any]:
+def count_confusions(totals: dict[Any, Any], kept: NDArray[np.intp]) -> NDArray[Any]:
     """Return the confusion matrix of the classes with the indices ``kept``."""
-    # All other classes share an extra row and column, which are dropped in the end.
-    size = len(kept) + 1
-    position = np.full(len(classes), len(kept))
-    position[kept] = np.arange(len(kept))
-    rows = position[np.searchsorted(classes, scored.y)]
-    columns = position[compute_class_indices(classes, scored.scores, scored.predicted_labels)]
-    matrix = np.bincount(rows * size + columns, scored.weight, size**2).reshape(size, size)
-    return matrix[:-1, :-1]
+    pairs = totals["labels"].table
+    is_true = pairs.y == kept[:, None]
+    is_predicted = pairs.scores == kept[:, None]
+    return np.asarray(np.einsum("in,jn,n->ij", is_true, is_predicted, pairs.weight))
 
 
 def add_plots(
@@ -527,7 +525,7 @@ def add_plots(
         plots["classes"] = {
             "names": [str(name) for name in outputs.classes],
             "kept": bins["kept"],
-            "counts": counts["confusion"],
+            "counts": bins["confusion"],
             "came": support,
             "answered": n_predicted,
             "hits": true_positives,

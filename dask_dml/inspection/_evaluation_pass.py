@@ -59,11 +59,10 @@ from dask_dml.metrics._evaluate import (
     predict_labels,
     score_rows,
 )
-from dask_dml.metrics._labels import Label
+from dask_dml.metrics._labels import Label, is_known_class, unknown_classes_error
 from dask_dml.metrics._nested_models import copy_for_blocks, split_model
 from dask_dml.metrics._outputs import Outputs, describe_outputs
 from dask_dml.metrics._plan import GraphPlan, Plan, ScoredSamples
-from dask_dml.metrics._summary import is_known_class, unknown_classes_error
 
 _SAMPLE_ROWS = 5_000
 SHUFFLED_ROWS = 2_000  # for permutation importance

@@ -19,7 +19,8 @@ from dask_dml._utils.typing import Array
 from dask_dml.inspection._effects import SIGNIFICANCE
 from dask_dml.metrics._outputs import Outputs
 from dask_dml.metrics._plan import ScoredSamples
-from dask_dml.metrics._summary import compute_class_indices, is_at_or_below
+from dask_dml.metrics._summary import compute_class_indices
+from dask_dml.metrics._table import is_at_or_below
 
 _MAX_GROUPS = 12
 # A difference must be at least as unlikely as four standard errors, however few groups there are.

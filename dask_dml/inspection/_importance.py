@@ -14,9 +14,8 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
-from scipy.special import logsumexp, softmax
+from scipy.special import softmax
 from sklearn.base import BaseEstimator, clone
-from sklearn.metrics import mean_pinball_loss
 from sklearn.utils.validation import has_fit_parameter
 
 from dask_dml._compat.sklearn import safe_indexing
@@ -33,6 +32,7 @@ from dask_dml.inspection._evaluation_pass import (
 )
 from dask_dml.metrics._evaluate import compute_scores
 from dask_dml.metrics._nested_models import iter_layers
+from dask_dml.metrics._table import METRICS
 
 # Numbers of sampled rows used for partial dependence and SHAP values.
 # Partial dependence uses few, because it needs a prediction for every row at every grid value.
@@ -237,18 +237,16 @@ def _compute_loss(steps: FittedSteps, scored: _ScoredRows, scores: Array) -> flo
     """Return the pinball loss, RMSE or log loss; without probabilities, the error rate."""
     y = scored.y
     if steps.outputs.quantile is not None:
-        return float(mean_pinball_loss(y, scores, alpha=steps.outputs.quantile))
+        return float(METRICS["mean_pinball_loss"](y, scores, alpha=steps.outputs.quantile))
     if not steps.is_classifier:
-        return float(np.sqrt(np.mean((y - scores) ** 2)))
-    if not hasattr(steps.last, "predict_proba"):
-        classes = steps.last.classes_
-        return float(
-            np.average(classes[steps.outputs.classify(scores)] != y, weights=scored.weight)
-        )
-    logits = _as_logits(scores) + scored.logit_shift
+        return float(METRICS["root_mean_squared_error"](y, scores))
     codes = np.searchsorted(steps.last.classes_, y)
-    losses = logsumexp(logits, axis=1) - logits[np.arange(len(y)), codes]
-    return float(np.average(losses, weights=scored.weight))
+    if not hasattr(steps.last, "predict_proba"):
+        predicted = steps.outputs.classify(scores)
+        return 1.0 - float(METRICS["accuracy_score"](codes, predicted, sample_weight=scored.weight))
+    probabilities = softmax(_as_logits(scores) + scored.logit_shift, axis=1)
+    log_loss = METRICS["log_loss"].with_options(labels=np.arange(probabilities.shape[1]))
+    return float(log_loss(codes, probabilities, sample_weight=scored.weight))
 
 
 # -- partial dependence -------------------------------------------------------------------------

@@ -5,7 +5,7 @@ A report is passed around, so each of its bars and steps stands for at least `MI
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -21,12 +21,13 @@ from dask_dml._inputs.rows import Rows
 from dask_dml._partitions.parties.access import MIN_GROUP_ROWS
 from dask_dml._utils.typing import Array
 from dask_dml.inspection._error_analysis import (
-    METRICS,
+    METRIC_TEXTS,
     N_RESIDUAL_BINS,
     Constant,
     add_plots,
     choose_constant,
     choose_shown_classes,
+    complete_totals,
     count_confusions,
     describe_metrics,
     has_one_target,
@@ -44,13 +45,13 @@ from dask_dml.inspection._evaluation_pass import (
     unwrap_tables,
 )
 from dask_dml.inspection._group_errors import compute_terms
-from dask_dml.metrics._at_parties import PartyScores, Totals, open_test_sums
+from dask_dml.metrics._at_parties import PartyScores, open_test_sums
 from dask_dml.metrics._blockwise import as_model_input, get_expected_names
 from dask_dml.metrics._labels import Label
 from dask_dml.metrics._outputs import Outputs
 from dask_dml.metrics._plan import Plan, ScoredSamples
 from dask_dml.metrics._ranking import ScoreGrid, Table, Tables, compute_exact_quantiles, tabulate
-from dask_dml.metrics._summary import check_totals, finish_metrics, sum_block
+from dask_dml.metrics._summary import Totals, finish_metrics, sum_block
 
 _N_THRESHOLDS = 200
 _N_CALIBRATION_POINTS = 10
@@ -69,9 +70,9 @@ def analyze_at_parties(
         summary = sums.total(tester.sum_by_groups)
         if summary["missing"] + summary["unknown"].total() == rows.X.n_rows:
             raise no_targets_error(summary, outputs)
-        scores = PartyScores(sums, tester.score)
+        scores = PartyScores(sums.keep(tester.score))
         totals, by_party = scores.sum_metrics(outputs)
-        check_totals(totals, outputs.classes)
+        totals = complete_totals(totals, outputs)
         constant = (
             None if outputs.classes is not None else _evaluate_constant(scores, totals, outputs)
         )
@@ -79,10 +80,10 @@ def analyze_at_parties(
         results = describe_metrics(totals, constant, overview, outputs, target)
         with_plots = partial(add_plots, results, overview=overview, outputs=outputs)
         if outputs.pos_label is not None:
-            results = with_plots(totals, *_count_thresholds(scores, outputs), None)
+            results = with_plots(totals, *_count_thresholds(scores, outputs, totals["grid"]), None)
         elif outputs.classes is not None:
-            results = with_plots(*_count_classes(scores, totals, outputs), None)
-        elif len(totals["squares"]) == 1:
+            results = with_plots(*_count_classes(scores, totals, outputs), None, None)
+        elif len(totals["r2"].squares) == 1:
             results = with_plots(totals, *_count_residuals(scores))
     _, weight = rows.target_and_weight(model)
     return results | {
@@ -130,10 +131,12 @@ def _tabulate_parties(by_party: Mapping[str, Totals], outputs: Outputs) -> dict[
         if totals["n_rows"] >= MIN_GROUP_ROWS and totals["weight"] > 0.0
     }
     keys = [
-        key for key in METRICS if any(np.isfinite(own.get(key, np.nan)) for own in metrics.values())
+        key
+        for key in METRIC_TEXTS
+        if any(np.isfinite(own.get(key, np.nan)) for own in metrics.values())
     ]
     return {
-        "titles": [METRICS[key][0] for key in keys],
+        "titles": [METRIC_TEXTS[key][0] for key in keys],
         "rows": [[party, own["n_rows"], *map(own.get, keys)] for party, own in metrics.items()],
     }
 
@@ -151,10 +154,9 @@ def _merge_bins(counts: Array, n_groups: int) -> list[int]:
 
 
 def _count_thresholds(
-    scores: PartyScores, outputs: Outputs
+    scores: PartyScores, outputs: Outputs, grid: ScoreGrid
 ) -> tuple[dict[str, Array], dict[str, Array]]:
     """Return the bins and the counts of a binary classifier, for `add_plots`."""
-    grid = scores.choose_grid(outputs)
     table = scores.total(partial(_tabulate_outcomes, outputs=outputs, grid=grid))
     predicted = -table.values[::-1]
     if outputs.has_probabilities:
@@ -180,21 +182,19 @@ def _tabulate_outcomes(scored: ScoredSamples, *, outputs: Outputs, grid: ScoreGr
 
 def _count_classes(
     scores: PartyScores, totals: Totals, outputs: Outputs
-) -> tuple[Totals, dict[str, NDArray[np.intp]], dict[str, Array]]:
-    """Return the totals, bins and counts for `add_plots`, without small classes and cells."""
-    assert outputs.classes is not None
-    _, class_rows, _ = scores.total(partial(_without_weights, partial(sum_block, outputs=outputs)))[
-        "by_class"
-    ]
+) -> tuple[Totals, dict[str, NDArray[Any]]]:
+    """Return the totals and the bins for `add_plots`, without small classes and cells."""
+    counts = complete_totals(scores.total(partial(_sum_without_weights, outputs)), outputs)
+    _, class_rows, _ = counts["by_class"]
     totals = totals | {"by_class": np.where(class_rows >= MIN_GROUP_ROWS, totals["by_class"], 0.0)}
     kept = choose_shown_classes(totals)
-    count = partial(count_confusions, classes=outputs.classes, kept=kept)
-    is_shown = scores.total(partial(_without_weights, count)) >= MIN_GROUP_ROWS
-    return totals, {"kept": kept}, {"confusion": np.where(is_shown, scores.total(count), np.nan)}
+    is_shown = count_confusions(counts, kept) >= MIN_GROUP_ROWS
+    confusion = np.where(is_shown, count_confusions(totals, kept), np.nan)
+    return totals, {"kept": kept, "confusion": confusion}
 
 
-def _without_weights(function: Callable[[ScoredSamples], Any], scored: ScoredSamples) -> Any:
-    return function(scored._replace(sample_weight=None))
+def _sum_without_weights(outputs: Outputs, scored: ScoredSamples) -> Totals:
+    return sum_block(scored._replace(sample_weight=None), outputs)
 
 
 def _count_residuals(scores: PartyScores) -> tuple[dict[str, Array], dict[str, Array], Any]:
@@ -227,7 +227,7 @@ def _evaluate_constant(scores: PartyScores, totals: Totals, outputs: Outputs) ->
 
 def _count_deviations(means: Array, scored: ScoredSamples) -> Tables:
     tables = tabulate_targets(scored._replace(y=scored.y - means))
-    return {key: ScoreGrid().coarsen(table) for key, table in tables.items()}
+    return ScoreGrid().coarsen_all(tables)
 
 
 def _sum_constant(values: Array, outputs: Outputs, scored: ScoredSamples) -> Totals:

@@ -8,7 +8,6 @@ from functools import partial
 from typing import Any, ClassVar, NamedTuple, Self
 
 import numpy as np
-from dask.base import is_dask_collection
 from numpy.typing import DTypeLike, NDArray
 from sklearn.base import ClassifierMixin, RegressorMixin
 from sklearn.exceptions import ConvergenceWarning
@@ -36,7 +35,6 @@ from dask_dml._utils.typing import Array
 from dask_dml._utils.worker_memory import MemoryBudget
 from dask_dml.core._estimator import RunParameters, WeightedClasses
 from dask_dml.core._run import Run
-from dask_dml.core._scoring import compute_lazy_accuracy
 from dask_dml.errors import DataWarning, IncompatibleError
 from dask_dml.linear_model._fit import choose_sample_fraction, solve
 from dask_dml.linear_model._leakage import detect_leaky_features
@@ -602,11 +600,6 @@ class LinearClassifier(ClassifierMixin, WeightedClasses, LinearEstimator):
         return partial(_predict_labels, self.classes_), self.classes_.dtype
 
     score = LinearEstimator.score
-
-    def _score(self, X: Any, y: Any, weight: Any) -> float:
-        if is_dask_collection(y):
-            return compute_lazy_accuracy(self, X, y, weight)
-        return float(ClassifierMixin.score(self, X, y, weight))
 
     def _set_solutions(self, solutions: Sequence[Solution]) -> None:
         super()._set_solutions(solutions)

@@ -6,15 +6,14 @@ from collections.abc import Sequence
 from dataclasses import field, replace
 from typing import Any, ClassVar, Literal, Self
 
-import dask.array as da
 import numpy as np
 from numpy.typing import DTypeLike
 from sklearn.utils import Tags
 
+from dask_dml import metrics
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.solver import NO_OPTIMUM
 from dask_dml._numerics.loss import losses
-from dask_dml._partitions.compute import compute_number
 from dask_dml._solvers.lbfgs import LBFGS
 from dask_dml._solvers.protocol import Optimizer
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
@@ -29,7 +28,6 @@ from dask_dml._utils.param_validation import (
     no_effect,
     with_parameters,
 )
-from dask_dml.core._scoring import compute_explained_deviance
 from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._base import (
     LinearClassifier,
@@ -144,9 +142,11 @@ class _GeneralizedLinear(SolverParameters, LinearRegressor):
         return self._deviance().inverse_link, np.float64
 
     def _score(self, X: Any, y: Any, weight: Any) -> float:
-        return compute_explained_deviance(
-            self, X, y, weight, deviance=self._deviance().half_deviance
-        )
+        # Imported here because scikit-learn's metrics are slow to import.
+        from dask_dml.metrics._scorer import make_function
+
+        d2_score = make_function("d2_tweedie_score")
+        return float(d2_score(y, self.predict(X), sample_weight=weight, power=self.power))
 
     def get_deviance(self, X: Any, y: Any) -> float:
         """Compute the sum of the unit deviances, as dask-ml's PoissonRegression does.
@@ -157,10 +157,7 @@ class _GeneralizedLinear(SolverParameters, LinearRegressor):
         y : array-like, dask array or Series of shape (n_samples,)
         """
         X, y, _ = self._rows_to_score(X, y, sample_weight=None)
-        half_deviances = da.asarray(self._deviance().half_deviance(y, self.predict(X)))
-        weighted_mean = self._choose_mean(X)
-        mean_half_deviance = weighted_mean(half_deviances, None)  # without weights
-        return 2.0 * len(half_deviances) * compute_number(mean_half_deviance)
+        return len(y) * float(metrics.mean_tweedie_deviance(y, self.predict(X), power=self.power))
 
 
 @with_parameters

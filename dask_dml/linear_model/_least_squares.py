@@ -360,7 +360,7 @@ class RidgeCV(JointlySolved, LinearRegressor):
         if self.scoring is None and self.cv is None:
             # The default leave-one-out score divides by the number of rows, not by their weight.
             return folds.NegativeSquaredError(summary.n_rows)
-        return folds.R2Score(summary.target_moments.mean)
+        return folds.R2Score()
 
     def _make_folds(
         self, source: Source, summary: DataSummary

@@ -10,7 +10,8 @@ from typing import Any, ClassVar, Literal
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from dask_dml._engine.data_summary import DataSummary, EncodeTarget
+from dask_dml import metrics
+from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.solver import NO_OPTIMUM, Solver
 from dask_dml._numerics.loss.losses import LogisticLoss, MultinomialLoss, make_log_loss
 from dask_dml._partitions.block_source import Source
@@ -460,15 +461,5 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
         """
         if self.scoring in _ACCURACY:
             return super().score(X, y, sample_weight)
-        self._check_whole("predict alone")
-        metric = self._read_metric()
-        # Score the rows like a cross-validation that has one fold and one model.
-        single_fold = folds.RunningFolds(
-            edges=np.array([[0.0, np.inf]]), before=np.zeros(1, dtype=np.intp)
-        )
-        encoder = folds.FoldEncoder(EncodeTarget(self.classes_), [single_fold])
-        theta = np.column_stack([self.coef_, self.intercept_])
-        n_features = theta.shape[1] - 1
-        request = folds.ValidationRequest(metric, theta[None, None], center=np.zeros(n_features))
-        result = self._run_query(request, X, y, sample_weight, steps=(encoder,))
-        return float(metric.value(result)[0, 0])
+        X, y, weight = self._rows_to_score(X, y, sample_weight)
+        return float(metrics.get_scorer(self.scoring)(self, X, y, sample_weight=weight))

@@ -53,14 +53,12 @@ _MIN_VARIATION = 1e-3
 # number, so the feature may wrongly appear constant in a training set.
 _MAX_SCALE = 1e3
 
-# scikit-learn scorers that can be computed from sums over rows. Each entry builds the metric from
-# the data summary of all rows.
-SUMMED_SCORES: dict[str, Callable[[DataSummary], folds.FoldMetric]] = {
-    "score": lambda summary: SUMMED_SCORES["accuracy" if len(summary.classes) else "r2"](summary),
-    "accuracy": lambda _: folds.Accuracy(),
-    "neg_log_loss": lambda _: folds.NegativeLogLoss(),
-    "neg_mean_squared_error": lambda _: folds.NegativeSquaredError(),
-    "r2": lambda summary: folds.R2Score(summary.target_moments.mean),
+# scikit-learn scorers that can be computed from sums over rows.
+SUMMED_SCORES = {
+    "accuracy": folds.Accuracy(),
+    "neg_log_loss": folds.NegativeLogLoss(),
+    "neg_mean_squared_error": folds.NegativeSquaredError(),
+    "r2": folds.R2Score(),
 }
 
 Split = tuple[NDArray[np.intp], NDArray[np.intp]]  # row indices of the training and test sets
@@ -178,7 +176,7 @@ def search_penalties(
     - ``models``: unfitted estimators that differ only in the parameters that
       `get_penalty_parameters` returns.
     - ``rows``: X, y and the sample weights.
-    - ``metric``: a key of `SUMMED_SCORES`, or None for any other scorer.
+    - ``metric``: a key of `SUMMED_SCORES`, "score" for the model's own, or None for any other.
     - ``score``: the scorer to use if the metric cannot be computed from sums. It is called as
       ``score(identity_model, raw_predictions, y, sample_weight)``; see `_make_identity_model`.
     - ``scale``: the standard deviations that X was divided by, shape (p,), or None. If given, each
@@ -201,11 +199,14 @@ def search_penalties(
         search = _JointSearch(run, models, layout, scale)
         summary = search.summary.total
         set_summaries = _summarize_training_sets(summary, y, weight, layout)
-        is_summable = all(_is_summable(metric, summary, y[test]) for _, test in splits)
-        summed_metric = metric if is_summable else None
-        make_metric = SUMMED_SCORES[summed_metric or "score"]  # The solver needs one in any case.
-        solver, state = search.fit(set_summaries, make_metric(summary))
-        if summed_metric:
+        default = SUMMED_SCORES["accuracy" if len(summary.classes) else "r2"]
+        # The solver needs a metric in any case.
+        solver, state = search.fit(set_summaries, SUMMED_SCORES.get(metric or "score", default))
+        # scikit-learn's log loss raises an error if a class is missing.
+        is_undefined = metric == "neg_log_loss" and any(
+            len(np.unique(y[test])) < len(summary.classes) for _, test in splits
+        )
+        if metric and not is_undefined:
             return [list(scores) for scores in state.scores]
 
         # The score cannot be computed from sums, so fetch the raw predictions for the scorer.
@@ -337,23 +338,6 @@ def _score_fold(
         score(identity_model, np.ascontiguousarray(of_model), y, weight)
         for of_model in np.split(raw_predictions, n_models, axis=1)
     ]
-
-
-def _is_summable(metric: str | None, summary: DataSummary, y: NDArray[Any]) -> bool:
-    """Whether `metric`, computed from sums over rows, would match scikit-learn's score.
-
-    `y` holds the targets of one test set.
-    """
-    if metric == "neg_log_loss":  # scikit-learn raises an error if a class is missing
-        return len(np.unique(y)) == len(summary.classes)
-    is_regression = not len(summary.classes)
-    if metric in ("r2", "score") and is_regression:
-        # R2 sums squares around the mean of all rows, which loses precision if the test set lies
-        # far from that mean.
-        y = y.astype(np.float64)
-        distance = abs(y.mean() - summary.target_moments.mean)
-        return bool(y.std() > _MIN_VARIATION * distance)
-    return True
 
 
 def _summarize_training_sets(

@@ -14,9 +14,7 @@ from typing import Any, ClassVar
 
 import dask.array as da
 import numpy as np
-from dask.base import is_dask_collection
 from numpy.typing import DTypeLike, NDArray
-from sklearn.base import RegressorMixin
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._numerics.matrix.keyed import KeyedValues, drop_empty_columns
@@ -31,7 +29,7 @@ from dask_dml._runtime.supervision import supervised
 from dask_dml._storage.parties.federated_dataset import OwnedDataset
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import Estimator
-from dask_dml.core._scoring import compute_explained_deviance
+from dask_dml.core._scoring import score_predictions
 from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._inference import Summary, compute_inference_summary
 
@@ -163,10 +161,7 @@ class FittedLinearModel(Estimator):
         return self._score(X, y, weight)
 
     def _score(self, X: Any, y: Any, weight: Any) -> float:
-        """Return R2, which is the explained deviance of the squared error."""
-        if is_dask_collection(y):
-            return compute_explained_deviance(self, X, y, weight)
-        return float(RegressorMixin.score(self, X, y, weight))
+        return score_predictions(self, y, self.predict(X), weight)
 
     def _rows_to_score(self, X: Any, y: Any, sample_weight: Any) -> tuple[Any, Any, Any]:
         """Return the features, target and sample weights, aligned and chunked identically.

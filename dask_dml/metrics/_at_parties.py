@@ -10,16 +10,15 @@ from typing import Any, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
-from sklearn.base import BaseEstimator, is_classifier
+from sklearn.base import BaseEstimator
 from sklearn.exceptions import UndefinedMetricWarning
 
-from dask_dml._compat.sklearn import get_sign
 from dask_dml._engine.query import Block
 from dask_dml._engine.sums import add_all
-from dask_dml._inputs.rows import Rows, open_rows
+from dask_dml._inputs.rows import Rows
 from dask_dml._numerics.matrix.statistics import Moments
 from dask_dml._partitions.conversion import refuse_missing
-from dask_dml._runtime.party_sums import PartySums, open_party_sums
+from dask_dml._runtime.party_sums import KEPT, PartySums, open_party_sums
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml.errors import DataError
 from dask_dml.metrics._blockwise import as_model_input, get_expected_names
@@ -27,22 +26,10 @@ from dask_dml.metrics._nested_models import copy_for_blocks, split_model
 from dask_dml.metrics._outputs import Outputs
 from dask_dml.metrics._plan import Plan, ScoredSamples
 from dask_dml.metrics._ranking import ScoreGrid, Tables, compute_areas
-from dask_dml.metrics._reductions import (
-    Metric,
-    SinglePass,
-    capture_samples,
-    make_examples,
-    scoring_error,
-)
-from dask_dml.metrics._summary import (
-    is_known_class,
-    sum_block,
-    tabulate_binary,
-    unknown_classes_error,
-)
+from dask_dml.metrics._reductions import Metric
+from dask_dml.metrics._summary import Totals, sum_block, tabulate_binary
 
 T = TypeVar("T")
-Totals = dict[str, Any]  # see `sum_metrics`
 # Gives the samples of a model, features and a target, without weights.
 Score = Callable[[BaseEstimator, Any, NDArray[Any]], ScoredSamples]
 
@@ -51,12 +38,11 @@ Score = Callable[[BaseEstimator, Any, NDArray[Any]], ScoredSamples]
 class PartyScores:
     """A model's outputs for the rows of parties, of which only sums can be had."""
 
-    sums: PartySums
-    score_block: Callable[[Block], ScoredSamples | None]
+    sums: PartySums  # Its blocks keep their `ScoredSamples`, or None if they have none.
 
     def by_party(self, function: Callable[[ScoredSamples], T]) -> dict[str, T]:
         """Return the sum of a function over the blocks of each party that has samples."""
-        totals = self.sums.by_party(partial(_summarize, function, self.score_block))
+        totals = self.sums.by_party(partial(_summarize, function))
         return {party: total["sum"] for party, total in totals.items() if total}
 
     def total(self, function: Callable[[ScoredSamples], T]) -> T:
@@ -64,31 +50,30 @@ class PartyScores:
         total: T = add_all(*self.by_party(function).values())
         return total
 
-    def choose_grid(self, outputs: Outputs) -> ScoreGrid:
-        """Return the bins for the scores of the positive class."""
-        scores = self.total(_average_scores)
-        return ScoreGrid.around(replace(scores, mean=outputs.orient(scores.mean)))
-
     def sum_metrics(self, outputs: Outputs) -> tuple[Totals, dict[str, Totals]]:
-        """Return the totals for `finish_metrics`: of all rows, and of each party's."""
-        by_party = self.by_party(partial(sum_block, outputs=outputs))
+        """Return the totals for `finish_metrics`: of all rows, and of each party's.
+
+        The first also has the "grid" on which the scores of a binary classifier were counted.
+        """
+        by_party = self.by_party(partial(_sum_block, outputs=outputs))
         total = add_all(*by_party.values())
         if outputs.pos_label is not None:
-            grid = self.choose_grid(outputs)
+            grid = ScoreGrid.around(total["scores"])
             tables = self.by_party(partial(_count_scores, outputs=outputs, grid=grid))
-            total |= compute_areas(Plan(), list(tables.values()))
+            total = total | compute_areas(Plan(), list(tables.values())) | {"grid": grid}
             for party, table in tables.items():
                 by_party[party] |= compute_areas(Plan(), [table])
         return total, by_party
 
 
-def _summarize(
-    function: Callable[[ScoredSamples], T],
-    score_block: Callable[[Block], ScoredSamples | None],
-    block: Block,
-) -> dict[str, T]:
-    scored = score_block(block)
+def _summarize(function: Callable[[ScoredSamples], T], block: Block) -> dict[str, T]:
+    scored = block.kept[KEPT]
     return {} if scored is None else {"sum": function(scored)}
+
+
+def _sum_block(scored: ScoredSamples, *, outputs: Outputs) -> Totals:
+    oriented = scored._replace(scores=outputs.orient(scored.scores))
+    return sum_block(scored, outputs) | {"scores": _average_scores(oriented)}
 
 
 def _average_scores(scored: ScoredSamples) -> Moments:
@@ -96,7 +81,7 @@ def _average_scores(scored: ScoredSamples) -> Moments:
 
 
 def _count_scores(scored: ScoredSamples, *, outputs: Outputs, grid: ScoreGrid) -> Tables:
-    return {key: grid.coarsen(table) for key, table in tabulate_binary(scored, outputs).items()}
+    return grid.coarsen_all(tabulate_binary(scored, outputs))
 
 
 def open_test_sums(model: BaseEstimator, rows: Rows) -> AbstractContextManager[PartySums]:
@@ -110,7 +95,7 @@ def open_party_scores(model: BaseEstimator, rows: Rows, score: Score) -> Iterato
     """Load a test set at its parties, which will apply the model to it by calling ``score``."""
     names = get_expected_names(model, rows)
     with open_test_sums(model, rows) as sums:
-        yield PartyScores(sums, partial(_score_block, score, copy_for_blocks(model), names))
+        yield PartyScores(sums.keep(partial(_score_block, score, copy_for_blocks(model), names)))
 
 
 def _score_block(
@@ -123,37 +108,19 @@ def _score_block(
     return scored._replace(sample_weight=refuse_missing(block.sample_weight, "sample_weight"))
 
 
-def score_at_parties(
-    scorer: object, model: BaseEstimator, X: object, y: object, sample_weight: object = None
-) -> float:
-    """Apply a built-in scorer. As for any dataset, it uses only the weights that it is given."""
-    rows = open_rows(replace(open_rows(X).X, sample_weight=None), y, sample_weight)
-    metric = Metric.of_scorer(scorer)
-    classes = model.classes_ if is_classifier(model) else None
-    reduction = SinglePass.of(metric, make_examples(metric, classes))
-    if reduction is None:
-        raise scoring_error(scorer, rows.parties)
-    if reduction.ranks_samples:
-        rows.warn_of_bins(metric.name)
-    with open_party_scores(model, rows, partial(capture_samples, scorer)) as scores:
-        if reduction.ranks_samples:
-            reduction = replace(reduction, grid=scores.choose_grid(Outputs()))
-        total = scores.total(partial(_summarize_known, reduction))
-    score = get_sign(scorer) * reduction.finish(total)
-    if np.isnan(score) and metric.takes_class_scores:
+def score_at_parties(metric: Metric, model: BaseEstimator, rows: Rows, score: Score) -> float:
+    """Compute a metric that discloses no rows, of the outputs that ``score`` takes from a model."""
+    has_bins = metric.discloses == "bins"
+    if has_bins:
+        rows.warn_of_bins(metric.__name__)
+    with open_party_scores(model, rows, score) as scores:
+        grid = ScoreGrid.around(scores.total(_average_scores)) if has_bins else ScoreGrid()
+        total = scores.total(partial(metric.summarize_at_party, grid=grid))
+    value = float(metric.from_summaries(total))
+    if metric.needs_classes and np.isnan(value):
         warn_at_call_site(
-            f"{metric.name} is undefined, because the test rows of {rows.parties} lack a class: "
-            "use scoring='neg_log_loss', or a number of folds as cv",
+            f"{metric.__name__} is undefined, because the test rows of {rows.parties} lack a "
+            "class: use scoring='neg_log_loss', or a number of folds as cv",
             UndefinedMetricWarning,
         )
-    return score
-
-
-def _summarize_known(reduction: SinglePass, scored: ScoredSamples) -> Totals:
-    """Summarize a block, unless the metric would need the score of a class that has none."""
-    classes = reduction.examples.y
-    if reduction.metric.takes_class_scores:
-        is_known = is_known_class(classes, scored.y.ravel())
-        if not is_known.all():
-            raise unknown_classes_error(classes, scored.y.ravel()[~is_known])
-    return reduction.summarize(scored)
+    return value

@@ -23,8 +23,8 @@ from dask_dml.metrics._at_parties import open_party_scores
 from dask_dml.metrics._blockwise import adapt_to_input
 from dask_dml.metrics._labels import Label, warn_of_guess
 from dask_dml.metrics._outputs import Outputs, describe_outputs
-from dask_dml.metrics._plan import Plan, ScoredSamples, can_reduce, open_columns, reduce_columns
-from dask_dml.metrics._summary import finish_metrics, sum_metrics
+from dask_dml.metrics._plan import ScoredSamples, can_reduce, open_columns, reduce_columns
+from dask_dml.metrics._summary import compute_metrics, finish_metrics, sum_metrics
 
 
 @supervised
@@ -59,6 +59,9 @@ def evaluate(
     -------
     dict of str to float
         The number of samples, ``n_rows``, and the metrics by name.
+
+        Each has the value of scikit-learn's function, also where that warns: R2 is 0 or 1 for a
+        constant target, and NaN for a single sample. A deviance is NaN outside its domain.
 
         For a classifier, these are ``log_loss``, ``brier``, ``accuracy``, ``balanced_accuracy``,
         ``precision``, ``recall`` and ``f1``, plus ``roc_auc`` and ``average_precision`` for binary
@@ -212,11 +215,3 @@ def predict_labels(model: BaseEstimator, X: Any) -> Any:
 def _returns_log_odds(model: BaseEstimator) -> bool:
     """Whether `decision_function` returns log-odds, which are more precise than probabilities."""
     return bool(getattr(model, "_has_log_odds", False))
-
-
-def compute_metrics(outputs: Outputs, scored: ScoredSamples) -> dict[str, float]:
-    """Compute the metrics from the result of `score_rows`; see `evaluate`."""
-    plan = Plan()
-    blocks = [scored if len(scored.y) else None]  # None stands for a block without rows.
-    totals = plan.compute(sum_metrics(plan, blocks, outputs))
-    return finish_metrics(totals, outputs)

@@ -1,16 +1,21 @@
-"""The choice of the positive class in binary classification."""
+"""Class labels: which of two is the positive class, and which ones a model does not know."""
 
 from __future__ import annotations
 
 from typing import Any, TypeAlias
 
 import numpy as np
+import pandas as pd
 from numpy.typing import NDArray
 
+from dask_dml._partitions.parties.access import are_amounts
 from dask_dml._utils.call_site import warn_at_call_site
-from dask_dml.errors import DataWarning
+from dask_dml.errors import DataError, DataWarning
 
 Label: TypeAlias = str | int | float | bool
+
+# The error about unknown classes names at most this many of them.
+_MAX_NAMED = 5
 
 
 def check_pos_label(classes: NDArray[Any] | None, pos_label: Label | None) -> None:
@@ -51,3 +56,33 @@ def warn_of_guess(classes: NDArray[Any]) -> None:
         f"pos_label={first!r} or pos_label={last!r} to say which class you want to detect",
         DataWarning,
     )
+
+
+def is_known_class(classes: NDArray[Any], y: NDArray[Any]) -> NDArray[np.bool_]:
+    """Return a mask of the labels in y that are among the model's classes."""
+    if y.dtype.kind in "biuf" and classes.dtype.kind in "biuf":
+        return np.isin(y, classes)
+    # pandas is used here because `np.isin` is slow for object arrays.
+    return np.asarray(pd.Index(y, dtype=object).isin(classes.tolist()))
+
+
+def unknown_classes_error(classes: NDArray[Any], labels: NDArray[Any]) -> DataError:
+    """Create the error for labels that are not among the model's classes."""
+    more = f" and {len(classes) - 10} more" if len(classes) > 10 else ""
+    named = sorted(set(labels.tolist()))[:_MAX_NAMED]
+    return DataError(
+        f"y contains {named}, which the model does not know: it was "
+        f"fitted on the classes {classes[:10].tolist()}{more}. Drop the samples of other classes, "
+        "or fit the model on samples of all classes"
+    )
+
+
+def refuse_amounts(classes: NDArray[Any] | None, labels: NDArray[Any]) -> None:
+    """Raise DataError if a party would reveal amounts by naming the labels that are no classes."""
+    unknown = labels if classes is None else labels[~is_known_class(classes, labels)]
+    if len(unknown) and are_amounts(*np.unique(unknown, return_counts=True)):
+        raise DataError(
+            "this metric needs class labels, but a party's target or predictions look like "
+            "amounts, which a list of labels would reveal: use a regression metric, or "
+            "get_scorer with a classifier that knows these classes"
+        )

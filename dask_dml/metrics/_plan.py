@@ -65,12 +65,15 @@ class ScoredSamples(NamedTuple):
         return ScoredSamples._make(None if column is None else column[rows] for column in self)
 
 
-def concatenate_samples(*blocks: ScoredSamples | None) -> ScoredSamples | None:
-    """Join blocks into one. Those that are None are skipped; if all are, the result is None."""
-    nonempty = [block for block in blocks if block is not None]
-    if not nonempty:
-        return None
-    parts_by_field = zip(*nonempty, strict=True)
+def check_weight(total: float) -> None:
+    """Raise DataError if the total weight of the rows defines no mean."""
+    if total == 0.0:
+        raise DataError("sample_weight adds up to 0: give at least one sample a non-zero weight")
+
+
+def concatenate_samples(*blocks: ScoredSamples) -> ScoredSamples:
+    """Join blocks into one."""
+    parts_by_field = zip(*blocks, strict=True)
     return ScoredSamples._make(
         None if parts[0] is None else np.concatenate(parts) for parts in parts_by_field
     )
@@ -115,9 +118,9 @@ class Plan:
         """Apply a function to each block."""
         return [self.apply(function, block, *others) for block in blocks]
 
-    def sum(self, parts: Sequence[Any], add: Callable[..., Any] = add_all) -> Any:
+    def sum(self, parts: Sequence[Any]) -> Any:
         """Combine the parts along a fixed tree, so that rounding does not depend on the workers."""
-        return reduce_in_tree(partial(self.call, add), parts)
+        return reduce_in_tree(partial(self.call, add_all), parts)
 
     def compute(self, result: Any) -> Any:
         """Return the value of a step's result."""

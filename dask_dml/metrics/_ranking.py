@@ -23,7 +23,7 @@ from dask_dml._engine.sums import Collected
 from dask_dml._numerics.matrix.grid_counts import GRID_BITS, round_to_grid
 from dask_dml._numerics.matrix.statistics import Moments
 from dask_dml._utils.typing import Array
-from dask_dml.metrics._plan import Plan, group_blocks
+from dask_dml.metrics._plan import Plan, check_weight, group_blocks
 
 # The splitters are chosen from this many values per range and group. No range then has more than
 # about 1 + 1 / _OVERSAMPLING times its share of the tables' rows.
@@ -91,8 +91,12 @@ class ScoreGrid:
         weights = np.where(is_count, table.weights, round_to_grid(table.weights, n_bits=_FINE_BITS))
         return tabulate(round_to_grid(table.values, origins, self.n_bits), weights)
 
+    def coarsen_all(self, tables: Tables) -> Tables:
+        """Apply `coarsen` to each table."""
+        return {key: self.coarsen(table) for key, table in tables.items()}
 
-def divide(numerator: Array, denominator: Array) -> Array:
+
+def _divide(numerator: Array, denominator: Array) -> Array:
     """Divide counts elementwise, returning 0 where the denominator is 0."""
     return np.divide(numerator, denominator, out=np.zeros(len(denominator)), where=denominator != 0)
 
@@ -192,7 +196,7 @@ def _weigh(tables: Tables) -> dict[Any, list[Array]]:
 
 def _measure_range(
     tables: Tables, weights: dict[Any, list[Array]], *, measure: Callable[..., Any], number: int
-) -> dict[Any, Any]:
+) -> dict[Any, Any] | None:
     """Call ``measure(table, cumulative, total)`` on each table of one range of sorted values.
 
     ``number`` is the position of this range, and ``weights[key]`` lists each range's total weight.
@@ -202,7 +206,7 @@ def _measure_range(
         in_earlier_ranges = np.sum(weights[key][:number], axis=0)
         cumulative = in_earlier_ranges + table.weights.cumsum(axis=0)
         results[key] = measure(table, cumulative, np.sum(weights[key], axis=0))
-    return results
+    return results or None
 
 
 # -- areas under curves -------------------------------------------------------------------------
@@ -224,7 +228,7 @@ def compute_areas(plan: Plan, tables: Sequence[Any], max_fpr: float | None = Non
     precision is 0 without positive samples. ``max_fpr`` is the argument of `roc_auc_score`.
     """
     sums = _measure_in_order(plan, tables, partial(_sum_areas, max_fpr))
-    return plan.call(_normalize_areas, sums, max_fpr)
+    return plan.apply(_normalize_areas, sums, max_fpr)
 
 
 def _sum_areas(max_fpr: float | None, table: Table, cumulative: Array, total: Array) -> Array:
@@ -244,10 +248,10 @@ def _sum_areas(max_fpr: float | None, table: Table, cumulative: Array, total: Ar
         _, total_negative = total
         left_edge = false_positives - negative
         width = np.clip(max_fpr * total_negative - left_edge, 0.0, negative)
-        rise = positive * divide(width, negative)
+        rise = positive * _divide(width, negative)
     left_height = true_positives - positive
     trapezoids = width * (left_height + rise / 2.0)
-    precision = divide(true_positives, true_positives + false_positives)
+    precision = _divide(true_positives, true_positives + false_positives)
     steps = positive * precision
     return np.array([trapezoids.sum(), steps.sum(), positive.sum(), negative.sum()])
 
@@ -276,7 +280,7 @@ def compute_exact_quantiles(plan: Plan, tables: Sequence[Any], fractions: Sequen
     values is their mean, which is NumPy's method "averaged_inverted_cdf".
     """
     candidates = _measure_in_order(plan, tables, partial(_bracket_quantiles, fractions))
-    return plan.call(_average_brackets, candidates)
+    return plan.apply(_average_brackets, candidates)
 
 
 def _bracket_quantiles(
@@ -291,10 +295,11 @@ def _bracket_quantiles(
     values = np.append(table.values, np.inf)
     weight_so_far = cumulative[:, 0]
     total_weight = total[0]
+    check_weight(total_weight)
     eps = np.finfo(float).eps
     brackets = []
     for fraction in fractions:
-        excess = weight_so_far / total_weight - fraction if total_weight else weight_so_far
+        excess = weight_so_far / total_weight - fraction
         # A share within `eps` of the fraction reaches it, but does not exceed it.
         first_reaching, first_exceeding = np.searchsorted(excess, [-eps, eps])
         brackets.append(values[[first_reaching, first_exceeding]])

@@ -1,29 +1,37 @@
-"""How each of scikit-learn's metrics is computed from blocks, without collecting their rows.
+"""The kinds of `Metric`: how each is computed from summaries of blocks, without their rows.
 
-Every reduction ends with a few rows that stand for all of them, and scikit-learn's function is
-called on these. It therefore checks the arguments and the labels, and gives its usual warnings.
+For scikit-learn's metrics, a reduction ends with a few rows that stand for all of them, and calls
+its function on these. That checks the arguments and the labels, and gives the usual warnings.
 """
 
 from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
-from functools import partial, wraps
+from collections.abc import Callable, Sequence
+from dataclasses import KW_ONLY, dataclass, field, replace
 from itertools import permutations
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, Literal, NamedTuple, Self
 
 import numpy as np
 import pandas as pd
 import sklearn.metrics
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
+from sklearn.utils import check_consistent_length, column_or_1d
 
-from dask_dml._compat.sklearn import get_metric, get_metric_options, with_metric
+from dask_dml._engine.sums import Collected, add_all
+from dask_dml._numerics.loss.losses import GeneralTweedieLoss
 from dask_dml._numerics.matrix.statistics import Moments
 from dask_dml._utils.typing import Array
-from dask_dml.errors import IncompatibleError
-from dask_dml.metrics._plan import Plan, ScoredSamples, concatenate_samples, record_warnings
+from dask_dml.metrics._labels import is_known_class, refuse_amounts, unknown_classes_error
+from dask_dml.metrics._plan import (
+    Plan,
+    ScoredSamples,
+    check_weight,
+    concatenate_samples,
+    record_warnings,
+)
+from dask_dml.metrics._r2 import SquaredErrors, compute_explained, measure_targets
 from dask_dml.metrics._ranking import (
     Areas,
     ScoreGrid,
@@ -35,73 +43,132 @@ from dask_dml.metrics._ranking import (
 )
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class Metric:
-    """A function of scikit-learn, the names of its two data arguments, and its other arguments."""
+    """A metric as a reduction: `summarize` each block, add up the summaries, and `finish`.
+
+    Summaries are added like the results of a `Query`, so the same steps run in memory, in a graph,
+    in a training loop and at parties.
+    """
 
     function: Callable[..., Any]
-    names: Sequence[str]
-    options: dict[str, Any]
+    _: KW_ONLY
+    # The name of its scorer, unless scikit-learn has one. With "neg_" in front, lower is better.
+    scoring: str = ""
+    response_method: str = "predict"  # the method of the model that this scorer calls
+
+    # The other fields describe one use of the metric.
+    options: dict[str, Any] = field(default_factory=dict)
+    classes: NDArray[Any] | None = None  # those of the model, if they are known
+
+    # What `summarize_at_party` reveals. Parties refuse "rows", and "bins" draw a warning.
+    discloses: ClassVar[Literal["sums", "bins", "rows"]] = "rows"
+    needs_classes: ClassVar[bool] = False  # whether parties can compute it only `for_model`
 
     @property
-    def name(self) -> str:
+    def __name__(self) -> str:
         return self.function.__name__
 
-    @property
-    def takes_class_scores(self) -> bool:
-        """Whether it takes probabilities or other scores of classes, rather than predictions."""
-        return _REDUCTIONS.get(self.name) in (_reduce_areas, _reduce_probabilities)
+    def __call__(
+        self, y_true: ArrayLike, y_pred: ArrayLike, *, sample_weight: Any = None, **options: Any
+    ) -> Any:
+        weight = None if sample_weight is None else np.asarray(sample_weight)
+        rows = ScoredSamples(np.asarray(y_true), np.asarray(y_pred), weight)
+        return self.with_options(**options).compute(rows)
 
-    @classmethod
-    def of_scorer(cls, scorer: object) -> Metric:
-        """Return the metric of a built-in scorer from `make_scorer`, without our wrapper."""
-        wrapped = get_metric(scorer)
-        assert wrapped is not None
-        function = getattr(sklearn.metrics, wrapped.__name__, wrapped)
-        data_names = list(inspect.signature(function).parameters)[:2]  # such as y_true and y_pred
-        return cls(function, data_names, get_metric_options(scorer))
+    def with_options(self, **options: Any) -> Self:
+        """Return the metric with further keyword arguments for its function."""
+        return replace(self, options=self.options | options)
 
-    def __call__(self, rows: ScoredSamples, **changes: Any) -> Any:
-        target_name, scores_name = self.names
-        data = {target_name: rows.y, scores_name: rows.scores}
-        if rows.sample_weight is not None:
-            data["sample_weight"] = rows.sample_weight
-        options = self.options | changes
-        return self.function(**data, **options)
+    def for_model(self, classes: NDArray[Any] | None) -> Metric:
+        """Return the metric for a classifier of ``classes``, or for a regressor."""
+        return replace(self, classes=classes)
+
+    def for_shapes(self, y: Any, scores: Any) -> Metric:
+        """Return this metric, or `AllRows` if it cannot summarize arrays of such shapes."""
+        can_summarize = max(y.ndim, scores.ndim) <= 2 and self._takes_shapes(y, scores)
+        return self if can_summarize else AllRows(self)
+
+    def _takes_shapes(self, y: Any, scores: Any) -> bool:
+        return True
+
+    def compute(self, rows: ScoredSamples) -> Any:
+        """Return the metric of rows in memory."""
+        weights = {} if rows.sample_weight is None else {"sample_weight": rows.sample_weight}
+        return self.function(rows.y, rows.scores, **weights, **self.options)
+
+    def prepare(self, plan: Plan, blocks: Sequence[Any]) -> Any:
+        """Without a model, return the metric with what it must know of all blocks in advance."""
+        return self
+
+    def summarize(self, rows: ScoredSamples) -> Any:
+        """Summarize a block that has at least one row."""
+        raise NotImplementedError
+
+    def summarize_at_party(self, rows: ScoredSamples, grid: ScoreGrid) -> Any:
+        """Like `summarize`, for a summary that leaves a party. It counts values on the ``grid``."""
+        return self.summarize(rows)
+
+    def combine(self, plan: Plan, summaries: Sequence[Any]) -> Any:
+        """Turn the summaries into the argument of `finish`, which by default is their sum."""
+        return plan.sum(summaries)
+
+    def finish(self, total: Any) -> Any:
+        """Return the metric. Only this step may give warnings, so that callers can collect them."""
+        raise NotImplementedError
+
+    def from_summaries(self, *summaries: Any) -> Any:
+        """Return the metric, given summaries or sums of them that are in this process."""
+        return self.finish(self.combine(Plan(), summaries))
 
 
-# A reduction returns the last step of a metric: a function, followed by its arguments. That step
-# is the only one that may give warnings, so that the caller can collect them.
-LastStep = tuple[Any, ...]
-Reduction = Callable[[Metric, Plan, list[Any]], LastStep]
+class AllRows(Metric):
+    """Any function, which gets all rows in one place."""
+
+    def summarize(self, rows: ScoredSamples) -> Collected[ScoredSamples]:
+        return Collected([rows])
+
+    def combine(self, plan: Plan, summaries: Sequence[Any]) -> Any:
+        return plan.call(add_all, *summaries)  # A tree would move the rows several times.
+
+    def finish(self, total: Collected[ScoredSamples]) -> Any:
+        return self.compute(concatenate_samples(*total))
 
 
-def select_reduction(metric: Metric, y: Any, scores: Any) -> Reduction:
-    """Return the reduction for a metric and the shapes of its lazy or in-memory arguments.
+@dataclass(frozen=True, eq=False)
+class RowMeans(Metric):
+    """A ``formula`` of weighted means, averaged over the outputs.
 
-    The fallback is `_gather`, which collects all rows in one task.
+    ``function(y_true, y_pred)`` returns a list of arrays that have a value for each row, and the
+    formula takes their means. A single mean needs no formula.
     """
-    is_from_sklearn = getattr(sklearn.metrics, metric.name, None) is metric.function
-    if not is_from_sklearn or max(y.ndim, scores.ndim) > 2:
-        return _gather
-    reduction = _REDUCTIONS.get(metric.name, _gather)
-    if reduction is _reduce_probabilities and not _is_one_column(y.shape):
-        return _gather
-    if reduction is _reduce_areas and metric.options.get("average") == "samples":
-        return _gather
-    # For a single column of scores, the threshold depends on the range of all scores.
-    if metric.name == "top_k_accuracy_score" and _is_one_column(scores.shape):
-        return _gather
-    return reduction
+
+    formula: Callable[..., Any] = np.asarray
+
+    discloses = "sums"
+
+    def compute(self, rows: ScoredSamples) -> float:
+        check_consistent_length(*rows)
+        return self.finish(self.summarize(rows))
+
+    def summarize(self, rows: ScoredSamples) -> tuple[float, list[Array]]:
+        terms = self.function(flatten_column(rows.y), flatten_column(rows.scores), **self.options)
+        weight = rows.weight
+        return weight.sum(), [(weight * term.T).sum(axis=-1) for term in terms]
+
+    def finish(self, total: tuple[float, list[Array]]) -> float:
+        weight, sums = total
+        check_weight(weight)
+        return float(np.mean(self.formula(*(each / weight for each in sums))))
 
 
-def _is_one_column(shape: tuple[int, ...]) -> bool:
-    return shape[1:] in ((), (1,))
+def flatten_column(values: NDArray[Any]) -> NDArray[Any]:
+    """Reshape a matrix with one column to a vector, and leave any other array unchanged."""
+    return values.ravel() if _is_one_column(values) else values
 
 
-def _gather(metric: Metric, plan: Plan, blocks: list[Any]) -> LastStep:
-    """Collect all rows in one task, for a metric that has no better reduction."""
-    return metric, plan.call(concatenate_samples, *blocks)
+def _is_one_column(values: Any) -> bool:
+    return values.shape[1:] in ((), (1,))
 
 
 def _as_columns(values: NDArray[Any]) -> NDArray[Any]:
@@ -109,19 +176,13 @@ def _as_columns(values: NDArray[Any]) -> NDArray[Any]:
     return values.reshape(len(values), -1)
 
 
-def _refuse_continuous(metric: Metric, rows: ScoredSamples, labels: Sequence[NDArray[Any]]) -> None:
+def _refuse_continuous(metric: Metric, rows: ScoredSamples, labels: NDArray[Any]) -> None:
     """Let scikit-learn reject fractional labels now, since they would make summaries very large."""
-    if any(column.dtype.kind == "f" and np.any(column != np.trunc(column)) for column in labels):
-        record_warnings(metric, rows)  # It is called only for its error.
+    if labels.dtype.kind == "f" and np.any(labels != np.trunc(labels)):
+        record_warnings(metric.compute, rows)  # It is called only for its error.
 
 
 # -- metrics of predicted labels, and curves ----------------------------------------------------
-
-
-def _reduce_labels(metric: Metric, plan: Plan, blocks: list[Any]) -> LastStep:
-    """Replace equal rows with a single row that has their total weight."""
-    tables = plan.map(_group_block, blocks, metric)
-    return _score_groups, plan.sum(tables), metric
 
 
 class _Groups(NamedTuple):
@@ -132,24 +193,17 @@ class _Groups(NamedTuple):
 
     def __add__(self, other: _Groups) -> _Groups:  # type: ignore[override]
         rows = concatenate_samples(self.table, other.table)
-        assert rows is not None
         return _Groups(_group_equal_rows(rows), self.is_weighted)
-
-
-def _group_block(rows: ScoredSamples, metric: Metric) -> _Groups:
-    """Group a block's equal rows. Its scores are predicted labels, unless the metric is a curve."""
-    label_columns = [rows.y] if metric.name.endswith("_curve") else [rows.y, rows.scores]
-    _refuse_continuous(metric, rows, label_columns)
-    return _Groups(_group_equal_rows(rows), is_weighted=rows.sample_weight is not None)
 
 
 def _group_equal_rows(rows: ScoredSamples) -> ScoredSamples:
     """Return one row for each distinct pair of target and scores, with their total weight."""
-    # Each column subdivides the groups so far, which are then numbered from 0 again.
+    # Each column subdivides the groups so far, which are then numbered from 0 again. They are
+    # sorted, since the order in which they occur would reveal the labels of a party's first rows.
     groups = np.zeros(len(rows.y), np.int64)
     for column in (*_as_columns(rows.y).T, *_as_columns(rows.scores).T):
-        codes, distinct = pd.factorize(column)
-        groups = pd.factorize(groups * len(distinct) + codes)[0]
+        codes, distinct = pd.factorize(column, sort=True)
+        groups = pd.factorize(groups * len(distinct) + codes, sort=True)[0]
     weight = np.bincount(groups, rows.weight)
     representatives = np.empty(len(weight), np.intp)
     representatives[groups] = np.arange(len(groups))  # the last row of each group
@@ -160,37 +214,61 @@ def _group_equal_rows(rows: ScoredSamples) -> ScoredSamples:
     )
 
 
-def _score_groups(groups: _Groups, metric: Metric) -> Any:
-    """Call the metric on the distinct rows, each weighted by the rows that it stands for."""
-    table, is_weighted = groups
-    result = metric(table)
-    if isinstance(result, str) and not is_weighted:
-        # `classification_report` prints a sum of weights as "25.0", but a count as "25".
-        return re.sub(r" +(\d+)\.0$", lambda match: f" {match[1]:>9}", result, flags=re.MULTILINE)
-    return result
+class Curve(Metric):
+    """A function for which equal rows can be replaced by one row that has their total weight."""
+
+    def summarize(self, rows: ScoredSamples) -> _Groups:
+        _refuse_continuous(self, rows, rows.y)
+        return _Groups(_group_equal_rows(rows), is_weighted=rows.sample_weight is not None)
+
+    def finish(self, total: _Groups) -> Any:
+        result = self.compute(total.table)
+        if isinstance(result, str) and not total.is_weighted:
+            # `classification_report` prints a sum of weights as "25.0", but a count as "25".
+            return re.sub(r"(?m) +(\d+)\.0$", lambda match: f" {match[1]:>9}", result)
+        return result
+
+
+class LabelCounts(Curve):
+    """A function of true and predicted labels. It gets a weighted row for each pair of labels."""
+
+    discloses = "sums"
+
+    def summarize(self, rows: ScoredSamples) -> _Groups:
+        _refuse_continuous(self, rows, rows.scores)
+        return super().summarize(rows)
+
+    def summarize_at_party(self, rows: ScoredSamples, grid: ScoreGrid) -> _Groups:
+        for labels in (rows.y, rows.scores):
+            refuse_amounts(self.classes, labels.ravel())
+        return self.summarize(rows)
+
+
+class Accuracy(LabelCounts):
+    """The accuracy, for which a party need not name any label."""
+
+    def summarize_at_party(self, rows: ScoredSamples, grid: ScoreGrid) -> _Groups:
+        _refuse_continuous(self, rows, rows.scores)
+        is_correct = (_as_columns(rows.y) == _as_columns(rows.scores)).all(axis=1)
+        weight = np.bincount(is_correct, rows.weight, minlength=2)
+        wrong_and_correct = ScoredSamples(np.array([0, 1]), np.array([1, 1]), weight)
+        return _Groups(wrong_and_correct, is_weighted=True)
 
 
 # -- metrics of scores and probabilities --------------------------------------------------------
 
 
-def _collect_examples(metric: Metric, plan: Plan, blocks: list[Any]) -> Any:
-    """Return a few rows for which scikit-learn has the same errors and warnings as for all rows."""
-    return plan.sum(plan.map(_check_and_select_examples, blocks, metric), _select_examples)
+class _Examples(NamedTuple):
+    """A few rows for which scikit-learn has the same errors and warnings as for all rows."""
+
+    rows: ScoredSamples
+
+    def __add__(self, other: _Examples) -> _Examples:  # type: ignore[override]
+        return _select_examples(concatenate_samples(self.rows, other.rows))
 
 
-def _check_and_select_examples(rows: ScoredSamples, metric: Metric) -> ScoredSamples | None:
-    _refuse_continuous(metric, rows, [rows.y])
-    return _select_examples(rows)
-
-
-def _select_examples(*blocks: ScoredSamples | None) -> ScoredSamples | None:
-    """Keep the rows that could make scikit-learn raise or warn; None if there are no rows.
-
-    These are the heaviest row of each label, and the rows with the extreme scores and row sums.
-    """
-    rows = concatenate_samples(*blocks)
-    if rows is None:
-        return None
+def _select_examples(rows: ScoredSamples) -> _Examples:
+    """Keep the heaviest row of each label, and the rows with the extreme scores and row sums."""
     scores = _as_columns(rows.scores).astype(np.float64, copy=False)
     sums = scores.sum(axis=1)
     weight = pd.Series(np.abs(rows.weight))
@@ -198,438 +276,358 @@ def _select_examples(*blocks: ScoredSamples | None) -> ScoredSamples | None:
     for column in _as_columns(rows.y).T:
         codes, _ = pd.factorize(column)
         kept += weight.groupby(codes).idxmax().tolist()
-    return rows.take(np.unique(kept))
+    return _Examples(rows.take(np.unique(kept)))
 
 
-def _get_classes(examples: ScoredSamples, metric: Metric) -> NDArray[Any]:
-    """Return the classes that the columns of the scores stand for."""
-    labels = metric.options.get("labels")
-    return np.unique(examples.y if labels is None else labels)
+@dataclass(frozen=True, eq=False)
+class _ClassScores(Metric):
+    """A metric of scores with a column for each class, or with one column for two classes.
 
-
-def _reduce_probabilities(metric: Metric, plan: Plan, blocks: list[Any]) -> LastStep:
-    """Average a loss of each row, which depends on the score of the row's own class.
-
-    Which column holds that score is known only when the labels of all blocks are. For each label, a
-    block therefore sums the losses that its rows would have for each of the columns.
+    A block may lack some classes, and so cannot tell which column belongs to a label. Unless a
+    model gives the classes, they are found from `_Examples`, which are rows.
     """
-    sums = plan.sum(plan.map(_sum_losses_by_label, blocks, metric))
-    return _average_losses, sums, _collect_examples(metric, plan, blocks), metric
+
+    examples: ScoredSamples | None = None
+
+    needs_classes = True
+
+    def for_model(self, classes: NDArray[Any] | None) -> Metric:
+        if classes is None:
+            return AllRows(self)
+        probabilities = np.eye(len(classes))
+        scores = probabilities[:, 1] if len(classes) == 2 else probabilities
+        examples = _Examples(ScoredSamples(classes, scores))
+        return self._with_examples(examples).for_shapes(classes, scores)
+
+    def _find_examples(self, rows: ScoredSamples) -> _Examples:
+        _refuse_continuous(self, rows, rows.y)
+        return _select_examples(rows)
+
+    def _with_examples(self, examples: _Examples) -> Self:
+        """Take the classes from the examples, and raise scikit-learn's errors for them."""
+        rows = examples.rows
+        record_warnings(self.compute, rows)
+        return replace(self, examples=rows, classes=self._list_classes(rows))
+
+    def _list_classes(self, examples: ScoredSamples) -> NDArray[Any]:
+        labels = self.options.get("labels")
+        return np.unique(examples.y if labels is None else labels)
+
+    def summarize_at_party(self, rows: ScoredSamples, grid: ScoreGrid) -> Any:
+        assert self.classes is not None
+        labels = rows.y.ravel()
+        unknown = labels[~is_known_class(self.classes, labels)]
+        if len(unknown):
+            raise unknown_classes_error(self.classes, unknown)
+        return self.summarize(rows)
 
 
-def _sum_losses_by_label(rows: ScoredSamples, metric: Metric) -> dict[str, Any]:
-    """Return a block's total weight, and the weighted `_compute_losses` summed for each label."""
-    scores = _as_columns(rows.scores)
-    # Invalid probabilities are reported by scikit-learn in the last step.
-    with np.errstate(all="ignore"):
-        if scores.dtype.kind != "f":
-            scores = scores + 0.0  # converts to floats
-        losses = _compute_losses(scores, metric)
-        losses = losses * rows.weight[:, None]
-    codes, labels = pd.factorize(rows.y.ravel())
-    sums = np.column_stack([np.bincount(codes, column) for column in losses.T])
-    return {"weight": rows.weight.sum(), "by_label": dict(zip(labels.tolist(), sums, strict=True))}
+class _ClassLoss(_ClassScores):
+    """The mean of a loss of each row, which depends on the score of the row's own class.
 
-
-def _compute_losses(scores: NDArray[Any], metric: Metric) -> NDArray[Any]:
-    """Return a matrix whose entry (i, k) is the loss that row i would have if its class were k.
-
-    For the top-k accuracy, the "loss" is whether the class is among the best-scoring ones.
+    For each label, a block sums the losses that its rows would have for each of the columns. It
+    thus need not stay in memory until the classes of all blocks are known.
     """
-    if metric.name == "top_k_accuracy_score":
+
+    discloses = "sums"
+
+    def _takes_shapes(self, y: Any, scores: Any) -> bool:
+        return _is_one_column(y)
+
+    def _compute_losses(self, scores: NDArray[Any]) -> Any:
+        """Return a matrix whose entry (i, k) is the loss of row i if its class were k."""
+        raise NotImplementedError
+
+    def _list_columns(self, classes: NDArray[Any], scores: NDArray[Any]) -> Any:
+        """Return the column of the losses for each of the classes."""
+        return range(len(classes))
+
+    def summarize(self, rows: ScoredSamples) -> dict[str, Any]:
+        scores = _as_columns(rows.scores) + 0.0  # converts to floats
+        if _is_one_column(scores):
+            scores = np.hstack([1 - scores, scores])
+        with np.errstate(all="ignore"):  # `finish` reports invalid probabilities.
+            losses = self._compute_losses(scores) * rows.weight[:, None]
+        codes, labels = pd.factorize(rows.y.ravel())
+        sums = np.column_stack([np.bincount(codes, column) for column in losses.T])
+        by_label = dict(zip(labels.tolist(), sums, strict=True))
+        summary = {"weight": rows.weight.sum()}
+        if self.classes is None:
+            return summary | {"by_label": by_label, "examples": self._find_examples(rows)}
+        return summary | {"loss": self._add_own_losses(by_label, self.classes, rows.scores)}
+
+    def _add_own_losses(
+        self, by_label: dict[Any, Array], classes: NDArray[Any], scores: NDArray[Any]
+    ) -> Any:
+        column_of = dict(zip(classes.tolist(), self._list_columns(classes, scores), strict=True))
+        return sum(losses[column_of[label]] for label, losses in by_label.items())
+
+    def finish(self, total: dict[str, Any]) -> float:
+        if self.classes is None:
+            rows = total["examples"].rows
+            self.compute(rows)  # for scikit-learn's errors and warnings
+            loss = self._add_own_losses(total["by_label"], self._list_classes(rows), rows.scores)
+        else:
+            loss = total["loss"]
+        check_weight(total["weight"])
+        return float(loss / total["weight"] if self.options.get("normalize", True) else loss)
+
+
+class LogLoss(_ClassLoss):
+    """The log loss of probabilities, which are clipped as in scikit-learn."""
+
+    def _compute_losses(self, scores: NDArray[Any]) -> Any:
+        eps = np.finfo(scores.dtype).eps
+        return -np.log(np.clip(scores, eps, 1 - eps), dtype=np.float64)
+
+
+class BrierScore(_ClassLoss):
+    """The Brier score: the true class has the error 1 - p, and every other class the error p."""
+
+    def _compute_losses(self, scores: NDArray[Any]) -> Any:
+        squares = scores.astype(np.float64) ** 2
+        of_other_classes = squares.sum(axis=1, keepdims=True) - squares
+        losses = of_other_classes + (1.0 - scores) ** 2
+        scale_by_half = self.options.get("scale_by_half", "auto")
+        if scale_by_half == "auto":
+            scale_by_half = scores.shape[1] < 3
+        return losses / 2.0 if scale_by_half else losses
+
+    def _list_columns(self, classes: NDArray[Any], scores: NDArray[Any]) -> Any:
+        if not _is_one_column(scores):
+            return super()._list_columns(classes, scores)
+        pos_label = self.options.get("pos_label")
+        if pos_label is None:
+            has_only_negatives = classes.tolist() in ([-1], [0])
+            pos_label = 1 if has_only_negatives else classes[-1]
+        return (classes == pos_label).astype(int)
+
+
+class TopKAccuracy(_ClassLoss):
+    """The top-k accuracy, whose "loss" is whether a class is among the best-scoring ones."""
+
+    def _takes_shapes(self, y: Any, scores: Any) -> bool:
+        # For a single column of scores, the threshold depends on the range of all scores.
+        return _is_one_column(y) and not _is_one_column(scores)
+
+    def _compute_losses(self, scores: NDArray[Any]) -> Any:
         best_first = np.argsort(scores, axis=1, kind="stable")[:, ::-1]
         ranks = best_first.argsort(axis=1)  # each class's place in that order
-        return np.asarray(ranks < metric.options.get("k", 2))
-    if scores.shape[1] == 1:
-        scores = np.hstack([1 - scores, scores])
-    if metric.name == "log_loss":
-        eps = np.finfo(scores.dtype).eps
-        return np.asarray(-np.log(np.clip(scores, eps, 1 - eps), dtype=np.float64))
-    # In the Brier score, the true class has the error 1 - p, and every other class the error p.
-    squares = scores.astype(np.float64) ** 2
-    of_other_classes = squares.sum(axis=1, keepdims=True) - squares
-    return np.asarray(of_other_classes + (1.0 - scores) ** 2)
+        return ranks < self.options.get("k", 2)
 
 
-def _average_losses(sums: dict[str, Any], examples: ScoredSamples, metric: Metric) -> float:
-    """Return the metric, given the total of `_sum_losses_by_label`.
+class AreaUnderCurve(_ClassScores):
+    """The ROC AUC or the average precision, from the sorted scores of each binary problem."""
 
-    A block may lack some classes, and so cannot tell which column of scores belongs to a label. It
-    has therefore summed each label's loss for every column, and the right one is picked here.
-    """
-    metric(examples)  # for scikit-learn's errors and warnings
-    options = metric.options
-    n_columns = _as_columns(examples.scores).shape[1]
-    is_brier = metric.name == "brier_score_loss"
-    losses_by_label = sums["by_label"]
-    if is_brier and n_columns == 1:
-        pos_label = _choose_brier_pos_label(list(losses_by_label), options.get("pos_label"))
-        column_of = {label: 1 if label == pos_label else 0 for label in losses_by_label}
-    else:
-        classes = _get_classes(examples, metric).tolist()
-        column_of = {label: column for column, label in enumerate(classes)}
-    total = sum(losses[column_of[label]] for label, losses in losses_by_label.items())
+    discloses = "bins"
 
-    scale_by_half = options.get("scale_by_half", "auto")
-    if scale_by_half == "auto":
-        scale_by_half = n_columns < 3
-    if is_brier and scale_by_half:
-        total /= 2.0
-    return float(total / sums["weight"] if options.get("normalize", True) else total)
+    def _takes_shapes(self, y: Any, scores: Any) -> bool:
+        return self.options.get("average") != "samples"
 
+    @property
+    def _is_roc(self) -> bool:
+        return self.__name__ == "roc_auc_score"
 
-def _choose_brier_pos_label(labels: list[Any], given: Any) -> Any:
-    """Return the class to which a single column of probabilities refers."""
-    if given is not None:
-        return given
-    has_only_negatives = set(labels) in ({-1}, {0})
-    return 1 if has_only_negatives else max(labels)
+    def _is_one_vs_one(self, rows: ScoredSamples) -> bool:
+        is_multiclass = _is_one_column(rows.y) and not _is_one_column(rows.scores)
+        return is_multiclass and self.options.get("multi_class") == "ovo"
 
+    def prepare(self, plan: Plan, blocks: Sequence[Any]) -> Any:
+        return plan.apply(self._with_examples, plan.sum(plan.map(self._find_examples, blocks)))
 
-def _reduce_areas(metric: Metric, plan: Plan, blocks: list[Any]) -> LastStep:
-    """Compute the area of each binary problem that the metric averages over."""
-    examples = _collect_examples(metric, plan, blocks)
-    classes = plan.apply(_check_and_get_classes, examples, metric)
-    tables = plan.map(_tabulate_problems, blocks, classes, metric)
-    areas = compute_areas(plan, tables, metric.options.get("max_fpr"))
-    # The caller runs this last step: the function, applied to the other three items.
-    return _average_areas, examples, areas, metric
+    def summarize(self, rows: ScoredSamples) -> Tables:
+        """Return a table of scores for each binary problem that the metric averages over.
 
+        One-vs-one has a problem for each ordered pair of classes, and the micro average pools all
+        scores into a single one. Otherwise there is one for each column of scores.
+        """
+        y = _as_columns(rows.y)
+        scores = _as_columns(rows.scores)
+        weight = rows.weight
+        classes: Any = self.classes
+        if _is_one_column(scores):  # They are those of the positive class.
+            classes = classes[-1] if self._is_roc else self.options.get("pos_label", 1)
+        is_multilabel = y.shape[1] != 1
+        is_of_class = (y == 1) if is_multilabel else (y == classes)
+        if self._is_one_vs_one(rows):
+            tables = {}
+            for first, second in permutations(range(len(classes)), 2):
+                is_in_pair = is_of_class[:, first] | is_of_class[:, second]
+                tables[first, second] = tabulate_scores(
+                    scores[is_in_pair, first], is_of_class[is_in_pair, first], weight[is_in_pair]
+                )
+            return tables
+        if self.options.get("average") == "micro":
+            weight = np.repeat(weight, scores.shape[1])
+            return {0: tabulate_scores(scores.ravel(), is_of_class.ravel(), weight)}
+        return {
+            n: tabulate_scores(scores[:, n], is_of_class[:, n], weight)
+            for n in range(scores.shape[1])
+        }
 
-def _is_binary(rows: ScoredSamples) -> bool:
-    return _is_one_column(rows.scores.shape)
+    def summarize_at_party(self, rows: ScoredSamples, grid: ScoreGrid) -> Tables:
+        return grid.coarsen_all(super().summarize_at_party(rows, grid))
 
+    def combine(self, plan: Plan, summaries: Sequence[Any]) -> Any:
+        return compute_areas(plan, summaries, self.options.get("max_fpr"))
 
-def _is_one_vs_one(rows: ScoredSamples, metric: Metric) -> bool:
-    is_multiclass = _as_columns(rows.y).shape[1] == 1 and not _is_binary(rows)
-    return is_multiclass and metric.options.get("multi_class") == "ovo"
+    def finish(self, total: dict[Any, Areas]) -> Any:
+        """Combine the areas of the binary problems, as the metric's option ``average`` says."""
+        examples = self.examples
+        assert examples is not None
+        result_of_examples = self.compute(examples)  # This also gives scikit-learn's warnings.
+        auc, precision, positive_weight, negative_weight = np.array(list(total.values())).T
+        values = auc if self._is_roc else precision
+        average = self.options.get("average", "macro")
+        if _is_one_column(examples.scores):
+            return float(values[0])
+        if average is None:
+            return values
 
-
-def _check_and_get_classes(examples: ScoredSamples, metric: Metric) -> NDArray[Any]:
-    """Raise scikit-learn's errors before the sort, and return the result of `_list_classes`."""
-    record_warnings(metric, examples)
-    return _list_classes(examples, metric)
-
-
-def _list_classes(examples: ScoredSamples, metric: Metric) -> NDArray[Any]:
-    """Return the class of each column of scores. For binary scores, that is the positive class."""
-    if not _is_binary(examples):
-        return _get_classes(examples, metric)
-    if metric.name == "roc_auc_score":
-        return np.unique(examples.y)[-1:]
-    return np.array([metric.options.get("pos_label", 1)])
-
-
-def _tabulate_problems(rows: ScoredSamples, classes: NDArray[Any], metric: Metric) -> Tables:
-    """Return a table of scores for each binary problem that the metric averages over.
-
-    One-vs-one has a problem for each ordered pair of classes, and the micro average pools all
-    scores into a single one. Otherwise there is one for each column of scores.
-    """
-    y = _as_columns(rows.y)
-    scores = _as_columns(rows.scores)
-    weight = rows.weight
-    is_multilabel = y.shape[1] != 1
-    is_of_class = (y == 1) if is_multilabel else (y == classes)
-    if _is_one_vs_one(rows, metric):
-        tables = {}
-        for first, second in permutations(range(len(classes)), 2):
-            is_in_pair = is_of_class[:, first] | is_of_class[:, second]
-            tables[first, second] = tabulate_scores(
-                scores[is_in_pair, first], is_of_class[is_in_pair, first], weight[is_in_pair]
-            )
-        return tables
-    if metric.options.get("average") == "micro":
-        weight = np.repeat(weight, scores.shape[1])
-        return {0: tabulate_scores(scores.ravel(), is_of_class.ravel(), weight)}
-    return {
-        n: tabulate_scores(scores[:, n], is_of_class[:, n], weight) for n in range(scores.shape[1])
-    }
-
-
-def _average_areas(examples: ScoredSamples, areas: dict[Any, Areas], metric: Metric) -> Any:
-    """Combine the areas of the binary problems, as the metric's option ``average`` says."""
-    result_of_examples = metric(examples)  # This also gives scikit-learn's warnings.
-    auc, precision, positive_weight, negative_weight = np.array(list(areas.values())).T
-    values = auc if metric.name == "roc_auc_score" else precision
-    average = metric.options.get("average", "macro")
-    if _is_binary(examples):
-        return float(values[0])
-    if average is None:
-        return values
-
-    if _is_one_vs_one(examples, metric):
-        is_counted = (positive_weight > 0.0) & (negative_weight > 0.0)
-        weights = positive_weight + negative_weight
-    else:
-        is_counted = np.ones(len(values), bool)
-        if average == "weighted":  # Skip the classes without samples, whose area may be NaN.
-            is_counted = positive_weight != 0.0
-        weights = positive_weight
-    if not is_counted.any():  # The average is undefined, so scikit-learn decides what it is.
-        return result_of_examples
-    weights = weights[is_counted] if average == "weighted" else None
-    return float(np.average(values[is_counted], weights=weights))
+        if self._is_one_vs_one(examples):
+            is_counted = (positive_weight > 0.0) & (negative_weight > 0.0)
+            weights = positive_weight + negative_weight
+        else:
+            is_counted = np.ones(len(values), bool)
+            if average == "weighted":  # Skip the classes without samples, whose area may be NaN.
+                is_counted = positive_weight != 0.0
+            weights = positive_weight
+        if not is_counted.any():  # The average is undefined, so scikit-learn decides what it is.
+            return result_of_examples
+        weights = weights[is_counted] if average == "weighted" else None
+        return float(np.average(values[is_counted], weights=weights))
 
 
 # -- regression metrics -------------------------------------------------------------------------
 
 
-def _split_weights(rows: ScoredSamples) -> Iterator[tuple[int, Array]]:
-    """Yield the sign and the absolute values of the positive weights, then of the negative ones.
-
-    Weights of both signs could cancel within a block, whose weighted mean would then be undefined.
-    """
-    for sign in (1, -1):
-        weight = np.maximum(sign * rows.weight, 0.0)
-        if weight.any():
-            yield sign, weight
-
-
 def _as_floats(rows: ScoredSamples) -> tuple[Array, Array]:
+    """Return the targets and the predictions as finite matrices of the same shape."""
     y = _as_columns(rows.y).astype(np.float64, copy=False)
     predicted = _as_columns(rows.scores).astype(np.float64, copy=False)
+    if y.shape != predicted.shape or not (np.isfinite(y) & np.isfinite(predicted)).all():
+        sklearn.metrics.mean_absolute_error(y, predicted)  # It is called only for its error.
     return y, predicted
 
 
-def sum_errors(rows: ScoredSamples, mean_error: Callable[..., Any]) -> Any:
-    """Return the weighted sum of the rows' errors, given a metric that computes their mean."""
-    y, predicted = _as_floats(rows)
-    sums = [
-        sign * weight.sum() * mean_error(y, predicted, sample_weight=weight)
-        for sign, weight in _split_weights(rows)
-    ]
-    if not sums:  # All weights are 0, but the result must still have the right shape.
-        return 0.0 * mean_error(y, predicted)
-    return sum(sums)
+class _ByOutput(Metric):
+    """A regression metric that has a value for each output."""
+
+    def _average(self, values: Array, n_rows: int = 2, variances: Array | None = None) -> Any:
+        """Combine the outputs' values as the option ``multioutput`` says."""
+        # scikit-learn checks the options on a row of 1s and one of 2s, and warns of a single row.
+        y = np.ones((min(n_rows, 2), np.size(values))).cumsum(axis=0)
+        self.function(y, y, **self.options)
+        multioutput = self.options.get("multioutput", "uniform_average")
+        if not isinstance(multioutput, str):
+            return float(np.average(values, weights=multioutput))
+        if multioutput == "raw_values":
+            return values
+        weights = variances if multioutput == "variance_weighted" else None
+        return float(np.average(values, weights=weights))
 
 
-def sum_squares(rows: ScoredSamples) -> dict[str, Any]:
-    """Return what `compute_r2` needs to know about a block.
+@dataclass(frozen=True, eq=False)
+class MeanError(_ByOutput):
+    """A function of scikit-learn that returns a mean error, or a ``root`` of that mean."""
 
-    "squares" is the sum of squared errors. "added" and "removed" are the `Moments` of the targets
-    that have positive and negative weights.
-    """
-    mean_squared_error = partial(sklearn.metrics.mean_squared_error, multioutput="raw_values")
-    sums: dict[str, Any] = {"squares": sum_errors(rows, mean_squared_error)}
-    y, _ = _as_floats(rows)
-    for sign, weight in _split_weights(rows):
-        # Measuring from one of the values gives a constant target a variance of exactly 0.
-        origin = y[weight.argmax()]
-        shift = np.average(y - origin, axis=0, weights=weight)
-        scatter = (weight[:, None] * (y - origin - shift) ** 2).sum(axis=0)
-        name = "added" if sign > 0 else "removed"
-        sums[name] = Moments(weight.sum(), origin + shift, scatter)
-    return sums
+    root: int = 1
 
+    discloses = "sums"
 
-def compute_target_moments(sums: dict[str, Any]) -> tuple[Array, Array]:
-    """Return each target's mean and sum of squared deviations, from the total of `sum_squares`."""
-    # Rows with positive weights add to the moments, and rows with negative weights subtract.
-    added = sums.get("added", Moments())
-    removed = sums.get("removed", Moments())
-    net_weight = added.weight - removed.weight
-    mean = added.mean + (added.mean - removed.mean) * removed.weight / net_weight
-    return mean, added.sum_of_squares(mean) - removed.sum_of_squares(mean)
+    def summarize(self, rows: ScoredSamples) -> tuple[float, Array]:
+        y, predicted = _as_floats(rows)
+        options = self.options
+        if "multioutput" in inspect.signature(self.function).parameters:
+            options = options | {"multioutput": "raw_values"}
+        errors = np.zeros(y.shape[1])
+        # Weights of both signs could cancel within a block, whose mean would then be undefined.
+        for sign in (1, -1):
+            weight = np.maximum(sign * rows.weight, 0.0)
+            if weight.any():
+                mean = self.function(y, predicted, sample_weight=weight, **options) ** self.root
+                errors += sign * weight.sum() * mean
+        return rows.weight.sum(), errors
 
-
-def compute_r2(sums: dict[str, Any], force_finite: bool = True) -> Array:
-    """Return the R2 of each target, from the total of `sum_squares`."""
-    squares = sums["squares"]
-    _, scatter = compute_target_moments(sums)
-    if not force_finite:
-        return np.asarray(1.0 - squares / scatter)
-    # A constant target has an R2 of 1 if it is predicted exactly, and otherwise of 0.
-    unexplained_if_constant = np.where(squares == 0.0, 0.0, 1.0)
-    unexplained = np.divide(squares, scatter, out=unexplained_if_constant, where=scatter != 0.0)
-    return np.asarray(1.0 - unexplained)
+    def finish(self, total: tuple[float, Array]) -> Any:
+        weight, errors = total
+        check_weight(weight)
+        return self._average((errors / weight) ** (1 / self.root))
 
 
-def _reduce_regression(metric: Metric, plan: Plan, blocks: list[Any]) -> LastStep:
-    """Compute the metric of each output from sums, or for the median from sorted errors."""
-    sums = plan.sum(plan.map(_sum_regression, blocks, metric))
-    medians = None
-    if metric.name == "median_absolute_error":
-        medians = compute_exact_quantiles(plan, plan.map(tabulate_errors, blocks), [0.5])
-    # The caller runs this last step: the function, applied to the other three items.
-    return _average_outputs, sums, medians, metric
+class MedianError(_ByOutput):
+    """The median absolute error, from the sorted errors of each output."""
+
+    discloses = "bins"
+
+    def summarize(self, rows: ScoredSamples) -> Tables:
+        y, predicted = _as_floats(rows)
+        by_output = np.abs(predicted - y).T
+        return {n: tabulate(errors, rows.weight[:, None]) for n, errors in enumerate(by_output)}
+
+    def summarize_at_party(self, rows: ScoredSamples, grid: ScoreGrid) -> Tables:
+        return grid.coarsen_all(self.summarize(rows))
+
+    def combine(self, plan: Plan, summaries: Sequence[Any]) -> Any:
+        return compute_exact_quantiles(plan, summaries, [0.5])
+
+    def finish(self, total: dict[int, list[float]]) -> Any:
+        return self._average(np.ravel(list(total.values())))
 
 
-def tabulate_errors(rows: ScoredSamples) -> Tables:
-    """Return a table of the absolute errors for each output."""
-    y, predicted = _as_floats(rows)
-    # This call rejects infinite values and different numbers of outputs.
-    sklearn.metrics.mean_absolute_error(y, predicted)
-    errors_by_output = np.abs(predicted - y).T
-    return {n: tabulate(errors, rows.weight[:, None]) for n, errors in enumerate(errors_by_output)}
+class R2(_ByOutput):
+    """The coefficient of determination."""
+
+    discloses = "sums"
+
+    def summarize(self, rows: ScoredSamples) -> SquaredErrors:
+        return SquaredErrors.of(*_as_floats(rows), rows.weight)
+
+    def finish(self, total: SquaredErrors) -> Any:
+        check_weight(total.target.weight)
+        scatter = total.target.scatter
+        is_plain_ratio = total.n_rows > 1 and not self.options.get("force_finite", True)
+        values = 1.0 - total.squares / scatter if is_plain_ratio else total.r2
+        return self._average(values, total.n_rows, variances=scatter if scatter.any() else None)
 
 
-def _sum_regression(rows: ScoredSamples, metric: Metric) -> dict[Any, Any]:
-    """Return a block's number of rows, its weight, and the sums that the metric needs."""
-    sums = {"n_rows": len(rows.y), "weight": rows.weight.sum()}
-    if metric.name == "r2_score":
-        return sums | sum_squares(rows)
-    if metric.name == "median_absolute_error":
-        return sums
-    # Any square root, and the average over the outputs, are taken after adding up the blocks.
-    function = getattr(sklearn.metrics, metric.name.removeprefix("root_"))
-    options = metric.options
-    if not metric.name.endswith("_deviance"):  # The deviances have no such option.
-        options = options | {"multioutput": "raw_values"}
-    return sums | {"errors": sum_errors(rows, partial(function, **options))}
+class D2(_ByOutput):
+    """The fraction of the Tweedie deviance that is explained. A constant target scores as in R2.
 
-
-def _average_outputs(
-    sums: dict[Any, Any], medians: dict[int, list[float]] | None, metric: Metric
-) -> Any:
-    """Compute the metric of each output, and combine them as ``multioutput`` says.
-
-    ``sums`` is the total of `_sum_regression`. Only the median absolute error has ``medians``.
-    """
-    error_sums = sums.get("errors", sums.get("squares", 0))  # R2 calls them "squares".
-    n_outputs = len(medians) if medians else np.size(error_sums)
-    # This call gives scikit-learn's errors and warnings.
-    dummy_result = metric(_make_dummy_rows(sums["n_rows"], n_outputs, sums["weight"]))
-    is_r2 = metric.name == "r2_score"
-    if is_r2 and sums["n_rows"] < 2:  # R2 is undefined.
-        return dummy_result
-
-    multioutput = metric.options.get("multioutput", "uniform_average")
-    is_named = isinstance(multioutput, str)  # Otherwise it holds a weight for each output.
-    output_weights = None if is_named else multioutput
-    if medians:
-        values = np.ravel(list(medians.values()))
-    elif is_r2:
-        values = compute_r2(sums, metric.options.get("force_finite", True))
-        _, scatter = compute_target_moments(sums)
-        if is_named and multioutput == "variance_weighted" and scatter.any():
-            output_weights = scatter
-    else:
-        values = np.atleast_1d(sums["errors"] / sums["weight"])
-        if metric.name.startswith("root_"):
-            values = np.sqrt(values)
-    is_raw = is_named and multioutput == "raw_values"
-    return values if is_raw else float(np.average(values, weights=output_weights))
-
-
-def _make_dummy_rows(n_rows: int, n_outputs: int, weight: float) -> ScoredSamples:
-    """Return up to two rows, for scikit-learn to check the options, row count and total weight."""
-    y = np.cumsum(np.ones((min(n_rows, 2), n_outputs)), axis=0)  # a row of 1s, then one of 2s
-    return ScoredSamples(y, scores=y, sample_weight=np.full(len(y), weight))
-
-
-# -- metrics in one pass ------------------------------------------------------------------------
-
-
-@dataclass(frozen=True)
-class SinglePass:
-    """A metric as a summary of each block and a final step, for a training loop to evaluate.
-
-    A reduction first finds out which classes there are. Here they are known in advance from the
-    ``examples``, a few rows that include every class. Summaries are added by `add_all`. For
-    metrics that rank the samples, they grow with the number of distinct scores, unless these are
-    counted on a ``grid``.
+    Like a variance, the deviance from the mean is that within the blocks plus that of their means.
     """
 
-    metric: Metric
-    examples: ScoredSamples
-    reduction: Reduction
-    grid: ScoreGrid | None = None
+    discloses = "sums"
+
+    def compute(self, rows: ScoredSamples) -> Any:
+        check_consistent_length(*rows)
+        return self.finish(self.summarize(rows))
 
     @property
-    def ranks_samples(self) -> bool:
-        """Whether the summaries list scores or errors, and not only sums."""
-        return self.reduction is _reduce_areas or self.metric.name == "median_absolute_error"
+    def _loss(self) -> GeneralTweedieLoss:
+        return GeneralTweedieLoss(self.options.get("power", 0.0), True)  # The link is not used.
 
-    @classmethod
-    def of(cls, metric: Metric, examples: ScoredSamples) -> SinglePass | None:
-        """Return the single-pass form of a metric, or None if it needs all rows at once."""
-        # This trial call raises an error for invalid options or labels. Its warnings are dropped.
-        record_warnings(metric, examples)
-        reduction = select_reduction(metric, examples.y, examples.scores)
-        return None if reduction is _gather else cls(metric, examples, reduction)
+    def _measure(self, y: Array, weight: Array) -> Moments:
+        """Return the moments of a vector, with half its deviance from the mean as their scatter."""
+        if not weight.any():
+            return Moments(mean=1.0)  # Any mean will do if it is in the domain.
+        loss = self._loss
+        (mean,) = measure_targets(y[:, None], weight).mean
+        # The sum is the same for any valid prediction, and is most precise for the mean.
+        predicted = mean if mean > 0.0 or loss.power == 0.0 else 1.0
+        deviances = loss.half_deviance(np.append(y, mean), predicted)
+        return Moments(weight.sum(), mean, (weight * (deviances[:-1] - deviances[-1])).sum())
 
-    def summarize(self, rows: ScoredSamples) -> dict[str, Any]:
-        """Summarize one block."""
-        metric = self.metric
-        if self.reduction is _reduce_labels:
-            return {"groups": _group_block(rows, metric)}
-        if self.reduction is _reduce_probabilities:
-            return _sum_losses_by_label(rows, metric)
-        if self.reduction is _reduce_areas:
-            classes = _list_classes(self.examples, metric)
-            return {"tables": self._coarsen(_tabulate_problems(rows, classes, metric))}
-        sums = _sum_regression(rows, metric)
-        if self.ranks_samples:
-            sums["tables"] = self._coarsen(tabulate_errors(rows))
-        return sums
+    def summarize(self, rows: ScoredSamples) -> tuple[int, Array, Collected[Moments]]:
+        y = column_or_1d(rows.y, dtype=np.float64)
+        sklearn.metrics.mean_tweedie_deviance([y.min()], [1.0], **self.options)  # checks the domain
+        error = (rows.weight * self._loss.half_deviance(y, column_or_1d(rows.scores))).sum()
+        return len(y), error, Collected([self._measure(y, rows.weight)])
 
-    def _coarsen(self, tables: Tables) -> Tables:
-        if self.grid is None:
-            return tables
-        return {key: self.grid.coarsen(table) for key, table in tables.items()}
-
-    def finish(self, total: dict[str, Any]) -> float:
-        """Return the metric, given the sum of the summaries."""
-        metric = self.metric
-        tables = [total["tables"]] if self.ranks_samples else []
-        # A plain `Plan` runs each step at once, in this process.
-        if self.reduction is _reduce_labels:
-            return float(_score_groups(total["groups"], metric))
-        if self.reduction is _reduce_probabilities:
-            return _average_losses(total, self.examples, metric)
-        if self.reduction is _reduce_areas:
-            areas = compute_areas(Plan(), tables, metric.options.get("max_fpr"))
-            return float(_average_areas(self.examples, areas, metric))
-        medians = compute_exact_quantiles(Plan(), tables, [0.5]) if tables else None
-        return float(_average_outputs(total, medians, metric))
-
-
-def make_examples(metric: Metric, classes: NDArray[Any] | None) -> ScoredSamples:
-    """Make up the ``examples`` of a `SinglePass`, for a regressor if there are no classes."""
-    if classes is None:
-        return ScoredSamples(np.array([0.5, 1.5, 2.5]), np.array([0.6, 1.4, 2.1]))
-    if not metric.takes_class_scores:
-        return ScoredSamples(classes, classes)
-    probabilities = np.eye(len(classes))
-    return ScoredSamples(classes, probabilities[:, 1] if len(classes) == 2 else probabilities)
-
-
-def has_single_pass(metric: Metric) -> bool:
-    """Whether a metric can be computed from summaries of blocks, for the usual shapes of data."""
-    return metric.name in _REDUCTIONS
-
-
-def scoring_error(scorer: object, parties: object) -> IncompatibleError:
-    """Return the error for a scorer that has no single pass, and so cannot score parties."""
-    return IncompatibleError(
-        f"scoring={scorer!r} needs single rows, which stay with the parties {parties}: name a "
-        "metric that follows from sums or counts, such as 'roc_auc', 'neg_log_loss', 'f1' or 'r2'"
-    )
-
-
-def capture_samples(scorer: Any, model: object, X: object, y: NDArray[Any]) -> ScoredSamples:
-    """Return what a scorer from `make_scorer` would pass to its metric."""
-    captured = []
-
-    @wraps(get_metric(scorer))  # type: ignore[arg-type]
-    def capture(y_true: NDArray[Any], y_pred: NDArray[Any], **options: object) -> float:
-        captured.append(ScoredSamples(y_true, np.asarray(y_pred)))
-        return 0.0
-
-    with_metric(scorer, capture)(model, X, y)
-    return captured[0]
-
-
-_NAMES: dict[Reduction, str] = {
-    _reduce_labels: """accuracy_score balanced_accuracy_score classification_report confusion_matrix
-        f1_score fbeta_score jaccard_score matthews_corrcoef precision_score recall_score
-        precision_recall_curve roc_curve""",
-    _reduce_probabilities: "brier_score_loss log_loss top_k_accuracy_score",
-    _reduce_areas: "average_precision_score roc_auc_score",
-    _reduce_regression: """mean_absolute_error mean_absolute_percentage_error mean_gamma_deviance
-        mean_pinball_loss mean_poisson_deviance mean_squared_error mean_squared_log_error
-        mean_tweedie_deviance median_absolute_error r2_score root_mean_squared_error
-        root_mean_squared_log_error""",
-}
-_REDUCTIONS = {name: reduction for reduction, names in _NAMES.items() for name in names.split()}
+    def finish(self, total: tuple[int, Array, Collected[Moments]]) -> Any:
+        n_rows, error, blocks = total
+        means = np.array([block.mean for block in blocks])
+        between = self._measure(means, np.array([block.weight for block in blocks]))
+        check_weight(between.weight)
+        baseline_error = between.scatter + sum(block.scatter for block in blocks)
+        return self._average(compute_explained(error, baseline_error, n_rows), n_rows)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial, wraps
 from typing import Any
 
@@ -11,21 +12,24 @@ import dask.array as da
 import numpy as np
 import sklearn.metrics
 from dask.delayed import Delayed, delayed
-from sklearn.base import BaseEstimator
+from numpy.typing import NDArray
+from sklearn.base import BaseEstimator, is_classifier
 from sklearn.utils.metadata_routing import get_routing_for_object
 
 from dask_dml._compat.sklearn import (
     ScorerWrapper,
     get_metric,
+    get_metric_options,
     get_scorer_base,
     get_scorers,
+    get_sign,
     is_passthrough_scorer,
     with_metric,
     with_scorers,
 )
 from dask_dml._inputs.rows import get_parties, open_rows
-from dask_dml._partitions.conversion import compute_columns, compute_known_columns
-from dask_dml._partitions.parties.results import refuse_party_results
+from dask_dml._partitions.conversion import compute_columns, compute_known_columns, refuse_missing
+from dask_dml._partitions.parties.results import PartyArray, refuse_party_results
 from dask_dml._runtime.interop import to_memory
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.dask_ml_names import accepts_dask_ml_arguments
@@ -33,70 +37,111 @@ from dask_dml.errors import IncompatibleError
 from dask_dml.metrics._plan import (
     GraphPlan,
     Plan,
+    ScoredSamples,
     can_reduce,
     open_columns,
     record_warnings,
     reduce_columns,
 )
-from dask_dml.metrics._reductions import Metric, has_single_pass, scoring_error, select_reduction
+from dask_dml.metrics._ranking import ScoreGrid
+from dask_dml.metrics._reductions import AllRows, Metric
+from dask_dml.metrics._table import METRICS, look_up_metric
 
 
-def accept_lazy_inputs(metric: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a scikit-learn metric so that it accepts lazy inputs.
+def accept_lazy_inputs(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a metric of scikit-learn, or an entry of the table, so that it accepts lazy inputs.
 
-    Lazy inputs are reduced on the workers, and inputs in memory go straight to scikit-learn. The
-    wrapper adds a ``compute`` argument. With ``compute=False``, it returns a lazy result.
+    The wrapper adds a ``compute`` argument. With ``compute=False``, it returns a lazy result.
     """
-    signature = inspect.signature(metric)
+    signature = inspect.signature(function)
+    first_two = list(signature.parameters)[:2]
 
     @accepts_dask_ml_arguments
-    @wraps(metric)
+    @wraps(function)
     def call(*args: Any, compute: bool = True, **kwargs: Any) -> Any:
-        options = signature.bind(*args, **kwargs).arguments
         # Take the targets, predictions and weights out of the arguments; the rest are options.
-        first_two = list(signature.parameters)[:2]
-        data_names = [name for name in options if name in first_two or name.startswith("y_")]
-        data = {name: options.pop(name) for name in data_names}
-        weight = options.pop("sample_weight", None)
-        given = {name: values for name, values in data.items() if values is not None}
-        columns = open_columns(**given, sample_weight=weight)
-        if len(given) == 2 and can_reduce(columns):
-            return _reduce_metric(Metric(metric, list(given), options), columns, compute)
-
-        # Otherwise scikit-learn gets all rows at once.
-        if not compute:
-            for name, values in columns.items():
-                refuse_party_results(values, name)
-            return _as_array(delayed(metric)(*args, **kwargs), columns, options)
-        data |= compute_known_columns(**columns)
-        return metric(**data, **options)
+        data = {
+            name: values
+            for name, values in signature.bind(*args, **kwargs).arguments.items()
+            if values is not None and (name in first_two or name.startswith("y_"))
+        }
+        if len(data) != 2:
+            return function(*args, **kwargs)  # It raises the error.
+        columns = open_columns(**data, sample_weight=kwargs.get("sample_weight"))
+        options = {name: value for name, value in kwargs.items() if name not in columns}
+        metric = look_up_metric(function).with_options(**options)
+        if compute:
+            return _compute_metric(metric, columns)
+        return _as_array(_delay_metric(metric, columns), columns, options)
 
     return call
 
 
-def _reduce_metric(metric: Metric, columns: dict[str, Any], compute: bool) -> Any:
-    """Compute a metric on the workers and repeat its warnings here, or return it lazily.
+def make_function(name: str) -> Callable[..., Any]:
+    """Return the function for an entry of the table."""
+    function = accept_lazy_inputs(METRICS[name])
+    function.__doc__ = METRICS[name].function.__doc__
+    return function
 
-    A reduction plans all its steps but the last, which it returns with its arguments. Only that
-    step can warn.
-    """
-    y, scores = (columns[name] for name in metric.names)
-    reduction = select_reduction(metric, y, scores)
-    if not compute:
-        graph = GraphPlan()
-        blocks = graph.add_samples(columns, assume_aligned=False)
-        last_step, *arguments = reduction(metric, graph, blocks)
-        lazy_result = graph.apply(last_step, *arguments)
-        return _as_array(graph.to_delayed(lazy_result), columns, metric.options)
 
-    def reduce_with_warnings(plan: Plan, blocks: list[Any]) -> Any:
-        last_step, *arguments = reduction(metric, plan, blocks)
-        return plan.apply(partial(record_warnings, last_step), *arguments)
+def _compute_metric(metric: Metric, columns: dict[str, Any]) -> Any:
+    """Compute a metric where the rows are, given `open_columns` of y, predictions and weights."""
+    y, scores, _ = columns.values()
+    metric = metric.for_shapes(y, scores)
+    if can_reduce(columns):
+        finish = partial(record_warnings, _finish)
+        result, caught = reduce_columns(columns, partial(_reduce, metric, finish))
+        for message, category in caught:
+            warn_at_call_site(message, category)
+        return result
+    # Bins would have to travel as the answer to a query, which other parties cannot see.
+    if (
+        metric.discloses == "sums"
+        and not metric.needs_classes
+        and _are_at_parties(*columns.values())
+    ):
+        summarize = partial(_summarize_at_party, metric, list(columns))
+        return metric.from_summaries(*scores.placement.summarize(summarize, *columns.values()))
+    return metric.compute(ScoredSamples(*compute_known_columns(**columns).values()))
 
-    result, caught = reduce_columns(columns, reduce_with_warnings)
-    for message, category in caught:
-        warn_at_call_site(message, category)
-    return result
+
+def _delay_metric(metric: Metric, columns: dict[str, Any]) -> Delayed:
+    y, scores, weight = columns.values()
+    if not can_reduce(columns):
+        for name, values in columns.items():
+            refuse_party_results(values, name)
+        return delayed(metric.__call__)(y, scores, sample_weight=weight)
+    graph = GraphPlan()
+    blocks = graph.add_samples(columns, assume_aligned=False)
+    return graph.to_delayed(_reduce(metric.for_shapes(y, scores), _finish, graph, blocks))
+
+
+def _reduce(metric: Metric, finish: Callable[..., Any], plan: Plan, blocks: list[Any]) -> Any:
+    prepared = metric.prepare(plan, blocks)
+    total = metric.combine(plan, plan.map(_summarize, blocks, prepared))
+    return plan.apply(finish, total, prepared)
+
+
+def _summarize(rows: ScoredSamples, metric: Metric) -> Any:
+    return metric.summarize(rows)
+
+
+def _finish(total: object, metric: Metric) -> Any:
+    return metric.finish(total)
+
+
+def _are_at_parties(y: Any, scores: Any, weight: Any) -> bool:
+    """Whether parties hold the predictions, and the other columns are lazy and chunked alike."""
+    return isinstance(scores, PartyArray) and all(
+        isinstance(column, da.Array) and column.chunks[0] == scores.chunks[0]
+        for column in (y, weight)
+        if column is not None
+    )
+
+
+def _summarize_at_party(metric: Metric, names: list[str], *columns: Any) -> Any:
+    rows = ScoredSamples(*map(refuse_missing, columns, names))
+    return metric.summarize_at_party(rows, ScoreGrid()) if len(rows.y) else None
 
 
 def _as_array(result: Delayed, columns: dict[str, Any], options: dict[str, Any]) -> Any:
@@ -126,11 +171,62 @@ def get_scorer(scoring: Any) -> Any:
     >>> round(get_scorer("r2")(Ridge(alpha=0.0).fit(X, y), X, y), 6)
     1.0
     """
-    scorer = sklearn.metrics.get_scorer(scoring)
-    metric = get_metric(scorer) if isinstance(scoring, str) else None
-    if metric is None:
-        return scorer
-    return _LazyScorer(with_metric(scorer, accept_lazy_inputs(metric)))
+    scorer = sklearn.metrics.get_scorer(resolve_scoring(scoring))
+    return _LazyScorer(scorer) if isinstance(scoring, str) else scorer
+
+
+def list_scorer_names() -> list[str]:
+    """Return the names of scikit-learn's scorers, and of those that the table adds."""
+    return [*sklearn.metrics.get_scorer_names(), *_make_own_scorers()]
+
+
+def _make_own_scorers() -> dict[str, Any]:
+    return {
+        metric.scoring: sklearn.metrics.make_scorer(
+            metric,
+            response_method=metric.response_method,
+            greater_is_better=not metric.scoring.startswith("neg_"),
+        )
+        for metric in METRICS.values()
+        if metric.scoring
+    }
+
+
+def resolve_scoring(scoring: Any) -> Any:
+    """Replace the names in a ``scoring`` argument that scikit-learn lacks by their scorers."""
+    own = _make_own_scorers()
+    if isinstance(scoring, list | tuple | set) and any(name in scoring for name in own):
+        scoring = {name: name for name in scoring}
+    if isinstance(scoring, dict):
+        return {key: resolve_scoring(inner) for key, inner in scoring.items()}
+    return own.get(scoring, scoring) if isinstance(scoring, str) else scoring
+
+
+def _get_function(scorer: object) -> Callable[..., Any]:
+    function = get_metric(scorer)
+    assert function is not None
+    return function
+
+
+def get_scorer_metric(scorer: object) -> Metric:
+    """Return the metric of a scorer from `make_scorer`, with the scorer's options."""
+    function = _get_function(scorer)
+    metric = look_up_metric(function) if is_standard_scorer(scorer) else AllRows(function)
+    return metric.with_options(**get_metric_options(scorer))
+
+
+def capture_samples(scorer: Any, model: object, X: object, y: NDArray[Any]) -> ScoredSamples:
+    """Return what a scorer from `make_scorer` would pass to its metric."""
+    captured = []
+
+    def capture(y_true: NDArray[Any], y_pred: NDArray[Any], **options: object) -> float:
+        captured.append(ScoredSamples(y_true, np.asarray(y_pred)))
+        return 0.0
+
+    # The scorer looks here for the default of ``pos_label``.
+    vars(capture)["__signature__"] = inspect.signature(_get_function(scorer))
+    with_metric(scorer, capture)(model, X, y)
+    return captured[0]
 
 
 class _LazyScorer(get_scorer_base()):  # type: ignore[misc]
@@ -156,9 +252,16 @@ class _LazyScorer(get_scorer_base()):  # type: ignore[misc]
 
         if get_parties(X) is not None and open_rows(X).has_party_rows:
             check_party_scoring(estimator, self, X)
-            return score_at_parties(self, estimator, X, y_true, **kwargs)
+            classes = estimator.classes_ if is_classifier(estimator) else None
+            metric = get_scorer_metric(self).for_model(classes)
+            # As for any dataset, a scorer uses only the weights that it is given.
+            rows = open_rows(replace(open_rows(X).X, sample_weight=None), y_true, **kwargs)
+            check_disclosure(metric, self, rows.parties)
+            score = partial(capture_samples, self)
+            return get_sign(self) * score_at_parties(metric, estimator, rows, score)
         adapted = adapt_to_input(estimator, X, y_true)
-        return super()._score(method_caller, adapted, X, y_true, **kwargs)
+        lazy = with_metric(self, accept_lazy_inputs(_get_function(self)))
+        return get_scorer_base()._score(lazy, method_caller, adapted, X, y_true, **kwargs)
 
 
 def check_scoring(estimator: Any = None, scoring: Any = None, **options: Any) -> Any:
@@ -173,7 +276,7 @@ def check_scoring(estimator: Any = None, scoring: Any = None, **options: Any) ->
     >>> round(float(check_scoring(model, "r2")(model, X, y)), 6)
     1.0
     """
-    scoring = get_scorer(scoring) if isinstance(scoring, str) else scoring
+    scoring = get_scorer(scoring) if isinstance(scoring, str) else resolve_scoring(scoring)
     return sklearn.metrics.check_scoring(estimator, scoring, **options)
 
 
@@ -187,8 +290,7 @@ def is_standard_scorer(scorer: object) -> bool:
         return all(map(is_standard_scorer, scorers.values()))
     if (metric := get_metric(scorer)) is None:
         return is_passthrough_scorer(scorer)
-    functions = metric, inspect.unwrap(metric)
-    return all(_get_package(function) in ("sklearn", "dask_dml") for function in functions)
+    return _is_built_in(metric) and _is_built_in(inspect.unwrap(metric))
 
 
 def check_party_scoring(estimator: BaseEstimator, scoring: Any, X: object) -> None:
@@ -201,29 +303,34 @@ def check_party_scoring(estimator: BaseEstimator, scoring: Any, X: object) -> No
             f"scoring={scoring!r} is not available if the parties {parties} hold different "
             "columns: leave it out to use the model's score, or call evaluate on a test set"
         )
-    combined = sklearn.metrics.check_scoring(estimator, scoring)
+    combined = check_scoring(estimator, scoring)
     for scorer in (get_scorers(combined) or {"": combined}).values():
         if is_passthrough_scorer(scorer):
             continue
-        if not (is_standard_scorer(scorer) and has_single_pass(Metric.of_scorer(scorer))):
-            raise scoring_error(scorer, parties)
+        metric = get_scorer_metric(scorer) if uses_only_predictions(scorer) else AllRows(scorer)
+        check_disclosure(metric, scorer, parties)
 
 
-def _get_package(function: Callable[..., Any]) -> str:
+def check_disclosure(metric: Metric, scorer: object, parties: object) -> None:
+    """Raise IncompatibleError if the summaries of a scorer's metric may not leave the parties."""
+    if metric.discloses == "rows":
+        raise IncompatibleError(
+            f"scoring={scorer!r} needs single rows, which stay with the parties {parties}: name a "
+            "metric that follows from sums or counts, such as 'roc_auc', 'neg_log_loss', 'f1' or "
+            "'r2'"
+        )
+
+
+def _is_built_in(function: Callable[..., Any]) -> bool:
     # `__globals__` tells us in which module a function was defined. `__module__` is unreliable,
     # because a user's decorator may copy that attribute from the metric that it wraps.
     module_name = getattr(function, "__globals__", {}).get("__name__", "")
-    return str(module_name).partition(".")[0]
+    return isinstance(function, Metric) or module_name.startswith(("sklearn.", "dask_dml."))
 
 
 def uses_only_predictions(scorer: object) -> bool:
     """Return whether a scorer uses X only to predict, like the scorers from `make_scorer`."""
     return get_metric(scorer) is not None
-
-
-def skip_scoring(*_: object) -> float:
-    """Stand in for a scorer when only the fitted models are wanted."""
-    return 0.0
 
 
 def adapt_to_lazy_data(scorer: Any) -> Any:
@@ -233,9 +340,9 @@ def adapt_to_lazy_data(scorer: Any) -> Any:
     predictions and metadata in memory, while the estimator still predicts from lazy features. A
     callable ``scorer(estimator, X, y)`` receives X in memory too.
     """
-    if is_passthrough_scorer(scorer) or scorer is skip_scoring:
+    if is_passthrough_scorer(scorer):
         return scorer
-    if scorers := get_scorers(scorer):
+    if (scorers := get_scorers(scorer)) is not None:
         adapted = {name: adapt_to_lazy_data(inner) for name, inner in scorers.items()}
         return with_scorers(scorer, adapted)
     if (metric := get_metric(scorer)) is None:
@@ -243,8 +350,7 @@ def adapt_to_lazy_data(scorer: Any) -> Any:
     if not is_standard_scorer(scorer):
         in_memory_metric = wraps(metric)(partial(_call_metric, metric))
         return with_metric(scorer, in_memory_metric)
-    is_adapted = _get_package(metric) == "dask_dml"
-    return _LazyScorer(scorer if is_adapted else with_metric(scorer, accept_lazy_inputs(metric)))
+    return _LazyScorer(scorer)
 
 
 def _call_metric(metric: Callable[..., Any], y_true: Any, y_pred: Any, **metadata: Any) -> Any:

@@ -6,7 +6,7 @@ from typing import Any
 import sklearn.metrics
 
 from dask_dml.metrics._docstrings import with_example
-from dask_dml.metrics._scorer import accept_lazy_inputs, get_scorer
+from dask_dml.metrics._scorer import accept_lazy_inputs, get_scorer, list_scorer_names
 
 # Input data for the docstring examples of the metrics below.
 _LABELS = {"y_true": [0, 1, 1, 0], "y_pred": [0, 1, 0, 0]}
@@ -77,4 +77,4 @@ top_k_accuracy_score = _wrap(
     "round({}(y_true, y_pred, k=2), 3)",
 )
 
-SCORERS = {name: get_scorer(name) for name in sklearn.metrics.get_scorer_names()}
+SCORERS = {name: get_scorer(name) for name in list_scorer_names()}

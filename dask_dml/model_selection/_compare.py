@@ -26,8 +26,7 @@ from dask_dml.errors import DataError, DataWarning, IncompatibleError
 from dask_dml.linear_model._penalty_search import Split
 from dask_dml.metrics import evaluate
 from dask_dml.metrics._evaluate import flatten_labels
-from dask_dml.metrics._labels import Label, check_pos_label, is_guess, warn_of_guess
-from dask_dml.metrics._summary import is_known_class
+from dask_dml.metrics._labels import Label, check_pos_label, is_guess, is_known_class, warn_of_guess
 from dask_dml.model_selection._cache import cache_data
 from dask_dml.model_selection._candidate_fits import as_indices, select_target
 from dask_dml.model_selection._party_splits import PartyColumn, resolve_cv

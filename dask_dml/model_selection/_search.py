@@ -27,6 +27,7 @@ from dask_dml._compat.sklearn import (
     num_samples,
     pad_missing_classes,
     safe_indexing,
+    with_scorers,
 )
 from dask_dml._engine.checkpoint import Checkpoint
 from dask_dml._engine.job_context import current_driver
@@ -53,7 +54,12 @@ from dask_dml._utils.param_validation import (
     wrong_argument,
 )
 from dask_dml.errors import IncompatibleError
-from dask_dml.metrics._scorer import adapt_to_lazy_data, check_party_scoring, skip_scoring
+from dask_dml.metrics._scorer import (
+    adapt_to_lazy_data,
+    check_party_scoring,
+    check_scoring,
+    resolve_scoring,
+)
 from dask_dml.model_selection._cache import cache_data
 from dask_dml.model_selection._candidate_fits import as_indices
 from dask_dml.model_selection._joblib_backend import CountedFolds, SharedPasses
@@ -216,6 +222,7 @@ class _SearchMixin(FitsNearWorkers):
         """Run scikit-learn's `fit` with our joblib backend, which shares work between the fits."""
         check_party_scoring(self.estimator, self.scoring, X)
         given_cv = self.cv
+        given_scoring = self.scoring
         cv = resolve_cv(self._get_cv(), self.estimator, X, y, params.get("groups"))
         backend = SharedPasses(self._open_result_store(X, y, params))
         config = parallel_config(backend=backend)
@@ -228,11 +235,14 @@ class _SearchMixin(FitsNearWorkers):
         # there keeps the final refit from using it.
         backend.__dict__["terminate"] = begin_refit
         with _raising_original_error(backend, self.estimator), config:
-            self.cv = cv  # scikit-learn has no other way to be given the splits.
+            # scikit-learn has no other way to be given the splits and the scorers.
+            self.cv = cv
+            self.scoring = resolve_scoring(given_scoring)
             try:
                 super().fit(X, y, **params)  # type: ignore[misc]
             finally:
                 self.cv = given_cv
+                self.scoring = given_scoring
 
     def _get_cv(self) -> Any:
         return self.cv
@@ -610,7 +620,9 @@ def _open_arguments(
     metadata = {**(options.get("params") or {}), "": options.get("groups")}
     with _open_data(estimator, X, y, metadata) as (features, target, params):
         data = {"X": features, "y": target, "groups": params.pop(""), "params": params}
-        check_party_scoring(estimator, options.get("scoring"), features)
+        if "scoring" in options:
+            check_party_scoring(estimator, options["scoring"], features)
+            data["scoring"] = resolve_scoring(options["scoring"])
         cv = resolve_cv(options.get("cv"), estimator, features, target, data["groups"])
         yield {**options, "estimator": estimator, "cv": cv, **data}
 
@@ -646,12 +658,13 @@ def _predict_lazy_folds(
 
 def _fit_folds(estimator: BaseEstimator, X: Any, y: Any, options: dict[str, Any]) -> Any:
     """Fit a model on each training set; return the "estimator" and "indices" of all folds."""
+    no_metrics = with_scorers(check_scoring(scoring=["r2"]), {})  # An empty list is refused.
     with parallel_config(backend=SharedPasses()):
         return sklearn.model_selection.cross_validate(
             estimator,
             X,
             y,
-            scoring=skip_scoring,
+            scoring=no_metrics,
             return_estimator=True,
             return_indices=True,
             error_score="raise",

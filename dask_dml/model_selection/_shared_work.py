@@ -372,5 +372,5 @@ def _summed_metric(scorer: object) -> str | None:
     if is_passthrough_scorer(scorer):
         return "score"
     # Scorers do not know their names, and cannot be compared with ==.
-    names_by_repr = {repr(get_scorer(name)): name for name in SUMMED_SCORES if name != "score"}
+    names_by_repr = {repr(get_scorer(name)): name for name in SUMMED_SCORES}
     return names_by_repr.get(repr(scorer))

@@ -23,6 +23,10 @@ To add a transformer (`MinMaxScaler` is a short example):
    - Distinct values: set ``_needs_counts = True``, and fit on ``X.counted``. ``X.totals(j)`` has
      their counts.
 
+   A `NumberTransformer` inherits ``_learns_from_sums = True``, and so accepts parties, whose
+   surrogate is made up from sums and binned counts of each column by itself. Set it to False if
+   the fit needs real rows or exact distinct values.
+
 3. Say how the output depends on the input. The default is that output column j is a function of
    input column j alone. If that is not so, set ``_sources = None``, or the next step of a pipeline
    may be fitted to wrong statistics. If it is, list the `_column_attributes`, so that wide arrays

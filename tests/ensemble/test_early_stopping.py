@@ -78,7 +78,7 @@ def test_scores_are_those_of_scikit_learns_scorers(y, scoring):
 @pytest.mark.slow
 @pytest.mark.parametrize("scoring", ["roc_auc", "neg_log_loss", None])
 def test_scores_add_up_over_blocks_that_lack_a_class(scoring, monkeypatch):
-    monkeypatch.delattr("dask_dml.ensemble._early_stopping.concatenate_samples")  # No rows travel.
+    monkeypatch.delattr("dask_dml.metrics._reductions.AllRows.summarize")  # No rows travel.
     order = np.argsort(TWO, kind="stable")
     model = HistGradientBoostingClassifier(max_iter=3, early_stopping=True, scoring=scoring)
     expected = model.fit(X[order], TWO[order]).validation_score_

@@ -9,13 +9,17 @@ from hypothesis import strategies as st
 from sklearn import metrics
 
 from dask_dml.errors import DataError
-from dask_dml.metrics._plan import Plan, ScoredSamples
-from dask_dml.metrics._summary import Outputs, classification_metrics, finish_metrics, sum_metrics
+from dask_dml.metrics._plan import ScoredSamples
+from dask_dml.metrics._summary import Outputs, compute_metrics
 
 
 def regression_metrics(y, predicted, weight=None):
-    totals = sum_metrics(Plan(), [ScoredSamples(y, predicted, weight)], Outputs())
-    return finish_metrics(totals, Outputs())
+    return compute_metrics(Outputs(), ScoredSamples(y, predicted, weight))
+
+
+def classification_metrics(classes, y, scores, weight=None):
+    outputs = Outputs(classes, has_probabilities=True)
+    return compute_metrics(outputs, ScoredSamples(y, scores, weight))
 
 
 def weights(rng, weighted):
@@ -106,7 +110,7 @@ def test_regression_metrics_of_targets_far_from_zero(seed, weighted):
 
 def test_a_confident_wrong_score_has_a_finite_loss():
     found = classification_metrics(np.array([0, 1]), np.array([0, 1]), np.array([800.0, 800.0]))
-    assert found["log_loss"] == 400.0
+    assert found["log_loss"] == pytest.approx(metrics.log_loss([0, 1], [1.0, 1.0]))
 
 
 def test_the_auc_of_one_class_is_nan():
@@ -114,9 +118,9 @@ def test_the_auc_of_one_class_is_nan():
     assert np.isnan(found["roc_auc"])
 
 
-def test_the_r2_of_a_constant_is_nan():
+def test_the_r2_of_a_constant_is_0_unless_it_is_predicted_exactly():
     found = regression_metrics(np.array([2.0, 2.0]), np.array([2.0, 1.0]))
-    assert np.isnan(found["r2"])
+    assert found["r2"] == 0.0
     assert found["mae"] == 0.5
 
 

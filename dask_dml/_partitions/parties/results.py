@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Protocol, Self, TypeVar
 
 import dask
@@ -49,21 +50,28 @@ class Placement:
         """Compute and keep each chunk on its party's workers. Dask may copy it from there."""
         return PartyArray.wrap(self.reader.pin(array, self.chunk_parties), self)
 
-    def mean(self, values: da.Array, weight: da.Array | None) -> NDArray[np.float64]:
-        """Like `mean_of_rows`, but only the sum of each chunk leaves its party, for the client."""
-        if weight is None:
-            return self._sum(values) / len(values)
-        weighted_rows = (values.T * weight).T
-        return self._sum(weighted_rows) / self._sum(weight)
+    def summarize(self, function: Callable[..., Result], *columns: da.Array | None) -> list[Result]:
+        """Call a function on each row chunk of the columns at its party, and fetch the results.
 
-    def _sum(self, values: da.Array) -> NDArray[np.float64]:
-        """Sum the rows of each chunk at its party, and add up those sums in this process."""
-        one_row_chunks = ((1,) * values.numblocks[0], *values.chunks[1:])
-        chunk_sums = values.map_blocks(
-            np.sum, axis=0, keepdims=True, dtype=np.float64, chunks=one_row_chunks
+        These must be sums, since Dask may copy them to other parties.
+        """
+        arguments: list[object] = []
+        for number, column in enumerate(columns):
+            axes = None if column is None else ("rows", f"columns of {number}")[: column.ndim]
+            arguments += [column, axes]
+        results = da.blockwise(
+            partial(_as_one_item, function),
+            ("rows",),
+            *arguments,
+            adjust_chunks={"rows": 1},
+            concatenate=True,
+            meta=np.empty(0, object),
         )
-        total: NDArray[np.float64] = np.asarray(PartyArray.wrap(chunk_sums, self)).sum(axis=0)
-        return total
+        return list(PartyArray.wrap(results, self).compute())
+
+
+def _as_one_item(function: Callable[..., object], *chunks: object) -> NDArray[np.object_]:
+    return np.fromiter([function(*chunks)], object)
 
 
 class PartyArray(da.Array):

@@ -10,13 +10,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from importlib import import_module
+from functools import partial
 from numbers import Integral
-from typing import Any, ClassVar, NamedTuple, Self
+from typing import Any, NamedTuple, Self
 
 import numpy as np
 from numpy.typing import NDArray
 
+from dask_dml import metrics
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import (
     TARGET,
@@ -44,14 +45,12 @@ from dask_dml._solvers.linear_sums.request import Request
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError, DataWarning, IncompatibleError
+from dask_dml.metrics._r2 import SquaredErrors
 
 DEFAULT_FOLDS = 5
 
 # scikit-learn clips probabilities at machine epsilon, which caps a sample's log loss at this value.
 _MAX_LOG_LOSS = -float(np.log(np.finfo(np.float64).eps))
-# A target is considered constant, up to rounding, if its variance is below this fraction of its
-# mean square.
-_CONSTANT_TOL = 1e-13
 _SCORING = "validation scores"  # description shown in ``history_``
 
 
@@ -385,12 +384,12 @@ class FoldRequest(EncodedQuery[FoldSums]):
 class FoldMetric:
     """A score computed from weighted sums over rows, where greater is better.
 
-    By default, the score is the weighted mean of one value per row. As in training, the sums are
-    computed by compiled kernels, so the selected model does not depend on the type of CPU.
+    By default, the score is the weighted mean of one value per row. Unlike the summaries of
+    `dask_dml.metrics`, these sums cover many models at once, and avoid NumPy's exp and log, so that
+    the selected model does not depend on the type of CPU.
     """
 
     __slots__ = ()
-    n_sums: ClassVar[int] = 2  # the last sum is always the total weight
 
     def values(self, raw_prediction: Array, target: NDArray[np.generic]) -> tuple[Array, ...]:
         """Return the per-row values to sum, each of shape (n, m) or (n, 1).
@@ -399,7 +398,7 @@ class FoldMetric:
         """
         raise NotImplementedError
 
-    def sums(self, raw_prediction: Array, target: NDArray[np.generic], weight: Array) -> Array:
+    def sums(self, raw_prediction: Array, target: NDArray[np.generic], weight: Array) -> Any:
         """Sum the weighted per-row values for each of m models, giving shape (m, n_sums)."""
         from dask_dml._numerics.matrix.kernels.moments import column_moments
 
@@ -411,8 +410,9 @@ class FoldMetric:
         return np.stack(np.broadcast_arrays(*sums), axis=-1)
 
     def value(self, sums: Any) -> Array:
-        """Compute the score, shape (...), from sums of shape (..., n_sums)."""
-        return np.asarray(sums[..., 0] / sums[..., -1])
+        """Compute the scores, shape (n_folds, m), from a list with the sums of each fold."""
+        total, weight = np.moveaxis(sums, -1, 0)
+        return np.asarray(total / weight)
 
 
 @dataclass(frozen=True, slots=True)
@@ -465,21 +465,14 @@ def _evaluate_log_loss(raw_prediction: Array, target: NDArray[np.generic]) -> Lo
 class F1(FoldMetric):
     """Harmonic mean of precision and recall for the positive class of a binary target."""
 
-    n_sums = 4
+    def sums(self, raw_prediction: Array, target: NDArray[np.generic], weight: Array) -> Array:
+        """Return the flattened confusion matrix of each model."""
+        cells = 2 * (target == 1) + (raw_prediction[..., 0].T > 0.0)
+        return np.array([np.bincount(of_model, weight, minlength=4) for of_model in cells])
 
-    def values(self, raw_prediction: Array, target: NDArray[np.generic]) -> tuple[Array, ...]:
-        """Return indicators of the true positives, predicted positives and actual positives."""
-        predicted = raw_prediction[..., 0] > 0.0
-        positive = target[:, None] == 1
-        masks = predicted & positive, predicted, positive
-        return tuple(mask.astype(np.float64) for mask in masks)
-
-    def value(self, sums: Array) -> Array:
-        true_positives, predicted, positive, _ = np.moveaxis(sums, -1, 0)
-        denominator = predicted + positive
-        f1 = np.zeros_like(true_positives)
-        np.divide(2.0 * true_positives, denominator, out=f1, where=denominator > 0.0)
-        return np.asarray(f1)
+    def value(self, sums: list[Array]) -> Array:
+        f1 = partial(metrics.f1_score, [0, 0, 1, 1], [0, 1, 0, 1], zero_division=0.0)
+        return np.array([[f1(sample_weight=cells) for cells in fold] for fold in sums])
 
 
 @dataclass(frozen=True, slots=True)
@@ -495,36 +488,21 @@ class NegativeSquaredError(FoldMetric):
         return (-((raw_prediction[..., 0] - target.astype(np.float64)[:, None]) ** 2),)
 
     def value(self, sums: Array) -> Array:
-        return np.asarray(sums[..., 0] / (self.n_rows or sums[..., 1]))
+        total, weight = np.moveaxis(sums, -1, 0)
+        return np.asarray(total / (self.n_rows or weight))
 
 
 @dataclass(frozen=True, slots=True)
 class R2Score(FoldMetric):
-    """Coefficient of determination, R2.
+    """Coefficient of determination, R2, with each model as one output."""
 
-    `center` is a value close to the target's mean. It is subtracted to avoid cancellation when
-    computing the target's variance.
-    """
+    def sums(
+        self, raw_prediction: Array, target: NDArray[np.generic], weight: Array
+    ) -> SquaredErrors:
+        return SquaredErrors.of(target.astype(np.float64)[:, None], raw_prediction[..., 0], weight)
 
-    center: float
-    n_sums = 4
-
-    def values(self, raw_prediction: Array, target: NDArray[np.generic]) -> tuple[Array, ...]:
-        """Return the squared errors, and the target's deviations and squared deviations."""
-        y = target.astype(np.float64)[:, None]
-        centered = y - self.center
-        return (raw_prediction[..., 0] - y) ** 2, centered, centered * centered
-
-    def value(self, sums: Array) -> Array:
-        squared_error, target_sum, target_squares, weight = np.moveaxis(sums, -1, 0)
-        scatter = target_squares - target_sum**2 / weight
-        # A tiny scatter is only the rounding error of a constant target.
-        scatter = np.where(scatter > _CONSTANT_TOL * target_squares, scatter, 0.0)
-        with np.errstate(divide="ignore", invalid="ignore"):
-            r2 = 1.0 - squared_error / scatter
-        # For a constant target, scikit-learn returns 1 if all errors are 0, and otherwise 0.
-        if_constant = np.where(squared_error <= 0.0, 1.0, 0.0)
-        return np.where(scatter > 0.0, r2, if_constant)
+    def value(self, sums: list[SquaredErrors]) -> Array:
+        return np.array([fold.r2 for fold in sums])
 
 
 @dataclass(frozen=True, slots=True)
@@ -546,12 +524,11 @@ class AreaUnderCurve(FoldMetric):
     It depends on the ranking of all rows, so it is computed from `ScoredRows` and not from sums.
     """
 
-    name: str  # name of the function in `sklearn.metrics`
+    name: str  # name of the function in `dask_dml.metrics`
 
     def value(self, sums: ScoredRows) -> Array:
         """Compute the areas from `ScoredRows`, shape (n_folds, n_models)."""
-        # This import is deferred because it takes as long as importing all the linear models.
-        area = getattr(import_module("sklearn.metrics"), self.name)
+        area = getattr(metrics, self.name)
         table = sums.table
         areas = []
         fold_of_row = table[:, 0]
@@ -576,7 +553,7 @@ class _ValidationBatch(NamedTuple):
 class ValidationRequest(EncodedQuery[Any]):
     """Query that scores each fold's models on that fold's validation rows.
 
-    The result holds the metric's sums, shape (n_folds, n_models, n_sums). In two cases it holds the
+    The result is a list with the metric's sums for each of the folds. In two cases it holds the
     raw predictions (`ScoredRows`) instead: if `metric` is an `AreaUnderCurve`, or if it is None
     because the caller computes the score. Folds that have no models in ``theta`` are skipped.
     """
@@ -597,16 +574,15 @@ class ValidationRequest(EncodedQuery[Any]):
     def is_aggregate(self) -> bool:  # type: ignore[override]
         return not self.is_bulky
 
-    def evaluate(self, block: EncodedBlock) -> ScoredRows | Array:
+    def evaluate(self, block: EncodedBlock) -> ScoredRows | list[Any]:
         with single_threaded_blas():
             if self.metric is None or isinstance(self.metric, AreaUnderCurve):
                 return self._collect_predictions(block)
-            n_folds, n_models = self.theta.shape[:2]
-            sums = np.zeros((n_folds, n_models, self.metric.n_sums))
-            for batch in self._predict(block):
-                sums[batch.fold] += self.metric.sums(
-                    batch.raw_prediction, batch.target, batch.weight
-                )
+            no_predictions = np.empty((0, *self.theta.shape[1:3]))
+            zero = self.metric.sums(no_predictions, block.target[:0], np.empty(0))
+            sums = [zero] * len(self.theta)
+            for fold, *rows in self._predict(block):
+                sums[fold] = sums[fold] + self.metric.sums(*rows)
             return sums
 
     def _collect_predictions(self, block: EncodedBlock) -> ScoredRows:
@@ -642,13 +618,13 @@ class ValidationRequest(EncodedQuery[Any]):
 
 
 @dataclass(frozen=True, slots=True)
-class LeaveOneOutRequest(EncodedQuery[Array]):
+class LeaveOneOutRequest(EncodedQuery[Any]):
     r"""Query that scores ridge regression models by leave-one-out cross-validation.
 
     No refitting is needed. Leaving out a row turns its residual r into :math:`r / (1 - h)`,
     where :math:`h = s x^T (X^T S X + \alpha I)^{-1} x` is its leverage (the PRESS statistic of
     Allen 1974; Golub, Heath & Wahba 1979). One eigendecomposition is reused for every
-    :math:`\alpha`. The result holds the metric's sums, shape (1, n_models, n_sums).
+    :math:`\alpha`. The result lists the metric's sums, as if for one fold.
     """
 
     metric: FoldMetric
@@ -664,13 +640,14 @@ class LeaveOneOutRequest(EncodedQuery[Array]):
     what = _SCORING
     is_aggregate = True
 
-    def evaluate(self, block: EncodedBlock) -> Array:
+    def evaluate(self, block: EncodedBlock) -> list[Any]:
         y = block.target.astype(np.float64, copy=False)
         weight = np.ones(len(y)) if block.weight is None else block.weight
-        sums = np.zeros((1, len(self.intercepts), self.metric.n_sums))  # as if for one fold
-        for rows, predicted in self.predict_left_out(block.X, y, weight):
-            sums[0] += self.metric.sums(predicted[..., None], y[rows], weight[rows])
-        return sums
+        sums = [
+            self.metric.sums(predicted[..., None], y[rows], weight[rows])
+            for rows, predicted in self.predict_left_out(block.X, y, weight)
+        ]
+        return [add_all(*sums)]
 
     def predict_left_out(
         self, X: BlockMatrix, target: Array, weight: Array

@@ -261,19 +261,19 @@ for loss in (LogisticLoss(), MultinomialLoss(3), losses[-1]):
     found[f"sparse {loss}"] = hashlib.sha256(whole).hexdigest()
 held_out = FoldAssignment(np.arange(3000) % 3, X[:3000] + 0.6)
 metrics = [Accuracy(), NegativeLogLoss(), NegativeBrierScore(), NegativeSquaredError(),
-    R2Score(0.1)]
+    R2Score()]
 for metric, n_outputs in itertools.product(metrics, (1, 3)):
     theta = np.sin(np.arange(3 * 4 * n_outputs * 21.0) % 97).round(3).reshape(3, 4, n_outputs, 21)
     asked = ValidationRequest(metric, theta, np.full(20, 0.1))
     target = np.arange(3000) * 7 % max(n_outputs, 2)
     sums = asked.evaluate(EncodedBlock(X.reshape(-1, 20), target, None, held_out))
-    found[f"{metric} {n_outputs}"] = hashlib.sha256(sums.tobytes()).hexdigest()
+    found[f"{metric} {n_outputs}"] = hashlib.sha256(asked.metric.value(sums).tobytes()).hexdigest()
 basis = (X[:400] * 2.0).reshape(20, 20).astype(float)
 asked = LeaveOneOutRequest(
-    R2Score(0.1), np.zeros(20), basis, basis[:4] ** 2, basis[:4], np.arange(4.0), 1e-3
+    R2Score(), np.zeros(20), basis, basis[:4] ** 2, basis[:4], np.arange(4.0), 1e-3
 )
 sums = asked.evaluate(EncodedBlock(X.reshape(-1, 20), numbers, None, held_out))
-found["leave one out"] = hashlib.sha256(sums.tobytes()).hexdigest()
+found["leave one out"] = hashlib.sha256(asked.metric.value(sums).tobytes()).hexdigest()
 sys.stdout.write(json.dumps(found))
 """
 
@@ -295,7 +295,7 @@ def test_results_are_identical_on_other_cpus(cpu):
     assert hash_sums(cpu) == hash_sums()
 
 
-METRICS = [Accuracy(), NegativeLogLoss(), NegativeBrierScore(), R2Score(0.3)]
+METRICS = [Accuracy(), NegativeLogLoss(), NegativeBrierScore(), R2Score()]
 
 
 @pytest.mark.parametrize("metric", METRICS, ids=repr)
@@ -311,13 +311,14 @@ def test_scores_of_validation_rows_are_those_of_numpy_for_every_memory_layout(me
     strided[::2, ::2] = X
     for form in (np.asfortranarray(X), strided[::2, ::2]):
         np.testing.assert_array_equal(
-            request.evaluate(EncodedBlock(form, y, None, held_out)), found
+            metric.value(request.evaluate(EncodedBlock(form, y, None, held_out))),
+            metric.value(found),
         )
     rows = held_out.fold == 1
     design = np.column_stack([X[rows].astype(float) - 0.2, np.ones(450)])
     scores = design @ theta[1].reshape(-1, 13).T
     expected = metric.sums(scores.reshape(450, 5, n_outputs), y[rows], weight[rows])
-    np.testing.assert_allclose(found[1], expected, rtol=1e-12)
+    np.testing.assert_allclose(metric.value(found)[1:], metric.value([expected]), rtol=1e-12)
     if isinstance(metric, Accuracy):
         best = scores.reshape(450, 5, n_outputs).argmax(axis=2) if n_outputs == 3 else scores > 0.0
-        np.testing.assert_allclose(found[1, :, 0], weight[rows] @ (best == y[rows][:, None]))
+        np.testing.assert_allclose(found[1][:, 0], weight[rows] @ (best == y[rows][:, None]))
