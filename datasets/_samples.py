@@ -225,9 +225,10 @@ def make_classification(
         n_samples, np.tile(fractions / n_clusters_per_class, n_clusters_per_class)
     )
 
-    # Each cluster gets its own corner of the hypercube, drawn as the bits of one int64.
+    # Each cluster gets its own corner of the hypercube, drawn as the bits of one int64. Classes
+    # take turns, so sorting keeps the corners of a square from forming an XOR problem.
     n_bits = min(n_informative, 62)
-    corners = rng.choice(2**n_bits, n_clusters, replace=False)[:, None]
+    corners = np.sort(rng.choice(2**n_bits, n_clusters, replace=False))[:, None]
     bit_of_feature = np.arange(n_informative) % n_bits
     corner_bits = (corners >> bit_of_feature) & 1
     centers = class_sep * (2.0 * corner_bits - 1.0)

@@ -71,6 +71,12 @@ def test_classes_have_their_proportions_and_can_be_told_apart():
     assert LogisticRegression().fit(X, y).score(X, y) > 0.9
 
 
+def test_a_linear_model_can_learn_the_default_classes_with_any_seed():
+    for seed in range(30):
+        X, y = dask.compute(*make_classification(500, 4, random_state=seed))
+        assert LogisticRegression().fit(X, y).score(X, y) > 0.75, seed
+
+
 def test_columns_keep_their_order_without_shuffling():
     X, _ = make_classification(
         500, 6, n_informative=2, n_redundant=0, n_repeated=1, shuffle=False, random_state=0
