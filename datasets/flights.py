@@ -10,12 +10,11 @@ import os
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-import dask
 import dask.dataframe as dd
 import numpy as np
 import pandas as pd
 
-from dask_dml._tables.readers.read_frame import check_frame_free, write_frame
+from dask_dml._tables.readers.read_frame import check_frame_free
 from dask_dml._utils.paths import atomic_path
 from dask_dml.preprocessing import TableVectorizer
 
@@ -197,8 +196,12 @@ def write(
     for path in (train, test):
         check_frame_free(path, overwrite)
     for path, X, y in ((train, data.train_X, data.train_y), (test, data.test_X, data.test_y)):
-        with dask.config.set(scheduler="threads"):  # The rows and the folder are on this machine.
-            write_frame(dd.from_pandas(X.assign(late=y), npartitions=ROW_BLOCKS), path, overwrite)
+        dd.from_pandas(X.assign(late=y), npartitions=ROW_BLOCKS).to_parquet(
+            path,
+            write_index=False,
+            overwrite=overwrite,
+            compute_kwargs={"scheduler": "threads"},  # The rows and the folder are on this machine.
+        )
     with atomic_path(Path(directory, "report.json")) as temporary:
         temporary.write_text(json.dumps(asdict(data.report), indent=2) + "\n", encoding="utf-8")
     return str(train), str(test), data.report

@@ -13,7 +13,8 @@ import time
 from collections.abc import Callable, Collection
 from concurrent.futures import CancelledError
 from concurrent.futures import Future as ThreadFuture
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
+from contextvars import ContextVar
 from importlib import import_module
 from typing import Any
 
@@ -30,6 +31,7 @@ from dask_dml._compat.distributed import (
 )
 from dask_dml._compat.stdlib import wait as wait_for_threads
 from dask_dml._faults.python_versions import check_scheduler_python
+from dask_dml._utils.context import set_within
 from dask_dml.errors import ClusterError
 
 logger = logging.getLogger(__name__)
@@ -48,6 +50,8 @@ ASYNCHRONOUS = (
     "await asyncio.to_thread(model.fit, X, y), or use Client(..., asynchronous=False)"
 )
 
+_is_cluster_ignored = ContextVar("is_cluster_ignored", default=False)
+
 
 class SilentSchedulerError(ClusterError):
     """The scheduler has stopped answering, although its connection is not closed."""
@@ -62,6 +66,11 @@ def current_client() -> Client | None:
     return client
 
 
+def ignoring_cluster() -> AbstractContextManager[None]:
+    """Make `cluster_client` return None in this thread. Dask's own setting affects all threads."""
+    return set_within(_is_cluster_ignored, True)
+
+
 def cluster_client() -> Client | None:
     """Return the client that `dask.compute` would use now, or None if it would run locally.
 
@@ -69,6 +78,8 @@ def cluster_client() -> Client | None:
     returns the worker's own client. Raises ClusterError if it is called from the event loop of an
     asynchronous client.
     """
+    if _is_cluster_ignored.get():
+        return None
     try:
         scheduler = get_scheduler()
     except RuntimeError as error:

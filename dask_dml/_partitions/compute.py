@@ -25,7 +25,7 @@ from dask.typing import Key
 from distributed import Client
 from numpy.typing import NDArray
 
-from dask_dml._compat.distributed import fetch_workers
+from dask_dml._compat.distributed import client_of, fetch_workers
 from dask_dml._faults.client import cluster_client, is_in_task, wait_for_futures
 from dask_dml._faults.scope import get_memory_budgets, using_cluster
 from dask_dml._utils.block_progress import OnProgress
@@ -115,7 +115,8 @@ def _run_graph(
                 return _gather_with_progress(
                     client, client.get(graph, keys, sync=False), on_progress
                 )
-            if (get := get_scheduler()) is not None:  # The user has configured a scheduler.
+            get = get_scheduler()
+            if get is not None and client_of(get) is None:  # The user has chosen a local scheduler.
                 return get(collect_tasks(collections), keys)
     with local_callbacks() as user_callbacks, ThreadPoolExecutor(n_cores()) as pool:
         callbacks = list(user_callbacks)

@@ -12,7 +12,6 @@ from numbers import Real
 from pathlib import Path
 from typing import Any, NoReturn
 
-import dask
 import dask.array as da
 import dask.dataframe as dd
 import numpy as np
@@ -20,6 +19,7 @@ import pandas as pd
 from dask.delayed import delayed
 from distributed import Client
 
+from dask_dml._faults.client import cluster_client, ignoring_cluster
 from dask_dml._partitions.block_source import ArraySource, DaskSource, Source
 from dask_dml._partitions.chunking import choose_grid
 from dask_dml._partitions.conversion import is_frame, unwrap_array
@@ -247,7 +247,7 @@ class PrivateTable:
         X = join_chunks(parts, _weigh, chunks, np.empty((0, 0)))
         if self._unit is not None:
             # After a shuffle, every block depends on the whole table, so it is computed only once.
-            X = X.persist()
+            X = X.persist(scheduler=cluster_client() or "threads")
         return with_known_chunks(X)[0]
 
     def _choose_scheduler(self, client: Client | str | None) -> AbstractContextManager[Any]:
@@ -259,7 +259,7 @@ class PrivateTable:
             return client.as_current()
         # A Dask frame may hold data that only its cluster can compute.
         is_here = client == "local" and not is_dask_frame(self._source)
-        return dask.config.set(scheduler="threads") if is_here else nullcontext()
+        return ignoring_cluster() if is_here else nullcontext()
 
 
 def _estimate_row_nbytes(schema: Schema) -> float:

@@ -8,6 +8,7 @@ import dask.dataframe as dd
 import numpy as np
 import pandas as pd
 import pytest
+from dask.callbacks import Callback
 from distributed import Client
 
 import dask_dml as dml
@@ -162,6 +163,9 @@ def test_a_package_that_is_missing_is_named():
 @pytest.mark.slow
 def test_the_files_are_written_without_sending_the_rows_to_a_cluster(tmp_path):
     with Client(processes=False, dashboard_address=":0") as client:
-        train, _, report = flights.write(tmp_path, days=5)
+        schedulers = []  # that other threads would use meanwhile
+        with Callback(start=lambda graph: schedulers.append(dask.base.get_scheduler())):
+            train, _, report = flights.write(tmp_path, days=5)
+        assert set(schedulers) == {client.get}
         assert not client.cluster.scheduler.transition_log
     assert len(pd.read_parquet(train)) == report.rows_train

@@ -6,9 +6,11 @@ import subprocess
 import sys
 from contextlib import contextmanager
 
+import dask
 import dask.dataframe as dd
 import numpy as np
 import pytest
+from dask.callbacks import Callback
 from support import patients
 from support.clusters import kill, workers_of
 from support.patients import make_patients, open_table, read_ledger, seeded_noise
@@ -46,6 +48,14 @@ def test_a_local_fit_of_files_stays_off_the_cluster(client, files, tmp_path, loc
     table, before = open_table(files, tmp_path / "ledger", unit="patient"), count_tasks()
     privacy.LogisticRegression(runtime=local).fit(table, "died")
     assert count_tasks() == before
+
+
+def test_a_local_fit_leaves_the_cluster_to_other_threads(client, files, tmp_path, local):
+    schedulers = []
+    table = open_table(files, tmp_path / "ledger")
+    with Callback(start=lambda graph: schedulers.append(dask.config.get("scheduler", None))):
+        privacy.LogisticRegression(runtime=local).fit(table, "died")
+    assert set(schedulers) == {dask.config.get("scheduler", None)}
 
 
 @contextmanager
