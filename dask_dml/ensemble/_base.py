@@ -112,15 +112,19 @@ class TreeEstimator(RunParameters, Estimator):
     max_features : float
         Fraction of the features that is randomly sampled for each split.
     max_bins : int
-        Maximum number of bins per numeric feature, at most 255.
+        Maximum number of bins per numeric feature, at most 255. If a feature has more values than
+        that, its thresholds differ from scikit-learn's quantiles: a frequent value gets a bin of
+        its own, for example. A feature that is mostly zero may get fewer bins.
     categorical_features : "from_dtype", array-like of bool, int or str, or None
         The categorical features, given as a boolean mask, as indices or as names. By default, these
         are the DataFrame columns of dtype category, or the categorical columns of a dataset. A
         feature may have up to 65,535 categories. Categories not seen in `fit` are treated as
-        missing.
+        missing. As in LightGBM, and unlike in scikit-learn, boosting penalizes splits among many
+        categories, and sends at most 32 of them to one side.
     monotonic_cst : array-like of int of shape (p,), dict or None
         Monotonic constraint of each feature: 1 for increasing, -1 for decreasing and 0 for none. A
-        dict maps feature names to constraints. Not supported for multiclass classification.
+        dict maps feature names to constraints. Not supported for multiclass classification. A
+        forest clips a leaf that would break a constraint, where scikit-learn's takes another split.
     warm_start : bool
         Whether to keep the trees of the previous fit and only grow the additional ones. The bins
         stay those of the first fit, so a warning names features whose new values lie outside them.

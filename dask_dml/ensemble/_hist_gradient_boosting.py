@@ -127,7 +127,8 @@ class BaseHistGradientBoosting(TreeEstimator):
         in memory.
     validation_fraction : float, int or None
         Fraction or number of the samples to set aside as a validation set, unless ``X_val`` is
-        passed to `fit`. If None, early stopping uses the training set.
+        passed to `fit`. If None, early stopping uses the training set. Unlike in scikit-learn, each
+        sample is drawn on its own, so the size is approximate and the set is not stratified.
     n_iter_no_change : int
         Stop early if none of the last ``n_iter_no_change`` iterations has improved on the score
         that was reached just before them.
@@ -795,7 +796,9 @@ class HistGradientBoostingRegressor(BaseHistGradientBoosting, TreeRegressor):
     loss : str or callable
         One of "squared_error", "absolute_error", "huber", "quantile", "poisson", "gamma" and
         "tweedie". The last three are half the deviance of those distributions. They use a log link,
-        so the prediction is the exponential of the sum of the trees.
+        so the prediction is the exponential of the sum of the trees. With "absolute_error" and
+        "quantile", a leaf's quantile is one of its residuals, rounded to about four digits, whereas
+        scikit-learn interpolates between unweighted residuals.
 
         A function ``loss(y, raw_prediction)`` returns the gradient and the hessian of each sample,
         without its weight. It gets arrays of shape (m,) for some samples at a time. `predict` then

@@ -558,7 +558,8 @@ class SolverParameters:
         "auto" uses Newton's method, or L-BFGS if there are many coefficients. If the columns are
         split between parties, it usually chooses "block-newton", and otherwise plain L-BFGS.
         "block-newton" is L-BFGS preconditioned with the Hessian of each party's columns. Solver
-        names from scikit-learn and dask-ml are also accepted, and are mapped to one of these.
+        names from scikit-learn and dask-ml are also accepted, and are mapped to one of these. The
+        solver never changes the objective, so "liblinear" adds no penalty on the intercept.
     warm_start : bool
         Whether to start from the coefficients of the previous fit. A checkpoint takes precedence.
     """

@@ -450,7 +450,7 @@ class LassoCV(CrossValidated, LinearRegressor):
         Penalty strengths to try, which must be non-negative. An integer gives that many values on a
         logarithmic scale, starting from the smallest penalty that makes all coefficients zero.
     cv : int, splitter, iterable or None
-        The number of unshuffled folds, or a `KFold`. None means 5 folds. For data in this process,
+        The number of folds, or a `KFold`, both unshuffled. None means 5. For data in this process,
         you can pass any splitter or list of splits whose test sets partition the samples.
     positive : bool
         Whether to constrain the coefficients to be non-negative.
