@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial, reduce
 from operator import attrgetter
 from typing import Any, TypeVar
@@ -30,7 +30,6 @@ from dask_dml._utils.typing import Array
 T = TypeVar("T")
 SelectMatrix = Callable[[Block], BlockMatrix]
 _FEATURES = attrgetter("X")
-_COLUMNS = frozenset({"X", "y", "sample_weight"})
 KEPT = "party-value"  # the key in `Block.kept` of what `PartySums.keep` computes
 _CENTER_ROWS = 101  # A center need only be near the median.
 
@@ -39,7 +38,6 @@ _CENTER_ROWS = 101  # A center need only be near the median.
 class _SumByParty(Query[Any]):
     function: Callable[[Block], object]
     block_parties: Sequence[str]
-    reads: frozenset[str] = _COLUMNS
 
     is_aggregate = True
     is_confidential = True
@@ -57,7 +55,6 @@ class _Keep(Step):
     block_parties: Sequence[str]
 
     name = KEPT
-    reads = _COLUMNS
 
     def __call__(self, block: Block) -> object:
         with naming_party(self.block_parties[block.number]):
@@ -72,16 +69,14 @@ class PartySums:
     """
 
     executor: Executor
-    reads: frozenset[str] = _COLUMNS
 
-    def keep(self, function: Callable[[Block], object]) -> PartySums:
-        """Keep a value with each block, and return sums whose functions read only that `KEPT`."""
+    def keep(self, function: Callable[[Block], object]) -> None:
+        """Keep a value with each block at its party, as ``block.kept[KEPT]`` for later sums."""
         self.executor.derive(_Keep(function, self.executor.source.columns.block_parties))
-        return replace(self, reads=frozenset({KEPT}))
 
     def by_party(self, function: Callable[[Block], T]) -> dict[str, T]:
         """Return each party's sum."""
-        query = _SumByParty(function, self.executor.source.columns.block_parties, self.reads)
+        query = _SumByParty(function, self.executor.source.columns.block_parties)
         return dict(self.executor.run_round(query).total)
 
     def total(self, function: Callable[[Block], T]) -> T:

@@ -70,7 +70,8 @@ def analyze_at_parties(
         summary = sums.total(tester.sum_by_groups)
         if summary["missing"] + summary["unknown"].total() == rows.X.n_rows:
             raise no_targets_error(summary, outputs)
-        scores = PartyScores(sums.keep(tester.score))
+        sums.keep(tester.score)
+        scores = PartyScores(sums)
         totals, by_party = scores.sum_metrics(outputs)
         totals = complete_totals(totals, outputs)
         constant = (

@@ -95,7 +95,8 @@ def open_party_scores(model: BaseEstimator, rows: Rows, score: Score) -> Iterato
     """Load a test set at its parties, which will apply the model to it by calling ``score``."""
     names = get_expected_names(model, rows)
     with open_test_sums(model, rows) as sums:
-        yield PartyScores(sums.keep(partial(_score_block, score, copy_for_blocks(model), names)))
+        sums.keep(partial(_score_block, score, copy_for_blocks(model), names))
+        yield PartyScores(sums)
 
 
 def _score_block(

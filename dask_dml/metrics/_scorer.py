@@ -95,11 +95,8 @@ def _compute_metric(metric: Metric, columns: dict[str, Any]) -> Any:
             warn_at_call_site(message, category)
         return result
     # Bins would have to travel as the answer to a query, which other parties cannot see.
-    if (
-        metric.discloses == "sums"
-        and not metric.needs_classes
-        and _are_at_parties(*columns.values())
-    ):
+    has_sums = metric.discloses == "sums" and not metric.needs_classes
+    if has_sums and _are_at_parties(*columns.values()):
         summarize = partial(_summarize_at_party, metric, list(columns))
         return metric.from_summaries(*scores.placement.summarize(summarize, *columns.values()))
     return metric.compute(ScoredSamples(*compute_known_columns(**columns).values()))
@@ -110,7 +107,8 @@ def _delay_metric(metric: Metric, columns: dict[str, Any]) -> Delayed:
     if not can_reduce(columns):
         for name, values in columns.items():
             refuse_party_results(values, name)
-        return delayed(metric.__call__)(y, scores, sample_weight=weight)
+        result: Delayed = delayed(metric.__call__)(y, scores, sample_weight=weight)
+        return result
     graph = GraphPlan()
     blocks = graph.add_samples(columns, assume_aligned=False)
     return graph.to_delayed(_reduce(metric.for_shapes(y, scores), _finish, graph, blocks))

@@ -581,8 +581,8 @@ class ValidationRequest(EncodedQuery[Any]):
             no_predictions = np.empty((0, *self.theta.shape[1:3]))
             zero = self.metric.sums(no_predictions, block.target[:0], np.empty(0))
             sums = [zero] * len(self.theta)
-            for fold, *rows in self._predict(block):
-                sums[fold] = sums[fold] + self.metric.sums(*rows)
+            for fold, raw_prediction, target, weight in self._predict(block):
+                sums[fold] = sums[fold] + self.metric.sums(raw_prediction, target, weight)
             return sums
 
     def _collect_predictions(self, block: EncodedBlock) -> ScoredRows:

@@ -21,8 +21,10 @@ from dask_dml._compat.distributed import fetch_workers
 from dask_dml.cluster import KMeans
 from dask_dml.core._scoring import compute_score
 from dask_dml.decomposition import PCA
-from dask_dml.errors import IncompatibleError, NoWorkersError
+from dask_dml.errors import DataError, IncompatibleError, NoWorkersError
 from dask_dml.linear_model import LogisticRegression, LogisticRegressionCV, PoissonRegressor, Ridge
+from dask_dml.metrics._reductions import RowMeans
+from dask_dml.metrics._table import METRICS
 from dask_dml.naive_bayes import GaussianNB
 
 N = 6_000
@@ -141,6 +143,20 @@ def test_the_score_for_new_regressors_is_the_r2_of_all_parties(client, stores):
     model = Ridge().fit(dataset)
     expected = r2_score(TARGETS["count"], model.predict(X))
     assert compute_score(model, dataset, y=None, sample_weight=None) == pytest.approx(expected)
+
+
+@pytest.mark.slow
+def test_a_new_metric_is_computed_at_the_parties(client, stores, monkeypatch):
+    entry = RowMeans(lambda y, predicted: [abs(y - predicted) ** 3], scoring="neg_cubic")
+    monkeypatch.setitem(METRICS, "cubic", entry)
+    dataset = dml.open_dataset(stores["count"], join="rows", owners=[*ROWS])
+    model = Ridge().fit(dataset)
+    expected = pytest.approx(np.mean(abs(TARGETS["count"] - model.predict(X)) ** 3))
+    scorer = dml.metrics.get_scorer("neg_cubic")
+    assert dml.metrics.cubic(dataset.y, model.predict(dataset)) == expected
+    assert -scorer(model, dataset) == expected
+    with pytest.raises(DataError, match=r"at party .* y contains NaN"):
+        scorer(model, dataset, np.full(N, np.nan))
 
 
 @pytest.mark.slow
