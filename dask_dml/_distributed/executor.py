@@ -19,7 +19,7 @@ from dask_dml._distributed.network import open_cluster_network
 from dask_dml._distributed.placement import BlockPlacement
 from dask_dml._distributed.rebalancer import Rebalancer
 from dask_dml._distributed.round import ClusterRound
-from dask_dml._distributed.rpc import MAX_REQUEST_BYTES, RPCClient, RPCResult
+from dask_dml._distributed.rpc import MAX_REQUEST_BYTES, RPCClient, RPCResult, serve_rpcs
 from dask_dml._distributed.tasks import Shard, new_run_id
 from dask_dml._distributed.timings import RoundTimings
 from dask_dml._distributed.vertical_partitions import VerticalBlockManager
@@ -100,7 +100,7 @@ class ClusterExecutor(Executor):
                 patience_s=policy.wait_for_workers_s,
                 parties=[party for party in layout.blocks_by_party if party],
                 data_bytes=sum(layout.block_nbytes),
-                run_id=run_id,
+                prepare=partial(serve_rpcs, run_id=run_id),
                 faulty=faulty or (),
             )
             opened.callback(workers.close)

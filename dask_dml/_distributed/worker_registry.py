@@ -6,13 +6,13 @@ import asyncio
 import math
 import statistics
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent import futures
 from typing import Any
 
 import dask
 from dask.utils import parse_bytes
-from distributed import Client
+from distributed import Client, Worker
 
 from dask_dml._compat.distributed import address_of, fetch_workers, in_loop
 from dask_dml._engine.compile_ahead import (
@@ -56,7 +56,7 @@ class WorkerRegistry:
       has no workers yet, the constructor waits until every party has one.
     - ``data_bytes``: the size of the data. It is only used to suggest a worker memory size in
       messages.
-    - ``run_id``: the run whose RPCs the workers should answer, if any.
+    - ``prepare``: a function that each worker calls once it has imported the package.
     - ``faulty``: workers that an audit has found faulty, and that must not be used.
 
     Raises `ClusterError` if the client is asynchronous, and `WorkerPackageError` if workers lack
@@ -70,14 +70,14 @@ class WorkerRegistry:
         patience_s: float = WORKER_WAIT_S,
         parties: Sequence[str] = (),
         data_bytes: float = 0.0,
-        run_id: str = "",
+        prepare: Callable[[Worker], None] | None = None,
         faulty: Collection[str] = (),
     ) -> None:
         require_synchronous(client)
         self.faulty = faulty
         self._client = client
         self._data_bytes = data_bytes
-        self._run_id = run_id
+        self._prepare = prepare
         self.restriction = Restriction.current()  # from the caller's `dask.annotate`
         # The scheduler's information on all workers, and on the subset that may be given work.
         self._workers: dict[str, dict[str, Any]] = {}
@@ -380,7 +380,7 @@ class WorkerRegistry:
         If the package cannot be imported there, the version is "missing", followed by the error.
         """
         replies = await self._client.run(
-            importer(self._run_id), workers=[worker], on_error="return"
+            importer(self._prepare), workers=[worker], on_error="return"
         )
         reply = replies.get(worker)
         if isinstance(reply, ImportError):

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import pickle
 import secrets
 import time
 from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import asdict
+from importlib import import_module
+from threading import Thread
 from typing import Any
 
 import dask
@@ -366,44 +370,48 @@ def _remove_handlers(server: Nanny | Worker, handlers: dict[str, Callable[..., A
             del server.handlers[name]
 
 
-def importer(run_id: str = "") -> Callable[..., Coroutine[Any, Any, str]]:
+def importer(
+    prepare: Callable[[Worker], None] | None = None,
+) -> Callable[..., Coroutine[Any, Any, str]]:
     """Create a function that imports this package on a worker and prepares the worker for fits.
 
-    The worker then ignores Ctrl-C and, if a ``run_id`` is given, answers that run's RPCs.
+    The worker then ignores Ctrl-C. If it has this version of the package, it calls ``prepare``.
 
     The function is defined locally so that it is pickled by value, and can therefore be sent to
-    workers that lack the package. The import runs in a dedicated thread rather than in asyncio's
-    thread pool. A worker waits for that pool when it exits, and a slow import could delay the exit
-    for longer than the nanny allows.
+    workers that lack the package.
 
     Returns a coroutine function that needs no arguments and returns the package version.
     """
     ignore_interrupts = make_interrupt_guard()
     module_names = FIRST_IMPORTED
     driver_version = __version__
+    pickled_prepare = None if prepare is None else pickle.dumps(prepare)
 
-    async def import_package(dask_worker: Any = None) -> str:
-        import asyncio
-        import importlib
-        from contextlib import suppress
-
-        from distributed.threadpoolexecutor import ThreadPoolExecutor
-
-        ignore_interrupts(dask_worker)
-        loop = asyncio.get_running_loop()
-        thread: Any = ThreadPoolExecutor(1, thread_name_prefix="dml-import")
+    def import_modules(imported: Future[None]) -> None:
+        if not imported.set_running_or_notify_cancel():
+            return
         try:
-            # The event loop imports `dask.array` when it unpickles tasks. If our thread did so at
-            # the same time, one of them could see a half-initialized module, so we do it first.
-            with suppress(ImportError):
-                importlib.import_module("dask.array")
             for name in module_names:
-                await loop.run_in_executor(thread, importlib.import_module, name)
-        finally:
-            thread.shutdown(wait=False)
-        installed_version = str(importlib.import_module("dask_dml").__version__)
-        if run_id and installed_version == driver_version:
-            importlib.import_module("dask_dml._distributed.rpc").serve_rpcs(dask_worker, run_id)
+                import_module(name)
+        except Exception as error:  # noqa: BLE001 - it is raised on the event loop
+            imported.set_exception(error)
+        else:
+            imported.set_result(None)
+
+    async def import_package(dask_worker: Worker) -> str:
+        ignore_interrupts(dask_worker)
+        # The event loop imports `dask.array` when it unpickles tasks. If our thread did so at the
+        # same time, one of them could see a half-initialized module, so we do it first.
+        with suppress(ImportError):
+            import_module("dask.array")
+        # No pool will do. Python's delay the worker's exit for longer than its nanny allows, and
+        # shutting down one of Dask's takes a lock that a closing worker holds until its tasks end.
+        imported: Future[None] = Future()
+        Thread(target=import_modules, args=[imported], name="dml-import", daemon=True).start()
+        await asyncio.wrap_future(imported)
+        installed_version = str(import_module("dask_dml").__version__)
+        if pickled_prepare is not None and installed_version == driver_version:
+            pickle.loads(pickled_prepare)(dask_worker)  # noqa: S301  # like any task
         return installed_version
 
     return import_package

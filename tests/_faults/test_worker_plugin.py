@@ -2,13 +2,16 @@ from __future__ import annotations
 
 import asyncio
 import time
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import dask
-from support.clusters import wait_until
+from distributed.threadpoolexecutor import threads_lock
+from support.clusters import DEADLINE_S, wait_until
 from support.metadata import StandInMetadata
 
-from dask_dml._faults.worker_plugins import WorkerHelper
+from dask_dml import __version__
+from dask_dml._faults.worker_plugins import WorkerHelper, importer
 
 
 def test_a_notice_of_the_cloud_is_repeated_until_the_scheduler_takes_it(monkeypatch):
@@ -45,3 +48,10 @@ def test_a_notice_of_the_cloud_is_repeated_until_the_scheduler_takes_it(monkeypa
             asyncio.run(run(metadata))
     assert len(reports) == 3
     assert all(report["deadline_s"] == deadline_s for report in reports)
+
+
+def test_a_new_worker_imports_the_package_while_another_in_its_process_is_closing():
+    # A closing worker holds this lock until its tasks have ended.
+    with ThreadPoolExecutor(1) as event_loop, threads_lock:
+        reply = event_loop.submit(asyncio.run, importer()(SimpleNamespace()))
+        assert reply.result(DEADLINE_S) == __version__
