@@ -68,6 +68,8 @@ def _list_parts(value: Any) -> Iterable[object]:
             return value.co_code, value.co_consts, value.co_names, value.co_varnames
         case ModuleType():
             return value.__name__, _read_source(value.__name__)
+        case FunctionType(__name__="__annotate__"):
+            return ()  # Python 3.14 keeps annotations in a function, which refers to a whole scope.
         case type() | FunctionType():
             return _list_definition_parts(value)
         case property():

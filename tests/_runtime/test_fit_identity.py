@@ -112,6 +112,7 @@ PROGRAMS = {
     "property": "class A:\n @property\n def m(self): return EDIT\nf = A()",
     "static method": "class A:\n @staticmethod\n def m(): return EDIT\nf = lambda: A.m()",
     "dataclass": "import dataclasses\n@dataclasses.dataclass\nclass A:\n n: int = EDIT\nf = A",
+    "named tuple": "import typing\nclass A(typing.NamedTuple):\n n: int = EDIT\nf = A",
     "default": "import collections\nf = collections.defaultdict(lambda: EDIT).__getitem__",
     "cache": "import functools\n@functools.cache\ndef f(): return EDIT",
     "partial": "import functools, numpy\nf = functools.partial(numpy.add, numpy.ones(9) * EDIT)",
