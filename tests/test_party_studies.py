@@ -26,6 +26,7 @@ from support.clinics import (
     ingest_patients,
     open_clinics,
 )
+from support.oracles import translated
 
 import dask_dml as dml
 from dask_dml._inputs.rows import open_rows
@@ -204,7 +205,8 @@ def test_a_class_with_one_row_at_each_party_reaches_all_folds(tmp_path):
 
 @pytest.mark.parametrize("cv", ["parties", KFold(2, shuffle=True, random_state=0)], ids=str)
 def test_a_search_has_the_scores_and_coefficients_of_scikit_learn(clinics, cv):
-    options = {"param_grid": {"logisticregression__C": [0.01, 1.0]}, "scoring": "neg_log_loss"}
+    grid = translated(logisticregression__C=[0.01, 1.0])
+    options = {"param_grid": grid, "scoring": "neg_log_loss"}
     search = GridSearchCV(make_model(), cv=cv, **options).fit(clinics())
     pipeline = make_pipeline(
         sklearn.impute.SimpleImputer(),

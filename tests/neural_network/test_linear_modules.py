@@ -11,6 +11,7 @@ import dask.array as da
 import numpy as np
 import pytest
 from sklearn.linear_model import LinearRegression, LogisticRegression
+from support.oracles import translated
 
 from dask_dml.neural_network import TorchClassifier, TorchRegressor
 
@@ -34,5 +35,5 @@ def test_a_regressor_approaches_least_squares(nn):
 def test_a_classifier_approaches_logistic_regression(nn):
     y = TARGET > 0
     model = TorchClassifier(partial(nn.Linear, 3, 2), **SETTINGS).fit(da.from_array(X, 500), y)
-    expected = LogisticRegression(C=1e6).fit(X, y).predict_proba(X)
+    expected = LogisticRegression(**translated(C=1e6)).fit(X, y).predict_proba(X)
     np.testing.assert_allclose(model.predict_proba(X), expected, atol=0.05)
