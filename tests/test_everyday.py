@@ -194,12 +194,24 @@ def test_the_error_for_a_raw_validation_set_shows_a_recipe_that_works(kind):
         table["day"] = pd.date_range("2024-01-01", periods=600, freq="h")
     last = HistGradientBoostingClassifier(max_iter=5) if kind == "trees" else make_network()
     pipeline = make_pipeline(TableVectorizer(for_trees=kind == "trees"), last)
+    pipeline.set_params(transform_input=None)  # scikit-learn 1.10 transforms X_val by default
     step = pipeline.steps[-1][0]
     with pytest.raises(DataError) as raised:
         pipeline.fit(table, Y, **{f"{step}__X_val": table[:99], f"{step}__y_val": Y[:99]})
     recipe = textwrap.dedent(str(raised.value).rpartition("\n\n")[2])
     exec(recipe, {"pipeline": pipeline, "X": table, "y": Y, "X_val": table[:99], "y_val": Y[:99]})
     assert pipeline.score(table, Y) > 0.85
+
+
+@pytest.mark.skipif(not make_pipeline().transform_input, reason="needs scikit-learn 1.10")
+def test_a_pipeline_that_transforms_the_validation_set_agrees_with_the_recipe():
+    pipeline = make_pipeline(StandardScaler(), HistGradientBoostingClassifier(max_iter=5))
+    step, trees = pipeline.steps[-1]
+    pipeline.fit(X, Y, **{f"{step}__X_val": X[:99], f"{step}__y_val": Y[:99]})
+    scores = trees.validation_score_
+    features = pipeline[:-1].transform(X)
+    trees.fit(features, Y, X_val=features[:99], y_val=Y[:99])
+    np.testing.assert_array_equal(scores, trees.validation_score_)
 
 
 def test_boosting_warns_of_a_validation_set_that_was_not_scaled():

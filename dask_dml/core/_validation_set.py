@@ -2,13 +2,27 @@
 
 from __future__ import annotations
 
-from dask_dml._utils.call_site import warn_at_call_site
-from dask_dml.errors import DataWarning
+from collections.abc import Iterator
+from contextlib import contextmanager
 
-PIPELINE_RECIPE = """A pipeline does not transform X_val, so fit it in two steps:
+from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml.errors import DataError, DataWarning
+
+PIPELINE_RECIPE = """If a pipeline does not transform X_val, fit it in two steps:
 
     features = pipeline[:-1].fit_transform(X, y)
     pipeline[-1].fit(features, y, X_val=pipeline[:-1].transform(X_val), y_val=y_val)"""
+
+
+@contextmanager
+def reading_validation_set() -> Iterator[None]:
+    """Make errors name the validation set, since the shared checks speak only of X and y."""
+    try:
+        yield
+    except (TypeError, ValueError) as error:
+        raise DataError(
+            f"in the validation set (X_val, y_val, ...): {error}. {PIPELINE_RECIPE}"
+        ) from error
 
 
 def warn_of_first_round(estimator: object, has_given_set: bool) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import math
-import re
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from copy import copy
@@ -52,7 +51,7 @@ from dask_dml._utils.param_validation import (
 )
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import rollback_on_error
-from dask_dml.core._validation_set import PIPELINE_RECIPE, warn_of_first_round
+from dask_dml.core._validation_set import reading_validation_set, warn_of_first_round
 from dask_dml.ensemble._base import OutputTransform, TreeClassifier, TreeEstimator, TreeRegressor
 from dask_dml.ensemble._binning import BinnedSummaryQuery, Binner, bin_source
 from dask_dml.ensemble._block_state import BlockSamples, InitBlockState
@@ -544,25 +543,18 @@ class BaseHistGradientBoosting(TreeEstimator):
             self._check_validation_summary(executor.run_round(summarize).total, training_summary)
             executor.derive(step)
             return [lambda query: executor.run_round(query).total]
-        blocks = [Block(number, *load()) for number, load in enumerate(source.loaders())]
-        self._check_validation_summary(reduce(add, map(summarize, blocks)), training_summary)
+        with reading_validation_set():
+            blocks = [Block(number, *load()) for number, load in enumerate(source.loaders())]
+            summary = reduce(add, map(summarize, blocks))
+        self._check_validation_summary(summary, training_summary)
         return [methodcaller("__call__", block.after([step])) for block in blocks]
 
     def _open_validation_source(self, rows: Rows) -> Source:
         """Encode the validation set like the training data, and check that their features match."""
-        try:
+        with reading_validation_set():
             opened = self._open_rows(rows.X, rows.y, rows.sample_weight)
             unbinned = replace(opened, offset=rows.offset).source(self)
             self._feature_schema.check_width(len(unbinned.feature_names))
-        except (DataError, TypeError, ValueError) as error:
-            # Make the error name the argument that the user passed, such as y_val and not y.
-            message, n_renamed = re.subn(
-                r"\b(y|sample_weight|offset)\b", r"\1_val", str(error), count=1
-            )
-            is_about_features = not n_renamed or "feature" in message
-            if is_about_features:
-                raise DataError(f"X_val does not match X: {error}. {PIPELINE_RECIPE}") from error
-            raise DataError(message) from None
         return unbinned
 
     def _check_validation_summary(

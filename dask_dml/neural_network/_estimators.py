@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import field, replace
@@ -47,7 +46,11 @@ from dask_dml.core._estimator import Estimator, RunParameters, draw_seed
 from dask_dml.core._run import Run
 from dask_dml.core._scoring import score_predictions
 from dask_dml.core._sgd import adapt_to_blocks, explain_schedule, plan_shuffle
-from dask_dml.core._validation_set import PIPELINE_RECIPE, warn_of_first_round
+from dask_dml.core._validation_set import (
+    PIPELINE_RECIPE,
+    reading_validation_set,
+    warn_of_first_round,
+)
 from dask_dml.errors import DataError, DataWarning, IncompatibleError
 from dask_dml.neural_network._criterion import Criterion
 from dask_dml.neural_network._network import (
@@ -478,10 +481,8 @@ class _TorchEstimator(RunParameters, Estimator):
         source = self._open_validation_set(X, y, training, recipe)
         with closing(LocalExecutor(source)) as validation_executor:
             query = DataSummaryQuery(self._target_kind, source.feature_names)
-            try:
+            with reading_validation_set():
                 validation_summary = validation_executor.run_round(query).total
-            except DataError as error:
-                raise _as_validation_error(error) from error
             if recipe.criterion.classes is not None:
                 recipe.criterion.check_labels(validation_summary.classes, "y_val", known_from="y")
             elif len(validation_summary.split_targets()) != len(summary.split_targets()):
@@ -495,19 +496,15 @@ class _TorchEstimator(RunParameters, Estimator):
         """Open X_val and y_val, and check that they have the columns of the training set."""
         if isinstance(X, tuple):
             raise IncompatibleError("X_val is a tuple: pass the samples as X_val, and y_val apart")
-        try:
+        with reading_validation_set():
             rows, form = open_samples(self, X, y)
-        except DataError as error:
-            raise _as_validation_error(error) from error
         rows.require_poolable("X_val")
         if rows.y is None:
             raise IncompatibleError("X_val is given without y_val: pass both, or neither")
-        try:
+        with reading_validation_set():
             source = rows.source(self)
             if isinstance(source, DaskSource) and source.columns.n_parts > 1:
                 source = merge_column_blocks(source, is_recut=False)
-        except ValueError as error:
-            raise _as_validation_error(error) from error
         shape = form.shape or (len(source.feature_names),)
         has_other_names = None not in (rows.names, training.names) and rows.names != training.names
         if shape != recipe.network.shape or has_other_names:
@@ -741,9 +738,3 @@ class TorchRegressor(RegressorMixin, _TorchEstimator):
 
 def _reshape_rows(shape: tuple[int, ...], outputs: NDArray[Any]) -> NDArray[Any]:
     return outputs.reshape(len(outputs), *shape)
-
-
-def _as_validation_error(error: Exception) -> DataError:
-    is_about_target = re.search(r"\b(y|target)\b", str(error))
-    advice = "" if is_about_target else f". {PIPELINE_RECIPE}"
-    return DataError(f"in X_val or y_val: {error}{advice}")

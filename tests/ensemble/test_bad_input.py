@@ -116,3 +116,9 @@ def test_classes_and_categories_only_in_the_validation_set(convert):
     assert model.classes_.tolist() == ["no", "rare", "yes"]
     assert np.isfinite(model.validation_score_).all()
     assert model.predict_proba(X)[:, 1].max() < 0.01
+
+
+@pytest.mark.slow(quick_cases=1)
+def test_a_missing_target_in_the_validation_set_is_not_blamed_on_y(convert):
+    with pytest.raises(DataError, match=r"in the validation set \(X_val, y_val"):
+        BOOSTING().fit(X, Y, X_val=convert(X), y_val=convert(Y.where(Y.index != 7)))

@@ -125,7 +125,7 @@ def test_raw_rows_for_the_last_step_of_a_pipeline_are_refused_with_the_remedy(ta
             use(X)
     held_out = {"X_val": X, "y_val": y}
     model.set_params(transform_input=None)  # scikit-learn 1.10 transforms X_val by default
-    with pytest.raises(DataError, match=r"(?s)X_val does not match X.*fit it in two steps"):
+    with pytest.raises(DataError, match=r"(?s)validation set.*X_val.*fit it in two steps"):
         model.fit(X, y, **{f"histgradientboostingclassifier__{k}": v for k, v in held_out.items()})
     with sklearn.config_context(enable_metadata_routing=True):
         trees = make_trees(early_stopping=True).set_fit_request(X_val=True, y_val=True)

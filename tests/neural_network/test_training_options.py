@@ -80,8 +80,8 @@ def test_early_stopping_and_a_schedule_resume_from_a_checkpoint(tmp_path, torch)
     [
         ({"X_val": X[:3], "y_val": ["no", "maybe", "yes"]}, r"y_val has the classes \['maybe'\]"),
         ({"X_val": X[:, :3], "y_val": LABELS}, "features of X_val"),
-        ({"X_val": X * np.nan, "y_val": LABELS}, "in X_val or y_val.*NaN"),
-        ({"X_val": X, "y_val": LABELS[:9]}, "in X_val or y_val"),
+        ({"X_val": X * np.nan, "y_val": LABELS}, "validation set.*X_val.*NaN"),
+        ({"X_val": X, "y_val": LABELS[:9]}, "validation set.*y_val"),
         ({"X_val": X}, "without y_val"),
         ({"y_val": LABELS}, "without X_val"),
     ],
