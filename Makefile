@@ -149,17 +149,22 @@ test-lowest: $(LOWEST)/.stamp
 	$(call run-quick-tests,$(LOWEST))
 
 # The main branches of the libraries whose internals we use, built anew each time. This needs micromamba.
+# The overrides lift the bounds of pyproject.toml, so that the dependencies are those of the newest releases.
 # llvmlite is built with the LLVM of its last release, unless LLVM=... names another.
 UPSTREAM_REPOSITORIES := dask/dask dask/distributed numba/llvmlite numba/numba scikit-learn/scikit-learn
+RECOVERY_TESTS := tests/_compat tests/on_clusters/faults tests/on_clusters/jobs
 LLVM ?= $(shell $(BIN)/python -c 'from llvmlite import binding; print(binding.llvm_version_info[0])')
 test-upstream: $(VENV)/.stamp-dev
 	rm -rf $(UPSTREAM)
 	micromamba create -q -y -p "$(CURDIR)/$(UPSTREAM)" -c conda-forge python=$(NEWEST_PYTHON) \
 	  llvmdev=$(LLVM) cmake cxx-compiler libxml2-devel zlib zstd
-	$(BIN)/uv pip install -q -p $(UPSTREAM)/bin/python --editable '.[test]' cython meson-python ninja setuptools setuptools-scm
+	printf '%s\n' dask distributed numba scikit-learn >$(UPSTREAM)/unbounded.txt
+	$(BIN)/uv pip install -q -p $(UPSTREAM)/bin/python --overrides $(UPSTREAM)/unbounded.txt \
+	  --editable '.[test,torch]' cython meson-python ninja setuptools setuptools-scm
 	micromamba run -p "$(CURDIR)/$(UPSTREAM)" $(BIN)/uv pip install -p $(UPSTREAM)/bin/python --no-deps \
 	  --no-build-isolation $(UPSTREAM_REPOSITORIES:%=git+https://github.com/%)
-	$(call run-quick-tests,$(UPSTREAM))
+	$(call run-quick-tests,$(UPSTREAM)); quick=$$?; \
+	  $(call run-tests,$(UPSTREAM),slow,-n 3 $(RECOVERY_TESTS)) && exit $$quick
 
 # This needs Debian and micromamba, and root unless wine and qemu-user are installed. The first run
 # takes about half an hour, since the kernels are compiled under emulation.

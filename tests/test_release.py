@@ -7,6 +7,7 @@ import sys
 import tomllib
 from pathlib import Path
 
+import pytest
 import yaml
 
 import dask_dml
@@ -54,3 +55,9 @@ def test_calendar_versions_have_no_upper_bound():
     """Such a bound says nothing about compatibility, and expires on New Year's Day."""
     groups = [PROJECT["dependencies"], *PROJECT["optional-dependencies"].values()]
     assert not [each for group in groups for each in group if re.search(r"<=?20\d\d", each)]
+
+
+@pytest.mark.parametrize("library", ["dask", "distributed", "numba", "scikit-learn"])
+def test_a_library_whose_internals_we_use_is_bounded_at_a_minor_release(library):
+    (requirement,) = (each for each in PROJECT["dependencies"] if each.startswith(library))
+    assert re.search(r",<\d+\.\d+$", requirement)

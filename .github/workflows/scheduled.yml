@@ -21,7 +21,7 @@ jobs:
       matrix:
         target:
           - test-soak # full products, long fuzzing and endurance
-          - test-upstream # the quick tests, with the main branches of Dask, scikit-learn and numba
+          - test-upstream # quick and recovery tests, with the main branches of Dask, scikit-learn and numba, beyond our bounds
     steps:
       - uses: actions/checkout@v5
       - uses: mamba-org/setup-micromamba@v2

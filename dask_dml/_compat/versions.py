@@ -2,20 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
-from contextlib import contextmanager
-from importlib.metadata import version
-
-# The oldest release that pyproject.toml allows, and the newest that the tests have passed with.
-TESTED_VERSIONS = {
-    "dask": ("2026.3", "2026.11"),
-    "distributed": ("2026.3", "2026.11"),
-    "joblib": ("1.5", "1.6"),
-    "numba": ("0.61", "0.68"),
-    "pandas": ("3.0.1", "3.1"),
-    "scikit-learn": ("1.9", "1.9"),
-    "zarr": ("3.1.6", "3.1"),
-}
+from contextlib import contextmanager, suppress
+from importlib.metadata import PackageNotFoundError, requires, version
 
 
 @contextmanager
@@ -24,12 +14,19 @@ def internals_of(library: str) -> Iterator[None]:
     try:
         yield
     except (ImportError, AttributeError) as error:
-        oldest, newest = TESTED_VERSIONS[library]
         raise ImportError(
             f"dask_dml relies on an internal that {library} {version(library)} lacks ({error}). "
-            f"It was tested with {library} {oldest} to {newest}.x: install one of those versions, "
-            "or upgrade dask_dml"
+            f"Install {_read_requirement(library)}, or upgrade dask_dml"
         ) from error
+
+
+def _read_requirement(library: str) -> str:
+    """Return the versions of a library that pyproject.toml allows."""
+    with suppress(PackageNotFoundError):  # The package may have been uploaded to a worker.
+        for requirement in requires("dask-dml") or ():
+            if re.match(rf"{library}[\[<>]", requirement):
+                return repr(requirement)
+    return f"a version of {library} that dask_dml supports"
 
 
 def require_attributes(owner: object, *names: str) -> None:

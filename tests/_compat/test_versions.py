@@ -2,11 +2,8 @@
 
 import runpy
 from importlib import import_module
-from importlib.metadata import requires
 
 import pytest
-
-from dask_dml._compat.versions import TESTED_VERSIONS
 
 
 @pytest.mark.parametrize(
@@ -16,17 +13,12 @@ from dask_dml._compat.versions import TESTED_VERSIONS
         ("distributed", "distributed", "distributed.versions.get_versions"),
         ("scheduler", "distributed", "distributed.Scheduler.adaptive_target"),
         ("numba", "numba", "numba.core.ccallback.CFunc"),
-        ("sklearn", "scikit-learn", "sklearn.utils.validation._num_samples"),
+        ("sklearn", "scikit-learn", "sklearn.utils.validation._check_method_params"),
     ],
 )
 def test_a_missing_internal_is_explained(module, library, internal, monkeypatch):
     path = import_module(f"dask_dml._compat.{module}").__file__
     monkeypatch.delattr(internal)
     name = internal.rpartition(".")[2]
-    with pytest.raises(ImportError, match=rf"{name}.* tested with {library} \d"):
+    with pytest.raises(ImportError, match=rf"{name}.* Install '{library}\S*>=\d"):
         runpy.run_path(path)
-
-
-def test_the_oldest_tested_versions_are_the_oldest_allowed():
-    for library, (oldest, _) in TESTED_VERSIONS.items():
-        assert any(r.startswith(library) and f">={oldest}" in r for r in requires("dask-dml"))
