@@ -34,6 +34,7 @@ from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
 from dask_dml._runtime.runtime import Runtime
 from dask_dml._runtime.supervision import supervised
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import NotNegative, with_parameters
 from dask_dml._utils.typing import Array
@@ -45,6 +46,7 @@ __all__ = ["GaussianNB", "MultinomialNB"]
 
 # Probabilities of 0 are replaced with this value, because 0 * log(0) would be NaN.
 _TINY = np.finfo(np.float64).tiny
+_MIN_ALPHA = 1e-10  # as in scikit-learn
 
 
 @dataclass(frozen=True, slots=True)
@@ -408,8 +410,6 @@ class MultinomialNB(_NaiveBayes, naive_bayes.MultinomialNB):
     def _learn(
         self, sums_by_class: Sequence[Array], summary: DataSummary, dtype: DTypeLike
     ) -> None:
-        if self.class_prior is not None:
-            self._check_priors("class_prior")
         if summary.lower.min() < 0.0:
             column = self._feature_schema.display_names[int(summary.lower.argmin())]
             raise DataError(
@@ -417,9 +417,28 @@ class MultinomialNB(_NaiveBayes, naive_bayes.MultinomialNB):
                 f"{summary.lower.min():g}, but counts must be non-negative; use GaussianNB instead"
             )
         self.feature_count_ = np.stack(sums_by_class)
+        counts = self.feature_count_ + self._check_smoothing()
         with np.errstate(divide="ignore"):
-            self._update_feature_log_prob(self._check_alpha())
-            self._update_class_log_prior(self.class_prior)
+            self.feature_log_prob_ = _to_log_fractions(counts)
+            if self.class_prior is not None:
+                self.class_log_prior_ = np.log(self._check_priors("class_prior"))
+            else:
+                sizes = self.class_count_ if self.fit_prior else np.ones(len(self.classes_))
+                self.class_log_prior_ = _to_log_fractions(sizes)
+
+    def _check_smoothing(self) -> Array:
+        """Validate `alpha`, and return what is added to the counts."""
+        alpha = np.asarray(self.alpha, np.float64)
+        if alpha.shape not in ((), (self.n_features_in_,)) or not np.all(alpha >= 0.0):
+            raise ValueError(
+                "MultinomialNB(alpha=...) must be a non-negative number, or one for each of the "
+                f"{self.n_features_in_} features, got {self.alpha!r}"
+            )
+        if self.force_alpha or alpha.min() >= _MIN_ALPHA:
+            return alpha
+        message = f"alpha is raised to {_MIN_ALPHA}: pass force_alpha=True to keep it"
+        warn_at_call_site(message, UserWarning)
+        return np.maximum(alpha, _MIN_ALPHA)
 
     def _make_log_likelihood(self) -> ColumnSum:
         floor = np.log(_TINY)  # replaces log(0), which would give NaN for a count of 0
@@ -430,6 +449,10 @@ class MultinomialNB(_NaiveBayes, naive_bayes.MultinomialNB):
             n_sums=len(self.classes_),
             finish=partial(np.add, np.maximum(self.class_log_prior_, floor)),
         )
+
+
+def _to_log_fractions(counts: Array) -> Array:
+    return np.asarray(np.log(counts) - np.log(counts.sum(axis=-1, keepdims=True)))
 
 
 def _sum_log_probabilities(X: Any, logarithms: Array) -> Array:

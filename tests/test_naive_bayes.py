@@ -150,3 +150,15 @@ def test_a_model_of_partial_fits_is_saved(tmp_path):
     y = np.arange(8) // 4
     dml.save(GaussianNB().partial_fit(X, y, classes=[0, 1]), tmp_path / "model.zarr")
     np.testing.assert_array_equal(dml.load_model(tmp_path / "model.zarr").predict(X), y)
+
+
+@pytest.mark.parametrize("alpha", [-1.0, np.nan, [1.0], [1.0, -1.0]], ids=str)
+def test_an_invalid_alpha_is_refused(alpha):
+    with pytest.raises(ValueError, match="alpha"):
+        MultinomialNB(alpha=alpha).fit(np.eye(2), [0, 1])
+
+
+def test_a_tiny_alpha_is_raised_unless_it_is_forced():
+    with pytest.warns(UserWarning, match="force_alpha=True"):
+        model = MultinomialNB(alpha=0.0, force_alpha=False).fit(np.eye(2), [0, 1])
+    assert model.feature_log_prob_[0, 1] == pytest.approx(np.log(1e-10))

@@ -21,7 +21,7 @@ import dask.dataframe as dd
 import numpy as np
 from dask.delayed import Delayed
 from dask.highlevelgraph import HighLevelGraph
-from dask.task_spec import DataNode, Task, TaskRef
+from dask.task_spec import DataNode, GraphNode, Task, TaskRef
 from dask.typing import Key
 from dask.utils import get_default_shuffle_method
 
@@ -30,7 +30,7 @@ from dask_dml._utils.packing import in_one_layer
 
 with internals_of("dask"):
     from dask._collections import new_collection
-    from dask._task_spec import GraphNode, convert_legacy_graph, fuse_linear_task_spec
+    from dask._task_spec import convert_legacy_graph, fuse_linear_task_spec
     from dask.dataframe.dask_expr._categorical import Categorize
     from dask.dataframe.dask_expr._expr import (
         ArrowStringConversion,

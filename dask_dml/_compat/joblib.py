@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from threading import Thread
 
+from joblib import ParallelBackendBase
+
 from dask_dml._compat.versions import internals_of
 
 with internals_of("joblib"):
-    from joblib.parallel import ParallelBackendBase, get_active_backend
+    from joblib.parallel import get_active_backend
 
 
 def active_backend() -> ParallelBackendBase:

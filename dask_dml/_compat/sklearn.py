@@ -27,7 +27,6 @@ with internals_of("scikit-learn"):
     check_monotonic_cst = validation._check_monotonic_cst
     check_partial_fit_first_call = multiclass._check_partial_fit_first_call
     index_metadata = validation._check_method_params
-    num_samples = validation._num_samples
     safe_indexing = _safe_indexing
 
 
@@ -258,19 +257,6 @@ def score_fitted(
         from sklearn.model_selection._validation import _score
 
     return _score(estimator, X, y, scorer, params, error_score)
-
-
-def pad_missing_classes(
-    columns: ArrayLike, predictions: object, n_classes: int, method: str
-) -> Any:
-    """Expand ``predictions`` to ``n_classes`` columns, for a model that saw only some classes.
-
-    ``columns`` gives the position of each existing column in the result.
-    """
-    with internals_of("scikit-learn"):
-        from sklearn.model_selection._validation import _enforce_prediction_order
-
-    return _enforce_prediction_order(columns, predictions, n_classes, method)
 
 
 # -- calibration, thresholds and transformed targets ----------------------------------------------

@@ -10,8 +10,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from dask.typing import Key
-from distributed import Client, Worker, get_worker
+from distributed import Client, Worker, WorkerPlugin, get_worker
 
+from dask_dml._faults.worker_plugins import ensure_plugin
 from dask_dml.errors import ClusterError
 
 
@@ -26,13 +27,22 @@ class Envelope:
     worker: str
 
 
+class _Envelopes(WorkerPlugin):
+    """Holds the contents of a worker's envelopes, by the keys of their tasks."""
+
+    name = "dml-envelopes"
+
+    def __init__(self) -> None:
+        self.contents: dict[Key, object] = {}
+
+
 def call_in_envelope(function: Callable[..., object], *arguments: object) -> Envelope | None:
     """Call a function in a task, and set its result aside if it has one."""
     content = function(*arguments)
     if content is None:
         return None
     worker = get_worker()
-    contents = _get_contents(worker)
+    contents = ensure_plugin(worker, _Envelopes.name, _Envelopes).contents
     for key in list(contents):
         if key not in worker.state.tasks:  # The driver has given up that task.
             contents.pop(key, None)
@@ -50,9 +60,5 @@ async def fetch_content(client: Client, key: Key, envelope: Envelope) -> object:
 
 
 def _take_content(key: Key, dask_worker: Worker) -> object:
-    return _get_contents(dask_worker).pop(key, None)
-
-
-def _get_contents(worker: Worker) -> dict[Key, object]:
-    contents: dict[Key, object] = vars(worker).setdefault("dml_envelopes", {})
-    return contents
+    envelopes = dask_worker.plugins.get(_Envelopes.name)
+    return envelopes.contents.pop(key, None) if isinstance(envelopes, _Envelopes) else None

@@ -13,19 +13,21 @@ from contextlib import suppress
 from dataclasses import asdict
 from importlib import import_module
 from threading import Thread
-from typing import Any
+from typing import Any, TypeVar, cast
 
 import dask
 import psutil
 from distributed import Nanny, NannyPlugin, Scheduler, Status, Worker, WorkerPlugin
 
-from dask_dml._compat.distributed import call_handler, dumps
+from dask_dml._compat.distributed import call_handler, dumps, in_loop
 from dask_dml._faults.client import make_interrupt_guard
 from dask_dml._faults.detection.preemption import PreemptionWatch
 from dask_dml._utils.packing import FIRST_IMPORTED
 from dask_dml._utils.version import __version__
 
 logger = logging.getLogger(__name__)
+
+Plugin = TypeVar("Plugin", bound=WorkerPlugin)
 
 # Interval at which a nanny inspects its worker's process, in seconds.
 _INSPECT_S = 0.5
@@ -368,6 +370,18 @@ def _remove_handlers(server: Nanny | Worker, handlers: dict[str, Callable[..., A
     for name, handler in handlers.items():
         if server.handlers.get(name) == handler:
             del server.handlers[name]
+
+
+def ensure_plugin(worker: Worker, name: str, make: Callable[[], Plugin]) -> Plugin:
+    """Return a plugin that a worker's tasks share, and add it if this task is the first."""
+
+    async def add() -> None:
+        if name not in worker.plugins:  # Another thread may have been quicker.
+            await worker.plugin_add(make(), name=name)
+
+    if name not in worker.plugins:
+        in_loop(worker, add()).result(_INSTALL_S)
+    return cast(Plugin, worker.plugins[name])
 
 
 def importer(

@@ -307,3 +307,9 @@ def _gather_parts(parts: Sequence[Any], order: NDArray[np.int32] | None) -> Any:
 
     joined = concat(parts)
     return joined if order is None else joined.iloc[order]
+
+
+def count_samples(X: Any) -> int:
+    """Return the number of rows of any input. Sparse matrices have no `len`, and lists no shape."""
+    n_rows = getattr(X, "shape", [None])[0]
+    return int(n_rows) if isinstance(n_rows, int | np.integer) else len(X)

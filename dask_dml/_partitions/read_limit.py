@@ -13,10 +13,11 @@ from typing import TYPE_CHECKING
 
 from dask.delayed import Delayed
 from dask.task_spec import Task
-from distributed import get_worker
+from distributed import WorkerPlugin, get_worker
 
 from dask_dml._compat.distributed import task_pool
 from dask_dml._faults.client import is_in_task
+from dask_dml._faults.worker_plugins import ensure_plugin
 from dask_dml._partitions.compute import current_workers, is_cluster
 from dask_dml._partitions.partition_size import estimate_partition_bytes
 from dask_dml._utils.packing import (
@@ -53,6 +54,10 @@ def limit_reads(parts: list[Delayed], frame: dd.DataFrame) -> list[Delayed]:
     return in_one_layer([Delayed(part.key, tasks) for part in parts])
 
 
+class _Readers(Semaphore, WorkerPlugin):
+    """A semaphore that the tasks of one worker share."""
+
+
 def _call_in_turn(read_nbytes: float, packed: bytes, values: Sequence[object]) -> object:
     if not is_in_task():
         return call_packed(packed, values)
@@ -60,7 +65,7 @@ def _call_in_turn(read_nbytes: float, packed: bytes, values: Sequence[object]) -
     _, n_threads = task_pool(worker)
     budget = MemoryBudget(worker.memory_manager.memory_limit or math.inf)
     n_readers = budget.count_readers(read_nbytes, n_threads)
-    with vars(worker).setdefault(f"_dml_readers_{n_readers}", Semaphore(n_readers)):
+    with ensure_plugin(worker, f"dml-readers-{n_readers}", partial(_Readers, n_readers)):
         result = call_packed(packed, values)
         release_arrow_memory()
     return result

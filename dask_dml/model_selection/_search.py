@@ -16,6 +16,7 @@ import scipy.sparse
 import sklearn.model_selection
 from dask.delayed import Delayed
 from joblib import parallel_config
+from numpy.typing import NDArray
 from sklearn.base import BaseEstimator
 from sklearn.experimental import enable_halving_search_cv  # noqa: F401
 from sklearn.model_selection import ParameterSampler, ShuffleSplit, check_cv
@@ -24,8 +25,6 @@ from sklearn.utils.metaestimators import available_if
 
 from dask_dml._compat.sklearn import (
     get_search_base,
-    num_samples,
-    pad_missing_classes,
     safe_indexing,
     with_scorers,
 )
@@ -38,12 +37,14 @@ from dask_dml._numerics.matrix.operations import stack_rows
 from dask_dml._partitions.compute import compute
 from dask_dml._partitions.conversion import compute_columns, unwrap_if_array
 from dask_dml._partitions.coordinates import read_coordinates
+from dask_dml._partitions.indexing import count_samples
 from dask_dml._partitions.parties.results import PartyArray
 from dask_dml._partitions.values.masks import widen_and_fill
 from dask_dml._partitions.values.parse_warnings import warned_once
 from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
 from dask_dml._runtime.interop import route_weights, takes_lazy_data, to_memory
 from dask_dml._runtime.supervision import supervised
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import (
     AboveOne,
@@ -634,7 +635,7 @@ def _predict_lazy_folds(
     results = _fit_folds(estimator, X, y, options)
     test_sets = list(map(as_indices, results["indices"]["test"]))
     tested_rows = np.concatenate(test_sets)
-    is_each_row_tested_once = np.array_equal(np.sort(tested_rows), np.arange(num_samples(X)))
+    is_each_row_tested_once = np.array_equal(np.sort(tested_rows), np.arange(count_samples(X)))
     if not is_each_row_tested_once:
         raise ValueError(_NO_PARTITION)
     is_by_class = method in ("predict_proba", "predict_log_proba", "decision_function")
@@ -648,12 +649,26 @@ def _predict_lazy_folds(
         lazy = getattr(fitted, method)(safe_indexing(X, test))
         part = np.asarray(lazy) if isinstance(lazy, PartyArray) else to_memory(lazy)[0]
         part = part if scipy.sparse.issparse(part) else np.asarray(part)
-        if classes is not None:  # a training fold may lack some classes
-            columns = np.searchsorted(classes, fitted.classes_)
-            part = pad_missing_classes(columns, part, len(classes), method)
+        if classes is not None and len(fitted.classes_) < len(classes):
+            part = _pad_missing_classes(np.asarray(part), fitted.classes_, classes, method)
         parts.append(part)
     original_order = np.argsort(tested_rows)
     return stack_rows(parts)[original_order]
+
+
+def _pad_missing_classes(
+    scores: NDArray[Any], seen: NDArray[Any], classes: NDArray[Any], method: str
+) -> NDArray[Any]:
+    """Give the classes that a model has not ``seen`` the lowest score, as scikit-learn does."""
+    missing = np.setdiff1d(classes, seen).tolist()
+    problem = f"a training fold lacks the classes {missing}: use a stratified cv"
+    if scores.shape[1:] != seen.shape:
+        raise ValueError(f"{method} does not give one column for each class, and {problem}")
+    warn_at_call_site(problem, RuntimeWarning)
+    lowest = 0.0 if method == "predict_proba" else np.finfo(scores.dtype).min
+    padded = np.full((len(scores), len(classes)), lowest, scores.dtype)
+    padded[:, np.searchsorted(classes, seen)] = scores
+    return padded
 
 
 def _fit_folds(estimator: BaseEstimator, X: Any, y: Any, options: dict[str, Any]) -> Any:

@@ -24,14 +24,13 @@ from dask_dml import compose, decomposition, impute, preprocessing
 from dask_dml._compat.sklearn import (
     index_metadata,
     is_passthrough_scorer,
-    num_samples,
     safe_indexing,
     score_fitted,
 )
 from dask_dml._inputs.rows import get_parties, open_rows
 from dask_dml._numerics.matrix.operations import stack_rows
 from dask_dml._partitions.dask_arrays import with_known_chunks
-from dask_dml._partitions.indexing import DatasetRows, select_rows
+from dask_dml._partitions.indexing import DatasetRows, count_samples, select_rows
 from dask_dml._runtime.interop import takes_lazy_data, to_memory
 from dask_dml._runtime.rollback import call_with_rollback
 from dask_dml._utils.typing import Array
@@ -248,7 +247,7 @@ def transform_once(fits: Sequence[CandidateFit], stack: ExitStack) -> Sequence[L
         return None
 
     X = SplitFeatures(*cached)
-    n_rows = num_samples(first.X)
+    n_rows = count_samples(first.X)
     fit_params = {
         name.removeprefix(first.last_step_prefix): value
         for name, value in (first.options["fit_params"] or {}).items()

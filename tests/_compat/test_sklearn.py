@@ -114,10 +114,6 @@ def test_index_metadata():
     assert (indexed["weights"].tolist(), indexed["flag"]) == ([1, 4], True)
 
 
-def test_num_samples():
-    assert compat.num_samples(FRAME) == compat.num_samples(X.tolist()) == 6
-
-
 def test_safe_indexing():
     assert compat.safe_indexing(FRAME, [4, 1]).index.tolist() == [4, 1]
 
@@ -278,14 +274,6 @@ def test_score_fitted():
         assert compat.score_fitted(model, X, Y[1:], scorer, {}, -7.0) == -7.0
 
 
-def test_pad_missing_classes():
-    with pytest.warns(RuntimeWarning, match="Number of classes"):
-        padded = compat.pad_missing_classes(
-            np.array([0, 2]), np.array([[0.4, 0.6]]), 3, "predict_proba"
-        )
-    assert padded.tolist() == [[0.4, 0.0, 0.6]]
-
-
 # -- what our subclasses override, call and read --------------------------------------------------
 
 # Each hook has its leading parameters, and a call that must reach it.
@@ -321,9 +309,6 @@ METHODS = {
     "compose.ColumnTransformer._validate_column_callables": "X",
     "compose.ColumnTransformer._validate_remainder": "X",
     "compose.ColumnTransformer._validate_transformers": "",
-    "naive_bayes.MultinomialNB._check_alpha": "",
-    "naive_bayes.MultinomialNB._update_class_log_prior": "class_prior",
-    "naive_bayes.MultinomialNB._update_feature_log_prob": "alpha",
     "preprocessing.OneHotEncoder._check_X": "X ensure_all_finite",
     "preprocessing.OneHotEncoder._fit_infrequent_category_mapping": (
         "n_samples category_counts missing_indices"

@@ -159,7 +159,7 @@ def test_the_rows_of_parties_are_not_loaded_for_another_library(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:Number of classes in training fold")
+@pytest.mark.filterwarnings("ignore:.*training fold:RuntimeWarning")
 def test_probabilities_have_a_column_for_a_class_that_a_fold_lacks():
     region = np.repeat([0, 1, 2], 20)
     y = np.array([*"cabd"])[np.where(np.arange(60) % 2, region, 3)]
