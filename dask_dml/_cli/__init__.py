@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import io
 import sys
-import warnings
 from importlib import import_module
 from typing import Any
 
 import click
 
 from dask_dml._cli.error_text import format_for_command, list_user_errors, print_error
+from dask_dml._compat.stdlib import showing_warnings
 
 
 class LazyCommand(click.Command):
@@ -134,10 +134,7 @@ class Commands(click.Group):
             # On Windows, a redirected stream cannot encode all the names that columns may have.
             sys.stdout.reconfigure(errors="backslashreplace")
         as_json = "--json" in ctx.args  # A usage error can occur before the option is parsed.
-        with warnings.catch_warnings():
-            warnings.showwarning = lambda message, *_, **__: click.echo(
-                f"Warning: {reword(message)}", err=True
-            )
+        with showing_warnings(lambda message: click.echo(f"Warning: {reword(message)}", err=True)):
             try:
                 return super().invoke(ctx)
             except BrokenPipeError:  # Click exits quietly if a reader such as `head` has left.

@@ -42,7 +42,7 @@ with internals_of("distributed"):
     from distributed.metrics import monotonic
     from distributed.protocol.pickle import dumps, loads
     from distributed.protocol.serialize import Serialize, Serialized, deserialize
-    from distributed.scheduler import TaskState, WorkerState
+    from distributed.scheduler import TaskState, WorkerState, heartbeat_interval
     from distributed.utils import (  # type: ignore[attr-defined]
         LoopRunner,
         get_ip,
@@ -82,6 +82,7 @@ __all__ = [
     "get_ip",
     "get_task_key",
     "get_versions",
+    "heartbeat_interval",
     "holding_cancelled_tasks",
     "in_loop",
     "intercept_waits",
@@ -556,6 +557,12 @@ def get_pause_bytes(worker: Worker) -> float:
     if not manager.memory_limit or not manager.memory_pause_fraction:
         return float("inf")
     return manager.memory_limit * manager.memory_pause_fraction
+
+
+def keep_nanny_running(nanny: Nanny) -> None:
+    """Keep the nanny of a retired worker from closing itself as soon as that worker exits."""
+    if nanny.status == Status.closing_gracefully:
+        nanny.status = Status.running
 
 
 def warn_clients(worker: Worker, message: str, category: type[Warning]) -> None:

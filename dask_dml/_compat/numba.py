@@ -14,7 +14,7 @@ import llvmlite
 import numba
 import numpy as np
 
-from dask_dml._compat.versions import internals_of
+from dask_dml._compat.versions import internals_of, require_attributes
 
 with internals_of("numba"):
     from numba.core import config, serialize
@@ -22,6 +22,8 @@ with internals_of("numba"):
     from numba.core.compiler import CompileResult
     from numba.core.registry import cpu_target
     from numba.misc.appdirs import AppDirs
+
+    require_attributes(CompileResult, "_rebuild", "_reduce")
 
 
 logger = logging.getLogger(__name__)
@@ -60,10 +62,16 @@ class CodeCache:
         self.save(serialize.dumps(result._reduce()))
 
 
+def _replace_cache(function: Any, cache: CodeCache) -> None:
+    with internals_of("numba"):
+        require_attributes(function, "_cache")
+    function._cache = cache
+
+
 def compile_function(function: Callable[..., Any], signature: Any, cache: CodeCache) -> Any:
     """Compile a function that is called from Python, and releases the GIL."""
     dispatcher: Any = numba.njit(nogil=True, **_KERNEL_OPTIONS)(function)
-    dispatcher._cache = cache
+    _replace_cache(dispatcher, cache)
     dispatcher.compile(signature)
     dispatcher.disable_compile()
     return dispatcher
@@ -77,7 +85,7 @@ def compile_callback(function: Callable[..., Any], signature: Any, cache: CodeCa
         locals={},
         options={"error_model": "numpy"},
     )
-    callback._cache = cache
+    _replace_cache(callback, cache)
     callback.compile()
     return callback
 

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import pickle
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from typing import Any
 
 from dask.typing import Key
 from distributed import Scheduler
+from distributed.active_memory_manager import ActiveMemoryManagerPolicy, ReduceReplicas
 
 from dask_dml._compat.distributed import TaskState, WorkerState, monotonic
 from dask_dml._compat.versions import internals_of, require_attributes
@@ -15,10 +18,14 @@ with internals_of("distributed"):
     require_attributes(
         Scheduler,
         "adaptive_target",
+        "client_desires_keys",
         "handle_worker_status_change",
+        "remove_client",
+        "stimulus_retry",
         "transition",
         "transitions",
         "unrunnable",
+        "valid_workers",
     )
     require_attributes(
         TaskState,
@@ -100,3 +107,66 @@ def set_death_count(task: TaskState, n_deaths: int) -> None:
 def set_worker_status(scheduler: Scheduler, worker: WorkerState, status: str) -> None:
     """Change the scheduler's view of a worker, without telling the worker."""
     scheduler.handle_worker_status_change(status, worker, _STIMULUS)
+
+
+def allow_worker(task: TaskState, worker: str) -> None:
+    """Let one more worker run a task, if it is restricted to certain workers."""
+    if task.worker_restrictions:
+        task.worker_restrictions.add(worker)
+
+
+@contextmanager
+def disconnecting_worker(scheduler: Scheduler, worker: str) -> Iterator[None]:
+    """Close a worker's connection at the end, if it has been removed from the cluster by then.
+
+    Dask removes a worker by address when its connection closes, and a new worker may have taken
+    over that address later on.
+    """
+    stream = scheduler.stream_comms.get(worker)
+    yield
+    if stream is not None and scheduler.stream_comms.get(worker) is not stream:
+        stream.abort()
+
+
+def disconnect_client(scheduler: Scheduler, client: str) -> None:
+    """Close a client's connection, if it has one. Dask then releases its tasks."""
+    if (stream := scheduler.client_comms.get(client)) is not None:
+        stream.abort()
+
+
+def replace_reduce_replicas(
+    scheduler: Scheduler, policy: ActiveMemoryManagerPolicy
+) -> list[ReduceReplicas]:
+    """Run a policy in place of those with which Dask drops replicas, and return those."""
+    manager = scheduler.extensions["amm"]
+    replaced = [other for other in manager.policies if isinstance(other, ReduceReplicas)]
+    manager.policies.difference_update(replaced)
+    manager.add_policy(policy)
+    return replaced
+
+
+def restore_reduce_replicas(
+    policy: ActiveMemoryManagerPolicy, replaced: Iterable[ReduceReplicas]
+) -> None:
+    """Undo `replace_reduce_replicas`."""
+    policy.manager.policies.discard(policy)
+    policy.manager.policies.update(replaced)
+
+
+def add_to_menus(scheduler: Scheduler, bokeh: Any, page: str, plot_path: str) -> list[str]:
+    """Add a page to the dashboard's navigation bar, and a plot to JupyterLab's list.
+
+    Returns the names of all pages in the navigation bar.
+    """
+    from bokeh.application import Application
+    from bokeh.server.contexts import ApplicationContext
+
+    with internals_of("distributed"):
+        from distributed.dashboard.scheduler import template_variables
+
+    # The JupyterLab extension only lists Bokeh applications, so register an empty one at our path.
+    bokeh._applications.setdefault(plot_path, ApplicationContext(Application(), url=plot_path))
+    pages: list[str] = template_variables(scheduler)["pages"]
+    if page not in pages:
+        pages.append(page)
+    return pages

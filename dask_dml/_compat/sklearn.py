@@ -1,13 +1,14 @@
 """The private parts of scikit-learn that this package needs, under names of our own.
 
-No other module may use scikit-learn's private names, except to override a hook in a subclass. Each
-name here has a test in ``tests/_compat/test_sklearn.py``. Subpackages other than `sklearn.utils`
-are slow to import, so they are imported on first use.
+Subclasses of its estimators also use their hooks and private members. The tests are in
+``tests/_compat/test_sklearn.py``. Subpackages other than `sklearn.utils` are slow to import, so
+they are imported on first use.
 """
 
 from __future__ import annotations
 
 import inspect
+import traceback
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from copy import copy
@@ -276,6 +277,12 @@ def calibrates_probabilities() -> bool:
     """Whether calibration prefers `predict_proba` to `decision_function`, as it does since 1.10."""
     major, minor = map(int, sklearn.__version__.split(".")[:2])
     return (major, minor) >= (1, 10)
+
+
+def is_called_by_calibration() -> bool:
+    """Whether a method of `CalibratedClassifierCV` is on the stack, which is its only trace."""
+    frames = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()))
+    return any(frame.f_code.co_qualname.startswith("CalibratedClassifierCV.") for frame in frames)
 
 
 def build_interpolation(isotonic: BaseEstimator) -> None:

@@ -7,7 +7,9 @@ A worker redirects the warnings and output of some threads, to pass them to a cl
 from __future__ import annotations
 
 import concurrent.futures
+import ctypes
 import sys
+import traceback
 import warnings
 from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
@@ -49,6 +51,14 @@ def redirect_warnings(receive: Receiver) -> AbstractContextManager[None]:
     # to the filters makes Python forget which warnings it has shown.
     warnings.filterwarnings("default", category=UserWarning, append=True)
     return set_within(_receiver, receive)
+
+
+@contextmanager
+def showing_warnings(show: Callable[[Warning | str], None]) -> Iterator[None]:
+    """Have a function show the warnings of all threads."""
+    with warnings.catch_warnings():
+        warnings.showwarning = lambda message, *_, **__: show(message)
+        yield
 
 
 @dataclass(eq=False)
@@ -102,3 +112,23 @@ def wait(
             with suppress(RuntimeError):  # This thread does not hold the lock.
                 future._condition.release()
         raise
+
+
+def raise_in_thread(
+    thread_id: int, error: type[BaseException], is_protected: Callable[[set[str]], bool]
+) -> bool:
+    """Raise an exception in another thread, and return whether this was done.
+
+    The thread is left alone if ``is_protected`` holds for the names of the modules on its stack.
+    """
+    innermost = sys._current_frames().get(thread_id)
+    if innermost is None:
+        return False
+    frames = (frame for frame, _ in traceback.walk_stack(innermost))
+    if is_protected({str(frame.f_globals.get("__name__")) for frame in frames}):
+        return False
+    set_exception = ctypes.pythonapi.PyThreadState_SetAsyncExc
+    arguments = ctypes.c_ulong(thread_id), ctypes.py_object(error)
+    # The thread may have entered a protected module since its stack was examined.
+    has_moved_on = sys._current_frames().get(thread_id) is not innermost
+    return not has_moved_on and bool(set_exception(*arguments))

@@ -16,6 +16,7 @@ from dask.typing import Key
 from distributed import Client, Scheduler, SchedulerPlugin, Worker
 from distributed.comm import CommClosedError
 
+from dask_dml._compat.scheduler import allow_worker
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._faults.client import SCHEDULER_ERRORS
 from dask_dml._faults.policy import FaultPolicy
@@ -58,8 +59,8 @@ class PartyTasksPlugin(SchedulerPlugin):
 
         for task in scheduler.tasks.values():
             party = (task.annotations or {}).get(_ANNOTATION)
-            if party and task.worker_restrictions and serves(party):
-                task.worker_restrictions.add(worker)
+            if party and serves(party):
+                allow_worker(task, worker)
 
 
 def pinned_site(names: Sequence[str], client: Client | None, policy: FaultPolicy) -> PartyReader:

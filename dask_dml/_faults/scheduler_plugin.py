@@ -20,6 +20,7 @@ import logging
 import math
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence, Set
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from functools import reduce
 from typing import Any, NamedTuple
@@ -33,10 +34,21 @@ from distributed.active_memory_manager import (
     Suggestion,
     SuggestionGenerator,
 )
-from distributed.scheduler import WorkerState, heartbeat_interval
 
-from dask_dml._compat.distributed import dumps, get_worker_python, loads
-from dask_dml._compat.scheduler import set_death_count, set_worker_status
+from dask_dml._compat.distributed import (
+    WorkerState,
+    dumps,
+    get_worker_python,
+    heartbeat_interval,
+    loads,
+)
+from dask_dml._compat.scheduler import (
+    disconnecting_worker,
+    replace_reduce_replicas,
+    restore_reduce_replicas,
+    set_death_count,
+    set_worker_status,
+)
 from dask_dml._faults.detection.failure_detector import (
     PROBE_S,
     TICK_S,
@@ -835,17 +847,13 @@ class FaultMonitor(SchedulerPlugin):
             return
         watched.reason = ("worker-evicted", evidence)
         watched.is_condemned = True
-        stream = scheduler.stream_comms.get(worker)
         # `expected=True` keeps Dask from counting this as a failure of the worker's tasks. But a
         # death at the memory limit is one, even if we learn of it before the connection closes.
         is_expected = worker not in self._graphs.out_of_memory
-        await scheduler.remove_worker(
-            worker, stimulus_id=f"dml-evict-{time.time()}", expected=is_expected, close=False
-        )
-        if stream is not None:
-            # Close the old worker's connection now. Dask removes a worker by address when its
-            # connection closes, and a new worker may have taken over that address later on.
-            stream.abort()
+        with disconnecting_worker(scheduler, worker):
+            await scheduler.remove_worker(
+                worker, stimulus_id=f"dml-evict-{time.time()}", expected=is_expected, close=False
+            )
         await self._restart(worker, worker_state.nanny)
 
     async def _drain(self, worker: str, evidence: str, left_s: float) -> None:
@@ -871,25 +879,23 @@ class FaultMonitor(SchedulerPlugin):
         if left_s < math.inf:
             consequence += f"; {left_s:.0f} s are left"
         self.publish("worker-draining", worker, evidence, consequence)
-        stream = scheduler.stream_comms.get(worker)
         previous_reason = watched.reason
         watched.reason = ("worker-left", f"drained: {evidence}")
         has_notice = watched.has_notice
-        if drops_data:
-            await scheduler.remove_worker(
-                worker, stimulus_id="dml-leak", expected=True, close=False
+        # Dask itself closes a worker that has a notice.
+        with nullcontext() if has_notice else disconnecting_worker(scheduler, worker):
+            if drops_data:
+                await scheduler.remove_worker(
+                    worker, stimulus_id="dml-leak", expected=True, close=False
+                )
+            is_retired = drops_data or worker in await scheduler.retire_workers(
+                workers=[worker], close_workers=has_notice, remove=True
             )
-        is_retired = drops_data or worker in await scheduler.retire_workers(
-            workers=[worker], close_workers=has_notice, remove=True
-        )
+            if is_retired and not has_notice:
+                # This comes first, since a worker that loses its connection shuts down its nanny.
+                await self._restart(worker, worker_state.nanny)
 
-        if is_retired and not has_notice:
-            # The restart must come before we abort the connection, because a worker that loses its
-            # connection also shuts down its nanny.
-            await self._restart(worker, worker_state.nanny)
-            if stream is not None:
-                stream.abort()
-        elif not is_retired and worker in self._workers:  # Draining failed, so it stays.
+        if not is_retired and worker in self._workers:  # Draining failed, so it stays.
             watched.reason = previous_reason
             watched.is_condemned = False
             self._clear_verdicts(worker)
@@ -975,10 +981,7 @@ class KeepReplicas(ActiveMemoryManagerPolicy):
     ) -> None:
         """Maintain ``n_replicas`` copies of each key on permitted workers, until `drop`."""
         if not self._requests:  # With the first request, this policy replaces `ReduceReplicas`.
-            manager = self._scheduler.extensions["amm"]
-            self._replaced_policies = [p for p in manager.policies if isinstance(p, ReduceReplicas)]
-            manager.policies.difference_update(self._replaced_policies)
-            manager.add_policy(self)
+            self._replaced_policies = replace_reduce_replicas(self._scheduler, self)
         self._requests[run] = _ReplicaRequest(keys, n_replicas, is_allowed)
 
     def drop(self, run: str) -> None:
@@ -987,8 +990,7 @@ class KeepReplicas(ActiveMemoryManagerPolicy):
             return
         del self._requests[run]
         if not self._requests:  # `ReduceReplicas` takes over again.
-            self.manager.policies.discard(self)
-            self.manager.policies.update(self._replaced_policies)
+            restore_reduce_replicas(self, self._replaced_policies)
 
     def run(self) -> SuggestionGenerator:
         """Suggest to the active memory manager what to replicate and what to drop."""

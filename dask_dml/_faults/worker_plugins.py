@@ -19,7 +19,7 @@ import dask
 import psutil
 from distributed import Nanny, NannyPlugin, Scheduler, Status, Worker, WorkerPlugin
 
-from dask_dml._compat.distributed import call_handler, dumps, in_loop
+from dask_dml._compat.distributed import call_handler, dumps, in_loop, keep_nanny_running
 from dask_dml._faults.client import make_interrupt_guard
 from dask_dml._faults.detection.preemption import PreemptionWatch
 from dask_dml._utils.packing import FIRST_IMPORTED
@@ -249,9 +249,7 @@ class NannyHelper(NannyPlugin):
     async def _kill_worker(self) -> None:
         """Kill the worker's process, but keep its nanny running."""
         nanny = self._nanny
-        # In this status, the nanny would close itself as soon as its worker exits.
-        if nanny.status == Status.closing_gracefully:
-            nanny.status = Status.running
+        keep_nanny_running(nanny)
         # We send SIGKILL before `nanny.kill`, which allows a grace period. If a stopped process
         # resumed during that period, it would find that the scheduler had removed it and would shut
         # down its nanny. That would also kill the replacement worker.

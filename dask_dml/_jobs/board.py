@@ -35,6 +35,7 @@ from dask_dml._compat.distributed import (
     loads,
     run_on_worker,
 )
+from dask_dml._compat.scheduler import disconnect_client
 from dask_dml._faults.policy import Restriction
 from dask_dml._faults.python_versions import PYTHON, make_python_error
 from dask_dml._faults.recovery.graphs import list_unfinished
@@ -759,10 +760,7 @@ class JobBoard(SchedulerPlugin):
         client = self._scheduler.clients.get(job.client)
         if client is not None:
             self._abandoned[job.client] = client.wants_what  # for `add_client`
-        stream = self._scheduler.client_comms.get(job.client)
-        if stream is not None:
-            # Dask releases a client's tasks when its connection closes.
-            stream.abort()
+        disconnect_client(self._scheduler, job.client)
         job.client = ""
 
     def _end(self, job: _JobState, outcome: JobOutcome) -> None:

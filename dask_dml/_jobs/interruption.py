@@ -8,11 +8,8 @@ between two bytecodes, so a thread that stays in compiled code does not get it. 
 from __future__ import annotations
 
 import asyncio
-import ctypes
-import sys
 import threading
 import time
-import traceback
 from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
@@ -22,6 +19,7 @@ from distributed import Worker
 
 from dask_dml._compat.distributed import holding_cancelled_tasks, is_around_task
 from dask_dml._compat.joblib import get_parent_thread
+from dask_dml._compat.stdlib import raise_in_thread
 
 # Seconds that a thread gets to end by itself, and to clean up after an interruption.
 _GRACE_S = 1.0
@@ -75,7 +73,10 @@ def _stop(list_threads: Callable[[], AbstractContextManager[list[int]]]) -> bool
             if not thread_ids:
                 return True
             if time.monotonic() >= due_s:
-                were_interrupted = [_interrupt(thread_id) for thread_id in thread_ids]
+                were_interrupted = [
+                    raise_in_thread(thread_id, Interrupted, _is_protected)
+                    for thread_id in thread_ids
+                ]
                 if any(were_interrupted):
                     n_interruptions += 1
                     due_s = time.monotonic() + _CLEAN_UP_S
@@ -83,24 +84,6 @@ def _stop(list_threads: Callable[[], AbstractContextManager[list[int]]]) -> bool
     return False
 
 
-def _interrupt(thread_id: int) -> bool:
-    """Raise `Interrupted` in a thread, unless it is protected. Returns whether this was done.
-
-    A thread is protected while an exception would do lasting harm, as during an import or in Dask's
-    own code around a task.
-    """
-    innermost = sys._current_frames().get(thread_id)
-    if innermost is None:
-        return False
-    frames = (frame for frame, _ in traceback.walk_stack(innermost))
-    modules = {str(frame.f_globals.get("__name__")) for frame in frames}
-    if is_around_task(modules) or any(name.startswith(_PROTECTED_MODULES) for name in modules):
-        return False
-    raise_in_thread = ctypes.pythonapi.PyThreadState_SetAsyncExc
-    target = ctypes.c_ulong(thread_id)
-    error = ctypes.py_object(Interrupted)
-    # The thread may have entered a protected module since its stack was examined.
-    has_moved_on = sys._current_frames().get(thread_id) is not innermost
-    if has_moved_on:
-        return False
-    return bool(raise_in_thread(target, error))
+def _is_protected(modules: Collection[str]) -> bool:
+    """Whether an exception would do lasting harm to a thread whose stack has these modules."""
+    return is_around_task(modules) or any(name.startswith(_PROTECTED_MODULES) for name in modules)

@@ -16,6 +16,7 @@ from distributed import Scheduler, SchedulerPlugin
 from tornado.web import Application, RequestHandler
 
 from dask_dml._compat.distributed import extend_metrics
+from dask_dml._compat.scheduler import add_to_menus
 from dask_dml._faults.fault_events import FAULTY, STEPS_TOPIC, TOPIC
 from dask_dml._monitoring.job_list import JobList
 from dask_dml._utils.version import __version__
@@ -271,7 +272,7 @@ class DashboardPlugin(SchedulerPlugin):
         pages = ["dml"]
         if bokeh is not None:
             prefix = bokeh.prefix.rstrip("/")
-            pages = _add_to_menus(self._scheduler, bokeh)
+            pages = add_to_menus(self._scheduler, bokeh, page="dml", plot_path=_PLOT)
         json_path = f"{prefix}/dml/json"
         page_pattern = f"{prefix}/(?:dml|{_PLOT.strip('/')})"
         routes: list[Any] = [
@@ -333,20 +334,3 @@ class _PageHandler(RequestHandler):
     def get(self) -> None:
         self.set_header("Content-Type", self._kind)
         self.write(self._read(self.get_argument("fit", "")))
-
-
-def _add_to_menus(scheduler: Scheduler, bokeh: Any) -> list[str]:
-    """Add the page to the dashboard's navigation bar, and to JupyterLab's list of plots.
-
-    Returns the names of all pages in the navigation bar.
-    """
-    from bokeh.application import Application as BokehApplication
-    from bokeh.server.contexts import ApplicationContext
-    from distributed.dashboard.scheduler import template_variables
-
-    # The JupyterLab extension only lists Bokeh applications, so register an empty one at our path.
-    bokeh._applications.setdefault(_PLOT, ApplicationContext(BokehApplication(), url=_PLOT))
-    pages: list[str] = template_variables(scheduler)["pages"]
-    if "dml" not in pages:
-        pages.append("dml")
-    return pages

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import inspect
 import math
-import traceback
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from functools import wraps
@@ -190,18 +188,6 @@ WRAPPER_ADVICE = (
     "dask_dml.wrappers.ParallelPostFit(...) around the whole model, which loads the rows to fit, "
     "and predicts block by block"
 )
-
-
-def refuse_calibration() -> None:
-    """Raise DataError if `CalibratedClassifierCV` is asking for predictions of unknown length.
-
-    It would fail on them with an obscure error, at a place that depends on its version and options.
-    """
-    callers = (
-        frame.f_code.co_qualname for frame, _ in traceback.walk_stack(inspect.currentframe())
-    )
-    if any(caller.startswith("CalibratedClassifierCV.") for caller in callers):
-        raise DataError(f"X is a Dask DataFrame, but {WRAPPER_ADVICE}")
 
 
 class LazyRows(da.Array):

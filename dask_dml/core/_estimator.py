@@ -25,6 +25,7 @@ from sklearn.base import ClassifierMixin
 from sklearn.utils import Tags, check_random_state
 from sklearn.utils.validation import check_is_fitted
 
+from dask_dml._compat.sklearn import is_called_by_calibration
 from dask_dml._distributed.load_balancer import USUAL_ROUNDS
 from dask_dml._engine.checkpoint import (
     Checkpoint,
@@ -40,9 +41,9 @@ from dask_dml._partitions.block_source import Source
 from dask_dml._partitions.cache.fit_cache import FitCache
 from dask_dml._partitions.column_sums import ColumnSum
 from dask_dml._partitions.dask_arrays import (
+    WRAPPER_ADVICE,
     has_column_chunks,
     map_row_blocks,
-    refuse_calibration,
     with_whole_samples,
 )
 from dask_dml._partitions.dask_frames import has_partitions, is_of_frame, map_frame
@@ -485,8 +486,10 @@ class Estimator(FitsNearWorkers, Storable):
 
         ``width`` is the number of columns of the result, or 0 for one value per row.
         """
-        if not isinstance(self, RowTransformer) and is_of_frame(X):
-            refuse_calibration()  # raises only if CalibratedClassifierCV is the caller
+        predicts_unknown_length = not isinstance(self, RowTransformer) and is_of_frame(X)
+        if predicts_unknown_length and is_called_by_calibration():
+            # It would fail on these predictions, with an error that names no remedy.
+            raise DataError(f"X is a Dask DataFrame, but {WRAPPER_ADVICE}")
         output_columns: Any = None
         if width:
             output_columns = (

@@ -96,3 +96,13 @@ def test_blockwise_subclass(frame):
 
 def test_series_constructor_takes_an_expression(frame):
     assert dd.Series(frame["a"].expr).compute().tolist() == [*range(8)]
+
+
+def test_frames_stay_aligned_without_their_first_partitions(frame):
+    # Dask has to ignore the operand "_series" when it compares the two expressions.
+    other = dd.from_pandas(TABLE * 2, npartitions=4)
+    X, y, unrelated = compat.skip_partitions([frame[["a"]], frame["b"], other], 1)
+    assert compat.share_source([X, y])
+    assert not compat.share_source([X, unrelated])
+    assert X.divisions == frame.divisions[1:]
+    pd.testing.assert_frame_equal(X.assign(b=y).compute(), frame.compute()[2:])

@@ -10,11 +10,11 @@ from typing import Any, Protocol, Self, TypeVar
 import dask
 import dask.array as da
 import numpy as np
-from dask.array.slicing import replace_ellipsis
 from dask.highlevelgraph import HighLevelGraph
 from dask.typing import Graph
 from numpy.typing import NDArray
 
+from dask_dml._compat.dask_arrays import replace_ellipsis
 from dask_dml._faults.scope import using_cluster
 from dask_dml._partitions.block_source import needs_cluster
 from dask_dml._partitions.dask_arrays import with_whole_samples
