@@ -51,10 +51,11 @@ def test_every_imported_package_is_declared():
     assert not undeclared
 
 
-def test_calendar_versions_have_no_upper_bound():
-    """Such a bound says nothing about compatibility, and expires on New Year's Day."""
+def test_only_dasks_calendar_versions_have_an_upper_bound():
+    """Such a bound expires soon, so it is only worth it where we use internals."""
     groups = [PROJECT["dependencies"], *PROJECT["optional-dependencies"].values()]
-    assert not [each for group in groups for each in group if re.search(r"<=?20\d\d", each)]
+    bounded = [each for group in groups for each in group if re.search(r"<=?20\d\d", each)]
+    assert names_of(bounded) == {"dask", "distributed"}
 
 
 @pytest.mark.parametrize("library", ["dask", "distributed", "numba", "scikit-learn"])
