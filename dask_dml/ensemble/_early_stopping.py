@@ -122,7 +122,7 @@ class BlockScorer:
         examples = capture_samples(scorer, model, raw_predictions, y)
         metric = get_scorer_metric(scorer)
         if is_standard_scorer(scorer):
-            record_warnings(metric.compute, examples)
+            record_warnings(metric.from_rows, examples)
         return cls(scorer, model, metric.for_model(classes))
 
     def for_parties(self, parties: Parties) -> Self:

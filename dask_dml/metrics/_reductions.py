@@ -74,7 +74,7 @@ class Metric:
     ) -> Any:
         weight = None if sample_weight is None else np.asarray(sample_weight)
         rows = ScoredSamples(np.asarray(y_true), np.asarray(y_pred), weight)
-        return self.with_options(**options).compute(rows)
+        return self.with_options(**options).from_rows(rows)
 
     def with_options(self, **options: Any) -> Self:
         """Return the metric with further keyword arguments for its function."""
@@ -92,7 +92,7 @@ class Metric:
     def _takes_shapes(self, y: Any, scores: Any) -> bool:
         return True
 
-    def compute(self, rows: ScoredSamples) -> Any:
+    def from_rows(self, rows: ScoredSamples) -> Any:
         """Return the metric of rows in memory."""
         weights = {} if rows.sample_weight is None else {"sample_weight": rows.sample_weight}
         return self.function(rows.y, rows.scores, **weights, **self.options)
@@ -132,7 +132,7 @@ class AllRows(Metric):
         return plan.call(add_all, *summaries)  # A tree would move the rows several times.
 
     def finish(self, total: Collected[ScoredSamples]) -> Any:
-        return self.compute(concatenate_samples(*total))
+        return self.from_rows(concatenate_samples(*total))
 
 
 @dataclass(frozen=True, eq=False)
@@ -147,7 +147,7 @@ class RowMeans(Metric):
 
     discloses = "sums"
 
-    def compute(self, rows: ScoredSamples) -> float:
+    def from_rows(self, rows: ScoredSamples) -> float:
         check_consistent_length(*rows)
         return self.finish(self.summarize(rows))
 
@@ -179,7 +179,7 @@ def _as_columns(values: NDArray[Any]) -> NDArray[Any]:
 def _refuse_continuous(metric: Metric, rows: ScoredSamples, labels: NDArray[Any]) -> None:
     """Let scikit-learn reject fractional labels now, since they would make summaries very large."""
     if labels.dtype.kind == "f" and np.any(labels != np.trunc(labels)):
-        record_warnings(metric.compute, rows)  # It is called only for its error.
+        record_warnings(metric.from_rows, rows)  # It is called only for its error.
 
 
 # -- metrics of predicted labels, and curves ----------------------------------------------------
@@ -222,7 +222,7 @@ class Curve(Metric):
         return _Groups(_group_equal_rows(rows), is_weighted=rows.sample_weight is not None)
 
     def finish(self, total: _Groups) -> Any:
-        result = self.compute(total.table)
+        result = self.from_rows(total.table)
         if isinstance(result, str) and not total.is_weighted:
             # `classification_report` prints a sum of weights as "25.0", but a count as "25".
             return re.sub(r"(?m) +(\d+)\.0$", lambda match: f" {match[1]:>9}", result)
@@ -306,7 +306,7 @@ class _ClassScores(Metric):
     def _with_examples(self, examples: _Examples) -> Self:
         """Take the classes from the examples, and raise scikit-learn's errors for them."""
         rows = examples.rows
-        record_warnings(self.compute, rows)
+        record_warnings(self.from_rows, rows)
         return replace(self, examples=rows, classes=self._list_classes(rows))
 
     def _list_classes(self, examples: ScoredSamples) -> NDArray[Any]:
@@ -365,7 +365,7 @@ class _ClassLoss(_ClassScores):
     def finish(self, total: dict[str, Any]) -> float:
         if self.classes is None:
             rows = total["examples"].rows
-            self.compute(rows)  # for scikit-learn's errors and warnings
+            self.from_rows(rows)  # for scikit-learn's errors and warnings
             loss = self._add_own_losses(total["by_label"], self._list_classes(rows), rows.scores)
         else:
             loss = total["loss"]
@@ -475,7 +475,7 @@ class AreaUnderCurve(_ClassScores):
         """Combine the areas of the binary problems, as the metric's option ``average`` says."""
         examples = self.examples
         assert examples is not None
-        result_of_examples = self.compute(examples)  # This also gives scikit-learn's warnings.
+        result_of_examples = self.from_rows(examples)  # This also gives scikit-learn's warnings.
         auc, precision, positive_weight, negative_weight = np.array(list(total.values())).T
         values = auc if self._is_roc else precision
         average = self.options.get("average", "macro")
@@ -599,7 +599,7 @@ class D2(_ByOutput):
 
     discloses = "sums"
 
-    def compute(self, rows: ScoredSamples) -> Any:
+    def from_rows(self, rows: ScoredSamples) -> Any:
         check_consistent_length(*rows)
         return self.finish(self.summarize(rows))
 

@@ -99,7 +99,7 @@ def _compute_metric(metric: Metric, columns: dict[str, Any]) -> Any:
     if has_sums and _are_at_parties(*columns.values()):
         summarize = partial(_summarize_at_party, metric, list(columns))
         return metric.from_summaries(*scores.placement.summarize(summarize, *columns.values()))
-    return metric.compute(ScoredSamples(*compute_known_columns(**columns).values()))
+    return metric.from_rows(ScoredSamples(*compute_known_columns(**columns).values()))
 
 
 def _delay_metric(metric: Metric, columns: dict[str, Any]) -> Delayed:

@@ -67,7 +67,7 @@ class Placement:
             concatenate=True,
             meta=np.empty(0, object),
         )
-        return list(PartyArray.wrap(results, self).compute())
+        return list(np.asarray(PartyArray.wrap(results, self)))
 
 
 def _as_one_item(function: Callable[..., object], *chunks: object) -> NDArray[np.object_]:
