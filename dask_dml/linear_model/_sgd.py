@@ -44,12 +44,8 @@ from dask_dml.linear_model._objective.local_steps import (
     LinearSteps,
     list_step_kernels,
 )
-from dask_dml.linear_model._objective.sparse_steps import (
-    SparseSteps,
-    adapt_to_gains,
-    prepare_blocks,
-)
-from dask_dml.linear_model._objective.step_rule import LOSSES, SCHEDULES, StepRule
+from dask_dml.linear_model._objective.sparse_steps import SparseSteps, prepare_blocks
+from dask_dml.linear_model._objective.step_rule import HESSIANS, LOG, LOSSES, SCHEDULES, StepRule
 
 _OUR_CONSTRAINTS = {
     "batch_size": [Interval(Integral, 1, None, closed="left")],
@@ -58,6 +54,9 @@ _OUR_CONSTRAINTS = {
 }
 _PASSIVE_AGGRESSIVE = ("pa1", "pa2")
 _DRIVER_COPIES = 10  # The driver holds about this many arrays of the state's size.
+# Sparse blocks have gains, and raise their rate only to this fraction of the stable one: a loss
+# with a kink would get noisier, and a squared one diverge on long rows. The log loss does neither.
+_SPARSE_RAISE = 0.05
 
 
 class _Descent(NamedTuple):
@@ -90,7 +89,8 @@ class _StochasticDescent(LinearEstimator):
         Maximum number of epochs (passes over the training data).
     tol : float or None
         Training stops when the objective has not improved on its best value by at least `tol` for
-        `n_iter_no_change` consecutive epochs. If None, it runs for `max_iter` epochs.
+        `n_iter_no_change` consecutive epochs. If None, it runs for `max_iter` epochs. Unlike in
+        scikit-learn, all classes stop together.
     shuffle : bool
         Whether to shuffle the samples into equal blocks before `fit`, and within each block in
         every epoch. `partial_fit` and federated data are shuffled only within blocks.
@@ -102,10 +102,15 @@ class _StochasticDescent(LinearEstimator):
         The learning rate schedule. "optimal" is ``1 / (alpha * (t + t0))``, "constant" is `eta0`,
         and "invscaling" is ``eta0 / t**power_t``. "adaptive" starts at `eta0` and divides it by 5
         whenever the objective stops improving. "pa1" and "pa2" use passive-aggressive updates.
-    eta0, power_t : float
+    eta0 : float
+        The initial learning rate. Blocks that are averaged take larger steps, so that a small rate
+        gets as far as in scikit-learn. They do not if the rate is nearly unstable, late in the fit,
+        or if the blocks differ. An epoch then makes less progress, with less noise.
+    power_t : float
     early_stopping : bool
         Whether to set aside `validation_fraction` of the samples, and stop based on the validation
-        loss instead of the objective.
+        loss instead of the objective. Unlike in scikit-learn, the loss is used rather than the
+        score, and the split is not stratified.
     validation_fraction : float
     n_iter_no_change : int
     warm_start : bool
@@ -263,12 +268,16 @@ class _StochasticDescent(LinearEstimator):
                 run, summary, nonzero_terms[nonzero_terms < n_features]
             )
         schedule = self._make_schedule(run, summary, seed, min_share)
-        rule = self._step_rule(summary, schedule)
+        rule = self._step_rule(summary, schedule, class_weight)
         terms = _list_terms(summary.columns, n_features)
         step_number = self.t_ if is_partial and hasattr(self, "t_") else 1.0
         state = rule.initial_state(theta.take(terms), step_number)
         if last_state is not None and len(last_state.values) == len(state):
             state = last_state.take(terms)
+            if rule.absolute:  # New columns are due as much as if they had been there, but empty.
+                is_new = ~np.isin(terms, last_state.keys, assume_unique=True)
+                l1_due = state[rule.l1_index]
+                l1_due[:, is_new] = l1_due[:, -1:]
         # Each round's query starts at the step where the previous one stopped, hence `stop`.
         initial = LinearSteps(
             schedule=schedule, state=state, stop=step_number, rule=rule, class_weight=class_weight
@@ -440,15 +449,28 @@ class _StochasticDescent(LinearEstimator):
             return self.l1_ratio or 0.0
         return 1.0 if self.penalty == "l1" else 0.0
 
-    def _step_rule(self, summary: DataSummary, schedule: BlockSchedule) -> StepRule:
+    def _step_rule(
+        self, summary: DataSummary, schedule: BlockSchedule, class_weight: Array
+    ) -> StepRule:
         l1_ratio = self._effective_l1_ratio
         penalty_alpha = 0.0 if self.penalty is None else float(self.alpha)
         loss_code, width = LOSSES[self.loss]
-        mean = summary.mean
         variance = summary.feature_moments.variance
-        mean_squared_norm = float((variance + mean**2).sum())  # of a sample
-        stable_eta = 1.0 / (1.0 + mean_squared_norm)
-        rule = StepRule(
+        mean_norm = 1.0 + float(np.sum(summary.mean**2))  # squared, and with the intercept
+        weight = float(class_weight.max()) * summary.weight / summary.n_rows
+        hessian = HESSIANS.get(loss_code, 1.0) * weight / (1.0 - self.momentum)
+
+        def compute_stable_eta(n_rows: int) -> float:
+            """Return the rate above which a step on the mean of this many rows overshoots."""
+            return 1.0 / (hessian * (mean_norm + float(variance.sum()) / n_rows))
+
+        # The kernel may raise the learning rate up to `safe_eta` to speed up parallel blocks.
+        # That would make blocks that differ drift apart.
+        safe_eta = compute_stable_eta(1) if schedule.are_blocks_alike else 0.0
+        if summary.columns is not None and loss_code != LOG:
+            safe_eta *= _SPARSE_RAISE
+        is_parallel = np.count_nonzero(summary.row_chunks) > 1 and summary.columns is not None
+        return StepRule(
             loss=loss_code,
             width=float(self.epsilon) if width is None else width,
             is_classifier=isinstance(self, LinearClassifier),
@@ -457,20 +479,19 @@ class _StochasticDescent(LinearEstimator):
             absolute=penalty_alpha * l1_ratio,
             schedule=SCHEDULES[self.learning_rate],
             eta=float(self.eta0),
-            # The kernel may raise the learning rate up to `safe_eta` to speed up parallel blocks.
-            # That would make blocks that differ drift apart.
-            safe_eta=stable_eta if schedule.are_blocks_alike else 0.0,
+            safe_eta=safe_eta,
+            # Steps that overshoot inflate the coefficients, and blocks that are averaged take many
+            # times as long as sequential SGD to shrink them again.
+            max_eta=compute_stable_eta(schedule.batch_size) if is_parallel else math.inf,
             # This is a rough estimate of the objective's curvature. The estimate is lower for
             # features with a non-zero mean, because they are correlated with the intercept.
-            curvature=penalty_alpha + 0.1 * float(variance.mean() / (1.0 + np.sum(mean**2))),
+            curvature=penalty_alpha + 0.1 * float(variance.mean()) / mean_norm,
             power=float(self.power_t),
             momentum=float(self.momentum),
             has_intercept=bool(self.fit_intercept),
             average_from=float(self.average),  # True is step 1, and False is 0 for no averaging.
             batch_size=schedule.batch_size,
         )
-        has_gains = summary.columns is not None and np.count_nonzero(summary.row_chunks) > 1
-        return adapt_to_gains(rule, stable_eta) if has_gains else rule
 
     def _reshape_initial(self, name: str, given: ArrayLike, shape: tuple[int, ...]) -> Array:
         if np.size(given) != np.prod(shape):

@@ -174,8 +174,8 @@ class MiniBatchSteps(LocalSteps):
     order = 1
     is_aggregate = True
 
-    def penalty(self, parameters: Array) -> Array:
-        value, _ = self.objective.compute_penalty(parameters[0])
+    def penalty(self, state: Array) -> Array:
+        value, _ = self.objective.compute_penalty(state[0, 0])
         return np.array([value])
 
     def __call__(self, block: Block) -> StepSums:

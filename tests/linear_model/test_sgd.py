@@ -8,6 +8,7 @@ import pytest
 import scipy.sparse
 import sklearn.linear_model as sk
 from sklearn.exceptions import ConvergenceWarning
+from support.hashed import in_blocks
 from support.models import make_data
 from support.queries import encoded_block
 
@@ -76,7 +77,7 @@ def test_batches_momentum_and_averages_follow_the_textbook():
     X, y, _ = make_data("numbers")
     rows = np.column_stack([X, np.ones(len(X))])
     theta, velocity, total = np.zeros((3, rows.shape[1]))
-    decay = np.append(np.full(X.shape[1], 1.0 - 0.01 * 0.1), 1.0)
+    decay = np.append(np.full(X.shape[1], 1.0 - 0.01 * 0.1 / (1.0 - 0.8)), 1.0)
     for _ in range(3):
         for start in range(0, len(X), 7):
             x = rows[start : start + 7]
@@ -268,6 +269,49 @@ def test_a_fit_whose_steps_have_decayed_too_early_says_so(plan):
         ConvergenceWarning, match="clearly above the minimum.*learning_rate='adaptive'"
     ):
         SGDRegressor(power_t=1.0, runtime=runtime).fit(X, y)
+
+
+@pytest.mark.parametrize("plan", [{}, {"topology": "peer-to-peer"}], ids=str)
+@pytest.mark.parametrize("convert", [np.asarray, scipy.sparse.csr_array])
+@pytest.mark.slow(quick_cases=1, ci_cases=4)
+def test_partial_fit_on_several_blocks_keeps_a_small_constant_rate(convert, plan):
+    X, y = make_line()
+    rule = {"learning_rate": "constant", "eta0": 1e-6, "random_state": 0}
+    ours = SGDRegressor(**rule, runtime=dml.Runtime("local", **plan))
+    theirs = sk.SGDRegressor(**rule)
+    for _ in range(2):
+        ours.partial_fit(*in_blocks(convert(X), y, 500))
+        theirs.partial_fit(X, y)
+    np.testing.assert_allclose(ours.coef_, theirs.coef_, rtol=0.02)
+
+
+def test_a_larger_rate_goes_further_even_near_the_limit_of_the_raise():
+    X = np.random.default_rng(0).normal(size=(400, 1_000))
+    model = SGDRegressor(learning_rate="constant", max_iter=1, tol=None)
+    distances = [
+        np.linalg.norm(model.set_params(eta0=eta0).fit(*in_blocks(X, X[:, 0], 50)).coef_)
+        for eta0 in (2e-4, 8e-4)
+    ]
+    assert distances[1] > 1.2 * distances[0]
+
+
+def test_large_weights_do_not_make_the_raised_rate_diverge():
+    X = np.random.default_rng(0).normal(size=(2_000, 50))
+    model = SGDRegressor(learning_rate="constant", eta0=1e-4, max_iter=3, tol=None)
+    model.fit(*in_blocks(X, X[:, 0], 250), sample_weight=np.full(len(X), 100.0))
+    assert model.score(X, X[:, 0]) > 0.99
+
+
+@pytest.mark.parametrize("consistency", ["sync", pytest.param("async", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("rule", [{}, {"momentum": 0.8, "eta0": 0.002}], ids=str)
+def test_an_l1_penalty_on_several_blocks_selects_the_features_of_the_lasso(rule, consistency):
+    rng = np.random.default_rng(0)
+    X = rng.normal(size=(4_000, 20))
+    y = X[:, :3].sum(axis=1) + rng.normal(size=len(X))
+    runtime = dml.Runtime("local", consistency=consistency)
+    model = SGDRegressor(penalty="l1", alpha=0.2, max_iter=10, tol=None, runtime=runtime, **rule)
+    model.fit(*in_blocks(X, y, 500))
+    np.testing.assert_allclose(model.coef_, sk.Lasso(alpha=0.2).fit(X, y).coef_, rtol=0.1)
 
 
 def test_a_result_that_is_worse_than_the_start_says_so():

@@ -103,11 +103,14 @@ def test_sgd_gets_as_far_as_scikit_learn(options, consistency):
     assert compute_objective(ours, X, y) < 1.01 * compute_objective(theirs, X, y)
 
 
-@pytest.mark.parametrize("alpha", [0.0, 1e-3])
-def test_a_feature_of_a_single_block_is_neither_diluted_nor_spared_the_penalty(alpha):
+@pytest.mark.parametrize(
+    ("penalty", "alpha"), [("l2", 0.0), ("l2", 1e-3), ("l1", 2e-4), ("elasticnet", 5e-4)]
+)
+def test_a_feature_of_a_single_block_is_neither_diluted_nor_spared_the_penalty(penalty, alpha):
     X = scipy.sparse.eye_array(800, format="csr")
     y = np.tile([1.0, -1.0], 400)
-    options = {"alpha": alpha, "learning_rate": "constant", "eta0": 0.2, "fit_intercept": False}
+    options = {"penalty": penalty, "alpha": alpha, "fit_intercept": False}
+    options |= {"learning_rate": "constant", "eta0": 0.2}
     ours = SGDRegressor(**options, **FEW_EPOCHS).fit(*in_blocks(X, y, 100))
     theirs = sklearn.linear_model.SGDRegressor(**options, **FEW_EPOCHS, random_state=0).fit(X, y)
     assert ours.coef_ @ y == pytest.approx(theirs.coef_ @ y, rel=0.05)

@@ -84,9 +84,9 @@ class LocalSteps(Query[StepSums]):
         groups = self.schedule.groups
         return None if len(groups) == 1 else groups[self.part.group]
 
-    def penalty(self, parameters: Array) -> Array:
-        """Return the penalty of each output, shape (K,), for parameters of shape (K, d)."""
-        return np.zeros(len(parameters))
+    def penalty(self, state: Array) -> Array:
+        """Return the penalty of each output in a state, shape (K,)."""
+        return np.zeros(state.shape[1])
 
     def average(self, sums: StepSums) -> Array:
         """Return the next `state`, given the sum of all blocks' results."""
@@ -105,7 +105,7 @@ class LocalSteps(Query[StepSums]):
         return BlockUpdate(
             change=weight * (sums.state / n_rows - self.state),
             losses=sums.losses / n_rows,
-            penalties=self.penalty(self.state[0]),  # The other entries are optimizer state.
+            penalties=self.penalty(self.state),
         )
 
 
@@ -251,7 +251,7 @@ class LocalSGD(Solver[DescentState], Generic[Q]):
     def _close_epoch(self, state: DescentState, query: LocalSteps) -> DescentState:
         """Decide whether to stop after a complete epoch, and reset the counters for the next."""
         progress = replace(state.progress)  # a copy, since `end_epoch` changes it
-        penalties = query.penalty(state.parameters[0])  # The other entries are optimizer state.
+        penalties = query.penalty(state.parameters)
         progress.end_epoch(state.losses, penalties, query.has_validation)
         return replace(
             state,

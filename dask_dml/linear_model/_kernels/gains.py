@@ -18,7 +18,8 @@ class GainRule(NamedTuple):
     length: float  # the sum of its learning rates
     ratio: float  # how many times as long that of sequential SGD would be
     strength: float  # of the L2 penalty
-    max_hessian: float  # of a row's loss; may be inf
+    hessian: float  # of a row's loss; may be inf
+    l1_index: int  # of the L1 penalty in the state, or 0 without one
 
 
 @inlined
@@ -54,13 +55,14 @@ def weigh_change(
     for j in range(before.shape[2]):
         coverage = np.float64(usage[0, j])
         gain = 1.0 / coverage  # the mean over the blocks with the key, as for embeddings
-        if rule.max_hessian < np.inf:
-            gain = max(gain, _compute_gain(rule, rule.max_hessian * usage[1, j]))
+        if rule.hessian < np.inf:
+            gain = max(gain, _compute_gain(rule, rule.hessian * usage[1, j]))
         gain = min(gain, max_gain)
         # A slow block has a large weight, but its steps must never be amplified.
         key_weight = min(weight, coverage, 1.0 / gain)
         for s in range(before.shape[0]):
-            factor = key_weight * gain if s == 0 else key_weight  # Only parameters have a gain.
+            has_gain = s in (0, rule.l1_index)
+            factor = key_weight * gain if has_gain else key_weight
             for k in range(before.shape[1]):
                 owed_by_others = (idle[s, k, j] - before[s, k, j]) * (1.0 / coverage - 1.0)
                 walked[s, k, j] = factor * (walked[s, k, j] - before[s, k, j] + owed_by_others)

@@ -22,6 +22,7 @@ from dask_dml._numerics.matrix.kernels.elementary import exp, log, twice_artanh
 from dask_dml._numerics.matrix.kernels.jit import (
     FLOATS,
     INTEGERS,
+    borrowing,
     inlined,
     lazy_jit_variants,
     read_only,
@@ -39,7 +40,6 @@ from dask_dml._numerics.matrix.kernels.simd import (
 )
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.step_rule import (
-    CONSTANT,
     HINGE,
     HUBER,
     INSENSITIVE,
@@ -139,6 +139,35 @@ def _loss(kind: int, score: float, y: float, width: float) -> tuple[float, float
 
 
 @inlined
+def _schedule_rate(rule: StepRule, clock: float) -> float:
+    """Return the learning rate of sequential SGD at the global step count ``clock``."""
+    if rule.schedule == OPTIMAL:
+        # This is ``1 / (alpha * (t0 + t - 1))``. In scikit-learn, t0 is always ``alpha**-0.75``.
+        offset: float = max(rule.alpha**0.25, 1.0 / rule.max_eta)
+        return 1.0 / (offset + rule.alpha * (clock - 1.0))
+    if rule.schedule == INVERSE:
+        return rule.eta * exp(-rule.power * log(clock))
+    return rule.eta
+
+
+@inlined
+def _raise_rate(rule: StepRule, scheduled_eta: float, clock: float, pace: float) -> float:
+    """Return the learning rate of a block's step that stands for ``pace`` global steps.
+
+    Blocks that run in parallel need larger steps to make as much progress as they would one after
+    another, and averaging over them cancels the extra noise. The raise fades near `safe_eta`,
+    since clipping it there would give many scheduled rates the same steps.
+    """
+    eta = rule.eta_factor * scheduled_eta
+    sequential_eta = pace * scheduled_eta
+    if eta >= min(sequential_eta, rule.safe_eta):
+        return eta
+    raised_eta = sequential_eta / (1.0 + (sequential_eta - eta) / rule.safe_eta)
+    # After its own ``t = clock / pace`` steps, a block needs no more than ``1 / (curvature * t)``.
+    return max(eta, min(raised_eta, pace / (rule.curvature * clock)))
+
+
+@inlined
 def _dot(
     data: NDArray[np.floating],
     indices: NDArray[np.integer],
@@ -199,20 +228,27 @@ def _add(
         at += 1
 
 
-@inlined
+@borrowing
 def _penalize(
-    theta: Array, l1_applied: Array, missed: Array, j: int, scale: float, scale_sum: float
+    theta: Array,
+    l1_due: Array,
+    l1_applied: Array,
+    missed: Array,
+    j: int,
+    scale: float,
+    scale_sum: float,
 ) -> None:
     """Apply the L1 penalty that column j has accumulated since a row last touched it.
 
-    The last column of `l1_applied` holds the total that every coefficient is due, and the others
-    the signed amount that each has received. The true coefficients are ``scale * theta``.
+    `l1_due` holds what each coefficient was due before the first step. The last column of
+    `l1_applied` holds what the steps have added to that, and the others the signed amount that each
+    coefficient has received. The true coefficients are ``scale * theta``.
 
     For averaged SGD, `missed` is adjusted so that the sum over past steps,
     ``scale_sum * theta - missed``, stays the same. Without averaging it is empty.
     """
-    due = l1_applied[0, -1]
     for k in range(len(theta)):
+        due = l1_due[k, j] + l1_applied[k, -1]
         old = theta[k, j]
         if old > 0.0:
             theta[k, j] = max(old - (due + l1_applied[k, j]) / scale, 0.0)
@@ -226,7 +262,13 @@ def _penalize(
 
 @inlined
 def _flush_lazy_updates(
-    theta: Array, theta_sum: Array, l1_applied: Array, missed: Array, scale: float, scale_sum: float
+    theta: Array,
+    theta_sum: Array,
+    l1_due: Array,
+    l1_applied: Array,
+    missed: Array,
+    scale: float,
+    scale_sum: float,
 ) -> None:
     """Bring all coefficients up to date with the work that the SGD steps have deferred.
 
@@ -238,7 +280,7 @@ def _flush_lazy_updates(
     """
     for j in range(theta.shape[1] - 1):
         if len(l1_applied):
-            _penalize(theta, l1_applied, missed, j, scale, scale_sum)
+            _penalize(theta, l1_due, l1_applied, missed, j, scale, scale_sum)
         for k in range(len(theta)):
             if len(missed):
                 # The product counts each change to `theta` as if it dated from the last flush.
@@ -279,39 +321,33 @@ def run_steps(
     n_outputs = state.shape[1]
     n_columns = state.shape[2] - 1
     # `theta` is followed by 0 or 1 array each for the average, the L1 penalty and the momentum.
-    # Without their arrays, `missed` and `l1_applied` have no rows, while `theta_sum` and `velocity`
-    # are views of other arrays and stay unused.
+    # Without their arrays, `missed` and `l1_applied` have no rows, while `theta_sum`, `l1_due` and
+    # `velocity` are views of other arrays and stay unused.
     n_averages = 1 if rule.average_from > 0.0 else 0
     n_l1_tables = 1 if rule.absolute > 0.0 else 0
     theta_sum = state[n_averages]
     velocity = state[len(state) - 1]
-    l1_applied = state[n_averages + n_l1_tables][: n_outputs * n_l1_tables]
+    l1_due = state[n_averages + n_l1_tables]
+    l1_applied = zeros((n_outputs * n_l1_tables, n_columns + 1), np.float64)
     # Averaged SGD needs the sum of the coefficients over all steps. For the steps since the last
     # `_flush_lazy_updates`, that sum is ``scale_sum * theta - missed``. The product alone would
     # count each change to `theta` as if it had been there from the start; `missed` is the excess.
     scale = 1.0  # The coefficients are ``scale * theta``, so L2 shrinkage changes just one number.
     scale_sum = 0.0
-    eta = rule.eta_factor * rule.eta
     missed = zeros((n_outputs * n_averages, n_columns), np.float64)
     moves = empty((rule.batch_size, n_outputs), np.float64)
     is_dense = len(indptr) == 0
     line_values = LINE_BYTES // data.itemsize  # values per cache line
+    for j in range(n_columns * n_l1_tables):
+        _penalize(theta, l1_due, l1_applied, missed, j, scale, scale_sum)
     for start in range(0, len(order), rule.batch_size):
         stop = min(start + rule.batch_size, len(order))
-        if rule.schedule == OPTIMAL:
-            # This is scikit-learn's ``1 / (alpha * (t0 + t - 1))``, with ``t0 = alpha**-0.75``.
-            eta = rule.eta_factor / (rule.alpha**0.25 + rule.alpha * (clock - 1.0))
-            eta = min(eta, rule.eta_factor * rule.max_eta)
-        elif rule.schedule == INVERSE:
-            eta = rule.eta_factor * rule.eta * exp(-rule.power * log(clock))
-        rate_sums[0] += rule.eta if rule.schedule == CONSTANT else eta / rule.eta_factor
-        if rule.schedule < PASSIVE:  # not one of the passive-aggressive schedules
-            # Blocks that run in parallel need larger steps to make as much progress as they would
-            # one after another. Averaging over the blocks cancels the extra noise. The raised rate
-            # is limited to ``1 / (curvature * t)``, for the block's own ``t = clock / pace`` steps.
-            sequential_eta = pace * eta / rule.eta_factor
-            eta = max(eta, min(sequential_eta, pace / (rule.curvature * clock), rule.safe_eta))
+        scheduled_eta = _schedule_rate(rule, clock)
+        eta = _raise_rate(rule, scheduled_eta, clock, pace)
+        rate_sums[0] += scheduled_eta
         rate_sums[1] += eta
+        # Momentum repeats each step of the loss, so the penalty needs as much to keep its weight.
+        penalty_eta = eta / (1.0 - rule.momentum)
 
         # 1. For each row and output, compute the multiple of the row to add to `theta`.
         for at in range(start, stop):
@@ -332,7 +368,7 @@ def run_steps(
             if len(l1_applied):
                 for entry in range(first, last):
                     j = entry - first if is_dense else np.int64(indices[entry])
-                    _penalize(theta, l1_applied, missed, j, scale, scale_sum)
+                    _penalize(theta, l1_due, l1_applied, missed, j, scale, scale_sum)
             for k in range(n_outputs):
                 score = scale * _dot(data, indices, first, last, theta, k) + theta[k, n_columns]
                 y = target[at]
@@ -361,9 +397,9 @@ def run_steps(
                 moves[at - start, k] = move * row_weight / (stop - start)
 
         # 2. Apply the L2 penalty.
-        scale *= max(0.0, 1.0 - rule.strength * eta)
+        scale *= max(0.0, 1.0 - rule.strength * penalty_eta)
         if scale < _MIN_SCALE:
-            _flush_lazy_updates(theta, theta_sum, l1_applied, missed, scale, scale_sum)
+            _flush_lazy_updates(theta, theta_sum, l1_due, l1_applied, missed, scale, scale_sum)
             scale = 1.0
             scale_sum = 0.0
 
@@ -402,7 +438,7 @@ def run_steps(
         # 4. Record what the L1 penalty and the average are due.
         if len(l1_applied):
             for k in range(n_outputs):
-                l1_applied[k, n_columns] += rule.absolute * eta
+                l1_applied[k, n_columns] += rule.absolute * penalty_eta
         # This step stands for `pace` global steps, of which those from `average_from` on count.
         n_averaged = min(pace, clock + pace - rule.average_from)
         if len(missed) and n_averaged > 0.0:
@@ -410,4 +446,9 @@ def run_steps(
             for k in range(n_outputs):
                 theta_sum[k, n_columns] += n_averaged * theta[k, n_columns]
         clock += pace
-    _flush_lazy_updates(theta, theta_sum, l1_applied, missed, scale, scale_sum)
+    _flush_lazy_updates(theta, theta_sum, l1_due, l1_applied, missed, scale, scale_sum)
+    for k in range(len(l1_applied)):  # The state keeps the L1 penalty apart; see `LinearSteps`.
+        for j in range(n_columns):
+            theta[k, j] -= l1_applied[k, j]
+        for j in range(n_columns + 1):
+            l1_due[k, j] += l1_applied[k, n_columns]

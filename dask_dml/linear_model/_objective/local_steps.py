@@ -47,8 +47,12 @@ class LinearSteps(LocalSteps):
     Up to three more arrays follow, each only if needed:
 
     - the running sum of the parameters, for averaged SGD;
-    - the cumulative L1 penalty applied so far;
+    - the cumulative L1 penalty that each coefficient is due;
     - the previous step, for momentum.
+
+    ``state[0]`` does not include the L1 penalty, which is applied after the blocks are averaged.
+    Otherwise a coefficient would be zero only if it were in every block. See Yuan, Zaheer & Reddi
+    2021, "Federated composite optimization".
     """
 
     rule: StepRule
@@ -69,8 +73,8 @@ class LinearSteps(LocalSteps):
         """The model if training ends before this query, shape (K, p + 1)."""
         return self.rule.average(self.state, self.stop)
 
-    def penalty(self, parameters: Array) -> Array:
-        return self.rule.penalty(parameters)
+    def penalty(self, state: Array) -> Array:
+        return self.rule.penalty(self.rule.compute_parameters(state))
 
     def __call__(self, block: Block) -> StepSums:
         """Take this block's steps. Return its new state and mean losses, times its row count."""
@@ -107,8 +111,9 @@ class LinearSteps(LocalSteps):
         if self.has_validation:
             held_out = np.flatnonzero(self.schedule.mark_validation_rows(n_rows))
             n_measured = len(held_out)
+            theta = rule.compute_parameters(state)
             losses = _run_kernel(
-                rule.for_loss_only(), encoded, self.class_weight, order=held_out, state=state[:1]
+                rule.for_loss_only(), encoded, self.class_weight, order=held_out, state=theta[None]
             )
         # As in scikit-learn, the stopping rule ignores the weights.
         mean_losses = losses[_UNWEIGHTED] / max(n_measured, 1)

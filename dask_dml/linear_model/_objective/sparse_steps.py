@@ -24,26 +24,13 @@ from dask_dml._engine.sums import SumRecord
 from dask_dml._engine.working_set import RenumberColumns
 from dask_dml._numerics.matrix.keyed import KeyedValues, Keys, pack_keys
 from dask_dml._numerics.matrix.operations import Csr
+from dask_dml._utils.typing import Array
 from dask_dml.core._run import Run
 from dask_dml.linear_model._objective.local_steps import LinearSteps, Walk, open_block
-from dask_dml.linear_model._objective.step_rule import (
-    CONSTANT,
-    HINGE,
-    HUBER,
-    LOG,
-    PASSIVE,
-    SQUARED_HINGE,
-    SQUARED_INSENSITIVE,
-    StepRule,
-)
+from dask_dml.linear_model._objective.step_rule import HESSIANS, HINGE, PASSIVE
 
-# The largest second derivative of each loss. Over many rows, the hinge acts like the log loss.
-# Other losses with a kink have no such scale.
-_MAX_HESSIANS = {HINGE: 0.25, LOG: 0.25, HUBER: 1.0, SQUARED_HINGE: 2.0, SQUARED_INSENSITIVE: 2.0}
 # Exchanging a key takes at least as long as stepping over this many stored values.
 _VALUES_PER_KEY = 4
-# A raised learning rate adds noise, and gains do not, so sparse blocks raise theirs less.
-_RAISED_FRACTION = 0.05
 
 
 @dataclass(frozen=True)
@@ -113,12 +100,6 @@ def prepare_blocks(run: Run, summary: DataSummary, nonzero: Keys) -> tuple[DataS
     return summary, min(_VALUES_PER_KEY * sums.n_keys / max(sums.n_values, 1), 1.0)
 
 
-def adapt_to_gains(rule: StepRule, stable_eta: float) -> StepRule:
-    """Return the rule for several sparse blocks. Steps above ``stable_eta`` overshoot their row."""
-    raised_fraction = 1.0 if rule.absolute else _RAISED_FRACTION  # see `compute_update`
-    return rule._replace(safe_eta=raised_fraction * rule.safe_eta, max_eta=stable_eta)
-
-
 @dataclass(frozen=True, kw_only=True, eq=False)
 class SparseSteps(LinearSteps):
     """`LinearSteps` on working sets.
@@ -139,11 +120,18 @@ class SparseSteps(LinearSteps):
         encoded, terms = open_block(block)
         n_rows = len(encoded.target)
         own = replace(self, state=self.state.take(terms, axis=2))
-        update = own.compute_update(block, weight=n_rows / self.schedule.n_rows)
-        change = KeyedValues(terms, self.schedule.n_rows * update.change)
-        return StepSums(n_rows, state=np.empty(0), losses=n_rows * update.losses, change=change)
+        change, losses = own._compute_change(block, weight=n_rows / self.schedule.n_rows)
+        total = KeyedValues(terms, self.schedule.n_rows * change)
+        return StepSums(n_rows, state=np.empty(0), losses=n_rows * losses, change=total)
 
     def compute_update(self, block: Block, weight: float) -> BlockUpdate:
+        change, losses = self._compute_change(block, weight)
+        coverage = block.kept[KeepUsage.name][0, :-1]
+        theta = self.rule.compute_parameters(self.state)
+        return BlockUpdate(change, losses, self.rule.penalty(theta, 1.0 / coverage))
+
+    def _compute_change(self, block: Block, weight: float) -> tuple[Array, Array]:
+        """Return the change of the state and the losses; see `BlockUpdate`."""
         from dask_dml.linear_model._kernels.gains import GainRule, weigh_change
 
         encoded, _ = open_block(block)
@@ -158,28 +146,24 @@ class SparseSteps(LinearSteps):
             empty = encoded._replace(X=_make_empty_like(encoded.X))
             idle = self.walk(empty, np.arange(len(order))).state
 
-        # With an L1 penalty, a gain would push a coefficient that is clipped to zero beyond it.
-        has_gains = not rule.absolute and 0.0 < walk.length < walk.sequential_length
+        has_gains = 0.0 < walk.length < walk.sequential_length
         is_perceptron = rule.loss == HINGE and rule.width == 0.0
-        is_smooth = rule.loss in _MAX_HESSIANS and not is_perceptron and rule.schedule < PASSIVE
+        is_smooth = rule.loss in HESSIANS and not is_perceptron and rule.schedule < PASSIVE
         gain_rule = GainRule(
             length=walk.length / (1.0 - rule.momentum),
             ratio=walk.sequential_length / walk.length if has_gains else 1.0,
             strength=rule.strength,
-            max_hessian=_MAX_HESSIANS[rule.loss] * self.class_weight.max() if is_smooth else np.inf,
+            hessian=HESSIANS[rule.loss] * self.class_weight.max() if is_smooth else np.inf,
+            l1_index=rule.l1_index if rule.absolute else 0,
         )
         change = walk.state
         weigh_change(gain_rule, weight, usage, self.state, idle, change)
-        return BlockUpdate(change, walk.losses, rule.penalty(self.state[0], 1.0 / coverage[:-1]))
+        return change, walk.losses
 
     def walk(self, encoded: EncodedBlock, order: NDArray[np.int64]) -> Walk:
-        rule = self.rule
-        if rule.schedule == CONSTANT:  # The kernel would raise the raised rate again at each step.
-            n_blocks = self.schedule.n_rows / max(len(encoded.target), 1)
-            rule = rule._replace(safe_eta=min(rule.safe_eta, n_blocks * self.eta))
-        if not rule.is_averaged:
-            return LinearSteps.walk(replace(self, rule=rule), encoded, order)
-        walk = LinearSteps.walk(replace(self, rule=rule, state=self.state[:-1]), encoded, order)
+        if not self.rule.is_averaged:
+            return super().walk(encoded, order)
+        walk = LinearSteps.walk(replace(self, state=self.state[:-1]), encoded, order)
         n_averaged = max(self.stop - max(self.start, self.rule.average_from), 0.0)
         counts = self.state[-1:] + (n_averaged if len(order) else 0.0)
         return walk._replace(state=np.concatenate([walk.state, counts]))
@@ -196,15 +180,10 @@ class SparseSteps(LinearSteps):
     def to_dense(self) -> LinearSteps:
         """Undo `from_dense` after training."""
         state = self.state.copy()
-        if self.rule.absolute:
-            # A sum of changes is hardly ever exactly zero, so apply what the penalty is still due.
-            applied = state[2 if self.rule.is_averaged else 1]
-            coef = state[0, :, :-1]
-            unpaid = applied[:, -1:] + np.sign(coef) * applied[:, :-1]
-            coef[np.abs(coef) <= unpaid] = 0.0
         if self.rule.is_averaged:
             counts = state[-1]
-            mean = np.divide(state[1], counts, out=state[0].copy(), where=counts > 0.0)
+            theta = self.rule.compute_parameters(state)
+            mean = np.divide(state[1], counts, out=theta.copy(), where=counts > 0.0)
             state[1] = mean * max(self.stop - self.rule.average_from, 0.0)
             state = state[:-1]
         return LinearSteps(**vars(replace(self, state=state)))

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from dask_dml._solvers.l1_quadratic import soft_threshold
 from dask_dml._utils.typing import Array
 
 LOG, HINGE, SQUARED_HINGE, HUBER, INSENSITIVE, SQUARED_INSENSITIVE = range(6)
@@ -23,6 +24,10 @@ LOSSES: dict[str, tuple[int, float | None]] = {
     "epsilon_insensitive": (INSENSITIVE, None),
     "squared_epsilon_insensitive": (SQUARED_INSENSITIVE, None),
 }
+# The second derivative of each loss, which limits the steps. That of the log loss peaks at 0.25,
+# but is far lower for most rows. With half of the peak, steps are just stable even there. Over many
+# rows, the hinge acts like the log loss. The epsilon-insensitive loss has no such scale.
+HESSIANS = {HINGE: 0.125, LOG: 0.125, HUBER: 1.0, SQUARED_HINGE: 2.0, SQUARED_INSENSITIVE: 2.0}
 
 CONSTANT, OPTIMAL, INVERSE, PASSIVE, PASSIVE_SQUARED = range(5)
 # Maps scikit-learn's names for learning rate schedules to the codes used by the kernels.
@@ -59,12 +64,17 @@ class StepRule(NamedTuple):
     average_from: float  # step number at which averaging starts; 0 disables averaging
     batch_size: int
     eta_factor: float = 1.0  # multiplies the rate; see `BlockSchedule.compute_rate_factor`
-    max_eta: float = math.inf  # limits the first steps of the "optimal" schedule
+    max_eta: float = math.inf  # the "optimal" schedule starts where it has decayed to this
 
     @property
     def is_averaged(self) -> bool:
         """Whether the model is the mean of the parameters since step `average_from`."""
         return self.average_from > 0.0
+
+    @property
+    def l1_index(self) -> int:
+        """Which array of the state holds the L1 penalty, if there is one."""
+        return 2 if self.is_averaged else 1
 
     def initial_state(self, theta: Array, clock: float) -> Array:
         """Build the SGD state at step `clock`, as if the parameters had always been `theta`.
@@ -76,10 +86,18 @@ class StepRule(NamedTuple):
             n_averaged = max(clock - self.average_from, 0.0)
             arrays.append(theta * n_averaged)
         if self.absolute > 0.0:
-            arrays.append(np.zeros_like(theta))  # the L1 penalty applied so far
+            arrays.append(np.zeros_like(theta))  # the L1 penalty due so far
         if self.momentum > 0.0:
             arrays.append(np.zeros_like(theta))  # the previous step
         return np.stack(arrays)
+
+    def compute_parameters(self, state: Array) -> Array:
+        """Return the current parameters, with the L1 penalty that they are due."""
+        theta: Array = state[0]
+        if not self.absolute:
+            return theta
+        coef = soft_threshold(theta[:, :-1], state[self.l1_index, :, :-1])
+        return np.column_stack([coef, theta[:, -1]])
 
     def average(self, state: Array, clock: float) -> Array:
         """Return the averaged parameters if averaging has started, otherwise the current ones."""
@@ -87,7 +105,7 @@ class StepRule(NamedTuple):
         if self.is_averaged and n_averaged > 0.0:
             theta_sum = state[1]
             return np.asarray(theta_sum / n_averaged)
-        return np.asarray(state[0])
+        return self.compute_parameters(state)
 
     def penalty(self, theta: Array, factors: Array | float = 1.0) -> Array:
         """Compute the penalty of each output, shape (K,). Each feature may have a factor."""
