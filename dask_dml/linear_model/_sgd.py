@@ -102,6 +102,7 @@ class _StochasticDescent(LinearEstimator):
         The learning rate schedule. "optimal" is ``1 / (alpha * (t + t0))``, "constant" is `eta0`,
         and "invscaling" is ``eta0 / t**power_t``. "adaptive" starts at `eta0` and divides it by 5
         whenever the objective stops improving. "pa1" and "pa2" use passive-aggressive updates.
+        Unlike in scikit-learn, t0 is large enough for stable steps if there are several blocks.
     eta0 : float
         The initial learning rate. Blocks that are averaged take larger steps, so that a small rate
         gets as far as in scikit-learn. They do not if the rate is nearly unstable, late in the fit,
@@ -469,7 +470,7 @@ class _StochasticDescent(LinearEstimator):
         safe_eta = compute_stable_eta(1) if schedule.are_blocks_alike else 0.0
         if summary.columns is not None and loss_code != LOG:
             safe_eta *= _SPARSE_RAISE
-        is_parallel = np.count_nonzero(summary.row_chunks) > 1 and summary.columns is not None
+        is_parallel = np.count_nonzero(summary.row_chunks) > 1
         return StepRule(
             loss=loss_code,
             width=float(self.epsilon) if width is None else width,
