@@ -370,11 +370,16 @@ class ServerHost:
     def _hosts(self) -> list[Peer]:
         return self._registration.view.hosts_of(self._key_range)
 
-    def _replicate(self) -> Program[bool]:
-        """Forward pending updates to the replica, and wait if it has fallen too far behind.
+    @property
+    def _may_replica_lag(self) -> bool:
+        """Whether peers may get their replies before the replica has their updates."""
+        return self.state.may_outrun_replica and self.state.result is None
 
-        If the fit has finished, this waits until the replica has all updates. Returns False if this
-        host is not the primary.
+    def _replicate(self) -> Program[bool]:
+        """Forward pending updates to the replica, and wait while it is too far behind.
+
+        One copy is under way at a time. The hosts may change during any wait, so each turn of the
+        loop looks them up again. Returns whether this host is still the primary.
         """
         registration = self._registration
         while self._is_serving:
@@ -394,8 +399,7 @@ class ServerHost:
             if not self._is_copying:
                 self._is_copying = True
                 yield Spawn(self._send_copy(replica))
-            may_run_ahead = len(self._unconfirmed) <= _MAX_REPLICA_LAG and self.state.result is None
-            if may_run_ahead and self.state.may_outrun_replica:
+            if self._may_replica_lag and len(self._unconfirmed) <= _MAX_REPLICA_LAG:
                 return True
             yield Until(lambda: not self._is_copying, registration.view.reply_s)
         return False
@@ -430,8 +434,7 @@ class ServerHost:
 
     def _make_copy_message(self) -> Message:
         """Pack the updates that the replica lacks, or a snapshot of the whole state."""
-        stores_updates = self.state.may_outrun_replica and self.state.result is None
-        n_stored = self._n_updates - self._n_updates_in_snapshot if stores_updates else 0
+        n_stored = self._n_updates - self._n_updates_in_snapshot if self._may_replica_lag else 0
         has_too_many = (
             n_stored > _MAX_STORED_UPDATES and self._bytes_since_snapshot > self.state.nbytes
         )
