@@ -82,26 +82,19 @@ def measure_outcome(
 ) -> ObjectiveCheck:
     """Check whether ``end`` is worse than ``start``, and whether it is short of the minimum.
 
-    It is short if one of a few trial points has a clearly lower objective, or if the fit
-    `has_barely_begun`, but never if the objective is as good as zero. Differences up to ``tol`` do
-    not count. This takes two passes.
-
+    Differences up to ``tol`` do not count. This takes two passes.
     ``varying_share`` is the part of the first objective that is not due to the target's mean.
     """
     value, gradient = objective.differentiate(end)
-    # Fitting d parameters to the noise in n rows gains about d / n, which is not worth having.
-    noise_fraction = min(_NOISE_FACTOR * end.shape[-1] / n_rows, _MAX_NOISE)
-    required_fall = max(_compute_tolerance(value, tol), noise_fraction * abs(value))
+    required_fall = _compute_required_fall(value, tol, n_parameters=end.shape[-1], n_rows=n_rows)
     with np.errstate(all="ignore"):  # The fit may have diverged.
-        further = extrapolate(start, end)
-        points = [
-            start,
-            further,
-            *_list_trial_points(objective, start, end, gradient, required_fall),
-        ]
-        start_value, further_value, *trial_values = objective.evaluate(points).tolist()
-    can_improve = any(trial < value - required_fall for trial in trial_values)
-    can_improve |= has_barely_begun(start_value, value, further_value, tol)
+        trials = _list_trial_points(objective, start, end, gradient, required_fall)
+        values = objective.evaluate([start, extrapolate(start, end), *trials])
+    start_value, further_value, *trial_values = values.tolist()
+    has_lower_point = any(trial < value - required_fall for trial in trial_values)
+    # `required_fall` is a fraction of the objective, which misleads in two cases: a large constant
+    # in the loss hides any fall, and near zero any fall looks large.
+    can_improve = has_lower_point or has_barely_begun(start_value, value, further_value, tol)
     is_as_good_as_zero = abs(value) < _NEGLIGIBLE_FRACTION * varying_share * abs(start_value)
     return ObjectiveCheck(
         value=value,
@@ -109,6 +102,12 @@ def measure_outcome(
         is_worse_than_start=_is_worse(value, start_value, tol),
         is_short_of_minimum=can_improve and not is_as_good_as_zero,
     )
+
+
+def _compute_required_fall(value: float, tol: float, n_parameters: int, n_rows: int) -> float:
+    """Return the smallest fall of an objective that is more than fitting the noise."""
+    noise_fraction = min(_NOISE_FACTOR * n_parameters / n_rows, _MAX_NOISE)
+    return max(_compute_tolerance(value, tol), noise_fraction * abs(value))
 
 
 def _list_trial_points(
