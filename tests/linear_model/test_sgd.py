@@ -285,6 +285,15 @@ def test_partial_fit_on_several_blocks_keeps_a_small_constant_rate(convert, plan
     np.testing.assert_allclose(ours.coef_, theirs.coef_, rtol=0.02)
 
 
+@pytest.mark.parametrize("block_rows", [500, 4_000])
+def test_validation_rows_do_not_count_as_steps(block_rows):
+    X, y = make_line()
+    rule = {"learning_rate": "constant", "eta0": 1e-6, "tol": 10.0, "random_state": 0}
+    rule |= {"early_stopping": True, "validation_fraction": 0.5}
+    ours = SGDRegressor(**rule).fit(*in_blocks(X, y, block_rows))
+    np.testing.assert_allclose(ours.coef_, sk.SGDRegressor(**rule).fit(X, y).coef_, rtol=0.2)
+
+
 def test_a_larger_rate_goes_further_even_near_the_limit_of_the_raise():
     X = np.random.default_rng(0).normal(size=(400, 1_000))
     model = SGDRegressor(learning_rate="constant", max_iter=1, tol=None)

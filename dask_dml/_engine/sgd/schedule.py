@@ -48,7 +48,8 @@ class BlockSchedule:
     @property
     def n_steps(self) -> int:
         """The number of steps in an epoch, summed over all blocks."""
-        return math.ceil(self.n_rows / self.batch_size)
+        n_held_out = math.ceil(self.validation_fraction * self.n_rows)
+        return math.ceil((self.n_rows - n_held_out) / self.batch_size)
 
     @cached_property
     def groups(self) -> list[tuple[int, ...]]:
