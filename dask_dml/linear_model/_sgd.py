@@ -57,6 +57,9 @@ _DRIVER_COPIES = 10  # The driver holds about this many arrays of the state's si
 # Sparse blocks have gains, and raise their rate only to this fraction of the stable one: a loss
 # with a kink would get noisier, and a squared one diverge on long rows. The log loss does neither.
 _SPARSE_RAISE = 0.05
+# Every row moves the intercept, so a rate that suits rare features would leave it noisy. On sparse
+# blocks it averages over at least this many rows. scikit-learn always divides its rate by as much.
+_INTERCEPT_ROWS = 100
 
 
 class _Descent(NamedTuple):
@@ -468,9 +471,11 @@ class _StochasticDescent(LinearEstimator):
         # The kernel may raise the learning rate up to `safe_eta` to speed up parallel blocks.
         # That would make blocks that differ drift apart.
         safe_eta = compute_stable_eta(1) if schedule.are_blocks_alike else 0.0
-        if summary.columns is not None and loss_code != LOG:
-            safe_eta *= _SPARSE_RAISE
+        max_intercept_eta = math.inf
         is_parallel = np.count_nonzero(summary.row_chunks) > 1
+        if is_parallel and summary.columns is not None:
+            safe_eta *= 1.0 if loss_code == LOG else _SPARSE_RAISE
+            max_intercept_eta = schedule.batch_size / (hessian * _INTERCEPT_ROWS)
         return StepRule(
             loss=loss_code,
             width=float(self.epsilon) if width is None else width,
@@ -481,6 +486,7 @@ class _StochasticDescent(LinearEstimator):
             schedule=SCHEDULES[self.learning_rate],
             eta=float(self.eta0),
             safe_eta=safe_eta,
+            max_intercept_eta=max_intercept_eta,
             # Steps that overshoot inflate the coefficients, and blocks that are averaged take many
             # times as long as sequential SGD to shrink them again.
             max_eta=compute_stable_eta(schedule.batch_size) if is_parallel else math.inf,

@@ -116,6 +116,15 @@ def test_a_feature_of_a_single_block_is_neither_diluted_nor_spared_the_penalty(p
     assert ours.coef_ @ y == pytest.approx(theirs.coef_ @ y, rel=0.05)
 
 
+def test_a_rate_that_suits_rare_features_leaves_the_intercept_steady():
+    X = scipy.sparse.csr_array((4_000, 1))
+    y = np.arange(4_000) % 4 == 0
+    model = SGDClassifier("log_loss", alpha=1e-6, max_iter=2, tol=None)
+    for seed in range(3):
+        model.set_params(random_state=seed).fit(*in_blocks(X, y, 500))
+        assert model.intercept_[0] == pytest.approx(-np.log(3.0), abs=0.2)
+
+
 def test_rare_features_that_always_occur_together_do_not_overshoot():
     is_special = np.arange(4_000) % 100 == 0
     X = scipy.sparse.csr_array(np.outer(is_special, np.full(500, 0.1)))

@@ -336,6 +336,7 @@ def run_steps(
     scale_sum = 0.0
     missed = zeros((n_outputs * n_averages, n_columns), np.float64)
     moves = empty((rule.batch_size, n_outputs), np.float64)
+    max_intercept_eta = rule.eta_factor * rule.max_intercept_eta
     is_dense = len(indptr) == 0
     line_values = LINE_BYTES // data.itemsize  # values per cache line
     for j in range(n_columns * n_l1_tables):
@@ -404,6 +405,7 @@ def run_steps(
             scale_sum = 0.0
 
         # 3. Add the rows to `theta`, directly or through the velocity.
+        intercept_factor = max_intercept_eta / eta if eta > max_intercept_eta else 1.0
         if rule.momentum > 0.0:
             for k in range(n_outputs):
                 for j in range(n_columns + 1):
@@ -418,12 +420,12 @@ def run_steps(
                     continue
                 if rule.momentum > 0.0:
                     _add(data, indices, first, last, move, velocity, k)
-                    velocity[k, n_columns] += move
+                    velocity[k, n_columns] += intercept_factor * move
                     continue
                 _add(data, indices, first, last, move / scale, theta, k)
                 if len(missed):
                     _add(data, indices, first, last, move / scale * scale_sum, missed, k)
-                theta[k, n_columns] += move
+                theta[k, n_columns] += intercept_factor * move
         if rule.momentum > 0.0:
             for k in range(n_outputs):
                 for j in range(n_columns):

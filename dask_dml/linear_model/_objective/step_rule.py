@@ -65,6 +65,7 @@ class StepRule(NamedTuple):
     batch_size: int
     eta_factor: float = 1.0  # multiplies the rate; see `BlockSchedule.compute_rate_factor`
     max_eta: float = math.inf  # the "optimal" schedule starts where it has decayed to this
+    max_intercept_eta: float = math.inf
 
     @property
     def is_averaged(self) -> bool:
@@ -127,6 +128,7 @@ class StepRule(NamedTuple):
             schedule=CONSTANT,
             eta=0.0,
             safe_eta=0.0,
+            max_intercept_eta=math.inf,
             strength=0.0,
             absolute=0.0,
             momentum=0.0,
