@@ -238,6 +238,8 @@ class ClusterError(DaskDMLError, RuntimeError):
 class NoWorkersError(ClusterError):
     """The cluster has no usable workers or, in a federated fit, none for one of the parties.
 
+    A worker is also unusable if a connection to it is needed and closed.
+
     Examples
     --------
     >>> from dask_dml.errors import ClusterError, NoWorkersError

@@ -156,7 +156,8 @@ class BlockManager:
         self._workers_of = context.workers.workers_of
         self._columns = source.columns
         self._n_blocks = len(source.row_chunks)
-        # If the rows are divided among parties, a task may only run on its party's workers.
+        # If the rows are divided among parties, a task may only run on its party's workers, and
+        # exchanges data only with the driver: the parties may be unable to reach each other.
         self.has_owned_rows = bool(source.columns.block_parties)
         # For each column block, a function that reads it again in every round if it does not fit in
         # memory. The list is empty if all blocks fit.
@@ -834,11 +835,10 @@ class BlockManager:
             return []
         snapshot = query._snapshot()
         steps = tuple(self._steps)
-        is_confidential = self.is_confidential(query)
         return [
             (
                 receipt,
-                Computation(snapshot, receipt.block, steps, shows_only_totals=is_confidential),
+                Computation(snapshot, receipt.block, steps, shows_only_totals=self.has_owned_rows),
             )
             for receipt in receipts
         ]
@@ -907,13 +907,9 @@ class BlockManager:
         n_threads = 1 if query.is_collective else self.placement.count_task_threads(worker)
         inputs = self._collect_inputs(numbers, query, n_threads)
         evaluate: Callable[..., object] = evaluate_as_task
-        if self.is_confidential(query):
+        if self.has_owned_rows:
             evaluate = partial(call_in_envelope, evaluate)
         return [submit(evaluate, payload, inputs, receipt_request, is_owned=self.has_owned_rows)]
-
-    def is_confidential(self, query: Query[Any]) -> bool:
-        """Whether the results of a query must not pass through other workers."""
-        return self.has_owned_rows and query.is_confidential
 
     def pack_for_rpc(self, shards: Sequence[Shard], query: Query[Any]) -> Mapping[str, bytes]:
         """Return the pickled `ShardInputs` of each worker, with the driver's own worker first.

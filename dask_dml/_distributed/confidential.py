@@ -1,4 +1,4 @@
-"""Results of tasks that only the driver can get; see `Query.is_confidential`.
+"""The answers of parties with different rows, which only the driver may get.
 
 Dask may copy the result of a task to any worker, for example when it retires one. It gets only an
 empty `Envelope`, and the driver asks the party's worker for the content.
@@ -10,8 +10,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from dask.typing import Key
-from distributed import Client, Worker, WorkerPlugin, get_worker
+from distributed import Client, Future, Worker, WorkerPlugin, get_worker
 
+from dask_dml._compat.distributed import gather_shielded
 from dask_dml._faults.worker_plugins import ensure_plugin
 from dask_dml.errors import ClusterError
 
@@ -50,8 +51,13 @@ def call_in_envelope(function: Callable[..., object], *arguments: object) -> Env
     return Envelope(worker.address)
 
 
-async def fetch_content(client: Client, key: Key, envelope: Envelope) -> object:
-    """Return what the task ``key`` has put into an envelope, or raise `ResultLostError`."""
+async def fetch_content(client: Client, future: Future[Envelope | None]) -> object:
+    """Return what a task has put into an envelope, or raise `ResultLostError`."""
+    # The envelope takes the route of its content, so that a closed one is not taken for a loss.
+    (envelope,) = await gather_shielded(client, [future], direct=False)
+    if envelope is None:
+        return None
+    key = future.key
     replies = await client.run(_take_content, key, workers=[envelope.worker], on_error="return")
     content = replies.get(envelope.worker)
     if content is None or isinstance(content, BaseException):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
@@ -45,11 +45,14 @@ def get_driver_host() -> str:
 
 @contextmanager
 def open_context(
-    client: Client, run_id: str, scope: Scope, workers: WorkerRegistry
+    client: Client, run_id: str, scope: Scope, workers: WorkerRegistry, parties: Sequence[str]
 ) -> Iterator[ClusterContext]:
     """Register a run with the fault monitor, and yield its context."""
     restriction = workers.restriction
     with shorten_batch_interval(client), scope.open_monitor(client, run_id, restriction) as monitor:
+        link = Link(round_trip_s=0.0)
+        if current_driver() is None:  # The client may be inside the firewall of just one party.
+            link = max(measure_link(client, party) for party in parties)
         yield ClusterContext(
             client=client,
             run_id=run_id,
@@ -58,6 +61,6 @@ def open_context(
             monitor=monitor,
             tasks=TaskSubmitter(client, restriction, run_id, avoids_workers=bool(workers.faulty)),
             log=FaultLog(monitor, run_id),
-            link=measure_link(client) if current_driver() is None else Link(round_trip_s=0.0),
+            link=link,
             host=get_driver_host(),
         )

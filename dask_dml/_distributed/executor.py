@@ -107,7 +107,9 @@ class ClusterExecutor(Executor):
             memory = BlockMemory(source, layout, workers)
             self.is_resident = memory.is_resident
 
-            context = opened.enter_context(open_context(client, run_id, self._scope, workers))
+            context = opened.enter_context(
+                open_context(client, run_id, self._scope, workers, source.columns.all_parties)
+            )
             self.context = context
             self.slow_link = "" if context.link.is_near else str(context.link)
 
@@ -314,7 +316,7 @@ class ClusterExecutor(Executor):
 
     def _should_sum_on_workers(self, query: Query[A], n_shards: int) -> bool:
         """Whether the shards' results are so large that the driver should get only their total."""
-        if self.blocks.is_confidential(query):
+        if self.blocks.has_owned_rows:
             return False
         if self.blocks.has_column_parts or n_shards <= _FEW_SHARDS:
             return False
@@ -351,7 +353,7 @@ class ClusterExecutor(Executor):
             self._rpc.call,
             delta_query,
             is_bulky=is_bulky,
-            is_confidential=self.blocks.is_confidential(query),
+            is_confidential=self.blocks.has_owned_rows,
             limit_s=limit_s,
             inputs=inputs,
             receipt_request=receipt_request,

@@ -9,7 +9,7 @@ from typing import Any
 from distributed import Client, Future
 
 from dask_dml._compat.distributed import gather_shielded, in_loop
-from dask_dml._distributed.confidential import Envelope, ResultLostError, fetch_content
+from dask_dml._distributed.confidential import ResultLostError, fetch_content
 from dask_dml._distributed.context import ClusterContext
 from dask_dml._faults.client import wait_in_loop
 
@@ -19,12 +19,16 @@ Outcome = list[Any] | BaseException
 
 
 def start_fetch(
-    context: ClusterContext, futures: Sequence[Future[Any]], keep_remote: bool = False
+    context: ClusterContext,
+    futures: Sequence[Future[Any]],
+    keep_remote: bool = False,
+    has_envelope: bool = False,
 ) -> ThreadFuture[Outcome]:
     """Start fetching task results in the background.
 
     If ``keep_remote`` is true, the results stay on the workers. The background job then only
-    waits for the tasks to finish, and returns their futures.
+    waits for the tasks to finish, and returns their futures. ``has_envelope`` says that there is
+    one task, which runs `call_in_envelope`.
     """
     # Results bypass the scheduler if the workers are near this process. None lets Dask decide.
     is_direct = True if context.link.is_near else None
@@ -37,13 +41,9 @@ def start_fetch(
         if keep_remote:
             return list(futures)
         try:
-            results = await gather_shielded(client, futures, is_direct)
-            return [
-                await fetch_content(client, future.key, result)
-                if isinstance(result, Envelope)
-                else result
-                for future, result in zip(futures, results, strict=True)
-            ]
+            if has_envelope:
+                return [await fetch_content(client, *futures)]
+            return await gather_shielded(client, futures, is_direct)
         except ResultLostError as lost:
             return lost
         except Exception:

@@ -26,6 +26,7 @@ from dask_dml._compat.distributed import (
     in_loop,
     runs_its_workers,
 )
+from dask_dml._utils.party_names import party_worker_addresses
 
 # A link with a longer round trip is slow. Within a data center, a round trip takes under 2 ms.
 _NEAR_S = 0.005
@@ -61,23 +62,25 @@ class Link(NamedTuple):
         return f"a round trip from the client to the workers takes {1e3 * self.round_trip_s:.1f} ms"
 
 
-# Each client's link, and the time at which it was measured.
-_links: WeakKeyDictionary[Client, tuple[Link, float]] = WeakKeyDictionary()
+# Each client's link to each party, and the time at which it was measured.
+_links: WeakKeyDictionary[Client, dict[str, tuple[Link, float]]] = WeakKeyDictionary()
 
 
-def measure_link(client: Client) -> Link:
-    """Return the link to a client's workers. It counts as closed while there are no workers."""
+def measure_link(client: Client, party: str = "") -> Link:
+    """Return the link to all workers, or to a party's. It counts as closed if there are none."""
     if runs_its_workers(client):
         return Link(round_trip_s=0.0)
-    if client in _links:
-        link, measured_s = _links[client]
+    links = _links.setdefault(client, {})
+    if party in links:
+        link, measured_s = links[party]
         if time.monotonic() - measured_s <= _VALID_S:
             return link
-    workers = list(fetch_workers(client))[:_N_WORKERS]
+    identities = fetch_workers(client)
+    workers = party_worker_addresses(party, identities) if party else list(identities)
     if not workers:
         return Link(round_trip_s=math.inf)
-    link = Link(_time_round_trip(client, workers))
-    _links[client] = (link, time.monotonic())
+    link = Link(_time_round_trip(client, workers[:_N_WORKERS]))
+    links[party] = (link, time.monotonic())
     return link
 
 

@@ -6,6 +6,7 @@ import asyncio
 import functools
 import logging
 import pickle
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeVar
@@ -16,12 +17,13 @@ from dask.typing import Key
 from distributed import Client, Scheduler, SchedulerPlugin, Worker
 from distributed.comm import CommClosedError
 
+from dask_dml._compat.distributed import address_of
 from dask_dml._compat.scheduler import allow_worker
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._faults.client import SCHEDULER_ERRORS
 from dask_dml._faults.policy import FaultPolicy
 from dask_dml._faults.scope import Scope, using_cluster
-from dask_dml._faults.shortage import wait_for_workers
+from dask_dml._faults.shortage import OPEN_THE_PORT, wait_for_workers
 from dask_dml._faults.worker_demand import claim_cluster
 from dask_dml._partitions.parties.access import granting_access
 from dask_dml._partitions.parties.sealed import PartyGraph
@@ -31,7 +33,13 @@ from dask_dml._storage.zarr.locations import is_process_local, resolve_location
 from dask_dml._utils.packing import as_layered, packed_function
 from dask_dml._utils.party_names import party_worker_addresses
 from dask_dml._utils.paths import without_secrets
-from dask_dml.errors import ClusterError, DaskDMLError, IncompatibleError, StoreError
+from dask_dml.errors import (
+    ClusterError,
+    DaskDMLError,
+    IncompatibleError,
+    NoWorkersError,
+    StoreError,
+)
 
 logger = logging.getLogger(__name__)
 Result = TypeVar("Result")
@@ -179,16 +187,24 @@ class PartyWorkers(PartyReader):
         """
         client = self._client
         call = partial(function, *arguments)
+        unreachable: Counter[str] = Counter()
         with Scope(self._policy), using_cluster(client), claim_cluster(client):
             for _ in range(1 + self._policy.retries):
                 wait_for_workers(client, self._registry.shortage, self._policy.wait_for_workers_s)
                 workers = self._registry.workers_of(party)[:max_workers]
+                # After two timeouts, a lost worker would no longer be listed.
+                if all(unreachable[worker] >= 2 for worker in workers):
+                    raise NoWorkersError(
+                        f"the scheduler at {address_of(client)} cannot connect to worker "
+                        f"{workers[0]} of party {party!r}: {OPEN_THE_PORT}"
+                    )
                 run_on_workers = partial(client.run, workers=workers, on_error="return")
                 # A new worker may still be importing this package in another thread. Importing Zarr
                 # at the same time could see a partially initialized module, so we wait for that.
                 import_trigger = packed_function(int)  # Unpickling this imports the package.
                 ready = _drop_lost(run_on_workers(asyncio.to_thread, pickle.loads, import_trigger))
                 if not ready:
+                    unreachable.update(workers)
                     continue
                 replies = _drop_lost(run_on_workers(_call_with_access, call, workers=list(ready)))
                 if replies:

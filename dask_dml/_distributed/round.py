@@ -204,7 +204,7 @@ class ClusterRound(Generic[A]):
         """Let first attempts evaluate ``query``. If it is large, they fetch it from ``worker``."""
         self._payload = query
         self._payload_nbytes = query.nbytes
-        if self._payload_nbytes > INLINE_BYTES:
+        if self._payload_nbytes > INLINE_BYTES and not self._block_manager.has_owned_rows:
             key = self._context.tasks.key("request", self._serial)
             self._payload = self._context.tasks.submit(keep_value, query, key=key, worker=worker)
 
@@ -269,7 +269,9 @@ class ClusterRound(Generic[A]):
     def _start_fetch(
         self, futures: Sequence[Future[Any]], keep_remote: bool = False
     ) -> AttemptTasks:
-        return AttemptTasks(tuple(futures), start_fetch(self._context, futures, keep_remote))
+        has_envelope = self._block_manager.has_owned_rows
+        fetch = start_fetch(self._context, futures, keep_remote, has_envelope)
+        return AttemptTasks(tuple(futures), fetch)
 
     def _collect_results(self) -> None:
         """Wait briefly for a result, and process all results that have arrived."""

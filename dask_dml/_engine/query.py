@@ -160,8 +160,6 @@ class Query(Payload, Generic[A]):
 
     The following are for built-in queries only:
 
-    - ``is_confidential``: whether a party's results may reach only the driver. That is for counts
-      in bins, which can reveal single values.
     - ``is_collective``: whether the shards depend on each other and must all run at the same time.
     - ``is_kept_on_worker``: whether the result stays on its worker for use by a later query.
     - ``keeps_parts``: whether each worker keeps the sums for its own columns instead of sending
@@ -190,7 +188,6 @@ class Query(Payload, Generic[A]):
     is_kept_on_worker = False
     keeps_parts = False
     is_aggregate = False
-    is_confidential = False
 
     def __init_subclass__(cls, **options: object) -> None:
         super().__init_subclass__(**options)

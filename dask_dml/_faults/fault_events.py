@@ -48,6 +48,7 @@ KINDS = {
     "workers-awaited": "the cluster has no workers, and the fit is waiting for some",
     "workers-paused": "all workers are paused because their memory is full, and the fit is waiting",
     "owner-awaited": "a party has no workers, and the fit is waiting for some",
+    "connection-closed": "a live worker cannot be reached, and the fit is waiting for its data",
     "monitor-failed": "a part of the fault monitor raised an error: some faults may go undetected",
     TOO_FAR: "the steps were so large that the objective increased",
     TOO_LATE: "a worker was so slow that some of its parameter updates were discarded",
@@ -67,7 +68,7 @@ LOSSES = ("worker-lost", "worker-evicted")
 WARNING_KINDS = frozenset(
     {
         "worker-lost", "worker-suspected", "worker-evicted", "worker-draining",
-        "workers-awaited", "workers-paused", "owner-awaited", "monitor-failed",
+        "workers-awaited", "workers-paused", "owner-awaited", "connection-closed", "monitor-failed",
         "driver-lost", "worker-out-of-memory", "python-differs", FAULTY, NOT_DETERMINISTIC,
     }
 )  # fmt: skip

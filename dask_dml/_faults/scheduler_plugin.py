@@ -49,6 +49,7 @@ from dask_dml._compat.scheduler import (
     set_death_count,
     set_worker_status,
 )
+from dask_dml._faults.detection.connections import ConnectionWatch
 from dask_dml._faults.detection.failure_detector import (
     PROBE_S,
     TICK_S,
@@ -190,6 +191,8 @@ class FaultMonitor(SchedulerPlugin):
         )
         self._helpers = Helpers(scheduler, self._report_task_failure)
         self._graphs = GraphRecovery(scheduler, self.publish)
+        self._connections = ConnectionWatch(scheduler, self._helpers)
+        self._probe_loop = self._helpers.spawn(self._connections.run())
         self._replicas = KeepReplicas(scheduler)
         self._handlers = {
             name: getattr(self, name) for name in dir(self) if name.startswith("dml_")
@@ -213,6 +216,7 @@ class FaultMonitor(SchedulerPlugin):
         """Remove the monitor, its handlers and its helper plugins from the cluster."""
         self._uninstall_timer.cancel()
         self._watch_loop.cancel()
+        self._probe_loop.cancel()
         scheduler = self._scheduler
         if scheduler.plugins.get(self.name) is self:
             scheduler.remove_plugin(self.name)
@@ -264,10 +268,12 @@ class FaultMonitor(SchedulerPlugin):
         failures = [event for watched in self._workers.values() for event in watched.failures]
         return self._unavailable, bool(self._scheduler.running), failures
 
-    def dml_shortage(self, run: str) -> tuple[str, ...]:
+    def dml_shortage(self, run: str) -> tuple[str | float, ...]:
         """Return the fields of the `Shortage` that holds up a run's tasks, or an empty tuple."""
         scheduler = self._scheduler
         client = self._get_run(run).client
+        if shortage := self._connections.detect_stall(client):
+            return tuple(shortage)
         # There is no shortage yet: a suspect is either busy with a long task, or will be evicted.
         if self._detector.suspects:
             return ()

@@ -24,6 +24,7 @@ WORKER_WAIT_S = 300.0
 _POLL_S = 0.1
 # Statuses of workers that may be given work. A worker paused for memory is expected to resume.
 USABLE_STATUSES = ("init", "running", "paused")
+OPEN_THE_PORT = "open that port in the firewall (`dask worker --worker-port` sets its number)"
 
 
 class Shortage(NamedTuple):
@@ -35,6 +36,7 @@ class Shortage(NamedTuple):
     kind: str
     reason: str
     advice: str
+    limit_s: float = math.inf  # the longest wait, if that is shorter than the policy's
 
 
 def detect_shortage(
@@ -96,6 +98,7 @@ class ShortageTimer:
         self._report = report
         self._deadline_s = math.inf
         self._reported_kind = ""
+        self._reported_s = math.inf
 
     def update(self, shortage: Shortage | None) -> None:
         """Record the current shortage, or its end if None. Raise `NoWorkersError` on timeout."""
@@ -106,16 +109,19 @@ class ShortageTimer:
         now_s = time.monotonic()
         # The deadline is set when a shortage begins, and stays even if its kind changes.
         self._deadline_s = min(self._deadline_s, now_s + self._limit_s)
+        limit_s = min(self._limit_s, shortage.limit_s)
         if shortage.kind != self._reported_kind:
             self._reported_kind = shortage.kind
-            action = f"waiting for at most {self._limit_s:g} s: {shortage.advice}"
+            self._reported_s = now_s
+            action = f"waiting for at most {limit_s:g} s: {shortage.advice}"
             self._report(
                 make_fault_event(shortage.kind, worker="", evidence=shortage.reason, action=action)
             )
-        if now_s > self._deadline_s:
+        if now_s > min(self._deadline_s, self._reported_s + limit_s):
+            setting = " (FaultPolicy(wait_for_workers_s=...))" if limit_s == self._limit_s else ""
             raise NoWorkersError(
-                f"{shortage.reason}, and it has been so for {self._limit_s:g} s "
-                f"(FaultPolicy(wait_for_workers_s=...)): {shortage.advice}"
+                f"{shortage.reason}, and it has been so for {limit_s:g} s{setting}: "
+                f"{shortage.advice}"
             )
 
 

@@ -40,7 +40,6 @@ class _SumByParty(Query[Any]):
     block_parties: Sequence[str]
 
     is_aggregate = True
-    is_confidential = True
     label = "party-sums"
 
     def __call__(self, block: Block) -> dict[str, object]:

@@ -216,7 +216,8 @@ class Rendezvous:
         if self._blocked_s > _BLOCKED_S and accuser in self._peers:
             reason = (
                 f"the worker {self._peers[accuser].worker} reaches the scheduler, but not "
-                f"{connection_error}. Open this port to all workers, or route their messages "
+                f"{connection_error}. That is a port of the worker {self._peers[accused].worker}. "
+                "Open it to all workers, or route their messages "
                 "through a broker that all of them can reach: use Runtime(transport='mq') and set "
                 "`dml.mq.url` in Dask's configuration to the broker's address"
             )

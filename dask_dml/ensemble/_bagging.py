@@ -85,7 +85,6 @@ class FindTargetRange(Query[TargetRange]):
 
     reads = frozenset({"y", "sample_weight"})
     is_aggregate = True
-    is_confidential = True
 
     def __call__(self, block: Block) -> TargetRange:
         y = np.asarray(block.y, np.float64)

@@ -136,7 +136,6 @@ class StartTrees(Query[Any]):
 
     reads = _KEPT
     is_aggregate = True
-    is_confidential = True  # A scorer may count in bins.
     what = "trees grown"
 
     @property
@@ -185,7 +184,6 @@ class HistogramQuery(Query[A]):
 
     reads = _KEPT
     is_bulky = True
-    is_confidential = True
 
     @property
     def delta(self) -> Self:

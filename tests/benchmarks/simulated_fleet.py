@@ -126,7 +126,7 @@ def open_executor(workers: list[str], stack: ExitStack) -> execution.ClusterExec
     }
     stack.enter_context(patch.multiple(execution, **stand_ins))
     stack.enter_context(patch.object(context, "shorten_batch_interval", nullcontext))
-    stack.enter_context(patch.object(context, "measure_link", lambda _: Link(0.0)))
+    stack.enter_context(patch.object(context, "measure_link", lambda *_: Link(0.0)))
     stack.enter_context(
         patch.object(execution.Scope, "open_monitor", lambda *_: nullcontext(monitor))
     )

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import copy
 import json
+import operator
 import os
 import signal
 import time
@@ -58,6 +59,7 @@ from support.tripwire import FEATURES
 
 import dask_dml as dml
 from dask_dml._cli import main
+from dask_dml._distributed.executor import ClusterExecutor
 from dask_dml._inputs.rows import open_rows
 from dask_dml._numerics.matrix.grid_counts import GridCounts
 from dask_dml._storage.parties.federated_dataset import JoinedDataset
@@ -70,7 +72,6 @@ from dask_dml.ensemble import (
     RandomForestRegressor,
 )
 from dask_dml.ensemble._bagging import SparseHistograms
-from dask_dml.ensemble._block_state import HistogramQuery
 from dask_dml.ensemble._gradients import Histograms
 from dask_dml.errors import IncompatibleError, NoWorkersError
 from dask_dml.impute import SimpleImputer
@@ -811,7 +812,8 @@ def test_a_step_of_a_study_sends_its_bins_only_to_the_client(watched, federation
 @pytest.mark.exhaustive
 @parametrize("federation", ["horizontal"])
 def test_histograms_that_pass_through_workers_are_noticed(watched, federation, monkeypatch):
-    monkeypatch.setattr(HistogramQuery, "is_confidential", False)
+    monkeypatch.setattr("dask_dml._distributed.block_manager.call_in_envelope", operator.call)
+    monkeypatch.setattr(ClusterExecutor, "_should_sum_on_workers", lambda *_: True)
     with watched.watch():
         boost(federation.open("label"))
     with pytest.raises(AssertionError, match=r"-\d+ received binned counts"):
