@@ -23,6 +23,7 @@ from unittest import mock
 import numpy as np
 import pytest
 from sklearn.base import clone
+from sklearn.pipeline import make_pipeline
 from support.custom import Call, OneQuery
 from support.entry_points import ENTRY_POINTS
 from support.federations import SUPPORTED, AmountNeededError, DatasetSource, make_table
@@ -42,8 +43,9 @@ from dask_dml.ensemble import (
 from dask_dml.errors import DataError
 from dask_dml.linear_model import LogisticRegression, Ridge, SGDRegressor
 from dask_dml.metrics import evaluate, get_scorer
-from dask_dml.model_selection import train_test_split
+from dask_dml.model_selection import cross_val_score, train_test_split
 from dask_dml.naive_bayes import GaussianNB
+from dask_dml.preprocessing import StandardScaler
 
 # As an error, a warning would end a call before it can leak.
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
@@ -261,11 +263,12 @@ def test_profiles_and_reports_send_no_single_rows(find_leaks, model, target, sco
 def test_whole_amounts_do_not_leave_as_classes(find_leaks, target, tmp_path):
     table = make_table(50)
     fitted = LogisticRegression().fit(table[FEATURES], table["label"])
+    pipeline = make_pipeline(StandardScaler(), LogisticRegression())
     calls = [
         LogisticRegression().fit,
         GaussianNB().fit,
         classifier().fit,
-        lambda dataset: LogisticRegression().fit(dataset[::2], dataset[::2].y),
+        partial(cross_val_score, pipeline, cv="parties", error_score="raise"),
         partial(train_test_split, stratify=target),
         partial(evaluate, fitted),
         partial(get_scorer("f1_macro"), fitted),
@@ -274,7 +277,7 @@ def test_whole_amounts_do_not_leave_as_classes(find_leaks, target, tmp_path):
 
     def make_all_calls(dataset):
         for call in calls:
-            with pytest.raises(DataError, match=r"party 'bank'.*amounts"):
+            with pytest.raises(DataError, match=r"party '(bank|shop)' has amounts"):
                 call(dataset)
 
     assert not find_leaks(make_all_calls, target)

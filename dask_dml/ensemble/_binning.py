@@ -35,7 +35,7 @@ from dask_dml._numerics.matrix.sampling import is_sampled
 from dask_dml._partitions.block_source import ArraySource, DaskSource, Source, merge_column_blocks
 from dask_dml._partitions.chunking import MIN_PARTS
 from dask_dml._partitions.compute import sent_once_if_large
-from dask_dml._runtime.party_sums import PartySums
+from dask_dml._runtime.party_sums import KEPT, PartySums
 from dask_dml._utils.resources import n_cores
 from dask_dml._utils.serialization import check_arrays, require
 from dask_dml._utils.typing import Array
@@ -136,19 +136,20 @@ class SampleRows(Query[BinningSample]):
 
 def count_binning_sample(sums: PartySums, query: SampleRows) -> BinningSample:
     """Have parties count the subsample on a grid, and make up one with the same distributions."""
-    select = partial(_draw_rows, replace(query, categories=()))
-    statistics = reduce(add, sums.describe_columns(select).values())
-    rows = sums.make_sample(statistics, sum(query.row_chunks), select)
-    return replace(sums.total(partial(_leave_out_rows, query)), rows=rows)
+    sums.keep(query)
+    statistics = reduce(add, sums.describe_columns(_get_sampled_rows).values())
+    rows = sums.make_sample(statistics, sum(query.row_chunks), _get_sampled_rows)
+    return replace(sums.total(_leave_out_rows), rows=rows)
 
 
-def _draw_rows(query: SampleRows, block: Block) -> BlockMatrix:
-    rows: BlockMatrix = query(block).rows
+def _get_sampled_rows(block: Block) -> BlockMatrix:
+    rows: BlockMatrix = block.kept[KEPT].rows
     return rows
 
 
-def _leave_out_rows(query: SampleRows, block: Block) -> BinningSample:
-    return replace(query(block), rows=np.empty((0, block.X.shape[1])))
+def _leave_out_rows(block: Block) -> BinningSample:
+    sample: BinningSample = block.kept[KEPT]
+    return replace(sample, rows=np.empty((0, sample.rows.shape[1])))
 
 
 def _check_sparse(X: Any) -> Any:

@@ -106,8 +106,8 @@ class _FlatTrees(NamedTuple):
     node_ids: NDArray[np.int64]  # each node's index in the grower's table
     columns: NDArray[np.int64]
     children: NDArray[np.int64]
-    rules: NDArray[np.int64]
-    words: NDArray[np.uint64]
+    bitset_starts: NDArray[np.int64]  # `Trees.rules`, whose name is a key in saved models
+    bitsets: NDArray[np.uint64]  # `Trees.words`
 
     @property
     def is_leaf(self) -> NDArray[np.bool_]:
@@ -226,25 +226,25 @@ class TreeGrower:
         roots = np.empty(self.n_trees, np.int64)
         counts = np.zeros(2, np.int64)
         flat = np.empty((4, self.n_trees + 2 * n_splits), np.int64)
-        words = np.empty((self.n_trees + n_splits) * layout.max_words, np.uint64)
+        bitsets = np.empty((self.n_trees + n_splits) * layout.max_words, np.uint64)
         flatten_trees(
             self.table,
             selections=self._selections,
             n_words=layout.n_words,
             roots=roots,
             flat=flat,
-            words=words,
+            flat_bitsets=bitsets,
             counts=counts,
         )
         n_nodes, n_used_words = counts
-        node_ids, columns, children, rules = flat[:, :n_nodes]
+        node_ids, columns, children, bitset_starts = flat[:, :n_nodes]
         return _FlatTrees(
             roots=roots,
             node_ids=node_ids,
             columns=columns,
             children=children,
-            rules=rules,
-            words=words[:n_used_words],
+            bitset_starts=bitset_starts,
+            bitsets=bitsets[:n_used_words],
         )
 
     @property
@@ -291,8 +291,8 @@ class TreeGrower:
             roots=np.column_stack([flat.roots, outputs]),
             columns=flat.columns,
             children=flat.children,
-            rules=flat.rules,
-            words=flat.words,
+            rules=flat.bitset_starts,
+            words=flat.bitsets,
             values=values[:, 0] if values.shape[1] == 1 else values,
             gains=np.where(is_leaf, 0.0, nodes["gain"][flat.node_ids]),
             weights=nodes["n_samples"][flat.node_ids],

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import chain, starmap
 from numbers import Integral
 from typing import Any, Self
 
@@ -47,7 +48,8 @@ class PartyColumn(da.Array):
         if not isinstance(np.index_exp[key][0], np.ndarray):
             return super().__getitem__(key)
         rows = select_indices(key, np.arange(len(self)))
-        return take_chunked(rows, self.dataset[rows].grid.row_chunks, self)
+        chunks = starmap(self.dataset._choose_chunks, self.dataset._divide(rows))
+        return take_chunked(rows, tuple(chain.from_iterable(chunks)), self)
 
 
 def resolve_cv(cv: Any, estimator: BaseEstimator, X: object, y: Any, groups: object) -> Any:

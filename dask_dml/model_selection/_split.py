@@ -105,10 +105,11 @@ def train_test_split(
     Raises
     ------
     DataError
-        If the inputs have different numbers of rows, if a named column does not exist, or if the
-        values in `time` cannot be ordered unambiguously.
+        If the inputs have different numbers of rows, if a named column does not exist, if the
+        values in `time` cannot be ordered unambiguously, or if a party has amounts in `stratify`.
     IncompatibleError
-        If mutually exclusive arguments are given, or if the data belongs to several parties.
+        If mutually exclusive arguments are given, or if a set would have only one or two rows of a
+        party.
 
     Examples
     --------

@@ -91,6 +91,22 @@ class JoinedDataset(DatasetView):
     def _select(self, rows: NDArray[np.int64]) -> BaseDataset:
         raise NotImplementedError
 
+    def _divide(self, rows: NDArray[np.int64]) -> list[tuple[str, NDArray[np.int64]]]:
+        """Return each party with its part of ``rows``, or nothing if they mix and may be pooled."""
+        spans = self.party_rows
+        numbers = np.searchsorted([span.stop for span in spans.values()], rows, side="right")
+        starts = np.flatnonzero(np.diff(numbers, prepend=-1))
+        if len(np.unique(numbers[starts])) < len(starts):
+            if self.parties is None:
+                return []
+            raise IncompatibleError(
+                f"the selection mixes the rows of the parties {self.parties}, but each party's "
+                "must stay together: sort the positions, or split and search with "
+                "dask_dml.model_selection"
+            )
+        names = [list(spans)[number] for number in numbers[starts]]
+        return list(zip(names, np.split(rows, starts[1:]), strict=True))
+
     def _choose_chunks(self, party: str, rows: NDArray[np.int64]) -> tuple[int, ...]:
         """Divide a party's selected rows into chunks, none of which is small enough to show one."""
         n_distinct = len(np.unique(rows))
@@ -337,24 +353,8 @@ class JoinedRows(JoinedDataset):
         return self._take([(name, np.arange(spans[name].start, spans[name].stop))])
 
     def _select(self, rows: NDArray[np.int64]) -> BaseDataset:
-        if (by_party := self._divide(rows)) is not None:
-            return self._take(by_party)
-        if self.parties is None:
-            return select_rows(self, rows)
-        raise IncompatibleError(
-            f"the selection mixes the rows of the parties {self.parties}, but each party's must "
-            "stay together: sort the positions, or split and search with dask_dml.model_selection"
-        )
-
-    def _divide(self, rows: NDArray[np.int64]) -> list[tuple[str, NDArray[np.int64]]] | None:
-        """Return each party with its part of ``rows``, or None if the parties take turns."""
-        spans = self.party_rows
-        numbers = np.searchsorted([span.stop for span in spans.values()], rows, side="right")
-        starts = np.flatnonzero(np.diff(numbers, prepend=-1))
-        if len(np.unique(numbers[starts])) < len(starts):
-            return None
-        names = [list(spans)[number] for number in numbers[starts]]
-        return list(zip(names, np.split(rows, starts[1:]), strict=True))
+        by_party = self._divide(rows)
+        return self._take(by_party) if by_party else select_rows(self, rows)
 
     def _take(self, by_party: Sequence[tuple[str, NDArray[np.int64]]]) -> JoinedRows:
         chunks = {name: self._choose_chunks(name, rows) for name, rows in by_party}

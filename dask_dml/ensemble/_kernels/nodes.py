@@ -35,7 +35,7 @@ ALL_BITS = np.uint64(2**64 - 1)
 SPLIT_NODE, SPLIT_CHILD, SPLIT_COLUMN = range(3)
 # The entries of `counts` in `split_best_nodes`, and the rows of `flat` in `flatten_trees`.
 _N_SPLITS, _N_PENDING = range(2)
-_FLAT_NODE, _FLAT_COLUMN, _FLAT_CHILD, _FLAT_RULE = range(4)
+_FLAT_NODE, _FLAT_COLUMN, _FLAT_CHILD, _FLAT_BITSET_START = range(4)
 
 
 class Node(NamedTuple):
@@ -343,13 +343,13 @@ def flatten_trees(
     n_words: NDArray[np.int64],
     roots: NDArray[np.int64],
     flat: NDArray[np.int64],
-    words: NDArray[np.uint64],
+    flat_bitsets: NDArray[np.uint64],
     counts: NDArray[np.int64],
 ) -> None:
     """Lay out the selected splits of each tree in breadth-first order, as in `Trees`.
 
     ``n_words`` is the length of each feature's bitsets. The four rows of ``flat`` receive each
-    node's index in the table, and its entries in ``columns``, ``children`` and ``rules``.
+    node's index in the table, its feature, its left child, and the start of its bitset.
     ``counts`` receives the numbers of nodes and of words. ``selections`` has the number of each
     tree's latest choice of best splits; the splits that were not part of it are pruned.
     """
@@ -359,13 +359,13 @@ def flatten_trees(
     n_used_words = 0
     for tree in range(len(roots)):
         at = n_flat
-        leaf_rule = n_used_words
+        leaf_bitset_start = n_used_words
         roots[tree] = at
         flat[_FLAT_NODE, at] = tree
         n_flat += 1
         # The tree's leaves share a dummy bitset, which sends all bins of feature 0 to the left.
         for _ in range(n_words[0]):
-            words[n_used_words] = ALL_BITS
+            flat_bitsets[n_used_words] = ALL_BITS
             n_used_words += 1
         # The nodes from `at` to `n_flat` are the queue of the breadth-first search.
         while at < n_flat:
@@ -374,16 +374,16 @@ def flatten_trees(
             # A node is a leaf, and so its own child, unless its split is selected.
             flat[_FLAT_COLUMN, at] = 0
             flat[_FLAT_CHILD, at] = at
-            flat[_FLAT_RULE, at] = leaf_rule
+            flat[_FLAT_BITSET_START, at] = leaf_bitset_start
             if node.is_split and node.selection == selections[tree]:
                 flat[_FLAT_COLUMN, at] = node.column
                 flat[_FLAT_CHILD, at] = n_flat
-                flat[_FLAT_RULE, at] = n_used_words
+                flat[_FLAT_BITSET_START, at] = n_used_words
                 flat[_FLAT_NODE, n_flat] = node.children
                 flat[_FLAT_NODE, n_flat + 1] = node.children + 1
                 n_flat += 2
                 for word in range(n_words[node.column]):
-                    words[n_used_words] = bitsets[node_id, word]
+                    flat_bitsets[n_used_words] = bitsets[node_id, word]
                     n_used_words += 1
             at += 1
     counts[0] = n_flat

@@ -60,6 +60,7 @@ from support.tripwire import FEATURES
 import dask_dml as dml
 from dask_dml._cli import main
 from dask_dml._distributed.executor import ClusterExecutor
+from dask_dml._distributed.fetch import start_fetch
 from dask_dml._inputs.rows import open_rows
 from dask_dml._numerics.matrix.grid_counts import GridCounts
 from dask_dml._storage.parties.federated_dataset import JoinedDataset
@@ -813,6 +814,9 @@ def test_a_step_of_a_study_sends_its_bins_only_to_the_client(watched, federation
 @parametrize("federation", ["horizontal"])
 def test_histograms_that_pass_through_workers_are_noticed(watched, federation, monkeypatch):
     monkeypatch.setattr("dask_dml._distributed.block_manager.call_in_envelope", operator.call)
+    monkeypatch.setattr(
+        "dask_dml._distributed.round.start_fetch", lambda *given: start_fetch(*given[:3])
+    )
     monkeypatch.setattr(ClusterExecutor, "_should_sum_on_workers", lambda *_: True)
     with watched.watch():
         boost(federation.open("label"))
