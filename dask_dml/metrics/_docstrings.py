@@ -27,5 +27,5 @@ def with_example(wrapper: F, inputs: dict[str, Any], call: str, output: str) -> 
         call.format(name),
     ]
     example = "".join(f">>> {statement}\n" for statement in statements)
-    wrapper.__doc__ = f"{description}\nExamples\n--------\n{example}{output}\n"
+    wrapper.__doc__ = f"{description.rstrip()}\n\nExamples\n--------\n{example}{output}\n"
     return wrapper
