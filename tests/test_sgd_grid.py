@@ -37,7 +37,8 @@ SHARED_CHANGES = [
     ({"eta0": 2e-7}, {}),
     ({"eta0": 2e-7}, {"learning_rate": "adaptive"}),
     ({"learning_rate": "invscaling"}, {}),
-    ({"learning_rate": "optimal"}, {"alpha": 1.0, "max_iter": 10}),
+    # scikit-learn's first steps overshoot, which only penalized parameters forget.
+    ({"learning_rate": "optimal"}, {"alpha": 10.0, "loss": "huber", "fit_intercept": False}),
     ({"learning_rate": "adaptive"}, {"tol": 10.0, "max_iter": 20}),
     ({"power_t": 0.1}, {"learning_rate": "invscaling"}),
     ({"alpha": 100.0}, {}),
@@ -134,3 +135,20 @@ def test_the_first_steps_do_not_overshoot_on_wide_rows(loss, noise):
     theirs = sklearn.linear_model.SGDClassifier(**options).fit(X, y > 0.0)
     assert compute_objective(ours, X, y) < 1.1 * compute_objective(theirs, X, y)
     assert ours.n_iter_ <= 2 * theirs.n_iter_
+
+
+def test_the_quiet_first_epoch_does_not_end_a_noisy_fit():
+    X, y = make_dense(20)
+    model = linear_model.SGDClassifier("modified_huber", alpha=1e-3, random_state=0)
+    model.fit(*in_blocks(X, y > 0.0, 256))
+    first, *later = model.history_["objective"]
+    assert first < min(later[: model.n_iter_no_change])
+    assert len(later) > model.n_iter_no_change
+
+
+def test_the_short_steps_of_the_huber_loss_keep_up_with_scikit_learn():
+    X, y = make_dense(200)
+    options = {"loss": "huber", "max_iter": 20, "tol": None, "random_state": 0}
+    ours = linear_model.SGDRegressor(**options).fit(*in_blocks(X, y, 256))
+    theirs = sklearn.linear_model.SGDRegressor(**options).fit(X, y)
+    assert ours.score(X, y) > theirs.score(X, y) - 0.05

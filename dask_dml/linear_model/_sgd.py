@@ -300,6 +300,7 @@ class _StochasticDescent(LinearEstimator):
             max_iter=max_iter,
             n_iter_no_change=self.n_iter_no_change,
             is_adaptive=self.learning_rate == "adaptive",
+            forgets_first_epoch=len(query.schedule.divide_epoch(0, query.stop)) > 1,
             eta=float(self.eta0),
         )
         why = explain_schedule(run, query.schedule)
@@ -462,7 +463,8 @@ class _StochasticDescent(LinearEstimator):
         variance = summary.feature_moments.variance
         mean_norm = 1.0 + float(np.sum(summary.mean**2))  # squared, and with the intercept
         weight = float(class_weight.max()) * summary.weight / summary.n_rows
-        hessian = HESSIANS.get(loss_code, 1.0) * weight / (1.0 - self.momentum)
+        curved_share = self._estimate_curved_share(summary)
+        hessian = curved_share * HESSIANS.get(loss_code, 1.0) * weight / (1.0 - self.momentum)
 
         def compute_stable_eta(n_rows: int) -> float:
             """Return the rate above which a step on the mean of this many rows overshoots."""
@@ -492,13 +494,19 @@ class _StochasticDescent(LinearEstimator):
             max_eta=compute_stable_eta(schedule.batch_size) if is_parallel else math.inf,
             # This is a rough estimate of the objective's curvature. The estimate is lower for
             # features with a non-zero mean, because they are correlated with the intercept.
-            curvature=penalty_alpha + 0.1 * float(variance.mean()) / mean_norm,
+            curvature=penalty_alpha + 0.1 * curved_share * float(variance.mean()) / mean_norm,
             power=float(self.power_t),
             momentum=float(self.momentum),
             has_intercept=bool(self.fit_intercept),
             average_from=float(self.average),  # True is step 1, and False is 0 for no averaging.
             batch_size=schedule.batch_size,
         )
+
+    def _estimate_curved_share(self, summary: DataSummary) -> float:
+        """Return the rough fraction of rows where the Huber loss is quadratic; 1 for others."""
+        target_std = math.sqrt(summary.target_moments.scatter / summary.weight)
+        is_mostly_linear = self.loss == "huber" and 0.0 < self.epsilon < target_std
+        return float(self.epsilon) / target_std if is_mostly_linear else 1.0
 
     def _reshape_initial(self, name: str, given: ArrayLike, shape: tuple[int, ...]) -> Array:
         if np.size(given) != np.prod(shape):

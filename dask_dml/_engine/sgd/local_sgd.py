@@ -125,6 +125,9 @@ class DescentProgress:
     eta: float  # current step size of the constant and adaptive schedules
     min_eta: float = _MIN_ETA
     relative_tol: float = 0.0  # this fraction of the objective is added to `tol`
+    # Blocks are averaged more often in the first epoch, so its losses have less noise. If True,
+    # only the second epoch has to beat them.
+    forgets_first_epoch: bool = False
     # Each output's lowest validation loss so far, or its lowest objective if there is no validation
     # set.
     best: Array | float = np.inf
@@ -162,7 +165,8 @@ class DescentProgress:
         with np.errstate(invalid="ignore"):  # an infinite objective is reported by `end_epoch`
             has_stalled = monitored > self.best - tol
             self.n_stalled = np.where(has_stalled, self.n_stalled + 1, 0)
-        self.best = np.minimum(self.best, monitored)
+        starts_afresh = self.forgets_first_epoch and len(self.objectives) == 2
+        self.best = monitored if starts_afresh else np.minimum(self.best, monitored)
 
     def check_finite(self) -> None:
         """Raise a `NotFiniteError` if SGD has stopped because its objective is not finite."""
