@@ -139,7 +139,7 @@ def test_the_first_steps_do_not_overshoot_on_wide_rows(loss, noise):
 
 def test_the_quiet_first_epoch_does_not_end_a_noisy_fit():
     X, y = make_dense(20)
-    model = linear_model.SGDClassifier("modified_huber", alpha=1e-3, random_state=0)
+    model = linear_model.SGDClassifier("modified_huber", random_state=0)
     model.fit(*in_blocks(X, y > 0.0, 256))
     first, *later = model.history_["objective"]
     assert first < min(later[: model.n_iter_no_change])

@@ -54,8 +54,8 @@ _OUR_CONSTRAINTS = {
 }
 _PASSIVE_AGGRESSIVE = ("pa1", "pa2")
 _DRIVER_COPIES = 10  # The driver holds about this many arrays of the state's size.
-# Sparse blocks have gains, and raise their rate only to this fraction of the stable one: a loss
-# with a kink would get noisier, and a squared one diverge on long rows. The log loss does neither.
+# Sparse blocks have gains, and raise their rate only to this fraction of the stable one. More
+# would make frequent features noisy, and a squared loss diverge on long rows.
 _SPARSE_RAISE = 0.05
 # Every row moves the intercept, so a rate that suits rare features would leave it noisy. On sparse
 # blocks it averages over at least this many rows. scikit-learn always divides its rate by as much.
@@ -476,7 +476,9 @@ class _StochasticDescent(LinearEstimator):
         max_intercept_eta = math.inf
         is_parallel = np.count_nonzero(summary.row_chunks) > 1
         if is_parallel and summary.columns is not None:
-            safe_eta *= 1.0 if loss_code == LOG else _SPARSE_RAISE
+            # An L1 penalty needs a longer way, and the log loss can bear the larger steps.
+            needs_full_raise = l1_ratio > 0.0 and loss_code == LOG
+            safe_eta *= 1.0 if needs_full_raise else _SPARSE_RAISE
             max_intercept_eta = schedule.batch_size / (hessian * _INTERCEPT_ROWS)
         return StepRule(
             loss=loss_code,

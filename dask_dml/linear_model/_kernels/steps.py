@@ -146,7 +146,8 @@ def _schedule_rate(rule: StepRule, clock: float) -> float:
         offset: float = max(rule.alpha**0.25, 1.0 / rule.max_eta)
         return 1.0 / (offset + rule.alpha * (clock - 1.0))
     if rule.schedule == INVERSE:
-        return rule.eta * exp(-rule.power * log(clock))
+        decay: float = exp(-rule.power * log(clock))
+        return rule.eta * decay
     return rule.eta
 
 
@@ -339,8 +340,8 @@ def run_steps(
     max_intercept_eta = rule.eta_factor * rule.max_intercept_eta
     is_dense = len(indptr) == 0
     line_values = LINE_BYTES // data.itemsize  # values per cache line
-    for j in range(n_columns * n_l1_tables):
-        _penalize(theta, l1_due, l1_applied, missed, j, scale, scale_sum)
+    for column in range(n_columns * n_l1_tables):
+        _penalize(theta, l1_due, l1_applied, missed, column, scale, scale_sum)
     for start in range(0, len(order), rule.batch_size):
         stop = min(start + rule.batch_size, len(order))
         scheduled_eta = _schedule_rate(rule, clock)
