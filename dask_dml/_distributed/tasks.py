@@ -19,6 +19,7 @@ from dask_dml._faults.policy import Restriction
 from dask_dml._faults.task_keys import KEY_PREFIX
 from dask_dml._partitions.block_source import get_task_dependencies
 from dask_dml._partitions.parties.sealed import CALL_AND_REVEAL, CALL_AND_SEAL, PartyGraph, Sealed
+from dask_dml._utils.batches import iter_batches
 from dask_dml._utils.packing import CALL_PACKED, as_layered, pack_call, pack_graph
 
 if TYPE_CHECKING:
@@ -65,7 +66,7 @@ def keep_value(value: T) -> T:
 def split_branches(items: Sequence[T], fan_out: int) -> list[Sequence[T]]:
     """Split a sequence into at most ``fan_out`` consecutive parts of similar length."""
     length = max(math.ceil(len(items) / fan_out), 1)
-    return [items[first : first + length] for first in range(0, len(items), length)]
+    return list(iter_batches(items, length))
 
 
 class TaskSubmitter:

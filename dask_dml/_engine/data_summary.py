@@ -26,6 +26,7 @@ from dask_dml._numerics.matrix.operations import BlockMatrix, check_structure, l
 from dask_dml._numerics.matrix.statistics import ColumnStatistics, Moments, compute_moments
 from dask_dml._partitions.parties.access import naming_party
 from dask_dml._partitions.values.targets import TargetKind, advise_on_text, read_weights
+from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
 
@@ -694,13 +695,12 @@ def _count_candidates(
     class_rows = np.zeros(len(candidates))
     class_weight = np.zeros(len(candidates))
     first_rows = np.zeros(len(candidates), np.intp)
-    for start in range(0, len(y), _BATCH_ROWS):
-        batch = slice(start, start + _BATCH_ROWS)
+    for batch in batch_slices(len(y), _BATCH_ROWS):
         for k, label in enumerate(candidates):
             is_match = y[batch] == label
             n_matches = np.count_nonzero(is_match)
             if n_matches > 0 and class_rows[k] == 0:
-                first_rows[k] = start + is_match.argmax()
+                first_rows[k] = batch.start + is_match.argmax()
             class_rows[k] += n_matches
             class_weight[k] += n_matches if weight is None else weight[batch][is_match].sum()
     return _LabelCounts(candidates, class_rows, class_weight, first_rows)

@@ -22,6 +22,7 @@ from dask_dml._faults.fault_events import FaultEvent
 from dask_dml._partitions.block_source import DaskSource, Source, list_continuations, read_ahead
 from dask_dml._partitions.cache.fit_cache import FitCache, get_problem
 from dask_dml._partitions.cache.loaders import cache_loaders
+from dask_dml._utils.batches import even_edges
 from dask_dml._utils.resources import n_cores
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.worker_memory import MemoryBudget
@@ -147,7 +148,7 @@ class LocalExecutor(Executor):
         # Collective shards must all run at once, and each bulky shard has a large result.
         shards_per_thread = 1 if query.is_collective or query.is_bulky else _SHARDS_PER_THREAD
         n_shards = min(len(groups), shards_per_thread * self._n_threads)
-        edges = [shard * len(groups) // n_shards for shard in range(n_shards + 1)]
+        edges = even_edges(len(groups), n_shards)
         return [list(chain.from_iterable(groups[start:stop])) for start, stop in pairwise(edges)]
 
     def compile_ahead(

@@ -15,8 +15,9 @@ from typing import Any, Generic, NamedTuple, Self, TypeVar
 from dask_dml._engine.blas import blas_name, blas_uses
 from dask_dml._engine.phases import Phases
 from dask_dml._engine.sums import Node, Payload, Summable, TreeSum
-from dask_dml._numerics.matrix.operations import ColumnBlocks, column_edges
+from dask_dml._numerics.matrix.operations import ColumnBlocks
 from dask_dml._partitions.block_source import RawBlock, RowRange, make_raw_block, slice_block
+from dask_dml._utils.batches import chunk_edges
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError
@@ -328,7 +329,7 @@ def cut_block(
 def evaluate_in_phases(query: Query[A], block: Block) -> A:
     """Run all phases of a query in this process, on a block whose X is a `ColumnBlocks`."""
     parts = block.X.blocks
-    phases = query.phases(column_edges([columns.shape[1] for columns in parts]))
+    phases = query.phases(chunk_edges([columns.shape[1] for columns in parts]))
 
     # 1. Add up the column blocks' shares of the raw predictions.
     scores = None

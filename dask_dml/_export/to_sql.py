@@ -23,6 +23,7 @@ from dask_dml._export.expressions import (
     SplitNode,
 )
 from dask_dml._export.spellings import read_number_value
+from dask_dml._utils.batches import iter_batches
 from dask_dml.errors import IncompatibleError
 
 # Databases take minutes and gigabytes to plan a query with more branches than this.
@@ -479,8 +480,8 @@ def _group(items: Sequence[str], template: str, separator: str) -> str:
     In groups of two, the template "MAX({})" and the separator ", " would give ``MAX(MAX(a, b),
     MAX(c, d))``.
     """
-    joined = []
-    for start in range(0, len(items), _GROUP):
-        group = items[start : start + _GROUP]
-        joined.append(template.format(separator.join(group)) if len(group) > 1 else f"({group[0]})")
+    joined = [
+        template.format(separator.join(group)) if len(group) > 1 else f"({group[0]})"
+        for group in iter_batches(items, _GROUP)
+    ]
     return joined[0] if len(joined) == 1 else _group(joined, template, separator)

@@ -36,7 +36,6 @@ from dask_dml._numerics.matrix.categorical import CategoricalBlock
 from dask_dml._numerics.matrix.operations import (
     ColumnBlocks,
     as_csr,
-    column_edges,
     csr_rows,
     empty_csr,
     is_csr,
@@ -52,6 +51,7 @@ from dask_dml._partitions.dask_arrays import (
 )
 from dask_dml._partitions.values.masks import fill_masked, undo_filling
 from dask_dml._partitions.values.names import default_names
+from dask_dml._utils.batches import chunk_edges, iter_batches
 from dask_dml._utils.packing import merge_layers
 from dask_dml.errors import DataError
 
@@ -253,7 +253,7 @@ class ArraySource(WholeRows):
     def loaders(self) -> list[BlockLoader]:
         """Return one loader per block. The loaders return views, not copies."""
         whole = RawBlock(self.X, self.y, self.sample_weight)
-        edges = np.cumsum((0, *self.row_chunks)).tolist()
+        edges = chunk_edges(self.row_chunks)
         return [
             partial(slice_block, whole, RowRange(start, stop)) for start, stop in pairwise(edges)
         ]
@@ -358,7 +358,7 @@ class DaskSource:
             for party, lengths in zip(self.chunk_parties, self._block_lengths, strict=True):
                 block_parties += [party] * len(lengths)
         return ColumnLayout(
-            column_edges(widths), column_parties, self.target_part, tuple(block_parties)
+            chunk_edges(widths), column_parties, self.target_part, tuple(block_parties)
         )
 
     @property
@@ -384,11 +384,7 @@ class DaskSource:
     @property
     def block_nbytes(self) -> tuple[float, ...]:
         """The size of each block of rows, which is the sum over its column blocks."""
-        nbytes = self.column_block_nbytes
-        n_parts = self.columns.n_parts
-        return tuple(
-            sum(nbytes[start : start + n_parts]) for start in range(0, len(nbytes), n_parts)
-        )
+        return tuple(map(sum, iter_batches(self.column_block_nbytes, self.columns.n_parts)))
 
     @property
     def chunk_slices(self) -> list[ChunkSlice]:

@@ -17,11 +17,12 @@ from dask.task_spec import Task, TaskRef
 from dask.typing import Key
 from numpy.typing import DTypeLike, NDArray
 
-from dask_dml._numerics.matrix.operations import BlockMatrix, column_edges
+from dask_dml._numerics.matrix.operations import BlockMatrix
 from dask_dml._partitions.chunking import BLOCK_BYTES, split_rows
 from dask_dml._partitions.compute import REDUCTION_FAN_IN, TaskGraph, reduce_in_tree
 from dask_dml._partitions.conversion import check_finite
 from dask_dml._partitions.dask_arrays import LazyRows, known_lengths
+from dask_dml._utils.batches import chunk_edges
 from dask_dml._utils.typing import Array
 
 _FLOAT_BYTES = 8
@@ -63,7 +64,7 @@ class ColumnSum:
 
         Each holds only its own columns' parameters, since it may be sent to a party.
         """
-        return [self._select(slice(*edges)) for edges in pairwise(column_edges(widths))]
+        return [self._select(slice(*edges)) for edges in pairwise(chunk_edges(widths))]
 
     def _select(self, columns: slice) -> Callable[[BlockMatrix], Array]:
         parameters = {name: values[..., columns].copy() for name, values in self.parameters.items()}

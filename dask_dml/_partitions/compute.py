@@ -28,6 +28,7 @@ from numpy.typing import NDArray
 from dask_dml._compat.distributed import client_of, fetch_workers
 from dask_dml._faults.client import cluster_client, is_in_task, wait_for_futures
 from dask_dml._faults.scope import get_memory_budgets, using_cluster
+from dask_dml._utils.batches import iter_batches
 from dask_dml._utils.block_progress import OnProgress
 from dask_dml._utils.packing import as_layered, collect_tasks, pack_graph
 from dask_dml._utils.resources import n_cores
@@ -180,9 +181,8 @@ def add_in_tree(parts: Sequence[Delayed], additions_per_task: int = _ADDITIONS_P
     graph = TaskGraph(parts)
 
     def add_in_chain(total: TaskRef, *others: TaskRef) -> TaskRef:
-        for start in range(0, len(others), additions_per_task):
-            terms = List(*others[start : start + additions_per_task])
-            total = graph.add("sum", reduce, operator.add, terms, total)
+        for terms in iter_batches(others, additions_per_task):
+            total = graph.add("sum", reduce, operator.add, List(*terms), total)
         return total
 
     if len(parts) == 1:
@@ -195,8 +195,7 @@ def reduce_in_tree(
 ) -> T:
     """Combine neighbors along a fixed tree, so that rounding does not depend on the workers."""
     while len(parts) > 1:
-        starts = range(0, len(parts), fan_in)
-        parts = [combine(*parts[start : start + fan_in]) for start in starts]
+        parts = [combine(*batch) for batch in iter_batches(parts, fan_in)]
     return parts[0]
 
 

@@ -21,6 +21,7 @@ from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.chunking import BlockGrid, split_evenly
 from dask_dml._partitions.dask_arrays import with_whole_samples
 from dask_dml._partitions.dask_frames import DaskFrame, count_rows, freeze_frames
+from dask_dml._utils.batches import chunk_edges, split_by_lengths
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -120,7 +121,7 @@ def take_chunked(
     source_keys = list(flatten(array.__dask_keys__()))
     column_index = (0,) * (array.ndim - 1)
     tasks: dict[Key, Any] = {}
-    for i, chunk_rows in enumerate(np.split(rows, np.cumsum(row_chunks)[:-1])):
+    for i, chunk_rows in enumerate(split_by_lengths(rows, row_chunks)):
         block_indices, selections, order = locate_rows(chunk_rows, array.chunks[0])
         needed_keys = [source_keys[index] for index in block_indices]
         tasks[name, i, *column_index] = (_gather_rows, needed_keys, selections, order)
@@ -191,7 +192,7 @@ class RowLocations(NamedTuple):
 
 def locate_rows(rows: NDArray[np.int64], row_chunks: Sequence[int]) -> RowLocations:
     """Locate rows in the blocks of an array. ``rows`` must not be empty, but may be unsorted."""
-    edges = np.cumsum((0, *row_chunks))
+    edges = chunk_edges(row_chunks)
     block_of_row = np.searchsorted(edges, rows, side="right") - 1
     sorter = np.argsort(block_of_row, kind="stable")
     blocks, group_starts = np.unique(block_of_row[sorter], return_index=True)
@@ -258,9 +259,9 @@ def take_partitions(
     from dask_dml._compat.dask import per_partition
 
     (frame,) = freeze_frames(frame)
-    rows_by_partition = np.split(rows, np.cumsum(row_chunks)[:-1])  # the rows of each new partition
+    rows_by_partition = split_by_lengths(rows, row_chunks)  # the rows of each new partition
     if len(rows_by_partition) == len(lengths):
-        starts = np.cumsum((0, *lengths[:-1]))
+        starts = chunk_edges(lengths[:-1])
         positions = [
             wanted - start for wanted, start in zip(rows_by_partition, starts, strict=True)
         ]

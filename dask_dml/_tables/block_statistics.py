@@ -28,6 +28,7 @@ from dask_dml._numerics.matrix.statistics import (
 )
 from dask_dml._partitions.compute import compute_tasks
 from dask_dml._storage.zarr.write_dataset import dense_block
+from dask_dml._utils.batches import chunk_edges
 from dask_dml._utils.block_progress import follow_blocks
 from dask_dml._utils.packing import in_one_layer
 from dask_dml._utils.typing import Array
@@ -103,7 +104,7 @@ def summarize(values: da.Array, names: Sequence[str], is_local: bool = False) ->
     row_chunks, column_chunks = values.chunks
     n_sampled = count_sample_rows(max(column_chunks))
     n_sampled_by_chunk = [len(positions) for positions in draw_sample(row_chunks, n_sampled)]
-    starts = np.cumsum((0, *row_chunks)).tolist()
+    starts = chunk_edges(row_chunks)
     summarize_later = delayed(summarize_block, nout=2, pure=False)
     # Block (i, j) gives `summaries[i][j]` and `sampled_pieces[j][i]`.
     summaries: list[list[Delayed]] = [[] for _ in row_chunks]

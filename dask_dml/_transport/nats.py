@@ -22,6 +22,7 @@ from dask_dml._transport.message import (
     decode_message,
     encode_message,
 )
+from dask_dml._utils.batches import iter_batches
 from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.serialization import LENGTH
 from dask_dml.errors import TransportError
@@ -150,8 +151,8 @@ class MQTransport(Transport):
     async def _publish_fragments(self, to: str, frame: bytes, reply_subject: str) -> None:
         """Publish a message in fragments, each prefixed with the length of the whole message."""
         fragment_bytes = self._client.max_payload - MAC_HEADER_BYTES - LENGTH.size
-        for start in range(0, len(frame), fragment_bytes):
-            fragment = LENGTH.pack(len(frame)) + frame[start : start + fragment_bytes]
+        for piece in iter_batches(frame, fragment_bytes):
+            fragment = LENGTH.pack(len(frame)) + piece
             signed = self._authenticator.sign(to + reply_subject, fragment)
             await self._client.publish(to, signed, reply_subject)
 

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from contextvars import copy_context
 from typing import Any, TypeVar
 
+from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.resources import n_cores
 
 T = TypeVar("T")
@@ -24,8 +25,8 @@ def map_row_batches(function: Callable[[Any], T], X: Any, batch_rows: int) -> li
         return [function(X)]
     is_main_thread = threading.current_thread() is threading.main_thread()
     with ThreadPoolExecutor(n_cores() if is_main_thread else 1) as pool:
-        starts = range(0, X.shape[0], batch_rows)
-        return list(pool.map(lambda first: function(X[first : first + batch_rows]), starts))
+        batches = batch_slices(X.shape[0], batch_rows)
+        return list(pool.map(lambda batch: function(X[batch]), batches))
 
 
 def start_thread(function: Callable[[], None], name: str) -> threading.Thread:

@@ -38,6 +38,7 @@ from dask_dml._partitions.block_source import RawBlock, RowRange, slice_block
 from dask_dml._solvers.linear_sums.block_sums import list_sum_kernels
 from dask_dml._solvers.linear_sums.column_blocks import StatisticsPhases
 from dask_dml._solvers.linear_sums.request import Request
+from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.typing import Array
 
 if TYPE_CHECKING:
@@ -78,8 +79,8 @@ class Projection(Query[ProjectedSums]):
         n_rows = block.X.shape[0]
         total = ProjectedSums(np.zeros(self.vectors.shape), np.zeros((n_vectors, n_vectors)))
         batch_rows = _SCORES_BYTES // (8 * n_vectors)
-        for start in range(0, n_rows, batch_rows):
-            rows = RowRange(start, min(start + batch_rows, n_rows))
+        for span in batch_slices(n_rows, batch_rows):
+            rows = RowRange(span.start, span.stop)
             X, _, weight = slice_block(RawBlock(block.X, None, block.sample_weight), rows)
             X = X if self.columns is None else take_columns(X, self.columns)
             # Reuse the code for data that is split by columns, with all columns in one part.

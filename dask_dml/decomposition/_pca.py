@@ -621,7 +621,7 @@ def _score_rows(precisions: Array, log_normalizer: float, dtype: DTypeLike, sums
 def _squared_distances(X: BlockMatrix, mean: Array) -> Array:
     """Return each sample's squared distance to the mean, without densifying sparse input."""
     if isinstance(X, np.ndarray):
-        norms = [(rows**2).sum(axis=1) for rows in design_blocks(X, len(mean), mean)]
+        norms = [(rows**2).sum(axis=1) for _, rows in design_blocks(X, len(mean), mean)]
         return np.concatenate([np.empty(0), *norms])
     # Start from the distance of a row that stores nothing, and correct it for each stored value.
     # `implicit_mean` is the mean, but 0 for columns that store a value in every row.

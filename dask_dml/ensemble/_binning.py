@@ -36,6 +36,7 @@ from dask_dml._partitions.block_source import ArraySource, DaskSource, Source, m
 from dask_dml._partitions.chunking import MIN_PARTS
 from dask_dml._partitions.compute import sent_once_if_large
 from dask_dml._runtime.party_sums import KEPT, PartySums
+from dask_dml._utils.batches import batch_slices, even_edges
 from dask_dml._utils.resources import n_cores
 from dask_dml._utils.serialization import check_arrays, require
 from dask_dml._utils.typing import Array
@@ -174,7 +175,7 @@ def as_floats(X: BlockMatrix) -> Array:
     if isinstance(X, np.ndarray):
         return np.ascontiguousarray(X, np.float64)
     # Each part is copied, because `design_blocks` reuses its buffer.
-    parts = (part.copy() for part in design_blocks(X, X.shape[1], center=None))
+    parts = (part.copy() for _, part in design_blocks(X, X.shape[1], center=None))
     return np.concatenate([np.empty((0, X.shape[1])), *parts])  # The block may be empty.
 
 
@@ -382,8 +383,7 @@ class Binner:
         n_narrow = self.layout.n_narrow
         batch_size = min(_PIECE_ROWS, max(_PIECE_VALUES // X.shape[1], 1))
 
-        def fill(first_row: int) -> None:
-            batch = slice(first_row, first_row + batch_size)
+        def fill(batch: slice) -> None:
             map_to_bins(
                 as_floats(X[batch]),
                 columns=self.columns,
@@ -394,13 +394,13 @@ class Binner:
                 bins=bins[batch],
             )
 
-        first_rows = range(0, len(bins), batch_size)
-        if min(n_threads, len(first_rows)) > 1:
+        batches = batch_slices(len(bins), batch_size)
+        if min(n_threads, len(batches)) > 1:
             with ThreadPoolExecutor(n_threads) as pool:
-                list(pool.map(fill, first_rows))  # Reading the results raises the threads' errors.
+                list(pool.map(fill, batches))  # Reading the results raises the threads' errors.
         else:
-            for first_row in first_rows:
-                fill(first_row)
+            for batch in batches:
+                fill(batch)
         return bins
 
     def find_new_values(self, other: Binner) -> NDArray[np.intp]:
@@ -462,7 +462,7 @@ def _choose_row_chunks(n_rows: int, n_values: int) -> tuple[int, ...]:
     n_worthwhile = 2 ** (n_worthwhile.bit_length() - 1)  # rounded down to a power of two
     n_shares = min(_MIN_BLOCKS, n_worthwhile, n_rows)
     n_blocks = n_shares * math.ceil(n_needed / n_shares)  # so that a few threads get equal loads
-    edges = np.arange(n_blocks + 1) * n_rows // n_blocks
+    edges = even_edges(n_rows, n_blocks)
     return tuple(np.diff(edges).tolist())
 
 

@@ -14,6 +14,7 @@ from dask_dml._engine.sums import add_all
 from dask_dml._numerics.loss.losses import Loss
 from dask_dml._numerics.matrix.operations import BlockMatrix
 from dask_dml._numerics.matrix.sampling import is_sampled
+from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._block_state import HistogramQuery, TreeBlockState
 from dask_dml.ensemble._early_stopping import BlockScorer
@@ -191,8 +192,7 @@ class BoostingBlockState(TreeBlockState):
         stats = np.zeros((len(GradientStats._fields), n_trees))
         evaluate = make_loss_evaluator(objective.loss, self.buffer_pool.empty)
         batch_rows = max(_PIECE_VALUES // n_trees, _MIN_PIECE_ROWS)
-        for start in range(0, n_rows, batch_rows):
-            batch = slice(start, start + batch_rows)
+        for batch in batch_slices(n_rows, batch_rows):
             terms = evaluate(self.raw_predictions[:, batch].T, samples.target[batch], _WITH_HESSIAN)
             weight = np.empty(0) if samples.weight is None else samples.weight[batch]
             derivatives = Derivatives(
@@ -204,7 +204,7 @@ class BoostingBlockState(TreeBlockState):
                 derivatives,
                 weight=weight,
                 is_drawn=is_drawn,
-                start=start,
+                start=batch.start,
                 memory=self._contributions,
                 # The fields are views, so the kernel updates `stats`.
                 stats=GradientStats(*stats),
@@ -213,7 +213,7 @@ class BoostingBlockState(TreeBlockState):
                 terms.loss,
                 weight=weight,
                 is_validation=samples.is_validation,
-                start=start,
+                start=batch.start,
                 loss_sums=loss_sums,
                 weight_sums=weight_sums,
             )

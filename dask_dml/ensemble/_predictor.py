@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml._numerics.matrix.operations import BlockMatrix, Csr
+from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.serialization import check_arrays, require
 from dask_dml._utils.threads import map_row_batches
 from dask_dml._utils.typing import Array
@@ -202,8 +203,7 @@ class Trees:
         used_features, trees = self._renumbered
         bins = bins[:, used_features]
         batch_rows = max(_DENSE_BATCH_VALUES // len(used_features), 1)
-        for first in range(0, bins.shape[0], batch_rows):
-            batch = slice(first, first + batch_rows)
+        for batch in batch_slices(bins.shape[0], batch_rows):
             dense = layout.densify(bins[batch], used_features)
             contiguous = raw_predictions[:, batch].copy()
             add_predictions(

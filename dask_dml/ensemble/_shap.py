@@ -7,6 +7,7 @@ import math
 import numpy as np
 
 from dask_dml._numerics.matrix.operations import BlockMatrix
+from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._predictor import Ensemble
 
@@ -77,8 +78,8 @@ def compute_shap_values(ensemble: Ensemble, X: BlockMatrix) -> Array:
     # The kernel takes one output and eight points at a time.
     for k, values in enumerate(arrays.values.T):
         one_output = arrays._replace(values=values[:, None].copy(), outputs=arrays.outputs + k)
-        for first in range(0, n_points, LANES):
-            batch = np.ascontiguousarray(points[:, first : first + LANES])
+        for span in batch_slices(n_points, LANES):
+            batch = np.ascontiguousarray(points[:, span])
             add_shap_values(
                 bins,
                 n_narrow=n_narrow,

@@ -26,6 +26,7 @@ from dask_dml._compat.sklearn import enable_set_output
 from dask_dml._partitions.dask_frames import FrameEncoding
 from dask_dml._runtime.persistence import SavedWhole
 from dask_dml._runtime.set_output import in_container
+from dask_dml._utils.batches import iter_batches
 from dask_dml._utils.param_validation import (
     Count,
     check_parameters,
@@ -243,7 +244,7 @@ def _batch_by_length(tokens: Sequence[Sequence[int]]) -> list[NDArray[np.intp]]:
     # Sorting by length minimizes the padding within each batch. Empty texts are skipped.
     n_empty = np.count_nonzero(lengths == 0)
     order = np.argsort(lengths, kind="stable")[n_empty:]
-    return [order[start : start + _BATCH_SIZE] for start in range(0, len(order), _BATCH_SIZE)]
+    return list(iter_batches(order, _BATCH_SIZE))
 
 
 _loading = Lock()

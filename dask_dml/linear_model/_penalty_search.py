@@ -22,6 +22,7 @@ from dask_dml._inputs.rows import open_rows
 from dask_dml._numerics.matrix.statistics import compute_moments
 from dask_dml._partitions.conversion import compute_known_columns
 from dask_dml._solvers.linear_sums.block_sums import take_encoded_rows
+from dask_dml._utils.batches import split_by_lengths
 from dask_dml._utils.typing import Array
 from dask_dml.core._run import Run
 from dask_dml.errors import FitError, IncompatibleError
@@ -239,8 +240,8 @@ class _JointSearch:
         weighted_summaries, encoder = self._apply_class_weights(set_summaries)
         problems = self._formulate_common(weighted_summaries[0])
         self._first._compile_ahead(self._run, problems[0], scores_folds=True)
-        block_starts = np.cumsum(self._run.source.row_chunks)[:-1]
-        fold_encoder = folds.FoldEncoder(encoder, np.split(self._layout.fold_of_row, block_starts))
+        block_folds = split_by_lengths(self._layout.fold_of_row, self._run.source.row_chunks)
+        fold_encoder = folds.FoldEncoder(encoder, block_folds)
         scales = self._measure_scales(fold_encoder, problems[0])
         training_sets = [
             TrainingSet(set_folds, self._adapt(problems, set_summary), scale)

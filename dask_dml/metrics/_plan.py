@@ -33,6 +33,7 @@ from dask_dml._partitions.coordinates import check_same_coordinates
 from dask_dml._partitions.dask_arrays import delayed_chunks, known_lengths
 from dask_dml._partitions.parties.results import is_federated
 from dask_dml._partitions.values.dtypes import plain_values
+from dask_dml._utils.batches import chunk_edges, even_edges
 from dask_dml.errors import DataError
 
 T = TypeVar("T")
@@ -86,7 +87,7 @@ def group_blocks(n_blocks: int) -> list[tuple[int, int]]:
     two tasks per block.
     """
     n_groups = min(n_blocks, math.ceil(math.sqrt(2 * n_blocks)))
-    bounds = [n_blocks * group // n_groups for group in range(n_groups + 1)]
+    bounds = even_edges(n_blocks, n_groups)
     return list(pairwise(bounds))
 
 
@@ -207,7 +208,7 @@ class GraphPlan(Plan):
 
         starts: list[Any] = [np.nan] * n_blocks
         if block_lengths is not None:
-            starts = np.cumsum([0, *block_lengths[:-1]]).tolist()
+            starts = chunk_edges(block_lengths[:-1])
         parts_by_column = [parts.get(name, [None] * n_blocks) for name in columns]
         return [
             self.call(_make_block, list(columns), number, starts[number], *parts_of_block)

@@ -28,6 +28,7 @@ from dask_dml._partitions.dask_arrays import (
     with_known_chunks,
     with_whole_samples,
 )
+from dask_dml._utils.batches import chunk_edges
 from dask_dml._utils.dask_ml_names import accepts_dask_ml_arguments
 from dask_dml.errors import IncompatibleError
 from dask_dml.metrics._docstrings import with_example
@@ -224,7 +225,7 @@ def _load_sample(rows: Rows, labels: Any, size: int, random_state: Any) -> Seque
     lengths = arrays[0].chunks[0]
     seed = int(check_random_state(random_state).randint(2**31 - 1))
     drawn_by_chunk = draw_sample(lengths, size, seed)
-    starts = np.cumsum((0, *lengths[:-1]))
+    starts = chunk_edges(lengths[:-1])
     indices = np.concatenate(
         [drawn + start for drawn, start in zip(drawn_by_chunk, starts, strict=True)]
     )

@@ -15,6 +15,7 @@ from sklearn.model_selection import StratifiedKFold, check_cv
 from sklearn.utils import check_random_state
 
 from dask_dml._inputs.rows import open_rows
+from dask_dml._partitions.chunking import split_evenly
 from dask_dml._partitions.indexing import select_indices, take_chunked
 from dask_dml._partitions.parties.access import amounts_error, are_amounts
 from dask_dml._runtime.runtime import default_runtime
@@ -63,7 +64,7 @@ def resolve_cv(cv: Any, estimator: BaseEstimator, X: object, y: Any, groups: obj
     splitter = check_cv(cv)
     is_stratified = type(cv) is StratifiedKFold or (is_number and is_classifier(estimator))
     if is_stratified and (is_number or isinstance(y, da.Array)):
-        sizes = [len(fold) for fold in np.array_split(np.arange(len(y)), splitter.n_splits)]
+        sizes = split_evenly(len(y), splitter.n_splits)
         seed = splitter.random_state if splitter.shuffle else 0
         return _list_splits(stratify_at_parties(rows.X, y, sizes, seed))
     if is_number:  # Folds across the parties could cut a single row off one.

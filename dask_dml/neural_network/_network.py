@@ -18,6 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml._numerics.matrix.operations import as_dense
+from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.lazy_import import import_extra
 from dask_dml.errors import DataError, IncompatibleError
 
@@ -180,8 +181,8 @@ class Network:
         """Like `call`, for any number of rows and without gradients."""
         with single_threaded() as torch, torch.no_grad():
             outputs = [
-                self.call(module, X[first : first + _PREDICTED_ROWS]).numpy()
-                for first in range(0, X.shape[0], _PREDICTED_ROWS)
+                self.call(module, X[batch]).numpy()
+                for batch in batch_slices(X.shape[0], _PREDICTED_ROWS)
             ]
         return np.concatenate(outputs, dtype=np.float64)
 

@@ -21,6 +21,7 @@ from dask_dml._engine.query import Block, Query, StaleBlockError, Step
 from dask_dml._engine.sgd.local_sgd import LocalSteps, StepSums
 from dask_dml._engine.sgd.schedule import BlockSchedule
 from dask_dml._engine.sums import SumRecord, count_bytes
+from dask_dml._utils.batches import iter_batches
 from dask_dml._utils.typing import Array
 from dask_dml.neural_network._criterion import Criterion
 from dask_dml.neural_network._network import (
@@ -376,8 +377,7 @@ class MeasureLoss(Query[WeightedLoss]):
         with single_threaded() as torch, torch.no_grad():
             # Larger batches than in training might not fit in memory.
             n_batch_rows = 4 * self.schedule.batch_size
-            for first in range(0, len(indices), n_batch_rows):
-                batch = indices[first : first + n_batch_rows]
+            for batch in iter_batches(indices, n_batch_rows):
                 targets = recipe.criterion.encode(block.y[batch])
                 batch_weight = None if block_weight is None else block_weight[batch]
                 with seeded(torch, self.schedule.seed):

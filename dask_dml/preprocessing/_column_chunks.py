@@ -19,13 +19,13 @@ from sklearn.utils.validation import validate_data
 
 from dask_dml._compat.sklearn import with_default_output
 from dask_dml._monitoring.stages import track_call
-from dask_dml._numerics.matrix.operations import column_edges
 from dask_dml._partitions.compute import add_in_tree, compute_tasks
 from dask_dml._partitions.values.dtypes import float_type
 from dask_dml._runtime.coordinates import remember_coordinates
 from dask_dml._tables.encoding.summaries import SummaryOptions
 from dask_dml._tables.encoding.summarize import PartialSummary, summarize_partition
 from dask_dml._tables.encoding.surrogate import SurrogateSample, choose_options
+from dask_dml._utils.batches import chunk_edges
 
 
 class ColumnwiseStep(Protocol):
@@ -123,7 +123,7 @@ def map_chunks(method: _Method[_StepT], step: _StepT, X: da.Array, dtype: DTypeL
     name = f"transform-{tokenize(method.__name__, step, X.name)}"
     tasks: dict[Any, Any] = {}
     widths: list[int] = []
-    for j, (start, stop) in enumerate(pairwise(column_edges(X.chunks[1]))):
+    for j, (start, stop) in enumerate(pairwise(chunk_edges(X.chunks[1]))):
         kept_start, kept_stop = np.searchsorted(kept, [start, stop])
         columns = kept[kept_start:kept_stop]
         if not len(columns):

@@ -27,6 +27,7 @@ from dask_dml._partitions.compute import compute, sent_once_if_large
 from dask_dml._partitions.dask_arrays import join_chunks
 from dask_dml._partitions.dask_frames import as_partition_argument, is_dask_frame
 from dask_dml._runtime.supervision import supervised
+from dask_dml._utils.batches import chunk_edges, even_edges
 from dask_dml._utils.param_validation import Count, Positive, with_parameters
 from dask_dml._utils.serialization import check_arrays, require
 from dask_dml._utils.typing import Array
@@ -371,7 +372,7 @@ class ALS(RunParameters, Estimator):
         n_chunks = min(math.ceil(2 * ids.n_rows / _CHUNK_ENTRIES), _MAX_PARTS, n_ids)
         lengths = tuple(len(range(i, n_ids, n_chunks)) for i in range(n_chunks))
         width = max(len(ids.users), len(ids.items))
-        edges = np.cumsum((0, *lengths))
+        edges = chunk_edges(lengths)
         encode = partial(
             _encode_both_sides, schema, _as_index(ids.users), _as_index(ids.items), edges
         )
@@ -548,7 +549,7 @@ class _Scorer:
         parts_per_user = max(n_items / _PARTITION_SCORES, min(k, n_items) / _PARTITION_ROWS)
         n_needed = math.ceil(len(users) * parts_per_user)
         n_parts = min(n_needed, _MAX_PARTS, len(users)) if n_needed > 0 else 1
-        edges = [part * len(users) // n_parts for part in range(n_parts + 1)]
+        edges = even_edges(len(users), n_parts)
         encode = partial(schema.encode, users=users, items=self.items)
         return edges, schema.shuffle(frame, encode, edges, len(self.items))
 

@@ -20,6 +20,7 @@ from dask_dml._partitions.compute import compute_sum
 from dask_dml._partitions.conversion import is_frame
 from dask_dml._partitions.dask_frames import delayed_partitions, is_dask_frame
 from dask_dml._partitions.values.distinct_values import Values, concatenate_values, pack_values
+from dask_dml._utils.batches import split_by_lengths
 from dask_dml._utils.packing import in_one_layer
 from dask_dml._utils.sizes import SizedByAttributes
 from dask_dml.errors import DataError
@@ -250,7 +251,7 @@ def _split(
     range_of_entry = np.searchsorted(edges[1:], rows, "right").astype(np.uint16)
     order = np.argsort(range_of_entry, kind="stable")
     counts = np.bincount(range_of_entry, minlength=len(edges) - 1)
-    indices_by_range = np.split(order, np.cumsum(counts)[:-1])
+    indices_by_range = split_by_lengths(order, counts)
     return [
         Entries(rows[selected] - start, columns[selected], values[selected])
         for start, selected in zip(edges[:-1], indices_by_range, strict=True)

@@ -15,6 +15,7 @@ from scipy.sparse import csr_array
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._partitions.compute import compute
 from dask_dml._partitions.dask_frames import is_dask_frame
+from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml.errors import DataError, DataWarning
 from dask_dml.recommendation._interactions import open_interactions
@@ -56,15 +57,13 @@ def find_best(
     indptr = excluded.indptr.astype(np.int64)
     indices = excluded.indices.astype(np.int64)
     with single_threaded_blas():
-        for first_query in range(0, len(queries), _TILE_USERS):
-            tile_queries = slice(first_query, first_query + _TILE_USERS)
-            for first_item in range(0, len(items), _TILE_ITEMS):
-                tile_items = slice(first_item, first_item + _TILE_ITEMS)
+        for tile_queries in batch_slices(len(queries), _TILE_USERS):
+            for tile_items in batch_slices(len(items), _TILE_ITEMS):
                 tile = queries[tile_queries] @ items[tile_items].T
                 keep_best(
                     tile,
                     items=item_numbers[tile_items],
-                    indptr=indptr[first_query:],
+                    indptr=indptr[tile_queries.start :],
                     excluded=indices,
                     scores=scores[tile_queries],
                     best=best[tile_queries],

@@ -13,6 +13,7 @@ from dask_dml._engine.audit.rerun import Computation, Rerun, Sources, rerun, rer
 from dask_dml._engine.audit.schedule import Entry
 from dask_dml._engine.audit.verdict import QUORUM, NoVerdict, Verdict, reach_verdict
 from dask_dml._engine.query import Receipt
+from dask_dml._utils.batches import iter_batches
 from dask_dml.errors import FitError
 
 # The driver's own process takes part under this name.
@@ -235,8 +236,8 @@ class Auditor:
                 yield mismatch
             else:
                 unclear.append(mismatch)
-        for first in range(0, len(unclear), _MAX_COMPARISONS):
-            yield from self._compare_in_detail(unclear[first : first + _MAX_COMPARISONS])
+        for batch in iter_batches(unclear, _MAX_COMPARISONS):
+            yield from self._compare_in_detail(batch)
 
     def _compare_in_detail(self, mismatches: Sequence[_Mismatch]) -> Iterator[_Mismatch]:
         """Have both workers rerun each mismatch, and yield those that rounding does not explain."""

@@ -21,6 +21,7 @@ from numpy.typing import ArrayLike, NDArray
 from dask_dml._numerics.matrix.categorical import expand_codes
 from dask_dml._numerics.matrix.operations import BlockMatrix, Csr, matrix_nbytes
 from dask_dml._numerics.matrix.statistics import ColumnStatistics
+from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.typing import Array
 
 # A value moves by at most 2**-GRID_BITS, or 0.1 %, of its distance from the nearest origin.
@@ -72,8 +73,8 @@ class GridCounts:
         n_rows = X.shape[0]
         batch_rows = max(n_rows * _BATCH_BYTES // max(matrix_nbytes(X), 1), 1)
         total = cls(np.empty(0, np.int64), np.empty(0, np.int64))
-        for start in range(0, n_rows, batch_rows):
-            stored = scipy.sparse.coo_array(expand_codes(X[start : start + batch_rows]))
+        for batch in batch_slices(n_rows, batch_rows):
+            stored = scipy.sparse.coo_array(expand_codes(X[batch]))
             stored.sum_duplicates()
             total += cls._of_values(stored.data, stored.col, centers)
         return total

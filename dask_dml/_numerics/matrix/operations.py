@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import accumulate
 from typing import Any, NamedTuple, Protocol, Self, TypeAlias, TypeVar
 
 import numpy as np
@@ -12,6 +11,7 @@ import scipy.sparse
 from numpy.typing import DTypeLike, NDArray
 
 from dask_dml._numerics.matrix.categorical import CategoricalBlock, coded_row_nbytes, expand_codes
+from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
 
@@ -94,8 +94,7 @@ def take_columns(X: BlockMatrix, columns: NDArray[np.intp]) -> BlockMatrix:
     # numpy.take copies unaligned arrays first. Working in small batches keeps that copy in cache.
     chosen = np.empty((len(X), len(columns)), X.dtype)
     batch_rows = scratch_rows(X.shape[1])
-    for start in range(0, len(X), batch_rows):
-        part = slice(start, start + batch_rows)
+    for part in batch_slices(len(X), batch_rows):
         # With the default mode, NumPy would write to a buffer first. No index is clipped.
         np.take(X[part], columns, axis=1, out=chosen[part], mode="clip")
     return chosen
@@ -199,11 +198,6 @@ class ColumnBlocks:
 
     def __getitem__(self, rows: Any) -> Self:
         return type(self)(tuple(block[rows] for block in self.blocks))
-
-
-def column_edges(widths: Sequence[int]) -> tuple[int, ...]:
-    """Return the column offsets of side-by-side blocks: widths (2, 3) give (0, 2, 5)."""
-    return (0, *accumulate(widths))
 
 
 # -- sums and scores ------------------------------------------------------------------------------
@@ -323,8 +317,7 @@ def implicit_rows(X: BlockMatrix) -> ImplicitRows:
 
 def iterate_parts(rows: RowsT, n_rows: int) -> Iterator[tuple[slice, RowsT]]:
     """Split a matrix into batches of at most `n_rows` rows, and yield (row slice, batch) pairs."""
-    for start in range(0, rows.shape[0], n_rows):
-        row_slice = slice(start, min(start + n_rows, rows.shape[0]))
+    for row_slice in batch_slices(rows.shape[0], n_rows):
         yield row_slice, rows[row_slice]
 
 
@@ -381,26 +374,27 @@ def scratch_rows(n_terms: int) -> int:
     return max(_MIN_SCRATCH_ROWS, 1 << floor_log2)
 
 
-def design_blocks(X: BlockMatrix, n_terms: int, center: Array | None) -> Iterator[Array]:
+def design_blocks(
+    X: BlockMatrix, n_terms: int, center: Array | None
+) -> Iterator[tuple[slice, Array]]:
     """Yield sub-blocks of the design matrix: the centered columns and an optional column of ones.
 
-    Each sub-block is a float64 array of shape (m, n_terms), where `n_terms` is p, or p + 1 to
-    append the column of ones. All sub-blocks use the same buffer, so the caller may modify one but
-    must not keep it.
+    Each sub-block comes after its row slice. It is a float64 array of shape (m, n_terms), where
+    `n_terms` is p, or p + 1 to append the column of ones. All sub-blocks use the same buffer, so
+    the caller may modify one but must not keep it.
     """
     n_rows, n_columns = X.shape
     batch_rows = scratch_rows(n_terms)
     scratch = np.empty((min(batch_rows, n_rows), n_terms))
     shift = center if center is not None and np.any(center) else None
-    for start in range(0, n_rows, batch_rows):
-        stop = min(start + batch_rows, n_rows)
-        design = scratch[: stop - start]
-        values = X[start:stop]
+    for span in batch_slices(n_rows, batch_rows):
+        values = X[span]
+        design = scratch[: values.shape[0]]
         design[:, :n_columns] = as_dense(values)
         design[:, n_columns:] = 1.0
         if shift is not None:
             design[:, :n_columns] -= shift
-        yield design
+        yield span, design
 
 
 def score_blocks(X: BlockMatrix, theta: Array, center: Array) -> Iterator[tuple[slice, Array]]:
@@ -417,10 +411,8 @@ def score_blocks(X: BlockMatrix, theta: Array, center: Array) -> Iterator[tuple[
             yield row_slice, scores
         return
     coef = np.ascontiguousarray(theta.T)
-    start = 0
-    for design in design_blocks(X, len(coef), center):
-        yield slice(start, start + len(design)), multiply_rows(design, coef)
-        start += len(design)
+    for span, design in design_blocks(X, len(coef), center):
+        yield span, multiply_rows(design, coef)
 
 
 def multiply_rows(rows: Array, matrix: Array) -> Array:

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from dask_dml._utils.batches import chunk_edges, iter_batches
 from dask_dml._utils.splitmix import GOLDEN_RATIO, scramble
 from dask_dml._utils.typing import Array
 
@@ -30,8 +31,7 @@ def rank_rows(indices: NDArray[np.integer[Any]], seed: int = 0) -> NDArray[np.ui
     """
     ranks: NDArray[np.uint64] = np.array(indices, np.uint64, order="C")
     offset = _hash_seed(seed)
-    for start in range(0, ranks.size, _PIECE_ROWS):
-        part = ranks.reshape(-1)[start : start + _PIECE_ROWS]  # a view
+    for part in iter_batches(ranks.reshape(-1), _PIECE_ROWS):  # a view
         part[:] = scramble(part * GOLDEN_RATIO + offset)
     return ranks
 
@@ -63,7 +63,7 @@ def draw_sample(row_chunks: Sequence[int], n_drawn: int, seed: int = 0) -> list[
 
     The result has one sorted array of indices per chunk, relative to the start of that chunk.
     """
-    starts = np.cumsum((0, *row_chunks))
+    starts = chunk_edges(row_chunks)
     rows = np.empty(0, np.int64)
     ranks = np.empty(0, np.uint64)
     # Keep the rows with the smallest hashes so far, so that only one chunk is hashed at a time.

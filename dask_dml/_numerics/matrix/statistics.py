@@ -30,6 +30,7 @@ from dask_dml._numerics.matrix.operations import (
     sum_columns,
     take_columns,
 )
+from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.typing import Array
 
 Counts = NDArray[np.int64]
@@ -255,8 +256,7 @@ def _sum_deviations(
     sums = np.zeros(len(columns))
     squares = np.zeros(len(columns))
     tile_rows = scratch_rows(len(columns))
-    for start in range(0, X.shape[0], tile_rows):
-        rows = slice(start, start + tile_rows)
+    for rows in batch_slices(X.shape[0], tile_rows):
         tile = np.asarray(as_dense(take_columns(X[rows], columns)), np.float64)
         tile_sums = sum_columns(tile - center, None if weight is None else weight[rows])
         sums += tile_sums.sums

@@ -22,6 +22,7 @@ from dask_dml._partitions.shuffle.plan import (
     stack_blocks,
     take_block_rows,
 )
+from dask_dml._utils.batches import iter_batches
 
 # A stage cuts its inputs into at most this many pieces. More blocks take several stages, so that
 # the number of tasks does not grow with the square of theirs.
@@ -64,8 +65,7 @@ class _ShuffleGraph(TaskGraph):
             ).key
             return
         blocks_per_range = _choose_range_length(len(blocks))
-        for first in range(0, len(blocks), blocks_per_range):
-            block_range = blocks[first : first + blocks_per_range]
+        for block_range in iter_batches(blocks, blocks_per_range):
             fraction = len(block_range) / len(blocks)
             pieces = {}
             for key, n_rows in inputs.items():

@@ -25,6 +25,7 @@ from dask_dml._numerics.matrix.operations import (
 )
 from dask_dml._partitions.block_source import RawBlock, Source, make_raw_block
 from dask_dml._partitions.chunking import BLOCK_BYTES, ceil_divide, split_evenly
+from dask_dml._utils.batches import chunk_edges
 from dask_dml.errors import DataError
 
 # Small chunks are merged into this many blocks, since an average of many short runs of SGD gets
@@ -129,7 +130,7 @@ class ShufflePlan:
         """Group the chunks that have rows, so that many small ones are not cut into tiny pieces."""
         numbers = np.flatnonzero(chunk_lengths).tolist()
         lengths = [int(chunk_lengths[number]) for number in numbers]
-        starts = np.cumsum([0, *lengths]).tolist()
+        starts = chunk_edges(lengths)
         return [
             ChunkGroup(tuple(numbers[span]), tuple(lengths[span]), starts[span.start])
             for span in group_neighbors(lengths, max_size=self.row_chunks[0])

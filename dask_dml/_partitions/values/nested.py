@@ -12,6 +12,7 @@ import numpy as np
 
 from dask_dml._numerics.matrix.statistics import ColumnStatistics, value_statistics
 from dask_dml._partitions.values.dtypes import Column, is_missing_value
+from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.typing import Array
 
 if TYPE_CHECKING:
@@ -75,8 +76,8 @@ class NestedSummary:
     @classmethod
     def of(cls, column: pd.Series[Any]) -> NestedSummary:
         """Summarize a column that has at least one value, and no missing ones."""
-        starts = range(0, len(column), BATCH_ROWS)
-        return reduce(add, (cls._of_batch(column.iloc[i : i + BATCH_ROWS]) for i in starts))
+        batches = batch_slices(len(column), BATCH_ROWS)
+        return reduce(add, (cls._of_batch(column.iloc[batch]) for batch in batches))
 
     @classmethod
     def _of_batch(cls, column: pd.Series[Any]) -> NestedSummary:

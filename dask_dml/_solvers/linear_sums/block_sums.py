@@ -327,11 +327,8 @@ def sum_by_blas(
     loss_sum = 0.0
     gradient = np.zeros((n_outputs, n_terms))
     gram = _GramByBlas(request) if request.order == 2 else None
-    n_done = 0
     with single_threaded_blas():
-        for design in design_blocks(X, n_terms, request.center):
-            span = slice(n_done, n_done + len(design))
-            n_done = span.stop
+        for span, design in design_blocks(X, n_terms, request.center):
             loss_terms = evaluate(design @ request.theta.T, target[span], request.order)
             # A loss that fits its width has it as the last term, and supplies that column.
             if loss_terms.width_column is not None:
@@ -344,7 +341,7 @@ def sum_by_blas(
             gradient += loss_terms.gradient.T @ design
             if gram is not None:
                 gram.add(design, loss_terms)
-    return Statistics(n_done, loss_sum, gradient, gram=None if gram is None else gram.finish())
+    return Statistics(len(target), loss_sum, gradient, gram=None if gram is None else gram.finish())
 
 
 class _GramByBlas:

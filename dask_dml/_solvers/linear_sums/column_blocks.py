@@ -45,6 +45,7 @@ from dask_dml._numerics.matrix.operations import (
 from dask_dml._numerics.matrix.sampling import sample_rows
 from dask_dml._solvers.linear_sums.block_sums import Statistics
 from dask_dml._solvers.linear_sums.spec import Preconditioner, SumSpec
+from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.typing import Array
 
 # Constant or duplicate features make a Hessian singular, so this multiple of its mean diagonal
@@ -78,7 +79,7 @@ class StatisticsPhases:
     """The three phases that compute the loss and gradient of data that is split by columns.
 
     No Gram matrix is computed, since that would need all the columns of a row on one worker.
-    `edges` holds the boundaries of the column blocks; see `column_edges`.
+    `edges` holds the boundaries of the column blocks; see `chunk_edges`.
     """
 
     request: SumSpec
@@ -249,9 +250,10 @@ def _iterate_terms(
     batch_rows = subblock_rows(raw_prediction.shape[1])
     scratch = np.empty((min(batch_rows, len(raw_prediction)), raw_prediction.shape[1]))
     constant = intercepts.sum(axis=1)  # The shape is (K, 1), or (K, 0), which gives zeros.
-    for start in range(0, len(raw_prediction), batch_rows):
-        rows = slice(start, min(start + batch_rows, len(raw_prediction)))
-        with_intercept = np.add(raw_prediction[rows], constant, out=scratch[: rows.stop - start])
+    for rows in batch_slices(len(raw_prediction), batch_rows):
+        with_intercept = np.add(
+            raw_prediction[rows], constant, out=scratch[: rows.stop - rows.start]
+        )
         yield rows, evaluate(with_intercept, target[rows], order)
 
 
@@ -357,13 +359,11 @@ class GramPhase(Phase):
         n_columns = X.shape[1]
         grams = np.zeros((hessian.shape[1], n_columns, n_columns))
         sqrt_hessian = np.sqrt(hessian)
-        start = 0
         with single_threaded_blas():
-            for design in design_blocks(X, n_columns, self.center):
+            for span, design in design_blocks(X, n_columns, self.center):
                 for k in range(len(grams)):
-                    scaled = design * sqrt_hessian[start : start + len(design), k, None]
+                    scaled = design * sqrt_hessian[span, k, None]
                     grams[k] += scaled.T @ scaled
-                start += len(design)
         return grams
 
     def _sum_implicit(self, X: BlockMatrix, hessian: Array) -> Array:

@@ -39,6 +39,7 @@ from dask_dml._storage.parties.federated_dataset import (
 from dask_dml._storage.zarr.dataset import Dataset, open_party_dataset, open_single_dataset
 from dask_dml._storage.zarr.feature_formats import working_type
 from dask_dml._storage.zarr.locations import options_of, resolve_location
+from dask_dml._utils.batches import chunk_edges, split_by_lengths
 from dask_dml._utils.party_names import NAME_SEPARATORS
 from dask_dml.errors import DataError, IncompatibleError
 
@@ -196,7 +197,7 @@ def join_stores(
     }
     leader_rows = matched[leader]
     widths = [dataset.n_columns for dataset in datasets.values()]
-    column_ranges = pairwise(np.cumsum([0, *widths]).tolist())
+    column_ranges = pairwise(chunk_edges(widths))
     owners = tuple(
         Party(
             name, dataset, columns, holds_target=name == target_holder, is_pinned=reader.is_pinned
@@ -413,7 +414,7 @@ def target_digests(y: da.Array, rows: NDArray[np.int64], row_chunks: Sequence[in
         y = y.astype(np.float64) + 0.0  # Adding 0.0 turns -0.0 into 0.0, so both hash alike.
     return [
         hashlib.blake2b(repr(part.tolist()).encode()).hexdigest()
-        for part in np.split(y, np.cumsum(row_chunks)[:-1])
+        for part in split_by_lengths(y, row_chunks)
     ]
 
 

@@ -38,6 +38,7 @@ from dask_dml._storage.zarr.store import (
     read_chunk,
     write_chunk,
 )
+from dask_dml._utils.batches import split_by_lengths
 from dask_dml.errors import DataError
 
 Arrays = dict[str, ZarrArray]
@@ -163,7 +164,7 @@ class SparseFeatures(FeatureFormat):
         cls, dtype: np.dtype[Any], counts: NDArray[np.int64], grid: BlockGrid
     ) -> SparseFeatures:
         """Create the format for the blocks of ``grid``, given the number of non-zeros per row."""
-        counts_by_block = np.split(counts, np.cumsum(grid.row_chunks)[:-1])
+        counts_by_block = split_by_lengths(counts, grid.row_chunks)
         totals = tuple(int(block_counts.sum()) for block_counts in counts_by_block)
         if max(totals) * max(dtype.itemsize, _INDEX.itemsize) > MAX_CHUNK_BYTES:
             raise DataError(

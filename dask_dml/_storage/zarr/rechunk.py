@@ -49,6 +49,7 @@ from dask_dml._storage.zarr.store import (
     write_chunk,
     written_chunks,
 )
+from dask_dml._utils.batches import batch_slices, iter_batches
 from dask_dml._utils.config import DELAY_S, shows_progress_bars
 from dask_dml._utils.worker_memory import MemoryBudget
 from dask_dml.errors import DataError
@@ -246,8 +247,7 @@ def _run(
 
     with bar:
         report(0)
-        for start in range(0, len(remaining), batch_size):
-            batch = remaining[start : start + batch_size]
+        for batch in iter_batches(remaining, batch_size):
             calls = [delayed(task.call, pure=False, traverse=False)() for task in batch]
             compute_tasks(calls, is_local)
             report(sum(task.nbytes for task in batch))
@@ -387,8 +387,8 @@ def _list_window_lengths(axis_length: int, chunk_length: int) -> list[int]:
 
 def _count_reads(length: int, chunk: int, window: int) -> int:
     """Count the chunk reads needed to read an axis in consecutive pieces of length ``window``."""
-    starts = range(0, length, window)
-    return sum(len(_chunk_range(start, min(start + window, length), chunk)) for start in starts)
+    spans = batch_slices(length, window)
+    return sum(len(_chunk_range(span.start, span.stop, chunk)) for span in spans)
 
 
 def _chunk_range(start: int, stop: int, chunk: int) -> range:

@@ -72,6 +72,7 @@ from dask_dml._storage.zarr.store import (
     write_arrays,
     write_chunk,
 )
+from dask_dml._utils.batches import chunk_edges
 from dask_dml._utils.block_progress import follow_blocks
 from dask_dml.errors import DataError, IncompatibleError
 
@@ -606,7 +607,7 @@ def write_rows(
         written = _write_row_chunks(lazy_chunks, plan_writes, location, rows.is_local)
         check_all_chunks_arrived(arrays, location)
 
-        starts = np.cumsum((0, *grid.row_chunks[:-1]))
+        starts = chunk_edges(grid.row_chunks[:-1])
         sampled_indices = [
             start + positions for start, positions in zip(starts, sampled_by_chunk, strict=True)
         ]

@@ -52,6 +52,7 @@ from dask_dml._partitions.values.dtypes import (
 from dask_dml._partitions.values.nested import BATCH_ROWS, read_vectors
 from dask_dml._partitions.values.parse_text import DURATION, ISO, MISSING_MARKS, NumberFormat
 from dask_dml._tables.encoding.category_table import MISSING_POSITION, CategoryTable
+from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.serialization import get_fields
 from dask_dml.errors import DataError
 
@@ -632,8 +633,7 @@ class VectorEncoder:
 
     def encode(self, values: Column, numbers: Numbers, codes: Codes) -> RowMask:
         is_unusable = np.empty(len(values), bool)
-        for start in range(0, len(values), BATCH_ROWS):
-            rows = slice(start, start + BATCH_ROWS)
+        for rows in batch_slices(len(values), BATCH_ROWS):
             vectors = read_vectors(values[rows], len(self.centers))
             is_unusable[rows] = np.isnan(vectors).all(axis=1)
             if not self.is_plain:

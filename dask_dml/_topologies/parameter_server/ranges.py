@@ -33,6 +33,7 @@ from dask_dml._topologies.parameter_server.server import (
 )
 from dask_dml._transport.message import Message, decode_message
 from dask_dml._transport.progress import SweepLog
+from dask_dml._utils.batches import even_edges
 from dask_dml._utils.typing import Array
 
 # How often a block sends updates is estimated from about this many of its most recent ones.
@@ -74,7 +75,7 @@ class ServerLayout:
     @cached_property
     def edges(self) -> list[int]:
         """The first key of each range, followed by the number of keys."""
-        return [index * self.n_keys // self.n_ranges for index in range(self.n_ranges + 1)]
+        return even_edges(self.n_keys, self.n_ranges)
 
     @cached_property
     def fractions(self) -> Array:

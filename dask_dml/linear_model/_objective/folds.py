@@ -39,9 +39,11 @@ from dask_dml._numerics.matrix.operations import (
     score_blocks,
 )
 from dask_dml._partitions.block_source import ArraySource, Source
+from dask_dml._partitions.chunking import split_evenly
 from dask_dml._partitions.parties.access import MIN_GROUP_ROWS
 from dask_dml._solvers.linear_sums.block_sums import Statistics, take_encoded_rows
 from dask_dml._solvers.linear_sums.request import Request
+from dask_dml._utils.batches import chunk_edges, split_by_lengths
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError, DataWarning, IncompatibleError
@@ -181,7 +183,7 @@ def _read_splits(name: str, cv: Any, source: ArraySource) -> tuple[int, Sequence
             f"{name}(cv=...): {len(untested)} of {len(rows)} rows are in no test "
             f"set, the first is row {untested[0]}; every row must be tested once"
         )
-    return n_folds, np.split(fold_of_row, np.cumsum(source.row_chunks)[:-1])
+    return n_folds, split_by_lengths(fold_of_row, source.row_chunks)
 
 
 def consecutive_folds(row_chunks: Sequence[int], n_folds: int) -> list[RunningFolds]:
@@ -195,11 +197,8 @@ def consecutive_folds(row_chunks: Sequence[int], n_folds: int) -> list[RunningFo
             f"cv={n_folds} cannot be greater than the number of samples, n_samples={n_rows}: "
             "use fewer folds"
         )
-    fold_sizes = np.full(n_folds, n_rows // n_folds)
-    # If the rows do not divide evenly, the first folds get one extra row each.
-    fold_sizes[: n_rows % n_folds] += 1
     # `RunningFolds` has an axis for the classes. Here all rows count as one class.
-    edges = np.append(0, np.cumsum(fold_sizes))[None]
+    edges = np.array([chunk_edges(split_evenly(n_rows, n_folds))])
     block_starts = np.cumsum(row_chunks) - row_chunks
     return [RunningFolds(edges, block_starts[[block]]) for block in range(len(row_chunks))]
 
@@ -656,10 +655,8 @@ class LeaveOneOutRequest(EncodedQuery[Any]):
 
         For a slice of m rows, the predictions have shape (m, n_models).
         """
-        start = 0
         with single_threaded_blas(), np.errstate(divide="ignore", over="ignore"):
-            for design in design_blocks(X, X.shape[1], self.center):
-                rows = slice(start, start + len(design))
+            for rows, design in design_blocks(X, X.shape[1], self.center):
                 rotated = multiply_rows(design, self.basis)
                 predicted = multiply_rows(rotated, self.coefficients.T) + self.intercepts
                 residual = target[rows, None] - predicted
@@ -667,4 +664,3 @@ class LeaveOneOutRequest(EncodedQuery[Any]):
                 unit_leverage = multiply_rows(squares, self.inverse.T) + self.least_leverage
                 leverage = weight[rows, None] * unit_leverage
                 yield rows, target[rows, None] - residual / (1.0 - leverage)
-                start = rows.stop

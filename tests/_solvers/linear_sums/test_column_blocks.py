@@ -24,11 +24,12 @@ from dask_dml._numerics.loss.losses import (
     TweedieLoss,
 )
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
-from dask_dml._numerics.matrix.operations import ColumnBlocks, column_edges
+from dask_dml._numerics.matrix.operations import ColumnBlocks
 from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._solvers.linear_sums.block_sums import block_statistics
 from dask_dml._solvers.linear_sums.column_blocks import StatisticsPhases
 from dask_dml._solvers.linear_sums.request import Request
+from dask_dml._utils.batches import chunk_edges
 from dask_dml.errors import DataError
 
 CLASS_LOSSES = [LogisticLoss(), MultinomialLoss(3), SquaredHingeLoss()]
@@ -80,7 +81,7 @@ def test_column_blocks_have_the_sums_of_whole_rows(
     X, target, weight, request = make_block(n, sum(widths), loss, dtype, seed)
     weight = weight if is_weighted else None
     found = ask_for_sums(
-        request, split(np.asarray(X, order=order), column_edges(widths)), target, weight
+        request, split(np.asarray(X, order=order), chunk_edges(widths)), target, weight
     )
     assert_same_sums(found, reference_statistics(request, X, target, weight))
 

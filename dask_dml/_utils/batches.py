@@ -1,0 +1,42 @@
+"""Dividing rows, or any sequence, into consecutive parts."""
+
+from collections.abc import Iterable, Iterator
+from itertools import accumulate, pairwise
+from typing import Protocol, Self, TypeVar
+
+
+class _Sliceable(Protocol):
+    def __len__(self) -> int: ...
+
+    def __getitem__(self, part: slice, /) -> Self: ...
+
+
+S = TypeVar("S", bound=_Sliceable)
+
+
+def batch_slices(length: int, batch_size: int) -> list[slice]:
+    """Cover ``range(length)`` with slices of ``batch_size``. The last one stops at ``length``.
+
+    Unlike scikit-learn's `gen_batches`, this accepts a length of zero.
+    """
+    return [slice(start, min(start + batch_size, length)) for start in range(0, length, batch_size)]
+
+
+def iter_batches(items: S, batch_size: int) -> Iterator[S]:
+    """Yield ``batch_size`` items at a time. The batches of an array are views."""
+    return (items[batch] for batch in batch_slices(len(items), batch_size))
+
+
+def chunk_edges(lengths: Iterable[int]) -> tuple[int, ...]:
+    """Return the boundaries of consecutive chunks, such as (0, 2, 5) for the lengths (2, 3)."""
+    return (0, *accumulate(lengths))
+
+
+def even_edges(length: int, n_chunks: int) -> list[int]:
+    """Return the boundaries of chunks whose lengths differ by at most one."""
+    return [number * length // n_chunks for number in range(n_chunks + 1)]
+
+
+def split_by_lengths(items: S, lengths: Iterable[int]) -> list[S]:
+    """Cut the items into consecutive chunks. The lengths must add up to ``len(items)``."""
+    return [items[start:stop] for start, stop in pairwise(chunk_edges(lengths))]
