@@ -18,7 +18,7 @@ from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._engine.data_summary import DataSummary, aligned_weight, compute_block_summary
 from dask_dml._engine.query import Block, Query
-from dask_dml._engine.sums import Payload
+from dask_dml._engine.sums import SumRecord
 from dask_dml._inputs.rows import open_rows
 from dask_dml._numerics.matrix.categorical import expand_codes
 from dask_dml._numerics.matrix.operations import BlockMatrix, sum_columns, take_rows
@@ -50,17 +50,11 @@ _MIN_ALPHA = 1e-10  # as in scikit-learn
 
 
 @dataclass(frozen=True, slots=True)
-class ClassSums(Payload):
+class ClassSums(SumRecord):
     """Statistics of some rows: an overall `DataSummary`, and the sums for each class label."""
 
     summary: DataSummary
     by_label: dict[Any, Any]  # maps each label to its result from `ClassQuery.summarize_class`
-
-    def __add__(self, other: Self) -> Self:
-        by_label = dict(self.by_label)
-        for label, sums in other.by_label.items():
-            by_label[label] = by_label[label] + sums if label in by_label else sums
-        return type(self)(self.summary + other.summary, by_label)
 
 
 @dataclass(frozen=True, slots=True)

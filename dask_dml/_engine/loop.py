@@ -14,6 +14,7 @@ from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.query import Query
 from dask_dml._engine.solver import ALL_ROUNDS, MAX_ITER, S, Solver
+from dask_dml._engine.sums import add_all
 from dask_dml.errors import FitError
 
 T = TypeVar("T")
@@ -290,14 +291,10 @@ class _DrivenSolver(Generic[S]):
 
 def join_results(results: Sequence[RoundResult[T]]) -> RoundResult[T]:
     """Merge the results of a round's queries: keep the last total, and add up costs and faults."""
-    busy_s: dict[str, float] = {}
-    for result in results:
-        for worker, time_s in result.busy_s.items():
-            busy_s[worker] = busy_s.get(worker, 0.0) + time_s
     return replace(
         results[-1],
         seconds=sum(result.seconds for result in results),
-        busy_s=busy_s,
+        busy_s=add_all(*(result.busy_s for result in results)),
         nbytes=sum(result.nbytes for result in results),
         faults=tuple(fault for result in results for fault in result.faults),
         passes=sum(result.passes for result in results),

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from dask_dml._engine.query import Block, Query
 from dask_dml._engine.solver import check_convergence
-from dask_dml._engine.sums import SumRecord
+from dask_dml._engine.sums import Payload, SumRecord
 from dask_dml._numerics.matrix.operations import BlockMatrix
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble import _solver
@@ -212,7 +212,7 @@ def predict_out_of_bag(
 
 
 @dataclass(frozen=True, slots=True)
-class SparseHistograms:
+class SparseHistograms(Payload):
     """The occupied cells of some nodes' histograms; see `_kernels/sparse_histograms.py`."""
 
     cells: NDArray[np.int64]
@@ -252,10 +252,6 @@ class SparseHistograms:
     def zero(self) -> Self:
         """Empty histograms; this declares that the order of additions is free (see `TreeSum`)."""
         return type(self)(np.empty((0, 0), np.int64), np.empty(0, np.int64), self.count_bits)
-
-    @property
-    def nbytes(self) -> int:
-        return self.cells.nbytes + self.starts.nbytes
 
 
 @dataclass(frozen=True)

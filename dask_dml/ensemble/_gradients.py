@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._engine.sums import add_all
+from dask_dml._engine.sums import Payload, add_all
 from dask_dml._numerics.loss.losses import Loss
 from dask_dml._numerics.matrix.operations import BlockMatrix
 from dask_dml._numerics.matrix.sampling import is_sampled
@@ -276,26 +276,18 @@ class BoostingBlockState(TreeBlockState):
 
 
 @dataclass(frozen=True, slots=True)
-class Histograms:
+class Histograms(Payload):
     """Per-bin sums of gradients, hessians and sample counts for some tree nodes."""
 
     sums: Integers | None  # shape (nodes, 3, bins); None means that all sums are zero
 
     def __add__(self, other: Self) -> Self:
-        if self.sums is None:
-            return other
-        if other.sums is None:
-            return self
-        return type(self)(self.sums + other.sums)
+        return type(self)(add_all(self.sums, other.sums))
 
     @property
     def zero(self) -> Self:
         """Empty histograms; this declares that the order of additions is free (see `TreeSum`)."""
         return type(self)(None)
-
-    @property
-    def nbytes(self) -> int:
-        return 0 if self.sums is None else self.sums.nbytes
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import pairwise
 from typing import Any, Literal, Self
@@ -20,7 +20,7 @@ from dask_dml._engine.data_summary import aligned_weight
 from dask_dml._engine.query import Block, Query, StaleBlockError, Step
 from dask_dml._engine.sgd.local_sgd import LocalSteps, StepSums
 from dask_dml._engine.sgd.schedule import BlockSchedule
-from dask_dml._engine.sums import SumRecord, count_bytes
+from dask_dml._engine.sums import SumRecord, count_bytes, values_of
 from dask_dml._utils.batches import iter_batches
 from dask_dml._utils.typing import Array
 from dask_dml.neural_network._criterion import Criterion
@@ -58,7 +58,7 @@ class Recipe:
 
     def __reduce__(self) -> tuple[Any, ...]:
         # Only the fields are pickled, without the cached template.
-        return Recipe, tuple(getattr(self, field.name) for field in fields(self))
+        return Recipe, values_of(self)
 
     @cached_property
     def _template(self) -> Module:

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import EncodedBlock, aligned_weight
-from dask_dml._engine.sums import SumRecord
+from dask_dml._engine.sums import SumRecord, add_results
 from dask_dml._numerics.loss.losses import Loss, LossTerms
 from dask_dml._numerics.matrix.block_format import BlockFormat
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
@@ -64,8 +64,7 @@ class CodedGram(SumRecord):
     shape: tuple[int, int]  # (number of outputs, coefficients per output including any intercept)
 
     def __add__(self, other: Self) -> Self:
-        total = {pair: table + other.tables[pair] for pair, table in self.tables.items()}
-        return replace(self, tables=total)
+        return replace(self, tables=add_results(self.tables, other.tables))
 
     def build(self) -> Array:
         """Build the full Gram matrix of the centered features, with entries grouped by output."""

@@ -21,7 +21,7 @@ from dask_dml._engine.data_summary import (
     aligned_weight,
 )
 from dask_dml._engine.query import Block
-from dask_dml._engine.sums import values_of
+from dask_dml._engine.sums import add_results, count_bytes, values_of
 from dask_dml._numerics.loss.losses import (
     SquaredLoss,
 )
@@ -213,9 +213,7 @@ class LinearDataSummary(DataSummary):
         return replace(summary, predecessors=predecessors)
 
     def __add__(self, other: Self) -> Self:
-        moments = None
-        if self.moments is not None and other.moments is not None:
-            moments = self.moments + other.moments
+        moments = add_results(self.moments, other.moments)
         return replace(super().__add__(other), sample=self.sample + other.sample, moments=moments)
 
     def split_targets(self) -> list[Self]:
@@ -230,8 +228,7 @@ class LinearDataSummary(DataSummary):
     @property
     def nbytes(self) -> int:
         sampled = sum(rows.y.nbytes + matrix_nbytes(rows.X) for rows in self.sample)
-        optional = (self.moments, self.predecessors)
-        return super().nbytes + sampled + sum(part.nbytes for part in optional if part is not None)
+        return super().nbytes + sampled + count_bytes((self.moments, self.predecessors))
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,7 @@ import numpy as np
 
 from dask_dml._engine.data_summary import TARGET, EncodedBlock, EncodedQuery
 from dask_dml._engine.query import Block, ShardResult
-from dask_dml._engine.sums import Payload
+from dask_dml._engine.sums import Collected
 from dask_dml._engine.working_set import select_used_columns
 from dask_dml._solvers.linear_sums.block_sums import Statistics, block_statistics
 from dask_dml._solvers.linear_sums.request import Request
@@ -53,17 +53,7 @@ def evaluate_block(
 
 
 @dataclass(frozen=True, slots=True)
-class StartingGradients(Payload):
-    """The loss and gradient of each block, in block order."""
-
-    blocks: tuple[Statistics, ...]
-
-    def __add__(self, other: StartingGradients) -> StartingGradients:
-        return StartingGradients(self.blocks + other.blocks)
-
-
-@dataclass(frozen=True, slots=True)
-class StartingGradientsQuery(EncodedQuery[StartingGradients]):
+class StartingGradientsQuery(EncodedQuery[Collected[Statistics]]):
     """Query for each block's loss and gradient at the starting point, which must be finite."""
 
     request: Request
@@ -71,16 +61,16 @@ class StartingGradientsQuery(EncodedQuery[StartingGradients]):
     what = "starting gradients"
     is_aggregate = True
 
-    def evaluate(self, block: EncodedBlock) -> StartingGradients:
-        return StartingGradients((self.request.evaluate(block),))
+    def evaluate(self, block: EncodedBlock) -> Collected[Statistics]:
+        return Collected([self.request.evaluate(block)])
 
     def evaluate_shard(
         self, n_blocks: int, blocks: Iterable[Block], worker: str
-    ) -> ShardResult[StartingGradients]:
+    ) -> ShardResult[Collected[Statistics]]:
         """Evaluate the blocks; raise a `FitError` that names the worker if a sum is not finite."""
         result = EncodedQuery.evaluate_shard(self, n_blocks, blocks, worker)
         for _, gradients in result.nodes:
-            for sums in gradients.blocks:
+            for sums in gradients:
                 _check_start(sums.loss, sums.gradient, worker)
         return result
 

@@ -148,7 +148,7 @@ def _make_trainer(
         )
 
     per_block = rounds.run_query(executor, gradients_query)
-    block_evaluations = [problem.losses(block_sums) for block_sums in per_block.blocks]
+    block_evaluations = [problem.losses(block_sums) for block_sums in per_block]
     penalty = 0.5 * float(problem.convexity @ point**2)
     return AsynchronousFit(
         problem=problem,

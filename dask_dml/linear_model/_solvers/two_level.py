@@ -79,10 +79,6 @@ class CoarseQuery(EncodedQuery[Statistics]):
         return total.with_gram()
 
     @property
-    def nbytes(self) -> int:
-        return self.request.nbytes + self.destinations.nbytes
-
-    @property
     def result_nbytes(self) -> int:
         return self.request.result_nbytes
 
