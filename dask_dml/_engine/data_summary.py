@@ -26,6 +26,7 @@ from dask_dml._numerics.matrix.operations import BlockMatrix, check_structure, l
 from dask_dml._numerics.matrix.statistics import ColumnStatistics, Moments, compute_moments
 from dask_dml._partitions.parties.access import naming_party
 from dask_dml._partitions.values.targets import TargetKind, advise_on_text, read_weights
+from dask_dml._utils.arrays import aligned_floats
 from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
@@ -116,7 +117,7 @@ class EncodeTarget(Step):
         if y.ndim == 2:
             y = y[:, self.column]
         if self.classes is None:
-            return EncodedTarget(np.require(y, np.float64, ["C", "A"]), weight)
+            return EncodedTarget(aligned_floats(y), weight)
         if len(self.classes) == 2:
             codes = (y == self.classes[1]).astype(np.int32)
         else:
@@ -131,7 +132,7 @@ class EncodeTarget(Step):
 
 def aligned_weight(sample_weight: NDArray[np.generic] | None) -> Array | None:
     """Convert sample weights to aligned float64, since deserialized arrays may be unaligned."""
-    return None if sample_weight is None else np.require(sample_weight, np.float64, ["C", "A"])
+    return None if sample_weight is None else aligned_floats(sample_weight)
 
 
 # -- the summary ----------------------------------------------------------------------------------

@@ -54,6 +54,7 @@ from dask_dml._storage.parties.federated_dataset import (
     require_target,
 )
 from dask_dml._tables.encoding.encoders import NamedBlock
+from dask_dml._utils.arrays import aligned_floats
 from dask_dml.errors import DataError, IncompatibleError
 
 # The memory budget that is passed to `choose_grid`. Blocks get at most 1/32 of it, which is 8 MB.
@@ -506,7 +507,7 @@ def check_offset(offset: object, n_rows: int) -> NDArray[np.float64]:
             f"offset is {values[bad[0]]} in {len(bad):,} of {n_rows:,} rows, but must be finite: "
             "leave out these rows, such as those with an exposure of 0"
         )
-    return np.require(values, np.float64, ["C", "A"])
+    return aligned_floats(values)
 
 
 def _make_zeros(X: BlockMatrix) -> NDArray[np.int8]:

@@ -8,6 +8,7 @@ import numpy as np
 import scipy.linalg
 from numpy.typing import NDArray
 
+from dask_dml._utils.arrays import locate_largest
 from dask_dml._utils.typing import Array
 
 GRADIENT_RTOL = 1e-13  # rounding error of a gradient, relative to its largest summand
@@ -30,7 +31,7 @@ def l1_change(l1_weights: Array, start: Array, end: Array) -> float:
 
 def select_worst(candidates: NDArray[np.intp], excess: Array, count: int) -> NDArray[np.intp]:
     """Return the `count` candidate coordinates whose `excess_over_weights` is largest."""
-    return candidates[np.argsort(-excess[candidates], kind="stable")[:count]]
+    return candidates[locate_largest(excess[candidates], count)]
 
 
 class _L1Quadratic(NamedTuple):

@@ -7,7 +7,6 @@ with a large offset, such as timestamps, lose no precision.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Self
 
@@ -25,11 +24,12 @@ from dask_dml._numerics.matrix.operations import (
     as_csr,
     as_dense,
     matrix_nbytes,
-    stack_rows,
+    stack_mixed_rows,
     take_rows,
 )
 from dask_dml._numerics.matrix.sampling import rank_rows
 from dask_dml._partitions.parties.access import MIN_GROUP_ROWS
+from dask_dml._utils.arrays import locate_largest, weights_or_ones
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
 
@@ -51,12 +51,6 @@ def choose_origin(centers: Array) -> Array:
 def dense(rows: object) -> Array:
     """Convert a small dense or sparse matrix to a dense float64 array."""
     return np.asarray(as_dense(rows), np.float64)
-
-
-def stack_mixed_rows(parts: Sequence[BlockMatrix]) -> Any:
-    """Stack matrices vertically. The result is sparse if any of them is sparse."""
-    is_dense = all(isinstance(part, np.ndarray) for part in parts)
-    return stack_rows(parts if is_dense else [as_csr(part) for part in parts])
 
 
 def _dense_or_csr(X: BlockMatrix) -> Any:
@@ -178,7 +172,7 @@ class PartyAssignment(Query[PartySums]):
         nearest = Nearest(block.X, self.centers, weight, self.origin)
         labels = nearest.labels
         clusters = nearest.sums
-        weight = np.ones(len(labels)) if weight is None else weight
+        weight = weights_or_ones(weight, len(labels))
         inertias = np.bincount(labels, weight * nearest.distance2, k).astype(np.float64)
         # Sums over very few rows would reveal those rows, so they must not leave the party.
         is_small = np.bincount(labels[weight > 0.0], minlength=k) < MIN_GROUP_ROWS
@@ -223,7 +217,7 @@ class SelectedRows:
         if is_malformed(other.rows):
             return other
         keys = np.concatenate([self.keys, other.keys])
-        best = np.argsort(-keys, kind="stable")[: self.n_rows]
+        best = locate_largest(keys, self.n_rows)
         rows = stack_mixed_rows([self.rows, other.rows])[best]
         weight = np.concatenate([self.weight, other.weight])[best]
         return type(self)(
@@ -267,7 +261,7 @@ class SelectDistantRows(Query[SelectedRows]):
     def __call__(self, block: Block) -> SelectedRows:
         X = block.X
         weight = aligned_weight(block.sample_weight)
-        weight = np.ones(X.shape[0]) if weight is None else weight
+        weight = weights_or_ones(weight, X.shape[0])
         distance2 = Nearest(X, self.centers).distance2 if len(self.centers) else np.ones(X.shape[0])
         sampling_weight = weight * distance2
         keys = self._compute_keys(distance2, sampling_weight, block.number)
@@ -304,8 +298,7 @@ def _select_largest(keys: Array, n: int) -> NDArray[np.intp]:
     n_others = max(len(keys) - n, 0)
     nth_largest = np.partition(keys, n_others)[n_others] if n_others else -np.inf
     candidates = np.flatnonzero((keys >= nth_largest) & (keys > -np.inf))
-    order = np.argsort(-keys[candidates], kind="stable")
-    return candidates[order[:n]]
+    return candidates[locate_largest(keys[candidates], n)]
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -26,8 +26,9 @@ from sklearn.cluster import kmeans_plusplus
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.query import Query
 from dask_dml._engine.solver import CONVERGED, Solver, State
-from dask_dml._numerics.matrix.operations import BlockMatrix
+from dask_dml._numerics.matrix.operations import BlockMatrix, stack_mixed_rows
 from dask_dml._partitions.parties.access import MIN_GROUP_ROWS
+from dask_dml._utils.arrays import locate_largest
 from dask_dml._utils.typing import Array
 from dask_dml.cluster._lloyd import (
     Nearest,
@@ -38,7 +39,6 @@ from dask_dml.cluster._lloyd import (
     choose_origin,
     compute_squared_distances,
     dense,
-    stack_mixed_rows,
 )
 from dask_dml.errors import DataError
 
@@ -431,7 +431,7 @@ class Splitting(Solver[SplittingState]):
         Such a cluster's mean is replaced by ``mean - offset`` and ``mean + offset``.
         """
         max_splits = self._n_points - len(means)
-        chosen = np.argsort(-scatter, kind="stable")[:max_splits]
+        chosen = locate_largest(scatter, max_splits)
         chosen = chosen[scatter[chosen] > 0.0]
         random = np.random.default_rng([self._starts.seed, n_rounds])
         offset = self._spread * random.normal(size=(len(chosen), len(self._spread)))

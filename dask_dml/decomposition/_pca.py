@@ -29,7 +29,7 @@ from dask_dml._numerics.matrix.operations import (
     as_csr,
     design_blocks,
     implicit_rows,
-    score_blocks,
+    project_centered,
     split_center,
 )
 from dask_dml._numerics.matrix.statistics import Moments
@@ -177,7 +177,7 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
         # If X is split by columns, the projections of its parts are added up and then cast. Whole
         # rows take the shortcut.
         project = ColumnSum(
-            contribution=_project,
+            contribution=project_centered,
             parameters=parameters,
             names=names,
             n_sums=len(vectors),
@@ -387,19 +387,12 @@ def _flip_signs(vectors: Array) -> Array:
     return np.asarray(flipped)
 
 
-def _project(X: BlockMatrix, vectors: Array, mean: Array, dtype: DTypeLike = np.float64) -> Array:
-    projected = np.empty((X.shape[0], len(vectors)), dtype)
-    for row_slice, scores in score_blocks(X, vectors, mean):
-        projected[row_slice] = scores
-    return projected
-
-
 def _project_rows(
     X: BlockMatrix, vectors: Array, mean: Array, names: Sequence[str], dtype: DTypeLike
 ) -> Array:
     """Project whole rows straight into an array of ``dtype``, and check the result."""
     with np.errstate(invalid="ignore", over="ignore"):  # `check_finite` reports NaN and inf
-        projected = _project(X, vectors, mean, dtype)
+        projected = project_centered(X, vectors, mean, dtype)
     check_finite(projected, X, names)
     return projected
 
@@ -603,7 +596,7 @@ class PCA(_Decomposition):
 
 def _project_with_distances(X: BlockMatrix, vectors: Array, mean: Array) -> Array:
     """Return each sample's projections, followed by its squared distance to the mean."""
-    return np.column_stack([_project(X, vectors, mean), _squared_distances(X, mean)])
+    return np.column_stack([project_centered(X, vectors, mean), _squared_distances(X, mean)])
 
 
 def _score_rows(precisions: Array, log_normalizer: float, dtype: DTypeLike, sums: Array) -> Array:

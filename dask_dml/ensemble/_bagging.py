@@ -17,6 +17,7 @@ from dask_dml._engine.query import Block, Query
 from dask_dml._engine.solver import check_convergence
 from dask_dml._engine.sums import Payload, SumRecord
 from dask_dml._numerics.matrix.operations import BlockMatrix
+from dask_dml._utils.arrays import weights_or_ones
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble import _solver
 from dask_dml.ensemble._block_state import (
@@ -140,7 +141,7 @@ class ForestBlockState(TreeBlockState):
         if objective.rate == 0.0:  # no bootstrapping
             draws[:] = samples.is_training
         else:
-            weight = np.ones(len(samples.target)) if samples.weight is None else samples.weight
+            weight = weights_or_ones(samples.weight, len(samples.target))
             # The kernel adds each tree's index in the batch, so every tree has its own seed.
             seed = (objective.seed << 32) + n_finished
             draw_bootstrap(objective.rate * weight, samples.first, seed, draws)

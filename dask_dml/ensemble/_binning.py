@@ -28,7 +28,7 @@ from dask_dml._numerics.matrix.operations import (
     empty_csr,
     is_csr,
     matrix_nbytes,
-    stack_rows,
+    stack_mixed_rows,
     take_rows,
 )
 from dask_dml._numerics.matrix.sampling import is_sampled
@@ -36,6 +36,7 @@ from dask_dml._partitions.block_source import ArraySource, DaskSource, Source, m
 from dask_dml._partitions.chunking import MIN_PARTS
 from dask_dml._partitions.compute import sent_once_if_large
 from dask_dml._runtime.party_sums import KEPT, PartySums
+from dask_dml._utils.arrays import mark_run_starts, weights_or_ones
 from dask_dml._utils.batches import batch_slices, even_edges
 from dask_dml._utils.resources import n_cores
 from dask_dml._utils.serialization import check_arrays, require
@@ -82,12 +83,10 @@ class BinningSample:
         # Like NaN, malformed rows spread to the total, where `SampleRows.finish` reports them.
         if is_malformed(self.rows) or is_malformed(other.rows):
             return self if is_malformed(self.rows) else other
-        parts = [self.rows, other.rows]
-        if any(map(is_csr, parts)):
-            parts = [as_csr(part) for part in parts]
+        rows = stack_mixed_rows([self.rows, other.rows])
         pairs = zip(self.categories, other.categories, strict=True)
         categories = tuple(np.union1d(first, second) for first, second in pairs)
-        return type(self)(stack_rows(parts), categories, self.n_rows + other.n_rows)
+        return type(self)(rows, categories, self.n_rows + other.n_rows)
 
     @property
     def nbytes(self) -> int:
@@ -513,7 +512,7 @@ def _join_offset_lazily(source: DaskSource, row_chunks: tuple[int, ...]) -> Any:
 
 def _join_offset(offset: NDArray[Any], weight: NDArray[Any] | None) -> Array:
     """Return the weights (ones if None) and the offset as the two columns of one array."""
-    weight = np.ones(len(offset)) if weight is None else weight
+    weight = weights_or_ones(weight, len(offset))
     return np.column_stack([weight, check_offset(offset, len(weight))])
 
 
@@ -632,9 +631,7 @@ def _count_distinct(
     ordered = np.sort(values)
     n_present = int(np.searchsorted(ordered, np.nan))  # NaN sorts last.
     ordered = ordered[:n_present]
-    is_first = np.ones(n_present, np.bool_)
-    is_first[1:] = ordered[1:] != ordered[:-1]
-    firsts = np.flatnonzero(is_first)
+    firsts = np.flatnonzero(mark_run_starts(ordered))
     # We use float64, because a threshold may have to lie between two adjacent float32 values.
     distinct = ordered[firsts].astype(np.float64)
     counts = np.diff(firsts, append=n_present)

@@ -181,9 +181,7 @@ class BoostingSolver(EnsembleSolver):
         else:
             node_ids = self._quantile_search.leaves
             make_query = partial(BuildResidualHistograms, upper=self._quantile_search.upper)
-        nodes_and_trees = np.empty((len(node_ids), 2), np.int64)
-        nodes_and_trees[:, 0] = node_ids
-        nodes_and_trees[:, 1] = grower.table.nodes["tree"][node_ids]
+        nodes_and_trees = np.column_stack([node_ids, grower.table.nodes["tree"][node_ids]])
         return make_query(
             start=start,
             splits=grower.splits,

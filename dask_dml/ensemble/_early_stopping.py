@@ -21,6 +21,7 @@ from dask_dml._compat.sklearn import get_sign
 from dask_dml._numerics.loss.losses import Loss
 from dask_dml._numerics.matrix.sampling import is_sampled
 from dask_dml._partitions.base_dataset import Parties
+from dask_dml._utils.arrays import squeeze_outputs
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._block_state import BlockSamples
 from dask_dml.ensemble._kernels.scores import TRAINING, VALIDATION
@@ -85,7 +86,7 @@ class _RawClassifier(ClassifierMixin, BaseEstimator):
         self.classes_ = classes
 
     def decision_function(self, raw_predictions: Array) -> Array:
-        return raw_predictions[:, 0] if raw_predictions.shape[1] == 1 else raw_predictions
+        return squeeze_outputs(raw_predictions)
 
     def predict_proba(self, raw_predictions: Array) -> Array:
         return self.loss.inverse_link(raw_predictions)

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from dask_dml._utils.arrays import squeeze_outputs
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._binning import BinLayout
 from dask_dml.ensemble._kernels.nodes import (
@@ -293,7 +294,7 @@ class TreeGrower:
             children=flat.children,
             rules=flat.bitset_starts,
             words=flat.bitsets,
-            values=values[:, 0] if values.shape[1] == 1 else values,
+            values=squeeze_outputs(values),
             gains=np.where(is_leaf, 0.0, nodes["gain"][flat.node_ids]),
             weights=nodes["n_samples"][flat.node_ids],
         )

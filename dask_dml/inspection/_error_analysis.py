@@ -11,6 +11,7 @@ import pandas as pd
 from numpy.typing import NDArray
 
 from dask_dml._engine.sums import Collected
+from dask_dml._utils.arrays import locate_largest
 from dask_dml._utils.typing import Array
 from dask_dml.inspection._group_errors import average_terms, compare_outputs, detect_biased_groups
 from dask_dml.metrics._outputs import Outputs
@@ -407,7 +408,7 @@ def choose_shown_classes(totals: dict[Any, Any]) -> NDArray[np.intp]:
     _, support, n_predicted = totals["by_class"]
     counts = np.maximum(support, n_predicted)
     n_kept = min(_MAX_CLASSES, np.count_nonzero(counts))
-    return np.argsort(-counts, kind="stable")[:n_kept]
+    return locate_largest(counts, n_kept)
 
 
 def _choose_regression_bins(predicted: Array, actual: Array, outputs: Outputs) -> dict[str, Any]:

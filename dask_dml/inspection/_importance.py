@@ -22,6 +22,7 @@ from dask_dml._compat.sklearn import safe_indexing
 from dask_dml._monitoring.stages import report_stage
 from dask_dml._partitions.values.dtypes import category_name, factorize
 from dask_dml._partitions.values.names import default_names
+from dask_dml._utils.arrays import locate_largest
 from dask_dml._utils.typing import Array
 from dask_dml.inspection._error_analysis import RARE_SHARE
 from dask_dml.inspection._evaluation_pass import (
@@ -297,7 +298,7 @@ def _build_grids(steps: FittedSteps, sample: EvaluationSample, name: Any) -> Ite
 
     # What remains are categories, and numbers with so few values that we treat them as such.
     distinct_codes, first_rows, counts = np.unique(codes, return_index=True, return_counts=True)
-    shown = np.argsort(-counts, kind="stable")[:_MAX_CANDIDATES]
+    shown = locate_largest(counts, _MAX_CANDIDATES)
     if len(shown) > _MAX_CATEGORIES:
         strongest = _select_strongest(
             steps, sample, name, rows=first_rows[shown], counts=counts[shown]
@@ -357,7 +358,7 @@ def _select_strongest(
     means = outputs.reshape(len(rows), len(base), -1).mean(axis=1)
     strengths = np.abs(means - np.average(means, axis=0, weights=counts)).sum(axis=1)
     strengths[0] = np.inf
-    return np.argsort(-strengths, kind="stable")[:_MAX_CATEGORIES]
+    return locate_largest(strengths, _MAX_CATEGORIES)
 
 
 def _build_time_grids(column: pd.Series[Any], times: NDArray[Any]) -> Iterator[_Grid]:

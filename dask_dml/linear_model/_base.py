@@ -29,6 +29,7 @@ from dask_dml._solvers.protocol import Optimizer, OptimizerState
 from dask_dml._storage.parties.federated_dataset import OwnedDataset
 from dask_dml._storage.parties.ownership import Ownership
 from dask_dml._topologies.topology import TrainingPlan
+from dask_dml._utils.arrays import squeeze_outputs
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.param_validation import Count, PositiveOrInf, with_parameters
 from dask_dml._utils.typing import Array
@@ -40,7 +41,7 @@ from dask_dml.linear_model._fit import choose_sample_fraction, solve
 from dask_dml.linear_model._leakage import detect_leaky_features
 from dask_dml.linear_model._objective.needed_kernels import ProblemKernels
 from dask_dml.linear_model._objective.problem import SMALL_HESSIAN_COORDINATES, Problem
-from dask_dml.linear_model._predict import Finish, FittedLinearModel, squeeze_outputs
+from dask_dml.linear_model._predict import Finish, FittedLinearModel
 from dask_dml.linear_model._solvers.auto import PRECONDITIONED_FEATURES
 from dask_dml.linear_model._solvers.executor_wrappers import WorkingSetSums
 from dask_dml.linear_model._solvers.minimize import Solution

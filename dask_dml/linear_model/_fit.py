@@ -31,6 +31,7 @@ from dask_dml._solvers.linear_sums.request import Request
 from dask_dml._solvers.linear_sums.summary import LinearDataSummary
 from dask_dml._solvers.newton import Newton
 from dask_dml._solvers.protocol import EvaluationSpec, Optimizer, subsample_tolerance
+from dask_dml._utils.arrays import weights_or_ones
 from dask_dml._utils.typing import Array
 from dask_dml.core._run import Run
 from dask_dml.linear_model._objective.problem import SMALL_HESSIAN_COORDINATES, Problem
@@ -114,10 +115,7 @@ def open_sample(encoder: EncodeTarget, summary: LinearDataSummary) -> Iterator[L
     X = stack_rows([rows.X for rows in drawn])
     y = np.concatenate([rows.y for rows in drawn])
     weight: Array = np.concatenate(
-        [
-            np.ones(len(rows.y)) if rows.sample_weight is None else rows.sample_weight
-            for rows in drawn
-        ]
+        [weights_or_ones(rows.sample_weight, len(rows.y)) for rows in drawn]
     )
     if not weight.any():
         yield None

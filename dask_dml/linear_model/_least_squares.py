@@ -19,6 +19,7 @@ from dask_dml._partitions.block_source import Source
 from dask_dml._solvers.gap import is_unresolved
 from dask_dml._solvers.protocol import EvaluationSpec, OptimizerState
 from dask_dml._solvers.proximal_newton import ProximalNewton, ProximalNewtonState
+from dask_dml._utils.arrays import weights_or_ones
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import (
     Fraction,
@@ -424,7 +425,7 @@ class RidgeCV(JointlySolved, LinearRegressor):
             for column, query in enumerate(queries):
                 encoded = EncodeTarget(column=column).encode(y, sample_weight)
                 target = encoded.target.astype(np.float64, copy=False)
-                weight = np.ones(len(target)) if encoded.weight is None else encoded.weight
+                weight = weights_or_ones(encoded.weight, len(target))
                 for rows, predicted in query.predict_left_out(X, target, weight):
                     squared_errors = weight[rows, None] * (target[rows, None] - predicted) ** 2
                     block_results[rows, column] = (

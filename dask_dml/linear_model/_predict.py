@@ -27,6 +27,7 @@ from dask_dml._partitions.dask_frames import as_predictions, has_partitions
 from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.supervision import supervised
 from dask_dml._storage.parties.federated_dataset import OwnedDataset
+from dask_dml._utils.arrays import squeeze_outputs
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import Estimator
 from dask_dml.core._scoring import score_predictions
@@ -241,8 +242,3 @@ def _add_intercept(products: Array, intercept: Array, finish: Finish) -> NDArray
         raw_prediction = products + intercept
     check_finite(raw_prediction)
     return finish(raw_prediction)
-
-
-def squeeze_outputs(raw_prediction: Array) -> Array:
-    """Reshape raw predictions from (n, 1) to (n,), leaving (n, K) unchanged for K > 1."""
-    return raw_prediction[:, 0] if raw_prediction.shape[1] == 1 else raw_prediction

@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 from dask_dml._engine.sums import Collected
 from dask_dml._numerics.matrix.grid_counts import GRID_BITS, round_to_grid
 from dask_dml._numerics.matrix.statistics import Moments
+from dask_dml._utils.arrays import mark_run_starts
 from dask_dml._utils.typing import Array
 from dask_dml.metrics._plan import Plan, check_weight, group_blocks
 
@@ -51,10 +52,8 @@ def tabulate(values: NDArray[Any], weights: Array) -> Table:
     # A stable sort adds tied rows in the same order on every CPU, and is quick on sorted pieces.
     order = np.argsort(values, kind="stable")
     values = values[order]
-    is_first = np.ones(len(values), bool)
-    is_first[1:] = values[1:] != values[:-1]
     weights = weights.take(order, axis=0)
-    starts = np.flatnonzero(is_first)
+    starts = np.flatnonzero(mark_run_starts(values))
     if len(starts) == len(values):
         return Table(values, weights)
     return Table(values[starts], np.add.reduceat(weights, starts))

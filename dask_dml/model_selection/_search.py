@@ -44,6 +44,7 @@ from dask_dml._partitions.values.parse_warnings import warned_once
 from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
 from dask_dml._runtime.interop import route_weights, takes_lazy_data, to_memory
 from dask_dml._runtime.supervision import supervised
+from dask_dml._utils.arrays import locate_largest
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import (
@@ -513,9 +514,8 @@ class HyperbandSearchCV(_SearchParameters, _SearchMixin, BaseSearchCV):
         metric = self.refit if is_named_by_refit else "score"
         # The results cover the whole search so far, and end with those of this step.
         scores = all_results[f"mean_test_{metric}"][-len(candidates) :]
-        best_first = np.argsort(-scores, kind="stable")
         n_kept = math.ceil(len(candidates) / self.aggressiveness)
-        return [candidates[k] for k in best_first[:n_kept]]
+        return [candidates[k] for k in locate_largest(scores, n_kept)]
 
     @staticmethod
     def _select_best_index(refit: Any, refit_metric: str, results: dict[str, Any]) -> int:

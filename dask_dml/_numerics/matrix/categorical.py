@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Any
 
 import numpy as np
@@ -12,6 +13,7 @@ from numpy.typing import DTypeLike, NDArray
 from dask_dml._utils.typing import Array
 
 NO_CATEGORY = -1
+NO_COLUMN = -1
 # For speed, `_reduce_codes` reshapes this many rows into one before taking minima or maxima.
 _BUNDLE = 64
 _CSR_ARRAYS = ("data", "indices", "indptr")
@@ -83,17 +85,27 @@ class CategoricalBlock:
 
         If a category's one-hot column is not selected, its rows get the code for a missing value.
         """
-        # `columns[edges[g] : edges[g + 1]]` belong to group g, and those before are numeric.
-        edges = np.searchsorted(columns, [*self.offsets, self.shape[1]])
-        codes = np.full_like(self.codes, NO_CATEGORY)
-        for group, offset in enumerate(self.offsets):
-            kept = columns[edges[group] : edges[group + 1]] - offset
+        destinations = np.full(self.shape[1], NO_COLUMN)
+        destinations[columns] = np.arange(len(columns))
+        return self.merge_columns(destinations)
+
+    def merge_columns(self, destinations: NDArray[np.intp]) -> CategoricalBlock:
+        """Move each one-hot column j to ``destinations[j]``, by renumbering the category codes.
+
+        A column whose destination is `NO_COLUMN` is dropped. Numeric columns are never merged.
+        """
+        kept_numeric = np.flatnonzero(destinations[: self.numbers.shape[1]] != NO_COLUMN)
+        codes = np.empty(self.codes.shape, np.int32)
+        sizes: list[int] = []
+        new_offset = len(kept_numeric)
+        for group, (start, stop) in enumerate(pairwise([*self.offsets, self.shape[1]])):
             # The extra last entry maps NO_CATEGORY, which is -1, to itself.
-            renumbered = np.full(self.sizes[group] + 1, NO_CATEGORY, np.int32)
-            renumbered[kept] = np.arange(len(kept))
+            new_columns = np.append(destinations[start:stop], NO_COLUMN)
+            renumbered = np.where(new_columns == NO_COLUMN, NO_CATEGORY, new_columns - new_offset)
             codes[:, group] = renumbered[self.codes[:, group]]
-        sizes = tuple(np.diff(edges).tolist())
-        return CategoricalBlock(np.take(self.numbers, columns[: edges[0]], axis=1), codes, sizes)
+            sizes.append(int(renumbered.max()) + 1)
+            new_offset += sizes[-1]
+        return CategoricalBlock(np.take(self.numbers, kept_numeric, axis=1), codes, tuple(sizes))
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> NDArray[Any]:
         return np.asarray(self.toarray(), dtype=dtype)

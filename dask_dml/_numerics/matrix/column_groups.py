@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from itertools import pairwise
-
 import numpy as np
 import scipy.sparse
 from numpy.typing import NDArray
 
-from dask_dml._numerics.matrix.categorical import NO_CATEGORY, CategoricalBlock
+from dask_dml._numerics.matrix.categorical import NO_COLUMN, CategoricalBlock
 from dask_dml._numerics.matrix.operations import BlockMatrix, Csr, as_csr, row_counts
-
-NO_COLUMN = -1
 
 
 def compute_predecessors(X: BlockMatrix) -> NDArray[np.intp]:
@@ -58,7 +54,7 @@ def merge_columns(X: BlockMatrix, destinations: NDArray[np.intp]) -> Csr | Categ
     Only columns of one group may be merged (see `label_groups`), and the groups keep their order.
     """
     if isinstance(X, CategoricalBlock):
-        return _merge_categories(X, destinations)
+        return X.merge_columns(destinations)
     rows = as_csr(X)
     new_columns = destinations.astype(rows.indices.dtype)[rows.indices]
     kept = np.flatnonzero(new_columns != NO_COLUMN)
@@ -66,22 +62,3 @@ def merge_columns(X: BlockMatrix, destinations: NDArray[np.intp]) -> Csr | Categ
     indptr = np.searchsorted(kept, rows.indptr).astype(new_columns.dtype)
     shape = X.shape[0], int(destinations.max()) + 1
     return scipy.sparse.csr_array((rows.data[kept], new_columns[kept], indptr), shape)
-
-
-def _merge_categories(X: CategoricalBlock, destinations: NDArray[np.intp]) -> CategoricalBlock:
-    """Move each one-hot column j to ``destinations[j]``, by renumbering the category codes.
-
-    A column whose destination is `NO_COLUMN` is dropped. Numeric columns are never merged.
-    """
-    kept_numeric = np.flatnonzero(destinations[: X.numbers.shape[1]] != NO_COLUMN)
-    codes = np.empty(X.codes.shape, np.int32)
-    sizes: list[int] = []
-    new_offset = len(kept_numeric)
-    for group, (start, stop) in enumerate(pairwise([*X.offsets, X.shape[1]])):
-        # The extra last entry maps NO_CATEGORY, which is -1, to itself.
-        new_columns = np.append(destinations[start:stop], NO_COLUMN)
-        renumbered = np.where(new_columns == NO_COLUMN, NO_CATEGORY, new_columns - new_offset)
-        codes[:, group] = renumbered[X.codes[:, group]]
-        sizes.append(int(renumbered.max()) + 1)
-        new_offset += sizes[-1]
-    return CategoricalBlock(np.take(X.numbers, kept_numeric, axis=1), codes, tuple(sizes))

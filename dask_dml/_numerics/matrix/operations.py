@@ -75,6 +75,12 @@ def stack_rows(blocks: Sequence[Any]) -> Any:
     return np.concatenate(blocks)
 
 
+def stack_mixed_rows(parts: Sequence[BlockMatrix]) -> Any:
+    """Stack matrices vertically. The result is sparse if any of them is sparse."""
+    is_dense = all(isinstance(part, np.ndarray) for part in parts)
+    return stack_rows(parts if is_dense else [as_csr(part) for part in parts])
+
+
 def take_rows(X: BlockMatrix, indices: NDArray[np.intp]) -> BlockMatrix:
     """Select rows by index."""
     if not isinstance(X, np.ndarray):
@@ -413,6 +419,16 @@ def score_blocks(X: BlockMatrix, theta: Array, center: Array) -> Iterator[tuple[
     coef = np.ascontiguousarray(theta.T)
     for span, design in design_blocks(X, len(coef), center):
         yield span, multiply_rows(design, coef)
+
+
+def project_centered(
+    X: BlockMatrix, vectors: Array, mean: Array, dtype: DTypeLike = np.float64
+) -> Array:
+    """Return ``(X - mean) @ vectors.T``, by collecting the batches of `score_blocks`."""
+    projected = np.empty((X.shape[0], len(vectors)), dtype)
+    for span, scores in score_blocks(X, vectors, mean):
+        projected[span] = scores
+    return projected
 
 
 def multiply_rows(rows: Array, matrix: Array) -> Array:

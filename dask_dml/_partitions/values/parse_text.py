@@ -22,6 +22,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml._partitions.values.dates import Times
+from dask_dml._utils.arrays import locate_largest
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -282,7 +283,7 @@ def _count_patterns(
     first_indices = np.zeros(len(patterns) + 1, np.intp)
     first_indices[codes[::-1]] = np.arange(len(codes))[::-1]
     # Keep only the most frequent patterns, since free text may have as many patterns as rows.
-    kept = np.argsort(-counts, kind="stable")[:_MAX_PATTERNS]
+    kept = locate_largest(counts, _MAX_PATTERNS)
     kept = kept[counts[kept] > 0]
 
     summary = TextSummary()

@@ -37,7 +37,7 @@ from dask_dml._numerics.matrix.operations import (
     design_blocks,
     implicit_rows,
     iterate_parts,
-    score_blocks,
+    project_centered,
     split_center,
     subblock_rows,
     take_rows,
@@ -45,6 +45,7 @@ from dask_dml._numerics.matrix.operations import (
 from dask_dml._numerics.matrix.sampling import sample_rows
 from dask_dml._solvers.linear_sums.block_sums import Statistics
 from dask_dml._solvers.linear_sums.spec import Preconditioner, SumSpec
+from dask_dml._utils.arrays import aligned_floats
 from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.typing import Array
 
@@ -132,10 +133,7 @@ class ScoresPhase(Phase):
         center = np.zeros(rows.shape[1]) if self.center is None else self.center
         if isinstance(rows, np.ndarray):
             return compute_dense_scores(rows, self.theta, center)
-        raw_prediction = np.empty((rows.shape[0], len(self.theta)))
-        for span, part in score_blocks(rows, self.theta, center):
-            raw_prediction[span] = part
-        return raw_prediction
+        return project_centered(rows, self.theta, center)
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,7 +218,7 @@ class GradientPhase(Phase):
 
         X = _take_sample(X, self.fraction)
         # Arrays received over the network may be unaligned.
-        residual = np.require(residual, np.float64, ["C", "A"])
+        residual = aligned_floats(residual)
         center = np.zeros(X.shape[1]) if self.center is None else self.center
         if isinstance(X, np.ndarray):
             return compute_dense_gradient(X, center, residual)
@@ -349,7 +347,7 @@ class GramPhase(Phase):
 
     def __call__(self, number: int, X: BlockMatrix, hessian: Array, /) -> Array:
         # Arrays received over the network may be unaligned.
-        hessian = np.require(hessian, np.float64, ["C", "A"])
+        hessian = aligned_floats(hessian)
         if isinstance(X, np.ndarray):
             return self._sum_dense(X, hessian)
         return self._sum_implicit(X, hessian)

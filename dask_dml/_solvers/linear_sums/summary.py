@@ -25,7 +25,8 @@ from dask_dml._engine.sums import add_results, count_bytes, values_of
 from dask_dml._numerics.loss.losses import (
     SquaredLoss,
 )
-from dask_dml._numerics.matrix.column_groups import NO_COLUMN, compute_predecessors
+from dask_dml._numerics.matrix.categorical import NO_COLUMN
+from dask_dml._numerics.matrix.column_groups import compute_predecessors
 from dask_dml._numerics.matrix.keyed import Keys
 from dask_dml._numerics.matrix.operations import BlockMatrix, matrix_nbytes
 from dask_dml._numerics.matrix.sampling import sample_rows
@@ -33,6 +34,7 @@ from dask_dml._numerics.matrix.statistics import Moments
 from dask_dml._partitions.block_source import RawBlock
 from dask_dml._solvers.linear_sums.block_sums import Statistics, block_statistics
 from dask_dml._solvers.linear_sums.request import Request
+from dask_dml._utils.arrays import aligned_floats
 from dask_dml._utils.typing import Array
 
 # `block_moments` centers a block on the mean of its first `_PILOT_ROWS` rows. Using the exact mean
@@ -103,7 +105,7 @@ def block_moments(
     The target has shape (n,) or (n, T).
     """
     n_columns = X.shape[1]
-    values: Array = np.require(target, np.float64, ["C", "A"])
+    values: Array = aligned_floats(target)
     target_columns = np.ascontiguousarray(values.T) if values.ndim == 2 else values[None]
     n_targets = len(target_columns)
     size = n_columns + n_targets

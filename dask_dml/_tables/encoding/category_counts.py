@@ -21,6 +21,7 @@ from dask_dml._partitions.values.category_keys import (
 )
 from dask_dml._tables.encoding.frame_reader import FactorizedColumn
 from dask_dml._tables.encoding.target_sums import TargetSums
+from dask_dml._utils.arrays import mark_run_starts
 
 # The number of distinct values is estimated from this many of the smallest keys, with a standard
 # error of 0.8 % (Bar-Yossef et al., 2002).
@@ -80,7 +81,7 @@ class CategoryCounts:
         keys = np.concatenate([self.keys, other.keys])
         order = np.argsort(keys, kind="stable")  # This merges two sorted runs in linear time.
         keys = keys[order]
-        starts_run = _mark_run_starts(keys)  # A category that both sides have is a run of two keys.
+        starts_run = mark_run_starts(keys)  # A category that both sides have is a run of two keys.
         run_starts = np.flatnonzero(starts_run)
 
         # Where each category of `self`, and then of `other`, is in the result.
@@ -213,14 +214,7 @@ class CategoryCounts:
 def _merge_smallest(first: Keys, second: Keys) -> Keys:
     """Return the `_SKETCH_KEYS` smallest distinct keys of two sorted arrays, or all if fewer."""
     keys = np.sort(np.concatenate([first[:_SKETCH_KEYS], second[:_SKETCH_KEYS]]))
-    return keys[_mark_run_starts(keys)][:_SKETCH_KEYS].copy()
-
-
-def _mark_run_starts(sorted_keys: Keys) -> NDArray[np.bool_]:
-    """Return a mask of the first key in each run of equal keys."""
-    is_first = np.ones(len(sorted_keys), bool)
-    is_first[1:] = sorted_keys[1:] != sorted_keys[:-1]
-    return is_first
+    return keys[mark_run_starts(keys)][:_SKETCH_KEYS].copy()
 
 
 def compute_fair_share(sizes: Iterable[int], budget: int) -> float:

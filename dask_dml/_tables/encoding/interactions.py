@@ -19,6 +19,7 @@ from scipy.special import expit, logit
 
 from dask_dml._tables.encoding.encoders import CoarseColumn, Pair, TableEncoder, name_bins
 from dask_dml._tables.encoding.select_encoder import assign_to_bins
+from dask_dml._utils.arrays import locate_largest
 from dask_dml._utils.typing import Array
 
 # At most `_MAX_PAIRS` interactions are selected. Only the `_MAX_COLUMNS` categorical or binned
@@ -108,7 +109,7 @@ def choose_pairs(encoder: TableEncoder, sample: pd.DataFrame, min_frequency: int
 
 def _select_largest(values: NDArray[np.number], n_values: int) -> NDArray[np.intp]:
     """Return the positions of the largest values, in increasing order."""
-    return np.sort(np.argsort(-values, kind="stable")[:n_values])
+    return np.sort(locate_largest(values, n_values))
 
 
 def _score_candidates(

@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml._numerics.matrix.statistics import ColumnStatistics, value_statistics
+from dask_dml._utils.arrays import mark_run_starts
 from dask_dml._utils.typing import Array
 
 # A column with at most this many distinct numbers gets value counts, because they may be codes.
@@ -241,8 +242,6 @@ def add_counts(entries: NumberCounts) -> NumberCounts:
     order = np.argsort(entries.columns + 1j * entries.values, kind="stable")
     columns = entries.columns[order]
     values = entries.values[order]
-    is_start = np.ones(len(order), bool)
-    is_start[1:] = (columns[1:] != columns[:-1]) | (values[1:] != values[:-1])
-    starts = np.flatnonzero(is_start)
+    starts = np.flatnonzero(mark_run_starts(columns) | mark_run_starts(values))
     counts = np.add.reduceat(entries.counts[order], starts)
     return NumberCounts(columns[starts], values[starts], counts)

@@ -43,6 +43,7 @@ from dask_dml._partitions.chunking import split_evenly
 from dask_dml._partitions.parties.access import MIN_GROUP_ROWS
 from dask_dml._solvers.linear_sums.block_sums import Statistics, take_encoded_rows
 from dask_dml._solvers.linear_sums.request import Request
+from dask_dml._utils.arrays import weights_or_ones
 from dask_dml._utils.batches import chunk_edges, split_by_lengths
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.typing import Array
@@ -641,7 +642,7 @@ class LeaveOneOutRequest(EncodedQuery[Any]):
 
     def evaluate(self, block: EncodedBlock) -> list[Any]:
         y = block.target.astype(np.float64, copy=False)
-        weight = np.ones(len(y)) if block.weight is None else block.weight
+        weight = weights_or_ones(block.weight, len(y))
         sums = [
             self.metric.sums(predicted[..., None], y[rows], weight[rows])
             for rows, predicted in self.predict_left_out(block.X, y, weight)

@@ -22,14 +22,15 @@ from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import EncodedBlock, EncodedQuery
 from dask_dml._engine.executor import Executor
 from dask_dml._numerics.loss.losses import SquaredLoss
+from dask_dml._numerics.matrix.categorical import NO_COLUMN
 from dask_dml._numerics.matrix.column_groups import (
-    NO_COLUMN,
     label_groups,
     merge_columns,
 )
 from dask_dml._numerics.matrix.operations import Csr, is_csr, row_counts
 from dask_dml._solvers.linear_sums.block_sums import Statistics, sum_block
 from dask_dml._solvers.linear_sums.request import Request
+from dask_dml._utils.arrays import locate_largest
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.problem import Problem
 
@@ -189,7 +190,7 @@ def _select_covering_groups(problem: Problem, groups: NDArray[np.intp]) -> NDArr
     mean_squares = summary.variance + summary.mean**2
     frequencies = summary.mean**2 / np.where(mean_squares > 0.0, mean_squares, 1.0)
     coverage = np.asarray(np.bincount(groups, frequencies), np.float64)
-    largest = _select_largest(coverage, _MAX_GROUPS)
+    largest = locate_largest(coverage, _MAX_GROUPS)
     return np.asarray(largest[coverage[largest] >= _MIN_COVERAGE])
 
 
@@ -200,7 +201,7 @@ def _mark_separate_features(problem: Problem) -> NDArray[np.bool_]:
     max_entries = min(_ENTRIES_PER_VALUE * block_values, _MAX_KEPT**2 // problem.loss.n_outputs)
     max_features = max(math.isqrt(max_entries), 1)
     ratios = compute_curvature_ratios(problem)
-    largest = _select_largest(ratios, max_features)
+    largest = locate_largest(ratios, max_features)
     is_separate = np.zeros(len(ratios), dtype=bool)
     is_separate[largest] = ratios[largest] > MIN_CURVATURE_RATIO
     return is_separate
@@ -220,10 +221,6 @@ def _restore_outliers(gram: Array, problem: Problem, destinations: NDArray[np.in
     np.maximum.at(expected, destinations[columns], squares[columns])
     missing = expected - np.diagonal(gram)
     return np.asarray(gram + np.diag(np.where(missing > 0.5 * expected, missing, 0.0)))
-
-
-def _select_largest(values: Array, count: int) -> NDArray[np.intp]:
-    return np.argsort(-values, kind="stable")[:count]
 
 
 def _compute_curvatures(problem: Problem) -> Array:
