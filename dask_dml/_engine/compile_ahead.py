@@ -48,7 +48,7 @@ def describe_blocks(source: Source) -> BlockFormat:
         example,
         n_columns=len(source.feature_names),
         is_weighted=weight is not None,
-        has_whole_rows=source.columns.n_parts == 1,
+        has_whole_rows=source.columns.has_whole_rows,
     )
 
 

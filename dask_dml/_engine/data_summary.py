@@ -317,6 +317,11 @@ class DataSummary:
         return self.lower.nbytes * 4 + self.classes.nbytes * 3
 
     @property
+    def is_sparse(self) -> bool:
+        """Whether the rows are sparse or coded, and store any value."""
+        return self.longest_row > 0
+
+    @property
     def weight(self) -> float:
         """Sum of the sample weights."""
         return float(self.feature_moments.weight)

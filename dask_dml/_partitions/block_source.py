@@ -160,6 +160,10 @@ class ColumnLayout:
         return len(self.parties)
 
     @property
+    def has_whole_rows(self) -> bool:
+        return self.n_parts == 1
+
+    @property
     def is_owned(self) -> bool:
         """Whether any columns or rows belong to a party."""
         return any(self.all_parties)
@@ -472,7 +476,7 @@ class DaskSource:
     def loaders(self) -> list[BlockLoader]:
         """Return one loader per block, which slices a chunk or joins several column chunks."""
         chunk_loaders = self.chunk_loaders()
-        if self.columns.n_parts == 1:
+        if self.columns.has_whole_rows:
             return [slice_loader(chunk_loaders[cut.chunk], cut) for cut in self.chunk_slices]
         loaders: list[BlockLoader] = []
         for block in range(len(self._chunk_lengths)):

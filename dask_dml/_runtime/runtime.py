@@ -264,7 +264,7 @@ class Runtime:
         # The data of parties is never merged, whether it is split by rows or by columns.
         if columns.block_parties:
             return source, f"rows of {party_names} stay with their parties"
-        if columns.n_parts == 1 or not isinstance(source, DaskSource):
+        if columns.has_whole_rows or not isinstance(source, DaskSource):
             return source, ""
         if columns.is_owned:
             if needs_whole_rows:

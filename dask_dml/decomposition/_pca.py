@@ -377,8 +377,7 @@ def _select_used_columns(summary: DataSummary, min_columns: int) -> NDArray[np.i
     is_used = (summary.lower != 0.0) | (summary.upper != 0.0)
     if np.count_nonzero(is_used) < min_columns:
         is_used[:min_columns] = True
-    is_sparse = summary.longest_row > 0
-    return np.flatnonzero(is_used) if is_sparse and not is_used.all() else None
+    return np.flatnonzero(is_used) if summary.is_sparse and not is_used.all() else None
 
 
 def _flip_signs(vectors: Array) -> Array:

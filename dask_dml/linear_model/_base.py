@@ -188,10 +188,9 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         self._likelihood = solutions[0].likelihood if len(solutions) == 1 else None
         self._set_ownership(X, run.run_id)
 
-        has_whole_rows = source.columns.n_parts == 1
-        better_solver = "newton" if has_whole_rows else "block-newton"
+        better_solver = "newton" if source.columns.has_whole_rows else "block-newton"
         self._warn_unless_converged(worst_state, advice, better_solver)
-        may_inspect_rows = has_whole_rows and not source.columns.is_owned
+        may_inspect_rows = source.columns.has_whole_rows and not source.columns.is_owned
         if self._target_kind is TargetKind.CLASSES and may_inspect_rows:
             self._warn_about_leakage(source)
         return self
@@ -281,9 +280,10 @@ class LinearEstimator(RunParameters, FittedLinearModel):
     def _minimize(self, run: Run) -> list[Solution]:
         """Summarize the data, then solve the optimization problem for each column of y."""
         source = run.source
-        has_whole_rows = source.columns.n_parts == 1
         # Initialize from a fit to a subsample, unless a warm start provides a better initial point.
-        is_sampled = has_whole_rows and self._method == "auto" and not self._is_warm()
+        is_sampled = (
+            source.columns.has_whole_rows and self._method == "auto" and not self._is_warm()
+        )
         sample_fraction = self._choose_sample_fraction(source) if is_sampled else 0.0
         summary_round = self._summarize_for_solver(run, sample_fraction)
         if (used := summary_round.total.columns) is not None:
@@ -319,8 +319,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         self, run: Run, sample_fraction: float
     ) -> RoundResult[LinearDataSummary]:
         """Make the first pass, with the optional statistics that the solver can use."""
-        has_whole_rows = run.source.columns.n_parts == 1
-        if not has_whole_rows:
+        if not run.source.columns.has_whole_rows:
             return self._summarize_data(run, sample_fraction)
         n_features = len(run.source.feature_names)
         suits_moments = n_features <= self._max_moment_features()

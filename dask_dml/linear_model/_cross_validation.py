@@ -15,7 +15,7 @@ from dask_dml._engine.solver import CONVERGED, MAX_ITER, SequentialSolver, Seque
 from dask_dml._partitions.block_source import Source
 from dask_dml._solvers.linear_sums.summary import LinearDataSummary
 from dask_dml._solvers.newton import Newton
-from dask_dml._solvers.protocol import EvaluationSpec, OptimizerState
+from dask_dml._solvers.protocol import OptimizerState
 from dask_dml._solvers.proximal_newton import ProximalNewton
 from dask_dml._utils.typing import Array
 from dask_dml.core._run import Run
@@ -248,7 +248,7 @@ def compute_grid_start(
         start = middle.start()
         passes = 1.0  # that of the data summary
     # The request converts the point to coefficients, which every problem of the grid can use.
-    return middle.request(EvaluationSpec(start, order=1)).theta, passes
+    return middle.to_theta(start), passes
 
 
 def _chain_solvers(

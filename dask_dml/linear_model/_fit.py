@@ -237,16 +237,12 @@ def solve(
 
     if not problem.has_affordable_hessian:
         solution = certify_perfect_fit(executor, solution, run.tol)
-    if _has_whole_rows(run):
+    if run.source.columns.has_whole_rows:
         solution = recheck_certificate(executor, solution, run.tol)
     # Empty columns are left out only of data that has more features than `summary()` allows.
-    if _has_whole_rows(run) and problem.summary.columns is None:
+    if run.source.columns.has_whole_rows and problem.summary.columns is None:
         solution = with_likelihood(executor, solution)
     return solution
-
-
-def _has_whole_rows(run: Run) -> bool:
-    return run.source.columns.n_parts == 1
 
 
 def _wrap_executor(
@@ -270,7 +266,7 @@ def _wrap_executor(
         executor = PrecomputedSums(executor, Request, first_sums, summary)
     if sample is not None:
         executor = SampledSums(executor, sample)
-    if not _has_whole_rows(run):
+    if not run.source.columns.has_whole_rows:
         executor = PreconditionedSums(executor)
     return executor
 
@@ -286,7 +282,7 @@ def _choose(
     """Return the optimizer for `method`, and the passes that were spent on its preconditioner."""
     if not isinstance(method, str):
         return Choice(method, "the only one for this model"), 0.0
-    if not _has_whole_rows(run):
+    if not run.source.columns.has_whole_rows:
         widths = [stop - start for start, stop in pairwise(run.source.columns.edges)]
         return choose_for_grid(method, problem, run.tol, run.max_iter, part_terms=widths), 0.0
 

@@ -36,7 +36,7 @@ from dask_dml.linear_model._base import (
     NewtonRequirement,
     SolverParameters,
 )
-from dask_dml.linear_model._objective.penalties import ElasticNetPenalty, L2Penalty
+from dask_dml.linear_model._objective.penalties import ElasticNetPenalty, L2Penalty, mix_penalties
 from dask_dml.linear_model._objective.problem import Problem, WidthProblem
 from dask_dml.linear_model._predict import Finish
 from dask_dml.linear_model._solvers.builders import build_goal
@@ -94,9 +94,7 @@ class _GeneralizedLinear(SolverParameters, LinearRegressor):
         is_convex = self._is_log and 1.0 <= power <= 2.0
         if not is_convex:
             return losses.GeneralTweedieLoss(power, self._is_log)
-        if power == 1.0:
-            return losses.PoissonLoss()
-        return losses.GammaLoss() if power == 2.0 else losses.TweedieLoss(power)
+        return losses.make_tweedie_loss(power)
 
     def _has_gap_bound(self) -> bool:
         return bool(self._deviance().self_concordance < np.inf)
@@ -112,9 +110,7 @@ class _GeneralizedLinear(SolverParameters, LinearRegressor):
 
     def _formulate(self, summary: DataSummary) -> Problem:
         loss = self._deviance()
-        alpha = self._strength(summary)
-        l1_ratio = float(self.l1_ratio)
-        penalty = ElasticNetPenalty(strength=alpha * (1.0 - l1_ratio), absolute=alpha * l1_ratio)
+        penalty = mix_penalties(self._strength(summary), float(self.l1_ratio))
         if not loss.is_quadratic:
             summary.check_mean_target(type(self).__name__, self.power)
         return Problem(

@@ -42,7 +42,7 @@ from dask_dml.linear_model._cross_validation import (
     read_penalties,
 )
 from dask_dml.linear_model._objective import folds
-from dask_dml.linear_model._objective.penalties import ElasticNetPenalty
+from dask_dml.linear_model._objective.penalties import ElasticNetPenalty, mix_penalties
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._solvers.builders import NARROW_TERMS, build_proximal_newton
 from dask_dml.linear_model._solvers.cv_newton import GridState, JointNewton
@@ -226,7 +226,7 @@ class Lasso(_LeastSquares):
         self.dual_gap_ = absolute_gaps[0] if len(absolute_gaps) == 1 else np.array(absolute_gaps)
 
     def _formulate(self, summary: DataSummary) -> Problem:
-        penalty = _elastic_net(float(self.alpha), float(self.l1_ratio), self.positive)
+        penalty = mix_penalties(float(self.alpha), float(self.l1_ratio), self.positive)
         return Problem(
             SquaredLoss(),
             penalty,
@@ -257,12 +257,6 @@ class ElasticNet(Lasso):
     """
 
     l1_ratio: Fraction = 0.5
-
-
-def _elastic_net(alpha: float, l1_ratio: float, is_positive: bool) -> ElasticNetPenalty:
-    return ElasticNetPenalty(
-        strength=alpha * (1.0 - l1_ratio), absolute=alpha * l1_ratio, is_positive=is_positive
-    )
 
 
 @with_parameters
@@ -680,7 +674,7 @@ class PathSolver(Solver[PathState]):
         `sums` were taken at the problem's starting point. The loss is quadratic, so they determine
         it everywhere.
         """
-        initial_theta = self.problem.request(EvaluationSpec(self.problem.start(), order=1)).theta[0]
+        initial_theta = self.problem.to_theta(self.problem.start())[0]
         initial_intercept = float(initial_theta[-1]) if self.problem.fit_intercept else None
         fold_weights = sums.weight
         if not np.all(fold_weights > 0.0):
@@ -727,7 +721,7 @@ class PathSolver(Solver[PathState]):
     def make_best_problem(self, state: PathState) -> tuple[Problem, ProximalNewton]:
         """Return the problem for the best alpha and l1_ratio, and an optimizer for it."""
         is_positive = self.problem.penalty.is_positive
-        penalty = _elastic_net(state.alpha, state.l1_ratio, is_positive)
+        penalty = mix_penalties(state.alpha, state.l1_ratio, is_positive)
         problem = replace(self.problem, penalty=penalty)
         # The gradient and Hessian are already known for all rows and features, so the optimizer
         # needs neither subsampling nor feature screening.

@@ -442,7 +442,7 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
         # Instead of a refit, average the parameters of each fold's best model.
         best_of_each_fold = solver.scored[np.arange(solver.n_folds), state.scores.argmax(axis=1)]
         theta = state.joint.trial[best_of_each_fold].mean(axis=0)
-        point = (theta * solver.problems[state.best].scale).ravel()
+        point = solver.problems[state.best].to_point(theta)
         n_iter = int(state.joint.n_iter.max())
         return KnownMinimum(
             OptimizerState(point, value=np.nan, gap=np.nan, n_iter=n_iter, reason=state.reason)

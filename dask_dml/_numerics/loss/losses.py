@@ -410,6 +410,12 @@ class PinballLoss(Loss):
         return LossTerms((slope * error)[:, 0], slope, hessian=np.ones_like(slope), coupling=None)
 
 
+def make_tweedie_loss(power: float) -> DevianceLoss:
+    """Return the deviance with a log link, for a power from 1 to 2."""
+    special_cases = {1.0: PoissonLoss(), 2.0: GammaLoss()}
+    return special_cases.get(power, TweedieLoss(power))
+
+
 def make_log_loss(n_classes: int) -> LogisticLoss | MultinomialLoss:
     """Return the log loss: one output for two classes, and otherwise one output per class."""
     return MultinomialLoss(n_classes) if n_classes > 2 else LogisticLoss()
@@ -524,14 +530,13 @@ def make_regression_loss(
     name: RegressionLossName, quantile: float, delta: float, power: float
 ) -> Loss:
     """Return the loss of this name. Each of the other arguments belongs to one loss."""
-    special_tweedie_losses = {1.0: PoissonLoss(), 2.0: GammaLoss()}
     losses: dict[RegressionLossName, Loss] = {
         "squared_error": SquaredLoss(),
         "absolute_error": PinballLoss(lower=-1.0, upper=1.0),
         "huber": ReweightedHuberLoss(delta),
         "poisson": PoissonLoss(),
         "gamma": GammaLoss(),
-        "tweedie": special_tweedie_losses.get(power, TweedieLoss(power)),
+        "tweedie": make_tweedie_loss(power),
         "quantile": PinballLoss(lower=-quantile, upper=1.0 - quantile),
     }
     return losses[name]

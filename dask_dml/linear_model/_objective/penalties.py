@@ -52,3 +52,10 @@ class L2Penalty(ElasticNetPenalty):
     """Ridge penalty ``strength / 2 * sum(w^2)``. A strength of 0 means no penalty."""
 
     absolute: float = 0.0
+
+
+def mix_penalties(alpha: float, l1_ratio: float, is_positive: bool = False) -> ElasticNetPenalty:
+    """Return the penalty that scikit-learn describes by ``alpha`` and ``l1_ratio``."""
+    return ElasticNetPenalty(
+        strength=alpha * (1.0 - l1_ratio), absolute=alpha * l1_ratio, is_positive=is_positive
+    )

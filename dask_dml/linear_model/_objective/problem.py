@@ -105,7 +105,7 @@ class Problem:
             squares = summary.feature_moments.sum_of_squares()
         if self.isotropic or (self._is_wide and self.penalty.is_smooth):
             squares[:] = squares.mean()
-        curvature = self.multiplier * self.typical_hessian
+        curvature = self.typical_curvature
         diagonal = curvature * squares + self.penalty.strength
         if self.fit_intercept:
             diagonal = np.append(diagonal, curvature * summary.weight + self.intercept_strength)
@@ -147,8 +147,7 @@ class Problem:
     @property
     def max_values_per_row(self) -> int:
         """The maximum number of stored values in a row, counting one for the intercept."""
-        is_sparse = self.summary.longest_row > 0
-        return self.summary.longest_row + 1 if is_sparse else self.n_terms
+        return self.summary.longest_row + 1 if self.summary.is_sparse else self.n_terms
 
     @property
     def _target_mean(self) -> Array:
@@ -163,9 +162,31 @@ class Problem:
         """A typical second derivative of one sample's loss; see `Loss.typical_hessian`."""
         return self.loss.typical_hessian(self._target_mean)
 
-    def _theta(self, point: Array) -> Array:
+    @property
+    def typical_curvature(self) -> float:
+        """`typical_hessian` in the units of the objective."""
+        return self.multiplier * self.typical_hessian
+
+    @property
+    def term_squares(self) -> Array:
+        """The weighted sum of squares of each centered feature, and of the intercept's ones."""
+        squares: Array = self.summary.feature_moments.sum_of_squares(self.center)
+        return np.append(squares, self.summary.weight) if self.fit_intercept else squares
+
+    def to_theta(self, point: Array) -> Array:
         """Convert a point to the coefficients of the centered features, shape (K, q)."""
         return point.reshape(self.loss.n_outputs, self.n_terms) / self.scale
+
+    def to_point(self, theta: Array) -> Array:
+        """Return the scaled, flat coordinates of ``theta``. This is the inverse of `to_theta`."""
+        return (theta * self.scale).ravel()
+
+    def _weigh_coefficients(self, weight: float) -> Array:
+        """Express a weight on every coefficient, but on no intercept, in scaled coordinates."""
+        weights = weight / self.scale
+        if self.fit_intercept:
+            weights[-1] = 0.0
+        return np.tile(weights, self.loss.n_outputs)
 
     def _without_intercepts(self, theta: Array) -> Array:
         """Return a view of `theta` without the intercepts."""
@@ -180,14 +201,14 @@ class Problem:
             if len(self.summary.classes):
                 constant = np.clip(constant, -_MAX_START_LOGIT, _MAX_START_LOGIT)
             theta[:, -1] = constant
-        return (theta * self.scale).ravel()
+        return self.to_point(theta)
 
     def point(self, coef: Array, intercept: Array) -> Array:
         """Convert coefficients (K, p) and intercepts (K,) to the solver's flat, scaled vector."""
         theta = coef.copy()
         if self.fit_intercept:
             theta = np.column_stack([coef, intercept + (coef * self.center).sum(axis=1)])
-        return np.ascontiguousarray(self.remove_shifts(theta) * self.scale).ravel()
+        return self.to_point(self.remove_shifts(theta))
 
     def remove_shifts(self, theta: Array) -> Array:
         """Subtract the mean over the K outputs from `theta`, shape (..., K, q).
@@ -205,7 +226,7 @@ class Problem:
 
     def coefficients(self, point: Array) -> tuple[Array, Array]:
         """Convert the solver's vector to the original coefficients (K, p) and intercepts (K,)."""
-        theta = self._theta(point)
+        theta = self.to_theta(point)
         coef = self._without_intercepts(theta).copy()
         if not self.fit_intercept:
             return coef, np.zeros(len(coef))
@@ -223,11 +244,11 @@ class Problem:
         preconditioner = None
         if spec.preconditioner_point is not None:
             preconditioner = Preconditioner(
-                self._theta(spec.preconditioner_point), self.multiplier, self.strengths
+                self.to_theta(spec.preconditioner_point), self.multiplier, self.strengths
             )
         return Request(
             loss=self.loss,
-            theta=self._theta(spec.point),
+            theta=self.to_theta(spec.point),
             center=self.center,
             order=spec.order,
             share=spec.fraction,
@@ -264,7 +285,7 @@ class Problem:
 
         If its Gram matrix covers only some coefficients, `terms` lists them.
         """
-        theta = self._theta(point)
+        theta = self.to_theta(point)
         coef = self._without_intercepts(theta)
         value = self.multiplier * statistics.loss + self.penalty.value(coef)
         gradient = self.multiplier * statistics.gradient
@@ -280,7 +301,7 @@ class Problem:
         if statistics.preconditioned is not None:
             # Preconditioning each output separately can add the same offset to all outputs.
             # `remove_shifts` removes that offset if it has no effect on the loss.
-            preconditioned = (self.remove_shifts(statistics.preconditioned) * self.scale).ravel()
+            preconditioned = self.to_point(self.remove_shifts(statistics.preconditioned))
         return Evaluation(value, gradient.ravel(), hessian, preconditioned)
 
     def _hessian(self, gram: Array, terms: NDArray[np.intp] | None) -> Array:
@@ -321,10 +342,7 @@ class Problem:
     @property
     def absolute_weights(self) -> Array:
         """The weight of each coordinate in the L1 penalty, shape (d,)."""
-        weights = self.penalty.absolute / self.scale
-        if self.fit_intercept:
-            weights[-1] = 0.0
-        return np.tile(weights, self.loss.n_outputs)
+        return self._weigh_coefficients(self.penalty.absolute)
 
     @property
     def weights_below_zero(self) -> Array:
@@ -357,8 +375,7 @@ class Problem:
         data. The shape is (q,).
         """
         implied = np.zeros(self.n_terms)
-        is_sparse = self.summary.longest_row > 0
-        if is_sparse:
+        if self.summary.is_sparse:
             implied[: len(self.center)] = np.abs(self.center)
         return implied / self.scale
 
@@ -404,10 +421,7 @@ class Problem:
 
         The factor is 0 for intercepts, so that they do not count towards the norm of a solution.
         """
-        weights = 1.0 / self.scale
-        if self.fit_intercept:
-            weights[-1] = 0.0
-        return np.tile(weights, self.loss.n_outputs)
+        return self._weigh_coefficients(1.0)
 
     @property
     def free_directions(self) -> Array:
@@ -487,9 +501,8 @@ class WidthProblem(Problem):
             return Evaluation(value, gradient, hessian=None)
         scale = self.scale if terms is None else self.scale[terms]
         cross_terms = multiplier * gram[-1, :-1] / scale
-        hessian = np.empty((len(gram), len(gram)))
-        hessian[:-1, :-1] = at_fixed_width.hessian
-        hessian[-1, :-1] = cross_terms
-        hessian[:-1, -1] = cross_terms
-        hessian[-1, -1] = multiplier * gram[-1, -1]
+        width_curvature = multiplier * gram[-1, -1]
+        hessian = np.block(
+            [[at_fixed_width.hessian, cross_terms[:, None]], [cross_terms, width_curvature]]
+        )
         return Evaluation(value, gradient, hessian)

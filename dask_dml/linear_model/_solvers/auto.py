@@ -344,10 +344,9 @@ def _gradients_certify_faster(problem: Problem, subsampled: SubsampledNewton) ->
 
 def has_short_rows(problem: Problem) -> bool:
     """Whether the rows are so sparse that a full Hessian costs only as much as a few gradients."""
-    is_sparse = problem.summary.longest_row > 0
     has_few_values = problem.max_values_per_row * problem.loss.n_outputs <= _FEW_VALUES
     max_coordinates = min(_RARE_COORDINATES, problem.summary.n_rows / _ROWS_PER_COORDINATE)
-    return is_sparse and has_few_values and problem.n_coordinates <= max_coordinates
+    return problem.summary.is_sparse and has_few_values and problem.n_coordinates <= max_coordinates
 
 
 def _choose_for_short_rows(problem: Problem, goal: Goal, local_fraction: float) -> Choice:
@@ -373,7 +372,7 @@ def _make_sample_newton(problem: Problem, goal: Goal, fraction: float) -> Sample
 
     Its tolerance is a tenth of the subsample's statistical error, but no less than `goal.tol`.
     """
-    curvature = problem.multiplier * problem.typical_hessian
+    curvature = problem.typical_curvature
     # Strengthen the L2 penalty where needed, so that it gives each penalized coefficient at least
     # as much curvature as the loss of a single row can.
     row_curvature = np.tile(curvature * problem.row_extent**2, problem.loss.n_outputs)
@@ -390,7 +389,7 @@ def _count_rare_features(problem: Problem, n_drawn: float) -> int:
     A subsampled Hessian severely underestimates the curvature along these features.
     """
     squares = problem.summary.feature_moments.sum_of_squares()
-    curvature = problem.multiplier * problem.typical_hessian * squares
+    curvature = problem.typical_curvature * squares
     is_weakly_penalized = curvature > _LOSS_TO_PENALTY_RATIO * problem.penalty.strength
     is_mostly_zero = _nonzero_fractions(problem) * n_drawn < _MIN_NONZERO_ROWS
     return int(np.count_nonzero(is_mostly_zero & is_weakly_penalized))

@@ -217,7 +217,7 @@ class JointNewton(Solver[GridState]):
     def best_point(self, state: GridState) -> Array:
         """Return the model fitted on all rows with the best penalty, as a flat, scaled vector."""
         theta = state.joint.trial[self.whole[state.best]]
-        return np.asarray((theta * self.problems[state.best].scale).ravel())
+        return self.problems[state.best].to_point(theta)
 
     def start(self) -> GridState:
         n_models = self.models.size
@@ -399,7 +399,7 @@ class JointNewton(Solver[GridState]):
             theta = theta * scale
             near = near * scale
             scaled_sums = _standardize(sums, scale)
-        evaluation = problem.evaluation((theta * problem.scale).ravel(), scaled_sums)
+        evaluation = problem.evaluation(problem.to_point(theta), scaled_sums)
         value = evaluation.value
         minimum = _minimize_approximation(problem, theta, near, evaluation)
         full_step = _ModelStep(
@@ -439,10 +439,7 @@ class JointNewton(Solver[GridState]):
     def _mean_squares(self) -> Array:
         """Weighted mean squares of the centered features and the intercept column, shape (q,)."""
         first = self.problems[0]
-        summary = first.summary
-        squares = summary.feature_moments.sum_of_squares(first.center)
-        squares = np.append(squares, summary.weight) if first.fit_intercept else squares
-        return np.asarray(squares / summary.weight)
+        return first.term_squares / first.summary.weight
 
     def _score_change2(self, decrement2: _Values, gram: Array) -> _Values:
         """Estimate the squared change in the raw predictions that a Newton step causes.
@@ -587,7 +584,7 @@ def _minimize_approximation(
 
     Without an L1 penalty, this is one Newton step. With one, it is a search that starts at `near`.
     """
-    point = (theta * problem.scale).ravel()
+    point = problem.to_point(theta)
     gradient = evaluation.gradient
     if not problem.penalty.absolute:
         is_quadratic = problem.loss.is_quadratic
@@ -596,19 +593,19 @@ def _minimize_approximation(
             evaluation, is_quadratic, point if is_quadratic else None, problem.norm_weights
         )
         decrement2 = max(float(-(gradient @ scaled_step)), 0.0)
-        direction = scaled_step.reshape(theta.shape) / problem.scale
+        direction = problem.to_theta(scaled_step)
         return _QuadraticMinimum(direction, 0.5 * decrement2, decrement2, rounding_gap)
 
     hessian = cast("Array", evaluation.hessian)
     l1_weights = problem.absolute_weights
-    start = (near * problem.scale).ravel()
+    start = problem.to_point(near)
     minimum = minimize_model(hessian, gradient - hessian @ point, l1_weights, start)
     scaled_step = minimum - point
     length2 = max(float(scaled_step @ hessian @ scaled_step), 0.0)
     slope = float(gradient @ scaled_step) + l1_change(l1_weights, point, minimum)
     decrease = max(-slope - 0.5 * length2, 0.0)
     # This order of operations ensures that coefficients that become zero are exactly zero.
-    direction = minimum.reshape(theta.shape) / problem.scale - theta
+    direction = problem.to_theta(minimum) - theta
     return _QuadraticMinimum(direction, decrease, length2, rounding_gap=0.0)
 
 

@@ -286,7 +286,7 @@ def with_likelihood(executor: Executor, solution: Solution) -> Solution:
     likelihood = Likelihood(
         loss=loss,
         weight=problem.summary.weight,
-        theta=problem.request(EvaluationSpec(point, order=1)).theta,
+        theta=problem.to_theta(point),
         center=problem.center,
         information=sums.information,
         loss_sum=sums.loss_sum,

@@ -120,10 +120,8 @@ def build_preconditioner(
     destinations = _select_coarse_features(problem, label_groups(predecessors))
     merge = _build_merge_matrix(destinations)
     center = merge @ problem.center
-    squares = problem.summary.feature_moments.sum_of_squares(problem.center)
     if problem.fit_intercept:
         merge = scipy.sparse.block_diag([merge, np.ones((1, 1))], format="csr")
-        squares = np.append(squares, problem.summary.weight)
 
     n_coarse = merge.shape[0]
     # The Hessian of the squared loss is the plain Gram matrix.
@@ -139,7 +137,7 @@ def build_preconditioner(
         factors = tuple(_factorize(curvature * gram, merge @ strengths) for curvature in curvatures)
     except (scipy.linalg.LinAlgError, ValueError):
         return None
-    diagonals = np.outer(curvatures, squares) + strengths
+    diagonals = np.outer(curvatures, problem.term_squares) + strengths
     return TwoLevelPreconditioner(problem, merge, factors, diagonals)
 
 
@@ -154,8 +152,7 @@ def _build_merge_matrix(destinations: NDArray[np.intp]) -> Csr:
 def compute_curvature_ratios(problem: Problem) -> Array:
     """Return the loss's typical curvature along each feature, divided by the L2 penalty's."""
     squares = problem.summary.feature_moments.sum_of_squares(problem.center)
-    curvature = problem.multiplier * problem.typical_hessian
-    return np.asarray(curvature * squares / problem.penalty.strength)
+    return np.asarray(problem.typical_curvature * squares / problem.penalty.strength)
 
 
 def _select_coarse_features(problem: Problem, groups: NDArray[np.intp]) -> NDArray[np.intp]:
@@ -226,7 +223,7 @@ def _restore_outliers(gram: Array, problem: Problem, destinations: NDArray[np.in
 def _compute_curvatures(problem: Problem) -> Array:
     """Return, for each output, the factor that turns the Gram matrix into the loss's Hessian."""
     if not problem.loss.shift_invariant:
-        return np.full(problem.loss.n_outputs, problem.multiplier * problem.typical_hessian)
+        return np.full(problem.loss.n_outputs, problem.typical_curvature)
     # For class frequencies p, the multinomial loss has the Hessian ``diag(p) - p p^T``. Up to a
     # shift of all outputs, ``diag(p)`` has the same inverse.
     summary = problem.summary
