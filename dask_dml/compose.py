@@ -48,6 +48,7 @@ from dask_dml._tables.encoding.surrogate import SurrogateSample, make_summarizer
 from dask_dml._tables.readers.file_schema import CsvOptions
 from dask_dml._tables.readers.read_frame import get_csv_options
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
+from dask_dml._utils.objects import has_our_base, join_reprs, without_none
 from dask_dml._utils.pipelines import flatten_pipeline
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.preprocessing._base import LazyTransformer, open_for_transformer
@@ -244,7 +245,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         return replace(table, lengths=summary.lengths, surrogate=summary)
 
     def _check_fit_options(self, options: dict[str, Any]) -> dict[str, Any]:
-        given = {name: value for name, value in options.items() if value is not None}
+        given = without_none(options)
         if given and not sklearn.get_config()["enable_metadata_routing"]:
             raise IncompatibleError(
                 f"ColumnTransformer passes on {min(given)}=... only by metadata routing: call "
@@ -335,7 +336,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
                 used.update(self.feature_names_in_[self._transformer_to_input_indices[branch_name]])
         absent = sorted(used.difference(frame.columns))
         if absent:
-            raise DataError(f"columns are missing: X lacks {', '.join(map(repr, absent))}")
+            raise DataError(f"columns are missing: X lacks {join_reprs(absent)}")
         return frame[[name for name in frame.columns if name in used]]
 
     def _choose_sparsity(self, Xs: Sequence[Any]) -> None:
@@ -671,7 +672,7 @@ def _foreign_steps(transformer: BaseEstimator) -> Iterator[BaseEstimator]:
         if isinstance(step, ColumnTransformer):
             for _, branch in step._named_branches():
                 yield from _foreign_steps(branch)
-        elif not any(base.__module__.startswith("dask_dml.") for base in type(step).__mro__):
+        elif not has_our_base(step):
             yield step
         elif hasattr(step, "estimator") and hasattr(step, "fit_transform"):
             # A wrapper cannot make another library's cross fitting lazy.

@@ -40,6 +40,7 @@ from dask_dml._storage.zarr.dataset import count_target_numbers
 from dask_dml._tables.encoding.select_encoder import KINDS
 from dask_dml._tables.readers.read_frame import are_table_files
 from dask_dml._utils.config import shows_progress_bars
+from dask_dml._utils.objects import without_none
 from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.pipelines import iter_steps
 from dask_dml.ensemble._base import TreeEstimator
@@ -139,7 +140,7 @@ def fit_and_save(
         raise click.UsageError(
             f"--solver {parameters['solver']}: use one of {', '.join(OWN_SOLVERS)}"
         )
-    estimator_options = {key: value for key, value in parameters.items() if value is not None}
+    estimator_options = without_none(parameters)
     estimator_class = _get_estimator_class(estimator)
     if unknown := estimator_options.keys() - estimator_class().get_params().keys():
         raise click.UsageError(f"{_get_flag(min(unknown))} is not an option of {estimator}")

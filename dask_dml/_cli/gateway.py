@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import dask
 
 from dask_dml._utils.lazy_import import import_extra
+from dask_dml._utils.objects import join_reprs
 from dask_dml._utils.paths import without_secrets
 from dask_dml.errors import ClusterError
 
@@ -74,6 +75,6 @@ def _check_running(gateway: Gateway, name: str) -> None:
     if name not in names:
         raise ClusterError(
             f"the gateway at {url} runs no cluster {name!r} for you (it runs "
-            f"{', '.join(map(repr, names)) or 'none'}): check the address, or start a new cluster "
+            f"{join_reprs(names) or 'none'}): check the address, or start a new cluster "
             "if this one has stopped"
         )

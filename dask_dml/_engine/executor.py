@@ -15,6 +15,7 @@ from dask_dml._engine.compile_ahead import ListKernels, list_no_kernels
 from dask_dml._engine.query import A, Block, Query, Step
 from dask_dml._faults.fault_events import FaultEvent
 from dask_dml._partitions.block_source import Source
+from dask_dml._utils.objects import join_reprs
 from dask_dml.errors import IncompatibleError
 
 S = TypeVar("S")
@@ -113,7 +114,7 @@ class Executor:
 def check_aggregate(query: Query[A], source: Source) -> None:
     """Raise an `IncompatibleError` if the data is federated and the query could reveal its rows."""
     if source.columns.is_owned and not query.is_aggregate:
-        parties = ", ".join(map(repr, filter(None, source.columns.all_parties)))
+        parties = join_reprs(filter(None, source.columns.all_parties))
         raise IncompatibleError(
             f"the data of {parties} must stay with their parties, and the query "
             f"{query.class_name} ({query.what}) is not declared an aggregate: choose a method "

@@ -20,6 +20,7 @@ from dask_dml._numerics.matrix.operations import as_dense
 from dask_dml._partitions.file_parts import ParquetPart
 from dask_dml._runtime.interop import to_memory
 from dask_dml._tables.readers.read_frame import are_table_files, open_for_model
+from dask_dml._utils.objects import join_reprs
 from dask_dml.errors import DataError, IncompatibleError
 
 # Runtimes differ in the last bit of functions and sums, which may tip a rounding to float32.
@@ -73,7 +74,7 @@ def _load_rows(pipeline: BaseEstimator, graph: Graph, X: object) -> pd.DataFrame
     label_by_name = {str(label): label for label in rows.columns}
     if absent := [name for name in graph.input_names if name not in label_by_name]:
         raise DataError(
-            f"check lacks columns that the model reads: {', '.join(map(repr, absent)):.500}; pass "
+            f"check lacks columns that the model reads: {join_reprs(absent):.500}; pass "
             "raw rows, as for predict"
         )
     return rows[[label_by_name[name] for name in fitted_names if name in label_by_name]]

@@ -16,6 +16,7 @@ from dask_dml._export.pipelines import translate_pipeline
 from dask_dml._export.runtimes import Connection, run_onnx, run_sql
 from dask_dml._export.to_onnx import to_onnx
 from dask_dml._export.to_sql import to_sql
+from dask_dml._utils.objects import join_reprs
 from dask_dml._utils.paths import atomic_path, without_secrets
 from dask_dml._utils.pipelines import iter_steps
 from dask_dml.errors import IncompatibleError
@@ -153,7 +154,7 @@ def _make_query(
     """Validate the SQL arguments of `export`, and return the query."""
     if not (isinstance(dialect, str) and dialect in DIALECTS):
         raise IncompatibleError(
-            f"dialect must be one of {', '.join(map(repr, DIALECTS))} for SQL, found {dialect!r}"
+            f"dialect must be one of {join_reprs(DIALECTS)} for SQL, found {dialect!r}"
         )
     table_parts = table.split(".") if isinstance(table, str) else table
     if not (table_parts and all(isinstance(part, str) and part for part in table_parts)):

@@ -24,6 +24,7 @@ from dask_dml._export.expressions import (
 )
 from dask_dml._export.spellings import read_number_value
 from dask_dml._utils.batches import iter_batches
+from dask_dml._utils.objects import join_reprs
 from dask_dml.errors import IncompatibleError
 
 # Databases take minutes and gigabytes to plan a query with more branches than this.
@@ -109,7 +110,7 @@ def _name_outputs(graph: Graph, keep: Sequence[str], dialect: Dialect) -> list[s
         )
     if confused := [name for name in names if n_named[dialect.fold_name(name)] > 1]:
         raise IncompatibleError(
-            f"this database cannot tell the columns {', '.join(map(repr, confused))} apart: "
+            f"this database cannot tell the columns {join_reprs(confused)} apart: "
             "rename or merge these classes and fit again, or export to ONNX"
         )
     return names

@@ -48,6 +48,7 @@ from dask_dml._export.vectorizer import translate_vectorizer
 from dask_dml._numerics.matrix.categorical import NO_CATEGORY, CategoricalBlock
 from dask_dml._numerics.matrix.operations import Csr
 from dask_dml._partitions.values.dtypes import with_float_aliases
+from dask_dml._utils.objects import get_library
 from dask_dml._utils.pipelines import flatten_pipeline
 from dask_dml.compose import ColumnTransformer
 from dask_dml.errors import IncompatibleError
@@ -66,7 +67,7 @@ def blaming(step: BaseEstimator) -> Iterator[None]:
         yield
     except CannotExportError as error:
         name = type(step).__name__
-        library = type(step).__module__.partition(".")[0]
+        library = get_library(step)
         if library != "dask_dml":
             name = f"{library}'s {name}"
         raise IncompatibleError(f"{name} cannot be exported: {error}") from None

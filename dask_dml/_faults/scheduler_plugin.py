@@ -78,6 +78,7 @@ from dask_dml._faults.task_keys import attempt_of, is_dml_key, task_kind_of
 from dask_dml._faults.worker_plugins import FAILURES_TOPIC, Helpers, run_in_background
 from dask_dml._transport.message import decode_message, encode_message
 from dask_dml._transport.rendezvous import Rendezvous
+from dask_dml._utils.objects import without_none
 from dask_dml._utils.party_names import FEDERATIONS_KEY, party_worker_addresses
 from dask_dml._utils.version import __version__
 from dask_dml._utils.worker_memory import MemoryBudget
@@ -300,7 +301,7 @@ class FaultMonitor(SchedulerPlugin):
         """
         self._get_run(run)  # raises an error if the run is unknown
         graphs = {key: self._collect_ancestors(key) for key in keys}
-        recipes = {key: graph for key, graph in graphs.items() if graph is not None}
+        recipes = without_none(graphs)
         return bytes(dumps(recipes))
 
     def dml_keep(self, run: str, keys: Sequence[Key], n_replicas: int) -> bool:

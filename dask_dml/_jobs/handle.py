@@ -44,6 +44,7 @@ from dask_dml._storage.zarr.job_folder import read_log, read_stored_job
 from dask_dml._storage.zarr.locations import StoreLocation, resolve_location
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.job_statuses import CANCELLED, ENDED, FAILED, FINISHED, QUEUED
+from dask_dml._utils.objects import join_reprs
 from dask_dml.errors import ClusterError, FaultWarning, FitError, StoreError
 
 logger = logging.getLogger(__name__)
@@ -74,7 +75,7 @@ _GONE_ERRORS = (DisconnectedError, UnknownJobError)
 
 def unknown_job_error(client: Client, name: str, known: Sequence[str] = ()) -> ClusterError:
     """Return the error for a name that is not among the ``known`` jobs of a cluster."""
-    others = f" It has {', '.join(map(repr, known[-_MAX_LISTED_JOBS:]))}." if known else ""
+    others = f" It has {join_reprs(known[-_MAX_LISTED_JOBS:])}." if known else ""
     return UnknownJobError(
         f"the cluster at {address_of(client)} has no job {name!r}.{others} A job is removed when "
         "it expires (dml.job-expiry), when forget() is called, and when the scheduler restarts: "

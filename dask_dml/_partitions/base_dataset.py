@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from dask_dml._utils.objects import join_reprs
+
 if TYPE_CHECKING:
     import dask.array as da
     from numpy.typing import NDArray
@@ -20,7 +22,7 @@ class Parties(NamedTuple):
     by_chunk: tuple[str, ...]
 
     def __str__(self) -> str:
-        return ", ".join(map(repr, self.names))
+        return join_reprs(self.names)
 
 
 class BaseDataset:

@@ -52,6 +52,7 @@ from dask_dml._partitions.dask_arrays import (
 from dask_dml._partitions.values.masks import fill_masked, undo_filling
 from dask_dml._partitions.values.names import default_names
 from dask_dml._utils.batches import chunk_edges, iter_batches
+from dask_dml._utils.objects import without_none
 from dask_dml._utils.packing import merge_layers
 from dask_dml.errors import DataError
 
@@ -576,7 +577,7 @@ def dask_source(
     """
     parts: tuple[da.Array, ...] = (X,) if isinstance(X, da.Array) else tuple(X)
     given = {"y": y, "sample_weight": sample_weight, "offset": offset}
-    per_row = {name: values for name, values in given.items() if values is not None}
+    per_row = without_none(given)
     for name, values in per_row.items():
         is_multi_output = name == "y" and values.ndim == 2
         if values.ndim != 1 and not is_multi_output:

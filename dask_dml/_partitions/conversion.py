@@ -53,6 +53,7 @@ from dask_dml._partitions.values.dtypes import (
 )
 from dask_dml._partitions.values.masks import fill_masked_chunks, widen_and_fill
 from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.objects import get_library, without_none
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError, DataWarning
 
@@ -71,7 +72,7 @@ def unwrap_array(values: Any, argument: str) -> Any:
     """
     if hasattr(type(values), "_refuse_reading"):  # a `PrivateTable`
         values._refuse_reading()
-    module = type(values).__module__.partition(".")[0]
+    module = get_library(values)
     if module == "xarray":
         return _unwrap_xarray(values, argument)
     if module == "polars" and hasattr(values, "collect"):
@@ -287,7 +288,7 @@ def call_on_partitions(
     from dask_dml._partitions.read_limit import limit_reads
 
     given = {"y": y, "sample_weight": sample_weight}
-    columns = {name: values for name, values in given.items() if values is not None}
+    columns = without_none(given)
     call = partial(_call_on_partition, list(columns))
     if all(is_dask_frame(values) and values.ndim == 1 for values in columns.values()):
         frames = freeze_frames(frame, *columns.values())

@@ -393,16 +393,14 @@ def map_frame(
 
 def compose_converters(first: Any, second: Any) -> Any:
     """Return the function ``x -> second(first(x))``, as a Delayed if either function is Delayed."""
-    if isinstance(first, Delayed) or isinstance(second, Delayed):
-        return delayed(partial, pure=True)(_apply_in_turn, first, second)
-    return partial(_apply_in_turn, first, second)
+    return bind_converter(_apply_in_turn, first, second)
 
 
-def bind_converter(function: Callable[..., Any], converter: Any) -> Any:
-    """Return ``partial(function, converter)``, as a Delayed if ``converter`` is a Delayed."""
-    if isinstance(converter, Delayed):
-        return delayed(partial, pure=True)(function, converter)
-    return partial(function, converter)
+def bind_converter(function: Callable[..., Any], *converters: Any) -> Any:
+    """Return ``partial(function, *converters)``, as a Delayed if any converter is a Delayed."""
+    if any(isinstance(converter, Delayed) for converter in converters):
+        return delayed(partial, pure=True)(function, *converters)
+    return partial(function, *converters)
 
 
 def as_partition_argument(

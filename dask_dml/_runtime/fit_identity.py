@@ -21,6 +21,7 @@ from dask_dml._inputs.fingerprint import hash_data
 from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._runtime.persistence import SavedWhole, Storable, get_object_state
 from dask_dml._utils.hashing import hash_value, is_installed
+from dask_dml._utils.objects import has_our_base
 from dask_dml._utils.param_validation import names_without_effect
 from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.pipelines import is_wrapper
@@ -57,7 +58,7 @@ def _has_effect(estimator: object, parameter: str) -> bool:
     """Whether a parameter affects the result, and not just how the fit runs."""
     if parameter in ("runtime", "checkpoint", "callbacks"):
         # In other libraries, these may name a pretrained model or stop a fit early.
-        return not any(cls.__module__.startswith("dask_dml.") for cls in type(estimator).__mro__)
+        return not has_our_base(estimator)
     return parameter not in {"n_jobs", "verbose", *names_without_effect(estimator)}
 
 

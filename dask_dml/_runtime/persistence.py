@@ -32,6 +32,7 @@ from dask_dml._tables.encoding.category_table import CategoryTable
 from dask_dml._tables.encoding.high_cardinality import PackedNames
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.functions import SavedFunction
+from dask_dml._utils.objects import get_library, join_reprs
 from dask_dml._utils.param_validation import names_without_effect
 from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.pipelines import WRAPPERS, check_can_predict, get_wrapped, is_wrapper
@@ -304,7 +305,7 @@ def _require_loadable_class(estimator: BaseEstimator) -> type:
 def _cannot_save(model: BaseEstimator) -> IncompatibleError:
     """Return the error for an unsupported model, which suggests our class of that name, if any."""
     name = type(model).__name__
-    library = type(model).__module__.partition(".")[0]
+    library = get_library(model)
     modules = (f"dask_dml.{package}" for package in _PACKAGES)
     with_namesake = (module for module in modules if name in import_module(module).__all__)
     namesake_module = next(with_namesake, None)
@@ -770,7 +771,7 @@ class Storable(BaseEstimator):
             raise IncompatibleError(
                 f"this {type(self).__name__} is the slice of "
                 f"{self._ownership.describe(self._slice_owner)}, and cannot {action}: put the "
-                f"slices of {', '.join(map(repr, self._ownership.columns))} together with "
+                f"slices of {join_reprs(self._ownership.columns)} together with "
                 "load_model([...])"
             )
 

@@ -26,6 +26,7 @@ from dask_dml._partitions.cache.fit_cache import FitCache
 from dask_dml._partitions.parties.results import Placement
 from dask_dml._partitions.shuffle.plan import ShufflePlan
 from dask_dml._topologies.topology import TrainingPlan, check_groups
+from dask_dml._utils.objects import join_reprs
 from dask_dml._utils.param_validation import wrong_argument
 from dask_dml._utils.resources import memory_bytes
 from dask_dml.errors import IncompatibleError
@@ -260,7 +261,7 @@ class Runtime:
         """
         needs_whole_rows = request.arrange is Arrange.WHOLE_ROWS
         columns = source.columns
-        party_names = ", ".join(map(repr, filter(None, columns.all_parties)))
+        party_names = join_reprs(filter(None, columns.all_parties))
         # The data of parties is never merged, whether it is split by rows or by columns.
         if columns.block_parties:
             return source, f"rows of {party_names} stay with their parties"

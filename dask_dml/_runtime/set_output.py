@@ -24,6 +24,7 @@ from dask_dml._partitions.conversion import is_frame
 from dask_dml._partitions.dask_frames import EncodedRows, is_dask_frame, is_of_frame
 from dask_dml._partitions.values.dtypes import as_pandas
 from dask_dml._storage.parties.federated_dataset import TransformedRows
+from dask_dml._utils.objects import get_library
 from dask_dml.errors import IncompatibleError
 
 
@@ -102,7 +103,7 @@ def like_rows(output: Any, X: Any, transformer: TransformerMixin, names: Any = N
     """
     if is_frame(X) or is_dask_frame(X):
         return _to_frame(output, X, "pandas", transformer._names_out if names is None else names)
-    library = type(X).__module__.partition(".")[0]
+    library = get_library(X)
     if library == "pyarrow":
         pandas_frame = like_rows(output, as_pandas(X), transformer, names)
         return type(X).from_pandas(pandas_frame, preserve_index=False)

@@ -21,6 +21,7 @@ from scipy.sparse import csgraph
 
 from dask_dml._transport.rendezvous import Peer
 from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.objects import join_reprs
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError, PerformanceWarning
 
@@ -141,7 +142,7 @@ def _check_option(
     """Check that ``value`` is allowed. ``context`` names the options that limit the choice."""
     if isinstance(value, str | None) and value in allowed:
         return
-    choices = ", ".join(map(repr, allowed))
+    choices = join_reprs(allowed)
     where = f" with {context}" if context else ""
     raise IncompatibleError(f"Runtime({name}={value!r}) does not exist{where}: use {choices}")
 

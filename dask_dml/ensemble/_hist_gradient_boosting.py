@@ -39,6 +39,7 @@ from dask_dml._partitions.dask_frames import as_predictions
 from dask_dml._runtime.party_sums import open_party_sums
 from dask_dml._runtime.supervision import supervised
 from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.objects import join_reprs
 from dask_dml._utils.param_validation import (
     Count,
     NotNegative,
@@ -593,7 +594,7 @@ class BaseHistGradientBoosting(TreeEstimator):
             raise wrong_argument(self, "scoring", expected)
         is_loss_name = isinstance(loss, str) and loss in self._loss_names
         if not (callable(loss) or is_loss_name):
-            names = ", ".join(map(repr, self._loss_names))
+            names = join_reprs(self._loss_names)
             raise wrong_argument(self, "loss", f"{names} or a function", IncompatibleError)
         if not isinstance(self.verbose, Integral):
             raise wrong_argument(self, "verbose", "an integer, the number of iterations per line")

@@ -45,6 +45,7 @@ from dask_dml._partitions.values.names import default_names
 from dask_dml._runtime.interop import as_standard
 from dask_dml._tables.encoding.category_codes import as_table
 from dask_dml._tables.encoding.encoders import NamedBlock, NumberEncoder, TimeEncoder
+from dask_dml._utils.objects import without_none
 from dask_dml._utils.pipelines import list_first_steps
 from dask_dml._utils.resources import n_cores
 from dask_dml._utils.sizes import SizedByAttributes
@@ -257,7 +258,7 @@ def unwrap_tables(summary: dict[str, Any]) -> dict[str, Any]:
     overview["uncompared"] = summary.get("uncompared", 0)
     for name in summary.keys() & {"groups", "times"}:
         tables = {column: sums.table for column, sums in summary[name].items()}
-        overview[name] = {column: table for column, table in tables.items() if table is not None}
+        overview[name] = without_none(tables)
     return overview
 
 

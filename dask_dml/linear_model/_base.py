@@ -31,6 +31,7 @@ from dask_dml._storage.parties.ownership import Ownership
 from dask_dml._topologies.topology import TrainingPlan
 from dask_dml._utils.arrays import squeeze_outputs
 from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.objects import join_reprs
 from dask_dml._utils.param_validation import Count, PositiveOrInf, with_parameters
 from dask_dml._utils.typing import Array
 from dask_dml._utils.worker_memory import MemoryBudget
@@ -230,7 +231,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         block = load_first_block()
         if leaky := detect_leaky_features(block.X, block.y, source.feature_names):
             warn_at_call_site(
-                f"{', '.join(map(repr, leaky))} alone can separate the classes perfectly in "
+                f"{join_reprs(leaky)} alone can separate the classes perfectly in "
                 "thousands of rows, which suggests target leakage. Drop features that are not "
                 "available at prediction time",
                 DataWarning,

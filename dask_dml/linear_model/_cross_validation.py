@@ -17,6 +17,7 @@ from dask_dml._solvers.linear_sums.summary import LinearDataSummary
 from dask_dml._solvers.newton import Newton
 from dask_dml._solvers.protocol import OptimizerState
 from dask_dml._solvers.proximal_newton import ProximalNewton
+from dask_dml._utils.objects import join_reprs
 from dask_dml._utils.typing import Array
 from dask_dml.core._run import Run
 from dask_dml.errors import IncompatibleError
@@ -273,7 +274,7 @@ def look_up_scoring(name: str, scoring: object, metrics: Mapping[str, T]) -> T:
         return metrics[scoring]
     raise ValueError(
         f"{name}(scoring={scoring!r}) cannot be computed for all folds in one pass: use one of "
-        f"{', '.join(map(repr, metrics))}, or scikit-learn's GridSearchCV"
+        f"{join_reprs(metrics)}, or scikit-learn's GridSearchCV"
     )
 
 

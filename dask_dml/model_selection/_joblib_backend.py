@@ -30,6 +30,7 @@ from dask_dml._compat.sklearn import (
 from dask_dml._engine.job_context import current_driver
 from dask_dml._faults.client import cluster_client, is_in_task
 from dask_dml._monitoring.stages import report_stage
+from dask_dml._utils.objects import without_none
 from dask_dml.model_selection._candidate_fits import (
     CandidateFit,
     get_split_key,
@@ -186,7 +187,7 @@ class SharedPasses(_CollectingBackend):
         # The keys are made now, since a user's code may change its variables when it runs.
         self._keys = {batch: self._store.make_key(fit.identify()) for batch, fit in fits.items()}
         results = {batch: self._store.read(key) for batch, key in self._keys.items()}
-        return {batch: result for batch, result in results.items() if result is not None}
+        return without_none(results)
 
     def _run_split(self, fits: Mapping[_Batch, CandidateFit]) -> None:
         """Run fits that have the same split and transformers, if they have work to share."""
@@ -210,9 +211,9 @@ class SharedPasses(_CollectingBackend):
             if self._are_stored(group):
                 self._adopt_stored(group)
             elif results := fit_together([fits[batch] for batch in group]):
-                by_batch = dict(zip(group, results, strict=True))
-                unstored = [batch for batch in group if batch not in self._stored]
-                self._finish(unstored, [by_batch[batch] for batch in unstored])
+                for batch, result in zip(group, results, strict=True):
+                    if batch not in self._stored:
+                        self._finish_batch(batch, result)
                 self._adopt_stored(group)
 
     def _are_stored(self, batches: Iterable[_Batch]) -> bool:
@@ -249,7 +250,7 @@ class SharedPasses(_CollectingBackend):
         seeded = {batch: fits[batch].with_seeds() for batch in suitable}
         pending = [batch for batch in suitable if batch.results is None]
         for number, result in run_as_tasks([seeded[batch] for batch in pending]):
-            self._finish([pending[number]], [result])
+            self._finish_batch(pending[number], result)
 
     def _finish_batch(self, batch: _Batch, result: dict[str, Any]) -> None:
         """Also store the result for resuming, unless the fit has failed."""

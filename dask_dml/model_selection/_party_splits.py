@@ -11,7 +11,7 @@ import dask.array as da
 import numpy as np
 from numpy.typing import NDArray
 from sklearn.base import BaseEstimator, is_classifier
-from sklearn.model_selection import StratifiedKFold, check_cv
+from sklearn.model_selection import PredefinedSplit, StratifiedKFold, check_cv
 from sklearn.utils import check_random_state
 
 from dask_dml._inputs.rows import open_rows
@@ -22,6 +22,7 @@ from dask_dml._runtime.runtime import default_runtime
 from dask_dml._storage.parties.federated_dataset import JoinedDataset, JoinedRows
 from dask_dml._storage.parties.join import cull_array
 from dask_dml._utils.hashing import hash_value
+from dask_dml.core._estimator import draw_seed
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.model_selection._candidate_fits import as_indices
 
@@ -95,7 +96,7 @@ def _leave_one_party_out(X: object) -> list[Split]:
 
 
 def _list_splits(folds: NDArray[np.intp]) -> list[Split]:
-    return [(np.flatnonzero(folds != k), np.flatnonzero(folds == k)) for k in np.unique(folds)]
+    return list(PredefinedSplit(folds).split())
 
 
 def stratify_at_parties(
@@ -104,7 +105,7 @@ def stratify_at_parties(
     """Deal the rows to sets of given sizes, evenly by party and class; return each row's set."""
     assert dataset.parties is not None
     reader = default_runtime().place(dataset.parties).reader
-    seed = int(check_random_state(random_state).randint(np.iinfo(np.int32).max))
+    seed = draw_seed(check_random_state(random_state))
     # In this order, any stretch has its share of each set.
     spread = np.concatenate([(np.arange(size) + 0.5) / max(size, 1) for size in sizes])
     turns = np.repeat(np.arange(len(sizes)), sizes)[np.argsort(spread, kind="stable")]

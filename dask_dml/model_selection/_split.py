@@ -41,6 +41,8 @@ from dask_dml._partitions.dask_frames import count_rows, freeze_frames, is_dask_
 from dask_dml._partitions.indexing import take_partitions
 from dask_dml._partitions.values.dtypes import SortKey, category_name, factorize, infer_sort_key
 from dask_dml._utils.dask_ml_names import accepts_dask_ml_arguments
+from dask_dml._utils.objects import get_library, join_reprs, without_none
+from dask_dml.core._estimator import draw_seed
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.model_selection._party_splits import PartyColumn, stratify_at_parties
 
@@ -123,7 +125,7 @@ def train_test_split(
     if not arrays:
         raise ValueError("train_test_split needs data to split")
     columns_by_rule = {"stratify": stratify, "groups": groups, "time": time}
-    requested = {name: column for name, column in columns_by_rule.items() if column is not None}
+    requested = without_none(columns_by_rule)
     _check_one_rule(requested, shuffle)
     opened = [_open(data) for data in arrays]
 
@@ -137,7 +139,7 @@ def train_test_split(
     # Fractions of dask frames from one source can be taken partition by partition.
     are_sizes_fractions = not any(isinstance(size, Integral) for size in (test_size, train_size))
     if are_sizes_fractions and _are_partitioned_alike(_with_key(opened, key)):
-        seed = int(check_random_state(random_state).randint(np.iinfo(np.int32).max))
+        seed = draw_seed(check_random_state(random_state))
         fractions = _resolve_fractions(test_size, train_size)
         return _split_frames(opened, rule, key, fractions=fractions, seed=seed)
 
@@ -323,7 +325,7 @@ def _get_column(first: Any, column: Any, argument: str) -> Any:
         return first.y
     raise DataError(
         f"train_test_split({argument}={column!r}): there is no such column in the first input; it "
-        f"has {', '.join(map(repr, list(names)[:30]))}"
+        f"has {join_reprs(list(names)[:30])}"
     )
 
 
@@ -371,7 +373,7 @@ def _take(given: Any, array: Any, rows: NDArray[np.intp]) -> Any:
     """
     if read_coordinates(given):
         return given[rows].copy(deep=False, data=array[rows])
-    library = type(given).__module__.partition(".")[0]
+    library = get_library(given)
     if library == "polars":
         return given[rows]
     if library == "pyarrow":

@@ -88,6 +88,7 @@ from dask_dml._tables.encoding.summarize import (
 from dask_dml._tables.readers.file_schema import CsvOptions
 from dask_dml._tables.readers.listing import list_files, shorten_list
 from dask_dml._tables.readers.read_frame import are_table_files, open_for_model, open_tables
+from dask_dml._utils.objects import join_reprs
 from dask_dml._utils.param_validation import check_choice, with_parameters, wrong_argument
 from dask_dml.errors import DataError, IncompatibleError
 
@@ -658,7 +659,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             if kind not in KINDS:
                 raise IncompatibleError(
                     f"encodings has the unknown kind {kind!r} for column {name!r}: use one of "
-                    f"{', '.join(map(repr, KINDS))}"
+                    f"{join_reprs(KINDS)}"
                 )
             if self.for_trees and kind in ("trend", "interval"):
                 raise IncompatibleError(

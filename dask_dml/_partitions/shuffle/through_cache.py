@@ -21,6 +21,7 @@ from dask.typing import Key
 from dask_dml._partitions.block_source import DaskSource, GraphLoader, RawBlock, make_graph_loaders
 from dask_dml._partitions.cache.fit_cache import GetStore
 from dask_dml._partitions.cache.store import BlockStore
+from dask_dml._partitions.dask_frames import unchanged
 from dask_dml._partitions.shared_tasks import select_shared_tasks
 from dask_dml._partitions.shuffle.by_tasks import make_shuffled_source
 from dask_dml._partitions.shuffle.plan import ChunkGroup, ShufflePlan, stack_blocks, take_block_rows
@@ -45,7 +46,7 @@ def shuffle_through_cache(
     token = uuid4().hex
     reader_key = f"shuffle-reader-{token}"
     # The reader is a task of its own, so that the graph holds it once and not once per block.
-    tasks: dict[Key, Any] = {**shared.graph, reader_key: Task(reader_key, _identity, reader)}
+    tasks: dict[Key, Any] = {**shared.graph, reader_key: Task(reader_key, unchanged, reader)}
     block_keys = [(f"shuffle-read-{token}", block) for block in range(plan.n_blocks)]
     for block, key in enumerate(block_keys):
         shared_results = map(TaskRef, shared.keys)
@@ -63,10 +64,6 @@ def _estimate_group_nbytes(source: DaskSource, reader: _ShuffleReader) -> float:
     row_nbytes = sum(source.block_nbytes) / reader.plan.n_rows
     n_rows_of_largest_group = max(sum(group.lengths) for group in reader.groups)
     return max(row_nbytes * n_rows_of_largest_group, source.read_nbytes)
-
-
-def _identity(reader: _ShuffleReader) -> _ShuffleReader:
-    return reader
 
 
 @dataclass(frozen=True, eq=False)

@@ -14,6 +14,7 @@ from typing import Any
 
 import numpy as np
 
+from dask_dml._utils.objects import get_library
 from dask_dml._utils.paths import without_secrets
 from dask_dml.errors import DataError
 
@@ -36,15 +37,11 @@ def refuse_undecoded(array: object, argument: str) -> None:
         )
 
 
-def _get_library(array: object) -> str:
-    return type(array).__module__.partition(".")[0]
-
-
 def _read_attributes(array: Any) -> Mapping[str, object]:
     """Return an array's attributes, with the ``_FillValue`` that xarray would see."""
     stored = getattr(array, "attrs", {})
     attributes = {name: stored[name] for name in _NEUTRAL if name in stored}
-    if _get_library(array) != "zarr":
+    if get_library(array) != "zarr":
         return attributes
     # In format 2, xarray keeps `_FillValue` as Zarr's own fill value, and not as an attribute.
     if array.metadata.zarr_format == 2 and "_ARRAY_DIMENSIONS" in stored:
@@ -71,7 +68,7 @@ def _advise(array: Any, argument: str) -> str:
 
     ``argument`` is what the code calls the array, such as "X".
     """
-    library = _get_library(array)
+    library = get_library(array)
     if library == "xarray":
         return (
             "remove these attributes if you have done so yourself, and otherwise pass "

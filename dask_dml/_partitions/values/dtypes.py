@@ -27,6 +27,7 @@ from dask_dml._numerics.matrix.operations import Csr
 from dask_dml._partitions.values import parse_text
 from dask_dml._partitions.values.dates import Times
 from dask_dml._partitions.values.parse_text import BOOLEANS, ISO, NumberFormat
+from dask_dml._utils.objects import get_library
 from dask_dml.errors import DataError
 
 if TYPE_CHECKING:
@@ -231,7 +232,7 @@ def as_pandas(values: Any) -> Any:
     """Convert polars data, PyArrow data and dicts to pandas; return anything else unchanged."""
     if are_named_rows(values):
         return _frame_from_named_rows(values)
-    library = type(values).__module__.partition(".")[0]
+    library = get_library(values)
     if library == "polars":
         return values.to_pandas(use_pyarrow_extension_array=True)
     if library == "pyarrow" and hasattr(values, "to_pandas"):

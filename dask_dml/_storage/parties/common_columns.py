@@ -17,12 +17,13 @@ from dask_dml._partitions.parties.access import MAX_INTEGER_CLASSES
 from dask_dml._partitions.values.dtypes import category_name
 from dask_dml._storage.zarr.dataset import Dataset
 from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.objects import join_reprs
 from dask_dml.errors import DataError, DataWarning
 
 
 def list_first(values: Sequence[object], limit: int = 5) -> str:
     """Format the first few values for a message."""
-    shown = ", ".join(map(repr, values[:limit]))
+    shown = join_reprs(values[:limit])
     return f"{shown}, ..." if len(values) > limit else shown
 
 

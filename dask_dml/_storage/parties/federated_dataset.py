@@ -28,6 +28,7 @@ from dask_dml._partitions.parties.access import MIN_GROUP_ROWS, amounts_error
 from dask_dml._partitions.parties.results import PartyArray, Placement
 from dask_dml._partitions.values.names import default_names
 from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.objects import join_reprs
 from dask_dml.errors import DataError, DataWarning, IncompatibleError
 
 if TYPE_CHECKING:
@@ -68,6 +69,14 @@ class JoinedDataset(DatasetView):
     def chunk_owners(self) -> tuple[str, ...]:
         """For each row chunk, the name of the party that holds its target."""
         raise NotImplementedError
+
+    @property
+    def parties(self) -> Parties | None:
+        """The parties that were named with ``owners=``, or None if the rows may be pooled."""
+        if not self.owners[0].is_pinned:
+            return None
+        names = tuple(party.name for party in self.owners)
+        return Parties(names, self.chunk_owners)
 
     @property
     def party_rows(self) -> dict[str, range]:
@@ -199,14 +208,6 @@ class OwnedDataset(JoinedDataset):
     def target_party(self) -> Party:
         """The party that orders the rows and adds the scores: the one with y, or else the first."""
         return next((party for party in self.owners if party.holds_target), self.owners[0])
-
-    @property
-    def parties(self) -> Parties | None:
-        """The parties that were named with ``owners=``, or None if the rows may be pooled."""
-        if not self.target_party.is_pinned:
-            return None
-        names = tuple(party.name for party in self.owners)
-        return Parties(names, self.chunk_owners)
 
     @property
     def chunk_owners(self) -> tuple[str, ...]:
@@ -347,8 +348,7 @@ class JoinedRows(JoinedDataset):
         spans = self.party_rows
         if name not in spans:
             raise DataError(
-                f"this dataset has no rows of party {name!r}: use one of "
-                f"{', '.join(map(repr, spans))}"
+                f"this dataset has no rows of party {name!r}: use one of {join_reprs(spans)}"
             )
         return self._take([(name, np.arange(spans[name].start, spans[name].stop))])
 
@@ -376,14 +376,6 @@ class JoinedRows(JoinedDataset):
                 DataWarning,
             )
             self._warning.is_given = True
-
-    @property
-    def parties(self) -> Parties | None:
-        """The parties that were named with ``owners=``, or None if the rows may be pooled."""
-        if not self.owners[0].is_pinned:
-            return None
-        names = tuple(party.name for party in self.owners)
-        return Parties(names, self.chunk_owners)
 
     def with_features(
         self, X: da.Array, placement: Placement, names: Sequence[str] | None = None

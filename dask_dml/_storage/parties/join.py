@@ -40,6 +40,7 @@ from dask_dml._storage.zarr.dataset import Dataset, open_party_dataset, open_sin
 from dask_dml._storage.zarr.feature_formats import working_type
 from dask_dml._storage.zarr.locations import options_of, resolve_location
 from dask_dml._utils.batches import chunk_edges, split_by_lengths
+from dask_dml._utils.objects import join_reprs
 from dask_dml._utils.party_names import NAME_SEPARATORS
 from dask_dml.errors import DataError, IncompatibleError
 
@@ -153,8 +154,7 @@ def join_stores(
     secret = None if key is None else _encode_key(key)
     if target is not None and target not in stores:
         raise IncompatibleError(
-            f"target={target!r} is not one of the parties: use one of "
-            f"{', '.join(map(repr, stores))}"
+            f"target={target!r} is not one of the parties: use one of {join_reprs(stores)}"
         )
     datasets = {
         name: reader.open(name, store, options_of(store, storage_options))
@@ -317,7 +317,7 @@ def _select_target_parties(datasets: Mapping[str, Dataset], requested: str | Non
     if requested not in with_target:
         raise DataError(
             f"target={requested!r} has no target in {datasets[requested].url}: use one of the "
-            f"parties with a target, {', '.join(map(repr, with_target))}"
+            f"parties with a target, {join_reprs(with_target)}"
         )
     return [requested]
 

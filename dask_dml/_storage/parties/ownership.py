@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from dask_dml._utils.objects import join_reprs
 from dask_dml._utils.serialization import Encoded, decode
 from dask_dml.errors import DataError, IncompatibleError, StoreFormatError
 
@@ -66,9 +67,7 @@ def slice_of(model: dict[str, Any], owner: str) -> dict[str, Any]:
     column_ranges = {} if ownership is None else ownership.columns
     if owner not in column_ranges:
         description = (
-            f"columns of {', '.join(map(repr, column_ranges))}"
-            if column_ranges
-            else "no parties' columns"
+            f"columns of {join_reprs(column_ranges)}" if column_ranges else "no parties' columns"
         )
         raise IncompatibleError(
             f"{model['estimator']}.save(owner={owner!r}): the fit had {description}; name one "
@@ -147,6 +146,6 @@ def _decode_slices(
     if missing:
         raise IncompatibleError(
             f"the slice of {', and that of '.join(missing)}, is missing: give load_model the "
-            f"slices of {', '.join(map(repr, ownership.columns))}"
+            f"slices of {join_reprs(ownership.columns)}"
         )
     return ownership, by_party

@@ -48,6 +48,7 @@ from dask_dml._storage.zarr.locations import (
 )
 from dask_dml._storage.zarr.overwrite import is_our_store, iter_array_paths
 from dask_dml._storage.zarr.owned_store import OwnedStore
+from dask_dml._utils.objects import join_reprs
 from dask_dml._utils.storage_requests import map_requests
 from dask_dml._utils.version import __version__
 from dask_dml.errors import (
@@ -203,7 +204,7 @@ def _explain_foreign_store(location: StoreLocation) -> str:
             f"It is a single array. Open it, and pass it as in fit(X, y): {call_start}, mode='r')"
         )
     else:
-        listed = ", ".join(map(repr, paths[:_MAX_LISTED_ARRAYS]))
+        listed = join_reprs(paths[:_MAX_LISTED_ARRAYS])
         if len(paths) > _MAX_LISTED_ARRAYS:
             listed += " and more"
         group, _, name = paths[0].rpartition("/")

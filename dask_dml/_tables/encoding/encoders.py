@@ -53,6 +53,7 @@ from dask_dml._partitions.values.nested import BATCH_ROWS, read_vectors
 from dask_dml._partitions.values.parse_text import DURATION, ISO, MISSING_MARKS, NumberFormat
 from dask_dml._tables.encoding.category_table import MISSING_POSITION, CategoryTable
 from dask_dml._utils.batches import batch_slices
+from dask_dml._utils.objects import join_reprs
 from dask_dml._utils.serialization import get_fields
 from dask_dml.errors import DataError
 
@@ -877,7 +878,7 @@ class TableEncoder:
                 break
         raise DataError(
             f"X lacks {len(absent)} of the {len(self.columns)} columns that were used in "
-            f"fit: {', '.join(map(repr, absent))}{hint}"
+            f"fit: {join_reprs(absent)}{hint}"
         )
 
 

@@ -36,6 +36,7 @@ from dask_dml._tables.encoding.category_counts import CategoryCounts
 from dask_dml._tables.encoding.encoders import MISSING, OTHER, Encoder, NumberEncoder, TimeEncoder
 from dask_dml._tables.encoding.high_cardinality import PackedNames, TargetMeans
 from dask_dml._tables.encoding.summaries import Calendar, ColumnSummary, TableSummary
+from dask_dml._utils.objects import join_reprs
 from dask_dml.errors import DataError
 
 # A column that averages at least this many words per value is free text rather than categorical.
@@ -205,7 +206,7 @@ def choose_encoder(name: str, table: TableSummary, options: EncoderOptions) -> E
     elif kind == "text" and len(column.name_counts):
         choice = _hash_words(name)
     if choice is None:
-        examples = ", ".join(map(repr, column.name_counts.most_common(3)))
+        examples = join_reprs(column.name_counts.most_common(3))
         values = f"values such as {examples}" if examples else f"values of the type {column.type}"
         raise _cannot_encode(name, kind, f"it has {values}: convert them, or choose another kind")
     return choice

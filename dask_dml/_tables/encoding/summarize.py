@@ -56,6 +56,7 @@ from dask_dml._tables.encoding.summaries import (
     join_targets,
 )
 from dask_dml._tables.encoding.target_sums import TargetSums
+from dask_dml._utils.objects import join_reprs
 from dask_dml._utils.resources import release_arrow_memory
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
@@ -220,7 +221,7 @@ def summarize_partition(
         groups = target_sums.group_rows(frame, y, number)
     if columns is not None and not frame.columns.equals(columns):
         if absent := [name for name in columns if name not in frame.columns]:
-            raise DataError(f"partition {number} lacks the columns {', '.join(map(repr, absent))}")
+            raise DataError(f"partition {number} lacks the columns {join_reprs(absent)}")
         frame = frame[columns]
     length = len(frame)
     if y is not None:

@@ -55,6 +55,7 @@ from dask_dml._tables.encoding.summarize import drop_incomplete, summarize_table
 from dask_dml._tables.readers.file_schema import CsvOptions, unique_names
 from dask_dml._tables.readers.listing import Format, describe_files, list_files, shorten_list
 from dask_dml._tables.readers.read_frame import open_tables
+from dask_dml._utils.objects import without_none
 from dask_dml.errors import DataError, IncompatibleError, IngestError
 
 logger = logging.getLogger(__name__)
@@ -399,9 +400,7 @@ def _assign_roles(columns: list[str], index: list[str], given: Mapping[str, Any]
             "another party has it, ids, by which the stores are joined"
         )
     single_arguments = {name: given[name] for name in ("target", "ids", "sample_weight")}
-    non_features = {
-        argument: name for argument, name in single_arguments.items() if name is not None
-    }
+    non_features = without_none(single_arguments)
     used = list(non_features.items())
     for argument, names in list_arguments.items():
         used += [(argument, name) for name in names]
