@@ -407,7 +407,7 @@ def choose_shown_classes(totals: dict[Any, Any]) -> NDArray[np.intp]:
     """Return the indices of the classes in the confusion matrix, the most frequent first."""
     _, support, n_predicted = totals["by_class"]
     counts = np.maximum(support, n_predicted)
-    n_kept = min(_MAX_CLASSES, np.count_nonzero(counts))
+    n_kept = min(_MAX_CLASSES, int(np.count_nonzero(counts)))
     return locate_largest(counts, n_kept)
 
 

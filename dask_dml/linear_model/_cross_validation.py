@@ -248,7 +248,7 @@ def compute_grid_start(
     else:
         start = middle.start()
         passes = 1.0  # that of the data summary
-    # The request converts the point to coefficients, which every problem of the grid can use.
+    # Unlike the point, the coefficients mean the same in every problem of the grid.
     return middle.to_theta(start), passes
 
 

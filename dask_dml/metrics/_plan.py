@@ -206,7 +206,7 @@ class GraphPlan(Plan):
                     parts[name], name, block_offsets=block_offsets, leader=leader, n_blocks=n_blocks
                 )
 
-        starts: list[Any] = [np.nan] * n_blocks
+        starts: Sequence[float] = [np.nan] * n_blocks
         if block_lengths is not None:
             starts = chunk_edges(block_lengths[:-1])
         parts_by_column = [parts.get(name, [None] * n_blocks) for name in columns]

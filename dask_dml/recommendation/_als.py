@@ -27,7 +27,7 @@ from dask_dml._partitions.compute import compute, sent_once_if_large
 from dask_dml._partitions.dask_arrays import join_chunks
 from dask_dml._partitions.dask_frames import as_partition_argument, is_dask_frame
 from dask_dml._runtime.supervision import supervised
-from dask_dml._utils.batches import chunk_edges, even_edges
+from dask_dml._utils.batches import even_edges
 from dask_dml._utils.param_validation import Count, Positive, with_parameters
 from dask_dml._utils.serialization import check_arrays, require
 from dask_dml._utils.typing import Array
@@ -372,7 +372,7 @@ class ALS(RunParameters, Estimator):
         n_chunks = min(math.ceil(2 * ids.n_rows / _CHUNK_ENTRIES), _MAX_PARTS, n_ids)
         lengths = tuple(len(range(i, n_ids, n_chunks)) for i in range(n_chunks))
         width = max(len(ids.users), len(ids.items))
-        edges = chunk_edges(lengths)
+        edges = np.cumsum((0, *lengths))
         encode = partial(
             _encode_both_sides, schema, _as_index(ids.users), _as_index(ids.items), edges
         )

@@ -31,7 +31,7 @@ def rank_rows(indices: NDArray[np.integer[Any]], seed: int = 0) -> NDArray[np.ui
     """
     ranks: NDArray[np.uint64] = np.array(indices, np.uint64, order="C")
     offset = _hash_seed(seed)
-    for part in iter_batches(ranks.reshape(-1), _PIECE_ROWS):  # a view
+    for part in iter_batches(ranks.reshape(-1), _PIECE_ROWS):
         part[:] = scramble(part * GOLDEN_RATIO + offset)
     return ranks
 

@@ -105,7 +105,7 @@ def block_moments(
     The target has shape (n,) or (n, T).
     """
     n_columns = X.shape[1]
-    values: Array = aligned_floats(target)
+    values = aligned_floats(target)
     target_columns = np.ascontiguousarray(values.T) if values.ndim == 2 else values[None]
     n_targets = len(target_columns)
     size = n_columns + n_targets

@@ -409,12 +409,12 @@ def read_ids(ids: da.Array, key: bytes | None) -> NDArray[Any]:
 
 def target_digests(y: da.Array, rows: NDArray[np.int64], row_chunks: Sequence[int]) -> list[str]:
     """Split ``y[rows]`` into chunks of the sizes ``row_chunks``, and return a digest of each."""
-    y = y.compute(scheduler="synchronous")[rows]
-    if y.dtype.kind in "biuf":
-        y = y.astype(np.float64) + 0.0  # Adding 0.0 turns -0.0 into 0.0, so both hash alike.
+    values = y.compute(scheduler="synchronous")[rows]
+    if values.dtype.kind in "biuf":
+        values = values.astype(np.float64) + 0.0  # This turns -0.0 into 0.0, so both hash alike.
     return [
         hashlib.blake2b(repr(part.tolist()).encode()).hexdigest()
-        for part in split_by_lengths(y, row_chunks)
+        for part in split_by_lengths(values, row_chunks)
     ]
 
 

@@ -188,7 +188,7 @@ def _select_worth_keeping(sums: TargetSums, smoothing: Sequence[float]) -> NDArr
     # A category's own mean has the weight n / (n + smoothing), or about n / smoothing if it is low.
     n_with_enough_rows = np.count_nonzero(weights >= _MIN_WEIGHT * min(smoothing))
     n_kept = np.clip(n_with_enough_rows, _ALWAYS_KEPT, _MAX_VALUES // len(smoothing))
-    return np.sort(locate_largest(weights, n_kept))
+    return np.sort(locate_largest(weights, int(n_kept)))
 
 
 def _pool_sums(

@@ -372,10 +372,11 @@ def _make_sample_newton(problem: Problem, goal: Goal, fraction: float) -> Sample
 
     Its tolerance is a tenth of the subsample's statistical error, but no less than `goal.tol`.
     """
-    curvature = problem.typical_curvature
     # Strengthen the L2 penalty where needed, so that it gives each penalized coefficient at least
     # as much curvature as the loss of a single row can.
-    row_curvature = np.tile(curvature * problem.row_extent**2, problem.loss.n_outputs)
+    row_curvature = np.tile(
+        problem.typical_curvature * problem.row_extent**2, problem.loss.n_outputs
+    )
     ridge = np.where(goal.convexity > 0.0, np.maximum(goal.convexity, row_curvature), 0.0)
     n_drawn = fraction * problem.summary.n_rows
     tol = max(subsample_tolerance(problem.n_coordinates, n_drawn), goal.tol)
