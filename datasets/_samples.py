@@ -69,7 +69,7 @@ def _in_chunks(prepare: Callable[..., _Blueprint]) -> Callable[..., Any]:
             )
         no_rows = draw(random_generator(0), np.arange(0))
         make_chunk = partial(_make_chunk, make_blueprint=make_blueprint, seed=seed)
-        return make_lazy_arrays(make_chunk, row_chunks, empty_arrays=no_rows) + extras
+        return make_lazy_arrays(make_chunk, row_chunks, examples=no_rows) + extras
 
     _rng, *parameters = inspect.signature(prepare).parameters.values()
     parameters += [

@@ -9,22 +9,17 @@ from __future__ import annotations
 
 import math
 from functools import partial
-from itertools import pairwise
-from operator import getitem
 from typing import Any, NamedTuple
 
 import dask.array as da
 import dask.dataframe as dd
 import numpy as np
 import pandas as pd
-from dask.base import tokenize
-from dask.delayed import delayed
-from dask.highlevelgraph import HighLevelGraph
 from numpy.typing import NDArray
 
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
 
-from .synthetic import random_generator
+from .synthetic import make_lazy_arrays, random_generator
 
 __all__ = ["encoded_orders", "orders"]
 
@@ -116,28 +111,10 @@ def encoded_orders(
     """
     if target not in _TARGETS:
         raise ValueError(f"target must be one of {', '.join(_TARGETS)}, got {target!r}")
-    token = tokenize(n_rows, target, seed, chunk_rows, n_merchants)
-    edges = [*range(0, n_rows, chunk_rows), n_rows]
     encode = partial(_encoded, target=target, n_rows=n_rows, seed=seed, n_merchants=n_merchants)
-    pairs = [
-        delayed(encode, pure=False)(start, stop, dask_key_name=f"orders-{token}-{start}")
-        for start, stop in pairwise(edges)
-    ]
-    row_chunks = tuple(np.diff(edges).tolist())
-
-    def select(position: int, name: str, first_row: Any) -> da.Array:
-        """Return the array whose chunks are at this position of the pairs (X, y)."""
-        row_shape = first_row.shape[1:]
-        other_axes = (0,) * len(row_shape)  # Each of them has a single chunk.
-        tasks: dict[Any, Any] = {
-            (name, i, *other_axes): (getitem, pair.key, position) for i, pair in enumerate(pairs)
-        }
-        graph = HighLevelGraph.from_collections(name, tasks, dependencies=pairs)
-        chunks = (row_chunks, *((width,) for width in row_shape))
-        return da.Array(graph, name, chunks, meta=first_row, dtype=first_row.dtype)
-
-    first_X, first_y = encode(start=0, stop=1)
-    return select(0, f"orders-{token}-X", first_X), select(1, f"orders-{token}-y", first_y)
+    (row_chunks,) = da.core.normalize_chunks(chunk_rows, (n_rows,))
+    X, y = make_lazy_arrays(encode, row_chunks, examples=encode(start=0, stop=1))
+    return X, y
 
 
 def _frame(start: int, stop: int, n_rows: int, seed: int) -> pd.DataFrame:

@@ -308,12 +308,12 @@ def _arrays(
 def make_lazy_arrays(
     make_chunk: Callable[[int, int], tuple[Any, ...]],
     row_chunks: Sequence[int],
-    empty_arrays: Sequence[NDArray[Any]],
+    examples: Sequence[Any],
 ) -> tuple[da.Array, ...]:
     """Return row-aligned dask arrays, where one task generates a chunk of all of them at once.
 
-    ``empty_arrays`` gives each array's dtype and the shape of its rows. ``make_chunk(start,
-    stop)`` must return the rows ``start:stop`` of every array, as a tuple in the same order.
+    ``make_chunk(start, stop)`` must return the rows ``start:stop`` of every array, as a tuple.
+    ``examples`` has a chunk of each in the same order, which may be empty.
     """
     bounds = pairwise(accumulate(row_chunks, initial=0))
     source = f"synthetic-{tokenize(make_chunk, row_chunks)}"
@@ -321,9 +321,9 @@ def make_lazy_arrays(
         (source, i): (make_chunk, start, stop) for i, (start, stop) in enumerate(bounds)
     }
     arrays = []
-    for position, empty in enumerate(empty_arrays):
+    for position, example in enumerate(examples):
         name = f"{source}-{position}"
-        row_shape = empty.shape[1:]
+        row_shape = example.shape[1:]
         other_axes = (0,) * len(row_shape)  # Each of them has a single chunk.
         select: Any = {
             (name, i, *other_axes): (itemgetter(position), (source, i))
@@ -333,7 +333,7 @@ def make_lazy_arrays(
             layers={source: generate, name: select}, dependencies={source: set(), name: {source}}
         )
         chunks = (tuple(row_chunks), *((width,) for width in row_shape))
-        arrays.append(da.Array(graph, name, chunks, dtype=empty.dtype))
+        arrays.append(da.Array(graph, name, chunks, meta=example, dtype=example.dtype))
     return tuple(arrays)
 
 
