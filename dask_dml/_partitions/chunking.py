@@ -117,6 +117,11 @@ def chunk_region(shape: Shape, chunks: Shape, index: tuple[int, ...]) -> Region:
     )
 
 
+def region_shape(region: Region) -> Shape:
+    """Return the length of a region along each axis."""
+    return tuple(stop - start for start, stop in region)
+
+
 def make_grid(
     n_rows: int, n_columns: int, itemsize: float, chunks: object, layout: Layout
 ) -> BlockGrid:

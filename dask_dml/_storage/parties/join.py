@@ -156,10 +156,7 @@ def join_stores(
         raise IncompatibleError(
             f"target={target!r} is not one of the parties: use one of {join_reprs(stores)}"
         )
-    datasets = {
-        name: reader.open(name, store, options_of(store, storage_options))
-        for name, store in stores.items()
-    }
+    datasets = _open_stores(stores, reader, storage_options)
     url = ", ".join(dataset.url for dataset in datasets.values())
     if not any(dataset.n_columns for dataset in datasets.values()):
         raise DataError(
@@ -226,6 +223,15 @@ def join_stores(
         url=url,
         alignment=_count_matches(datasets, row_indices),
     )
+
+
+def _open_stores(
+    stores: Mapping[str, object], reader: PartyReader, storage_options: Mapping[str, Any] | None
+) -> dict[str, Dataset]:
+    return {
+        name: reader.open(name, store, options_of(store, storage_options))
+        for name, store in stores.items()
+    }
 
 
 def _encode_key(key: object) -> bytes:
@@ -425,10 +431,7 @@ def join_rows(
 
     ``stores`` maps party names to stores.
     """
-    opened = {
-        name: reader.open(name, store, options_of(store, storage_options))
-        for name, store in stores.items()
-    }
+    opened = _open_stores(stores, reader, storage_options)
     datasets = list(opened.values())
     for name, dataset in opened.items():
         require_features(dataset)

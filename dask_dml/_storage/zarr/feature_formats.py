@@ -15,7 +15,7 @@ Each format is a class that defines how a block is split among these arrays and 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, ClassVar
@@ -74,9 +74,14 @@ class FeatureFormat:
         chunks = grid.row_chunks[0], grid.column_chunks[0]
         return (ArraySpec((grid.n_rows, grid.n_columns), self.dtype, chunks),)
 
-    def create(self, group: Group, grid: BlockGrid) -> Arrays:
-        """Create the arrays."""
-        return create_arrays(group, dict(zip(self.names, self.array_specs(grid), strict=True)))
+    def create(
+        self, group: Group, grid: BlockGrid, vector_dtypes: Mapping[str, np.dtype[Any]]
+    ) -> Arrays:
+        """Create the arrays of the features, and those with a value for each row, such as y."""
+        specs = dict(zip(self.names, self.array_specs(grid), strict=True))
+        for name, dtype in vector_dtypes.items():
+            specs[name] = ArraySpec((grid.n_rows,), dtype, grid.row_chunks[:1])
+        return create_arrays(group, specs)
 
     def divide(self, block: Any) -> tuple[NDArray[Any], ...]:
         """Split a block of features into one part for each Zarr array in ``names``."""

@@ -493,15 +493,21 @@ def _locate_folder(folder: Path) -> StoreLocation:
     return StoreLocation(FolderStore(absolute))
 
 
+def collect_listing(listing: AsyncIterator[str]) -> list[str]:
+    """Wait for all entries of a store's listing."""
+
+    async def read() -> list[str]:
+        return [entry async for entry in listing]
+
+    return sync(read())
+
+
 def list_names(location: StoreLocation) -> list[str]:
     """List the direct children of a folder or URL. Raises StoreError if the location is a file."""
     if location.folder is not None and location.folder.is_file():
         raise StoreError(f"{location.url} is a file, and a folder is needed: choose another name")
 
-    async def read() -> set[str]:
-        return {name async for name in location.store.list_dir("") if name}
-
-    return sorted(sync(read()))
+    return sorted({name for name in collect_listing(location.store.list_dir("")) if name})
 
 
 def is_file(location: StoreLocation) -> bool:
@@ -514,13 +520,10 @@ def is_file(location: StoreLocation) -> bool:
 
 def iter_keys(location: StoreLocation) -> Iterator[str]:
     """Yield the relative paths of all files below a location. Links to folders are not followed."""
-
-    async def read() -> list[str]:
-        # Some tools represent a folder by an empty object whose key ends in a slash.
-        return [key async for key in location.store.list() if key and not key.endswith("/")]
-
     if location.folder is None:
-        yield from sync(read())
+        keys = collect_listing(location.store.list())
+        # Some tools represent a folder by an empty object whose key ends in a slash.
+        yield from (key for key in keys if key and not key.endswith("/"))
         return
     for folder, _, names in os.walk(location.folder):
         prefix = Path(folder).relative_to(location.folder).parts

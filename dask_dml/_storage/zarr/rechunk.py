@@ -30,6 +30,7 @@ from dask_dml._partitions.chunking import (
     Shape,
     ceil_divide,
     chunk_region,
+    region_shape,
 )
 from dask_dml._partitions.compute import Worker, compute_tasks, current_workers, is_cluster
 from dask_dml._storage.zarr.atomic_write import explaining_write_errors, staged_write
@@ -37,11 +38,8 @@ from dask_dml._storage.zarr.feature_formats import FeatureFormat, SparseFeatures
 from dask_dml._storage.zarr.locations import StoreLocation, is_process_local
 from dask_dml._storage.zarr.store import (
     MANAGED_KEYS,
-    ArraySpec,
-    Group,
     ZarrArray,
     check_all_chunks_arrived,
-    create_arrays,
     mark_complete,
     read_arrays,
     read_chunk,
@@ -113,6 +111,11 @@ def repartition(
         "layout": layout,
         "block": [grid.row_chunks[0], grid.column_chunks[0]],
     }
+    vector_dtypes = {
+        name: array.dtype
+        for name, array in source.arrays.items()
+        if name in ("y", "sample_weight", "ids")
+    }
     with nullcontext() if has_store_in_memory else using_cluster():
         features = source.features
         if isinstance(features, SparseFeatures):
@@ -129,7 +132,7 @@ def repartition(
             explaining_write_errors(location, next_step),
             staged_write(location, overwrite, job=resume_key) as group,
         ):
-            target.arrays.update(_create_target_arrays(group, source, target))
+            target.arrays.update(features.create(group, grid, vector_dtypes))
             tasks = _plan_tasks(source, target, n_at_once, window_bytes)
             _run(tasks, batch_size, is_local, callbacks)
             check_all_chunks_arrived(target.arrays, location)
@@ -140,18 +143,6 @@ def repartition(
             kept = {key: value for key, value in manifest.items() if key not in MANAGED_KEYS}
             changed = {"layout": layout, "features": features.manifest()}
             mark_complete(group, "dataset", source.arrays, kept | changed)
-
-
-def _create_target_arrays(group: Group, source: Stored, target: Stored) -> dict[str, ZarrArray]:
-    """Create and return all arrays of the target but those of the sample."""
-    arrays = target.features.create(group, target.grid)
-    chunks = target.grid.row_chunks[:1]
-    specs = {
-        name: ArraySpec(array.shape, array.dtype, chunks)
-        for name, array in source.arrays.items()
-        if name in ("y", "sample_weight", "ids")
-    }
-    return arrays | create_arrays(group, specs)
 
 
 def _plan_sparse_format(source: Stored, grid: BlockGrid) -> SparseFeatures:
@@ -281,7 +272,7 @@ def _plan_array_tasks(source: ZarrArray, target: ZarrArray, window_bytes: int) -
     return [
         CopyTask(
             call=partial(_copy_window, source, target, window),
-            nbytes=itemsize * _count_elements(window),
+            nbytes=itemsize * math.prod(region_shape(window)),
             is_done=written.issuperset(chunks_overlapping(target.chunks, window)),
         )
         for window in windows
@@ -306,22 +297,17 @@ def _plan_sparse_tasks(source: Stored, target: Stored, window_bytes: int) -> lis
     return [
         CopyTask(
             call=partial(_copy_sparse_rows, source, target, window),
-            nbytes=row_bytes * _count_elements(window),
+            nbytes=row_bytes * math.prod(region_shape(window)),
             is_done=complete_blocks.issuperset(chunks_overlapping((height,), window)),
         )
         for window in windows
     ]
 
 
-def _count_elements(region: Region) -> int:
-    return math.prod(stop - start for start, stop in region)
-
-
 def _copy_window(source: ZarrArray, target: ZarrArray, window: Region) -> None:
     """Copy the region ``window``, which consists of whole target chunks, from source to target."""
-    shape = [stop - start for start, stop in window]
     is_text = source.dtype.kind == "T"
-    values = np.empty(shape, object if is_text else source.dtype)
+    values = np.empty(region_shape(window), object if is_text else source.dtype)
     for index in chunks_overlapping(source.chunks, window):
         region = chunk_region(source.shape, source.chunks, index)
         chunk = read_chunk(source, index)
@@ -371,11 +357,8 @@ def plan_windows(
     max_reads = _MAX_READ_RATIO * min(n_reads.values())
     economical = [window_shape for window_shape, count in n_reads.items() if count <= max_reads]
     window_shape = min(economical, key=math.prod)
-    whole = tuple((0, axis_length) for axis_length in shape)
-    return [
-        chunk_region(shape, window_shape, index)
-        for index in chunks_overlapping(window_shape, whole)
-    ]
+    n_windows = map(ceil_divide, shape, window_shape)
+    return [chunk_region(shape, window_shape, index) for index in np.ndindex(*n_windows)]
 
 
 def _list_window_lengths(axis_length: int, chunk_length: int) -> list[int]:

@@ -21,7 +21,7 @@ import os
 import re
 import sys
 from collections.abc import Callable, Collection, Mapping
-from itertools import islice
+from itertools import islice, starmap
 from pathlib import Path
 from shutil import rmtree
 from typing import Any, NamedTuple, TypeVar
@@ -38,11 +38,12 @@ from zarr.codecs import BloscCodec, Crc32cCodec
 from zarr.storage import LocalStore, MemoryStore, StorePath
 
 from dask_dml._compat.zarr import sync
-from dask_dml._partitions.chunking import MAX_CHUNK_BYTES, chunk_region
+from dask_dml._partitions.chunking import MAX_CHUNK_BYTES, chunk_region, region_shape
 from dask_dml._storage.zarr.locations import (
     METADATA_FILE,
     METADATA_FILES,
     StoreLocation,
+    collect_listing,
     is_version,
     list_names,
 )
@@ -319,7 +320,7 @@ def _read_whole(array: ZarrArray) -> NDArray[Any]:
     while chunks:  # Popping frees each chunk once it has been copied.
         block_id, values = chunks.popitem()
         region = chunk_region(array.shape, array.chunks, block_id)
-        out[tuple(slice(start, stop) for start, stop in region)] = values
+        out[tuple(starmap(slice, region))] = values
     return out
 
 
@@ -353,7 +354,7 @@ def read_chunk(array: ZarrArray, block_id: tuple[int, ...]) -> NDArray[Any]:
         ) from error
     # Zarr pads edge chunks to the full chunk shape, so we trim the padding.
     region = chunk_region(array.shape, array.chunks, block_id)
-    return values[tuple(slice(stop - start) for start, stop in region)]
+    return values[tuple(map(slice, region_shape(region)))]
 
 
 def _decode(array: ZarrArray, encoded: memoryview) -> NDArray[Any]:
@@ -512,13 +513,13 @@ def write_chunk(
     unfinished store that contains the array has been deleted in the meantime.
     """
     region = chunk_region(array.shape, array.chunks, block_id)
-    expected = tuple(stop - start for start, stop in region)
+    expected = region_shape(region)
     if values.shape != expected:
         raise DataError(
             f"block {block_id} of {array.basename} has shape {values.shape}, its dask chunks say "
             f"{expected}: its task graph produces other chunks than it declares"
         )
-    array[tuple(slice(start, stop) for start, stop in region)] = values
+    array[tuple(starmap(slice, region))] = values
     if isinstance(array.store, LocalStore):
         folder = array.store.root
         if not (folder / METADATA_FILE).exists():
@@ -531,11 +532,7 @@ def write_chunk(
 
 def written_chunks(array: ZarrArray) -> set[tuple[int, ...]]:
     """Return the indices of the existing chunks. Writes are atomic, so each one is complete."""
-
-    async def read() -> set[str]:
-        return {key async for key in array.store.list_prefix(f"{array.path}/c/")}
-
-    keys = sync(read())
+    keys = set(collect_listing(array.store.list_prefix(f"{array.path}/c/")))
     encode = array.metadata.encode_chunk_key
     return {
         index for index in np.ndindex(array.cdata_shape) if f"{array.path}/{encode(index)}" in keys

@@ -63,11 +63,9 @@ from dask_dml._storage.zarr.feature_formats import (
 from dask_dml._storage.zarr.locations import StoreLocation, is_process_local, resolve_location
 from dask_dml._storage.zarr.overwrite import check_free
 from dask_dml._storage.zarr.store import (
-    ArraySpec,
     Group,
     ZarrArray,
     check_all_chunks_arrived,
-    create_arrays,
     mark_complete,
     write_arrays,
     write_chunk,
@@ -427,9 +425,9 @@ def dense_block(block: Any) -> NDArray[Any]:
 
 def _choose_names(given: Sequence[str] | None, X: object, n_columns: int) -> Sequence[str]:
     """Return validated feature names: the given ones, else the columns of X, else x0, x1, ..."""
-    if given is None:
-        given = list(map(str, X.columns)) if hasattr(X, "columns") else default_names(n_columns)
-    if default_names(n_columns) == given:
+    if given is None and hasattr(X, "columns"):
+        given = list(map(str, X.columns))
+    if given is None or default_names(n_columns) == given:
         return default_names(n_columns)
     names = list(given)
     if len(names) != n_columns:
@@ -594,12 +592,7 @@ def write_rows(
     lazy_chunks = _cut_rows(rows, feature_format, grid)
     dtypes = _choose_column_dtypes(rows, target)
     with staged_write(location, overwrite) as zarr_group:
-        arrays = feature_format.create(zarr_group, grid)
-        specs = {
-            name: ArraySpec((grid.n_rows,), dtype, grid.row_chunks[:1])
-            for name, dtype in dtypes.items()
-        }
-        arrays |= create_arrays(zarr_group, specs)
+        arrays = feature_format.create(zarr_group, grid, dtypes)
         sampled_by_chunk = draw_sample(grid.row_chunks, n_sampled, seed)
         plan_writes = partial(
             _plan_row_chunk, arrays, grid, feature_format, target, sampled_by_chunk
@@ -705,8 +698,8 @@ def _plan_features(
 
     # The rest is dense, with or without categories. `n_columns` has a column for each category.
     n_numbers = n_columns - sum(map(len, rows.categories.values()))
-    nbytes = n_rows * coded_row_nbytes(working_type(dtype), n_numbers, len(rows.categories))
-    value_nbytes = nbytes / (n_rows * n_columns)
+    row_nbytes = coded_row_nbytes(working_type(dtype), n_numbers, len(rows.categories))
+    value_nbytes = row_nbytes / n_columns
     grid = make_grid(n_rows, n_columns, value_nbytes, chunks=chunks, layout=layout)
     if rows.categories:
         return CategoricalFeatures(dtype, n_numbers, dict(rows.categories)), grid, value_nbytes
@@ -830,5 +823,6 @@ def _write_sample(
     sample["index"] = row_indices
     for name in {"y", "sample_weight"} & written[0].sampled_columns.keys():
         sample[name] = np.concatenate([chunk.sampled_columns[name] for chunk in written])
-    write_arrays(group, {f"sample/{name}": values for name, values in sample.items()})
-    return [f"sample/{name}" for name in sample]
+    by_path = {f"sample/{name}": values for name, values in sample.items()}
+    write_arrays(group, by_path)
+    return list(by_path)
