@@ -26,8 +26,8 @@ from dask_dml._partitions.dask_frames import (
     FrameEncoding,
     as_frame,
     as_partition_argument,
+    get_meta,
     has_partitions,
-    is_dask_frame,
     map_partitions,
     unchanged,
 )
@@ -51,7 +51,7 @@ from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.objects import has_our_base, join_reprs, without_none
 from dask_dml._utils.pipelines import flatten_pipeline
 from dask_dml.errors import DataError, IncompatibleError
-from dask_dml.preprocessing._base import LazyTransformer, open_for_transformer
+from dask_dml.preprocessing._base import LazyTransformer, any_step, open_for_transformer
 
 if TYPE_CHECKING:
     import dask.dataframe as dd
@@ -114,7 +114,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
 
     @property
     def _needs_target(self) -> bool:  # type: ignore[override]
-        return any(_needs_target(branch) for _, branch in self._named_branches())
+        return any_step(self._list_steps(), "_needs_target")
 
     def _uses_target(self, source: pd.DataFrame) -> bool:
         return any(_uses_target(branch, source) for _, branch in self._named_branches())
@@ -127,8 +127,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
 
     @property
     def _needs_counts(self) -> bool:  # type: ignore[override]
-        steps = (step for _, branch in self._named_branches() for step in flatten_pipeline(branch))
-        return any(getattr(step, "_needs_counts", False) for step in steps)
+        return any_step(self._list_steps(), "_needs_counts")
 
     def _csv_options(self) -> CsvOptions:
         # Transformers that were given no columns are never fitted, so we skip them.
@@ -150,6 +149,10 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
     def _named_branches(self) -> list[tuple[str, BaseEstimator | str]]:
         named = [(name, transformer) for name, transformer, _ in self.transformers]
         return [*named, ("remainder", self.remainder)]
+
+    def _list_steps(self) -> list[BaseEstimator]:
+        """List the pipeline steps of all branches."""
+        return [step for _, branch in self._named_branches() for step in flatten_pipeline(branch)]
 
     def _open_branches(self, table: FrameEncoding) -> list[_Branch]:
         """Validate the transformers and resolve their columns, as scikit-learn's ``fit`` does.
@@ -272,12 +275,12 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
 
         branch_summaries = {} if summary is None else summary.branches
         branch_target = y if target is None else target
-        outputs = [
-            branch.fit_transform(
+        outputs = []
+        for branch in branches:
+            output = branch.fit_transform(
                 branch_summaries.get(branch.name), branch_target, routed[branch.name]
             )
-            for branch in branches
-        ]
+            outputs.append(output.weighted(branch.weight))
         metas = [output.meta for output in outputs]
         self._update_fitted_transformers([branch.transformer for branch in branches])
         self._record_output_indices(metas)
@@ -316,7 +319,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         for branch in branches:
             # Count the branch's output columns, whether their indices are a slice or an array.
             n_features = len(positions[self.output_indices_[branch.name]])
-            outputs.append(branch.transform(n_features))
+            outputs.append(branch.transform(n_features).weighted(branch.weight))
         return self._join(outputs, before)
 
     def _join(self, outputs: Sequence[BranchOutput], table: FrameEncoding) -> Any:
@@ -451,8 +454,7 @@ class _Branch(NamedTuple):
         steps = flatten_pipeline(self.transformer)
         table = self.table if summary is None else self._attach_summary(summary)
         if _passes_through(self.transformer):
-            output = BranchOutput(table.frame, unchanged, table.source, table.surrogate)
-            return output.weighted(self.weight)
+            return BranchOutput(table.frame, unchanged, table.source, table.surrogate)
 
         accepts_table = summary is not None or isinstance(steps[0], LazyTransformer)
         X: Any = table if accepts_table else self._input
@@ -479,9 +481,7 @@ class _Branch(NamedTuple):
     def transform(self, n_features: int) -> BranchOutput:
         """Apply the fitted transformer lazily."""
         if _passes_through(self.transformer):
-            return BranchOutput(self.table.frame, unchanged, self.table.source).weighted(
-                self.weight
-            )
+            return BranchOutput(self.table.frame, unchanged, self.table.source)
         has_foreign_step = next(_foreign_steps(self.transformer), None) is not None
         if has_foreign_step:
             return self._transform_by_partition(n_features)
@@ -508,13 +508,13 @@ class _Branch(NamedTuple):
             return self._transform_by_partition(n_features)
         last_step = flatten_pipeline(self.transformer)[-1]
         is_sparse = getattr(last_step, "sparse_output", False) is True
-        return BranchOutput.of_result(result, is_sparse).weighted(self.weight)
+        return BranchOutput.of_result(result, is_sparse)
 
     def _transform_by_partition(self, n_features: int) -> BranchOutput:
         """Apply a transformer that does not support lazy data to each partition."""
         meta = np.empty((0, n_features))
         converter = partial(_transform_part, self.transformer, self.is_scalar, meta)
-        return BranchOutput(self.table.frame, converter, meta).weighted(self.weight)
+        return BranchOutput(self.table.frame, converter, meta)
 
 
 def _select_surrogate(table: FrameEncoding, positions: list[int]) -> SurrogateSample | None:
@@ -654,15 +654,11 @@ def _is_nested(transformer: BaseEstimator) -> bool:
     )
 
 
-def _needs_target(transformer: BaseEstimator) -> bool:
-    return any(getattr(step, "_needs_target", False) for step in flatten_pipeline(transformer))
-
-
 def _uses_target(transformer: BaseEstimator, source: pd.DataFrame) -> bool:
     """Whether the pass over ``source`` that fits a branch's first step should read the target."""
-    if _needs_target(transformer):
-        return True
     steps = flatten_pipeline(transformer)
+    if any_step(steps, "_needs_target"):
+        return True
     return bool(steps) and hasattr(steps[0], "_uses_target") and steps[0]._uses_target(source)
 
 
@@ -752,7 +748,7 @@ class make_column_selector(sklearn.compose.make_column_selector):  # noqa: N801
 
     def __call__(self, df: Any) -> list[Any]:
         """Return the names of the selected columns of a pandas or Dask DataFrame."""
-        names: list[Any] = super().__call__(df._meta if is_dask_frame(df) else df)
+        names: list[Any] = super().__call__(get_meta(df))
         return names
 
 

@@ -208,6 +208,13 @@ def estimate_read_bytes(frame: dd.DataFrame, n_rows: int) -> int:
     return n_rows * max(map(_estimate_row_bytes, tables), default=0)
 
 
+def get_meta(table: Any) -> Any:
+    """Return an empty pandas table with the dtypes of a lazy one, and any other value as it is."""
+    if isinstance(table, FrameEncoding):
+        return table.source
+    return table._meta if is_dask_frame(table) else table
+
+
 def unchanged(part: Any) -> Any:
     """Return the argument unchanged; this is the identity converter for partitions."""
     return part

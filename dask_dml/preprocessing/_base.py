@@ -46,7 +46,7 @@ shares the output between candidates only for the classes in `model_selection/_s
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from copy import copy
 from dataclasses import replace
 from functools import partial, reduce
@@ -93,6 +93,7 @@ from dask_dml._partitions.dask_frames import (
     EncodedRows,
     FrameEncoding,
     bind_converter,
+    get_meta,
     has_partitions,
     is_dask_frame,
     map_frame,
@@ -229,6 +230,11 @@ def as_matrix(X: object) -> NDArray[Any] | None:
     if dtypes and all(isinstance(dtype, np.dtype) and dtype.kind in "biuf" for dtype in dtypes):
         return X.to_numpy(np.result_type(*dtypes))
     return None
+
+
+def any_step(steps: Iterable[object], flag: str) -> bool:
+    """Whether any step sets a flag such as "_needs_counts", which other libraries' steps lack."""
+    return any(getattr(step, flag, False) for step in steps)
 
 
 def bind_step(function: Callable[..., Any], before: FrameEncoding) -> Any:
@@ -374,7 +380,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         wide_array = None if hasattr(self, "feature_names_in_") else self._open_wide(X)
         X = open_for_transformer(X) if wide_array is None else wide_array
         check_coordinates(self, original if is_data_array(original) else X)
-        self._warn_of_parsed_dates(X.source if isinstance(X, FrameEncoding) else X)
+        self._warn_of_parsed_dates(get_meta(X))
 
         # A dataset that was written from a DataArray has its coordinates as column names. They have
         # just been compared, so scikit-learn need not warn that only one of the two has names.
@@ -513,7 +519,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         # Forget the last fit's xarray coordinates. scikit-learn's `fit` may call `partial_fit` or
         # `transform`, which would check X against them.
         remember_coordinates(self, None)
-        table = X.source if isinstance(X, FrameEncoding) else X
+        table = get_meta(X)
         self._text_columns = _list_text_columns(table) if is_frame(table) else []
         self._decimals = get_decimals(X.frame if isinstance(X, FrameEncoding) else X)
         return X
@@ -627,20 +633,20 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
             )
         if surrogate is not None and self._can_learn_from(surrogate):
             return None
-        needs_quantiles = any(getattr(step, "_needs_quantiles", False) for step in (self, *later))
+        steps = [self, *later]
         return make_summarizer(
-            table, counts=self._any_needs_counts(later), quantiles=needs_quantiles
+            table,
+            counts=any_step(steps, "_needs_counts"),
+            quantiles=any_step(steps, "_needs_quantiles"),
         )
 
     def _with_summary(
         self, table: FrameEncoding, summary: TableSummary, later: Sequence[BaseEstimator] = ()
     ) -> FrameEncoding:
         """Attach the column statistics in ``summary``, so that `fit` needs no further pass."""
-        surrogate = SurrogateSample.of_summary(summary, table.source, self._any_needs_counts(later))
+        was_counted = any_step([self, *later], "_needs_counts")
+        surrogate = SurrogateSample.of_summary(summary, table.source, was_counted)
         return replace(table, lengths=summary.partitions, surrogate=surrogate)
-
-    def _any_needs_counts(self, later: Sequence[BaseEstimator]) -> bool:
-        return any(getattr(step, "_needs_counts", False) for step in (self, *later))
 
     def _can_learn_from(self, X: SurrogateSample) -> bool:
         """Whether the surrogate sample from an earlier step has all statistics that `fit` needs."""

@@ -28,7 +28,7 @@ from dask_dml._partitions.conversion import (
     unwrap_array,
 )
 from dask_dml._partitions.dask_arrays import delayed_chunks, ravel_column
-from dask_dml._partitions.dask_frames import is_dask_frame, map_partitions
+from dask_dml._partitions.dask_frames import get_meta, is_dask_frame, map_partitions
 from dask_dml._partitions.values.category_keys import ABSENT
 from dask_dml._partitions.values.distinct_values import (
     CodeLookup,
@@ -97,6 +97,12 @@ class _FrameTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
             X = X.assign(**{name: X[name].array.__arrow_array__().to_pandas() for name in coded})
         return X
 
+    def _choose_columns(self, X: Any) -> list[Any]:
+        """Return the ``columns`` that were given, or else those with text or categories."""
+        if self.columns is not None:
+            return list(self.columns)
+        return [name for name, dtype in X.dtypes.items() if dtype.kind in "OU"]
+
     def _map(self, function: Callable[[pd.DataFrame], pd.DataFrame], X: Any) -> Any:
         frame = self._open(X)
         if is_dask_frame(frame):
@@ -156,15 +162,14 @@ class Categorizer(_FrameTransformer, TransformerMixin):
         return self
 
     def _learn_dtypes(self, X: Any) -> dict[Any, pd.CategoricalDtype]:
-        non_numeric = [name for name, dtype in X.dtypes.items() if dtype.kind in "OU"]
-        columns = non_numeric if self.columns is None else list(self.columns)
+        columns = self._choose_columns(X)
         X = X[columns]
         if is_dask_frame(X) and columns:
             with using_cluster():
                 X = X.categorize(columns=columns, index=False)
         else:
             X = X.astype("category")
-        warn_of_temporal_categories(X._meta if is_dask_frame(X) else X)
+        warn_of_temporal_categories(get_meta(X))
         # Dask names the categories after their column and changes their string dtype, so the
         # dtypes are rebuilt from plain lists.
         return {
@@ -215,12 +220,11 @@ class DummyEncoder(_FrameTransformer, TransformerMixin):
     def fit(self, X: Any, y: object = None) -> Self:
         """Take the categories from the column dtypes, without reading data; y is ignored."""
         X = self._open(X)
-        meta = X._meta if is_dask_frame(X) else X.iloc[:0]
+        meta = get_meta(X).iloc[:0]
         # Include string columns here so that the check below rejects them. Otherwise they would
         # silently pass through unencoded.
-        non_numeric = [name for name, dtype in meta.dtypes.items() if dtype.kind in "OU"]
-        columns = non_numeric if self.columns is None else self.columns
-        self.dtypes_ = meta.dtypes[list(columns)].to_dict()
+        columns = self._choose_columns(meta)
+        self.dtypes_ = meta.dtypes[columns].to_dict()
         for name, dtype in self.dtypes_.items():
             is_category = isinstance(dtype, pd.CategoricalDtype)
             if not is_category or (is_dask_frame(X) and not X[name].cat.known):
@@ -229,7 +233,7 @@ class DummyEncoder(_FrameTransformer, TransformerMixin):
                     f"{dtype}: put Categorizer() before DummyEncoder(), or name the other "
                     "columns in DummyEncoder(columns=...)"
                 )
-        warn_of_temporal_categories(meta[list(columns)])
+        warn_of_temporal_categories(meta[columns])
         self.columns_ = pd.Index(list(X.columns))
         self.transformed_columns_ = pd.Index(list(self._convert(meta).columns))
         self._names_out = self.transformed_columns_
@@ -380,8 +384,7 @@ def _as_blocks(y: Any) -> Any:
 
 
 def _map(function: Callable[[Any], Any], y: Any) -> Any:
-    """Apply a function to labels, block by block if they are a Dask collection."""
-    y = _as_blocks(y)
+    """Apply a function to labels, block by block if they are a Dask array."""
     if not isinstance(y, da.Array):
         return function(y)
     meta = function(np.empty(0, y.dtype))

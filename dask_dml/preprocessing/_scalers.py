@@ -17,7 +17,7 @@ from sklearn.utils.validation import FLOAT_DTYPES, check_array, validate_data
 from dask_dml._partitions.conversion import compute_known_columns, unwrap_if_array
 from dask_dml._partitions.coordinates import read_coordinates
 from dask_dml._partitions.dask_arrays import refuse_extra_dimensions
-from dask_dml._partitions.dask_frames import FrameEncoding
+from dask_dml._partitions.dask_frames import get_meta
 from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
 from dask_dml._runtime.supervision import supervised
 from dask_dml._tables.encoding.surrogate import SurrogateSample, reduce_known
@@ -31,7 +31,7 @@ class _Scaler(NumberTransformer):
 
     def _open_training(self, X: Any) -> Any:
         X = super()._open_training(X)
-        self._training_dtype = _infer_float_dtype(X.source if isinstance(X, FrameEncoding) else X)
+        self._training_dtype = _infer_float_dtype(get_meta(X))
         return X
 
 

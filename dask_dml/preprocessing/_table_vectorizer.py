@@ -40,7 +40,7 @@ from dask_dml._partitions.dask_arrays import (
     refuse_extra_dimensions,
     with_whole_samples,
 )
-from dask_dml._partitions.dask_frames import EncodedRows, FrameEncoding, is_dask_frame
+from dask_dml._partitions.dask_frames import EncodedRows, FrameEncoding, get_meta, is_dask_frame
 from dask_dml._partitions.values.dtypes import CATEGORY, are_named_rows, kind_of
 from dask_dml._partitions.values.names import default_names
 from dask_dml._partitions.values.notation import get_decimals, get_notations
@@ -89,7 +89,12 @@ from dask_dml._tables.readers.file_schema import CsvOptions
 from dask_dml._tables.readers.listing import list_files, shorten_list
 from dask_dml._tables.readers.read_frame import are_table_files, open_for_model, open_tables
 from dask_dml._utils.objects import join_reprs
-from dask_dml._utils.param_validation import check_choice, with_parameters, wrong_argument
+from dask_dml._utils.param_validation import (
+    check_choice,
+    check_parameters,
+    with_parameters,
+    wrong_argument,
+)
 from dask_dml.errors import DataError, IncompatibleError
 
 _SCALARS = (str, float, int, bool)  # For these, `is_list_like` is slow and not needed.
@@ -472,7 +477,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         self, table: Any, y: Any, weight: Any, known: TableSummary | None
     ) -> tuple[TableSummary, list[EncoderChoice]]:
         """Summarize the table, unless its summary is ``known``, and choose the encoders."""
-        wanted = self._make_summary_options(table._meta if is_dask_frame(table) else table)
+        wanted = self._make_summary_options(get_meta(table))
         if y is None and (names := self._list_columns("target")):
             raise DataError(
                 f"encodings asks for 'target' in column {names[0]!r}, which needs a y with one "
@@ -619,11 +624,10 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         return target
 
     def _open_optional_target(self, table: Any, y: Any) -> Any:
-        is_lazy = is_dask_frame(table)
-        if not self._uses_target(table._meta if is_lazy else table):
+        if not self._uses_target(get_meta(table)):
             return None
         target = open_single_target(y)
-        if target is not None and not is_lazy:
+        if target is not None and not is_dask_frame(table):
             target = compute_columns(y=target)["y"]
             check_consistent_length(table, target)
         return target
@@ -639,13 +643,8 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         if self.min_frequency is not None:
             _check_count("min_frequency", self.min_frequency)
         _check_count("max_categories", self.max_categories)
-        check_choice(self, "high_cardinality", "target", "frequency", "one-hot", "drop")
-        check_choice(self, "target_type", *_MAX_CLASSES)
+        check_parameters(self)
         self._check_encodings()
-        check_choice(self, "text", "drop", "hash")
-        check_choice(self, "on_mismatch", "warn", "raise")
-        for name in ("for_trees", "interactions", "splines"):
-            check_choice(self, name, True, False)
         if self.for_trees and (self.interactions or self.splines):
             raise ValueError(
                 "TableVectorizer(for_trees=True) does not support interactions or splines: omit "

@@ -23,7 +23,7 @@ from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.chunking import BlockGrid
 from dask_dml._partitions.compute import sent_once_if_large
 from dask_dml._partitions.conversion import is_frame
-from dask_dml._partitions.dask_frames import is_dask_frame, map_partitions
+from dask_dml._partitions.dask_frames import get_meta, is_dask_frame, map_partitions
 from dask_dml._partitions.values.category_keys import ABSENT
 from dask_dml._partitions.values.distinct_values import CodeLookup
 from dask_dml._partitions.values.dtypes import (
@@ -170,7 +170,7 @@ class FrameCategories:
             X = pd.DataFrame(X)
         # The categories come from the values of a pandas frame. For a Dask frame, `categorize` puts
         # them into the dtypes of its empty `_meta`.
-        local_frame = X._meta if is_dask_frame(X) else X
+        local_frame = get_meta(X)
         columns = _list_columns_to_encode(local_frame, is_category)
         if is_dask_frame(X):
             labels = [local_frame.columns[column] for column in columns]
