@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from dataclasses import asdict, replace
 from functools import partial
 from typing import Any
@@ -35,6 +34,7 @@ from dask_dml._storage.zarr.store import read_manifest
 from dask_dml._tables.readers.listing import shorten_list
 from dask_dml._tables.readers.read_frame import are_table_files, read_frame
 from dask_dml._utils.paths import atomic_path, without_secrets
+from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml.inspection._drift import Drift, compare
 from dask_dml.inspection._effects import SEVERITIES
 from dask_dml.inspection._profile import Profile, profile
@@ -121,11 +121,11 @@ def ingest_command(sources: tuple[str, ...], store: str, sep: str | None, **opti
     SOURCES are paths, quoted globs, folders or URLs; the last argument is the STORE to write.
     """
     print_status(f"reading {', '.join(sources)}")
-    started_s = time.perf_counter()
+    stopwatch = Stopwatch()
     source = sources[0] if len(sources) == 1 else list(sources)
     is_escaped_tab = sep == r"\t"
     dataset = ingest(source, store, sep="\t" if is_escaped_tab else sep, **options)
-    print_status(f"wrote {dataset.url} in {time.perf_counter() - started_s:.1f} s")
+    print_status(f"wrote {dataset.url} in {stopwatch.seconds:.1f} s")
     _print_dataset(dataset)
 
 
@@ -172,11 +172,11 @@ def repartition_command(
     If the copy is interrupted, run the same command again to resume it.
     """
     dataset = open_single_dataset(store)
-    started_s = time.perf_counter()
+    stopwatch = Stopwatch()
     use_cluster()
     print_status(f"copying {dataset.url}")
     copied = dataset.repartition(target, layout, chunks, overwrite, memory_bytes=memory)
-    print_status(f"wrote {copied.url} in {time.perf_counter() - started_s:.1f} s")
+    print_status(f"wrote {copied.url} in {stopwatch.seconds:.1f} s")
     _print_dataset(copied)
 
 

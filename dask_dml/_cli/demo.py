@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import os
 import sys
-import time
 from importlib import import_module
 from importlib.util import find_spec
 from multiprocessing import resource_tracker
@@ -28,6 +27,7 @@ from dask_dml._runtime.persistence import save
 from dask_dml._runtime.runtime import Runtime
 from dask_dml._storage.zarr.archive import check_model_free
 from dask_dml._utils.paths import atomic_path
+from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml.datasets import flights
 from dask_dml.linear_model import LogisticRegression
 from dask_dml.metrics._evaluate import score_rows
@@ -92,9 +92,9 @@ def run_demo(
         labels = compute(y)[0].to_numpy()
 
     log("fitting scikit-learn on the same data, in this process")
-    started_s = time.perf_counter()
+    stopwatch = Stopwatch()
     reference = SklearnLogisticRegression(solver="newton-cholesky", tol=1e-8).fit(features, labels)
-    reference_s = time.perf_counter() - started_s
+    reference_s = stopwatch.seconds
 
     save(pipeline, folder / "model.zarr", overwrite=is_earlier_demo)
     model = pipeline[-1]
@@ -150,9 +150,9 @@ def _fit(
     pipeline = make_pipeline(
         TableVectorizer(), LogisticRegression(runtime=runtime, callbacks=callbacks)
     )
-    started_s = time.perf_counter()
+    stopwatch = Stopwatch()
     pipeline.fit(X, y)
-    return pipeline, time.perf_counter() - started_s
+    return pipeline, stopwatch.seconds
 
 
 def _draw(

@@ -34,6 +34,7 @@ from dask_dml._numerics.matrix.operations import matrix_nbytes
 from dask_dml._storage.parties.federated_dataset import require_features
 from dask_dml._storage.zarr.dataset import Dataset, open_single_dataset
 from dask_dml._utils.resources import memory_bytes
+from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml.errors import ClusterError, WorkerPackageError
 
 _PACKAGES = ("dask-dml", "dask", "distributed", "numpy", "numba", "scikit-learn", "zarr")
@@ -270,7 +271,7 @@ def _time_first_block(dataset: Dataset) -> tuple[int, float]:
     durations_s = []
     # The block is read twice, because the first read includes the time to import the codecs.
     for _ in range(2):
-        started_s = time.perf_counter()
+        stopwatch = Stopwatch()
         block = dataset.X.blocks[0].compute(scheduler="synchronous")
-        durations_s.append(time.perf_counter() - started_s)
+        durations_s.append(stopwatch.seconds)
     return matrix_nbytes(block), min(durations_s)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import product
@@ -43,6 +42,7 @@ from dask_dml._utils.config import shows_progress_bars
 from dask_dml._utils.objects import without_none
 from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.pipelines import iter_steps
+from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml.ensemble._base import TreeEstimator
 from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._base import OWN_SOLVERS
@@ -196,9 +196,9 @@ def fit_and_save(
         print_result(result)
         return
 
-    started_s = time.perf_counter()
+    stopwatch = Stopwatch()
     pipeline.fit(X, y, **fit_params)
-    elapsed_s = time.perf_counter() - started_s
+    elapsed_s = stopwatch.seconds
     save(pipeline, model, overwrite=overwrite)
     summary = summarize_fit(pipeline) | {"estimator": estimator, "seconds": round(elapsed_s, 3)}
     if not is_dataset:

@@ -159,7 +159,7 @@ def _detect_repeated_work(faults: pd.DataFrame) -> Iterator[_Symptom]:
 
     of_lost_workers = costly[is_of_lost_worker]
     repeated_s = of_lost_workers["cost_s"].sum()
-    addresses = _list_workers(of_lost_workers)
+    addresses = ", ".join(sorted(set(of_lost_workers["worker"])))
     evidence = f"repeating the work of {addresses} took {repeated_s:.1f} s; see faults_"
     yield _Symptom("lost workers", evidence, repeated_s)
 
@@ -172,10 +172,6 @@ def _detect_repeated_work(faults: pd.DataFrame) -> Iterator[_Symptom]:
             f"{costliest_evidence}; see faults_"
         )
         yield _Symptom("busy workers", evidence, late_s)
-
-
-def _list_workers(events: pd.DataFrame) -> str:
-    return ", ".join(sorted(set(events["worker"])))
 
 
 def _detect_uneven_load(history: pd.DataFrame) -> Iterator[_Symptom]:

@@ -330,9 +330,13 @@ class History:
         if np.isfinite(validation_loss).any():
             after_objective = list(columns).index("objective") + 1
             frame.insert(after_objective, "validation_loss", validation_loss)
-        frame.attrs |= {"solver": self.solver, "why": self.why, "where": self.where}
-        frame.attrs["driver"] = self.driver
-        frame.attrs["audits"] = self.audits
+        frame.attrs = {
+            "solver": self.solver,
+            "why": self.why,
+            "where": self.where,
+            "driver": self.driver,
+            "audits": self.audits,
+        }
         if self.slow_link:
             frame.attrs["slow_link"] = self.slow_link
         frame.attrs["environment"] = describe_environment()

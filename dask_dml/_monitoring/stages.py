@@ -144,15 +144,21 @@ def _start_call(
 ) -> TrackedCall:
     name = getattr(owner, "__name__", type(owner).__name__)
     history = History(estimator=name, run_id=new_run_id())
-    if outer is None:
-        bars = _default_bars(history.run_id)
-        bar = next((each for each in bars if isinstance(each, DefaultBar)), None)
-    else:
+    driver = current_driver()
+    callbacks: list[Callback] = [history]
+    bar = None
+    if outer is not None:
         history.outer_id = outer.history.outer_id or outer.history.run_id
         bar = outer.bar
-        bars = [] if bar is None else [bar.show_inner_round]
-    callbacks: list[Callback] = [history, *bars, *user_callbacks]
-    driver = current_driver()
+        if bar is not None:
+            callbacks.append(bar.show_inner_round)
+    elif shows_progress_bars():
+        if driver is None:
+            bar = DefaultBar()
+            callbacks.append(bar)
+        else:  # The bar is in the client.
+            callbacks.append(EventForwarder(driver, history.run_id))
+    callbacks += user_callbacks
     if driver is not None:
         history.driver = "worker"
         callbacks.append(driver.record_progress)
@@ -172,17 +178,6 @@ def with_progress(stage: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
         return call
 
     return decorate
-
-
-def _default_bars(run_id: str) -> list[Callback]:
-    """Return a list with the default progress bar, or an empty one if no bars are shown.
-
-    A driver on a worker gets a callback instead that forwards its events to a bar in the client.
-    """
-    if not shows_progress_bars():
-        return []
-    driver = current_driver()
-    return [DefaultBar() if driver is None else EventForwarder(driver, run_id)]
 
 
 def _is_bar(callback: Callback) -> bool:

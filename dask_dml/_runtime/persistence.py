@@ -26,6 +26,7 @@ from sklearn.utils.validation import check_is_fitted
 from dask_dml._engine.environment import describe_environment
 from dask_dml._partitions.values import dates, parse_text
 from dask_dml._runtime import saved_wrappers
+from dask_dml._runtime.saved_wrappers import is_fitted_name
 from dask_dml._storage.parties.ownership import SLICE, Ownership, join_slices, slice_of
 from dask_dml._tables.encoding import encoders, schema, select_encoder
 from dask_dml._tables.encoding.category_table import CategoryTable
@@ -160,11 +161,17 @@ def check_savable(estimator: BaseEstimator) -> None:
     to_encode: object = estimator
     if isinstance(estimator, Storable) and _is_custom(type(estimator)):
         to_encode = estimator._plain_params()
+    _check_encodable(to_encode, _get_state_without_selectors, owner=estimator)
+
+
+def _check_encodable(
+    value: object, get_state: Callable[[object], dict[str, Any] | None], owner: BaseEstimator
+) -> None:
+    """Encode a value as a dry run, and raise IncompatibleError if that fails."""
     try:
-        # This is a dry run. Its error begins with the name of the offending attribute.
-        encode(to_encode, _get_state_without_selectors)
-    except TypeError as error:
-        raise IncompatibleError(f"{type(estimator).__name__}.{error}") from None
+        encode(value, get_state)
+    except TypeError as error:  # It begins with the name of the offending attribute.
+        raise IncompatibleError(f"{type(owner).__name__}.{error}") from None
 
 
 def _get_state_without_selectors(value: object) -> dict[str, Any] | None:
@@ -709,12 +716,9 @@ class Storable(BaseEstimator):
         attributes = {
             name: value
             for name, value in vars(self).items()
-            if _is_fitted_name(name) and name not in _COMMON
+            if is_fitted_name(name) and name not in _COMMON
         }
-        try:
-            encode(attributes, get_object_state)  # a dry run, whose error names the attribute
-        except TypeError as error:
-            raise IncompatibleError(f"{type(self).__name__}.{error}") from None
+        _check_encodable(attributes, get_object_state, owner=self)
         return attributes
 
     def _restore(self, state: dict[str, Any]) -> None:
@@ -724,7 +728,7 @@ class Storable(BaseEstimator):
                 setattr(self, f"{name}_", _restore_numbers(name, state[name]))
         # A custom model's attributes. A forged file must not be able to set any other names.
         for name, value in dict(state.get("fitted") or {}).items():
-            require(_is_fitted_name(name), name)
+            require(is_fitted_name(name), name)
             setattr(self, name, value)
         if (coordinates := state.get("coordinates")) is not None:
             require(len(coordinates) == state["n_features"], "coordinates")
@@ -819,10 +823,6 @@ def _check_shape(
     expected = tuple(axis_lengths[letter] for letter in letters)
     if array.dtype.kind != "f" or array.shape != expected:
         raise ValueError(f"{name} is {array.dtype} of shape {array.shape}, given {axis_lengths}")
-
-
-def _is_fitted_name(name: str) -> bool:
-    return name.endswith("_") and not name.startswith("_")
 
 
 def _is_function(value: object) -> bool:

@@ -182,7 +182,7 @@ class Runtime:
 
     def _create_cache(self, source: Source) -> FitCache:
         """Return the disk cache for a fit on ``source``, which the caller has to close."""
-        return FitCache(_unless_local(self._client()), is_shared=not source.columns.is_owned)
+        return FitCache(self._cluster_client(), is_shared=not source.columns.is_owned)
 
     def executor(
         self,
@@ -198,11 +198,11 @@ class Runtime:
         fit in memory go to ``cache``, if there is one. ``faulty`` lists the workers that have
         failed an audit in this fit; None turns audits off.
         """
-        client = self._client()
+        client = self._cluster_client()
         self._secede_if_waiting(source)
         if self.groups is not None:
-            check_groups(self.groups, _fetch_worker_addresses(_unless_local(client)))
-        if client is None or client == "local":
+            check_groups(self.groups, _fetch_worker_addresses(client))
+        if client is None:
             return LocalExecutor(source, cache=cache)
         # The fit inherits the Dask annotations of its input, unless that is already on the cluster.
         lazy_arrays = (
@@ -236,7 +236,7 @@ class Runtime:
 
         Returns None if no such audit is wanted or possible.
         """
-        client = _unless_local(self._client())
+        client = self._cluster_client()
         if client is None or not self.faults.audit:
             return None
         if not isinstance(source, DaskSource) or source.is_on_cluster:  # There is nothing to read.
@@ -247,7 +247,7 @@ class Runtime:
     def _secede_if_waiting(self, source: Source) -> None:
         """Leave the worker's thread pool if this task will wait for others, which need a thread."""
         is_data_on_cluster = isinstance(source, DaskSource) and source.is_on_cluster
-        if is_in_task() and (isinstance(self._client(), Client) or is_data_on_cluster):
+        if is_in_task() and (self._cluster_client() is not None or is_data_on_cluster):
             with suppress(KeyError, AttributeError):  # raised if the task has already seceded
                 secede()
 
@@ -281,7 +281,7 @@ class Runtime:
         if request.arrange is Arrange.AS_STORED:
             why = f"{describe_grid(source)} stays as it is, which {request.requester} supports"
             return source, why
-        fleet = describe_fleet(_unless_local(self._client()), self.faults.wait_for_workers_s)
+        fleet = describe_fleet(self._cluster_client(), self.faults.wait_for_workers_s)
         who_needs_rows = request.requester if needs_whole_rows else ""  # "" makes merging optional.
         arrangement = arrange(source, fleet, who_needs_rows)
         if not arrangement.is_together:
@@ -290,7 +290,7 @@ class Runtime:
 
     def _fetch_memory_bytes(self) -> float:
         """Return the smallest memory limit among this process and the workers."""
-        client = _unless_local(self._client())
+        client = self._cluster_client()
         workers = {} if client is None else fetch_workers(client)
         limits_bytes = [worker["memory_limit"] for worker in workers.values()]
         return float(min([memory_bytes(), *filter(None, limits_bytes)]))
@@ -303,8 +303,13 @@ class Runtime:
         # Imported lazily: workers import this module, and the storage code is slow to import.
         from dask_dml._distributed.party_workers import pinned_site
 
-        reader = pinned_site(parties.names, _unless_local(self._client()), self.faults)
+        reader = pinned_site(parties.names, self._cluster_client(), self.faults)
         return Placement(reader, parties.by_chunk)
+
+    def _cluster_client(self) -> Client | None:
+        """Return the client on whose cluster a fit runs, or None if it runs in this process."""
+        client = self._client()
+        return client if isinstance(client, Client) else None
 
     def _client(self) -> Client | Literal["local"] | None:
         """Return `client`, with None replaced by the current client unless this is a Dask task."""
@@ -360,7 +365,3 @@ def _fetch_worker_addresses(client: Client | None) -> tuple[str, ...]:
         return ()
     require_synchronous(client)
     return tuple(client.nthreads())
-
-
-def _unless_local(client: Client | Literal["local"] | None) -> Client | None:
-    return client if isinstance(client, Client) else None

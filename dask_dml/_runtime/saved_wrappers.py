@@ -49,14 +49,13 @@ def is_wrapper_or_part(value: object) -> bool:
     return has_listed_class(value, MODULES)
 
 
-def _get_class(name: str) -> type:
-    cls: type = getattr(import_module(MODULES[name]), name)
-    return cls
+def is_fitted_name(name: str) -> bool:
+    """Whether a name is that of a public fitted attribute, such as ``coef_``."""
+    return name.endswith("_") and not name.startswith("_")
 
 
-def _is_saved(cls: type, attribute: str) -> bool:
-    is_fitted = attribute.endswith("_") and not attribute.startswith("_")
-    return is_fitted or attribute in _PRIVATE_ATTRIBUTES or attribute in signature(cls).parameters
+def _is_saved(cls: type, name: str) -> bool:
+    return is_fitted_name(name) or name in _PRIVATE_ATTRIBUTES or name in signature(cls).parameters
 
 
 def get_wrapper_state(wrapper: BaseEstimator) -> dict[str, Any]:
@@ -87,7 +86,7 @@ def build_wrapper(name: str, /, **state: Any) -> BaseEstimator:
     """Rebuild an instance of the class ``name`` from the output of `get_wrapper_state`."""
     if "calibrates_probabilities" in state:
         _check_calibration(state["calibrates_probabilities"])
-    cls = _get_class(name)
+    cls = getattr(import_module(MODULES[name]), name)
     wrapper: BaseEstimator = object.__new__(cls)
     # A later version of scikit-learn may have added parameters, which get their default values.
     for parameter in signature(cls).parameters.values():

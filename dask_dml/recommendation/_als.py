@@ -385,8 +385,8 @@ class ALS(RunParameters, Estimator):
 
     def _choose_scheduler(self, frame: Any) -> object:
         """Return the Dask scheduler that computes the training matrix; None is Dask's default."""
-        client = self._runtime()._client()
-        if client not in (None, "local"):
+        client = self._runtime()._cluster_client()
+        if client is not None:
             return client
         # A Dask frame may hold data that only its cluster can compute.
         return None if is_dask_frame(frame) else "threads"
