@@ -266,6 +266,7 @@ def test_whole_amounts_do_not_leave_as_classes(find_leaks, target, tmp_path):
     pipeline = make_pipeline(StandardScaler(), LogisticRegression())
     calls = [
         LogisticRegression().fit,
+        lambda dataset: LogisticRegression().fit(dataset, dataset.y // 2),
         GaussianNB().fit,
         classifier().fit,
         partial(cross_val_score, pipeline, cv="parties", error_score="raise"),

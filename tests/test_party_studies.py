@@ -40,7 +40,13 @@ from dask_dml.errors import DataError, DataWarning, IncompatibleError
 from dask_dml.impute import SimpleImputer
 from dask_dml.inspection._evaluation_pass import run_test_pass
 from dask_dml.inspection._party_report import analyze_at_parties
-from dask_dml.linear_model import LogisticRegression, Ridge, RidgeCV, SGDRegressor
+from dask_dml.linear_model import (
+    LogisticRegression,
+    QuantileRegressor,
+    Ridge,
+    RidgeCV,
+    SGDRegressor,
+)
 from dask_dml.linear_model._objective.local_steps import LinearSteps
 from dask_dml.metrics import evaluate, get_scorer
 from dask_dml.model_selection import (
@@ -153,6 +159,19 @@ def test_a_join_by_id_has_no_block_of_one_or_two_rows(tmp_path):
 def test_rare_classes_are_not_taken_for_amounts(tmp_path, labels):
     dataset = join_arrays(tmp_path, np.eye(18), np.tile(labels, 3))
     np.testing.assert_array_equal(LogisticRegression().fit(dataset).classes_, np.unique(labels))
+
+
+def test_amounts_may_be_cut_into_a_few_classes(tmp_path):
+    dataset = join_arrays(tmp_path, np.eye(18), 37 * np.arange(18))
+    model = LogisticRegression().fit(dataset, dataset.y // 300)
+    assert model.classes_.tolist() == [0, 1, 2]
+    assert model.score(dataset, dataset.y // 300) > 0.8
+
+
+def test_quantile_regression_warns_that_it_shows_a_few_rows(tmp_path):
+    values = np.arange(18.0)
+    with pytest.warns(DataWarning, match="rows of the parties can be inferred"):
+        QuantileRegressor().fit(join_arrays(tmp_path, values[:, None], values**2))
 
 
 def test_an_error_about_values_names_their_party(clinics):

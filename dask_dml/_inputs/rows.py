@@ -294,7 +294,7 @@ class Rows:
             )
         is_estimator = isinstance(estimator, BaseEstimator)
         if isinstance(dataset, JoinedDataset) and is_estimator and is_classifier(estimator):
-            dataset._require_classes(y, type(estimator).__name__)
+            y = dataset._require_classes(y, type(estimator).__name__)
         return self._split_by_party(y, "y"), self._split_by_party(weight, "sample_weight")
 
     def _split_by_party(self, values: Any, argument: str) -> Any:

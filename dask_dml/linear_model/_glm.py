@@ -16,6 +16,7 @@ from dask_dml._engine.solver import NO_OPTIMUM
 from dask_dml._numerics.loss import losses
 from dask_dml._solvers.lbfgs import LBFGS
 from dask_dml._solvers.protocol import Optimizer
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import (
     AtLeastOne,
@@ -28,7 +29,8 @@ from dask_dml._utils.param_validation import (
     no_effect,
     with_parameters,
 )
-from dask_dml.errors import IncompatibleError
+from dask_dml.core._run import Run
+from dask_dml.errors import DataWarning, IncompatibleError
 from dask_dml.linear_model._base import (
     LinearClassifier,
     LinearEstimator,
@@ -404,6 +406,16 @@ class QuantileRegressor(SolverParameters, LinearRegressor):
     _newton_requirement = NewtonRequirement(
         "quantile", "needs a gradient, which the pinball loss does not have at its kink"
     )
+
+    def _minimize(self, run: Run) -> list[Solution]:
+        if run.source.columns.is_owned:
+            warn_at_call_site(
+                "QuantileRegressor's last Hessians are sums over about as many rows as it has "
+                "coefficients, so those rows of the parties can be inferred in this client; see "
+                "'What the parties learn' in the guide to federated learning",
+                DataWarning,
+            )
+        return super()._minimize(run)
 
     def _formulate(self, summary: DataSummary) -> WidthProblem:
         quantile = float(self.quantile)

@@ -24,7 +24,7 @@ from dask_dml._partitions.indexing import (
     select_rows,
     take_view,
 )
-from dask_dml._partitions.parties.access import MIN_GROUP_ROWS, amounts_error
+from dask_dml._partitions.parties.access import MIN_GROUP_ROWS, amounts_error, are_amounts
 from dask_dml._partitions.parties.results import PartyArray, Placement
 from dask_dml._partitions.values.names import default_names
 from dask_dml._utils.call_site import warn_at_call_site
@@ -128,12 +128,24 @@ class JoinedDataset(DatasetView):
         stored = self.grid.row_chunks
         return merge_tiny_chunks(choose_row_chunks(np.sort(rows), stored, max(stored)))
 
-    def _require_classes(self, y: object, operation: str) -> None:
-        """Raise DataError if ``y`` is the stored target, and a party has amounts in it."""
-        if isinstance(y, da.Array) and self.y is not None and y.name == self.y.name:
-            for party in self.owners:
-                if party.holds_target and party.dataset._has_amounts:
-                    raise amounts_error(party.name, operation, "Use a regressor")
+    def _require_classes(self, y: object, operation: str) -> object:
+        """Return a target whose classes reveal no party's amounts, or raise DataError."""
+        with_amounts = [
+            party.name for party in self.owners if party.holds_target and party.dataset._has_amounts
+        ]
+        if not (with_amounts and isinstance(y, da.Array)):
+            return y
+        error = amounts_error(with_amounts[0], operation, "Use a regressor")
+        if self.y is not None and y.name == self.y.name:
+            raise error
+        # Only the parties can see whether a derived target, such as ``y // 100``, has few values.
+        return y.map_blocks(_refuse_amounts, str(error), meta=y._meta)
+
+
+def _refuse_amounts(labels: NDArray[Any], message: str) -> NDArray[Any]:
+    if labels.size and are_amounts(*np.unique(labels, return_counts=True)):
+        raise DataError(message)
+    return labels
 
 
 def merge_tiny_chunks(row_chunks: Sequence[int]) -> tuple[int, ...]:
