@@ -118,8 +118,8 @@ class JointlySolved(CrossValidated):
         for weighted_summary, encoder in encoded:
             grid = self._formulate_grid(weighted_summary)
             self._compile_ahead(run, grid.problems[0], scores_folds=True)
-            middle_problem = self._make_middle_problem(grid.problems)
-            initial_theta, passes = compute_grid_start(middle_problem, encoder, summary, fraction)
+            self._check_size(grid.problems)
+            initial_theta, passes = compute_grid_start(grid.problems, encoder, summary, fraction)
             solver = JointNewton(
                 problems=grid.problems,
                 n_folds=n_folds,
@@ -139,9 +139,9 @@ class JointlySolved(CrossValidated):
             return _chain_solvers(refits[:-1], follow=lambda _: refits[-1])
 
         search = _chain_solvers(grid_solvers, follow=start_refits)
-        # `middle_problem` and `passes` are those of the last target, which stands for all.
+        # `grid` and `passes` are those of the last target, which stands for all.
         states, passes = self._search(
-            run, "joint-newton", middle_problem, search, summary=summary, passes=passes
+            run, "joint-newton", grid.problems[0], search, summary=summary, passes=passes
         )
         grid_states = self._pool_scores(states[: len(grid_solvers)])
         refit_states = states[len(grid_solvers) :]
@@ -193,28 +193,18 @@ class JointlySolved(CrossValidated):
         scores = np.mean([state.scores for state in states], axis=0)
         return [replace(state, scores=scores) for state in states]
 
-    def _make_middle_problem(self, problems: Sequence[Problem]) -> Problem:
-        """Return the problem for the middle penalty of the grid.
-
-        Its solution is the starting point for all the models. Any L1 penalty is replaced with an L2
-        penalty, to make this problem smooth.
-
-        Raises IncompatibleError if there are too many coefficients to keep a Hessian per fold.
-        """
-        middle = problems[len(problems) // 2]
-        if middle.n_coordinates > _MAX_COORDINATES:
+    def _check_size(self, problems: Sequence[Problem]) -> None:
+        """Raise IncompatibleError if there are too many coefficients to keep a Hessian per fold."""
+        n_coordinates = problems[0].n_coordinates
+        if n_coordinates > _MAX_COORDINATES:
             has_l1 = any(problem.penalty.absolute for problem in problems)
             l1_alternative = "l1_ratio=..., which forms the Hessian for only a few features"
             alternative = l1_alternative if has_l1 else "solver='lbfgs'"
             raise IncompatibleError(
-                f"{type(self).__name__} stores a Hessian per fold, and {middle.n_coordinates} "
+                f"{type(self).__name__} stores a Hessian per fold, and {n_coordinates} "
                 f"coefficients exceed the limit of {_MAX_COORDINATES}: use scikit-learn's "
                 f"GridSearchCV on an estimator with {alternative}"
             )
-        penalty = middle.penalty
-        if not penalty.absolute:
-            return middle
-        return replace(middle, penalty=L2Penalty(penalty.strength + penalty.absolute))
 
     def _refit(self, solver: JointNewton, state: GridState) -> Solver[Any]:
         """Create the solver that refits on all rows with the best penalty.
@@ -233,16 +223,18 @@ class JointlySolved(CrossValidated):
 
 
 def compute_grid_start(
-    middle: Problem,
+    problems: Sequence[Problem],
     encoder: EncodeTarget,
     summary: RoundResult[LinearDataSummary],
     sample_fraction: float,
 ) -> tuple[Array, float]:
     """Return the parameters that all models of a grid start from, and the passes made so far.
 
-    ``middle`` is a smooth problem with a typical penalty. It is solved on the data summary's
-    subsample, if that is worthwhile.
+    The problem of the middle penalty, made smooth with L2 in place of L1, is solved on the data
+    summary's subsample, if that is worthwhile.
     """
+    middle = problems[len(problems) // 2]
+    middle = replace(middle, penalty=L2Penalty(middle.penalty.strength + middle.penalty.absolute))
     if sample_fraction and is_worth_solving(middle, sample_fraction):
         start, passes = solve_sample(middle, encoder, summary)
     else:

@@ -31,7 +31,6 @@ from dask_dml.linear_model._cross_validation import compute_grid_start
 from dask_dml.linear_model._least_squares import ElasticNet, Lasso, Ridge
 from dask_dml.linear_model._logistic import LogisticRegression
 from dask_dml.linear_model._objective import folds
-from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
 from dask_dml.linear_model._solvers.cv_newton import GridState, JointNewton, TrainingSet
 
@@ -212,11 +211,11 @@ def search_penalties(
 
         # The score cannot be computed from sums, so fetch the raw predictions for the scorer.
         theta = state.joint.trial[solver.scored]
-        query = folds.ValidationRequest(metric=None, theta=theta, center=solver.problems[0].center)
-        table = run.executor.run_round(query).total.table
+        query = folds.ValidationRequest(folds.RawPredictions(), theta, solver.problems[0].center)
+        rows_by_fold = run.executor.run_round(query).total
 
     identity_model = _make_identity_model(first_model, summary.classes, n_outputs=theta.shape[2])
-    return [_score_fold(table, fold, score, identity_model) for fold in range(len(theta))]
+    return [_score_fold(scored, score, identity_model) for scored in rows_by_fold]
 
 
 class _JointSearch:
@@ -250,12 +249,8 @@ class _JointSearch:
             )
         ]
 
-        # All models start from one point, chosen for the middle penalty with L2 in place of L1.
-        middle = problems[len(problems) // 2]
-        smooth_penalty = L2Penalty(middle.penalty.strength + middle.penalty.absolute)
-        middle = replace(middle, penalty=smooth_penalty)
         initial_theta, passes = compute_grid_start(
-            middle, encoder, self.summary, self._sample_fraction
+            problems, encoder, self.summary, self._sample_fraction
         )
 
         solver = JointNewton(
@@ -268,7 +263,7 @@ class _JointSearch:
             max_iter=self._first._max_iter,
             own_sets=training_sets,
         )
-        spec = self._run.describe("joint-newton", type(middle.loss).__name__)
+        spec = self._run.describe("joint-newton", type(problems[0].loss).__name__)
         state, _ = self._run.train(solver, spec, self.summary, passes)
         if state.reason != CONVERGED:
             raise FitError(f"the search stopped: {state.reason}")
@@ -321,23 +316,15 @@ class _JointSearch:
 
 
 def _score_fold(
-    table: Array, fold: int, score: RawScorer, identity_model: LinearEstimator
+    rows: folds.ScoredRows, score: RawScorer, identity_model: LinearEstimator
 ) -> list[Any]:
-    """Return each model's score on the rows of one fold.
-
-    A row of ``table`` holds a fold, an encoded target, a weight, and all models' raw predictions.
-    """
-    rows = table[table[:, 0] == fold]
-    y = rows[:, 1]
-    weight = rows[:, 2]
-    raw_predictions = rows[:, 3:]
+    """Return each model's score on the rows of one fold."""
+    raw_predictions, y, weight = rows.join()
     if hasattr(identity_model, "classes_"):
         y = identity_model.classes_[y.astype(int)]
-    n_outputs = identity_model.n_features_in_  # It takes raw predictions as its features.
-    n_models = raw_predictions.shape[1] // n_outputs
     return [
         score(identity_model, np.ascontiguousarray(of_model), y, weight)
-        for of_model in np.split(raw_predictions, n_models, axis=1)
+        for of_model in raw_predictions.swapaxes(0, 1)
     ]
 
 

@@ -30,7 +30,7 @@ from dask_dml._engine.data_summary import (
     aligned_weight,
 )
 from dask_dml._engine.query import Block, Step
-from dask_dml._engine.sums import SumRecord, add_all
+from dask_dml._engine.sums import Collected, SumRecord, add_all
 from dask_dml._numerics.loss.losses import LossTerms, make_log_loss
 from dask_dml._numerics.matrix.operations import (
     BlockMatrix,
@@ -391,20 +391,20 @@ class FoldMetric:
 
     __slots__ = ()
 
-    def values(self, raw_prediction: Array, target: NDArray[np.generic]) -> tuple[Array, ...]:
-        """Return the per-row values to sum, each of shape (n, m) or (n, 1).
+    def values(self, raw_prediction: Array, target: NDArray[np.generic]) -> Array:
+        """Return the per-row values to sum, shape (n, m).
 
         `raw_prediction` has shape (n, m, K), for m models.
         """
         raise NotImplementedError
 
     def sums(self, raw_prediction: Array, target: NDArray[np.generic], weight: Array) -> Any:
-        """Sum the weighted per-row values for each of m models, giving shape (m, n_sums)."""
+        """Sum the weighted per-row values and the weights, for each model: shape (m, 2)."""
         from dask_dml._numerics.matrix.kernels.moments import column_moments
 
         weight = np.require(weight, np.float64, ["C"])
         # The column of ones gives the total weight.
-        summands = (*self.values(raw_prediction, target), np.ones((len(weight), 1)))
+        summands = (self.values(raw_prediction, target), np.ones((len(weight), 1)))
         # The first row of the moments holds the weighted sum of each column.
         sums = [column_moments(columns, weight)[0] for columns in summands]
         return np.stack(np.broadcast_arrays(*sums), axis=-1)
@@ -419,19 +419,19 @@ class FoldMetric:
 class Accuracy(FoldMetric):
     """Fraction of samples that are classified correctly."""
 
-    def values(self, raw_prediction: Array, target: NDArray[np.generic]) -> tuple[Array, ...]:
+    def values(self, raw_prediction: Array, target: NDArray[np.generic]) -> Array:
         is_binary = raw_prediction.shape[2] == 1
         predicted = raw_prediction[..., 0] > 0.0 if is_binary else raw_prediction.argmax(axis=2)
-        return ((predicted == target[:, None]).astype(np.float64),)
+        return np.asarray(predicted == target[:, None], np.float64)
 
 
 @dataclass(frozen=True, slots=True)
 class NegativeLogLoss(FoldMetric):
     """Negative mean log loss."""
 
-    def values(self, raw_prediction: Array, target: NDArray[np.generic]) -> tuple[Array, ...]:
+    def values(self, raw_prediction: Array, target: NDArray[np.generic]) -> Array:
         losses = np.minimum(_evaluate_log_loss(raw_prediction, target).loss, _MAX_LOG_LOSS)
-        return (-losses.reshape(raw_prediction.shape[:2]),)
+        return -losses.reshape(raw_prediction.shape[:2])
 
 
 @dataclass(frozen=True, slots=True)
@@ -441,10 +441,11 @@ class NegativeBrierScore(FoldMetric):
     For binary targets, only the probability of the positive class is used.
     """
 
-    def values(self, raw_prediction: Array, target: NDArray[np.generic]) -> tuple[Array, ...]:
+    def values(self, raw_prediction: Array, target: NDArray[np.generic]) -> Array:
         # The gradient of the log loss is the probability minus the one-hot encoded label.
-        squared_error = (_evaluate_log_loss(raw_prediction, target).gradient ** 2).sum(axis=1)
-        return (-squared_error.reshape(raw_prediction.shape[:2]),)
+        errors = _evaluate_log_loss(raw_prediction, target).gradient
+        squared_error: Array = (errors**2).sum(axis=1)
+        return -squared_error.reshape(raw_prediction.shape[:2])
 
 
 def _evaluate_log_loss(raw_prediction: Array, target: NDArray[np.generic]) -> LossTerms:
@@ -484,8 +485,8 @@ class NegativeSquaredError(FoldMetric):
 
     n_rows: int | None = None
 
-    def values(self, raw_prediction: Array, target: NDArray[np.generic]) -> tuple[Array, ...]:
-        return (-((raw_prediction[..., 0] - target.astype(np.float64)[:, None]) ** 2),)
+    def values(self, raw_prediction: Array, target: NDArray[np.generic]) -> Array:
+        return -((raw_prediction[..., 0] - target.astype(np.float64)[:, None]) ** 2)
 
     def value(self, sums: Array) -> Array:
         total, weight = np.moveaxis(sums, -1, 0)
@@ -507,58 +508,49 @@ class R2Score(FoldMetric):
 
 @dataclass(frozen=True, slots=True)
 class ScoredRows(SumRecord):
-    """The raw predictions of the validation rows, in block order."""
+    """The validation rows of one fold, in block order."""
 
-    # One row per sample, shape (n, 3 + n_models * K). The first three columns hold the sample's
-    # fold, encoded target and weight. The rest hold the K raw predictions of each model.
-    table: Array
+    batches: Collected[tuple[Array, Array, Array]]
 
-    def __add__(self, other: Self) -> Self:
-        return type(self)(np.concatenate([self.table, other.table]))
+    def join(self) -> list[Array]:
+        """Return the raw predictions, shape (n, n_models, K), the encoded targets and weights."""
+        return [np.concatenate(parts) for parts in zip(*self.batches, strict=True)]
 
 
 @dataclass(frozen=True, slots=True)
-class AreaUnderCurve(FoldMetric):
-    """Area under the ROC or precision-recall curve.
+class RawPredictions(FoldMetric):
+    """Collects the rows themselves, for a score that cannot be computed from sums."""
 
-    It depends on the ranking of all rows, so it is computed from `ScoredRows` and not from sums.
-    """
+    def sums(self, raw_prediction: Array, target: NDArray[np.generic], weight: Array) -> ScoredRows:
+        # The next batch may overwrite the predictions.
+        return ScoredRows(Collected([(raw_prediction.copy(), target.astype(np.float64), weight)]))
+
+
+@dataclass(frozen=True, slots=True)
+class AreaUnderCurve(RawPredictions):
+    """Area under the ROC or precision-recall curve, which depends on the ranking of all rows."""
 
     name: str  # name of the function in `dask_dml.metrics`
 
-    def value(self, sums: ScoredRows) -> Array:
-        """Compute the areas from `ScoredRows`, shape (n_folds, n_models)."""
+    def value(self, sums: list[ScoredRows]) -> Array:
         area = getattr(metrics, self.name)
-        table = sums.table
         areas = []
-        fold_of_row = table[:, 0]
-        for fold in np.unique(fold_of_row):
-            _, target, weight, *scores_by_model = table[fold_of_row == fold].T
-            areas.append(
-                [area(target > 0.0, scores, sample_weight=weight) for scores in scores_by_model]
-            )
+        for raw_prediction, target, weight in map(ScoredRows.join, sums):
+            if len(target):
+                by_model = raw_prediction[..., 0].T
+                areas.append([area(target > 0.0, raw, sample_weight=weight) for raw in by_model])
         return np.array(areas)
-
-
-class _ValidationBatch(NamedTuple):
-    """Some validation rows of one fold."""
-
-    fold: int
-    raw_prediction: Array  # shape (n, n_models, K)
-    target: NDArray[np.generic]
-    weight: Array
 
 
 @dataclass(frozen=True, slots=True)
 class ValidationRequest(EncodedQuery[Any]):
     """Query that scores each fold's models on that fold's validation rows.
 
-    The result is a list with the metric's sums for each of the folds. In two cases it holds the
-    raw predictions (`ScoredRows`) instead: if `metric` is an `AreaUnderCurve`, or if it is None
-    because the caller computes the score. Folds that have no models in ``theta`` are skipped.
+    The result is a list with the metric's sums for each of the folds. Folds that have no models in
+    ``theta`` are skipped.
     """
 
-    metric: FoldMetric | None
+    metric: FoldMetric
     # Coefficients of the centered features, followed by the intercept if there is one, shape
     # (n_folds, n_models, K, q).
     theta: Array
@@ -568,37 +560,23 @@ class ValidationRequest(EncodedQuery[Any]):
 
     @property
     def is_bulky(self) -> bool:  # type: ignore[override]
-        return self.metric is None or isinstance(self.metric, AreaUnderCurve)
+        return isinstance(self.metric, RawPredictions)
 
     @property
     def is_aggregate(self) -> bool:  # type: ignore[override]
         return not self.is_bulky
 
-    def evaluate(self, block: EncodedBlock) -> ScoredRows | list[Any]:
+    def evaluate(self, block: EncodedBlock) -> list[Any]:
+        no_predictions = np.empty((0, *self.theta.shape[1:3]))
         with single_threaded_blas():
-            if self.metric is None or isinstance(self.metric, AreaUnderCurve):
-                return self._collect_predictions(block)
-            no_predictions = np.empty((0, *self.theta.shape[1:3]))
             zero = self.metric.sums(no_predictions, block.target[:0], np.empty(0))
             sums = [zero] * len(self.theta)
-            for fold, raw_prediction, target, weight in self._predict(block):
-                sums[fold] = sums[fold] + self.metric.sums(raw_prediction, target, weight)
-            return sums
+            for fold, of_batch in self._sum_batches(block):
+                sums[fold] = sums[fold] + of_batch
+        return sums
 
-    def _collect_predictions(self, block: EncodedBlock) -> ScoredRows:
-        """Return a table of each row's fold, target and weight, and all its raw predictions."""
-        _, n_models, n_outputs, _ = self.theta.shape
-        # The empty table gives the result its width even if no row is scored.
-        tables = [np.empty((0, 3 + n_models * n_outputs))]
-        for batch in self._predict(block):
-            n_rows = len(batch.target)
-            fold = np.full(n_rows, batch.fold)
-            predictions = batch.raw_prediction.reshape(n_rows, -1)
-            tables.append(np.column_stack([fold, batch.target, batch.weight, predictions]))
-        return ScoredRows(np.concatenate(tables))
-
-    def _predict(self, block: EncodedBlock) -> Iterator[_ValidationBatch]:
-        """Predict each row with the models that were not trained on its fold."""
+    def _sum_batches(self, block: EncodedBlock) -> Iterator[tuple[int, Any]]:
+        """Yield the fold and the sums of each batch, from the models not trained on that fold."""
         fold_of_row, weight = block.get_held_out()
         if weight is None:
             weight = np.ones(len(fold_of_row))
@@ -609,12 +587,9 @@ class ValidationRequest(EncodedQuery[Any]):
             rows_in_block = np.arange(len(fold_of_row))[rows]  # `rows` may be a slice.
             stacked_theta = self.theta[fold].reshape(-1, n_terms)
             for batch, scores in score_blocks(block.X[rows], stacked_theta, self.center):
-                yield _ValidationBatch(
-                    fold=fold,
-                    raw_prediction=scores.reshape(-1, n_models, n_outputs),
-                    target=block.target[rows_in_block[batch]],
-                    weight=weight[rows_in_block[batch]],
-                )
+                raw_prediction = scores.reshape(-1, n_models, n_outputs)
+                scored = rows_in_block[batch]
+                yield fold, self.metric.sums(raw_prediction, block.target[scored], weight[scored])
 
 
 @dataclass(frozen=True, slots=True)
