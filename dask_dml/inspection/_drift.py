@@ -330,10 +330,7 @@ def _prefer_rare_if_worse(stability: Effect, rare: Effect, n_comparisons: int) -
     """Return each column's stability index, or that of its rare values if it is more severe."""
     stability_severity = stability.severities(STABILITY, n_comparisons)
     is_rare_worse = rare.severities(STABILITY, n_comparisons) > stability_severity
-    return Effect(
-        size=np.where(is_rare_worse, rare.size, stability.size),
-        p_value=np.where(is_rare_worse, rare.p_value, stability.p_value),
-    )
+    return Effect(*np.where(is_rare_worse, rare, stability))
 
 
 def _are_measurements(old: RawColumn, new: RawColumn) -> bool:

@@ -16,7 +16,7 @@ from dask_dml._utils.typing import Array
 from dask_dml.inspection._group_errors import average_terms, compare_outputs, detect_biased_groups
 from dask_dml.metrics._outputs import Outputs
 from dask_dml.metrics._plan import Plan, ScoredSamples, check_weight
-from dask_dml.metrics._ranking import Tables, compute_exact_quantiles, tabulate
+from dask_dml.metrics._ranking import Tables, compute_exact_quantiles, tabulate_columns
 from dask_dml.metrics._summary import (
     compute_metrics,
     finish_metrics,
@@ -123,17 +123,16 @@ def _evaluate_constant(plan: Plan, blocks: list[Any], totals: Any, outputs: Outp
     quantiles = None
     if outputs.quantile is not None:
         quantiles = compute_exact_quantiles(
-            plan, plan.map(tabulate_targets, blocks), [outputs.quantile]
+            plan, plan.map(_tabulate_targets, blocks), [outputs.quantile]
         )
     values = plan.apply(choose_constant, totals, quantiles)
     predictions = plan.map(predict_constant, blocks, values)
     return plan.apply(Constant, values, sum_metrics(plan, predictions, outputs))
 
 
-def tabulate_targets(scored: ScoredSamples) -> Tables:
+def _tabulate_targets(scored: ScoredSamples) -> Tables:
     """Tabulate the values of each target with their weights."""
-    targets = scored.y.reshape(len(scored.y), -1).T
-    return {n: tabulate(target, scored.weight[:, None]) for n, target in enumerate(targets)}
+    return tabulate_columns(scored.y, scored.weight)
 
 
 def choose_constant(totals: dict[Any, Any], quantiles: dict[int, list[float]] | None) -> Array:
@@ -162,15 +161,15 @@ def describe_metrics(
 ) -> dict[str, Any]:
     """Return the report's section on metrics, under the keys that `report.html` reads."""
     metrics, baseline_description = _compare_with_baseline(totals, constant, outputs)
-    metrics = _put_main_metric_first(metrics, totals, outputs)
+    ordered = _put_main_metric_first(metrics, totals, outputs)
     loss_name, is_worse = _compare_losses(metrics, outputs)
     unknown = Counter({str(label): count for label, count in overview["unknown"].items()})
     return {
         "target": target,
         "answer": _name_predicted_quantity(outputs, target),
-        "summary": _summarize(metrics, baseline_description, totals["n_rows"], outputs),
+        "summary": _summarize(ordered, baseline_description, totals["n_rows"], outputs),
         "statistic": _name_statistic(outputs),
-        "metrics": metrics,
+        "metrics": ordered,
         "constant": baseline_description,
         "rows": totals["n_rows"],
         "missing": overview["missing"],
@@ -182,18 +181,19 @@ def describe_metrics(
 
 
 def _put_main_metric_first(
-    metrics: list[_MetricRow], totals: dict[Any, Any], outputs: Outputs
+    metrics: dict[str, _MetricRow], totals: dict[Any, Any], outputs: Outputs
 ) -> list[_MetricRow]:
     """Lead with another metric than accuracy if that would favor ignoring a class."""
+    rows = list(metrics.values())
     if outputs.classes is None:
-        return metrics
+        return rows
     _, support, _ = totals["by_class"]
     is_rare = (support > 0.0) & (support < RARE_SHARE * support.max())
     if not (is_rare.any() or outputs.has_class_weights):
-        return metrics
+        return rows
     detects_rare = outputs.pos_label is not None and is_rare[outputs.positive_index]
-    main_name, _ = METRIC_TEXTS["average_precision" if detects_rare else "balanced_accuracy"]
-    return sorted(metrics, key=lambda row: (row.name != main_name, row.name == "accuracy"))
+    main = metrics["average_precision" if detects_rare else "balanced_accuracy"]
+    return sorted(rows, key=lambda row: (row is not main, row.name == "accuracy"))
 
 
 def _name_predicted_quantity(outputs: Outputs, target: str) -> str:
@@ -216,7 +216,7 @@ def _name_statistic(outputs: Outputs) -> str:
 
 def _compare_with_baseline(
     totals: dict[Any, Any], constant: Constant | None, outputs: Outputs
-) -> tuple[list[_MetricRow], str]:
+) -> tuple[dict[str, _MetricRow], str]:
     """Compare the model with the best constant prediction, which is the baseline.
 
     ``totals`` is the model's result of `sum_metrics`. For a regressor, ``constant`` is the result
@@ -241,11 +241,11 @@ def _compare_with_baseline(
             description = f"always the {_name_statistic(outputs)}, {_format(constant.values[0])}"
         else:
             description = f"always the {_name_statistic(outputs)}s"
-    rows = [
-        _MetricRow(name, explanation, model_metrics[key], baseline_metrics[key])
+    rows = {
+        key: _MetricRow(name, explanation, model_metrics[key], baseline_metrics[key])
         for key, (name, explanation) in METRIC_TEXTS.items()
         if key in model_metrics
-    ]
+    }
     return rows, description
 
 
@@ -259,22 +259,16 @@ def _evaluate_priors(classes: NDArray[Any], support: Array, outputs: Outputs) ->
     return compute_metrics(outputs, ScoredSamples(classes, scores, support))
 
 
-def _compare_losses(metrics: list[_MetricRow], outputs: Outputs) -> tuple[str, bool]:
+def _compare_losses(metrics: dict[str, _MetricRow], outputs: Outputs) -> tuple[str, bool]:
     """Return the name of the model's loss, and whether it is worse than the baseline's.
 
     Classifiers without probabilities are compared by error rate. A baseline with zero loss means
     that the test target is constant. In that case the model is never reported as worse.
     """
-    by_display_name = {row.name: row for row in metrics}
-    by_key = {
-        key: by_display_name[name]
-        for key, (name, _) in METRIC_TEXTS.items()
-        if name in by_display_name
-    }
     loss_keys = ("log_loss", "pinball_loss", "rmse")
-    loss = next((by_key[key] for key in loss_keys if key in by_key), None)
+    loss = next((metrics[key] for key in loss_keys if key in metrics), None)
     if loss is None or outputs.has_class_weights:
-        accuracy = by_key["balanced_accuracy" if outputs.has_class_weights else "accuracy"]
+        accuracy = metrics["balanced_accuracy" if outputs.has_class_weights else "accuracy"]
         loss = _MetricRow(
             name="balanced error rate" if outputs.has_class_weights else "error rate",
             description="",
@@ -285,7 +279,7 @@ def _compare_losses(metrics: list[_MetricRow], outputs: Outputs) -> tuple[str, b
     is_worse = loss.model > loss.baseline and has_varying_target
     if is_worse and outputs.target_transformers:
         # A model of logarithms does not aim at the mean, so squared errors alone would be unfair.
-        is_worse = by_key["mae"].model > by_key["mae"].baseline
+        is_worse = metrics["mae"].model > metrics["mae"].baseline
     return loss.name, is_worse
 
 

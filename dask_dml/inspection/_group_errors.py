@@ -17,9 +17,8 @@ from scipy.special import betainc, gammainc, gammaincc, ndtr
 
 from dask_dml._utils.typing import Array
 from dask_dml.inspection._effects import SIGNIFICANCE
-from dask_dml.metrics._outputs import Outputs
+from dask_dml.metrics._outputs import Outputs, compute_class_indices
 from dask_dml.metrics._plan import ScoredSamples
-from dask_dml.metrics._summary import compute_class_indices
 from dask_dml.metrics._table import is_at_or_below
 
 _MAX_GROUPS = 12

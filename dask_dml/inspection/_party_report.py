@@ -32,7 +32,6 @@ from dask_dml.inspection._error_analysis import (
     describe_metrics,
     has_one_target,
     predict_constant,
-    tabulate_targets,
 )
 from dask_dml.inspection._evaluation_pass import (
     FittedSteps,
@@ -50,7 +49,14 @@ from dask_dml.metrics._blockwise import as_model_input, get_expected_names
 from dask_dml.metrics._labels import Label
 from dask_dml.metrics._outputs import Outputs
 from dask_dml.metrics._plan import Plan, ScoredSamples
-from dask_dml.metrics._ranking import ScoreGrid, Table, Tables, compute_exact_quantiles, tabulate
+from dask_dml.metrics._ranking import (
+    ScoreGrid,
+    Table,
+    Tables,
+    compute_exact_quantiles,
+    tabulate,
+    tabulate_columns,
+)
 from dask_dml.metrics._summary import Totals, finish_metrics, sum_block
 
 _N_THRESHOLDS = 200
@@ -227,7 +233,7 @@ def _evaluate_constant(scores: PartyScores, totals: Totals, outputs: Outputs) ->
 
 
 def _count_deviations(means: Array, scored: ScoredSamples) -> Tables:
-    tables = tabulate_targets(scored._replace(y=scored.y - means))
+    tables = tabulate_columns(scored.y - means, scored.weight)
     return ScoreGrid().coarsen_all(tables)
 
 

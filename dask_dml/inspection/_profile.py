@@ -449,8 +449,8 @@ def _merge_selected(
     blocks: Sequence[ColumnStatistics], is_chosen: NDArray[np.bool_]
 ) -> ColumnStatistics:
     """Merge the statistics of the blocks that ``is_chosen`` selects for each column."""
-    first, *others = (block.without(~mask) for block, mask in zip(blocks, is_chosen, strict=True))
-    return sum(others, first)
+    selected = (block.without(~mask) for block, mask in zip(blocks, is_chosen, strict=True))
+    return reduce(add, selected)
 
 
 def _describe(row: Any) -> str:

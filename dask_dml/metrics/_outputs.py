@@ -90,13 +90,27 @@ class Outputs:
 
     def classify(self, scores: Array) -> NDArray[np.intp]:
         """Return the indices of the classes that a classifier without probabilities predicts."""
-        if scores.ndim > 1:
-            return np.asarray(scores.argmax(axis=1))
-        if self.threshold is None:
-            return (scores > 0.0).astype(np.intp)
+        if self.threshold is None or scores.ndim > 1:
+            return _locate_top_scores(scores)
         class_index = self.threshold.index
         class_scores = scores if class_index == 1 else -scores
         return np.where(class_scores >= self.threshold.value, class_index, 1 - class_index)
+
+
+def compute_class_indices(
+    classes: NDArray[Any], scores: Array, predicted_labels: NDArray[Any] | None = None
+) -> NDArray[np.intp]:
+    """Return the index in ``classes`` of each sample's predicted class.
+
+    The prediction is taken from ``predicted_labels`` if given, and from the highest score if not.
+    """
+    if predicted_labels is not None:
+        return np.searchsorted(classes, np.ravel(predicted_labels))
+    return _locate_top_scores(scores)
+
+
+def _locate_top_scores(scores: Array) -> NDArray[np.intp]:
+    return (scores > 0.0).astype(np.intp) if scores.ndim == 1 else scores.argmax(axis=1)
 
 
 def describe_outputs(model: BaseEstimator, pos_label: Label | None = None) -> Outputs:

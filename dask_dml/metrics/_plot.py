@@ -126,15 +126,6 @@ def _mark_faults(ax: Axes, faults: pd.DataFrame, last_round: int) -> None:
         )
 
 
-def calibration_points(y: NDArray[Any], probability: NDArray[Any]) -> NDArray[np.float64]:
-    """Return the mean predicted probability and the fraction of positives in ten quantile bins.
-
-    The result has shape (m, 2).
-    """
-    observed, predicted = calibration_curve(y, probability, n_bins=10, strategy="quantile")
-    return np.column_stack([predicted, observed])
-
-
 def plot_roc(
     y_true: Any, score: Any, ax: Axes | None = None, *, pos_label: Label | None = None
 ) -> Axes:
@@ -168,9 +159,7 @@ def plot_roc(
     >>> plot_roc([0, 0, 1, 1], [0.1, 0.4, 0.35, 0.8]).get_title()
     'ROC curve'
     """
-    columns = compute_known_columns(y_true=y_true, score=score)
-    y = columns["y_true"]
-    score = columns["score"]
+    y, score = compute_known_columns(y_true=y_true, score=score).values()
     classes = np.unique(y)
     if len(classes) != 2:
         raise ValueError(f"y_true must have two classes, found {len(classes)}: {classes[:10]}")
@@ -222,10 +211,10 @@ def plot_calibration(
     >>> plot_calibration([0, 0, 1, 1], [0.1, 0.4, 0.35, 0.8]).get_xlabel()
     'predicted probability'
     """
-    columns = compute_known_columns(y_true=y_true, probability=probability)
-    y = columns["y_true"]
-    probability = columns["probability"]
-    predicted, observed = calibration_points(_is_positive(y, pos_label), probability).T
+    y, probability = compute_known_columns(y_true=y_true, probability=probability).values()
+    observed, predicted = calibration_curve(
+        _is_positive(y, pos_label), probability, n_bins=10, strategy="quantile"
+    )
     ax = _plot_unit_square(
         ax,
         "calibrated",
@@ -272,9 +261,9 @@ def plot_confusion(y_true: Any, y_pred: Any, ax: Axes | None = None) -> Axes:
     >>> plot_confusion(["a", "b", "b"], ["a", "b", "a"]).get_ylabel()
     'true label'
     """
-    columns = compute_known_columns(y_true=y_true, y_pred=y_pred)
-    classes = np.unique(np.concatenate([columns["y_true"], columns["y_pred"]]))
-    counts = confusion_matrix(columns["y_true"], columns["y_pred"], labels=classes)
+    y_true, y_pred = compute_known_columns(y_true=y_true, y_pred=y_pred).values()
+    classes = np.unique(np.concatenate([y_true, y_pred]))
+    counts = confusion_matrix(y_true, y_pred, labels=classes)
     fractions = counts / np.maximum(counts.sum(axis=1, keepdims=True), 1)
     ax = _axes(ax)
     ax.imshow(fractions, cmap="Blues", vmin=0.0, vmax=1.0)

@@ -59,6 +59,12 @@ def tabulate(values: NDArray[Any], weights: Array) -> Table:
     return Table(values[starts], np.add.reduceat(weights, starts))
 
 
+def tabulate_columns(values: NDArray[Any], weight: Array) -> Tables:
+    """Tabulate each column with the weights of the rows. A vector counts as one column."""
+    columns = values.reshape(len(values), -1).T
+    return {n: tabulate(column, weight[:, None]) for n, column in enumerate(columns)}
+
+
 def tabulate_scores(scores: NDArray[Any], is_positive: NDArray[Any], weight: Array) -> Table:
     """Tabulate the weights of the positive and of the negative samples, in two columns.
 
@@ -113,10 +119,10 @@ def _measure_in_order(
     """
     ranges = _sort_into_ranges(plan, tables)
     weights_by_range = plan.sum(plan.map(_weigh, ranges))
-    results = []
-    for number, range_tables in enumerate(ranges):
-        measure_range = partial(_measure_range, measure=measure, number=number)
-        results.append(plan.call(measure_range, range_tables, weights_by_range))
+    results = [
+        plan.call(_measure_range, range_tables, weights_by_range, measure, number)
+        for number, range_tables in enumerate(ranges)
+    ]
     return plan.sum(results)
 
 
@@ -194,7 +200,7 @@ def _weigh(tables: Tables) -> dict[Any, list[Array]]:
 
 
 def _measure_range(
-    tables: Tables, weights: dict[Any, list[Array]], *, measure: Callable[..., Any], number: int
+    tables: Tables, weights: dict[Any, list[Array]], measure: Callable[..., Any], number: int
 ) -> dict[Any, Any] | None:
     """Call ``measure(table, cumulative, total)`` on each table of one range of sorted values.
 

@@ -38,7 +38,7 @@ from dask_dml.metrics._ranking import (
     Tables,
     compute_areas,
     compute_exact_quantiles,
-    tabulate,
+    tabulate_columns,
     tabulate_scores,
 )
 
@@ -562,8 +562,7 @@ class MedianError(_ByOutput):
 
     def summarize(self, rows: ScoredSamples) -> Tables:
         y, predicted = _as_floats(rows)
-        by_output = np.abs(predicted - y).T
-        return {n: tabulate(errors, rows.weight[:, None]) for n, errors in enumerate(by_output)}
+        return tabulate_columns(np.abs(predicted - y), rows.weight)
 
     def summarize_at_party(self, rows: ScoredSamples, grid: ScoreGrid) -> Tables:
         return grid.coarsen_all(self.summarize(rows))

@@ -10,9 +10,8 @@ from numpy.typing import NDArray
 from scipy.special import expit, softmax
 
 from dask_dml._engine.sums import add_all
-from dask_dml._utils.typing import Array
 from dask_dml.metrics._labels import is_known_class, unknown_classes_error
-from dask_dml.metrics._outputs import Outputs
+from dask_dml.metrics._outputs import Outputs, compute_class_indices
 from dask_dml.metrics._plan import Plan, ScoredSamples, check_weight, record_warnings
 from dask_dml.metrics._ranking import Tables, compute_areas, tabulate_scores
 from dask_dml.metrics._reductions import LabelCounts, Metric, flatten_column
@@ -139,15 +138,3 @@ def compute_metrics(outputs: Outputs, scored: ScoredSamples) -> dict[str, float]
     blocks = [scored if len(scored.y) else None]  # None stands for a block without rows.
     totals = plan.compute(sum_metrics(plan, blocks, outputs))
     return finish_metrics(totals, outputs)
-
-
-def compute_class_indices(
-    classes: NDArray[Any], scores: Array, predicted_labels: NDArray[Any] | None = None
-) -> NDArray[np.intp]:
-    """Return the index in ``classes`` of each sample's predicted class.
-
-    The prediction is taken from ``predicted_labels`` if given, and from the highest score if not.
-    """
-    if predicted_labels is not None:
-        return np.searchsorted(classes, np.ravel(predicted_labels))
-    return (scores > 0.0).astype(np.intp) if scores.ndim == 1 else scores.argmax(axis=1)
