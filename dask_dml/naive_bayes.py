@@ -210,10 +210,14 @@ class _NaiveBayes(Estimator):
         ``transform`` receives an array of shape (n_samples, n_classes). ``dtype`` and ``width`` are
         the dtype and number of columns of its output; a width of 0 means a vector.
         """
-        check_is_fitted(self)
         log_likelihoods = self._make_log_likelihood()
         finish = partial(_convert_sums, log_likelihoods.finish, transform, dtype)
         return self._map_rows(replace(log_likelihoods, finish=finish), X, dtype, width)
+
+    def _map_by_class(self, transform: Callable[[Array], Array], X: Any) -> Any:
+        """Like `_map`, for a result that has a column for each class."""
+        check_is_fitted(self)
+        return self._map(transform, X, self._result_dtype(X), len(self.classes_))
 
     def _make_log_likelihood(self) -> ColumnSum:
         """Return the function that computes log P(x, y), shape (n_samples, n_classes)."""
@@ -227,18 +231,15 @@ class _NaiveBayes(Estimator):
 
     def predict_joint_log_proba(self, X: Any) -> Any:
         """Predict the joint log-probabilities log P(x, y), shape (n_samples, n_classes)."""
-        check_is_fitted(self)
-        return self._map(np.asarray, X, self._result_dtype(X), len(self.classes_))
+        return self._map_by_class(np.asarray, X)
 
     def predict_log_proba(self, X: Any) -> Any:
         """Predict class log-probabilities, shape (n_samples, n_classes)."""
-        check_is_fitted(self)
-        return self._map(_normalize, X, self._result_dtype(X), len(self.classes_))
+        return self._map_by_class(_normalize, X)
 
     def predict_proba(self, X: Any) -> Any:
         """Predict class probabilities, shape (n_samples, n_classes)."""
-        check_is_fitted(self)
-        return self._map(_compute_probabilities, X, self._result_dtype(X), len(self.classes_))
+        return self._map_by_class(_compute_probabilities, X)
 
     @supervised
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:

@@ -56,7 +56,13 @@ from dask_dml._partitions.dask_frames import (
 )
 from dask_dml._partitions.values.masks import widen_and_fill
 from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
-from dask_dml._runtime.interop import as_standard, route_weights, takes_lazy_data, to_memory
+from dask_dml._runtime.interop import (
+    arguments_to_memory,
+    as_standard,
+    route_weights,
+    takes_lazy_data,
+    to_memory,
+)
 from dask_dml._runtime.runtime import default_runtime
 from dask_dml._runtime.supervision import supervised
 from dask_dml._tables.readers.read_frame import are_table_files, open_for_model
@@ -172,9 +178,9 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         rows = _open_rows(X, y)
         names = _dataset_names(X)
         options = route_weights(self.estimator, rows.sample_weight, options)
-        X, y, *loaded = to_memory(rows.X, rows.y, *options.values())
+        X, y, options = arguments_to_memory(rows.X, rows.y, options)
         X = as_standard(X, names)
-        result = method(X, y, **dict(zip(options, loaded, strict=True)))
+        result = method(X, y, **options)
         remember_coordinates(self, rows.coordinates)
         return result
 
@@ -201,8 +207,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         if rows.is_lazy and scoring is None and takes_lazy_data(model):
             return scorer(model, X, y, **weight_kwargs)  # calls the model's own `score`
         names = self._block_names(X)
-        X, y, *loaded_weights = to_memory(rows.X, rows.y, *weight_kwargs.values())
-        weight_kwargs = dict(zip(weight_kwargs, loaded_weights, strict=True))
+        X, y, weight_kwargs = arguments_to_memory(rows.X, rows.y, weight_kwargs)
         return scorer(model, as_standard(X, names), y, **weight_kwargs)
 
     def set_output(self, *, transform: Any = None) -> Self:
@@ -472,7 +477,7 @@ class Incremental(FitsNearWorkers, ParallelPostFit):
         order = np.flatnonzero(lengths)
         if self.shuffle_blocks:
             check_random_state(self.random_state).shuffle(order)
-        return [int(number) for number in order] or [0]  # An array needs at least one block.
+        return order.tolist() or [0]  # An array needs at least one block.
 
 
 def _require_partial_fit(model: BaseEstimator) -> None:

@@ -81,6 +81,14 @@ def to_memory(*given: Any) -> list[Any]:
     return results
 
 
+def arguments_to_memory(
+    X: Any, y: Any, params: Mapping[str, Any]
+) -> tuple[Any, Any, dict[str, Any]]:
+    """Apply `to_memory` to X, y and the keyword arguments of a call, all together."""
+    X, y, *values = to_memory(X, y, *params.values())
+    return X, y, dict(zip(params, values, strict=True))
+
+
 def as_standard(X: Any, names: Any = None) -> Any:
     """Convert X to a type that other libraries accept.
 

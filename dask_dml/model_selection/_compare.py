@@ -300,14 +300,12 @@ def _check_models(models: object) -> bool:
 def _fit_and_evaluate(
     model: BaseEstimator, train: tuple[Any, Any], test: tuple[Any, Any], pos_label: Label | None
 ) -> dict[str, float]:
-    X_train, y_train = train
-    X_test, y_test = test
     started_s = time.perf_counter()
-    model.fit(X_train, y_train)
+    model.fit(*train)
     fit_s = time.perf_counter() - started_s
     if pos_label is None and is_classifier(model) and len(model.classes_) == 2:
         pos_label = model.classes_[1]  # the same for all models, whatever their thresholds refer to
-    metrics = evaluate(model, X_test, y_test, pos_label=pos_label)
+    metrics = evaluate(model, *test, pos_label=pos_label)
     del metrics["n_rows"]
     return metrics | {"fit_s": fit_s}
 

@@ -42,7 +42,7 @@ from dask_dml._partitions.parties.results import PartyArray
 from dask_dml._partitions.values.masks import widen_and_fill
 from dask_dml._partitions.values.parse_warnings import warned_once
 from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
-from dask_dml._runtime.interop import route_weights, takes_lazy_data, to_memory
+from dask_dml._runtime.interop import arguments_to_memory, route_weights, takes_lazy_data, to_memory
 from dask_dml._runtime.supervision import supervised
 from dask_dml._utils.arrays import locate_largest
 from dask_dml._utils.call_site import warn_at_call_site
@@ -109,8 +109,7 @@ def _open_data(
             y = PartyColumn.wrap(y, X)
             params = {name: PartyColumn.wrap(value, X) for name, value in params.items()}
         if not stays_lazy:
-            X, y, *metadata = to_memory(X, y, *params.values())
-            params = dict(zip(params, metadata, strict=True))
+            X, y, params = arguments_to_memory(X, y, params)
         yield X, y, params
 
 
@@ -185,8 +184,7 @@ class _SearchMixin(FitsNearWorkers):
         """
         grids = [getattr(self, name, None) for name in _GRIDS]
         with track_fits(self), _open_data(self.estimator, X, y, params, candidates=grids) as opened:
-            features, target, metadata = opened
-            self._search(features, target, metadata)
+            self._search(*opened)
         remember_coordinates(self, read_coordinates(X))
         return self
 
@@ -205,8 +203,7 @@ class _SearchMixin(FitsNearWorkers):
             y = rows.dataset.y if y is None else y
         if takes_lazy_data(self.best_estimator_):
             return BaseSearchCV.score(self._with_lazy_scorers(), X, y, **params)
-        X, y, *metadata = to_memory(X, y, *params.values())
-        params = dict(zip(params, metadata, strict=True))
+        X, y, params = arguments_to_memory(X, y, params)
         return BaseSearchCV.score(self, X, y, **params)
 
     def _with_lazy_scorers(self) -> Self:

@@ -38,7 +38,7 @@ from dask_dml._partitions.conversion import (
 from dask_dml._partitions.coordinates import read_coordinates
 from dask_dml._partitions.dask_arrays import known_lengths, with_known_chunks
 from dask_dml._partitions.dask_frames import count_rows, freeze_frames, is_dask_frame
-from dask_dml._partitions.indexing import take_partitions
+from dask_dml._partitions.indexing import count_samples, take_partitions
 from dask_dml._partitions.values.dtypes import SortKey, category_name, factorize, infer_sort_key
 from dask_dml._utils.dask_ml_names import accepts_dask_ml_arguments
 from dask_dml._utils.objects import get_library, join_reprs, without_none
@@ -228,8 +228,7 @@ def _count_common_rows(arrays: list[Any], chunk_lengths: list[tuple[int, ...] | 
         for array, lengths in zip(arrays, chunk_lengths, strict=True)
     ]
     check_consistent_length(*sized)
-    first = sized[0]
-    return first.shape[0] if hasattr(first, "shape") else len(first)
+    return count_samples(sized[0])
 
 
 def _with_key(arrays: Sequence[Any], key: Any) -> list[Any]:
