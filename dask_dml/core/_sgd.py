@@ -43,8 +43,10 @@ def adapt_to_blocks(
 
     ``local_steps`` is the user's choice of `BlockSchedule.max_local_steps`, if there is one.
     """
-    if run.source.columns.is_owned:  # A step on one row is a multiple of that row.
-        schedule = replace(schedule, min_part_rows=MIN_GROUP_ROWS)
+    if run.source.columns.is_owned:
+        # A step on one row is a multiple of that row. With the hinge loss, most rows take no step,
+        # so even a part of ten rows often shows a single one.
+        schedule = replace(schedule, min_part_rows=MIN_GROUP_ROWS, starts_with_short_parts=False)
     if local_steps is not None:
         schedule = replace(schedule, max_local_steps=local_steps)
     if run.is_shuffled or np.count_nonzero(summary.row_chunks) == 1:

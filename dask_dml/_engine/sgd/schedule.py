@@ -39,6 +39,7 @@ class BlockSchedule:
     # With fewer steps in a round, a block would spend most of its time on exchanging parameters.
     min_local_steps: float = 0.0
     min_part_rows: int = 1  # If a part has fewer rows of a block, this many are drawn instead.
+    starts_with_short_parts: bool = True  # see `divide_epoch`
 
     @property
     def n_rows(self) -> int:
@@ -71,7 +72,8 @@ class BlockSchedule:
         if n_blocks == 1:
             return [Part(epoch)]
         steps_per_block = self.n_steps / n_blocks
-        slices = self._list_slices(steps_per_block, max(step / n_blocks, self.min_local_steps))
+        min_steps = self.min_local_steps if self.starts_with_short_parts else steps_per_block
+        slices = self._list_slices(steps_per_block, max(step / n_blocks, min_steps))
         group_order = (
             np.random.default_rng([self.seed, epoch]).permutation(len(self.groups)).tolist()
         )
