@@ -148,19 +148,20 @@ def fit_and_save(
     given = [*vectorizer_options, *filter(of_columns.get, of_columns)]
     _check_vectorizer_options(given, estimator_class, stores)
     encodings = _read_encodings(encode)
-    if (fold_by := vectorizer_options.get("fold_by")) in drop:
-        # The folds need this column, so it is left to the vectorizer to drop it.
-        drop = tuple(column for column in drop if column != fold_by)
-        encodings[fold_by] = "drop"
+    fold_by = vectorizer_options.get("fold_by")
+    _check_roles(removed={"--target": [target]}, needed={"--fold-by": [fold_by]})
     _check_roles(
         removed={"--target": [target], "--drop": drop},
         needed={
             "--categorical": categorical,
             "--encode": encodings,
-            "--fold-by": [fold_by],
             "--sample-weight": [sample_weight],
         },
     )
+    if fold_by in drop:
+        # The folds need this column, so it is left to the vectorizer to drop it.
+        drop = tuple(column for column in drop if column != fold_by)
+        encodings[fold_by] = "drop"
     estimator_options |= _read_settings(estimator_class, settings)
     if not detach:
         check_model_free(model, overwrite)

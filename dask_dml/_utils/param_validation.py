@@ -39,9 +39,9 @@ Count = Annotated[int, "an integer >= 1", lambda value: value >= 1 and value % 1
 BinCount = Annotated[int, "an integer from 2 to 255", lambda value: value in range(2, 256)]
 
 _NO_EFFECT = "no effect"
-# scikit-learn uses these strings as placeholder defaults. We accept them, but do not list them
-# among the valid choices in error messages.
-_SENTINEL_DEFAULTS = ("deprecated", "warn")
+# scikit-learn uses this string as a placeholder default. We accept it, but do not list it among the
+# valid choices in error messages.
+_SENTINEL_DEFAULT = "deprecated"
 
 
 @dataclass_transform(kw_only_default=True, field_specifiers=(field,))
@@ -213,7 +213,7 @@ def check_choice(estimator: object, name: str, *choices: object) -> None:
     if isinstance(value, str | bool | np.bool_ | None) and value in choices:
         return
     call_prefix = f"{type(estimator).__name__}({name}="
-    *others, last = [repr(choice) for choice in choices if choice not in _SENTINEL_DEFAULTS]
+    *others, last = [repr(choice) for choice in choices if choice != _SENTINEL_DEFAULT]
     if not others:  # We support only one value, so the message suggests scikit-learn for the rest.
         raise IncompatibleError(
             f"{call_prefix}{value!r}) is not available here: use {name}={last}, or scikit-learn"

@@ -237,6 +237,9 @@ def _measure_association(column: pd.Series[Any], predicted: Array) -> float:
 def _compute_loss(steps: FittedSteps, scored: _ScoredRows, scores: Array) -> float:
     """Return the pinball loss, RMSE or log loss; without probabilities, the error rate."""
     y = scored.y
+    is_invalid = np.isnan(scores) if steps.is_classifier else ~np.isfinite(scores)
+    if is_invalid.any():  # Shuffling can make rows that are outside the model's domain.
+        return np.nan
     if steps.outputs.quantile is not None:
         return float(METRICS["mean_pinball_loss"](y, scores, alpha=steps.outputs.quantile))
     if not steps.is_classifier:

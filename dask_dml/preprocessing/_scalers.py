@@ -52,7 +52,8 @@ def _wrap_partial_fit(method: Callable[..., object]) -> Callable[..., Any]:
     def partial_fit(self: _Scaler, X: Any, *args: Any, **options: Any) -> Any:
         refuse_extra_dimensions(X)
         check_coordinates(self, X)
-        if hasattr(self, "feature_names_in_"):
+        is_first_call = not hasattr(self, "n_features_in_")
+        if is_first_call or hasattr(self, "feature_names_in_"):
             X = self._name_features(X)
         bound = signature(method).bind(self, X, *args, **options).arguments
         del bound["self"]

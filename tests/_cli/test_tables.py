@@ -289,7 +289,7 @@ def test_fit_takes_encodings_and_weights(tmp_path, orders):
 def test_a_dropped_column_can_decide_the_folds(tmp_path, orders):
     orders.assign(session=orders.index // 4).to_csv(tmp_path / "a.csv", index=False)
     fit = ["fit", tmp_path / "a.csv", "--target", "returned", "--model", tmp_path / "model"]
-    refusal = call(*fit, "--drop=session", "--categorical=session", status=2)
+    refusal = call(*fit, "--drop=session", "--fold-by=session", "--categorical=session", status=2)
     assert "--drop and --categorical both name 'session'" in refusal.stderr
     call(*fit, "--drop=session", "--fold-by=session", "--encode=merchant=target")
     model = dml.load_model(tmp_path / "model")

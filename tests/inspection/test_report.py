@@ -9,7 +9,7 @@ import dask.dataframe as dd
 import numpy as np
 import pandas as pd
 import pytest
-from sklearn.compose import make_column_transformer
+from sklearn.compose import TransformedTargetRegressor, make_column_transformer
 from sklearn.ensemble import RandomForestClassifier
 from sklearn.feature_extraction.text import CountVectorizer
 from sklearn.linear_model import LogisticRegression as SklearnLogistic
@@ -343,3 +343,16 @@ def test_coefficients_of_a_scikit_learn_step_are_named_after_the_features(table,
     model = make_pipeline(TableVectorizer(), SklearnLogistic()).fit(X, table["late"])
     shown = dict(report(model)["features"]["values"])
     assert shown == dict(zip(model[0].get_feature_names_out(), model[1].coef_[0], strict=True))
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:invalid value encountered in sqrt")
+def test_a_model_may_predict_nan_for_shuffled_rows(tmp_path):
+    rng = np.random.default_rng(0)
+    start = rng.normal(0.0, 5.0, 100)
+    length = rng.uniform(1.0, 2.0, 100)
+    X = np.column_stack([start, start + length])
+    y = np.sqrt(length)
+    model = TransformedTargetRegressor(func=np.square, inverse_func=np.sqrt).fit(X, y)
+    dml.write_report(model, tmp_path / "report.html", X, y, title="Lengths")
+    assert "Lengths" in (tmp_path / "report.html").read_text(encoding="utf-8")
