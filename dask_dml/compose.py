@@ -372,7 +372,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         """Stack in-memory outputs, keeping category codes and the dtypes of text and integers."""
         if _have_codes(Xs):
             block = stack_codes(Xs)
-            return NamedBlock(block.numbers, block.codes, block.sizes, self._names_out)
+            return NamedBlock.of_block(block, self._names_out)
         frames = list(filter(is_frame, Xs))
         needs_dtypes = any(has_non_numeric_values(X) or has_integers(X) for X in frames)
         if needs_dtypes and not self.sparse_output_:

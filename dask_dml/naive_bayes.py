@@ -34,6 +34,7 @@ from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
 from dask_dml._runtime.runtime import Runtime
 from dask_dml._runtime.supervision import supervised
+from dask_dml._utils.arrays import take_optional
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import NotNegative, with_parameters
@@ -83,7 +84,7 @@ class ClassQuery(Query[ClassSums]):
         by_label = {}
         for label in summary.classes.tolist():
             rows = np.flatnonzero(block.y == label)
-            row_weights = None if weight is None else weight[rows]
+            row_weights = take_optional(weight, rows)
             n_rows = len(rows) if row_weights is None else np.count_nonzero(row_weights)
             would_reveal_rows = 0 < n_rows < MIN_GROUP_ROWS
             if self.is_aggregate and would_reveal_rows:

@@ -72,6 +72,7 @@ from dask_dml._partitions.block_source import (
 from dask_dml._partitions.cache.fit_cache import FitCache
 from dask_dml._partitions.parties.sealed import PartyGraph
 from dask_dml._utils.functions import CallOnLoad
+from dask_dml._utils.objects import group_by, without_keys
 from dask_dml.errors import ClusterError
 
 # A callback that submits a Dask task, given a function and its arguments. The task becomes part of
@@ -305,9 +306,7 @@ class BlockManager:
 
         This is also how such blocks are moved and recomputed, since they cannot be copied.
         """
-        by_worker: dict[str, list[int]] = {}
-        for column_block in sorted(column_blocks):
-            by_worker.setdefault(self.placed[column_block], []).append(column_block)
+        by_worker = group_by(sorted(column_blocks), lambda number: self.placed[number])
         chunks = [self._chunks[self._chunk_of(number)] for number in column_blocks]
         graph = PartyGraph(part for chunk in chunks for part in chunk)
         for worker, assigned in by_worker.items():
@@ -426,7 +425,7 @@ class BlockManager:
         if n_replicas == 1 or not self._inputs:
             return
         recipes = monitor.recipe(self._inputs)  # only for the keys that can be recomputed
-        scattered = {key: future for key, future in self._inputs.items() if key not in recipes}
+        scattered = without_keys(self._inputs, recipes)
         if scattered:
             # The fault monitor must be told to keep the replicas before they are created. Otherwise
             # Dask's active memory manager would drop them as redundant.

@@ -20,6 +20,7 @@ from functools import partial
 from itertools import accumulate
 
 from dask_dml._engine.residency import group_reads
+from dask_dml._utils.objects import group_by
 
 # Blocks are moved off a worker whose load exceeds its fair share by this factor.
 TOLERANCE = 1.05
@@ -257,9 +258,7 @@ def cut_shards(
     - ``read_with_previous``: blocks that are read together with the preceding block, and must
       therefore be in the same shard.
     """
-    by_worker: dict[str, list[int]] = {}
-    for block in sorted(placed):
-        by_worker.setdefault(placed[block], []).append(block)
+    by_worker = group_by(sorted(placed), lambda block: placed[block])
     shards: list[tuple[str, tuple[int, ...]]] = []
     for worker, blocks in by_worker.items():
         split = split_blocks(blocks, block_nbytes, per_worker[worker], read_with_previous)

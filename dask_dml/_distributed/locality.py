@@ -41,6 +41,7 @@ from dask_dml._partitions.block_source import (
 )
 from dask_dml._partitions.chunking import MIN_PARTS
 from dask_dml._partitions.dask_arrays import advise_rechunking
+from dask_dml._utils.batches import split_by_lengths
 from dask_dml._utils.config import read_setting
 from dask_dml._utils.packing import as_layered, pack_graph
 from dask_dml._utils.resources import free_memory_bytes
@@ -135,8 +136,7 @@ def _fetch_source(source: DaskSource, client: Client) -> Source | None:
         for future in futures:
             future.release()
     # The values come as one flat list, which is regrouped into the X, y and weights of each chunk.
-    remaining = iter(values)
-    fetched = [make_raw_block([next(remaining) for _ in chunk]) for chunk in chunks]
+    fetched = list(map(make_raw_block, split_by_lengths(values, map(len, chunks))))
     blocks = [slice_block(fetched[cut.chunk], cut.rows) for cut in source.chunk_slices]
     return FetchedSource(blocks, source.feature_names, source.row_chunks, source.block_nbytes)
 

@@ -9,6 +9,7 @@ from dask_dml._engine.block_stream import BATCH_BYTES
 from dask_dml._engine.residency import check_state_fits
 from dask_dml._faults.scope import get_memory_budgets
 from dask_dml._partitions.block_source import READ_AHEAD, ArraySource, DaskSource, Source
+from dask_dml._utils.objects import group_by
 from dask_dml._utils.worker_memory import COPIES_READ, PROCESS_BYTES, MemoryBudget
 from dask_dml.errors import ClusterError
 
@@ -24,9 +25,7 @@ class BlockLayout:
         self.n_rows = sum(source.row_chunks)
         self.has_column_parts = self.columns.n_parts > 1
         # The column blocks of each party. Those without a party are listed under "".
-        self.blocks_by_party: dict[str, list[int]] = {}
-        for number in range(len(self.column_block_nbytes)):
-            self.blocks_by_party.setdefault(self.columns.party(number), []).append(number)
+        self.blocks_by_party = group_by(range(len(self.column_block_nbytes)), self.columns.party)
 
     def get_target_column_block(self, block: int) -> int:
         """Return the column block that holds the target of a block of rows."""

@@ -16,6 +16,7 @@ from dask_dml._distributed.load_balancer import (
 from dask_dml._distributed.memory import BlockLayout, BlockMemory
 from dask_dml._distributed.tasks import Shard, TaskRecord
 from dask_dml._distributed.worker_registry import WorkerRegistry
+from dask_dml._utils.objects import without_keys
 
 # Maps the index of each column block (see `block_manager`) to the workers that hold its data.
 Holders = Mapping[int, Sequence[str]]
@@ -68,7 +69,7 @@ class BlockPlacement:
     def get_usable_threads(self) -> dict[str, int]:
         """Return the thread count of each usable worker. If there is none, use all workers."""
         threads = self._workers.threads
-        usable = {worker: n for worker, n in threads.items() if worker not in self.unusable}
+        usable = without_keys(threads, self.unusable)
         return usable or threads
 
     def count_blocks(self, worker: str) -> int:

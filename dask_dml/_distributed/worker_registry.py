@@ -32,6 +32,7 @@ from dask_dml._faults.shortage import (
     wait_for_workers,
 )
 from dask_dml._faults.worker_plugins import importer
+from dask_dml._utils.objects import without_keys
 from dask_dml._utils.packing import packed_function
 from dask_dml._utils.party_names import FEDERATIONS_KEY, party_worker_addresses
 from dask_dml._utils.stopwatch import Stopwatch
@@ -262,7 +263,7 @@ class WorkerRegistry:
             ]
         )
         left_out = self._rejected | self.newcomers.keys()
-        self.threads = {worker: n for worker, n in current.items() if worker not in left_out}
+        self.threads = without_keys(current, left_out)
         return incompatible
 
     def close(self) -> None:

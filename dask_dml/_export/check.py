@@ -65,7 +65,7 @@ def check_export(
 
 def _load_rows(pipeline: BaseEstimator, graph: Graph, X: object) -> pd.DataFrame:
     """Return those columns of X that the pipeline was fitted on, in the same order."""
-    rows = _load_table(pipeline, X)
+    rows = _load_table(X)
     fitted_names = list_columns(pipeline)
     has_names = any(isinstance(label, str) or str(label) in fitted_names for label in rows.columns)
     # The columns of an array are matched by position.
@@ -80,7 +80,7 @@ def _load_rows(pipeline: BaseEstimator, graph: Graph, X: object) -> pd.DataFrame
     return rows[[label_by_name[name] for name in fitted_names if name in label_by_name]]
 
 
-def _load_table(pipeline: BaseEstimator, X: object) -> pd.DataFrame:
+def _load_table(X: object) -> pd.DataFrame:
     """Load the argument ``check`` into memory, as a non-empty DataFrame with unique columns."""
     opened = open_rows(X, argument="check")
     opened.require_poolable("export(check=...)")

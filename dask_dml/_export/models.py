@@ -50,6 +50,7 @@ from dask_dml._export.transformers import (
 )
 from dask_dml._numerics.matrix.categorical import NO_CATEGORY
 from dask_dml._partitions.values.dtypes import read_codes
+from dask_dml._utils.objects import index_by_value
 from dask_dml.cluster import KMeans
 from dask_dml.ensemble import RandomForestRegressor
 from dask_dml.ensemble._base import TreeEstimator
@@ -297,7 +298,7 @@ def _list_splits(ensemble: Ensemble, used: Sequence[int]) -> list[SplitNode | No
     bits = np.unpackbits(trees.words.astype("<u8").view(np.uint8), bitorder="little").view(np.bool_)
     root_of_node = trees.roots[trees.tree_of_node, 0]
     left_children = (trees.children - root_of_node).tolist()
-    operand_of_column = {column: position for position, column in enumerate(used)}
+    operand_of_column = index_by_value(used)
     splits: list[SplitNode | None] = [None] * len(left_children)
     for node in np.flatnonzero(trees.is_split).tolist():
         column = int(trees.columns[node])

@@ -56,6 +56,7 @@ from dask_dml._tables.encoding.encoders import (
 )
 from dask_dml._tables.encoding.high_cardinality import MAX_EXPORTED_CATEGORIES, PackedNames
 from dask_dml._tables.encoding.schema import ColumnSchema
+from dask_dml._utils.objects import index_by_value
 from dask_dml.preprocessing import TableVectorizer
 
 # An exported model knows the UTC offsets of a time zone between these dates.
@@ -217,8 +218,7 @@ def _coarsen(side: CoarseColumn, codes: Sequence[Expression]) -> Expression:
 
 def _locate(x: Expression, values: Sequence[float]) -> Expression:
     """Return the index of x in ``values``, or `NO_CATEGORY`."""
-    codes = {value: code for code, value in enumerate(values)}
-    return lookup(x, codes, other=NO_CATEGORY, missing=NO_CATEGORY)
+    return lookup(x, index_by_value(values), other=NO_CATEGORY, missing=NO_CATEGORY)
 
 
 # -- numbers --------------------------------------------------------------------------------------

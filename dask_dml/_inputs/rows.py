@@ -22,7 +22,7 @@ from dask_dml._partitions.block_source import ArraySource, DaskSource, Source, d
 from dask_dml._partitions.chunking import choose_grid
 from dask_dml._partitions.conversion import (
     column_names,
-    is_frame,
+    is_any_frame,
     lazy_arrays,
     read_local_features,
     refuse_missing,
@@ -253,7 +253,7 @@ class Rows:
         X: Any = self.X if self.dataset is None else self.dataset.X
         if isinstance(X, list | tuple):
             return np.dtype(np.float64)
-        if is_frame(X) or is_dask_frame(X):
+        if is_any_frame(X):
             return float_type(X.dtypes if X.ndim == 2 else [X.dtype])
         dtype = X.dtype if hasattr(X, "dtype") else self.features().dtype
         return np.dtype(np.float32 if dtype == np.float32 else np.float64)

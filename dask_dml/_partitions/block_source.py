@@ -52,7 +52,7 @@ from dask_dml._partitions.dask_arrays import (
 from dask_dml._partitions.values.masks import fill_masked, undo_filling
 from dask_dml._partitions.values.names import default_names
 from dask_dml._utils.batches import chunk_edges, iter_batches
-from dask_dml._utils.objects import without_none
+from dask_dml._utils.objects import without_keys, without_none
 from dask_dml._utils.packing import merge_layers
 from dask_dml.errors import DataError
 
@@ -284,7 +284,7 @@ class GraphLoader:
 
         Before it can run, its ``inputs`` must be set to the result of ``shared.run_tasks()``.
         """
-        unshared = {key: task for key, task in self.graph.items() if key not in shared.graph}
+        unshared = without_keys(self.graph, shared.graph)
         return GraphLoader(unshared, self.keys, input_keys=shared.keys)
 
     def run_tasks(self) -> Sequence[Any]:

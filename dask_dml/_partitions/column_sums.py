@@ -6,7 +6,6 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial, reduce
-from itertools import pairwise
 from typing import Any, cast
 
 import dask.array as da
@@ -22,7 +21,7 @@ from dask_dml._partitions.chunking import BLOCK_BYTES, split_rows
 from dask_dml._partitions.compute import REDUCTION_FAN_IN, TaskGraph, reduce_in_tree
 from dask_dml._partitions.conversion import check_finite
 from dask_dml._partitions.dask_arrays import LazyRows, known_lengths
-from dask_dml._utils.batches import chunk_edges
+from dask_dml._utils.batches import consecutive_slices
 from dask_dml._utils.typing import Array
 
 _FLOAT_BYTES = 8
@@ -64,7 +63,7 @@ class ColumnSum:
 
         Each holds only its own columns' parameters, since it may be sent to a party.
         """
-        return [self._select(slice(*edges)) for edges in pairwise(chunk_edges(widths))]
+        return [self._select(columns) for columns in consecutive_slices(widths)]
 
     def _select(self, columns: slice) -> Callable[[BlockMatrix], Array]:
         parameters = {name: values[..., columns].copy() for name, values in self.parameters.items()}

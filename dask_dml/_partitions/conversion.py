@@ -162,6 +162,11 @@ def is_frame(values: object) -> bool:
     return pandas is not None and isinstance(values, pandas.DataFrame)
 
 
+def is_any_frame(values: object) -> bool:
+    """Whether values are a pandas DataFrame, or a dask DataFrame or Series."""
+    return is_frame(values) or is_dask_frame(values)
+
+
 def column_names(X: object) -> list[str] | None:
     """Return the column names following scikit-learn's rules, or None if absent or not strings.
 

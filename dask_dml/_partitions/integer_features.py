@@ -12,8 +12,8 @@ from scipy.sparse import issparse
 
 from dask_dml._numerics.matrix.operations import as_dense
 from dask_dml._partitions.compute import compute_tasks
-from dask_dml._partitions.conversion import is_frame
-from dask_dml._partitions.dask_frames import check_partition_sizes, freeze_frames, is_dask_frame
+from dask_dml._partitions.conversion import is_any_frame, is_frame
+from dask_dml._partitions.dask_frames import check_partition_sizes, freeze_frames
 from dask_dml._partitions.values.dtypes import R_MISSING_INTEGER
 from dask_dml.errors import DataError
 
@@ -28,7 +28,7 @@ def choose_integer_type(X: Any) -> IntegerType | None:
 
     A Dask DataFrame of integer columns is computed, since its dtypes do not reveal missing values.
     """
-    if is_frame(X) or is_dask_frame(X):
+    if is_any_frame(X):
         return _choose_for_frame(X) if X.ndim == 2 else None
     if issparse(getattr(X, "_meta", X)):
         return None
@@ -76,7 +76,7 @@ def _frame_fits(frame: pd.DataFrame, dtype: IntegerType) -> bool:
 
 
 def _list_columns(frame: pd.DataFrame) -> list[pd.Series[Any]]:
-    return [frame.iloc[:, j] for j in range(frame.shape[1])]
+    return [column for _, column in frame.items()]
 
 
 def _fits(values: NDArray[Any], dtype: IntegerType) -> bool:

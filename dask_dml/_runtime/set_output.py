@@ -20,7 +20,7 @@ from sklearn.base import TransformerMixin
 from dask_dml._compat.sklearn import enable_set_output, get_frame_adapters, get_output_library
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
 from dask_dml._numerics.matrix.operations import as_dense
-from dask_dml._partitions.conversion import is_frame
+from dask_dml._partitions.conversion import is_any_frame, is_frame
 from dask_dml._partitions.dask_frames import EncodedRows, is_dask_frame, is_of_frame
 from dask_dml._partitions.values.dtypes import as_pandas
 from dask_dml._storage.parties.federated_dataset import TransformedRows
@@ -101,7 +101,7 @@ def like_rows(output: Any, X: Any, transformer: TransformerMixin, names: Any = N
 
     The column ``names`` default to the transformer's output names.
     """
-    if is_frame(X) or is_dask_frame(X):
+    if is_any_frame(X):
         return _to_frame(output, X, "pandas", transformer._names_out if names is None else names)
     library = get_library(X)
     if library == "pyarrow":

@@ -26,6 +26,7 @@ from numpy.typing import NDArray
 
 from dask_dml._solvers.l1_quadratic import GRADIENT_RTOL, soft_threshold
 from dask_dml._solvers.protocol import ROUNDING, Evaluation, Goal
+from dask_dml._utils.arrays import positive_or_one
 from dask_dml._utils.typing import Array
 
 _EPS = float(np.finfo(np.float64).eps)
@@ -575,10 +576,8 @@ def null_directions(hessian: Array) -> Array:
     The basis has shape (d, m). `hessian` must be evaluated at a model that predicts a constant, so
     that all rows have the same curvature.
     """
-    scaled, diagonal_root = _with_unit_diagonal(hessian)
-    eigenvalues, eigenvectors = scipy.linalg.eigh(scaled)
-    is_flat = eigenvalues <= _COLLINEAR * eigenvalues[-1]
-    return np.asarray(eigenvectors[:, is_flat] / diagonal_root[:, None])
+    flat_basis, diagonal_root = _compute_flat_basis(hessian)
+    return flat_basis / diagonal_root[:, None]
 
 
 def nearly_collinear(evaluation: Evaluation) -> NDArray[np.intp]:
@@ -587,14 +586,19 @@ def nearly_collinear(evaluation: Evaluation) -> NDArray[np.intp]:
     These are the largest entries of the gradient after it is projected onto the Hessian's null
     space. Their features are linear combinations of other features, up to the last few digits.
     """
-    scaled, diagonal_root = _with_unit_diagonal(cast("Array", evaluation.hessian))
-    eigenvalues, eigenvectors = scipy.linalg.eigh(scaled)
-    flat_basis = eigenvectors[:, eigenvalues <= _COLLINEAR * eigenvalues[-1]]
+    flat_basis, diagonal_root = _compute_flat_basis(cast("Array", evaluation.hessian))
     scaled_gradient = evaluation.gradient / diagonal_root
     slope = np.abs(flat_basis @ (flat_basis.T @ scaled_gradient))
     residual_norm = np.sqrt(2.0 * abs(evaluation.value))
     rounding_slope = 2e-14 * residual_norm
     return np.flatnonzero(slope > max(0.2 * slope.max(), rounding_slope))
+
+
+def _compute_flat_basis(hessian: Array) -> tuple[Array, Array]:
+    """Return the null space of the Hessian scaled to a unit diagonal, and the scales."""
+    scaled, diagonal_root = _with_unit_diagonal(hessian)
+    eigenvalues, eigenvectors = scipy.linalg.eigh(scaled)
+    return eigenvectors[:, eigenvalues <= _COLLINEAR * eigenvalues[-1]], diagonal_root
 
 
 def _with_unit_diagonal(hessian: Array) -> tuple[Array, Array]:
@@ -603,7 +607,7 @@ def _with_unit_diagonal(hessian: Array) -> tuple[Array, Array]:
     Where the diagonal is not positive, its root is reported as 1 and its scaled entry as 0.
     """
     diagonal = np.diagonal(hessian)
-    root = np.sqrt(np.where(diagonal > 0.0, diagonal, 1.0))
+    root = np.sqrt(positive_or_one(diagonal))
     scaled = hessian / root[:, None] / root
     scaled[np.diag_indices_from(scaled)] = np.where(diagonal > 0.0, 1.0, 0.0)
     return scaled, root

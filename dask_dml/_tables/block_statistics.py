@@ -28,8 +28,9 @@ from dask_dml._numerics.matrix.statistics import (
 )
 from dask_dml._partitions.compute import compute_tasks
 from dask_dml._storage.zarr.write_dataset import dense_block
-from dask_dml._utils.batches import chunk_edges
+from dask_dml._utils.batches import chunk_edges, iter_batches
 from dask_dml._utils.block_progress import follow_blocks
+from dask_dml._utils.objects import index_by_value
 from dask_dml._utils.packing import in_one_layer
 from dask_dml._utils.typing import Array
 
@@ -83,7 +84,7 @@ class Columns:
 
     def select(self, names: Sequence[str]) -> Columns:
         """Return the named columns in the given order, without the per-block summaries."""
-        index_of = {name: j for j, name in enumerate(self.names)}
+        index_of = index_by_value(self.names)
         indices = np.array([index_of[name] for name in names], dtype=np.intp)
         return Columns(
             names=tuple(names),
@@ -114,10 +115,7 @@ def summarize(values: da.Array, names: Sequence[str], is_local: bool = False) ->
         summaries[i].append(summary)
         sampled_pieces[j].append(sampled_rows)
     pieces = in_one_layer([piece for column in sampled_pieces for piece in column])
-    samples = [
-        delayed(stack_rows)(pieces[first : first + len(row_chunks)])
-        for first in range(0, len(pieces), len(row_chunks))
-    ]
+    samples = [delayed(stack_rows)(column) for column in iter_batches(pieces, len(row_chunks))]
     sample_quantiles = [delayed(summarize_sample)(sample) for sample in samples]
     summaries_by_row, quantiles_by_column = compute_tasks(
         [summaries, sample_quantiles],

@@ -21,7 +21,7 @@ from scipy.sparse import csgraph
 
 from dask_dml._transport.rendezvous import Peer
 from dask_dml._utils.call_site import warn_at_call_site
-from dask_dml._utils.objects import join_reprs
+from dask_dml._utils.objects import group_by, join_reprs
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError, PerformanceWarning
 
@@ -323,9 +323,8 @@ def arrange_groups(peers: Sequence[Peer], groups: Grouping) -> list[list[Peer]]:
 
     Peers are sorted by their lowest block number, so replacing a peer does not change the order.
     """
-    arranged: dict[int | str, list[Peer]] = {}
-    for peer in sorted(peers, key=lambda peer: min(peer.blocks)):
-        arranged.setdefault(_group_key(peer, groups), []).append(peer)
+    ordered = sorted(peers, key=lambda peer: min(peer.blocks))
+    arranged = group_by(ordered, lambda peer: _group_key(peer, groups))
     return list(arranged.values())
 
 

@@ -18,6 +18,16 @@ def weights_or_ones(weight: NDArray[Any] | None, n_rows: int) -> NDArray[Any]:
     return np.ones(n_rows) if weight is None else weight
 
 
+def take_optional(values: NDArray[Any] | None, rows: slice | NDArray[Any]) -> NDArray[Any] | None:
+    """Select rows of an array that may be absent, such as the weights."""
+    return None if values is None else values[rows]
+
+
+def positive_or_one(values: Array) -> Array:
+    """Replace what is not positive with 1, to make a division or a logarithm safe."""
+    return np.where(values > 0.0, values, 1.0)
+
+
 def locate_largest(values: NDArray[Any], count: int) -> NDArray[np.intp]:
     """Return the positions of the largest signed values, largest first. Ties keep their order."""
     return np.argsort(-values, kind="stable")[:count]

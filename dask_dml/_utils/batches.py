@@ -32,6 +32,11 @@ def chunk_edges(lengths: Iterable[int]) -> tuple[int, ...]:
     return (0, *accumulate(lengths))
 
 
+def consecutive_slices(lengths: Iterable[int]) -> list[slice]:
+    """Return the slices of consecutive chunks, such as 0:2 and 2:5 for the lengths (2, 3)."""
+    return [slice(start, stop) for start, stop in pairwise(chunk_edges(lengths))]
+
+
 def even_edges(length: int, n_chunks: int) -> list[int]:
     """Return the boundaries of chunks whose lengths differ by at most one."""
     return [number * length // n_chunks for number in range(n_chunks + 1)]
@@ -39,4 +44,4 @@ def even_edges(length: int, n_chunks: int) -> list[int]:
 
 def split_by_lengths(items: S, lengths: Iterable[int]) -> list[S]:
     """Cut the items into consecutive chunks. The lengths must add up to ``len(items)``."""
-    return [items[start:stop] for start, stop in pairwise(chunk_edges(lengths))]
+    return [items[chunk] for chunk in consecutive_slices(lengths)]

@@ -1,6 +1,6 @@
 """Small questions about Python objects, which need no library to be imported."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from typing import TypeVar
 
 K = TypeVar("K")
@@ -20,6 +20,31 @@ def has_our_base(value: object) -> bool:
 def without_none(mapping: Mapping[K, V | None]) -> dict[K, V]:
     """Drop the entries whose value is None."""
     return {key: value for key, value in mapping.items() if value is not None}
+
+
+def without_keys(mapping: Mapping[K, V], keys: Container[object]) -> dict[K, V]:
+    """Drop the entries with these keys. The others keep their order."""
+    return {key: value for key, value in mapping.items() if key not in keys}
+
+
+def index_by_value(values: Iterable[K]) -> dict[K, int]:
+    """Map each value to its position, or to its last one if it is repeated."""
+    return {value: index for index, value in enumerate(values)}
+
+
+def group_by(values: Iterable[V], key: Callable[[V], K]) -> dict[K, list[V]]:
+    """Collect the values that have the same key, in order. They need not be adjacent."""
+    groups: dict[K, list[V]] = {}
+    for value in values:
+        groups.setdefault(key(value), []).append(value)
+    return groups
+
+
+def shorten_list(values: Sequence[object], max_listed: int = 30) -> str:
+    """List the first values for a message, as in ``age, income and 3 more``."""
+    listed = ", ".join(map(str, values[:max_listed]))
+    n_more = len(values) - max_listed
+    return f"{listed} and {n_more} more" if n_more > 0 else listed
 
 
 def join_reprs(values: Iterable[object]) -> str:

@@ -21,7 +21,7 @@ from dask_dml._compat.sklearn import get_sign
 from dask_dml._numerics.loss.losses import Loss
 from dask_dml._numerics.matrix.sampling import is_sampled
 from dask_dml._partitions.base_dataset import Parties
-from dask_dml._utils.arrays import squeeze_outputs
+from dask_dml._utils.arrays import squeeze_outputs, take_optional
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._block_state import BlockSamples
 from dask_dml.ensemble._kernels.scores import TRAINING, VALIDATION
@@ -150,7 +150,7 @@ class BlockScorer:
         raw = raw_predictions[:, indices].T
         if isinstance(self.model, _RawClassifier):
             y = self.model.classes_[y]
-        weight = None if samples.weight is None else samples.weight[indices]
+        weight = take_optional(samples.weight, indices)
         # Let the scorer turn raw predictions into its metric's input, such as labels.
         rows = capture_samples(self.scorer, self.model, raw, y)._replace(sample_weight=weight)
         if self.is_at_parties:

@@ -38,6 +38,7 @@ from dask_dml._partitions.coordinates import check_same_coordinates
 from dask_dml._partitions.dask_frames import as_predictions
 from dask_dml._runtime.party_sums import open_party_sums
 from dask_dml._runtime.supervision import supervised
+from dask_dml._utils.arrays import take_optional
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.objects import join_reprs
 from dask_dml._utils.param_validation import (
@@ -491,7 +492,7 @@ class BaseHistGradientBoosting(TreeEstimator):
         samples: BlockSamples = step(Block(0, X=None, y=y, sample_weight=weight)).samples
         for part, indices in enumerate(select_scored_rows(samples)):
             if len(indices):
-                part_weight = None if samples.weight is None else samples.weight[indices]
+                part_weight = take_optional(samples.weight, indices)
                 parts[part] = Rows(safe_indexing(rows.X, indices), y[indices], part_weight)
         return parts
 

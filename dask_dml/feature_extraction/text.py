@@ -45,6 +45,7 @@ from dask_dml._runtime.persistence import SavedWhole
 from dask_dml._runtime.supervision import supervised
 from dask_dml._tables.encoding.summarize import Summarizer, sum_partitions
 from dask_dml._utils.dask_ml_names import refuse_dask_ml_name
+from dask_dml._utils.objects import index_by_value
 from dask_dml.errors import DataError
 from dask_dml.feature_extraction._documents import (
     DocumentTypes,
@@ -178,7 +179,7 @@ class _WordCounter(_Vectorizer):
         else:
             kept = self._select_terms(counts)
             terms = np.asarray(counts.terms.take(kept))
-            self.vocabulary_ = {term: column for column, term in enumerate(terms)}
+            self.vocabulary_ = index_by_value(terms)
             document_frequencies = counts.documents[kept]
         self._fit_idf(document_frequencies, sum(counts.lengths))
         return replace(documents, lengths=counts.lengths)

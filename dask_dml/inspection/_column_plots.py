@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 import numpy as np
 import pandas as pd
 
-from dask_dml._tables.readers.listing import shorten_list
+from dask_dml._utils.objects import shorten_list
 from dask_dml._utils.typing import Array
 from dask_dml.inspection._effects import STABILITY, stability_index
 from dask_dml.metrics._plot import FAULT, LINE, require_matplotlib

@@ -19,8 +19,8 @@ from dask_dml._tables.block_statistics import (
     MEDIAN_RANK,
     Columns,
 )
-from dask_dml._tables.readers.listing import shorten_list
 from dask_dml._utils.display import Printed
+from dask_dml._utils.objects import shorten_list
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
 from dask_dml.inspection._column_plots import plot_columns

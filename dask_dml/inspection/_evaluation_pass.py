@@ -45,6 +45,7 @@ from dask_dml._partitions.values.names import default_names
 from dask_dml._runtime.interop import as_standard
 from dask_dml._tables.encoding.category_codes import as_table
 from dask_dml._tables.encoding.encoders import NamedBlock, NumberEncoder, TimeEncoder
+from dask_dml._utils.arrays import take_optional
 from dask_dml._utils.objects import without_none
 from dask_dml._utils.pipelines import list_first_steps
 from dask_dml._utils.resources import n_cores
@@ -307,7 +308,7 @@ def _test_local(
 
     def test_from(start: int) -> _Outcome:
         part = slice(start, start + _PART_ROWS)
-        part_weight = None if weight is None else weight[part]
+        part_weight = take_optional(weight, part)
         return test_part(start, safe_indexing(X, part), y[part], part_weight, n_parts=len(starts))
 
     with ThreadPoolExecutor(n_cores()) as pool:
@@ -387,13 +388,13 @@ def score_part(
     if not is_usable.all():
         X = safe_indexing(X, is_usable)
         y = y[is_usable]
-        weight = None if weight is None else weight[is_usable]
+        weight = take_optional(weight, is_usable)
     if not len(y):
         return X, None, summary
 
     # Attach column names to the block. Without names, the model would convert it to a dense matrix.
     if type(X) is CategoricalBlock:
-        X = NamedBlock(X.numbers, X.codes, X.sizes, pd.Index(names, dtype=object))
+        X = NamedBlock.of_block(X, pd.Index(names, dtype=object))
     encoded = steps.encode(X)
     scores = np.asarray(compute_scores(steps.last, encoded))
     scored = ScoredSamples(y, scores, weight, predict_labels(steps.decider, encoded))

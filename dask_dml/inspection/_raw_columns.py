@@ -11,7 +11,7 @@ import numpy as np
 import pandas as pd
 
 from dask_dml._numerics.matrix.statistics import ColumnStatistics
-from dask_dml._partitions.conversion import column_names, is_frame
+from dask_dml._partitions.conversion import column_names, is_any_frame, is_frame
 from dask_dml._partitions.dask_frames import is_dask_frame, map_partitions
 from dask_dml._partitions.values.dates import as_days
 from dask_dml._partitions.values.dtypes import (
@@ -108,7 +108,7 @@ def is_raw_table(X: Any) -> bool:
 
     An empty DataFrame in memory raises a DataError.
     """
-    if not (is_frame(X) or is_dask_frame(X)) or X.ndim != 2:
+    if not is_any_frame(X) or X.ndim != 2:
         return False
     if is_frame(X) and X.empty:
         raise DataError(f"data has shape {X.shape}, but needs at least one row and one column")

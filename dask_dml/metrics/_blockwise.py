@@ -109,5 +109,5 @@ def as_model_input(X: Any, model: BaseEstimator, names: list[str] | None) -> Any
     """Give a block the form that a model takes, with the result of `get_expected_names`."""
     if isinstance(X, CategoricalBlock) and names and takes_lazy_data(list_first_steps(model)[0]):
         # This package's estimators take category codes, which saves expanding them.
-        return NamedBlock(X.numbers, X.codes, X.sizes, pd.Index(names, dtype=object))
+        return NamedBlock.of_block(X, pd.Index(names, dtype=object))
     return as_standard(X, names)

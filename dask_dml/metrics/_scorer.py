@@ -33,6 +33,7 @@ from dask_dml._partitions.parties.results import PartyArray, refuse_party_result
 from dask_dml._runtime.interop import to_memory
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.dask_ml_names import accepts_dask_ml_arguments
+from dask_dml._utils.objects import without_keys
 from dask_dml.errors import IncompatibleError
 from dask_dml.metrics._plan import (
     GraphPlan,
@@ -68,7 +69,7 @@ def accept_lazy_inputs(function: Callable[..., Any]) -> Callable[..., Any]:
         if len(data) != 2:
             return function(*args, **kwargs)  # It raises the error.
         columns = open_columns(**data, sample_weight=kwargs.get("sample_weight"))
-        options = {name: value for name, value in kwargs.items() if name not in columns}
+        options = without_keys(kwargs, columns)
         metric = look_up_metric(function).with_options(**options)
         if compute:
             return _compute_metric(metric, columns)

@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 from sklearn import metrics
 
+from dask_dml._utils.arrays import positive_or_one
 from dask_dml._utils.typing import Array
 from dask_dml.metrics._reductions import (
     D2,
@@ -32,7 +33,7 @@ from dask_dml.metrics._reductions import (
 def is_at_or_below(y: Array, predicted: Array) -> NDArray[np.bool_]:
     """Compare targets with quantiles up to rounding errors: a fit may give -1e-17 for 0."""
     scale = np.abs(y).mean(axis=0)
-    tolerance = 1e-12 * np.where(scale > 0.0, scale, 1.0)
+    tolerance = 1e-12 * positive_or_one(scale)
     return np.asarray(y - predicted <= tolerance)
 
 

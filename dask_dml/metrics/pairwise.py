@@ -30,6 +30,7 @@ from dask_dml._partitions.dask_arrays import (
 )
 from dask_dml._utils.batches import chunk_edges
 from dask_dml._utils.dask_ml_names import accepts_dask_ml_arguments
+from dask_dml._utils.objects import without_keys
 from dask_dml.errors import IncompatibleError
 from dask_dml.metrics._docstrings import with_example
 
@@ -77,7 +78,7 @@ def _by_blocks(function: Callable[..., Any]) -> Callable[..., Any]:
         X = None if X_rows.X is None else _as_lazy(X_rows.features())
         Y = X if Y_rows.X is None else _as_lazy(Y_rows.features())
         # Norms that were computed for all rows would not match a block.
-        options = {name: value for name, value in options.items() if name not in _PRECOMPUTED_NORMS}
+        options = without_keys(options, _PRECOMPUTED_NORMS)
         compare = partial(_compare_blocks, function, options)
         meta = np.empty((0, 0))
         return da.blockwise(compare, "ij", X, "ik", Y, "jk", concatenate=False, meta=meta)

@@ -100,7 +100,13 @@ from dask_dml._partitions.dask_frames import (
     unchanged,
 )
 from dask_dml._partitions.integer_features import widen_integers
-from dask_dml._partitions.values.dtypes import check_numeric, float_type, plain_decimals, type_of
+from dask_dml._partitions.values.dtypes import (
+    check_numeric,
+    float_type,
+    is_numpy_number,
+    plain_decimals,
+    type_of,
+)
 from dask_dml._partitions.values.notation import get_decimals
 from dask_dml._partitions.values.parse_warnings import warn_of_columns
 from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
@@ -227,7 +233,7 @@ def as_matrix(X: object) -> NDArray[Any] | None:
     if not isinstance(X, pd.DataFrame):
         return None
     dtypes = set(X.dtypes.tolist())
-    if dtypes and all(isinstance(dtype, np.dtype) and dtype.kind in "biuf" for dtype in dtypes):
+    if dtypes and all(map(is_numpy_number, dtypes)):
         return X.to_numpy(np.result_type(*dtypes))
     return None
 

@@ -256,7 +256,7 @@ class OneHotEncoder(BaseEncoder, sklearn.preprocessing.OneHotEncoder):
         """Wrap category codes in a block that stands for their named one-hot features."""
         block = _make_block(self._n_features_outs, self.dtype, codes)
         names = pd.Index(self.get_feature_names_out(), dtype=object)
-        return NamedBlock(block.numbers, block.codes, block.sizes, names)
+        return NamedBlock.of_block(block, names)
 
     @property
     def _sources(self) -> list[int]:

@@ -18,6 +18,7 @@ from dask_dml._partitions.conversion import compute_known_columns, unwrap_if_arr
 from dask_dml._partitions.coordinates import read_coordinates
 from dask_dml._partitions.dask_arrays import refuse_extra_dimensions
 from dask_dml._partitions.dask_frames import get_meta
+from dask_dml._partitions.values.dtypes import is_numpy_number
 from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
 from dask_dml._runtime.supervision import supervised
 from dask_dml._tables.encoding.surrogate import SurrogateSample, reduce_known
@@ -38,7 +39,7 @@ class _Scaler(NumberTransformer):
 def _infer_float_dtype(X: object) -> str:
     """Return the name of the dtype to which scikit-learn's scalers convert their input."""
     dtypes = set(X.dtypes) if isinstance(X, pd.DataFrame) else {getattr(X, "dtype", None)}
-    if dtypes and all(isinstance(dtype, np.dtype) and dtype.kind in "biuf" for dtype in dtypes):
+    if dtypes and all(map(is_numpy_number, dtypes)):
         common = np.result_type(*dtypes)
         return common.name if common in FLOAT_DTYPES else "float64"
     return "float64"

@@ -86,9 +86,9 @@ from dask_dml._tables.encoding.summarize import (
     summarize_table,
 )
 from dask_dml._tables.readers.file_schema import CsvOptions
-from dask_dml._tables.readers.listing import list_files, shorten_list
+from dask_dml._tables.readers.listing import list_files
 from dask_dml._tables.readers.read_frame import are_table_files, open_for_model, open_tables
-from dask_dml._utils.objects import join_reprs
+from dask_dml._utils.objects import join_reprs, shorten_list
 from dask_dml._utils.param_validation import (
     check_choice,
     check_parameters,

@@ -23,12 +23,11 @@ from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.loop import Callback, RunSpec, run_solver
 from dask_dml._inputs.rows import open_rows, open_with_target
 from dask_dml._monitoring.stages import track_call
-from dask_dml._partitions.conversion import is_frame
+from dask_dml._partitions.conversion import is_any_frame, is_frame
 from dask_dml._partitions.dask_frames import (
     EncodedRows,
     FrameEncoding,
     as_predictions,
-    is_dask_frame,
 )
 from dask_dml._runtime.persistence import Storable
 from dask_dml._runtime.rollback import Rollback
@@ -377,7 +376,7 @@ class PrivateModel(Storable):
     def _predict(self, X: Any, finish: Callable[[Array], Any]) -> Any:
         """Apply ``finish`` to the raw predictions, lazily unless X is in memory."""
         frame = open_rows(X, reads_files=True).X
-        if not ((is_frame(frame) or is_dask_frame(frame)) and frame.ndim == 2):
+        if not (is_any_frame(frame) and frame.ndim == 2):
             raise DataError(
                 f"X must be a DataFrame of raw rows, found {type(frame).__name__}: pass one with "
                 f"the columns {list(self._columns)}"

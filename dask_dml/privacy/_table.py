@@ -22,7 +22,7 @@ from distributed import Client
 from dask_dml._faults.client import cluster_client, ignoring_cluster
 from dask_dml._partitions.block_source import ArraySource, DaskSource, Source
 from dask_dml._partitions.chunking import choose_grid
-from dask_dml._partitions.conversion import is_frame, unwrap_array
+from dask_dml._partitions.conversion import is_any_frame, is_frame, unwrap_array
 from dask_dml._partitions.dask_arrays import join_chunks, with_known_chunks
 from dask_dml._partitions.dask_frames import EncodedRows, delayed_partitions, is_dask_frame
 from dask_dml._utils.paths import as_local_path, refuse_url, without_secrets
@@ -282,7 +282,7 @@ def _as_frame_or_paths(source: Any) -> Any:
     if paths and all(isinstance(path, str | os.PathLike) for path in paths):
         return [_make_absolute(path) for path in paths]
     frame = unwrap_array(source, "source")
-    if isinstance(frame, EncodedRows) or not (is_frame(frame) or is_dask_frame(frame)):
+    if isinstance(frame, EncodedRows) or not is_any_frame(frame):
         raise IncompatibleError(
             f"source must be a DataFrame of raw rows, or the path of table files, found "
             f"{type(frame).__name__}. If it is the output of a transformer, pass that step's input "

@@ -17,7 +17,7 @@ from scipy.sparse import csr_array
 
 from dask_dml._inputs.rows import open_rows
 from dask_dml._partitions.compute import compute_sum
-from dask_dml._partitions.conversion import is_frame
+from dask_dml._partitions.conversion import is_any_frame
 from dask_dml._partitions.dask_frames import delayed_partitions, is_dask_frame
 from dask_dml._partitions.values.distinct_values import Values, concatenate_values, pack_values
 from dask_dml._utils.batches import split_by_lengths
@@ -40,7 +40,7 @@ class Entries(NamedTuple):
 def open_interactions(table: Any, columns: Sequence[str], argument: str = "X") -> Any:
     """Return some columns of a table or of table files, as a pandas or Dask DataFrame."""
     frame = open_rows(table, argument=argument, reads_files=True).X
-    if not (is_frame(frame) or is_dask_frame(frame)) or frame.ndim != 2:
+    if not is_any_frame(frame) or frame.ndim != 2:
         raise DataError(
             f"{argument} is a {type(table).__name__}: pass a DataFrame with the columns {columns}"
         )

@@ -38,6 +38,7 @@ from itertools import combinations, count
 
 from dask_dml._faults.policy import FaultPolicy
 from dask_dml._faults.recovery.poison import REST_S, Death, PoisonJudge
+from dask_dml._utils.objects import shorten_list, without_keys
 from dask_dml._utils.worker_memory import TINY_WORKER_BYTES, explain_small_workers
 
 # Speculative copies of straggling tasks start once this fraction of a round's data is done.
@@ -284,7 +285,7 @@ class RoundRecovery:
           them would not save time.
         """
         self._judge.record_workers(threads, now_s)
-        healthy = {worker: n for worker, n in threads.items() if worker not in unavailable}
+        healthy = without_keys(threads, unavailable)
         if self._are_workers_too_small(healthy):
             return [self._blame_workers()]
         if len(self._frozen_replacements) > self._policy.retries:
@@ -317,11 +318,11 @@ class RoundRecovery:
             if all(worker in unavailable for worker in shard.workers):
                 names = ", ".join(sorted(shard.workers))
                 reason = f"{names} is suspect, paused or about to be lost"
-                actions += self._duplicate(shard_number, now_s, loads, reason)
+                actions += self._assign(shard_number, now_s, loads, "work-duplicated", reason)
             else:
                 lateness = self._explain_straggling(shard, now_s, s_per_byte, threads, computed)
                 if lateness and (is_mostly_done or loads.has_idle):
-                    actions += self._duplicate(shard_number, now_s, loads, reason=lateness)
+                    actions += self._assign(shard_number, now_s, loads, "work-duplicated", lateness)
         return actions
 
     def _count_loads(self, threads: Mapping[str, int]) -> _WorkerLoads:
@@ -361,18 +362,16 @@ class RoundRecovery:
         limit_s = straggler_limit_s(usual_s, self._policy.speculation_factor) + travel_s
         return f"{taken_s:.2f} s instead of the usual {usual_s:.2f} s" if taken_s > limit_s else ""
 
-    def _duplicate(
-        self, shard_number: int, now_s: float, loads: _WorkerLoads, reason: str
+    def _assign(
+        self, shard_number: int, now_s: float, loads: _WorkerLoads, kind: str, reason: str
     ) -> list[Action]:
-        """Start a copy of a running shard, if there is a worker that does not have it yet."""
+        """Start an attempt on the least busy worker that is not running the shard, if any."""
         shard = self._open_shards[shard_number]
         worker = loads.select_least_busy(excluded=shard.workers)
         if not worker:
             return []
         loads.add(worker, self._count_bytes(shard.blocks), shard.is_isolated)
-        return [
-            self._add_attempt(shard_number, worker, now_s, kind="work-duplicated", reason=reason)
-        ]
+        return [self._add_attempt(shard_number, worker, now_s, kind=kind, reason=reason)]
 
     def _retry(self, shard_number: int, now_s: float, loads: _WorkerLoads) -> list[Action]:
         """Resubmit a shard that has no running attempt, unless it has to wait.
@@ -400,14 +399,8 @@ class RoundRecovery:
             if not (loads.has_idle and self._judge.start_trial(shard.blocks[0], on_trial, now_s)):
                 return []
 
-        worker = loads.select_least_busy(excluded=())
-        if not worker:
-            return []
-        loads.add(worker, self._count_bytes(shard.blocks), shard.is_isolated)
         reason = f"attempt {shard.n_attempts + 1}: {shard.failure}"
-        return [
-            self._add_attempt(shard_number, worker, now_s, kind="work-resubmitted", reason=reason)
-        ]
+        return self._assign(shard_number, now_s, loads, "work-resubmitted", reason)
 
     def _should_split(self, shard: _Shard) -> bool:
         """Whether so many workers have died on a shard that its blocks should be tried singly."""
@@ -497,16 +490,15 @@ class RoundRecovery:
 
     def _check_retries(self, shard: _Shard) -> Stop | None:
         """Return a `Stop` if the shard is out of retries."""
-        blocks = shard.blocks
-        n_blocks = self._n_blocks
         if shard.n_failed <= self._policy.retries:
             return None
         reason = (
-            f"blocks {list_blocks(blocks)} of {n_blocks} were tried {shard.n_attempts} times and "
-            "failed each time, because their workers died or ran out of memory "
+            f"blocks {list_blocks(shard.blocks)} of {self._n_blocks} were tried "
+            f"{shard.n_attempts} times and failed each time, "
+            "because their workers died or ran out of memory "
             f"(FaultPolicy(retries={self._policy.retries}))"
         )
-        return Stop("retries-exhausted", blocks, workers=(), reason=reason)
+        return Stop("retries-exhausted", shard.blocks, workers=(), reason=reason)
 
     def _add_attempt(
         self, shard_number: int, worker: str, now_s: float, kind: str = "", reason: str = ""
@@ -590,6 +582,4 @@ def straggler_limit_s(usual_s: float, factor: float) -> float:
 
 def list_blocks(blocks: Sequence[int]) -> str:
     """Format block numbers for a message, showing at most eight of them."""
-    shown = ", ".join(str(block) for block in blocks[:_MAX_LISTED_BLOCKS])
-    n_hidden = len(blocks) - _MAX_LISTED_BLOCKS
-    return f"{shown} and {n_hidden} more" if n_hidden > 0 else shown
+    return shorten_list(blocks, _MAX_LISTED_BLOCKS)

@@ -30,6 +30,7 @@ from dask_dml._numerics.matrix.operations import (
     sum_columns,
     take_columns,
 )
+from dask_dml._utils.arrays import take_optional
 from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.typing import Array
 
@@ -258,7 +259,7 @@ def _sum_deviations(
     tile_rows = scratch_rows(len(columns))
     for rows in batch_slices(X.shape[0], tile_rows):
         tile = np.asarray(as_dense(take_columns(X[rows], columns)), np.float64)
-        tile_sums = sum_columns(tile - center, None if weight is None else weight[rows])
+        tile_sums = sum_columns(tile - center, take_optional(weight, rows))
         sums += tile_sums.sums
         squares += tile_sums.squares
     return sums, squares

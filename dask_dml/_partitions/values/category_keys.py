@@ -9,7 +9,7 @@ function must never change.
 from __future__ import annotations
 
 from itertools import pairwise
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -95,7 +95,7 @@ def get_buffers(names: pa.LargeStringArray) -> StringBuffers:
     return StringBuffers(data[offsets[0] : offsets[-1]], offsets - offsets[0])
 
 
-def locate_keys(sorted_keys: Keys, keys: Keys) -> NDArray[np.intp]:
+def locate_keys(sorted_keys: NDArray[Any], keys: NDArray[Any]) -> NDArray[np.intp]:
     """Return the index of each key in ``sorted_keys``, or `ABSENT`."""
     if not len(sorted_keys):
         return np.full(len(keys), ABSENT)

@@ -67,7 +67,7 @@ def time_parts(times: Times) -> dict[str, NDArray[np.int64]]:
 
 def years_of(days: Days) -> NDArray[np.int64]:
     """Return the calendar year of each value, given as a finite number of days since 1970."""
-    return np.floor(days).astype("M8[D]").astype("M8[Y]").astype(np.int64) + 1970
+    return count_months(days) // 12 + 1970
 
 
 def count_months(days: Days) -> NDArray[np.int64]:

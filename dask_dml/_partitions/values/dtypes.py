@@ -283,9 +283,9 @@ def frame_block(
 
     Raises a DataError that lists any non-numeric columns.
     """
-    if not is_sparse and all(map(_is_numpy_number, frame.dtypes)):
+    if not is_sparse and all(map(is_numpy_number, frame.dtypes)):
         return _convert_numpy_columns(frame, dtype)
-    columns = [frame.iloc[:, j] for j in range(frame.shape[1])]
+    columns = [column for _, column in frame.items()]
     types = ((column.name, type_of(column)) for column in columns)
     _refuse_columns(
         {name: type_name for name, type_name in types if type_name not in (*NUMERIC, "")}
@@ -309,7 +309,8 @@ def _convert_numpy_columns(frame: pd.DataFrame, dtype: DTypeLike) -> NDArray[Any
     return block
 
 
-def _is_numpy_number(dtype: object) -> bool:
+def is_numpy_number(dtype: object) -> bool:
+    """Whether this is one of NumPy's own boolean, integer or float dtypes."""
     return isinstance(dtype, np.dtype) and dtype.kind in "biuf"
 
 
@@ -342,7 +343,7 @@ def plain_values(values: Any, argument: str) -> NDArray[Any]:
     import pandas as pd
 
     if isinstance(values, pd.DataFrame):
-        columns = [plain_values(values.iloc[:, j], argument) for j in range(values.shape[1])]
+        columns = [plain_values(column, argument) for _, column in values.items()]
         return np.column_stack(columns)
     if isinstance(values, pd.Series) and argument != "X":
         values = plain_decimals(values)

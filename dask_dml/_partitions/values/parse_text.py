@@ -23,6 +23,7 @@ from numpy.typing import NDArray
 
 from dask_dml._partitions.values.dates import Times
 from dask_dml._utils.arrays import locate_largest
+from dask_dml._utils.objects import without_keys
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -173,9 +174,7 @@ class TextSummary:
     @property
     def known(self) -> Counter[str]:
         """Row counts per pattern, excluding missing-value markers."""
-        return Counter(
-            {pattern: n for pattern, n in self.patterns.items() if pattern not in MISSING_MARKS}
-        )
+        return Counter(without_keys(self.patterns, MISSING_MARKS))
 
     @property
     def n_known(self) -> int:

@@ -20,6 +20,7 @@ from distributed import Client, Worker, default_client, get_worker
 from dask_dml._compat.distributed import warn_clients
 from dask_dml._utils.call_site import get_call_site
 from dask_dml._utils.context import set_within
+from dask_dml._utils.objects import without_keys
 from dask_dml.errors import DataWarning
 
 _TOPIC = "dml-unread"
@@ -206,7 +207,7 @@ def _warn_of_columns(
 ) -> None:
     """Warn of the columns that are not in ``warned`` yet, and add them. With None, warn of all."""
     if warned is not None:
-        problems = {name: problem for name, problem in problems.items() if name not in warned}
+        problems = without_keys(problems, warned)
         warned.update(problems)
     if problems:
         _warn(describe_columns(problems, title), caller)

@@ -36,6 +36,7 @@ from dask_dml._numerics.matrix.operations import (
 from dask_dml._numerics.matrix.sampling import SAMPLE_SEED, draw_by_hessian, sample_rows
 from dask_dml._solvers.linear_sums.output_pairs import add_pair, iterate_pairs, join_outputs
 from dask_dml._solvers.linear_sums.spec import SumSpec
+from dask_dml._utils.arrays import take_optional
 from dask_dml._utils.typing import Array
 
 if TYPE_CHECKING:
@@ -188,7 +189,7 @@ def take_encoded_rows(block: EncodedBlock, rows: slice | NDArray[np.intp]) -> En
     """Select rows of a block by an array of indices or a slice."""
     X, target, weight, _ = block
     subset = X[rows] if isinstance(rows, slice) else take_rows(X, rows)
-    return EncodedBlock(subset, target[rows], None if weight is None else weight[rows])
+    return EncodedBlock(subset, target[rows], take_optional(weight, rows))
 
 
 def _sum_sample(request: SumSpec, block: EncodedBlock, drawn: NDArray[np.intp]) -> Statistics:

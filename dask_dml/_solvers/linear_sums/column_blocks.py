@@ -45,7 +45,7 @@ from dask_dml._numerics.matrix.operations import (
 from dask_dml._numerics.matrix.sampling import sample_rows
 from dask_dml._solvers.linear_sums.block_sums import Statistics
 from dask_dml._solvers.linear_sums.spec import Preconditioner, SumSpec
-from dask_dml._utils.arrays import aligned_floats
+from dask_dml._utils.arrays import aligned_floats, positive_or_one, take_optional
 from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.typing import Array
 
@@ -166,7 +166,7 @@ class LossPhase(Phase):
             drawn = sample_rows(n_rows, self.fraction)
             target = target[drawn]
             upscaling = n_rows / max(len(drawn), 1)
-            weight = None if weight is None else weight[drawn]
+            weight = take_optional(weight, drawn)
         weight = aligned_weight(weight)
 
         loss_sum, residual = self._evaluate(raw_prediction, target, weight)
@@ -432,7 +432,7 @@ class PreconditionedPhases(StatisticsPhases):
             fraction=self.request.share,
             multiplier=preconditioner.multiplier,
             slope=intercept_strength * intercepts / self.n_rows,
-            hessian=np.where(hessian > 0.0, hessian, 1.0)[:, None],
+            hessian=positive_or_one(hessian)[:, None],
         )
 
     def sums_phase(self, column_block: int) -> Phase:

@@ -34,7 +34,7 @@ from dask_dml._numerics.matrix.statistics import Moments
 from dask_dml._partitions.block_source import RawBlock
 from dask_dml._solvers.linear_sums.block_sums import Statistics, block_statistics
 from dask_dml._solvers.linear_sums.request import Request
-from dask_dml._utils.arrays import aligned_floats
+from dask_dml._utils.arrays import aligned_floats, take_optional
 from dask_dml._utils.typing import Array
 
 # `block_moments` centers a block on the mean of its first `_PILOT_ROWS` rows. Using the exact mean
@@ -254,7 +254,7 @@ class LinearDataSummaryQuery(DataSummaryQuery):
         if self.sample_fraction > 0.0:
             seed = _SAMPLE_SEED, block.number
             drawn = sample_rows(block.X.shape[0], self.sample_fraction, seed)
-            drawn_weight = None if weight is None else weight[drawn]
+            drawn_weight = take_optional(weight, drawn)
             summary = replace(
                 summary, sample=(RawBlock(block.X[drawn], block.y[drawn], drawn_weight),)
             )

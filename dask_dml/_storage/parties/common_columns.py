@@ -17,7 +17,7 @@ from dask_dml._partitions.parties.access import MAX_INTEGER_CLASSES
 from dask_dml._partitions.values.dtypes import category_name
 from dask_dml._storage.zarr.dataset import Dataset
 from dask_dml._utils.call_site import warn_at_call_site
-from dask_dml._utils.objects import join_reprs
+from dask_dml._utils.objects import index_by_value, join_reprs
 from dask_dml.errors import DataError, DataWarning
 
 
@@ -57,7 +57,7 @@ class CommonColumns:
         X: da.Array = dataset.X.rechunk({1: -1})
         if dataset.feature_names == self.names:
             return X
-        index_of = {name: j for j, name in enumerate(dataset.feature_names)}
+        index_of = index_by_value(dataset.feature_names)
         if not (self.categories or self._one_hot):
             reordered: da.Array = X[:, [index_of[name] for name in self.names]]
             return reordered

@@ -49,6 +49,7 @@ from dask_dml._storage.zarr.store import (
 )
 from dask_dml._utils.batches import batch_slices, iter_batches
 from dask_dml._utils.config import DELAY_S, shows_progress_bars
+from dask_dml._utils.objects import without_keys
 from dask_dml._utils.worker_memory import MemoryBudget
 from dask_dml.errors import DataError
 
@@ -140,7 +141,7 @@ def repartition(
                 name: array for name, array in source.arrays.items() if name.startswith("sample/")
             }
             write_arrays(group, read_arrays(sample))
-            kept = {key: value for key, value in manifest.items() if key not in MANAGED_KEYS}
+            kept = without_keys(manifest, MANAGED_KEYS)
             changed = {"layout": layout, "features": features.manifest()}
             mark_complete(group, "dataset", source.arrays, kept | changed)
 

@@ -22,7 +22,7 @@ from dask_dml._numerics.matrix.categorical import CategoricalBlock
 from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.chunking import BlockGrid
 from dask_dml._partitions.compute import sent_once_if_large
-from dask_dml._partitions.conversion import is_frame
+from dask_dml._partitions.conversion import is_any_frame, is_frame
 from dask_dml._partitions.dask_frames import get_meta, is_dask_frame, map_partitions
 from dask_dml._partitions.values.category_keys import ABSENT
 from dask_dml._partitions.values.distinct_values import CodeLookup
@@ -39,6 +39,7 @@ from dask_dml._partitions.values.dtypes import (
 )
 from dask_dml._partitions.values.parse_warnings import warn_of_columns
 from dask_dml._tables.encoding.encoders import FEW_ROWS, NamedBlock
+from dask_dml._utils.objects import index_by_value
 from dask_dml.errors import DataError
 
 
@@ -163,7 +164,7 @@ class FrameCategories:
         A Dask DataFrame is read if its categories are unknown. Raises DataError if a column that is
         not marked as categorical contains text.
         """
-        if not (is_dask_frame(X) or is_frame(X)):
+        if not is_any_frame(X):
             # An array can have non-numeric categories only if it holds objects.
             if is_category is None or getattr(X, "dtype", None) != np.dtype(object):
                 return cls({})
@@ -185,10 +186,7 @@ class FrameCategories:
 
     @cached_property
     def _codes(self) -> dict[int, dict[str, int]]:
-        return {
-            column: {name: code for code, name in enumerate(names)}
-            for column, names in self.names.items()
-        }
+        return {column: index_by_value(names) for column, names in self.names.items()}
 
     @cached_property
     def _lookups(self) -> dict[int, CodeLookup]:

@@ -147,6 +147,10 @@ class CategoryCounts:
         positions = locate_keys(self.keys, hash_names(pa.array(list(names), pa.large_string())))
         return positions.compress(positions != ABSENT)
 
+    def locate_others(self, names: Iterable[str]) -> NDArray[np.intp]:
+        """Return the positions of all categories but the named ones."""
+        return np.delete(np.arange(len(self)), self.locate(names))
+
     def count_rows(self, names: Iterable[str]) -> int:
         """Return the number of rows that have one of the names."""
         return int(self.counts[self.locate(names)].sum()) if len(self) else 0

@@ -29,6 +29,7 @@ from numpy.typing import DTypeLike, NDArray
 from dask_dml._compat.pandas import column_arrays
 from dask_dml._numerics.matrix.categorical import NO_CATEGORY, CategoricalBlock
 from dask_dml._partitions.values import dates
+from dask_dml._partitions.values.category_keys import locate_keys
 from dask_dml._partitions.values.dates import (
     DAY_OF_MONTH,
     DAYS,
@@ -53,7 +54,7 @@ from dask_dml._partitions.values.nested import BATCH_ROWS, read_vectors
 from dask_dml._partitions.values.parse_text import DURATION, ISO, MISSING_MARKS, NumberFormat
 from dask_dml._tables.encoding.category_table import MISSING_POSITION, CategoryTable
 from dask_dml._utils.batches import batch_slices
-from dask_dml._utils.objects import join_reprs
+from dask_dml._utils.objects import index_by_value, join_reprs
 from dask_dml._utils.serialization import get_fields
 from dask_dml.errors import DataError
 
@@ -103,12 +104,6 @@ class Logarithm:
         """Transform the values; NaN and infinity pass through."""
         transformed = np.arcsinh((values - self.origin) / self.spread)
         return (transformed - self.center) / self.scale
-
-
-def _lookup_sorted(known: NDArray[Any], values: NDArray[Any]) -> NDArray[np.intp]:
-    """Return the index of each value in the sorted array ``known``, or `NO_CATEGORY` if absent."""
-    positions = np.minimum(np.searchsorted(known, values), len(known) - 1)
-    return np.where(known[positions] == values, positions, NO_CATEGORY)
 
 
 def name_bins(label: str, edges: Sequence[str]) -> list[str]:
@@ -175,7 +170,7 @@ class NumberEncoder:
 
         A non-integer category is also listed by its aliases; see `list_float_aliases`.
         """
-        codes = with_float_aliases({x: code for code, x in enumerate(self.categories)})
+        codes = with_float_aliases(index_by_value(self.categories))
         values = sorted(codes)
         return np.array(values), np.array([codes[x] for x in values], np.int32)
 
@@ -211,7 +206,7 @@ class NumberEncoder:
             codes[is_missing, 0] = missing_code
         if self.categories:
             sorted_values, category_codes = self._codes
-            positions = _lookup_sorted(sorted_values, values)
+            positions = locate_keys(sorted_values, values)
             is_known = positions >= 0
             codes[:, 0] = np.where(is_known, category_codes[positions], codes[:, 0])
 
@@ -268,7 +263,7 @@ class CategoryEncoder:
             names.append(OTHER)
         if self.has_missing:
             names.append(MISSING)
-        return {name: code for code, name in enumerate(names)}
+        return index_by_value(names)
 
     @cached_property
     def _codes_by_spelling(self) -> dict[str, int]:
@@ -570,7 +565,8 @@ class TimeEncoder:
                 values = dates.count_months(np.nan_to_num(counterparts)) % 12 + 1
             else:
                 values = part_values[part]
-            part_codes = _lookup_sorted(np.array(training_values), values)
+            # An unseen value is `ABSENT`, which equals `NO_CATEGORY`.
+            part_codes = locate_keys(np.array(training_values), values)
             has_no_code = is_missing if part in extrapolated_parts else lacks_counterpart
             codes[:, group] = np.where(has_no_code, NO_CATEGORY, part_codes)
 
@@ -664,6 +660,11 @@ class NamedBlock(CategoricalBlock):
 
     columns: pd.Index[str]
 
+    @classmethod
+    def of_block(cls, block: CategoricalBlock, columns: pd.Index[str]) -> NamedBlock:
+        """Name the features of a block, without copying it."""
+        return cls(block.numbers, block.codes, block.sizes, columns)
+
     @property
     def plain(self) -> CategoricalBlock | NDArray[Any]:
         """The block without feature names, or a plain array if all features are numeric."""
@@ -683,7 +684,7 @@ class NamedBlock(CategoricalBlock):
             key = key[0]
         selection = super().__getitem__(key)
         if isinstance(selection, CategoricalBlock):
-            return NamedBlock(selection.numbers, selection.codes, selection.sizes, self.columns)
+            return NamedBlock.of_block(selection, self.columns)
         return selection
 
 
@@ -782,16 +783,19 @@ class TableEncoder:
     @cached_property
     def n_numbers(self) -> int:
         """Number of numeric features."""
-        return sum(len(encoder.numbers) for encoder in self.encoders)
+        return len(self._numbers)
+
+    @property
+    def _numbers(self) -> list[str]:
+        return [name for encoder in self.encoders for name in encoder.numbers]
 
     @cached_property
     def names(self) -> pd.Index[str]:
         """Feature names: first the numeric features, then the one-hot features."""
         import pandas as pd
 
-        numbers = [name for encoder in self.encoders for name in encoder.numbers]
         categories = [name for group in self._groups for name in group]
-        return pd.Index([*numbers, *categories], dtype=object)
+        return pd.Index([*self._numbers, *categories], dtype=object)
 
     def encode(
         self, table: pd.DataFrame | Mapping[str, list[Any]], inspect: Inspector | None
@@ -890,9 +894,8 @@ class FrameEncoder(TableEncoder):
     def names(self) -> pd.Index[str]:
         import pandas as pd
 
-        numbers = [name for encoder in self.encoders for name in encoder.numbers]
         categorical = [encoder.column for encoder in self.encoders if encoder.groups]
-        return pd.Index([*numbers, *categorical], dtype=object)
+        return pd.Index([*self._numbers, *categorical], dtype=object)
 
     @cached_property
     def _types(self) -> list[pd.CategoricalDtype]:

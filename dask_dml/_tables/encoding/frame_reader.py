@@ -18,6 +18,7 @@ from dask_dml._partitions.values.dtypes import (
     NUMBER,
     R_MISSING_INTEGER,
     TIME,
+    is_numpy_number,
     kind_of,
     plain_column,
     read_categories,
@@ -68,9 +69,7 @@ class FrameReader:
 
         # NumPy's numeric dtypes tell the type by themselves. Other columns have to be inspected.
         dtypes: list[Any] = frame.dtypes.tolist()
-        numeric_dtypes = {
-            dtype for dtype in dtypes if isinstance(dtype, np.dtype) and dtype.kind in "biuf"
-        }
+        numeric_dtypes = set(filter(is_numpy_number, dtypes))
         type_of_dtype = {dtype: type_of(pd.Series(dtype=dtype)) for dtype in numeric_dtypes}
         self.types = np.array([type_of_dtype.get(dtype) for dtype in dtypes], object)
         self.kinds = np.full(len(dtypes), NUMBER, object)

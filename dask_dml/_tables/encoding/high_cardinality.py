@@ -141,7 +141,7 @@ def fit_target_means(
     Also returns the names of the categories that are kept, or None if they are too many to export.
     """
     assert counts.target is not None
-    included = np.delete(np.arange(len(counts)), counts.locate(excluded))
+    included = counts.locate_others(excluded)
     labels = _choose_labels(counts.target)
     sums = counts.target.take(included)
     n_rows = counts.counts[included]
@@ -220,7 +220,7 @@ def fit_frequencies(
 
     Also returns the names of the table's categories, or None if they are too many to export.
     """
-    included = np.delete(np.arange(len(counts)), counts.locate(excluded))
+    included = counts.locate_others(excluded)
     kept, keys = _sort_by_key(counts, included[counts.counts[included] > 1])
     n_rows = counts.counts[kept]
     if for_trees:
@@ -247,7 +247,7 @@ def _choose_labels(sums: TargetSums) -> list[object]:
         return [None]
     if len(sums.labels) <= 2:
         return [sums.labels[-1]]
-    largest = np.argsort(-sums.count_labels(), kind="stable")[:MAX_CLASSES]
+    largest = locate_largest(sums.count_labels(), MAX_CLASSES)
     return list(sums.labels[np.sort(largest)])
 
 

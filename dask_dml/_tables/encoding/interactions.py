@@ -243,7 +243,7 @@ def split_target(target: pd.Index) -> list[NumericTarget]:
     if target.dtype.kind in "iuf" and len(values) > _MAX_CLASSES:
         y = target.to_numpy(np.float64)
         return [NumericTarget((y - y.mean()) / y.std(), is_class=False)]
-    classes = np.argsort(-np.bincount(codes), kind="stable")[:_MAX_CLASSES]
+    classes = locate_largest(np.bincount(codes), _MAX_CLASSES)
     if len(values) == 2:
         classes = classes[1:]
     return [NumericTarget((codes == code).astype(float), is_class=True) for code in classes]

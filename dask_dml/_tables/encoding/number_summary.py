@@ -38,7 +38,7 @@ class NumberCounts(NamedTuple):
 
     def select(self, is_selected: NDArray[np.bool_]) -> NumberCounts:
         """Keep the columns of a mask."""
-        return self._filter(is_selected[self.columns])
+        return self.filter(is_selected[self.columns])
 
     def keep_frequent(self, n_values: int) -> NumberCounts:
         """Keep the most frequent values of each column. Ties go to the smaller value."""
@@ -50,7 +50,7 @@ class NumberCounts(NamedTuple):
         by_column_and_frequency = np.lexsort((-self.counts, self.columns))
         is_kept = np.empty_like(is_leading)
         is_kept[by_column_and_frequency] = is_leading
-        return self._filter(is_kept)
+        return self.filter(is_kept)
 
     @property
     def ranks(self) -> NDArray[np.intp]:
@@ -59,7 +59,8 @@ class NumberCounts(NamedTuple):
         starts = np.cumsum(sizes) - sizes
         return np.arange(len(self.columns)) - np.repeat(starts, sizes)
 
-    def _filter(self, is_kept: NDArray[np.bool_]) -> NumberCounts:
+    def filter(self, is_kept: NDArray[np.bool_]) -> NumberCounts:
+        """Keep the entries that a mask selects."""
         return NumberCounts(self.columns[is_kept], self.values[is_kept], self.counts[is_kept])
 
 
@@ -224,8 +225,7 @@ def _count_runs(columns: NDArray[np.intp], ordered: Array) -> NumberCounts:
     counts = np.diff(starts, append=ordered.size)
     values_per_column = max(ordered.shape[1], 1)
     run_columns = columns[starts // values_per_column]
-    is_finite = np.isfinite(values)
-    return NumberCounts(run_columns[is_finite], values[is_finite], counts[is_finite])
+    return NumberCounts(run_columns, values, counts).filter(np.isfinite(values))
 
 
 def _concatenate(parts: Sequence[NumberCounts]) -> NumberCounts:

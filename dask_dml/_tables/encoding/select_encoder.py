@@ -855,7 +855,7 @@ def _count_rare_words(counts: CategoryCounts, frequent: Sequence[str]) -> float:
     if len(frequent) == len(counts):
         return 0.0
     # The categories are in the order of their hashes, so the first ones are a random sample.
-    rare = np.delete(np.arange(len(counts)), counts.locate(frequent))
+    rare = counts.locate_others(frequent)
     sampled = rare[:_SAMPLED_NAMES]
     n_words = [len(name.split()) for name in counts.names.take(sampled).to_pylist()]
     return float(np.average(n_words, weights=counts.counts[sampled]))

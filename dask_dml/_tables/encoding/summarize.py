@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import accumulate, groupby, pairwise
+from itertools import groupby
 from operator import length_hint
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
@@ -56,6 +56,8 @@ from dask_dml._tables.encoding.summaries import (
     join_targets,
 )
 from dask_dml._tables.encoding.target_sums import TargetSums
+from dask_dml._utils.arrays import take_optional
+from dask_dml._utils.batches import consecutive_slices
 from dask_dml._utils.objects import join_reprs
 from dask_dml._utils.resources import release_arrow_memory
 from dask_dml._utils.typing import Array
@@ -233,8 +235,8 @@ def summarize_partition(
         rows = slice(None) if weight.all() else np.flatnonzero(weight)
         frame = frame.iloc[rows]
         weight = weight[rows]
-        y = None if y is None else y[rows]
-        groups = None if groups is None else groups[rows]
+        y = take_optional(y, rows)
+        groups = take_optional(groups, rows)
     dtypes = frame.dtypes.tolist()
     nbytes = _estimate_nbytes(frame, dtypes)
     # A small partition waits, to be summarized in one batch with its neighbors.
@@ -317,9 +319,7 @@ def _summarize_batch(batch: Sequence[_WaitingPartition], options: SummaryOptions
     reader = FrameReader(frame)
     names = reader.names
     lengths = tuple(len(part.frame) for part in batch)
-    partition_slices = [
-        slice(start, stop) for start, stop in pairwise(accumulate(lengths, initial=0))
-    ]
+    partition_slices = consecutive_slices(lengths)
     # Each row gets a pseudo-random rank from its id, which decides whether it is sampled.
     ranks = rank_rows(
         np.concatenate([_number_rows(part.frame.index, part.number) for part in batch])

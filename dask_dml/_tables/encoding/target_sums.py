@@ -19,6 +19,7 @@ from dask_dml._numerics.matrix.operations import Csr
 from dask_dml._numerics.matrix.statistics import Moments
 from dask_dml._partitions.values.dtypes import plain_values
 from dask_dml._tables.encoding.frame_reader import FrameReader
+from dask_dml._utils.arrays import positive_or_one
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
 
@@ -192,7 +193,7 @@ class TargetSums:
         # `conversion[s, p]` is what statistic s adds to the sum of (value - shift) ** p. The
         # Kronecker product applies it to the selected groups, and adds them up.
         n_rows, sums, squares = (self.matrix @ np.kron(conversion, groups[:, None])).T
-        means = sums / np.where(n_rows > 0.0, n_rows, 1.0)
+        means = sums / positive_or_one(n_rows)
         scatter = np.maximum(squares - sums * means, 0.0)
         return Moments(n_rows, means + shift, scatter)
 

@@ -331,7 +331,7 @@ def _explain_odd_dates(summary: TextSummary, examples: list[str]) -> str:
             "February, or have another form than most"
         )
     is_read_in_any_form = [parse_text.parse_time(text, ISO) is not None for text in examples]
-    return _explain_unread(summary, "dates", is_read, is_read_in_any_form)
+    return _explain_unread(summary, examples, "dates", is_read, is_read_in_any_form)
 
 
 def _explain_odd_numbers(summary: TextSummary, examples: list[str]) -> str:
@@ -346,11 +346,15 @@ def _explain_odd_numbers(summary: TextSummary, examples: list[str]) -> str:
         return ""  # The column is text only because the user specified a different decimal mark.
     lenient_numbers = parse_text.parse_numbers(example_array, number_format)
     is_read_in_any_form = (~np.isnan(lenient_numbers)).tolist()
-    return _explain_unread(summary, "numbers", is_read, is_read_in_any_form)
+    return _explain_unread(summary, examples, "numbers", is_read, is_read_in_any_form)
 
 
 def _explain_unread(
-    summary: TextSummary, kind: str, is_read: NDArray[np.bool_], is_read_in_any_form: Sequence[bool]
+    summary: TextSummary,
+    examples: list[str],
+    kind: str,
+    is_read: NDArray[np.bool_],
+    is_read_in_any_form: Sequence[bool],
 ) -> str:
     """Describe the values that are not "dates" or "numbers" (``kind``) as most others are.
 
@@ -358,7 +362,6 @@ def _explain_unread(
     can be parsed in the column's format, and whether it can in any format. Returns "" if the
     column seems to be text on purpose.
     """
-    examples = [summary.examples[pattern] for pattern in summary.known]
     unread = np.flatnonzero(~is_read).tolist()
     if all(re.fullmatch(r"0\d+", examples[i]) for i in unread):
         return ""  # codes such as 01067 are meant to be text

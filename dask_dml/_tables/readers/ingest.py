@@ -53,9 +53,9 @@ from dask_dml._tables.encoding.summaries import (
 )
 from dask_dml._tables.encoding.summarize import drop_incomplete, summarize_table
 from dask_dml._tables.readers.file_schema import CsvOptions, unique_names
-from dask_dml._tables.readers.listing import Format, describe_files, list_files, shorten_list
+from dask_dml._tables.readers.listing import Format, describe_files, list_files
 from dask_dml._tables.readers.read_frame import open_tables
-from dask_dml._utils.objects import without_none
+from dask_dml._utils.objects import shorten_list, without_keys, without_none
 from dask_dml.errors import DataError, IncompatibleError, IngestError
 
 logger = logging.getLogger(__name__)
@@ -503,9 +503,7 @@ def _check_missing(summary: TableSummary, roles: ColumnRoles, missing: Missing, 
         name: column.n_missing for name, column in summary.columns.items() if column.n_missing
     }
     if missing == "keep":
-        missing_counts = {
-            name: count for name, count in missing_counts.items() if name not in roles.features
-        }
+        missing_counts = without_keys(missing_counts, roles.features)
     if not missing_counts:
         return
     listed = ", ".join(f"{name} ({count:,})" for name, count in missing_counts.items())

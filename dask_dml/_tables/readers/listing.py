@@ -33,6 +33,7 @@ from dask_dml._tables.readers.table_formats import (
     list_delta_files,
     refuse_versioned_tables,
 )
+from dask_dml._utils.objects import shorten_list
 from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.storage_requests import with_enough_connections
 from dask_dml.errors import IngestError
@@ -62,7 +63,6 @@ _MAY_HOLD_ROWS = re.compile(
     r"|.*\.(csv|tsv|parquet)\b.*)",
     re.IGNORECASE,
 )
-_MAX_LISTED_NAMES = 30
 _PARTITION_NAME = re.compile(r"([^/=]+)=[^/]*/")
 
 # fsspec's description of each file, by its path.
@@ -133,13 +133,6 @@ def plain_suffix(path: str) -> str:
 def describe_files(files: Sequence[File]) -> str:
     """Describe a list of files briefly, for use in a message."""
     return files[0].url if len(files) == 1 else f"{files[0].url} and {len(files) - 1} more files"
-
-
-def shorten_list(names: Sequence[str]) -> str:
-    """Join names for use in a message, and truncate a long list."""
-    listed = ", ".join(names[:_MAX_LISTED_NAMES])
-    n_more = len(names) - _MAX_LISTED_NAMES
-    return f"{listed} and {n_more} more" if n_more > 0 else listed
 
 
 def is_glob(path: str) -> bool:

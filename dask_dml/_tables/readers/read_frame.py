@@ -49,8 +49,8 @@ from dask_dml._tables.readers.listing import (
     is_glob,
     list_files,
     plain_suffix,
-    shorten_list,
 )
+from dask_dml._utils.objects import shorten_list, without_none
 from dask_dml.errors import IngestError, StoreExistsError
 
 if TYPE_CHECKING:
@@ -301,7 +301,7 @@ def _collect_given_dtypes(
     """Return the dtype of each column for which the caller has chosen one."""
     given = dict(dtype) if isinstance(dtype, Mapping) else dict.fromkeys(names, dtype)
     given |= {name: str for name in options.as_text if name in names}
-    return {name: wanted for name, wanted in given.items() if wanted is not None}
+    return without_none(given)
 
 
 def _make_column_type(dtype: object, options: CsvOptions) -> ColumnType:

@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 
 from dask_dml._numerics.matrix.keyed import add_at, unpack_keys
 from dask_dml._transport.message import Message
+from dask_dml._utils.arrays import positive_or_one
 from dask_dml._utils.typing import Array
 
 Change: TypeAlias = Mapping[str, NDArray[Any]]
@@ -31,7 +32,7 @@ MAX_UDP_VALUES = 10_240
 def quantize(change: Array) -> tuple[NDArray[np.int8], Array]:
     """Quantize a change to int8; return the integers and one scale for each ``change[i]``."""
     scales = np.abs(change).max(axis=(1, 2), keepdims=True) / np.iinfo(np.int8).max
-    return np.rint(change / np.where(scales > 0.0, scales, 1.0)).astype(np.int8), scales
+    return np.rint(change / positive_or_one(scales)).astype(np.int8), scales
 
 
 def apply_change(state: Array, arrays: Change) -> None:

@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 from scipy.special import gammaln, xlogy
 
 from dask_dml._numerics.loss.losses import DevianceLoss, Loss, LossTerms
+from dask_dml._utils.arrays import positive_or_one
 from dask_dml._utils.typing import Array
 
 # Samples with zero weight can have arbitrarily large raw predictions. Clipping at this value keeps
@@ -89,7 +90,7 @@ class LikelihoodConstant(Loss):
         if self.loss.family == "poisson":
             constant = xlogy(y, y) - y - gammaln(y + 1.0)
         else:  # This is the gamma family's constant. The result is unused for other families.
-            constant = -np.log(np.where(y > 0.0, y, 1.0))
+            constant = -np.log(positive_or_one(y))
         return terms._replace(gradient=constant)
 
 

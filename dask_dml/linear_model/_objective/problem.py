@@ -25,6 +25,7 @@ from dask_dml._solvers.linear_sums.block_sums import Statistics
 from dask_dml._solvers.linear_sums.request import Request
 from dask_dml._solvers.linear_sums.spec import Preconditioner
 from dask_dml._solvers.protocol import Evaluation, EvaluationSpec
+from dask_dml._utils.arrays import positive_or_one
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._objective.penalties import ElasticNetPenalty
@@ -109,7 +110,7 @@ class Problem:
         diagonal = curvature * squares + self.penalty.strength
         if self.fit_intercept:
             diagonal = np.append(diagonal, curvature * summary.weight + self.intercept_strength)
-        return np.sqrt(np.where(diagonal > 0.0, diagonal, 1.0))
+        return np.sqrt(positive_or_one(diagonal))
 
     @property
     def may_lack_optimum(self) -> bool:

@@ -30,7 +30,7 @@ from dask_dml._numerics.matrix.column_groups import (
 from dask_dml._numerics.matrix.operations import Csr, is_csr, row_counts
 from dask_dml._solvers.linear_sums.block_sums import Statistics, sum_block
 from dask_dml._solvers.linear_sums.request import Request
-from dask_dml._utils.arrays import locate_largest
+from dask_dml._utils.arrays import locate_largest, positive_or_one
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.problem import Problem
 
@@ -185,7 +185,7 @@ def _select_covering_groups(problem: Problem, groups: NDArray[np.intp]) -> NDArr
     summary = problem.summary
     # By the Cauchy-Schwarz inequality, a feature is nonzero in at least this fraction of the rows.
     mean_squares = summary.variance + summary.mean**2
-    frequencies = summary.mean**2 / np.where(mean_squares > 0.0, mean_squares, 1.0)
+    frequencies = summary.mean**2 / positive_or_one(mean_squares)
     coverage = np.asarray(np.bincount(groups, frequencies), np.float64)
     largest = locate_largest(coverage, _MAX_GROUPS)
     return np.asarray(largest[coverage[largest] >= _MIN_COVERAGE])
