@@ -15,13 +15,13 @@ PIPELINE_RECIPE = """If a pipeline does not transform X_val, fit it in two steps
 
 
 @contextmanager
-def reading_validation_set() -> Iterator[None]:
+def reading_validation_set(arguments: str = "X_val, y_val") -> Iterator[None]:
     """Make errors name the validation set, since the shared checks speak only of X and y."""
     try:
         yield
     except (TypeError, ValueError) as error:
         raise DataError(
-            f"in the validation set (X_val, y_val, ...): {error}. {PIPELINE_RECIPE}"
+            f"in the validation set ({arguments}): {error}. {PIPELINE_RECIPE}"
         ) from error
 
 

@@ -545,7 +545,7 @@ class BaseHistGradientBoosting(TreeEstimator):
             self._check_validation_summary(executor.run_round(summarize).total, training_summary)
             executor.derive(step)
             return [lambda query: executor.run_round(query).total]
-        with reading_validation_set():
+        with reading_validation_set("X_val, y_val, sample_weight_val, offset_val"):
             blocks = [Block(number, *load()) for number, load in enumerate(source.loaders())]
             summary = reduce(add, map(summarize, blocks))
         self._check_validation_summary(summary, training_summary)
@@ -553,7 +553,7 @@ class BaseHistGradientBoosting(TreeEstimator):
 
     def _open_validation_source(self, rows: Rows) -> Source:
         """Encode the validation set like the training data, and check that their features match."""
-        with reading_validation_set():
+        with reading_validation_set("X_val, y_val, sample_weight_val, offset_val"):
             opened = self._open_rows(rows.X, rows.y, rows.sample_weight)
             unbinned = replace(opened, offset=rows.offset).source(self)
             self._feature_schema.check_width(len(unbinned.feature_names))

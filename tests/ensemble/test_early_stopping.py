@@ -146,5 +146,6 @@ def test_a_scorer_that_cannot_take_its_arguments_is_named(scoring):
     "wrong", [{"y_val": np.full(900, np.nan)}, {"sample_weight_val": WEIGHT[1:]}]
 )
 def test_errors_name_the_part_of_the_validation_set(wrong):
-    with pytest.raises(ValueError, match=next(iter(wrong))):
+    (name,) = wrong
+    with pytest.raises(ValueError, match=rf"{name}.*: (Input )?{name.removesuffix('_val')}\b"):
         HistGradientBoostingRegressor().fit(X, NUMBER, **{"X_val": X, "y_val": NUMBER} | wrong)
