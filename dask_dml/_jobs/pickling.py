@@ -24,7 +24,6 @@ import numpy as np
 from dask.base import is_dask_collection
 from dask.typing import Key
 from distributed import Client, Future, futures_of
-from sklearn.utils import check_random_state
 
 from dask_dml._engine.job_context import ignore_event
 from dask_dml._engine.loop import Callback
@@ -194,6 +193,9 @@ def pickle_call(call: Callable[[], object], arguments: Sequence[object]) -> Pick
 
 def _global_generator() -> np.random.RandomState:
     """Return the generator that `numpy.random.seed` sets, and scikit-learn uses by default."""
+    # Imported here because the commands that list jobs must start without scikit-learn.
+    from sklearn.utils import check_random_state
+
     generator: np.random.RandomState = check_random_state(None)
     return generator
 

@@ -47,7 +47,7 @@ def test_a_search_gives_an_identical_result_while_workers_are_killed(client):
 def test_workers_repeat_just_those_lost_fits_that_were_not_collected(client, tmp_path, monkeypatch):
     scheduler = client.cluster.scheduler
     pids = client.run(os.getpid)
-    finish = SharedPasses._finish
+    finish = SharedPasses._finish_batch
     n_finished = itertools.count(1)
 
     def score_by_process(*_):
@@ -68,7 +68,7 @@ def test_workers_repeat_just_those_lost_fits_that_were_not_collected(client, tmp
                     os.kill(pid, fault)
             wait_until(lambda: not pids.keys() & workers_of(client), "the workers are lost")
 
-    monkeypatch.setattr(SharedPasses, "_finish", lose_workers_after_two_fits)
+    monkeypatch.setattr(SharedPasses, "_finish_batch", lose_workers_after_two_fits)
     search = GridSearchCV(DummyRegressor(), {}, cv=6, scoring=score_by_process, refit=False)
     search.fit(np.zeros((60, 2)), np.arange(60.0))
     scores = [search.cv_results_[f"split{split}_test_score"][0] for split in range(6)]
