@@ -107,7 +107,7 @@ class BoostingSums:
         ``dtype``. If that rounds typical samples too coarsely, they stay apart, and it is int64.
         """
         stats = self.stats
-        typical_gradient, typical_hessian = map(_find_typical, self.magnitudes)
+        typical_gradient, typical_hessian = map(_compute_typical, self.magnitudes)
         scales = [GradientScale.choose(tree_stats, dtype) for tree_stats in stats]
         if not all(scale.resolves(typical_gradient, typical_hessian) for scale in scales):
             scales = [GradientScale.unpacked(tree_stats) for tree_stats in stats]
@@ -121,7 +121,7 @@ def _count_magnitudes(bits: NDArray[np.int32]) -> NDArray[np.int64]:
     return counts
 
 
-def _find_typical(counts: NDArray[np.int64]) -> float:
+def _compute_typical(counts: NDArray[np.int64]) -> float:
     """Return the `_TYPICAL_QUANTILE` of the positive sizes, or 0 if there are none.
 
     It is rounded down to a power of two, which loses nothing, since scales are powers of two too.

@@ -299,7 +299,7 @@ class _ClassScores(Metric):
         examples = _Examples(ScoredSamples(classes, scores))
         return self._with_examples(examples).for_shapes(classes, scores)
 
-    def _find_examples(self, rows: ScoredSamples) -> _Examples:
+    def _pick_examples(self, rows: ScoredSamples) -> _Examples:
         _refuse_continuous(self, rows, rows.y)
         return _select_examples(rows)
 
@@ -353,7 +353,7 @@ class _ClassLoss(_ClassScores):
         by_label = dict(zip(labels.tolist(), sums, strict=True))
         summary = {"weight": rows.weight.sum()}
         if self.classes is None:
-            return summary | {"by_label": by_label, "examples": self._find_examples(rows)}
+            return summary | {"by_label": by_label, "examples": self._pick_examples(rows)}
         return summary | {"loss": self._add_own_losses(by_label, self.classes, rows.scores)}
 
     def _add_own_losses(
@@ -433,7 +433,7 @@ class AreaUnderCurve(_ClassScores):
         return is_multiclass and self.options.get("multi_class") == "ovo"
 
     def prepare(self, plan: Plan, blocks: Sequence[Any]) -> Any:
-        return plan.apply(self._with_examples, plan.sum(plan.map(self._find_examples, blocks)))
+        return plan.apply(self._with_examples, plan.sum(plan.map(self._pick_examples, blocks)))
 
     def summarize(self, rows: ScoredSamples) -> Tables:
         """Return a table of scores for each binary problem that the metric averages over.
