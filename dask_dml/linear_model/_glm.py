@@ -141,9 +141,12 @@ class _GeneralizedLinear(SolverParameters, LinearRegressor):
 
     def _score(self, X: Any, y: Any, weight: Any) -> float:
         # Imported here because scikit-learn's metrics are slow to import.
-        from dask_dml.metrics._scorer import make_function
+        from sklearn.metrics import d2_tweedie_score
 
-        d2_score = make_function("d2_tweedie_score")
+        from dask_dml.metrics._reductions import ModelD2
+        from dask_dml.metrics._scorer import accept_lazy_inputs
+
+        d2_score = accept_lazy_inputs(ModelD2(d2_tweedie_score))
         return float(d2_score(y, self.predict(X), sample_weight=weight, power=self.power))
 
     def get_deviance(self, X: Any, y: Any) -> float:

@@ -590,10 +590,11 @@ class R2(_ByOutput):
         return self._average(values, total.n_rows, variances=scatter if scatter.any() else None)
 
 
-class D2(_ByOutput):
+class ModelD2(_ByOutput):
     """The fraction of the Tweedie deviance that is explained. A constant target scores as in R2.
 
     Like a variance, the deviance from the mean is that within the blocks plus that of their means.
+    As in the ``score`` of scikit-learn's models, predictions outside the domain raise no error.
     """
 
     discloses = "sums"
@@ -630,3 +631,11 @@ class D2(_ByOutput):
         check_weight(between.weight)
         baseline_error = between.scatter + sum(block.scatter for block in blocks)
         return self._average(compute_explained(error, baseline_error, n_rows), n_rows)
+
+
+class D2(ModelD2):
+    """Like `ModelD2`, but refuses invalid predictions, as scikit-learn's function does."""
+
+    def summarize(self, rows: ScoredSamples) -> tuple[int, Array, Collected[Moments]]:
+        sklearn.metrics.mean_tweedie_deviance(rows.y, rows.scores, **self.options)
+        return super().summarize(rows)

@@ -148,6 +148,22 @@ def test_the_explained_deviance_adds_up_over_blocks(power, tmp_path):
     assert model.score(lazy(X), lazy(0.1 * ONES)) == 0.0
 
 
+@pytest.mark.parametrize("convert", [np.asarray, lazy])
+@pytest.mark.parametrize("invalid", [-1.0, 0.0, np.nan, np.inf])
+def test_the_explained_deviance_refuses_invalid_predictions(convert, invalid):
+    predicted = np.append(AMOUNT[:-1], invalid)
+    with pytest.raises(ValueError, match=r"strictly positive|NaN|infinity"):
+        metrics.d2_tweedie_score(convert(AMOUNT), convert(predicted), power=1)
+
+
+@pytest.mark.filterwarnings("ignore:invalid value encountered")
+@pytest.mark.parametrize("model_type", [TweedieRegressor, sklearn.linear_model.TweedieRegressor])
+def test_a_model_with_invalid_predictions_scores_nan(model_type):
+    model = model_type(power=1, link="identity").fit(X, 10.0 + AMOUNT)
+    model.intercept_ = -100.0
+    assert np.isnan(model.score(X, AMOUNT))
+
+
 def test_weights_that_are_all_zero_are_refused(tmp_path):
     model = Ridge().fit(X, AMOUNT)
     for rows in list_inputs(tmp_path, AMOUNT, 0.0 * ONES):
