@@ -329,10 +329,10 @@ class _StochasticDescent(LinearEstimator):
 
     def _recall_state(self, theta: KeyedValues) -> KeyedValues | None:
         """Return the last call's state, with its momentum and averages, if it still applies."""
-        last: LinearSteps | None = getattr(self, "_last", None)
+        last: LinearSteps | None = getattr(self, "_last_steps", None)
         if last is None or last.rule.average_from != float(self.average):
             return None
-        terms = _list_terms(getattr(self, "_last_columns", None), self.n_features_in_)
+        terms = _list_terms(self._last_columns, self.n_features_in_)
         has_other_terms = not np.isin(theta.keys, terms, assume_unique=True).all()
         if has_other_terms or not np.array_equal(theta.take(terms), last.theta):
             return None  # The user has changed `coef_` or `intercept_`.
@@ -368,7 +368,7 @@ class _StochasticDescent(LinearEstimator):
             self.coef_ = self.coef_[0]
         else:
             self.classes_ = np.asarray(descent.encoder.classes)
-        self._last = descent.final  # `partial_fit` continues from this state
+        self._last_steps = descent.final  # `partial_fit` continues from this state
         self._last_columns = used
         self.t_ = descent.final.stop
         self.gap_ = np.nan

@@ -334,7 +334,7 @@ def test_a_result_that_is_worse_than_the_start_says_so():
 def test_the_true_objective_has_the_weights_and_the_penalty(rule):
     X, y, weight = make_data("three")
     model = SGDClassifier(**FIXED | rule, class_weight={0: 3.0}).fit(X, y, sample_weight=weight)
-    last = model._last
+    last = model._last_steps
     block = encoded_block(X, y.astype(np.int32), weight)
     summary = compute_block_summary(TargetKind.CLASSES, ("x",) * X.shape[1], 0, X, y, weight)
     found = LinearObjective(lambda query: query(block), summary, last.rule, last.class_weight)
