@@ -325,7 +325,8 @@ class CategoryLocator:
         )
         self._checker = with_default_output(checker)
         first_categories = self._make_frame([categories[:1] for categories in encoder.categories_])
-        sklearn.preprocessing.OneHotEncoder.fit(self._checker, first_categories)
+        with warnings.catch_warnings(action="ignore"):  # The real fit has warned of dates.
+            sklearn.preprocessing.OneHotEncoder.fit(self._checker, first_categories)
 
     def locate(self, rows: Any) -> list[NDArray[np.int32]]:
         """For each column, return the index of each row's category, or `ABSENT` if unknown."""

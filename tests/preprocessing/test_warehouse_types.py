@@ -19,7 +19,7 @@ from dask_dml.errors import DataWarning, IncompatibleError
 from dask_dml.impute import SimpleImputer
 from dask_dml.linear_model import Ridge
 from dask_dml.naive_bayes import GaussianNB
-from dask_dml.preprocessing import OneHotEncoder, TableVectorizer
+from dask_dml.preprocessing import Categorizer, OneHotEncoder, TableVectorizer, TargetEncoder
 
 VECTORS = np.random.default_rng(0).normal(3, 2, size=(1_200, 3))
 EMBEDDINGS = pd.DataFrame({"e": list(VECTORS), "x": np.sin(np.arange(1_200))})
@@ -113,11 +113,32 @@ def test_whole_decimals_are_exact_labels(tmp_path, read):
 def test_an_encoder_warns_of_dates_that_it_knows_as_text(tmp_path):
     days = pd.DataFrame({"day": pd.date_range("2024", periods=2).date})
     days.to_parquet(tmp_path / "a.parquet")
-    encoder = OneHotEncoder(handle_unknown="ignore", sparse_output=False).fit(days.astype(str))
+    with pytest.warns(DataWarning, match="JSON"):
+        encoder = OneHotEncoder(handle_unknown="ignore", sparse_output=False).fit(days.astype(str))
     with pytest.warns(DataWarning, match="'day'.*training had text"):
         encoder.transform(tmp_path)
     with pytest.warns(DataWarning, match="JSON"):
         assert_array_equal(np.asarray(encoder.fit_transform(tmp_path)), np.eye(2))
+
+
+@pytest.mark.parametrize("encoder", [OneHotEncoder, Categorizer])
+def test_dates_that_dask_has_made_text_draw_a_warning(encoder):
+    days = pd.DataFrame({"day": pd.date_range("2024-01-01", periods=4).date})
+    with pytest.warns(DataWarning, match="JSON"):
+        encoder().fit(dd.from_pandas(days, npartitions=2))
+
+
+@pytest.mark.parametrize("encoder", [OneHotEncoder(), TargetEncoder(target_type="continuous")])
+@pytest.mark.parametrize("values", [[*map(Decimal, ["1.50", "10", "1.5", "2.0"])], [10, 2, 2, 3]])
+def test_lazy_objects_are_encoded_by_value_not_by_spelling(encoder, values):
+    X = pd.DataFrame({"size": values * 3}, dtype=object)
+    y = pd.Series(np.arange(12.0))
+    expected = np.asarray(encoder.fit(X, y).transform(X))
+    with dask.config.set({"dataframe.convert-string": False}):
+        lazy = dd.from_pandas(X, npartitions=2)
+        encoder.fit(lazy, dd.from_pandas(y, npartitions=2))
+        for rows in (X, lazy):
+            assert_allclose(np.asarray(encoder.transform(rows)), expected)
 
 
 @pytest.mark.parametrize("neighbor", ["1.0", "1.5"])

@@ -629,8 +629,6 @@ def cast_categories(names: Sequence[str] | pa.Array, dtype: object) -> NDArray[A
     """Convert category names back to values of a column's dtype. If any fails, all stay text."""
     values = np.array(names, dtype=object)
     scalar_type = value_type(dtype)
-    if scalar_type.type is Decimal and scalar_type.pyarrow_dtype.scale > 0:
-        return values.astype(np.float64)
     if scalar_type.kind not in "biuf":
         return values
     numpy_dtype = np.dtype(getattr(scalar_type, "numpy_dtype", scalar_type))

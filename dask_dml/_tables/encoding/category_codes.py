@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass
@@ -121,12 +122,19 @@ def _get_categories(X: object) -> Mapping[str, Sequence[Any]]:
     return getattr(dataset, "categories", {})
 
 
+def _looks_temporal(column: pd.Series[Any]) -> bool:
+    """Like `is_temporal`, but also for the text into which Dask turns date objects."""
+    values = column.cat.categories if column.dtype == "category" else column.dropna()
+    first = str(next(iter(values), ""))
+    return is_temporal(column) or bool(re.fullmatch(r"\d{4}-\d\d-\d\d( \d\d:.*)?", first))
+
+
 def warn_of_temporal_categories(frame: pd.DataFrame) -> None:
     """Warn of dates and durations among the columns whose categories are being learned."""
     warn_of_columns(
-        {str(name): TEMPORAL_ADVICE for name, column in frame.items() if is_temporal(column)},
+        {str(name): TEMPORAL_ADVICE for name, column in frame.items() if _looks_temporal(column)},
         "Dates and durations that are categories may count as unseen if new rows have another "
-        "dtype, as they do from JSON or CSV.",
+        "dtype, as they do from JSON or CSV. Dates that are text need to_datetime first.",
     )
 
 

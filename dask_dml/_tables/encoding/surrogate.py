@@ -13,7 +13,9 @@ on only if fitting on it gives the same result as another pass would, which hold
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
+from decimal import Decimal, InvalidOperation
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -24,7 +26,7 @@ from numpy.typing import ArrayLike, DTypeLike, NDArray
 from dask_dml._numerics.matrix.statistics import ColumnStatistics, Moments
 from dask_dml._partitions.conversion import refuse_missing
 from dask_dml._partitions.dask_frames import FrameEncoding, as_frame, bind_converter, unchanged
-from dask_dml._partitions.values.dtypes import INEXACT_INTEGER, cast_categories
+from dask_dml._partitions.values.dtypes import INEXACT_INTEGER, cast_categories, plain_decimals
 from dask_dml._tables.encoding import summaries, target_sums
 from dask_dml._tables.encoding.category_counts import N_EXTRA_SETS
 from dask_dml._tables.encoding.number_summary import (
@@ -542,6 +544,9 @@ def _describe_column(summary: TableSummary, j: int, dtype: Any, was_counted: boo
         counts = np.array([float(n_known)])
     else:
         values = cast_categories(categories.names, dtype)
+        if values.dtype == object and column.type in ("integer", "float"):  # such as decimals
+            with suppress(InvalidOperation):  # Booleans may be among them.
+                values = plain_decimals(pd.Series(values).map(Decimal)).to_numpy()
         has_long_ids = values.dtype.kind in "iu" and np.any(np.abs(values) >= INEXACT_INTEGER)
         if has_long_ids and was_counted and column.n_missing:
             values = values.astype(object)  # Beside NaN, they would be rounded.
