@@ -161,6 +161,11 @@ def test_rare_classes_are_not_taken_for_amounts(tmp_path, labels):
     np.testing.assert_array_equal(LogisticRegression().fit(dataset).classes_, np.unique(labels))
 
 
+def test_a_target_of_few_classes_is_not_read_to_open_it(tmp_path, monkeypatch):
+    monkeypatch.setattr("dask_dml._storage.zarr.dataset.read_chunk", pytest.fail)
+    assert join_arrays(tmp_path, np.eye(18), np.arange(18) % 3).classes.tolist() == [0, 1, 2]
+
+
 def test_amounts_may_be_cut_into_a_few_classes(tmp_path):
     dataset = join_arrays(tmp_path, np.eye(18), 37 * np.arange(18))
     model = LogisticRegression().fit(dataset, dataset.y // 300)

@@ -16,6 +16,7 @@ from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.loop import Event, FitEnded, FitStarted, RoundEnded, RunSpec, StageStarted
 from dask_dml._faults.fault_events import FaultEvent
 from dask_dml._utils.display import plain_json
+from dask_dml._utils.objects import group_by
 
 HISTORY_COLUMNS = {
     "round": np.int64,
@@ -138,9 +139,8 @@ class WorkerTimes:
 
 def _name_blocks(placement: Mapping[int, str]) -> dict[str, str]:
     """Format each worker's block indices as ranges, such as "0-7, 12"."""
-    blocks: dict[str, list[int]] = {}
-    for block, worker in sorted(dict(placement).items()):
-        blocks.setdefault(worker, []).append(block)
+    workers = dict(placement)
+    blocks = group_by(sorted(workers), workers.__getitem__)
     return {worker: _format_ranges(numbers) for worker, numbers in blocks.items()}
 
 

@@ -47,6 +47,11 @@ def shorten_list(values: Sequence[object], max_listed: int = 30) -> str:
     return f"{listed} and {n_more} more" if n_more > 0 else listed
 
 
+def shorten_reprs(values: Iterable[object]) -> str:
+    """Quote the first few values for a message, as in ``'age', 'income' and 3 more``."""
+    return shorten_list(list(map(repr, values)), 5)
+
+
 def join_reprs(values: Iterable[object]) -> str:
     """List values for a message, as in ``'age', 'income'``."""
     return ", ".join(map(repr, values))

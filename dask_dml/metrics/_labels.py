@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 
 from dask_dml._partitions.parties.access import are_amounts
 from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.objects import shorten_reprs
 from dask_dml.errors import DataError, DataWarning
 
 Label: TypeAlias = str | int | float | bool
@@ -68,11 +69,10 @@ def is_known_class(classes: NDArray[Any], y: NDArray[Any]) -> NDArray[np.bool_]:
 
 def unknown_classes_error(classes: NDArray[Any], labels: NDArray[Any]) -> DataError:
     """Create the error for labels that are not among the model's classes."""
-    more = f" and {len(classes) - 10} more" if len(classes) > 10 else ""
     named = sorted(set(labels.tolist()))[:_MAX_NAMED]
     return DataError(
-        f"y contains {named}, which the model does not know: it was "
-        f"fitted on the classes {classes[:10].tolist()}{more}. Drop the samples of other classes, "
+        f"y contains {named}, which the model does not know: it was fitted on the classes "
+        f"{shorten_reprs(classes.tolist())}. Drop the samples of other classes, "
         "or fit the model on samples of all classes"
     )
 

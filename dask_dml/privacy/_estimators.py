@@ -34,6 +34,7 @@ from dask_dml._runtime.rollback import Rollback
 from dask_dml._runtime.runtime import Runtime, check_runtime_and_callbacks, default_runtime
 from dask_dml._runtime.supervision import open_scope, supervised
 from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.objects import without_keys
 from dask_dml._utils.param_validation import (
     Positive,
     check_parameters,
@@ -271,7 +272,7 @@ class PrivateModel(Storable):
 
     def _arrange_schema(self, table: PrivateTable, target: str) -> Schema:
         """Return the schema of the features, followed by that of the target."""
-        features = {name: column for name, column in table._schema.items() if name != target}
+        features = without_keys(table._schema, [target])
         return features | {target: self._check_target(target, table._schema[target])}
 
     def _check_target(self, name: str, target: Column) -> Column:

@@ -17,14 +17,8 @@ from dask_dml._partitions.parties.access import MAX_INTEGER_CLASSES
 from dask_dml._partitions.values.dtypes import category_name
 from dask_dml._storage.zarr.dataset import Dataset
 from dask_dml._utils.call_site import warn_at_call_site
-from dask_dml._utils.objects import index_by_value, join_reprs
+from dask_dml._utils.objects import index_by_value, shorten_reprs
 from dask_dml.errors import DataError, DataWarning
-
-
-def list_first(values: Sequence[object], limit: int = 5) -> str:
-    """Format the first few values for a message."""
-    shown = join_reprs(values[:limit])
-    return f"{shown}, ..." if len(values) > limit else shown
 
 
 class CommonColumns:
@@ -135,8 +129,8 @@ def _check_kinds(kinds: Mapping[str, Mapping[str, str]]) -> None:
             if missing := [column for column in kinds[has] if column not in kinds[lacks]]:
                 raise DataError(
                     f"{lacks!r} lacks {len(missing):,} of the columns of {has!r}: "
-                    f"{list_first(missing)}. Rows are joined by the names of their columns: write "
-                    "both stores with the same columns, even if one is empty, and let ingest "
+                    f"{shorten_reprs(missing)}. Rows are joined by the names of their columns: "
+                    "write both stores with the same columns, even if one is empty, and let ingest "
                     "encode categories with categorical=[...]"
                 )
         for column, kind in kinds[first].items():
@@ -203,5 +197,7 @@ def _warn_of_spellings(subject: str, by_party: Mapping[str, Sequence[object]]) -
 
 def _describe(by_party: Mapping[str, Sequence[object]]) -> str:
     return "; ".join(
-        f"party {party!r} has {list_first(values)}" for party, values in by_party.items() if values
+        f"party {party!r} has {shorten_reprs(values)}"
+        for party, values in by_party.items()
+        if values
     )

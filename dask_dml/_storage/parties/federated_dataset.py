@@ -249,7 +249,7 @@ class OwnedDataset(JoinedDataset):
 
     def __repr__(self) -> str:
         shape, blocks, target = self._facts().values()
-        owners = ", ".join(repr(party.name) for party in self.owners)
+        owners = join_reprs(party.name for party in self.owners)
         return f"<OwnedDataset of {owners}: {shape}, {blocks}, target {target}>"
 
     def _facts(self) -> dict[str, str]:

@@ -28,7 +28,7 @@ from dask_dml._partitions.integer_features import widen_integers
 from dask_dml._partitions.parties.access import MIN_GROUP_ROWS, require_enough_rows
 from dask_dml._partitions.parties.results import PartyArray, Placement
 from dask_dml._partitions.values.names import NumberedNames, default_names
-from dask_dml._storage.parties.common_columns import CommonColumns, list_first, unite_classes
+from dask_dml._storage.parties.common_columns import CommonColumns, unite_classes
 from dask_dml._storage.parties.federated_dataset import (
     JoinedRows,
     OwnedDataset,
@@ -40,7 +40,7 @@ from dask_dml._storage.zarr.dataset import Dataset, open_party_dataset, open_sin
 from dask_dml._storage.zarr.feature_formats import working_type
 from dask_dml._storage.zarr.locations import options_of, resolve_location
 from dask_dml._utils.batches import chunk_edges, split_by_lengths
-from dask_dml._utils.objects import join_reprs
+from dask_dml._utils.objects import join_reprs, shorten_reprs
 from dask_dml._utils.party_names import NAME_SEPARATORS
 from dask_dml.errors import DataError, IncompatibleError
 
@@ -300,10 +300,10 @@ def _join_feature_names(datasets: Mapping[str, Dataset]) -> Sequence[str]:
             columns = [f"x{len(joined) + j}" for j in range(dataset.n_columns)]
         twice = [column for column in columns if column in party_of]
         if twice:
-            shown = list_first(twice)
             raise DataError(
-                f"parties {party_of[twice[0]]!r} and {party!r} both have a column {shown}: write "
-                "one of their stores with other feature_names, or without these columns"
+                f"parties {party_of[twice[0]]!r} and {party!r} both have a column "
+                f"{shorten_reprs(twice)}: write one of their stores with other feature_names, or "
+                "without these columns"
             )
         party_of.update(dict.fromkeys(columns, party))
         joined += columns
@@ -388,7 +388,7 @@ def _index_ids(name: str, ids: NDArray[Any]) -> pd.Index[Any]:
     shown = duplicates[0].hex() if isinstance(duplicates[0], bytes) else repr(duplicates[0])
     raise DataError(
         f"party {name!r} has {len(duplicates):,} ids more than once: {shown} occurs {len(rows)} "
-        f"times, in rows {list_first(rows, limit=3)}. An id "
+        f"times, in rows {shorten_reprs(rows)}. An id "
         "identifies one row: drop the duplicates, or merge them"
     )
 

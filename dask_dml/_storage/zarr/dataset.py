@@ -39,6 +39,7 @@ from dask_dml._partitions.values.targets import count_numbers
 from dask_dml._storage.zarr.feature_formats import features_of
 from dask_dml._storage.zarr.locations import StoreLocation, resolve_location
 from dask_dml._storage.zarr.store import ZarrArray, lock_array, read_arrays, read_chunk, read_store
+from dask_dml._utils.objects import shorten_list
 from dask_dml.errors import IncompatibleError, StoreFormatError
 
 if TYPE_CHECKING:
@@ -312,7 +313,7 @@ class Dataset(BaseDataset):
             "store": self.url,
             "shape": f"{self.n_rows:,} rows x {self.n_columns:,} columns {self._features.dtype}",
             "blocks": f"{self.layout}, {down} x {across}",
-            "features": ", ".join(self.feature_names[:8]) + (", ..." if self.n_columns > 8 else ""),
+            "features": shorten_list(self.feature_names, 8),
             "target": self.described_target,
             **overview.lines(),
             "advice": "; ".join(overview.advice) or "none",
@@ -371,14 +372,16 @@ def open_party_dataset(
     if dataset.y is None:
         return dataset
     require_enough_rows(party, dataset.n_rows, "in its store")
-    if dataset._labels is not None or not _holds_amounts(dataset.y):
+    if dataset._labels is not None or not _holds_amounts(dataset.y, dataset.classes):
         return dataset
     manifest = dataset._manifest | {"classes": None, "has_amounts": True}
     return Dataset(dataset._location, manifest, dataset.grid, dataset._arrays)
 
 
-def _holds_amounts(y: da.Array) -> bool:
+def _holds_amounts(y: da.Array, classes: NDArray[Any] | None) -> bool:
     """Apply `are_amounts` to a target, with only one of its chunks in memory at a time."""
+    if classes is not None and not are_amounts(classes, np.ones_like(classes)):
+        return False  # They are classes however rare they are, so nothing has to be read.
     sizes: Counter[float] = Counter()
     for chunk in y.to_delayed():
         values, counts = np.unique(chunk.compute(scheduler="synchronous"), return_counts=True)

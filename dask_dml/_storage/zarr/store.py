@@ -49,7 +49,7 @@ from dask_dml._storage.zarr.locations import (
 )
 from dask_dml._storage.zarr.overwrite import is_our_store, iter_array_paths
 from dask_dml._storage.zarr.owned_store import OwnedStore
-from dask_dml._utils.objects import join_reprs
+from dask_dml._utils.objects import join_reprs, without_keys
 from dask_dml._utils.storage_requests import map_requests
 from dask_dml._utils.version import __version__
 from dask_dml.errors import (
@@ -268,7 +268,7 @@ def write_manifest(store: Store, manifest: dict[str, Any]) -> None:
 
 
 def _checksum(manifest: dict[str, Any]) -> int:
-    covered = {name: value for name, value in manifest.items() if name != "checksum"}
+    covered = without_keys(manifest, ["checksum"])
     return int(google_crc32c.value(json.dumps(covered).encode()))
 
 
