@@ -325,7 +325,8 @@ class CategoryLocator:
         )
         self._checker = with_default_output(checker)
         first_categories = self._make_frame([categories[:1] for categories in encoder.categories_])
-        with warnings.catch_warnings(action="ignore"):  # The real fit has warned of dates.
+        # The real fit has already warned of dates.
+        with warnings.catch_warnings(action="ignore", category=DataWarning):
             sklearn.preprocessing.OneHotEncoder.fit(self._checker, first_categories)
 
     def locate(self, rows: Any) -> list[NDArray[np.int32]]:
