@@ -151,7 +151,7 @@ def _write_rows(location: str, rows: DatasetRows, overwrite: bool) -> int:
         feature_names=rows.feature_names,
         sample_weight=rows.sample_weight,
         ids=rows.ids,
-        target=rows.dataset.target,
+        target=rows.target,
         overwrite=overwrite,
     )
     return rows.n_rows

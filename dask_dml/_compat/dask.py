@@ -221,7 +221,7 @@ def has_arbitrary_order(frame: Any) -> bool:
         node = nodes.pop()
         inputs = node.dependencies()
         # The output of a train/test split has a fixed row order, whatever came before it.
-        is_split_output = any(type(child) is _PerPartition for child in inputs)
+        is_split_output = any(isinstance(child, _PerPartition) for child in inputs)
         if node._name in seen or is_split_output:
             continue
         seen.add(node._name)
@@ -301,6 +301,22 @@ def per_partition(values: Sequence[object]) -> Expr:
     then no longer treat the result as aligned with the frames derived from it.
     """
     return _PerPartition(list(values))
+
+
+class _PerChunk(_PerPartition):
+    def _divisions(self) -> tuple[None, ...]:
+        return (None,) * (self.operand("values").npartitions + 1)
+
+    def _task(self, key: Key, index: int) -> Task:
+        return Task(key, _first, TaskRef((self.operand("values").name, index)))
+
+    def _layer(self) -> dict[Key, object]:
+        return {**self.operand("values").dask, **super()._layer()}
+
+
+def per_chunk(array: object) -> Expr:
+    """Like `per_partition`, with the chunks of a 1-D dask array as the values."""
+    return _PerChunk(array)
 
 
 class _SkipPartitions(Expr):

@@ -15,7 +15,7 @@ from copy import copy
 from typing import Any, TypeVar
 
 import sklearn
-from numpy.typing import ArrayLike
+from numpy.typing import ArrayLike, NDArray
 from sklearn.base import BaseEstimator
 
 from dask_dml._compat.versions import internals_of
@@ -209,6 +209,29 @@ class ScorerWrapper:
         if hasattr(self.scorer, "_accept_sample_weight"):
             return bool(self.scorer._accept_sample_weight())
         return "sample_weight" in inspect.signature(self.scorer).parameters
+
+
+# -- splits ----------------------------------------------------------------------------------------
+
+
+def resolve_split_sizes(
+    n_rows: int, sizes: Mapping[str, float | None], default_test_size: float = 0.25
+) -> tuple[int, int]:
+    """Validate "train_size" and "test_size", and return them as numbers of rows."""
+    with internals_of("scikit-learn"):
+        from sklearn.model_selection._split import _validate_shuffle_split
+
+    n_train, n_test = _validate_shuffle_split(n_rows, **sizes, default_test_size=default_test_size)
+    return n_train, n_test
+
+
+def apportion(class_sizes: NDArray[Any], n_rows: int, random_state: object) -> NDArray[Any]:
+    """Divide the rows of a set among the classes, as a stratified split does."""
+    with internals_of("scikit-learn"):
+        from sklearn.utils.extmath import _approximate_mode
+
+    shares: NDArray[Any] = _approximate_mode(class_sizes, n_rows, random_state)
+    return shares
 
 
 # -- searches -------------------------------------------------------------------------------------

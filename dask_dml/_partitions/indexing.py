@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
+from itertools import pairwise, starmap
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 import dask.array as da
@@ -13,15 +14,24 @@ from dask.base import tokenize
 from dask.core import flatten
 from dask.delayed import delayed
 from dask.highlevelgraph import HighLevelGraph
+from dask.task_spec import Task, TaskRef
 from dask.typing import Key
 from numpy.typing import ArrayLike, NDArray
 
-from dask_dml._numerics.matrix.operations import stack_rows
+from dask_dml._numerics.matrix.operations import stack_rows, take_rows
 from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.chunking import BlockGrid, split_evenly
-from dask_dml._partitions.dask_arrays import with_whole_samples
-from dask_dml._partitions.dask_frames import DaskFrame, count_rows, freeze_frames
+from dask_dml._partitions.dask_arrays import join_chunks, with_known_chunks, with_whole_samples
+from dask_dml._partitions.dask_frames import (
+    DaskFrame,
+    count_rows,
+    freeze_frames,
+    is_dask_frame,
+    unchanged,
+)
+from dask_dml._partitions.selection import ChunkedColumn, RowSet, Selection
 from dask_dml._utils.batches import chunk_edges, split_by_lengths
+from dask_dml.errors import DataError
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -53,12 +63,9 @@ View = TypeVar("View", bound=DatasetView)
 class DatasetRows(DatasetView):
     """Selected rows of a dataset, made by `select_rows`."""
 
-    dataset: BaseDataset
-    rows: NDArray[np.int64]  # row indices into the dataset, in any order; shape (n,)
-
     def __getitem__(self, key: Any) -> DatasetRows:
         """Select a subset of these rows by position."""
-        return select_rows(self.dataset, select_indices(key, self.rows))
+        return select_rows(self, select_indices(key, np.arange(self.n_rows)))
 
 
 def select_rows(
@@ -72,7 +79,11 @@ def select_rows(
     if row_chunks is None:
         stored_chunks = dataset.grid.row_chunks
         row_chunks = choose_row_chunks(np.sort(rows), stored_chunks, max(stored_chunks))
-    whole = DatasetRows(
+    return take_view(_view_all_rows(dataset), rows, row_chunks)
+
+
+def _view_all_rows(dataset: BaseDataset) -> DatasetRows:
+    return DatasetRows(
         X=with_whole_samples(dataset.X),
         y=dataset.y,
         sample_weight=dataset.sample_weight,
@@ -84,37 +95,37 @@ def select_rows(
         target=dataset.target,
         classes=dataset.classes,
         url=dataset.url,
-        dataset=dataset,
-        rows=rows,
     )
-    return take_view(whole, rows, row_chunks)
 
 
 def take_view(view: View, rows: NDArray[np.int64], row_chunks: tuple[int, ...]) -> View:
     """Return a view of the same class with only some rows, in chunks of the given lengths."""
-    take = partial(take_chunked, rows, row_chunks)
+    return combine_views(partial(take_chunked, rows, row_chunks), view)
+
+
+def combine_views(function: Callable[..., Any], view: View, *others: View) -> View:
+    """Return a view whose X is a function of the X of all views, and likewise for y and so on."""
+    arrays = {
+        name: function(*(getattr(each, name) for each in (view, *others)))
+        for name in ("X", "y", "sample_weight", "ids")
+        if getattr(view, name) is not None
+    }
+    row_chunks = arrays["X"].chunks[0]
     row_nbytes = sum(view.block_nbytes) / view.n_rows
     return replace(
         view,
-        X=cast(da.Array, take(view.X)),
-        y=take(view.y),
-        sample_weight=take(view.sample_weight),
-        ids=take(view.ids),
+        **arrays,
         grid=BlockGrid(row_chunks, view.grid.column_chunks),
         block_nbytes=tuple(round(n_rows * row_nbytes) for n_rows in row_chunks),
     )
 
 
-def take_chunked(
-    rows: NDArray[np.int64], row_chunks: tuple[int, ...], array: da.Array | None
-) -> da.Array | None:
-    """Select rows of a dask array and split them into ``row_chunks``; None is passed through.
+def take_chunked(rows: NDArray[np.int64], row_chunks: tuple[int, ...], array: da.Array) -> da.Array:
+    """Select rows of a dask array and split them into ``row_chunks``.
 
     The array must have a single column chunk. Its blocks may be NumPy, CSR or categorical, and the
     result has the same block type. If the selection changes nothing, the array itself is returned.
     """
-    if array is None:
-        return None
     if array.chunks[0] == row_chunks and np.array_equal(rows, np.arange(array.shape[0])):
         return array
     name = f"dml-rows-{tokenize(array.name, rows, row_chunks)}"
@@ -228,7 +239,7 @@ class PositionalIndexer:
         """Select rows by position, in the given order."""
         if axis != 0:
             raise ValueError(f"take(axis={axis}) is for rows, axis=0: use frame[[...]] for columns")
-        lengths = self._lengths
+        lengths = self.lengths
         positions = np.asarray(indices)
         n_rows = sum(lengths)
         rows = np.where(positions < 0, positions + n_rows, positions)
@@ -241,10 +252,11 @@ class PositionalIndexer:
 
     def __getitem__(self, rows: Any) -> Any:
         """Select rows by position, mask or slice, as in `frame.iloc[rows]`."""
-        return self(np.arange(sum(self._lengths))[rows])
+        return self(np.arange(sum(self.lengths))[rows])
 
     @cached_property
-    def _lengths(self) -> tuple[int, ...]:
+    def lengths(self) -> tuple[int, ...]:
+        """The number of rows in each partition, which is computed only once for a frame."""
         return count_rows(self._frame)
 
 
@@ -272,13 +284,13 @@ def take_partitions(
 
 
 def _gather_across_partitions(
-    frame: DaskFrame, lengths: Sequence[int], rows_by_partition: Sequence[NDArray[np.int64]]
+    frame: DaskFrame, lengths: Sequence[int], rows_by_partition: Iterable[NDArray[np.int64]]
 ) -> Any:
     """Build each new partition from all partitions of a frozen frame that hold any of its rows."""
     from dask_dml._compat.dask import join_partitions
 
     parts = frame.to_delayed()
-    take = delayed(_take_positions, pure=True)
+    pick = delayed(_take_positions, pure=True)
     gather = delayed(_gather_parts, pure=True)
     # An empty partition is an empty slice of the first one, which keeps the columns.
     no_rows = RowLocations(blocks=[0], selections=[slice(0)], order=None)
@@ -286,7 +298,7 @@ def _gather_across_partitions(
     for wanted in rows_by_partition:
         sources, selections, order = locate_rows(wanted, lengths) if len(wanted) else no_rows
         taken = [
-            take(parts[i], selection) for i, selection in zip(sources, selections, strict=True)
+            pick(parts[i], selection) for i, selection in zip(sources, selections, strict=True)
         ]
         gathered.append(gather(taken, order))
     return join_partitions(gathered, frame._meta)
@@ -314,3 +326,91 @@ def count_samples(X: Any) -> int:
     """Return the number of rows of any input. Sparse matrices have no `len`, and lists no shape."""
     n_rows = getattr(X, "shape", [None])[0]
     return int(n_rows) if isinstance(n_rows, int | np.integer) else len(X)
+
+
+# -- selections ------------------------------------------------------------------------------------
+
+
+def measure_row_chunks(data: Any) -> tuple[int, ...] | None:
+    """Return the number of rows in each chunk or partition, or None for in-memory data."""
+    if is_dask_frame(data):
+        return tuple(data.take.lengths)
+    if isinstance(data, BaseDataset):
+        return data.grid.row_chunks
+    return with_known_chunks(data)[0].chunks[0] if isinstance(data, da.Array) else None
+
+
+def take(data: Any, rows: RowSet) -> Any:
+    """Select rows of any input; None is passed through.
+
+    With a `Selection`, each chunk of a lazy result comes from one chunk of the data.
+    """
+    # These imports are slow, and workers do not need them.
+    from dask_dml._compat.dask import per_chunk
+    from dask_dml._compat.sklearn import safe_indexing
+
+    if isinstance(rows, Selection):
+        if isinstance(data, BaseDataset):
+            return combine_views(partial(take, rows=rows), _view_all_rows(data))
+        if isinstance(data, da.Array):
+            return _take_from_chunks(_rechunk(data, rows.row_chunks), rows.positions.array)
+        if is_dask_frame(data):
+            positions = per_chunk(rows.positions.array)
+            frame = _rechunk(data, rows.row_chunks)
+            return frame.map_partitions(_take_positions, positions, meta=frame._meta)
+    return None if data is None else safe_indexing(data, np.asarray(rows))
+
+
+def _take_from_chunks(array: Any, positions: Any) -> da.Array:
+    """Index each row chunk with the same chunk of ``positions``, and leave out empty results."""
+    name = f"dml-rows-{tokenize(array.name, positions.name)}"
+    (lengths,) = positions.chunks
+    kept = np.flatnonzero(lengths).tolist() or [0]
+    tasks: dict[Key, Task] = {}
+    for i, *others in np.ndindex(len(kept), *array.numblocks[1:]):
+        key = (name, i, *others)
+        block = TaskRef((array.name, kept[i], *others))
+        tasks[key] = Task(key, take_rows, block, TaskRef((positions.name, kept[i])))
+    graph = HighLevelGraph.from_collections(name, tasks, [array, positions])
+    row_chunks = tuple(lengths[i] for i in kept)
+    return da.Array(graph, name, (row_chunks, *array.chunks[1:]), meta=array._meta)
+
+
+def _rechunk(data: Any, row_chunks: tuple[int, ...]) -> Any:
+    """Give a dask array or frame these chunks of rows."""
+    if isinstance(data, da.Array):
+        return with_known_chunks(data)[0].rechunk({0: row_chunks}, method="tasks")
+    (frame,) = freeze_frames(data)
+    if data.take.lengths == row_chunks:
+        return frame
+    rows_by_partition = starmap(np.arange, pairwise(chunk_edges(row_chunks)))
+    return _gather_across_partitions(frame, data.take.lengths, rows_by_partition)
+
+
+def open_column(values: Any, row_chunks: tuple[int, ...], argument: str) -> ChunkedColumn:
+    """Cut lazy or in-memory values into the chunks of the rows that they belong to."""
+    import pandas as pd
+
+    if np.ndim(values) != 1:
+        raise DataError(f"{argument} must be one column, but has {np.ndim(values)} dimensions")
+    if isinstance(values, da.Array):
+        (values,) = with_known_chunks(values)
+    own_chunks = measure_row_chunks(values)
+    n_values = len(values) if own_chunks is None else sum(own_chunks)
+    if n_values != sum(row_chunks):
+        raise DataError(
+            f"{argument} has {n_values:,} values, but the data has {sum(row_chunks):,} rows: "
+            "inconsistent numbers of samples"
+        )
+    if own_chunks is None:
+        column = pd.Series(values, copy=False).reset_index(drop=True)
+        return ChunkedColumn.of_chunks(split_by_lengths(column, row_chunks))
+    values = _rechunk(values, row_chunks)
+    return open_partitions(values, row_chunks) if is_dask_frame(values) else ChunkedColumn(values)
+
+
+def open_partitions(series: DaskFrame, lengths: Sequence[int] = ()) -> ChunkedColumn:
+    """Wrap the partitions of a frozen dask Series, whose lengths may be unknown."""
+    parts = series.to_delayed()
+    chunks = [tuple(lengths) or (np.nan,) * len(parts)]
+    return ChunkedColumn(join_chunks(parts, unchanged, chunks, np.empty(0, object)))

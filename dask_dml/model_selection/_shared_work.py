@@ -30,7 +30,7 @@ from dask_dml._compat.sklearn import (
 from dask_dml._inputs.rows import get_parties, open_rows
 from dask_dml._numerics.matrix.operations import stack_rows
 from dask_dml._partitions.dask_arrays import with_known_chunks
-from dask_dml._partitions.indexing import DatasetRows, count_samples, select_rows
+from dask_dml._partitions.indexing import DatasetRows, combine_views, count_samples
 from dask_dml._runtime.interop import takes_lazy_data, to_memory
 from dask_dml._runtime.rollback import call_with_rollback
 from dask_dml._utils.typing import Array
@@ -344,7 +344,7 @@ def _stack_features(parts: Sequence[Any]) -> Any:
     opened = [open_rows(part) for part in parts]
     first = opened[0]
     if isinstance(first.X, DatasetRows):  # Stay a dataset, to keep its target and weights.
-        return select_rows(first.X.dataset, np.concatenate([part.X.rows for part in opened]))
+        return combine_views(lambda *arrays: da.concatenate(arrays), *(part.X for part in opened))
     blocks = [part.features() for part in opened]
     return da.concatenate(with_known_chunks(*blocks)) if first.is_lazy else stack_rows(blocks)
 

@@ -1,10 +1,11 @@
 """Train/test splits for every supported data container.
 
-`train_test_split` works in one of two ways:
+`train_test_split` works in one of three ways:
 
 - Dask DataFrames are split lazily, one partition at a time. Only what the split needs is read in
   advance: the time column, the group column, or the partition lengths if ``shuffle=False``.
-- For other data, or if a size is given as a number of rows, scikit-learn splits the row indices.
+- Other lazy data, and frames if a size is a number of rows, get exact sizes; see `_lazy_splits`.
+- For data in memory and for parties' data, scikit-learn splits the row indices.
 """
 
 from __future__ import annotations
@@ -22,13 +23,12 @@ import numpy as np
 import pandas as pd
 import sklearn.model_selection
 from dask.base import is_dask_collection
-from dask.delayed import delayed
 from numpy.typing import NDArray
 from sklearn.utils import check_consistent_length, check_random_state
 
+from dask_dml._compat.sklearn import resolve_split_sizes
 from dask_dml._faults.scope import Scope
 from dask_dml._inputs.rows import get_parties, open_rows
-from dask_dml._partitions.compute import compute_tasks
 from dask_dml._partitions.conversion import (
     compute_columns,
     lazy_arrays,
@@ -36,15 +36,24 @@ from dask_dml._partitions.conversion import (
     warn_of_order,
 )
 from dask_dml._partitions.coordinates import read_coordinates
-from dask_dml._partitions.dask_arrays import known_lengths, with_known_chunks
+from dask_dml._partitions.dask_arrays import with_known_chunks
 from dask_dml._partitions.dask_frames import count_rows, freeze_frames, is_dask_frame
-from dask_dml._partitions.indexing import count_samples, take_partitions
-from dask_dml._partitions.values.dtypes import SortKey, category_name, factorize, infer_sort_key
+from dask_dml._partitions.indexing import (
+    count_samples,
+    measure_row_chunks,
+    open_column,
+    open_partitions,
+    take,
+)
+from dask_dml._partitions.selection import RowSet
+from dask_dml._partitions.values.dtypes import SortKey
 from dask_dml._utils.dask_ml_names import accepts_dask_ml_arguments
 from dask_dml._utils.objects import get_library, join_reprs, without_none
 from dask_dml.core._estimator import draw_seed
 from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.model_selection._lazy_splits import is_of_parties, select_train_and_test
 from dask_dml.model_selection._party_splits import PartyColumn, stratify_at_parties
+from dask_dml.model_selection._thresholds import find_thresholds, hash_groups, infer_time_key
 
 
 def compute_n_splits(cv: Any, X: Any, y: Any = None, groups: Any = None) -> int:
@@ -146,10 +155,10 @@ def train_test_split(
     warn_of_order(*opened, key)
     opened = _prepare_for_indexing(opened)
     sizes = {"test_size": test_size, "train_size": train_size}
-    return _split_by_row_numbers(arrays, opened, rule, key, sizes=sizes, random_state=random_state)
+    return _split_exactly(arrays, opened, rule, key, sizes=sizes, random_state=random_state)
 
 
-def _split_by_row_numbers(
+def _split_exactly(
     originals: Sequence[Any],
     opened: list[Any],
     rule: str,
@@ -158,45 +167,37 @@ def _split_by_row_numbers(
     sizes: dict[str, float | None],
     random_state: Any,
 ) -> list[Any]:
-    """Choose the row numbers of both sets; return the training and the test rows of each input.
+    """Choose the rows of both sets; return the training and the test rows of each input.
 
     ``originals`` are the inputs as the user passed them, and ``opened`` their indexable forms.
     ``key`` is the column to stratify, group or order by, if the ``rule`` needs one.
     """
-    chunks_by_input = [_get_chunk_lengths(array) for array in opened]
+    chunks_by_input = list(map(measure_row_chunks, opened))
     n_rows = _count_common_rows(opened, chunks_by_input)
+    # Rows stay in the chunks of the first lazy input. The others follow it, and so stay aligned.
+    row_chunks = next(filter(None, chunks_by_input), (n_rows,))
     joined = next(filter(get_parties, opened), None)
     if joined is not None:
         opened = [PartyColumn.wrap(array, joined) for array in opened]
-    if joined is not None and rule == "stratify" and isinstance(key, da.Array):
-        n_train, n_test = map(len, _split_indices(n_rows, "position", None, sizes, None))
+
+    sets: Sequence[RowSet]
+    n_empty = [0, 0]
+    if any(chunks_by_input) and not any(map(is_of_parties, [*opened, key])):
+        sets = select_train_and_test(row_chunks, rule, key, sizes=sizes, random_state=random_state)
+        if rule == "time":
+            n_empty = [int(np.flatnonzero(rows.positions.lengths)[0]) for rows in sets]
+    elif joined is not None and rule == "stratify" and isinstance(key, da.Array):
+        n_train, n_test = resolve_split_sizes(n_rows, sizes)
         set_sizes = [n_train, n_test, n_rows - n_train - n_test]
-        sets = stratify_at_parties(joined, key, set_sizes, random_state)
-        train_and_test = [np.flatnonzero(sets == 0), np.flatnonzero(sets == 1)]
+        set_of_row = stratify_at_parties(joined, key, set_sizes, random_state)
+        sets = [np.flatnonzero(set_of_row == 0), np.flatnonzero(set_of_row == 1)]
     else:
         key = None if key is None else _read_column(key, rule, n_rows)
-        train_and_test = _split_indices(n_rows, rule, key, sizes=sizes, random_state=random_state)
-
-    # To keep lazy rows in their chunks, the selected indices are grouped by the chunks of the first
-    # lazy input. All inputs use this order, so their rows stay aligned.
-    lazy_chunks = (chunks for chunks in chunks_by_input if chunks is not None)
-    first_lazy_chunks = next(lazy_chunks, [n_rows])  # Data in memory counts as one chunk.
-    chunk_ends = np.cumsum(first_lazy_chunks)
-    selections = [_group_by_chunk(rows, chunk_ends) for rows in train_and_test]
-    results = []
-    for original, array, chunks in zip(originals, opened, chunks_by_input, strict=True):
-        for rows, n_taken_by_chunk in selections:
-            if is_dask_frame(array):
-                part = take_partitions(array, chunks or (), rows, n_taken_by_chunk)
-                # Dask would align frames by their divisions, which may differ between sources.
-                part = part.clear_divisions()
-            else:
-                part = _take(original, array, rows)
-            results.append(part)
-    if rule == "time" and any(map(is_dask_frame, results)):
-        n_empty = [int(np.flatnonzero(n_taken)[0]) for _, n_taken in selections]
-        return _skip_empty_partitions(results, n_empty)
-    return results
+        indices = _split_indices(n_rows, rule, key, sizes=sizes, random_state=random_state)
+        sets = [_group_by_chunk(rows, row_chunks) for rows in indices]
+    inputs = zip(originals, opened, strict=True)
+    parts = [_take(original, array, rows) for original, array in inputs for rows in sets]
+    return _skip_empty_partitions(parts, n_empty)
 
 
 def _check_one_rule(names: Iterable[str], shuffle: bool) -> None:
@@ -269,13 +270,6 @@ def _as_array(values: Any) -> Any:
     return lazy_arrays(y=values)["y"] if is_dask_frame(values) and values.ndim == 1 else values
 
 
-def _get_chunk_lengths(array: Any) -> tuple[int, ...] | None:
-    """Return the number of rows in each chunk or partition, or None for in-memory data."""
-    if is_dask_frame(array):
-        return count_rows(array)
-    return array.grid.row_chunks if hasattr(array, "grid") else known_lengths(array)
-
-
 def _split_indices(
     n_rows: int, rule: str, key: Any, sizes: dict[str, Any], random_state: Any
 ) -> list[NDArray[np.intp]]:
@@ -299,15 +293,10 @@ def _split_indices(
     return [np.sort(part) for part in split(indices, shuffle=False)]
 
 
-def _group_by_chunk(
-    rows: NDArray[np.intp], ends: NDArray[Any]
-) -> tuple[NDArray[np.intp], list[int]]:
-    """Return ``rows`` stably sorted by chunk, and the number of those rows in each chunk.
-
-    ``ends`` holds the exclusive end index of each chunk.
-    """
-    chunk = np.searchsorted(ends, rows, side="right")
-    return rows[np.argsort(chunk, kind="stable")], np.bincount(chunk, minlength=len(ends)).tolist()
+def _group_by_chunk(rows: NDArray[np.intp], row_chunks: Sequence[int]) -> NDArray[np.intp]:
+    """Return ``rows`` stably sorted by chunk."""
+    chunk = np.searchsorted(np.cumsum(row_chunks), rows, side="right")
+    return rows[np.argsort(chunk, kind="stable")]
 
 
 def _get_column(first: Any, column: Any, argument: str) -> Any:
@@ -333,37 +322,13 @@ def _read_column(column: Any, argument: str, n_rows: int) -> NDArray[Any]:
     if is_dask_collection(column):
         column = compute_columns(**{argument: column})[argument]
     values = pd.Series(column)
-    if len(values) != n_rows:
-        raise DataError(f"{argument} has {len(values):,} values, but the data has {n_rows:,} rows")
+    chunked = open_column(values, (n_rows,), argument)
     if argument == "time":
-        return _to_sortable(values)[1]
+        return infer_time_key(chunked, values.name)(values)
     return pd.factorize(values, sort=True, use_na_sentinel=False)[0]
 
 
-def _to_sortable(column: pd.Series[Any]) -> tuple[SortKey, NDArray[Any]]:
-    """Return a function that converts times to sortable values, and its result for ``column``.
-
-    Raises DataError unless every value that is present can be converted.
-    """
-    present = column.dropna()
-    if present.empty:
-        raise DataError(f"train_test_split(time={column.name!r}): all values are missing")
-    sort_key = infer_sort_key(column)
-    if sort_key is None:
-        unparsed = present
-    else:
-        values = sort_key(column)
-        unparsed = column[pd.isna(values) & column.notna().to_numpy()]
-        if unparsed.empty:
-            return sort_key, values
-    raise DataError(
-        f"train_test_split(time={column.name!r}): the order of text such as "
-        f"{unparsed.iloc[0]!r} is ambiguous; convert the column with pandas.to_datetime("
-        "..., format=...), or dask.dataframe.to_datetime for dask DataFrames"
-    )
-
-
-def _take(given: Any, array: Any, rows: NDArray[np.intp]) -> Any:
+def _take(given: Any, array: Any, rows: RowSet) -> Any:
     """Select ``rows`` from one input of `train_test_split`.
 
     ``given`` is the input as the user passed it, and ``array`` is its converted form. A Polars or
@@ -371,7 +336,15 @@ def _take(given: Any, array: Any, rows: NDArray[np.intp]) -> Any:
     DataArray that has column coordinates, which models compare.
     """
     if read_coordinates(given):
-        return given[rows].copy(deep=False, data=array[rows])
+        has_row_labels = any(given.dims[0] in labels.dims for labels in given.coords.values())
+        template = given[np.asarray(rows)] if has_row_labels else given[: len(rows)]
+        return template.copy(deep=False, data=take(array, rows))
+    if is_dask_frame(array):
+        # Dask would align frames by their divisions, which may differ between sources.
+        return take(array, rows).clear_divisions()
+    if measure_row_chunks(array):
+        return take(array, rows)
+    rows = np.asarray(rows)
     library = get_library(given)
     if library == "polars":
         return given[rows]
@@ -480,57 +453,24 @@ def _plan_by_time(
     times: Any, name: object, fractions: tuple[float, float], seed: int
 ) -> tuple[_PartitionSplit, list[int]]:
     """Plan to test on the latest rows. Also count the partitions before each set's first row."""
-    parts = compute_tasks(times.to_delayed(), is_local=False)
-    to_values, values = _to_sortable(pd.concat(parts))
-    train_limit, test_limit = _compute_thresholds(values, fractions, f"time={name!r}")
-    first_rows = np.argmin(values > train_limit), np.argmax(values > test_limit)
-    n_empty = np.searchsorted(np.cumsum(list(map(len, parts))), first_rows, side="right")
-    return _PartitionSplit("time", to_values, (train_limit, test_limit), seed), n_empty.tolist()
+    column = open_partitions(times)
+    to_values = infer_time_key(column, name)
+    limits, bins = find_thresholds(column.map(to_values), fractions, f"time={name!r}")
+    train_limit, test_limit = limits
+    in_train = np.append(bins.chunk[bins.lowest <= train_limit], np.flatnonzero(bins.n_missing))
+    in_test = bins.chunk[bins.highest > test_limit]
+    n_empty = [int(in_train.min()), int(in_test.min())]
+    return _PartitionSplit("time", to_values, limits, seed), n_empty
 
 
 def _plan_by_groups(
     groups: Any, name: object, fractions: tuple[float, float], seed: int
 ) -> _PartitionSplit:
     """Read a lazy column of groups, and plan to test on those with the highest hashes."""
-    to_hashes = partial(_hash_groups, seed=seed)
-    tasks = [delayed(to_hashes)(part) for part in groups.to_delayed()]
-    hashes = compute_tasks(tasks, is_local=False)
-    thresholds = _compute_thresholds(np.concatenate(hashes), fractions, f"groups={name!r}")
+    to_hashes = partial(hash_groups, seed=seed)
+    hashes = open_partitions(groups).map(to_hashes)
+    thresholds, _ = find_thresholds(hashes, fractions, f"groups={name!r}")
     return _PartitionSplit("groups", to_hashes, thresholds, seed)
-
-
-def _hash_groups(column: pd.Series[Any], seed: int) -> NDArray[Any]:
-    """Hash each row's group label to a number that is consistent across partitions."""
-    codes, categories = factorize(column)
-    names = pd.Series([*map(category_name, categories.tolist()), "<missing>"], dtype=object)
-    # Missing labels have the code -1, which selects the last name. It cannot be None, for which
-    # pandas returns the highest hash, whatever the seed.
-    hashes = pd.util.hash_pandas_object(names, index=False, hash_key=f"{seed:016}")
-    return hashes.to_numpy()[codes]
-
-
-def _compute_thresholds(
-    values: NDArray[Any], fractions: tuple[float, float], argument: str
-) -> NDArray[Any]:
-    """Return the thresholds (low, high) that split ``values`` closest to the given fractions.
-
-    Rows with a value <= low form the training set, and rows with a value > high the test set. Equal
-    values therefore stay together, and neither set is empty. ``fractions`` is (test, train).
-    """
-    distinct, counts = np.unique(values[~pd.isna(values)], return_counts=True)
-    if len(distinct) < 2:
-        raise DataError(
-            f"train_test_split({argument}): the column has only one value, and rows with equal "
-            "values stay together; use a column with more distinct values"
-        )
-    cumulative_counts = np.cumsum(counts)
-    test, train = fractions
-    fractions_below = np.array([min(train, 1.0), 1.0 - test])  # for low and for high
-    wanted_counts = np.round(fractions_below * cumulative_counts[-1], 6)
-    # The largest value is no candidate, because it would leave the test set empty.
-    distances = np.abs(cumulative_counts[:-1, None] - wanted_counts)
-    thresholds: NDArray[Any] = distinct[distances.argmin(axis=0)]
-    return thresholds
 
 
 @dataclass(frozen=True)

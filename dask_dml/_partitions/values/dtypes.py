@@ -12,6 +12,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import timedelta
 from decimal import Decimal
 from functools import partial
@@ -850,12 +851,14 @@ def _read_time(value: Any, zone: str | None, form: str) -> np.datetime64:
     return np.datetime64("NaT", "us")
 
 
-def infer_sort_key(column: pd.Series[Any]) -> SortKey | None:
+def infer_sort_key(column: pd.Series[Any], text: TextOrder | None) -> SortKey | None:
     """Return a function that converts a column to sortable values, or None if there is no order.
 
     The column may hold ordered categories, numbers or times, even as text. Strings that differ only
     in their digits, such as "2024-W05" or "05/2023", are sorted by year and then by the other
     number. The result is also None if the order is ambiguous.
+
+    ``column`` may be a sample, if ``text`` describes all rows.
     """
     import pandas as pd
 
@@ -866,31 +869,47 @@ def infer_sort_key(column: pd.Series[Any]) -> SortKey | None:
         return read_floats
     if kind == TIME:
         return partial(read_times, zone=None)
-    _, categories = factorize(column)
-    return _infer_text_sort_key(as_text(categories))
+    return None if text is None else text.infer_sort_key()
 
 
-def _infer_text_sort_key(names: pa.Array) -> SortKey | None:
-    """Return a function that makes a text column sortable, or None if its order is unclear.
+@dataclass(frozen=True)
+class TextOrder:
+    """What decides the order of dates, numbers or periods in text. ``a + b`` describes both."""
 
-    ``names`` are its distinct values. They may be dates, numbers, or periods such as "2024-W05".
-    """
-    summary = parse_text.summarize_text(names)
-    time_form = parse_text.infer_time_format(summary, min_fraction=0.5)
-    if time_form == "":  # These are dates, but day and month cannot be told apart.
-        return None
-    if time_form is not None:
-        return partial(read_times, zone=None, form=time_form)
-    labels = names.to_pylist()
-    if all(map(_YEAR_LAST.fullmatch, labels)) and not all(map(_YEAR_FIRST.fullmatch, labels)):
-        return None  # As numbers, dates such as 31122024 would be in the wrong order.
-    number_form = parse_text.guess_number_format(summary)
-    if number_form is not None:
-        return partial(read_floats, form=number_form)
-    differ_only_in_digits = len({re.sub("[0-9]+", "0", label) for label in labels}) == 1
-    if differ_only_in_digits and all(map(_PERIOD.fullmatch, labels)):
-        return _read_period
-    return None
+    summary: parse_text.TextSummary
+    matched: frozenset[re.Pattern[str]]  # the patterns that all values match
+    period_shapes: frozenset[str]  # such as "0-W0", if all values are periods
+
+    @classmethod
+    def of(cls, column: pd.Series[Any]) -> TextOrder | None:
+        """Describe the distinct values of a column, unless it holds numbers or times."""
+        if kind_of(column) in (NUMBER, TIME):
+            return None
+        names = as_text(factorize(column)[1])
+        labels = names.to_pylist()
+        patterns = _YEAR_LAST, _YEAR_FIRST, _PERIOD
+        matched = frozenset(each for each in patterns if all(map(each.fullmatch, labels)))
+        periods = labels if _PERIOD in matched else []
+        shapes = frozenset(re.sub("[0-9]+", "0", label) for label in periods)
+        return cls(parse_text.summarize_text(names), matched, shapes)
+
+    def __add__(self, other: TextOrder) -> TextOrder:
+        shapes = self.period_shapes | other.period_shapes
+        return TextOrder(self.summary + other.summary, self.matched & other.matched, shapes)
+
+    def infer_sort_key(self) -> SortKey | None:
+        """Return a function that makes the text sortable, or None if its order is unclear."""
+        time_form = parse_text.infer_time_format(self.summary, min_fraction=0.5)
+        if time_form == "":  # These are dates, but day and month cannot be told apart.
+            return None
+        if time_form is not None:
+            return partial(read_times, zone=None, form=time_form)
+        if _YEAR_LAST in self.matched and _YEAR_FIRST not in self.matched:
+            return None  # As numbers, dates such as 31122024 would be in the wrong order.
+        number_form = parse_text.guess_number_format(self.summary)
+        if number_form is not None:
+            return partial(read_floats, form=number_form)
+        return _read_period if _PERIOD in self.matched and len(self.period_shapes) == 1 else None
 
 
 def _read_period(column: pd.Series[Any]) -> NDArray[np.float64]:
