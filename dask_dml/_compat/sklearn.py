@@ -27,7 +27,6 @@ with internals_of("scikit-learn"):
     check_categorical_features = validation._check_categorical_features
     check_monotonic_cst = validation._check_monotonic_cst
     check_partial_fit_first_call = multiclass._check_partial_fit_first_call
-    index_metadata = validation._check_method_params
     safe_indexing = _safe_indexing
 
 

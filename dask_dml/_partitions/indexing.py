@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 import dask.array as da
 import numpy as np
-from dask.base import tokenize
+from dask.base import is_dask_collection, tokenize
 from dask.core import flatten
 from dask.delayed import delayed
 from dask.highlevelgraph import HighLevelGraph
@@ -21,9 +21,11 @@ from numpy.typing import ArrayLike, NDArray
 from dask_dml._numerics.matrix.operations import stack_rows, take_rows
 from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.chunking import BlockGrid, split_evenly
-from dask_dml._partitions.dask_arrays import join_chunks, with_known_chunks, with_whole_samples
+from dask_dml._partitions.dask_arrays import with_known_chunks, with_whole_samples
 from dask_dml._partitions.dask_frames import (
     DaskFrame,
+    FramePartitions,
+    arrays_from_partitions,
     count_rows,
     freeze_frames,
     is_dask_frame,
@@ -324,6 +326,8 @@ def _gather_parts(parts: Sequence[Any], order: NDArray[np.int32] | None) -> Any:
 
 def count_samples(X: Any) -> int:
     """Return the number of rows of any input. Sparse matrices have no `len`, and lists no shape."""
+    if row_chunks := measure_row_chunks(X):
+        return sum(row_chunks)
     n_rows = getattr(X, "shape", [None])[0]
     return int(n_rows) if isinstance(n_rows, int | np.integer) else len(X)
 
@@ -395,22 +399,20 @@ def open_column(values: Any, row_chunks: tuple[int, ...], argument: str) -> Chun
         raise DataError(f"{argument} must be one column, but has {np.ndim(values)} dimensions")
     if isinstance(values, da.Array):
         (values,) = with_known_chunks(values)
-    own_chunks = measure_row_chunks(values)
-    n_values = len(values) if own_chunks is None else sum(own_chunks)
+    n_values = count_samples(values)
     if n_values != sum(row_chunks):
         raise DataError(
             f"{argument} has {n_values:,} values, but the data has {sum(row_chunks):,} rows: "
             "inconsistent numbers of samples"
         )
-    if own_chunks is None:
+    if not is_dask_collection(values):
         column = pd.Series(values, copy=False).reset_index(drop=True)
         return ChunkedColumn.of_chunks(split_by_lengths(column, row_chunks))
     values = _rechunk(values, row_chunks)
     return open_partitions(values, row_chunks) if is_dask_frame(values) else ChunkedColumn(values)
 
 
-def open_partitions(series: DaskFrame, lengths: Sequence[int] = ()) -> ChunkedColumn:
+def open_partitions(series: DaskFrame, lengths: tuple[int, ...] | None = None) -> ChunkedColumn:
     """Wrap the partitions of a frozen dask Series, whose lengths may be unknown."""
-    parts = series.to_delayed()
-    chunks = [tuple(lengths) or (np.nan,) * len(parts)]
-    return ChunkedColumn(join_chunks(parts, unchanged, chunks, np.empty(0, object)))
+    parts = FramePartitions(series, unchanged, meta=np.empty(0, object), lengths=lengths)
+    return ChunkedColumn(arrays_from_partitions({"column": parts})["column"])

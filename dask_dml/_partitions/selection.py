@@ -53,6 +53,13 @@ class ChunkedColumn:
         """Apply a function lazily to each chunk."""
         return _map_chunks(repeat(function), [self], self.lengths, uuid.uuid4().hex)
 
+    def take(self, rows: RowSet) -> ChunkedColumn:
+        """Select from chunks that are arrays. For row indices, the column is loaded into memory."""
+        if isinstance(rows, Selection):
+            columns = self, rows.positions
+            return _map_chunks(repeat(getitem), columns, rows.positions.lengths, "take")
+        return self.of_chunks([np.concatenate(self.summarize(np.asarray))[rows]])
+
     def summarize(self, function: Callable[[Any], T]) -> list[T]:
         """Compute a function of each chunk."""
         return compute_tasks(self.map(function).array.to_delayed().tolist(), self.is_local)
@@ -97,13 +104,16 @@ class Selection:
 
     def __getitem__(self, inner: Selection) -> Selection:
         """Select among these rows. ``inner`` must be made for the chunks of `positions`."""
-        identity = self.identity + inner.identity
-        columns = self.positions, inner.positions
-        positions = _map_chunks(repeat(getitem), columns, inner.positions.lengths, identity)
-        return Selection(self.row_chunks, positions, identity)
+        positions = self.positions.take(inner)
+        return Selection(self.row_chunks, positions, self.identity + inner.identity)
 
     def sample(self, n_rows: int, seed: int) -> Selection:
         """Draw some of these rows at random, and keep their order."""
+        if not 0 < n_rows <= len(self):
+            raise DataError(
+                f"cannot sample {n_rows:,} of the {len(self):,} rows of a fold: adjust "
+                "min_resources or max_resources"
+            )
         cells = Cells.of_rows(self.positions.lengths)
         drawn = cells.select(cells.draw([[n_rows]], seed), parts=[0], seed=seed)
         return self[replace(drawn, positions=drawn.positions.map(np.sort))]

@@ -10,17 +10,33 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, NamedTuple
 
+import dask.array as da
 import numpy as np
 from numpy.typing import NDArray
 from sklearn.base import clone
 
-from dask_dml._engine.data_summary import DataSummary, EncodedBlock, EncodedQuery, EncodeTarget
+from dask_dml._engine.data_summary import (
+    TARGET,
+    DataSummary,
+    EncodedBlock,
+    EncodedQuery,
+    EncodeTarget,
+)
+from dask_dml._engine.query import Block, Query
 from dask_dml._engine.solver import CONVERGED
 from dask_dml._inputs.rows import open_rows
 from dask_dml._numerics.matrix.statistics import compute_moments
-from dask_dml._partitions.conversion import compute_known_columns
+from dask_dml._partitions.dask_arrays import with_known_chunks, with_whole_samples
+from dask_dml._partitions.indexing import (
+    choose_row_chunks,
+    count_samples,
+    take,
+    take_chunked,
+)
+from dask_dml._partitions.selection import RowSet, Selection, Split, identify_split
 from dask_dml._solvers.linear_sums.block_sums import take_encoded_rows
 from dask_dml._utils.batches import split_by_lengths
 from dask_dml._utils.typing import Array
@@ -61,9 +77,8 @@ SUMMED_SCORES = {
     "r2": folds.R2Score(),
 }
 
-Split = tuple[NDArray[np.intp], NDArray[np.intp]]  # row indices of the training and test sets
-# Takes a model, its input, the true targets and the sample weights; see `search_penalties`.
-RawScorer = Callable[[Any, Array, Any, Array], Any]
+# Takes a model, its input, the true targets and the sample weights, which may be None.
+Scorer = Callable[[Any, Any, Any, Any], Any]
 
 
 def get_penalty_parameters(model: Any) -> tuple[str, ...]:
@@ -98,9 +113,34 @@ class _FoldLayout(NamedTuple):
     fold_of_row: NDArray[np.intp]
     # The folds of each split's training set, followed by the union of all these sets.
     training_folds: list[tuple[int, ...]]
+    # Those of lazy splits. Each run between two edges then counts as one row in `fold_of_row`.
+    edges: NDArray[np.int64] | None = None
+
+    def assign(self, row_chunks: Sequence[int], summary: DataSummary) -> Sequence[folds.BlockFolds]:
+        """Return the fold assignment of each block."""
+        if self.edges is None:
+            return split_by_lengths(self.fold_of_row, row_chunks)
+        if len(self.edges) == 1:
+            runs = folds.cut_at_edges(row_chunks, self.edges)
+        elif len(summary.classes):
+            runs = folds.stratified_folds(summary, len(row_chunks), len(self.fold_of_row))
+        else:
+            raise IncompatibleError("the folds are stratified, but the model has no classes")
+        return [block._replace(numbers=self.fold_of_row) for block in runs]
 
 
-def _make_folds(splits: Sequence[Split], n_rows: int) -> _FoldLayout:
+def _lay_out(splits: Sequence[Any], n_rows: int) -> _FoldLayout:
+    """Apply `_make_folds` to row indices, or to the runs that selections consist of."""
+    first, _ = splits[0]
+    if not isinstance(first, Selection):
+        return _make_folds(splits, n_rows)
+    if first.edges is None:
+        raise IncompatibleError("the training sets are random samples")
+    runs = [(np.array(train.parts), np.array(test.parts)) for train, test in splits]
+    return _make_folds(runs, first.edges.shape[1] - 1)._replace(edges=first.edges)
+
+
+def _make_folds(splits: Sequence[Sequence[NDArray[np.intp]]], n_rows: int) -> _FoldLayout:
     """Divide the rows into folds, or raise IncompatibleError if the splits do not allow it.
 
     Fold k is the test set of split k. Two more folds hold the rows that are never tested. The last
@@ -160,12 +200,30 @@ class _FoldMoments(EncodedQuery[folds.FoldStatistics]):
         return folds.FoldStatistics(tuple(moments), n_rows)
 
 
+@dataclass(frozen=True, slots=True)
+class _FoldSizes(Query[Array]):
+    """Query for the rows and the weight of each class, shape (n_folds, 2, n_classes or 1)."""
+
+    n_folds: int
+    n_classes: int
+
+    reads = frozenset({"kept"})
+    is_aggregate = True
+
+    def __call__(self, block: Block) -> Array:
+        target, _, (fold, weight) = block.kept[TARGET]
+        cells = fold * self.n_classes + target if self.n_classes else fold
+        n_cells = self.n_folds * max(self.n_classes, 1)
+        sums = [np.bincount(cells, each, n_cells) for each in (None, weight)]
+        return np.array(sums, np.float64).reshape(2, self.n_folds, -1).swapaxes(0, 1)
+
+
 def search_penalties(
     models: Sequence[LinearEstimator],
     rows: tuple[Any, Any, Any],
     splits: Sequence[Split],
     metric: str | None,
-    score: RawScorer,
+    score: Scorer,
     scale: Array | None,
 ) -> list[list[Any]]:
     """Fit the models on each split's training set and score them on its test set.
@@ -177,8 +235,7 @@ def search_penalties(
       `get_penalty_parameters` returns.
     - ``rows``: X, y and the sample weights.
     - ``metric``: a key of `SUMMED_SCORES`, "score" for the model's own, or None for any other.
-    - ``score``: the scorer to use if the metric cannot be computed from sums. It is called as
-      ``score(identity_model, raw_predictions, y, sample_weight)``; see `_make_identity_model`.
+    - ``score``: the scorer to use if the metric cannot be computed from sums.
     - ``scale``: the standard deviations that X was divided by, shape (p,), or None. If given, each
       model is fitted as if the features had been scaled using only its own training set.
     """
@@ -187,35 +244,36 @@ def search_penalties(
     for model in models:
         model._check_arguments()
     target, weight = opened_rows.target_and_weight(first_model)
-    columns = compute_known_columns(y=target, sample_weight=weight)
-    y = columns["y"]
-    weight = columns.get("sample_weight", np.ones(len(y)))
-    layout = _make_folds(splits, len(y))
+    layout = _lay_out(splits, count_samples(target))
 
-    inputs = {"the candidates": models, "the splits": splits}
+    inputs = {"the candidates": models, "the splits": list(map(identify_split, splits))}
     with first_model._open_run(opened_rows, inputs=inputs) as run:
-        if y.ndim > 1 or len(run.source.feature_names) >= _MAX_COORDINATES:
+        if np.ndim(target) > 1 or len(run.source.feature_names) >= _MAX_COORDINATES:
             raise IncompatibleError("there are several targets, or too many columns")
         search = _JointSearch(run, models, layout, scale)
         summary = search.summary.total
-        set_summaries = _summarize_training_sets(summary, y, weight, layout)
+        fold_sizes = search.measure_folds()
+        set_summaries = [
+            _summarize_subset(summary, *fold_sizes[list(set_folds)].sum(axis=0))
+            for set_folds in layout.training_folds
+        ]
         default = SUMMED_SCORES["accuracy" if len(summary.classes) else "r2"]
         # The solver needs a metric in any case.
         solver, state = search.fit(set_summaries, SUMMED_SCORES.get(metric or "score", default))
-        # scikit-learn's log loss raises an error if a class is missing.
-        is_undefined = metric == "neg_log_loss" and any(
-            len(np.unique(y[test])) < len(summary.classes) for _, test in splits
-        )
-        if metric and not is_undefined:
-            return [list(scores) for scores in state.scores]
+    # scikit-learn's log loss raises an error if a class is missing.
+    is_undefined = metric == "neg_log_loss" and not fold_sizes[: len(splits), 0].all()
+    if metric and not is_undefined:
+        return [list(scores) for scores in state.scores]
 
-        # The score cannot be computed from sums, so fetch the raw predictions for the scorer.
-        theta = state.joint.trial[solver.scored]
-        query = folds.ValidationRequest(folds.RawPredictions(), theta, solver.problems[0].center)
-        rows_by_fold = run.executor.run_round(query).total
-
-    identity_model = _make_identity_model(first_model, summary.classes, n_outputs=theta.shape[2])
-    return [_score_fold(scored, score, identity_model) for scored in rows_by_fold]
+    X = opened_rows.features()
+    if isinstance(X, da.Array):
+        (X,) = with_known_chunks(with_whole_samples(X))
+    make_fitted = partial(_make_fitted, first_model, solver.problems[0])
+    scores = []
+    for (_, test), thetas in zip(splits, state.joint.trial[solver.scored], strict=True):
+        test_set = _take_features(X, test), take(target, test), take(weight, test)
+        scores.append([score(make_fitted(theta), *test_set) for theta in thetas])
+    return scores
 
 
 class _JointSearch:
@@ -231,6 +289,14 @@ class _JointSearch:
         self._scale = scale
         self._sample_fraction = self._first._choose_sample_fraction(run.source)
         self.summary = self._first._summarize_data(run, self._sample_fraction)
+        self._block_folds = layout.assign(run.source.row_chunks, self.summary.total)
+
+    def measure_folds(self) -> Array:
+        """Return the answer to `_FoldSizes`."""
+        classes = self.summary.total.classes
+        encoder = EncodeTarget(classes if len(classes) else None)
+        self._run.executor.derive(folds.FoldEncoder(encoder, self._block_folds))
+        return self._run.executor.run_round(_FoldSizes(self._layout.n_folds, len(classes))).total
 
     def fit(
         self, set_summaries: Sequence[DataSummary], metric: folds.FoldMetric
@@ -239,8 +305,7 @@ class _JointSearch:
         weighted_summaries, encoder = self._apply_class_weights(set_summaries)
         problems = self._formulate_common(weighted_summaries[0])
         self._first._compile_ahead(self._run, problems[0], scores_folds=True)
-        block_folds = split_by_lengths(self._layout.fold_of_row, self._run.source.row_chunks)
-        fold_encoder = folds.FoldEncoder(encoder, block_folds)
+        fold_encoder = folds.FoldEncoder(encoder, self._block_folds)
         scales = self._measure_scales(fold_encoder, problems[0])
         training_sets = [
             TrainingSet(set_folds, self._adapt(problems, set_summary), scale)
@@ -315,43 +380,20 @@ class _JointSearch:
         return _compute_scales(moments, training_folds, self._scale, problem)
 
 
-def _score_fold(
-    rows: folds.ScoredRows, score: RawScorer, identity_model: LinearEstimator
-) -> list[Any]:
-    """Return each model's score on the rows of one fold."""
-    raw_predictions, y, weight = rows.join()
-    if hasattr(identity_model, "classes_"):
-        y = identity_model.classes_[y.astype(int)]
-    return [
-        score(identity_model, np.ascontiguousarray(of_model), y, weight)
-        for of_model in raw_predictions.swapaxes(0, 1)
-    ]
+def _take_features(X: Any, rows: RowSet) -> Any:
+    """Select numeric features. Dask's own indexing cannot handle blocks of category codes."""
+    if isinstance(X, da.Array) and isinstance(rows, np.ndarray):
+        return take_chunked(rows, choose_row_chunks(rows, X.chunks[0], max(X.chunks[0])), X)
+    return take(X, rows)
 
 
-def _summarize_training_sets(
-    summary: DataSummary, y: NDArray[Any], weight: Array, layout: _FoldLayout
-) -> list[DataSummary]:
-    summaries = []
-    for set_folds in layout.training_folds:
-        set_summary = _summarize_subset(summary, y, weight, np.isin(layout.fold_of_row, set_folds))
-        if (set_summary.class_rows == 0).any():
-            raise IncompatibleError("a class is missing from one of the training sets")
-        summaries.append(set_summary)
-    return summaries
-
-
-def _summarize_subset(
-    summary: DataSummary, y: NDArray[Any], weight: Array, is_used: NDArray[np.bool_]
-) -> DataSummary:
+def _summarize_subset(summary: DataSummary, class_rows: Array, class_weight: Array) -> DataSummary:
     """Return the data summary of a subset of rows, keeping the full data's means and variances."""
-    used_weight = weight[is_used]
+    if not class_rows.all():
+        raise IncompatibleError("a class is missing from one of the training sets")
     if len(summary.classes):
-        codes = np.searchsorted(summary.classes, y[is_used])
-        n_classes = len(summary.classes)
-        class_rows = np.bincount(codes, minlength=n_classes).astype(np.float64)
-        class_weight = np.bincount(codes, used_weight, minlength=n_classes).astype(np.float64)
         summary = replace(summary, class_rows=class_rows, class_weight=class_weight)
-    return summary.with_weight(float(used_weight.sum()))
+    return summary.with_weight(float(class_weight.sum()))
 
 
 def _compute_scales(
@@ -380,15 +422,14 @@ def _compute_scales(
     return relative_stds
 
 
-def _make_identity_model(model: LinearEstimator, classes: NDArray[Any], n_outputs: int) -> Any:
-    """Return a fitted clone of `model` whose raw predictions equal its input features."""
-    identity: Any = clone(model)
-    identity.coef_ = np.eye(n_outputs)
-    identity.intercept_ = np.zeros(n_outputs)
-    if len(classes):
-        identity.classes_ = classes
+def _make_fitted(model: LinearEstimator, problem: Problem, theta: Array) -> Any:
+    """Return a clone of `model` that predicts with the coefficients ``theta``."""
+    fitted: Any = clone(model)
+    fitted.coef_, fitted.intercept_ = problem.coefficients(problem.to_point(theta))
+    if len(problem.summary.classes):
+        fitted.classes_ = problem.summary.classes
     else:
-        identity.coef_ = identity.coef_[0]
-        identity.intercept_ = 0.0
-    identity.n_features_in_ = n_outputs
-    return identity
+        fitted.coef_ = fitted.coef_[0]
+        fitted.intercept_ = fitted.intercept_[0]
+    fitted.n_features_in_ = len(problem.center)
+    return fitted

@@ -5,9 +5,10 @@ from __future__ import annotations
 import reprlib
 import time
 import traceback
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Sized
 from copy import deepcopy
 from dataclasses import dataclass, replace
+from functools import partial
 from inspect import signature
 from typing import Any, NamedTuple
 
@@ -22,17 +23,19 @@ from dask_dml._compat.sklearn import (
     fit_and_score,
     get_scorers,
     has_callbacks,
-    index_metadata,
     is_passthrough_scorer,
-    safe_indexing,
     score_fitted,
 )
 from dask_dml._engine.identity import FitIdentity
 from dask_dml._inputs.rows import open_rows
+from dask_dml._partitions.indexing import (
+    count_samples,
+    take,
+)
+from dask_dml._partitions.selection import RowSet, Selection, Split, identify_split
 from dask_dml._runtime.fit_identity import identify_fit
 from dask_dml._runtime.interop import takes_lazy_data
 from dask_dml.linear_model._penalty_search import (
-    Split,
     get_penalty_parameters,
 )
 from dask_dml.metrics._scorer import adapt_to_lazy_data, is_standard_scorer
@@ -42,6 +45,42 @@ def as_indices(rows: Any) -> NDArray[np.intp]:
     """Convert the training or test set of a split, which may be a boolean mask, to row indices."""
     rows = np.asarray(rows)
     return np.flatnonzero(rows) if rows.dtype == bool else rows
+
+
+def as_row_set(rows: Any, is_lazy: bool) -> RowSet:
+    """Prepare one set of a split for `take`."""
+    if isinstance(rows, Selection):
+        return rows
+    # With sorted indices, each partition is read only once.
+    return np.sort(as_indices(rows)) if is_lazy else as_indices(rows)
+
+
+def map_metadata(
+    function: Callable[[Any], object], params: Mapping[str, Any] | None, n_rows: int
+) -> dict[str, Any]:
+    """Apply a function to those arguments of a fit or a scorer that have a value for each row."""
+    mapped = dict(params or {})
+    for name, value in mapped.items():
+        is_sequence = isinstance(value, Sized) and not np.isscalar(value)
+        if is_sequence and getattr(value, "ndim", 1) and count_samples(value) == n_rows:
+            mapped[name] = function(value)
+    return mapped
+
+
+class _SplitInput:
+    """Gives its training set for the indices [0], and its test set for [1].
+
+    scikit-learn converts a split to arrays, so we cannot hand it the selections themselves.
+    """
+
+    def __init__(self, split: Split, n_rows: int, data: object) -> None:
+        self._split = split
+        self._data = data
+        self.shape = (n_rows,)
+
+    def __getitem__(self, key: Any) -> Any:
+        (side,) = np.index_exp[key][0]
+        return take(self._data, self._split[side])
 
 
 class CandidateSteps(NamedTuple):
@@ -66,7 +105,14 @@ class CandidateFit:
         options = self.options | {"train": train, "test": test}
         if self.is_lazy:
             options["scorer"] = adapt_to_lazy_data(options["scorer"])
-        return fit_and_score(self.estimator, self.X, self.y, **options)
+        if not isinstance(train, Selection):
+            return fit_and_score(self.estimator, self.X, self.y, **options)
+        n_rows = sum(train.row_chunks)
+        wrap = partial(_SplitInput, self.split, n_rows)
+        options |= {"train": [0], "test": [1]}
+        for name in ("fit_params", "score_params"):
+            options[name] = map_metadata(wrap, options[name], n_rows)
+        return fit_and_score(self.estimator, wrap(self.X), wrap(self.y), **options)
 
     def with_seeds(self) -> CandidateFit:
         """Return a copy in which scikit-learn's estimators get seeds from the global generator.
@@ -107,13 +153,9 @@ class CandidateFit:
 
     @property
     def split(self) -> Split:
-        """The row indices of the training set and of the test set."""
-        train = as_indices(self.options["train"])
-        test = as_indices(self.options["test"])
-        # With sorted indices, each partition is read only once.
-        if self.is_lazy:
-            train = np.sort(train)
-            test = np.sort(test)
+        """The training set and the test set."""
+        train = as_row_set(self.options["train"], self.is_lazy)
+        test = as_row_set(self.options["test"], self.is_lazy)
         return train, test
 
     @property
@@ -193,7 +235,7 @@ class CandidateFit:
         inputs = {
             "scoring": None if is_passthrough_scorer(scorer) else scorer,
             "return_train_score": self.options["return_train_score"],
-            "split": self.split,
+            "split": identify_split(self.split),
         }
         return identify_fit(self._configure(self.parameters), inputs)
 
@@ -258,7 +300,7 @@ class LastStepFit(CandidateFit):
         result["score_time"] = time.perf_counter() - fitted_s
         return result
 
-    def _score(self, model: BaseEstimator, features: Any, rows: NDArray[np.intp]) -> Any:
+    def _score(self, model: BaseEstimator, features: Any, rows: RowSet) -> Any:
         X, y, params = self._select_arguments(features, rows, "score_params")
         scorer = self.options["scorer"]
         if self.is_lazy:
@@ -273,7 +315,7 @@ class LastStepFit(CandidateFit):
         return dict.fromkeys(scorers, error_score) if scorers else error_score
 
     def _select_arguments(
-        self, features: Any, rows: NDArray[np.intp], option: str
+        self, features: Any, rows: RowSet, option: str
     ) -> tuple[Any, Any, dict[str, Any]]:
         """Return X, y and the keyword arguments with which to fit or score the given rows.
 
@@ -281,14 +323,8 @@ class LastStepFit(CandidateFit):
         """
         # A model such as ``Ridge(copy_X=False)`` overwrites its input.
         X = features if self.is_lazy else deepcopy(features)
-        # The range stands in for the whole X, of which only the length is needed.
-        params = index_metadata(range(self.n_rows), self.options[option] or {}, rows)
-        return X, select_target(self.y, rows), params
-
-
-def select_target(y: Any, rows: NDArray[np.intp]) -> Any:
-    """Return some rows of a target, which is None for an unsupervised model."""
-    return None if y is None else safe_indexing(y, rows)
+        params = map_metadata(partial(take, rows=rows), self.options[option], self.n_rows)
+        return X, take(self.y, rows), params
 
 
 def get_split_key(fit: CandidateFit) -> tuple[int, int]:

@@ -9,26 +9,34 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
-from numpy.typing import NDArray
 from sklearn.base import BaseEstimator, clone, is_classifier, is_regressor
 from sklearn.exceptions import FitFailedWarning
 from sklearn.model_selection import GroupKFold, StratifiedGroupKFold, check_cv
 
-from dask_dml._compat.sklearn import safe_indexing
 from dask_dml._inputs.rows import open_rows, open_with_target
 from dask_dml._jobs.placement import near_workers
 from dask_dml._monitoring.stages import report_stage, track_fits
 from dask_dml._partitions.conversion import compute_known_columns
+from dask_dml._partitions.indexing import (
+    count_samples,
+    measure_row_chunks,
+    take,
+)
+from dask_dml._partitions.selection import (
+    Cells,
+    ChunkedColumn,
+    Split,
+)
 from dask_dml._partitions.values.parse_warnings import warned_once
 from dask_dml._runtime.interop import takes_lazy_data, to_memory
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml.errors import DataError, DataWarning, IncompatibleError
-from dask_dml.linear_model._penalty_search import Split
 from dask_dml.metrics import evaluate
 from dask_dml.metrics._evaluate import flatten_labels
 from dask_dml.metrics._labels import Label, check_pos_label, is_guess, is_known_class, warn_of_guess
 from dask_dml.model_selection._cache import cache_data
-from dask_dml.model_selection._candidate_fits import as_indices, select_target
+from dask_dml.model_selection._candidate_fits import as_row_set
+from dask_dml.model_selection._lazy_folds import count_classes
 from dask_dml.model_selection._party_splits import PartyColumn, resolve_cv
 from dask_dml.wrappers import ParallelPostFit
 
@@ -156,9 +164,13 @@ def _compare(
         splits = cv
         y = PartyColumn.wrap(y, rows.X)
     else:
-        labels = flatten_labels(first_model, compute_known_columns(y=target)["y"])
-        classes = np.sort(pd.unique(labels.ravel())) if is_classification else None
-        splits = _make_splits(X, labels, groups, cv=cv, is_classification=is_classification)
+        splits = _make_splits(first_model, X, target, groups, cv=cv)
+        row_chunks = measure_row_chunks(X) or (count_samples(X),)
+        cells = count_classes(target, row_chunks) if is_classification else None
+        classes = None
+        if cells is not None:
+            classes = np.sort(cells.classes)
+            splits = _without_unknown_classes(splits, cells.labels)
     check_pos_label(classes, pos_label)
     # Warn here, once for all models and folds, if we have to guess the positive class.
     if classes is not None and is_guess(classes, pos_label):
@@ -172,16 +184,15 @@ def _compare(
     return _summarize(by_fold, splits, main_metric).reindex(list(models))
 
 
-def _make_splits(
-    X: Any, labels: NDArray[Any], groups: Any, *, cv: Any, is_classification: bool
-) -> list[Split]:
-    splitter = check_cv(cv, labels, classifier=is_classification)
-    groups_argument = {} if groups is None else {"groups": to_memory(groups)[0]}
-    splits = [
-        (as_indices(train), as_indices(test))
-        for train, test in splitter.split(X, labels, **groups_argument)
+def _make_splits(model: BaseEstimator, X: Any, y: Any, groups: Any, *, cv: Any) -> list[Split]:
+    if not isinstance(cv, list):
+        labels = flatten_labels(model, compute_known_columns(y=y)["y"])
+        groups_argument = {} if groups is None else {"groups": to_memory(groups)[0]}
+        splitter = check_cv(cv, labels, classifier=is_classifier(model))
+        cv = splitter.split(X, labels, **groups_argument)
+    return [
+        (as_row_set(train, is_lazy=False), as_row_set(test, is_lazy=False)) for train, test in cv
     ]
-    return _without_unknown_classes(splits, labels) if is_classification else splits
 
 
 def _score_on_splits(
@@ -222,15 +233,11 @@ def _prepare_fit(
     model: BaseEstimator, X: Any, y: Any, *, split: Split, is_lazy: bool
 ) -> tuple[BaseEstimator, tuple[Any, Any], tuple[Any, Any]]:
     """Return a model that accepts the data, and the training and the test set as (X, y)."""
-    train_rows, test_rows = split
-    if is_lazy and takes_lazy_data(model):
-        # With sorted indices, each partition is read only once.
-        train_rows = np.sort(train_rows)
-        test_rows = np.sort(test_rows)
-    elif is_lazy:
+    stays_lazy = is_lazy and takes_lazy_data(model)
+    if is_lazy and not stays_lazy:
         model = ParallelPostFit(model)  # fits in memory, and predicts block by block
-    train = safe_indexing(X, train_rows), select_target(y, train_rows)
-    test = safe_indexing(X, test_rows), select_target(y, test_rows)
+    sets = [as_row_set(rows, stays_lazy) for rows in split]
+    train, test = [(take(X, rows), take(y, rows)) for rows in sets]
     return model, train, test
 
 
@@ -248,22 +255,25 @@ def _check_same_quantile(scores: dict[str, list[dict[str, float]]]) -> None:
         )
 
 
-def _without_unknown_classes(splits: list[Split], labels: NDArray[Any]) -> list[Split]:
+def _without_unknown_classes(splits: list[Split], labels: ChunkedColumn) -> list[Split]:
     """Drop test samples whose class is not in the training set, as their loss is undefined."""
     kept_splits = []
-    dropped_by_split = []
+    dropped_classes = set()
+    n_dropped = 0
     for train, test in splits:
-        is_kept = is_known_class(pd.unique(labels[train]), labels[test])
-        if not is_kept.any():  # Keep them all, so that `evaluate` raises a clear error about them.
-            is_kept = np.ones_like(is_kept)
-        kept_splits.append((train, test[is_kept]))
-        dropped_by_split.append(labels[test[~is_kept]])
-    dropped = np.concatenate(dropped_by_split)
-    if len(dropped):
+        tested = Cells.of_labels(labels.take(test))
+        is_known = is_known_class(Cells.of_labels(labels.take(train)).classes, tested.classes)
+        kept = test
+        # If none is known, we keep them all, so that `evaluate` raises a clear error about them.
+        if is_known.any() and not is_known.all():
+            kept = test[tested.select_classes(is_known)]
+            dropped_classes.update(tested.classes[~is_known].tolist())
+            n_dropped += len(test) - len(kept)
+        kept_splits.append((train, kept))
+    if n_dropped:
         warn_at_call_site(
             "Test samples whose class is not in the training set are ignored: "
-            f"{len(dropped):,} of {sorted(set(dropped.tolist()))[:5]}. To include them, merge rare "
-            "classes",
+            f"{n_dropped:,} of {sorted(dropped_classes)[:5]}. To include them, merge rare classes",
             DataWarning,
         )
     return kept_splits

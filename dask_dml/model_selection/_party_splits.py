@@ -18,6 +18,7 @@ from dask_dml._inputs.rows import open_rows
 from dask_dml._partitions.chunking import split_evenly
 from dask_dml._partitions.indexing import select_indices, take_chunked
 from dask_dml._partitions.parties.access import amounts_error, are_amounts
+from dask_dml._partitions.selection import Split
 from dask_dml._runtime.runtime import default_runtime
 from dask_dml._storage.parties.federated_dataset import JoinedDataset, JoinedRows
 from dask_dml._storage.parties.join import cull_array
@@ -25,8 +26,7 @@ from dask_dml._utils.hashing import hash_value
 from dask_dml.core._estimator import draw_seed
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.model_selection._candidate_fits import as_indices
-
-Split = tuple[NDArray[np.intp], NDArray[np.intp]]
+from dask_dml.model_selection._lazy_folds import resolve_lazy_cv
 
 
 class PartyColumn(da.Array):
@@ -55,12 +55,12 @@ class PartyColumn(da.Array):
 
 
 def resolve_cv(cv: Any, estimator: BaseEstimator, X: object, y: Any, groups: object) -> Any:
-    """Return a list of splits if ``cv`` or X involves parties, and otherwise ``cv`` itself."""
+    """Return a list of splits for parties and for lazy folds, and otherwise ``cv`` itself."""
     rows = open_rows(X)
     if isinstance(cv, str) and cv == "parties":
         return _leave_one_party_out(rows.X)
     if not rows.is_pinned:
-        return cv
+        return resolve_lazy_cv(cv, estimator, X, y, groups)
     is_number = isinstance(cv, Integral | None)
     splitter = check_cv(cv)
     is_stratified = type(cv) is StratifiedKFold or (is_number and is_classifier(estimator))

@@ -7,7 +7,8 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from copy import copy
 from dataclasses import field
-from functools import wraps
+from functools import partial, wraps
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, Self
 
@@ -17,7 +18,7 @@ import sklearn.model_selection
 from dask.delayed import Delayed
 from joblib import parallel_config
 from numpy.typing import NDArray
-from sklearn.base import BaseEstimator
+from sklearn.base import BaseEstimator, is_classifier
 from sklearn.experimental import enable_halving_search_cv  # noqa: F401
 from sklearn.model_selection import ParameterSampler, ShuffleSplit, check_cv
 from sklearn.utils import check_random_state
@@ -25,7 +26,6 @@ from sklearn.utils.metaestimators import available_if
 
 from dask_dml._compat.sklearn import (
     get_search_base,
-    safe_indexing,
     with_scorers,
 )
 from dask_dml._engine.checkpoint import Checkpoint
@@ -37,14 +37,19 @@ from dask_dml._numerics.matrix.operations import stack_rows
 from dask_dml._partitions.compute import compute
 from dask_dml._partitions.conversion import compute_columns, unwrap_if_array
 from dask_dml._partitions.coordinates import read_coordinates
-from dask_dml._partitions.indexing import count_samples
+from dask_dml._partitions.indexing import (
+    count_samples,
+    take,
+)
 from dask_dml._partitions.parties.results import PartyArray
+from dask_dml._partitions.selection import RowSet, Selection
 from dask_dml._partitions.values.masks import widen_and_fill
 from dask_dml._partitions.values.parse_warnings import warned_once
 from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
 from dask_dml._runtime.interop import arguments_to_memory, route_weights, takes_lazy_data, to_memory
 from dask_dml._runtime.supervision import supervised
 from dask_dml._utils.arrays import locate_largest
+from dask_dml._utils.batches import chunk_edges
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import (
@@ -55,6 +60,7 @@ from dask_dml._utils.param_validation import (
     with_parameters,
     wrong_argument,
 )
+from dask_dml.core._estimator import draw_seed
 from dask_dml.errors import IncompatibleError
 from dask_dml.metrics._scorer import (
     adapt_to_lazy_data,
@@ -63,8 +69,9 @@ from dask_dml.metrics._scorer import (
     resolve_scoring,
 )
 from dask_dml.model_selection._cache import cache_data
-from dask_dml.model_selection._candidate_fits import as_indices
+from dask_dml.model_selection._candidate_fits import as_row_set
 from dask_dml.model_selection._joblib_backend import CountedFolds, SharedPasses
+from dask_dml.model_selection._lazy_folds import count_classes
 from dask_dml.model_selection._party_splits import PartyColumn, resolve_cv
 from dask_dml.model_selection._result_store import ResultStore, open_records
 from dask_dml.wrappers import ParallelPostFit
@@ -399,6 +406,34 @@ class HalvingRandomSearchCV(
             )
         return super().fit(X, y, **params)
 
+    @property
+    def _samples_lazy_folds(self) -> bool:
+        is_listed = isinstance(self.cv, list) and len(self.cv) > 0
+        return self.resource == "n_samples" and is_listed and isinstance(self.cv[0][0], Selection)
+
+    def _check_input_parameters(self, X: Any, y: Any, split_params: Mapping[str, Any]) -> None:
+        """Keep scikit-learn from loading y, of which it needs only the classes."""
+        if self._samples_lazy_folds and is_classifier(self.estimator):
+            cells = count_classes(y, self.cv[0][0].row_chunks)
+            # It would warn if most labels were distinct.
+            y = y if cells is None else np.repeat(cells.classes, 2)
+        super()._check_input_parameters(X, y, split_params)
+
+    def _run_search(self, evaluate_candidates: Callable[..., Any], *, callback_ctx: object) -> None:
+        """Draw the samples of lazy folds ourselves, since scikit-learn would list their rows."""
+
+        def evaluate(candidates: object, cv: Any, **options: object) -> object:
+            if self._samples_lazy_folds:
+                seed = draw_seed(check_random_state(self.random_state))
+                samples = [
+                    [rows.sample(int(cv.fraction * len(rows)), seed) for rows in split]
+                    for split in self.cv
+                ]
+                cv = check_cv(samples)
+            return evaluate_candidates(candidates, cv, **options)
+
+        super()._run_search(evaluate, callback_ctx=callback_ctx)
+
 
 SuccessiveHalvingSearchCV = HalvingRandomSearchCV  # dask-ml's name for this class
 
@@ -484,9 +519,8 @@ class HyperbandSearchCV(_SearchParameters, _SearchMixin, BaseSearchCV):
         """
         random = check_random_state(self.random_state)
         factor = self.aggressiveness
-        splits = [
-            (random.permutation(train), test) for train, test in self._checked_cv_orig.split()
-        ]
+        splits = list(self._checked_cv_orig.split())
+        samplers = [(_make_sampler(train, random), test) for train, test in splits]
         n_rows = min(len(train) for train, _ in splits)
         min_train_rows = min(n_rows, _MIN_SAMPLES)
         last_step = math.floor(math.log(self.max_iter, factor) + 1e-9)  # log(243, 3) is 4.999...
@@ -498,7 +532,7 @@ class HyperbandSearchCV(_SearchParameters, _SearchMixin, BaseSearchCV):
             for step in range(last_step - bracket, last_step + 1):
                 n_candidates = len(candidates)
                 n_train_rows = max(round(n_rows * factor ** (step - last_step)), min_train_rows)
-                cv = check_cv([(np.sort(train[:n_train_rows]), test) for train, test in splits])
+                cv = check_cv([(sample(n_train_rows), test) for sample, test in samplers])
                 step_info = {"iter": step, "n_resources": n_train_rows, "bracket": bracket}
                 more_results = {name: [value] * n_candidates for name, value in step_info.items()}
                 all_results = evaluate_candidates(candidates, cv, more_results)
@@ -522,6 +556,14 @@ class HyperbandSearchCV(_SearchParameters, _SearchMixin, BaseSearchCV):
         finalists = np.flatnonzero(np.equal(results["iter"], max(results["iter"])))
         ranks = results[f"rank_test_{refit_metric}"][finalists]
         return int(finalists[ranks.argmin()])
+
+
+def _make_sampler(rows: RowSet, random: np.random.RandomState) -> Callable[[int], RowSet]:
+    """Return a function that draws a number of the rows, and the same ones for the same number."""
+    if isinstance(rows, Selection):
+        return partial(rows.sample, seed=draw_seed(random))
+    shuffled = random.permutation(rows)
+    return lambda n_rows: np.sort(shuffled[:n_rows])
 
 
 @near_workers
@@ -548,6 +590,8 @@ def cross_validate(estimator: BaseEstimator, X: Any, y: Any = None, **options: A
         parallel_config(backend),
     ):
         results = sklearn.model_selection.cross_validate(**arguments)
+        for side, sets in results.get("indices", {}).items():
+            results["indices"][side] = tuple(map(np.asarray, sets))
     for fitted in results.get("estimator", ()):
         remember_coordinates(fitted, read_coordinates(X))
     return results
@@ -630,10 +674,14 @@ def _predict_lazy_folds(
 ) -> Any:
     """Fit a model on each training set; return the test predictions in the order of X's rows."""
     results = _fit_folds(estimator, X, y, options)
-    test_sets = list(map(as_indices, results["indices"]["test"]))
-    tested_rows = np.concatenate(test_sets)
-    is_each_row_tested_once = np.array_equal(np.sort(tested_rows), np.arange(count_samples(X)))
-    if not is_each_row_tested_once:
+    test_sets = [as_row_set(test, is_lazy=True) for test in results["indices"]["test"]]
+    n_rows = count_samples(X)
+    # For each row, the position of its prediction among those of all folds.
+    original_order = np.full(n_rows, -1)
+    edges = chunk_edges(map(len, test_sets))
+    for test, span in zip(test_sets, pairwise(edges), strict=True):
+        original_order[np.asarray(test)] = np.arange(*span)
+    if edges[-1] != n_rows or original_order.min() < 0:
         raise ValueError(_NO_PARTITION)
     is_by_class = method in ("predict_proba", "predict_log_proba", "decision_function")
     classes = None
@@ -643,13 +691,12 @@ def _predict_lazy_folds(
         classes = np.unique(compute_columns(y=y)["y"])
     parts = []
     for fitted, test in zip(results["estimator"], test_sets, strict=True):
-        lazy = getattr(fitted, method)(safe_indexing(X, test))
+        lazy = getattr(fitted, method)(take(X, test))
         part = np.asarray(lazy) if isinstance(lazy, PartyArray) else to_memory(lazy)[0]
         part = part if scipy.sparse.issparse(part) else np.asarray(part)
         if classes is not None and len(fitted.classes_) < len(classes):
             part = _pad_missing_classes(np.asarray(part), fitted.classes_, classes, method)
         parts.append(part)
-    original_order = np.argsort(tested_rows)
     return stack_rows(parts)[original_order]
 
 

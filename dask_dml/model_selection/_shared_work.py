@@ -14,7 +14,7 @@ import sklearn.compose
 import sklearn.feature_extraction.text
 import sklearn.impute
 import sklearn.preprocessing
-from numpy.typing import NDArray
+from dask.base import is_dask_collection
 from sklearn.base import BaseEstimator, clone
 from sklearn.metrics import get_scorer
 from sklearn.pipeline import Pipeline
@@ -22,16 +22,22 @@ from sklearn.utils import get_tags
 
 from dask_dml import compose, decomposition, impute, preprocessing
 from dask_dml._compat.sklearn import (
-    index_metadata,
     is_passthrough_scorer,
-    safe_indexing,
     score_fitted,
 )
 from dask_dml._inputs.rows import get_parties, open_rows
 from dask_dml._numerics.matrix.operations import stack_rows
+from dask_dml._partitions.conversion import lazy_arrays
 from dask_dml._partitions.dask_arrays import with_known_chunks
-from dask_dml._partitions.indexing import DatasetRows, combine_views, count_samples
-from dask_dml._runtime.interop import takes_lazy_data, to_memory
+from dask_dml._partitions.indexing import (
+    DatasetRows,
+    combine_views,
+    count_samples,
+    measure_row_chunks,
+    take,
+)
+from dask_dml._partitions.selection import RowSet, Split
+from dask_dml._runtime.interop import takes_lazy_data
 from dask_dml._runtime.rollback import call_with_rollback
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DaskDMLError
@@ -41,6 +47,7 @@ from dask_dml.linear_model._penalty_search import (
     get_penalty_parameters,
     search_penalties,
 )
+from dask_dml.metrics._scorer import adapt_to_lazy_data
 from dask_dml.model_selection._cache import cache_data
 from dask_dml.model_selection._candidate_fits import (
     CandidateFit,
@@ -48,8 +55,9 @@ from dask_dml.model_selection._candidate_fits import (
     LastStepFit,
     SplitFeatures,
     get_split_key,
-    select_target,
+    map_metadata,
 )
+from dask_dml.model_selection._lazy_splits import select_ranges
 
 Key = TypeVar("Key")
 
@@ -104,7 +112,7 @@ def fit_together(fits: Sequence[CandidateFit]) -> list[dict[str, Any]] | None:
             fitted,
             X,
             y,
-            scorer=options["scorer"],
+            scorer=adapt_to_lazy_data(options["scorer"]) if first.is_lazy else options["scorer"],
             params=params,
             error_score=options["error_score"],
         )
@@ -263,18 +271,18 @@ def transform_once(fits: Sequence[CandidateFit], stack: ExitStack) -> Sequence[L
 
 
 def _compute_features(
-    fit: CandidateFit, steps: CandidateSteps, train: NDArray[np.intp], test: NDArray[np.intp]
+    fit: CandidateFit, steps: CandidateSteps, train: RowSet, test: RowSet
 ) -> list[Any]:
     """Fit the transformers on the training rows, and return the fields of `SplitFeatures`."""
     # Training scores need the training rows a second time, since `transform` may give other
     # features than `fit_transform`.
     scored_sets = [test, train] if fit.options["return_train_score"] else [test]
-    training_input = safe_indexing(fit.X, train)
-    scored_inputs = [safe_indexing(fit.X, rows) for rows in scored_sets]
+    training_input = take(fit.X, train)
+    scored_inputs = [take(fit.X, rows) for rows in scored_sets]
     if not steps.transformers:
         return [training_input, *scored_inputs]
     pipeline = clone(Pipeline(steps.transformers))
-    training_features = pipeline.fit_transform(training_input, select_target(fit.y, train))
+    training_features = pipeline.fit_transform(training_input, take(fit.y, train))
     return [training_features, *map(pipeline.transform, scored_inputs)]
 
 
@@ -307,36 +315,46 @@ def on_one_matrix(fits: Mapping[Key, LastStepFit]) -> dict[Key, CandidateFit]:
     if first is None or first.options["return_train_score"] or get_parties(first.X.train):
         return {}
     train, test = first.split
-    rows = np.concatenate([train, test])
     try:
         X = _stack_features([first.X.train, first.X.test])
-        y, metadata = _select_target_and_metadata(first, rows)
+        y, metadata = _stack_target_and_metadata(first)
     except (ValueError, TypeError, DaskDMLError):
         return {}  # Separate fits report the error.
-    split = {"train": np.arange(len(train)), "test": np.arange(len(train), len(rows))}
-    overrides = metadata | split
+    edges = 0, len(train), len(train) + len(test)
+    if row_chunks := measure_row_chunks(X):
+        train, test = select_ranges(row_chunks, edges)
+    else:
+        train, test = np.split(np.arange(edges[-1]), [len(train)])
+    overrides = metadata | {"train": train, "test": test}
     return {
         key: CandidateFit(fit.estimator, X, y, fit.options | overrides)
         for key, fit in linear.items()
     }
 
 
-def _select_target_and_metadata(
-    fit: LastStepFit, rows: NDArray[np.intp]
-) -> tuple[Any, dict[str, Any]]:
-    """Return the given rows of y, and of the arrays in "fit_params" and "score_params".
+def _stack_target_and_metadata(fit: LastStepFit) -> tuple[Any, dict[str, Any]]:
+    """Return the training and then the test rows of y, "fit_params" and "score_params".
 
     Each distinct array is indexed only once. If the fit and the scorer share their weights, they
     thus still share one object afterwards, which `fit_together` checks with ``is``.
     """
-    metadata = {option: fit.options[option] or {} for option in ("fit_params", "score_params")}
-    by_id = {str(id(value)): value for params in metadata.values() for value in params.values()}
-    y, *loaded = to_memory(fit.y, *by_id.values())
-    selected_by_id = index_metadata(range(fit.n_rows), dict(zip(by_id, loaded, strict=True)), rows)
-    selected = {}
-    for option, params in metadata.items():
-        selected[option] = {name: selected_by_id[str(id(value))] for name, value in params.items()}
-    return select_target(y, rows), selected
+    stacked_by_id = {}
+
+    def stack(values: object) -> object:
+        if id(values) not in stacked_by_id:
+            stacked_by_id[id(values)] = _stack_sets(values, fit.split)
+        return stacked_by_id[id(values)]
+
+    options = "fit_params", "score_params"
+    metadata = {option: map_metadata(stack, fit.options[option], fit.n_rows) for option in options}
+    return stack(fit.y), metadata
+
+
+def _stack_sets(values: object, split: Split) -> object:
+    if not is_dask_collection(values):
+        return take(values, np.concatenate(split))
+    (array,) = with_known_chunks(lazy_arrays(y=values)["y"])
+    return da.concatenate([take(array, rows) for rows in split])
 
 
 def _stack_features(parts: Sequence[Any]) -> Any:

@@ -260,7 +260,8 @@ def _freeze_together(arrays: Sequence[Any]) -> list[Any]:
 
     They are frozen in one call, so that frames from the same source still share it.
     """
-    frames = [array for array in arrays if is_dask_frame(array)]
+    # A copy has not cached its lengths, which may have changed since an earlier call.
+    frames = [array.copy() for array in arrays if is_dask_frame(array)]
     frozen = iter(freeze_frames(*frames) if frames else ())
     return [next(frozen) if is_dask_frame(array) else array for array in arrays]
 

@@ -109,9 +109,9 @@ def test_check_partial_fit_first_call():
     assert model.classes_.tolist() == [1, 2]
 
 
-def test_index_metadata():
-    indexed = compat.index_metadata(X, {"weights": np.arange(6), "flag": True}, [1, 4])
-    assert (indexed["weights"].tolist(), indexed["flag"]) == ([1, 4], True)
+def test_the_sizes_of_a_split():
+    assert compat.resolve_split_sizes(10, {"train_size": None, "test_size": None}) == (7, 3)
+    assert compat.apportion(np.array([8, 2]), 5, random_state=0).tolist() == [4, 1]
 
 
 def test_safe_indexing():

@@ -8,10 +8,24 @@ import numpy as np
 import pandas as pd
 import pytest
 import scipy.stats
+import sklearn.model_selection
+from sklearn.model_selection import KFold, StratifiedKFold, TimeSeriesSplit
+from sklearn.pipeline import make_pipeline
 
-from dask_dml._partitions.selection import Cells
-from dask_dml.errors import DataError
-from dask_dml.model_selection import _thresholds, train_test_split
+from dask_dml import compare_models, write_dataset
+from dask_dml._partitions.selection import Cells, Selection
+from dask_dml.errors import DataError, DataWarning
+from dask_dml.linear_model import LogisticRegression
+from dask_dml.model_selection import (
+    GridSearchCV,
+    HalvingRandomSearchCV,
+    HyperbandSearchCV,
+    _thresholds,
+    cross_validate,
+    train_test_split,
+)
+from dask_dml.model_selection._lazy_folds import resolve_lazy_cv
+from dask_dml.preprocessing import MinMaxScaler
 
 CHUNKS = ((70, 0, 1, 129, 100),)
 ROWS = np.arange(300)
@@ -80,3 +94,84 @@ def test_labels_that_change_after_the_split_are_refused():
     labels[:9] = 0
     with pytest.raises(DataError, match=r"other values.*persist"):
         train.compute()
+
+
+FEATURES = np.random.default_rng(0).normal(size=(300, 2))
+LABELS = np.array(["b", "c", "a"])[np.digitize(FEATURES[:, 0] + np.sin(ROWS), [-1, 0.2])]
+WEIGHTS = 1.0 + ROWS % 4
+SPLITTERS = [
+    3,
+    KFold(7),
+    StratifiedKFold(4),
+    TimeSeriesSplit(3),
+    TimeSeriesSplit(3, max_train_size=90, test_size=40, gap=5),
+]
+
+
+@pytest.mark.parametrize("cv", SPLITTERS, ids=str)
+def test_folds_are_scikit_learns(cv):
+    found = resolve_lazy_cv(cv, LogisticRegression(), LAZY_ROWS, da.from_array(LABELS, 110), None)
+    expected = sklearn.model_selection.check_cv(cv, LABELS, classifier=True).split(ROWS, LABELS)
+    np.testing.assert_equal([list(map(np.asarray, split)) for split in found], list(expected))
+
+
+@pytest.fixture(params=["array", "frame", "dataset"])
+def lazy(request, tmp_path, monkeypatch):
+    """X, y and weights, whose indices and values scikit-learn cannot load."""
+    X = da.from_array(FEATURES, (*CHUNKS, 1))
+    y = da.from_array(LABELS, 110)
+    if request.param == "frame":
+        X = dd.from_pandas(pd.DataFrame(FEATURES, columns=["p", "q"]), npartitions=3)
+        y = dd.from_pandas(pd.Series(LABELS), npartitions=2)
+    elif request.param == "dataset":
+        X = write_dataset(tmp_path / "rows.zarr", FEATURES, LABELS)
+        y = None
+    for cls in (Selection, da.Array, dd.Series):
+        monkeypatch.setattr(cls, "__array__", lambda *_, **__: pytest.fail("rows were gathered"))
+    return X, y, da.from_array(WEIGHTS, 200)
+
+
+@pytest.mark.pairwise
+@pytest.mark.slow(quick_cases=1)
+@pytest.mark.parametrize("cv", SPLITTERS[:1] + SPLITTERS[3:], ids=str)
+@pytest.mark.parametrize("options", [{}, {"scoring": "f1_macro"}, {"return_train_score": True}])
+def test_a_weighted_search_has_the_scores_that_it_has_in_memory(lazy, cv, options):
+    X, y, weights = lazy
+    arguments = {"estimator": LogisticRegression(), "param_grid": {"C": [0.01, 1.0]}, "cv": cv}
+    found = GridSearchCV(**arguments, **options).fit(X, y, sample_weight=weights)
+    expected = sklearn.model_selection.GridSearchCV(**arguments, **options)
+    expected.fit(FEATURES, LABELS, sample_weight=WEIGHTS)
+    scores = [pd.DataFrame(each.cv_results_).filter(like="split") for each in (found, expected)]
+    np.testing.assert_allclose(*scores)
+
+
+@pytest.mark.pairwise
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("search", "options"),
+    [
+        (HalvingRandomSearchCV, {"factor": 20, "n_candidates": 2, "min_resources": "exhaust"}),
+        (HyperbandSearchCV, {"max_iter": 2, "aggressiveness": 2}),
+    ],
+)
+def test_halving_samples_the_folds_on_the_workers(lazy, search, options):
+    model = make_pipeline(MinMaxScaler(), LogisticRegression())
+    grid = {"logisticregression__C": [1e-6, 100.0]}
+    fitted = search(model, grid, cv=2, random_state=0, **options).fit(*lazy[:2])
+    assert fitted.best_params_ == {"logisticregression__C": 100.0}
+
+
+def test_a_comparison_ignores_the_same_unknown_classes_as_in_memory():
+    y = np.where(ROWS == 200, "rare", LABELS)
+    losses = []
+    for data in [(FEATURES, y), (da.from_array(FEATURES, 110), da.from_array(y, 110))]:
+        with pytest.warns(DataWarning, match=r"1 of \['rare'\]"):
+            table = compare_models({"linear": LogisticRegression()}, *data, cv=KFold(2))
+        losses.append(table["log_loss"])
+    np.testing.assert_allclose(*losses, rtol=1e-4)
+
+
+def test_indices_are_listed_on_request():
+    X = da.from_array(FEATURES, 110)
+    found = cross_validate(LogisticRegression(), X, LABELS, cv=KFold(2), return_indices=True)
+    assert found["indices"]["test"][1].tolist() == [*range(150, 300)]

@@ -88,6 +88,7 @@ class RunningFolds(NamedTuple):
     edges: NDArray[Any]
     before: NDArray[np.intp]  # number of rows of each class in earlier blocks, shape (c,)
     min_rows: int = 1  # The block's largest fold takes over the rows of any that has fewer here.
+    numbers: NDArray[np.intp] | None = None  # new numbers for the folds, which may merge some
 
     def assign(self, target: NDArray[np.generic]) -> NDArray[np.intp]:
         """Return the fold number of each row, given the encoded targets of shape (n,)."""
@@ -98,6 +99,8 @@ class RunningFolds(NamedTuple):
             rows = np.flatnonzero(target == label) if is_stratified else np.arange(len(target))
             positions = n_before + np.arange(len(rows))
             folds[rows] = np.searchsorted(class_edges, positions, side="right") - 1
+        if self.numbers is not None:
+            folds = self.numbers[folds]
         sizes = np.bincount(folds, minlength=1)
         return np.where(sizes[folds] < self.min_rows, sizes.argmax(), folds)
 
@@ -128,13 +131,7 @@ def make_folds(
         return cv.n_splits, _hide_single_rows(name, block_folds, source)
     if is_stratified and type(cv) is StratifiedKFold and not cv.shuffle:
         block_folds = stratified_folds(summary, len(source.row_chunks), cv.n_splits)
-        n_rarest = summary.class_rows.min()
-        if n_rarest < cv.n_splits:
-            warn_at_call_site(
-                f"The least populated class in y has only {n_rarest:.0f} members, which is less "
-                f"than n_splits={cv.n_splits}.",
-                DataWarning,
-            )
+        warn_of_rare_class(summary.class_rows, cv.n_splits)
         return cv.n_splits, _hide_single_rows(name, block_folds, source)
     if not isinstance(source, ArraySource):
         cv_name = type(cv).__name__ if isinstance(cv, BaseCrossValidator) else "an iterable"
@@ -143,6 +140,16 @@ def make_folds(
             "use a number of folds, KFold or StratifiedKFold without shuffling, or NumPy arrays"
         )
     return _read_splits(name, check_cv(cv, source.y, classifier=is_stratified), source)
+
+
+def warn_of_rare_class(class_sizes: NDArray[Any], n_folds: int) -> None:
+    """Warn, as `StratifiedKFold` does, if a class cannot be in every fold."""
+    if class_sizes.min() < n_folds:
+        warn_at_call_site(
+            f"The least populated class in y has only {class_sizes.min():.0f} members, which is "
+            f"less than n_splits={n_folds}.",
+            DataWarning,
+        )
 
 
 def _hide_single_rows(name: str, folds: list[RunningFolds], source: Source) -> list[RunningFolds]:
@@ -198,8 +205,11 @@ def consecutive_folds(row_chunks: Sequence[int], n_folds: int) -> list[RunningFo
             f"cv={n_folds} cannot be greater than the number of samples, n_samples={n_rows}: "
             "use fewer folds"
         )
-    # `RunningFolds` has an axis for the classes. Here all rows count as one class.
-    edges = np.array([chunk_edges(split_evenly(n_rows, n_folds))])
+    return cut_at_edges(row_chunks, np.array([chunk_edges(split_evenly(n_rows, n_folds))]))
+
+
+def cut_at_edges(row_chunks: Sequence[int], edges: NDArray[Any]) -> list[RunningFolds]:
+    """Assign each block's rows to contiguous folds. ``edges`` has shape (1, n_folds + 1)."""
     block_starts = np.cumsum(row_chunks) - row_chunks
     return [RunningFolds(edges, block_starts[[block]]) for block in range(len(row_chunks))]
 
@@ -211,14 +221,8 @@ def stratified_folds(summary: DataSummary, n_blocks: int, n_folds: int) -> list[
     """
     block_counts, first_appearance = _locate_classes(summary, n_blocks)
     class_sizes = block_counts.sum(axis=0)
-    if np.all(n_folds > class_sizes):
-        raise DataError(
-            f"cv={n_folds} cannot be greater than the number of members in each class: the classes "
-            f"have {class_sizes[:10].tolist()} rows; use fewer folds"
-        )
-
     order_of_appearance = np.argsort(first_appearance, kind="stable")
-    fold_edges = _deal_to_folds(class_sizes, order_of_appearance, n_folds)
+    fold_edges = deal_to_folds(class_sizes, order_of_appearance, n_folds)
     counts_before_block = np.cumsum(block_counts, axis=0) - block_counts
     return [RunningFolds(fold_edges, counts) for counts in counts_before_block]
 
@@ -239,13 +243,18 @@ def _locate_classes(summary: DataSummary, n_blocks: int) -> tuple[NDArray[np.int
     return block_counts, first_appearance
 
 
-def _deal_to_folds(
+def deal_to_folds(
     class_sizes: NDArray[np.intp], class_order: NDArray[np.intp], n_folds: int
 ) -> NDArray[np.intp]:
     """Return `RunningFolds.edges`, with the fold sizes that scikit-learn chooses.
 
     It sorts the rows by class, in `class_order`, and then deals them to the folds round-robin.
     """
+    if np.all(n_folds > class_sizes):
+        raise DataError(
+            f"cv={n_folds} cannot be greater than the number of members in each class: the classes "
+            f"have {class_sizes[:10].tolist()} rows; use fewer folds"
+        )
     class_edges = np.append(0, np.cumsum(class_sizes[class_order]))
     # Of the first e sorted rows, fold k gets ceil((e - k) / n_folds).
     n_dealt = (class_edges[:, None] - np.arange(n_folds) + n_folds - 1) // n_folds
@@ -518,19 +527,14 @@ class ScoredRows(SumRecord):
 
 
 @dataclass(frozen=True, slots=True)
-class RawPredictions(FoldMetric):
-    """Collects the rows themselves, for a score that cannot be computed from sums."""
+class AreaUnderCurve(FoldMetric):
+    """Area under the ROC or precision-recall curve, which depends on the ranking of all rows."""
+
+    name: str  # name of the function in `dask_dml.metrics`
 
     def sums(self, raw_prediction: Array, target: NDArray[np.generic], weight: Array) -> ScoredRows:
         # The next batch may overwrite the predictions.
         return ScoredRows(Collected([(raw_prediction.copy(), target.astype(np.float64), weight)]))
-
-
-@dataclass(frozen=True, slots=True)
-class AreaUnderCurve(RawPredictions):
-    """Area under the ROC or precision-recall curve, which depends on the ranking of all rows."""
-
-    name: str  # name of the function in `dask_dml.metrics`
 
     def value(self, sums: list[ScoredRows]) -> Array:
         area = getattr(metrics, self.name)
@@ -560,7 +564,7 @@ class ValidationRequest(EncodedQuery[Any]):
 
     @property
     def is_bulky(self) -> bool:  # type: ignore[override]
-        return isinstance(self.metric, RawPredictions)
+        return isinstance(self.metric, AreaUnderCurve)
 
     @property
     def is_aggregate(self) -> bool:  # type: ignore[override]
