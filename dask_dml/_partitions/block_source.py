@@ -336,6 +336,7 @@ class DaskSource:
     - ``offset``: `Rows.offset` with the same row chunks. It is no part of the blocks.
     - ``mixes_all_chunks``: whether every chunk has rows from all over another source, so that
       computing one by itself takes a whole pass over that source.
+    - ``max_block_rows``: longer chunks are split even if they have few bytes.
     """
 
     parts: tuple[da.Array, ...]
@@ -351,6 +352,7 @@ class DaskSource:
     offset: da.Array | None = None
     state_row_bytes: int = 0
     mixes_all_chunks: bool = False
+    max_block_rows: float = math.inf
 
     @cached_property
     def columns(self) -> ColumnLayout:
@@ -415,7 +417,9 @@ class DaskSource:
         is_splitting_disabled = not self.min_parts
         if has_column_chunks or is_splitting_disabled:
             return [(n,) for n in self._chunk_lengths]
-        return split_rows(self._chunk_lengths, self._chunk_nbytes, self.min_parts)
+        return split_rows(
+            self._chunk_lengths, self._chunk_nbytes, self.min_parts, self.max_block_rows
+        )
 
     @cached_property
     def _chunk_nbytes(self) -> tuple[float, ...]:

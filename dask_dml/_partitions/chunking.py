@@ -241,29 +241,37 @@ def split_evenly(total: int, n_parts: int) -> tuple[int, ...]:
     return (size + 1,) * n_larger + (size,) * (n_parts - n_larger)
 
 
+def choose_part_bytes(total_bytes: float, min_parts: int) -> int:
+    """Return the size limit for a part: an equal share, clipped to between 4 MB and 32 MiB."""
+    fair_bytes = math.ceil(total_bytes / min_parts)
+    return min(max(fair_bytes, SMALL_BLOCK_BYTES), PART_BYTES)
+
+
 def split_rows(
-    row_chunks: Sequence[int], chunk_nbytes: Sequence[float], min_parts: int = MIN_PARTS
+    row_chunks: Sequence[int],
+    chunk_nbytes: Sequence[float],
+    min_parts: int = MIN_PARTS,
+    max_rows: float = math.inf,
 ) -> list[tuple[int, ...]]:
     """Split chunks that are too large to be distributed evenly among workers.
 
     ``row_chunks`` and ``chunk_nbytes`` give the number of rows and bytes in each chunk. For each
     chunk, the result lists the row counts of its parts, which differ by at most one.
 
-    The size limit for a part is ``sum(chunk_nbytes) / min_parts``, clipped to between 4 MB and
-    32 MiB. The number of parts is doubled until they meet that limit, or until there would be
-    more parts than rows.
+    The number of parts is doubled until they are within `choose_part_bytes` and ``max_rows``, or
+    until there would be more parts than rows.
 
     Examples
     --------
     >>> split_rows([102, 10], [60e6, 3e6], min_parts=4)
     [(26, 26, 25, 25), (10,)]
     """
-    fair_bytes = math.ceil(sum(chunk_nbytes) / min_parts)
-    limit_bytes = min(max(fair_bytes, SMALL_BLOCK_BYTES), PART_BYTES)
+    limit_bytes = choose_part_bytes(sum(chunk_nbytes), min_parts)
     split = []
     for n_rows, nbytes in zip(row_chunks, chunk_nbytes, strict=True):
+        n_needed = max(nbytes / limit_bytes, n_rows / max_rows)
         n_parts = 1
-        while nbytes > n_parts * limit_bytes and 2 * n_parts <= n_rows:
+        while n_parts < n_needed and 2 * n_parts <= n_rows:
             n_parts *= 2
         split.append(split_evenly(n_rows, n_parts))
     return split

@@ -21,7 +21,7 @@ from dask_dml._partitions.chunking import BLOCK_BYTES, split_rows
 from dask_dml._partitions.compute import REDUCTION_FAN_IN, TaskGraph, reduce_in_tree
 from dask_dml._partitions.conversion import check_finite
 from dask_dml._partitions.dask_arrays import LazyRows, known_lengths
-from dask_dml._utils.batches import consecutive_slices
+from dask_dml._utils.batches import consecutive_slices, predict_in_batches
 from dask_dml._utils.typing import Array
 
 _FLOAT_BYTES = 8
@@ -56,7 +56,11 @@ class ColumnSum:
         """Return the result for whole rows."""
         if self.shortcut is not None:
             return self.shortcut(X)
-        return self.finish(_compute_contribution(self.contribution, self.parameters, self.names, X))
+        return predict_in_batches(self._predict_batch, X, self.n_sums)
+
+    def _predict_batch(self, X: BlockMatrix, batch: slice) -> NDArray[Any]:
+        sums = _compute_contribution(self.contribution, self.parameters, self.names, X, batch.start)
+        return self.finish(sums)
 
     def split(self, widths: Sequence[int]) -> list[Callable[[BlockMatrix], Array]]:
         """Return a function for the contribution of each range of columns, given their widths.
@@ -147,10 +151,11 @@ def _compute_contribution(
     parameters: Mapping[str, Array],
     names: Sequence[str],
     X: BlockMatrix,
+    first_row: int = 0,
 ) -> Array:
     with np.errstate(invalid="ignore", over="ignore"):  # `check_finite` reports NaN and inf
         sums = contribution(X, **parameters)
-    check_finite(sums, X, names)
+    check_finite(sums, X, names, first_row)
     return sums
 
 

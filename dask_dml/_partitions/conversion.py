@@ -204,11 +204,14 @@ def read_local_features(X: Any) -> Any:
     return X
 
 
-def check_finite(scores: Array, X: Any = None, names: Sequence[str] = ()) -> None:
+def check_finite(
+    scores: Array, X: Any = None, names: Sequence[str] = (), first_row: int = 0
+) -> None:
     """Raise DataError if the raw predictions ``scores`` contain NaN or infinity.
 
     ``scores`` has shape (n_samples, n_outputs). Given both X and the ``names`` of its columns, the
-    message names those that are not finite in the first affected row.
+    message names those that are not finite in the first affected row. ``first_row`` is the position
+    of these rows in their block.
     """
     if np.all(np.isfinite(scores)):
         return
@@ -221,8 +224,8 @@ def check_finite(scores: Array, X: Any = None, names: Sequence[str] = ()) -> Non
     else:
         problem = "values too large to predict from"
     raise DataError(
-        f"Input X contains {problem}, first at row {row} of its block: fill in or drop such values "
-        "before predict"
+        f"Input X contains {problem}, first at row {first_row + row} of its block: fill in or drop "
+        "such values before predict"
     )
 
 

@@ -1,8 +1,13 @@
 """Dividing rows, or any sequence, into consecutive parts."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import accumulate, pairwise
-from typing import Protocol, Self, TypeVar
+from typing import Any, Protocol, Self, TypeVar
+
+import numpy as np
+from numpy.typing import NDArray
+
+_BATCH_PREDICTIONS = 2**21
 
 
 class _Sliceable(Protocol):
@@ -25,6 +30,20 @@ def batch_slices(length: int, batch_size: int) -> list[slice]:
 def iter_batches(items: S, batch_size: int) -> Iterator[S]:
     """Yield ``batch_size`` items at a time. The batches of an array are views."""
     return (items[batch] for batch in batch_slices(len(items), batch_size))
+
+
+def predict_in_batches(
+    predict: Callable[[Any, slice], NDArray[Any]], X: Any, n_outputs: int
+) -> NDArray[Any]:
+    """Join each ``predict(X[batch], batch)``, to keep temporaries of shape (n, outputs) small."""
+    n_rows = X.shape[0]
+    if n_rows * n_outputs <= _BATCH_PREDICTIONS:
+        return predict(X, slice(0, n_rows))
+    one_row = predict(X[:1], slice(0, 1))
+    result = np.empty((n_rows, *one_row.shape[1:]), one_row.dtype)
+    for batch in batch_slices(n_rows, max(_BATCH_PREDICTIONS // n_outputs, 1)):
+        result[batch] = predict(X[batch], batch)
+    return result
 
 
 def chunk_edges(lengths: Iterable[int]) -> tuple[int, ...]:

@@ -10,6 +10,7 @@ from typing import Any
 
 from dask_dml._distributed.locality import load_into_this_process
 from dask_dml._distributed.tasks import new_run_id
+from dask_dml._engine.audit.auditor import AuditError
 from dask_dml._engine.checkpoint import (
     CheckpointManager,
     StateKeeper,
@@ -25,7 +26,7 @@ from dask_dml._engine.solver import S, Solver
 from dask_dml._faults.scope import Scope
 from dask_dml._monitoring.history import History
 from dask_dml._monitoring.stages import TrackedCall
-from dask_dml._partitions.block_source import Source
+from dask_dml._partitions.block_source import DaskSource, Source
 from dask_dml._partitions.cache.fit_cache import FitCache
 from dask_dml._partitions.shuffle.in_memory import shuffle_in_memory
 from dask_dml._partitions.shuffle.plan import ShufflePlan
@@ -55,6 +56,8 @@ class Run:
     plan: TrainingPlan
     max_iter: int
     tol: float
+    # Opens an executor for a validation set, which is closed with the run.
+    open_validation: Callable[[Source], Executor]
     # Only if the rows were shuffled: opens an executor for them in their stored order.
     open_stored: Callable[[], Executor] | None = None
     on_summary: Callable[[DataSummary], None] = lambda _: None
@@ -314,6 +317,31 @@ class _RunBuilder:
         self._history.slow_link = executor.slow_link
         return executor
 
+    def open_validation(self, source: Source) -> Executor:
+        """Create an executor for a validation set. Unless it is small, it stays where it is."""
+        return self._resources.enter_context(self._holding_validation_set(source))
+
+    @contextmanager
+    def _holding_validation_set(self, source: Source) -> Iterator[Executor]:
+        if self._settings.may_fetch(source):
+            source = load_into_this_process(source) or source
+        # The workers of parties must not be given the caller's own rows.
+        is_private = self.source.columns.is_owned and not source.columns.is_owned
+        is_distributed = isinstance(source, DaskSource) and not is_private
+        runtime = self._runtime if is_distributed else Runtime("local")
+        with closing(runtime._create_cache(source)) as cache:
+            executor = runtime.executor(source, new_run_id(), cache=cache, faulty=self._faulty)
+            try:
+                yield executor
+                executor.finish_run()
+            except AuditError as error:
+                # A state counts as verified even if its validation scores have not been audited.
+                if is_distributed:
+                    error.doubted = error.doubted.union(error.faulty)
+                raise
+            finally:
+                executor.close()
+
     def _describe_location(self, executor: Executor) -> str:
         if self._local_copy is not None:
             megabytes = sum(self.source.block_nbytes) / 1e6
@@ -343,5 +371,6 @@ class _RunBuilder:
             plan=self._runtime.plan,
             max_iter=settings.max_iter,
             tol=settings.tol,
+            open_validation=self.open_validation,
             open_stored=self._open_stored,
         )

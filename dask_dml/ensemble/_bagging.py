@@ -121,8 +121,9 @@ class ForestBlockState(TreeBlockState):
         self, bins: BlockMatrix, trees: Trees, first: int, objective: ForestObjective
     ) -> None:
         """Add each tree from index ``first`` onwards to the samples that were not drawn for it."""
+        n_draws = np.empty((1, len(self.samples.target)), np.int32)
         for tree in range(first, len(trees)):
-            (n_draws,) = self._draw(objective._replace(n_trees=1), n_finished=tree)
+            self._draw(objective, n_finished=tree, draws=n_draws)
             out_of_bag = np.flatnonzero(n_draws == 0)
             votes = np.zeros((len(self.raw_predictions), len(out_of_bag)))
             votes[-1] = 1.0  # The last row counts the trees.
@@ -134,10 +135,9 @@ class ForestBlockState(TreeBlockState):
         values = np.column_stack([grown.values, np.ones(len(grown.values))])
         super()._add_leaves(grown._replace(values=values))
 
-    def _draw(self, objective: ForestObjective, n_finished: int) -> NDArray[np.int32]:
-        """Return how many times each sample is drawn for each of the next trees."""
+    def _draw(self, objective: ForestObjective, n_finished: int, draws: NDArray[np.int32]) -> None:
+        """Fill ``draws`` with how many times each sample is drawn, one row for each next tree."""
         samples = self.samples
-        draws = np.empty((objective.n_trees, len(samples.target)), np.int32)
         if objective.rate == 0.0:  # no bootstrapping
             draws[:] = samples.is_training
         else:
@@ -145,14 +145,16 @@ class ForestBlockState(TreeBlockState):
             # The kernel adds each tree's index in the batch, so every tree has its own seed.
             seed = (objective.seed << 32) + n_finished
             draw_bootstrap(objective.rate * weight, samples.first, seed, draws)
-        return draws
 
     def _begin_trees(
         self, objective: ForestObjective, n_finished: int
     ) -> tuple[OutOfBagSums, NDArray[np.bool_]]:
         """Draw the next bootstrap samples; return the out-of-bag sums, and which rows are drawn."""
         settings = objective.settings
-        self._contributions = self._draw(objective, n_finished)
+        shape = objective.n_trees, len(self.samples.target)
+        if self._contributions.shape != shape:
+            self._contributions = np.empty(shape, np.int32)
+        self._draw(objective, n_finished, self._contributions)
         if self.weights_and_targets is None:
             self.weights_and_targets = self._convert_to_integers(settings)
         return self._score_out_of_bag(settings), self._contributions > 0
@@ -343,7 +345,7 @@ class ForestSolver(EnsembleSolver):
     def _choose_batch_size(self, n_rows: int) -> int:
         """Return how many trees can grow at once within `_GROWING_BYTES` and `_BATCH_CELLS`."""
         parameters = self._parameters
-        n_leaves = min(parameters.max_leaf_nodes, n_rows / parameters.min_samples_leaf)
+        n_leaves = parameters.max_leaves
         # Each leaf takes about four rows of the node table: itself, one inner node, and the two
         # children of its best split, which is not made.
         n_nodes = min(4 * n_leaves, n_rows)

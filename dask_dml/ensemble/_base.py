@@ -42,6 +42,7 @@ from dask_dml._tables.encoding.category_codes import (
     detect_categorical_features,
     get_table_meta,
 )
+from dask_dml._utils.batches import predict_in_batches
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.param_validation import (
     BinCount,
@@ -64,6 +65,7 @@ from dask_dml.ensemble._binning import (
     SampleRows,
     bin_source,
     count_binning_sample,
+    is_small_enough_to_fetch,
 )
 from dask_dml.ensemble._grower import TreeParameters
 from dask_dml.ensemble._needed_kernels import TreeKernels
@@ -274,11 +276,11 @@ class TreeEstimator(RunParameters, Estimator):
             cache = resources.enter_context(closing(self._runtime()._create_cache(encoded)))
             to_sample, to_bin = tee_source(encoded, cache)
             reads_cache = to_bin is not encoded
-            new_binner = self._learn_bins(to_sample, seed)
+            new_binner, n_outputs = self._learn_bins(to_sample, seed)
             # In a warm start, `initial` keeps its old binner in place of the new one.
             initial = self._get_initial_ensemble(rows, table_meta, previous, new_binner)
             self._has_offset = rows.offset is not None
-            binned = bin_source(to_bin, initial.binner)
+            binned = bin_source(to_bin, initial.binner, n_outputs)
 
             inputs["the binning of X"] = get_fields(initial.binner)  # Blocks hold only the bins.
 
@@ -287,9 +289,14 @@ class TreeEstimator(RunParameters, Estimator):
                 table_meta, sample_weight=rows.sample_weight, coordinates=self._coordinates
             )
             with (
-                self._open_run(schema_rows, source=binned, cache=cache, inputs=inputs) as run,
+                self._open_run(
+                    schema_rows,
+                    source=binned,
+                    may_fetch=partial(is_small_enough_to_fetch, n_outputs),
+                    cache=cache,
+                    inputs=inputs,
+                ) as run,
                 closing(HelperThreads()) as helpers,
-                ExitStack() as solver_resources,
             ):
                 self._compile_ahead(run)
                 summary = run.summarize(BinnedSummaryQuery(self._target_kind, binned.feature_names))
@@ -298,8 +305,7 @@ class TreeEstimator(RunParameters, Estimator):
                     initial=initial,
                     seed=seed,
                     helpers=helpers,
-                    executor=run.executor,
-                    resources=solver_resources,
+                    run=run,
                 )
                 solver = make_solver(setup)
                 self._compile_ahead(run, type(self._get_loss()))
@@ -317,7 +323,7 @@ class TreeEstimator(RunParameters, Estimator):
         self._fitted_link = self._link
         if reads_cache:
             # The cache is closed now, so lazy out-of-bag predictions must read the input again.
-            binned = bin_source(encoded, initial.binner)
+            binned = bin_source(encoded, initial.binner, n_outputs)
         return TrainedEnsemble(solver, state, binned)
 
     def _compile_ahead(self, run: Run, loss_type: type[Loss] | None = None) -> None:
@@ -408,17 +414,22 @@ class TreeEstimator(RunParameters, Estimator):
             )
         return self._ensemble
 
-    def _learn_bins(self, source: Source, seed: int) -> Binner:
-        """Learn the bin thresholds from a subsample, which takes one pass over the data."""
+    def _learn_bins(self, source: Source, seed: int) -> tuple[Binner, int]:
+        """Learn the bin thresholds and the number of outputs, in one pass over the data."""
         is_category = self.is_categorical_
         categorical_columns = (
             () if is_category is None else tuple(np.flatnonzero(is_category).tolist())
         )
         n_rows = sum(source.row_chunks)
-        query = SampleRows(row_chunks=(n_rows,), categories=categorical_columns, seed=seed)
+        query = SampleRows(
+            row_chunks=(n_rows,),
+            categories=categorical_columns,
+            seed=seed,
+            target_kind=self._target_kind,
+        )
         sample: BinningSample
         if isinstance(source, ArraySource):  # Data in memory is sampled as a single block.
-            sample = query(Block(0, source.X, y=None, sample_weight=source.sample_weight))
+            sample = query(Block(0, source.X, source.y, source.sample_weight))
         else:
             with self._open_pass(source) as run:
                 self._compile_ahead(run)
@@ -427,7 +438,7 @@ class TreeEstimator(RunParameters, Estimator):
                     sample = count_binning_sample(PartySums(run.executor), query)
                 else:
                     sample = run.executor.run_round(query).total
-        return Binner.learn(
+        binner = Binner.learn(
             sample,
             categorical_columns,
             max_bins=self.max_bins,
@@ -435,6 +446,7 @@ class TreeEstimator(RunParameters, Estimator):
             min_samples_leaf=self._count_leaf_rows(source),
             equal_width_fraction=self._equal_width_fraction,
         )
+        return binner, sample.n_outputs
 
     def _count_min_samples_leaf(self, n_rows: int) -> int:
         """Return `min_samples_leaf` as a number of samples."""
@@ -505,7 +517,7 @@ class TreeEstimator(RunParameters, Estimator):
             max_leaf_nodes=math.inf if self.max_leaf_nodes is None else self.max_leaf_nodes,
             max_depth=math.inf if self.max_depth is None else self.max_depth,
             min_samples_split=min_samples_split,
-            min_samples_leaf=self._count_leaf_rows(setup.executor.source),
+            min_samples_leaf=self._count_leaf_rows(setup.run.executor.source),
         )
 
     def predict(self, X: Any) -> Any:
@@ -664,10 +676,16 @@ def _apply(
     function: Callable[[Array], Any], ensemble: Ensemble, X: BlockMatrix, offset: Any = None
 ) -> NDArray[Any]:
     """Apply ``function`` to the ensemble's raw predictions for X, plus the offset if any."""
-    raw_predictions = ensemble.raw_predict(X)
     if offset is not None:
-        raw_predictions += check_offset(offset, X.shape[0])[:, None]
-    return np.asarray(function(raw_predictions))
+        offset = check_offset(offset, X.shape[0])
+
+    def predict(rows: BlockMatrix, batch: slice) -> NDArray[Any]:
+        raw_predictions = ensemble.raw_predict(rows)
+        if offset is not None:
+            raw_predictions += offset[batch, None]
+        return np.asarray(function(raw_predictions))
+
+    return predict_in_batches(predict, X, len(ensemble.baseline))
 
 
 def _append_offset(part: Any, offset: Any) -> Any:

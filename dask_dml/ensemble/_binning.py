@@ -15,7 +15,8 @@ import numpy as np
 import scipy.sparse
 from numpy.typing import NDArray
 
-from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
+from dask_dml._distributed.locality import read_small_bytes
+from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery, TargetSummaryPhase
 from dask_dml._engine.malformed import check_sampled_rows, is_malformed
 from dask_dml._engine.query import Block, Query
 from dask_dml._inputs.rows import check_offset
@@ -33,8 +34,9 @@ from dask_dml._numerics.matrix.operations import (
 )
 from dask_dml._numerics.matrix.sampling import is_sampled
 from dask_dml._partitions.block_source import ArraySource, DaskSource, Source, merge_column_blocks
-from dask_dml._partitions.chunking import MIN_PARTS
+from dask_dml._partitions.chunking import MIN_PARTS, choose_part_bytes
 from dask_dml._partitions.compute import sent_once_if_large
+from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.party_sums import KEPT, PartySums
 from dask_dml._utils.arrays import mark_run_starts, weights_or_ones
 from dask_dml._utils.batches import batch_slices, even_edges
@@ -60,6 +62,10 @@ _SPARSE_BIN_SAMPLES = 3
 # At most this many rows and values are binned at a time, so that they stay in the CPU cache.
 _PIECE_ROWS = 2048
 _PIECE_VALUES = 2**17
+# A block has at most this many rows times outputs. Training keeps about 20 bytes for each.
+_MAX_BLOCK_PREDICTIONS = 2**21
+# When work is divided, a row counts as this many bytes on top of its bins.
+_ROW_OVERHEAD_BYTES = 33
 # In-memory data is split into large blocks, because every block adds overhead to every tree node.
 # We still make up to `_MIN_BLOCKS`, so that several threads or workers can share the work, as long
 # as each gets `_MIN_BLOCK_VALUES` values.
@@ -78,6 +84,7 @@ class BinningSample:
     rows: Any  # a float array, or a CSR array for sparse data
     categories: tuple[Array, ...]
     n_rows: int  # number of samples with a positive weight, whether drawn or not
+    classes: NDArray[np.generic]  # those of all samples; empty for regression
 
     def __add__(self, other: Self) -> Self:
         # Like NaN, malformed rows spread to the total, where `SampleRows.finish` reports them.
@@ -86,7 +93,13 @@ class BinningSample:
         rows = stack_mixed_rows([self.rows, other.rows])
         pairs = zip(self.categories, other.categories, strict=True)
         categories = tuple(np.union1d(first, second) for first, second in pairs)
-        return type(self)(rows, categories, self.n_rows + other.n_rows)
+        classes = np.union1d(self.classes, other.classes)
+        return type(self)(rows, categories, self.n_rows + other.n_rows, classes)
+
+    @property
+    def n_outputs(self) -> int:
+        """How many raw predictions a model has for each sample."""
+        return len(self.classes) if len(self.classes) > 2 else 1
 
     @property
     def nbytes(self) -> int:
@@ -98,14 +111,15 @@ class SampleRows(Query[BinningSample]):
     """Draws the subsample from which bin thresholds are computed.
 
     Whether a row is drawn depends only on the seed and on its index in the whole dataset. Rows of
-    zero weight are left out.
+    zero weight are left out. The classes are listed too, since they limit the length of a block.
     """
 
     row_chunks: tuple[int, ...]
     categories: tuple[int, ...]  # indices of the categorical features
     seed: int
+    target_kind: TargetKind = TargetKind.NONE
 
-    reads = frozenset({"X", "sample_weight"})
+    reads = frozenset({"X", "y", "sample_weight"})
     is_bulky = True
 
     def __call__(self, block: Block) -> BinningSample:
@@ -123,7 +137,15 @@ class SampleRows(Query[BinningSample]):
         # Categories are collected from all rows, since the subsample may miss rare ones.
         seen_values = tuple(np.unique(as_floats(X[:, [c]])[has_weight]) for c in self.categories)
         drawn_rows = _as_sample(take_rows(X, np.flatnonzero(is_drawn & has_weight)))
-        return BinningSample(drawn_rows, seen_values, int(np.count_nonzero(has_weight)))
+        n_weighted = int(np.count_nonzero(has_weight))
+        return BinningSample(drawn_rows, seen_values, n_weighted, self._list_classes(block))
+
+    def _list_classes(self, block: Block) -> NDArray[np.generic]:
+        if self.target_kind is not TargetKind.CLASSES:
+            return np.empty(0)
+        summary: DataSummary
+        summary, _ = TargetSummaryPhase(self.target_kind)(block, None)
+        return summary.classes
 
     def finish(self, total: BinningSample) -> BinningSample:
         check_sampled_rows(total.rows)
@@ -428,35 +450,49 @@ class Binner:
         return np.flatnonzero(n_new > _NEW_BINS_FRACTION * n_all)
 
 
-def bin_source(source: Source, binner: Binner) -> Source:
+def is_small_enough_to_fetch(n_outputs: int, binned: Source) -> bool:
+    """Whether binned data may be fitted in the driver. A few bytes of it can be many rows."""
+    if isinstance(binned, ArraySource):
+        return True
+    overhead_bytes = _ROW_OVERHEAD_BYTES * n_outputs * sum(binned.row_chunks)
+    return sum(binned.block_nbytes) + overhead_bytes <= read_small_bytes()
+
+
+def bin_source(source: Source, binner: Binner, n_outputs: int) -> Source:
     """Return a source whose blocks hold binned data instead of the raw features.
 
     In-memory data is binned immediately, and Dask collections are binned lazily. An offset travels
-    with the weights, as their second column; see `split_offset`.
+    with the weights, as their second column; see `split_offset`. The more outputs a model has, the
+    shorter the blocks are.
     """
     names = tuple(f"bin{i}" for i in range(binner.width))
+    max_rows = math.ceil(_MAX_BLOCK_PREDICTIONS / n_outputs)
     if isinstance(source, ArraySource):
-        return _bin_in_memory(source, binner, names)
+        return _bin_in_memory(source, binner, names, max_rows)
     assert isinstance(source, DaskSource)
-    return _bin_lazily(source, binner, names)
+    return _bin_lazily(source, binner, names, max_rows)
 
 
-def _bin_in_memory(source: ArraySource, binner: Binner, names: tuple[str, ...]) -> Source:
+def _bin_in_memory(
+    source: ArraySource, binner: Binner, names: tuple[str, ...], max_rows: int
+) -> Source:
     bins = binner(source.X, n_cores())
     weight = source.sample_weight
     if source.offset is not None:
         weight = _join_offset(source.offset, weight)
-    chunks = _choose_row_chunks(n_rows=len(source.y), n_values=bins.size)
+    chunks = _choose_row_chunks(
+        n_rows=len(source.y), n_values=bins.size, max_rows=min(max_rows, _BLOCK_ROWS)
+    )
     return replace(source, X=bins, sample_weight=weight, feature_names=names, row_chunks=chunks)
 
 
-def _choose_row_chunks(n_rows: int, n_values: int) -> tuple[int, ...]:
+def _choose_row_chunks(n_rows: int, n_values: int, max_rows: int) -> tuple[int, ...]:
     """Divide in-memory data into blocks of about equal length, and return their lengths.
 
-    No block has more than `_BLOCK_ROWS` rows. For parallelism, short data is still divided into up
+    No block has more than ``max_rows`` rows. For parallelism, short data is still divided into up
     to `_MIN_BLOCKS` blocks, as long as each gets enough values to be worth a task.
     """
-    n_needed = math.ceil(n_rows / _BLOCK_ROWS)
+    n_needed = math.ceil(n_rows / max_rows)
     n_worthwhile = max(n_values // _MIN_BLOCK_VALUES, 1)
     n_worthwhile = 2 ** (n_worthwhile.bit_length() - 1)  # rounded down to a power of two
     n_shares = min(_MIN_BLOCKS, n_worthwhile, n_rows)
@@ -465,7 +501,9 @@ def _choose_row_chunks(n_rows: int, n_values: int) -> tuple[int, ...]:
     return tuple(np.diff(edges).tolist())
 
 
-def _bin_lazily(source: DaskSource, binner: Binner, names: tuple[str, ...]) -> Source:
+def _bin_lazily(
+    source: DaskSource, binner: Binner, names: tuple[str, ...], max_rows: int
+) -> Source:
     """Return a source that bins each chunk when it is read, with estimates of its memory use."""
     if source.columns.n_parts > 1:
         source = merge_column_blocks(source, is_recut=False)
@@ -476,6 +514,9 @@ def _bin_lazily(source: DaskSource, binner: Binner, names: tuple[str, ...]) -> S
     if binner.keeps_sparse(X._meta):  # Its CSR and CSC copies together are about as large as X.
         meta = empty_csr(0, meta.dtype)
         binned_row_bytes = sum(source.block_nbytes) / X.shape[0]
+    min_parts = min(max(sum(row_chunks) // _BLOCK_ROWS, _MIN_BLOCKS), MIN_PARTS)
+    row_cost_bytes = binned_row_bytes + _ROW_OVERHEAD_BYTES
+    fair_rows = choose_part_bytes(sum(row_chunks) * row_cost_bytes, min_parts) / row_cost_bytes
     # `partial` hides the binner's fields from Dask, which would take a dataclass apart. The result
     # may be a task, and so is an argument of `call` instead of the function that is mapped.
     to_bins = sent_once_if_large(partial(binner))
@@ -489,10 +530,11 @@ def _bin_lazily(source: DaskSource, binner: Binner, names: tuple[str, ...]) -> S
         parts=(bins,),
         sample_weight=lazy_weight,
         feature_names=names,
-        known_nbytes=tuple(n * (binned_row_bytes + STATE_ROW_BYTES) for n in row_chunks),
+        known_nbytes=tuple(n * binned_row_bytes for n in row_chunks),
         read_nbytes=max(source.read_nbytes, raw_row_bytes * max(row_chunks)),
         state_row_bytes=STATE_ROW_BYTES,
-        min_parts=min(max(sum(row_chunks) // _BLOCK_ROWS, _MIN_BLOCKS), MIN_PARTS),
+        min_parts=min_parts,
+        max_block_rows=min(fair_rows, max_rows),
     )
 
 

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from dask_dml._engine.executor import Executor
 from dask_dml._engine.query import Query
 from dask_dml._engine.solver import check_convergence
 from dask_dml._numerics.matrix.sampling import rank_rows
@@ -50,7 +51,8 @@ _MAX_STEP = 2.0
 _BASELINE_TOL = 1e-6
 _MAX_BASELINE_STEPS = 80
 _TINY = 1e-200
-# The memory for histograms is checked only if they take more than this.
+# The trees of an iteration grow in groups whose histograms take about this much memory. The free
+# memory is checked only if they take more.
 _SMALL_POOL_BYTES = 2**26
 
 
@@ -111,13 +113,10 @@ def round_mantissa(values: Array | float) -> Array:
     return np.asarray(np.ldexp(np.rint(fractions * 2.0**32), exponents - 32))
 
 
-ValidationPart = Callable[[Query[BoostingSums]], BoostingSums]
-
-
 class BoostingSolver(EnsembleSolver):
     """Grows boosted trees.
 
-    ``validation_parts`` evaluate a query on the binned validation set ``X_val``.
+    ``validation`` holds the binned blocks of ``X_val``, if there is one.
     """
 
     def __init__(
@@ -129,13 +128,13 @@ class BoostingSolver(EnsembleSolver):
         objective: BoostingObjective,
         settings: BoostingSettings,
         stopping: EarlyStopping,
-        validation_parts: Sequence[ValidationPart],
+        validation: Executor | None,
     ) -> None:
         super().__init__(setup, parameters, init_step, max_iter)
         self._objective = objective
         self._settings = settings
         self.stopping = stopping
-        self._validation_parts = validation_parts
+        self._validation = validation
         self._quantile = objective.loss.quantile
         self._trees_per_iteration = len(objective.baseline)
         self._n_bins = int(parameters.layout.offsets[-1])
@@ -152,6 +151,8 @@ class BoostingSolver(EnsembleSolver):
         # The histograms of the current trees' nodes. Their memory is reused for later trees.
         self._pool: Integers = np.empty((0, 3, self._n_bins), self._dtype)
         self._n_pooled = 0
+        self._waiting_roots = np.empty(0, np.int64)  # of the trees in later groups
+        self._n_examined = 0  # how many of the grower's pending nodes have been examined
         # With a quantile loss, the ongoing search for the residual quantiles that will become the
         # leaf values or the baseline.
         self._quantile_search: QuantileSearch | None = None
@@ -169,14 +170,17 @@ class BoostingSolver(EnsembleSolver):
     def _get_objective(self, state: EnsembleState) -> BoostingObjective:
         return self._objective._replace(baseline=state.baseline)
 
+    @property
+    def _node_bytes(self) -> int:
+        """The size of a node's histogram. Each bin has three sums: gradient, hessian and count."""
+        return 3 * self._n_bins * self._dtype.itemsize
+
     def _ask_for_histograms(self, start: StartTrees, grower: TreeGrower) -> BuildHistograms:
         """Ask for the gradients of pending nodes or, in a quantile search, for leaf residuals."""
         make_query: Callable[..., BuildHistograms]
         if self._quantile_search is None:
-            # Each bin has three sums: gradient, hessian and count.
-            node_bytes = 3 * self._n_bins * self._dtype.itemsize
-            max_nodes = max(_solver.MAX_HISTOGRAM_BYTES // node_bytes, 1)
-            node_ids = grower.pending[:max_nodes]
+            max_nodes = max(_solver.MAX_HISTOGRAM_BYTES // self._node_bytes, 1)
+            node_ids = grower.pending[self._n_examined :][:max_nodes]
             make_query = BuildHistograms
         else:
             node_ids = self._quantile_search.leaves
@@ -197,7 +201,7 @@ class BoostingSolver(EnsembleSolver):
         Histograms of gradients yield the next splits. With a quantile loss, histograms of residuals
         then yield the leaf values.
         """
-        if isinstance(result, BoostingSums):
+        if isinstance(query, StartTrees):
             return self._start_trees(state, self._add_validation_set(query, result))
         grower = self._grower
         assert grower is not None
@@ -207,9 +211,13 @@ class BoostingSolver(EnsembleSolver):
             quantiles = self._quantile_search.values
             return state if quantiles is None else self._use_quantiles(state, grower, quantiles)
         self._find_best_splits(grower, result.sums)
-        smaller_children = grower.split(len(result.sums))
-        # Only the smaller child needs a histogram; its sibling's follows by subtraction.
-        grower.pending = np.concatenate([grower.pending, smaller_children])
+        # Splitting waits for all pending nodes, so that the size of a request affects no tree.
+        if self._n_examined == len(grower.pending):
+            # Only the smaller child needs a histogram; its sibling's follows by subtraction.
+            grower.pending = grower.split(self._n_examined)
+            self._n_examined = 0
+        if not len(grower.pending):
+            self._start_group(grower, self._waiting_roots)
         if not len(grower.pending):
             if self._quantile is None:
                 return self._finish_trees(state, grower)
@@ -217,13 +225,15 @@ class BoostingSolver(EnsembleSolver):
         # `is_between` asks for another query within the same round.
         return state if state.is_between else replace(state, is_between=True)
 
-    def _add_validation_set(self, query: Query[BoostingSums], sums: BoostingSums) -> BoostingSums:
+    def _add_validation_set(self, query: StartTrees, sums: BoostingSums) -> BoostingSums:
         """Evaluate the query on the blocks of ``X_val``, and add their answers to ``sums``."""
-        for evaluate in self._validation_parts:
-            # Validation samples must not influence the quantization of the gradients.
-            no_magnitudes = np.zeros_like(sums.magnitudes)
-            sums += replace(evaluate(query), magnitudes=no_magnitudes)
-        return sums
+        if self._validation is None:
+            return sums
+        if query.last is not None:  # These blocks were sent no splits while the trees grew.
+            query = replace(query, last=query.last._replace(n_known=0))
+        validation_sums: BoostingSums = self._validation.run_round(query).total
+        # Validation samples must not influence the quantization of the gradients.
+        return sums + replace(validation_sums, magnitudes=np.zeros_like(sums.magnitudes))
 
     def _start_trees(self, state: EnsembleState, sums: BoostingSums) -> EnsembleState:
         """Record the losses after the latest trees, decide whether to stop, and start the next.
@@ -263,14 +273,22 @@ class BoostingSolver(EnsembleSolver):
             self._split_settings = self._settings.splits._replace(min_hessian_leaf=min_hessian)
         # Leaf values are later multiplied by the learning rate.
         max_value = self._max_step / self._settings.learning_rate
-        self._n_pooled = 0
-        return self._make_grower(
+        grower = self._make_grower(
             state.trees,
             self._trees_per_iteration,
             final_fraction=_FINAL_SPLITS_FRACTION,
             n_values=1,
             max_value=max_value,
         )
+        self._start_group(grower, grower.pending)
+        return grower
+
+    def _start_group(self, grower: TreeGrower, roots: NDArray[np.int64]) -> None:
+        """Empty the pool of histograms, and start as many of these trees as it has room for."""
+        tree_bytes = self._parameters.max_leaves * self._node_bytes
+        n_trees = max(int(_SMALL_POOL_BYTES / tree_bytes), 1)
+        grower.pending, self._waiting_roots = np.split(roots, [n_trees])
+        self._n_pooled = 0
 
     def _record_iteration(self, state: EnsembleState, sums: BoostingSums) -> EnsembleState:
         """Add the latest losses and scores to the curve, and decide whether to stop."""
@@ -320,7 +338,8 @@ class BoostingSolver(EnsembleSolver):
     def _find_best_splits(self, grower: TreeGrower, histograms: Integers) -> None:
         """Examine the pending nodes whose histograms have arrived, and their siblings."""
         n_built = len(histograms)
-        built = grower.pending[:n_built]
+        built = grower.pending[self._n_examined :][:n_built]
+        self._n_examined += n_built
         n_per_task = max(_TASK_BINS // self._n_bins, 1)
         first_slot = self._reserve_histograms(n_built)
         first_child = grower.reserve(4 * n_built)  # A node and its sibling have four children.

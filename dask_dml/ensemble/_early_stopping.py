@@ -19,6 +19,7 @@ from sklearn.base import BaseEstimator, ClassifierMixin, RegressorMixin
 
 from dask_dml._compat.sklearn import get_sign
 from dask_dml._numerics.loss.losses import Loss
+from dask_dml._numerics.matrix.grid_counts import GRID_BITS
 from dask_dml._numerics.matrix.sampling import is_sampled
 from dask_dml._partitions.base_dataset import Parties
 from dask_dml._utils.arrays import squeeze_outputs, take_optional
@@ -39,6 +40,9 @@ from dask_dml.metrics._scorer import (
 # As in scikit-learn, the training set is scored on a subsample of about this many samples.
 _SCORED_TRAINING_ROWS = 10_000
 _SUBSAMPLE_SEED = 7
+# An exact ranking brings every prediction to the driver, so larger sets are counted on a grid.
+_MAX_RANKED_PREDICTIONS = 1_000_000
+_FINEST_GRID_BITS = 15
 # The columns of a curve.
 LOSSES = slice(0, 2)
 SCORES = slice(2, 4)
@@ -102,7 +106,7 @@ class BlockScorer:
     scorer: Any
     model: _RawRegressor | _RawClassifier
     metric: Metric
-    is_at_parties: bool = False
+    grid: ScoreGrid | None = None  # If there is one, the summaries hold no single rows.
 
     @classmethod
     def create(cls, scorer: Any, loss: Loss, classes: NDArray[Any] | None) -> Self:
@@ -126,10 +130,18 @@ class BlockScorer:
             record_warnings(metric.from_rows, examples)
         return cls(scorer, model, metric.for_model(classes))
 
-    def for_parties(self, parties: Parties) -> Self:
-        """Return a scorer whose summaries hold no rows, or raise if the metric needs them."""
-        check_disclosure(self.metric, self.scorer, parties)
-        return replace(self, is_at_parties=True)
+    def for_data(self, n_validation_rows: float, parties: Parties | None) -> Self:
+        """Return a scorer whose summaries hold no rows, if these are many or belong to parties."""
+        if parties is not None:
+            check_disclosure(self.metric, self.scorer, parties)
+            return replace(self, grid=ScoreGrid())
+        n_outputs = self.model.loss.n_outputs
+        is_large = n_validation_rows * n_outputs > _MAX_RANKED_PREDICTIONS
+        if is_large and self.metric.discloses == "bins":
+            # Each output has counts of its own, and each bit doubles their number.
+            n_bits = max(_FINEST_GRID_BITS - round(math.log2(n_outputs)), GRID_BITS)
+            return replace(self, grid=ScoreGrid(n_bits=n_bits))
+        return self
 
     def summarize(self, samples: BlockSamples, raw_predictions: Array) -> dict[int, Any]:
         """Summarize a block's samples, under the keys `TRAINING` and `VALIDATION`.
@@ -153,8 +165,8 @@ class BlockScorer:
         weight = take_optional(samples.weight, indices)
         # Let the scorer turn raw predictions into its metric's input, such as labels.
         rows = capture_samples(self.scorer, self.model, raw, y)._replace(sample_weight=weight)
-        if self.is_at_parties:
-            return self.metric.summarize_at_party(rows, ScoreGrid())
+        if self.grid is not None:
+            return self.metric.summarize_at_party(rows, self.grid)
         return self.metric.summarize(rows)
 
     def finish(self, summary: Any) -> float:

@@ -227,7 +227,7 @@ class BaseForest(TreeEstimator):
         """
         if is_classifier(self):
             return TargetRange(lowest=0.0, highest=0.0)
-        target_range = setup.executor.run_round(FindTargetRange()).total
+        target_range = setup.run.executor.run_round(FindTargetRange()).total
         is_warm_start = len(setup.initial.trees) > 0
         # `+` gives the range that covers both.
         self._target_range = self._target_range + target_range if is_warm_start else target_range

@@ -43,6 +43,11 @@ class TreeParameters:
     min_samples_leaf: int
 
     @property
+    def max_leaves(self) -> float:
+        """An upper bound on the leaves of a tree, which is always finite."""
+        return min(self.max_leaf_nodes, self.n_rows / self.min_samples_leaf)
+
+    @property
     def features(self) -> FeatureInfo:
         """The description of the features that the kernels take."""
         layout = self.layout

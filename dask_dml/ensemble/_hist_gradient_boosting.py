@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack
+from collections.abc import Iterator
 from copy import copy
 from dataclasses import field, replace
-from functools import partial, reduce
+from functools import partial
 from itertools import combinations
 from numbers import Integral
-from operator import add, methodcaller
 from typing import Any, ClassVar, Literal, Self, get_args
 
 import numpy as np
@@ -21,6 +19,7 @@ from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._compat.sklearn import get_metric, is_passthrough_scorer, safe_indexing
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
+from dask_dml._engine.executor import Executor
 from dask_dml._engine.query import Block
 from dask_dml._inputs.rows import Rows, check_offset, open_rows
 from dask_dml._numerics.loss.losses import (
@@ -36,7 +35,6 @@ from dask_dml._partitions.block_source import Source
 from dask_dml._partitions.conversion import unwrap_array
 from dask_dml._partitions.coordinates import check_same_coordinates
 from dask_dml._partitions.dask_frames import as_predictions
-from dask_dml._runtime.party_sums import open_party_sums
 from dask_dml._runtime.supervision import supervised
 from dask_dml._utils.arrays import take_optional
 from dask_dml._utils.call_site import warn_at_call_site
@@ -60,7 +58,6 @@ from dask_dml.ensemble._block_state import BlockSamples, InitBlockState
 from dask_dml.ensemble._booster import (
     BoostingSettings,
     BoostingSolver,
-    ValidationPart,
     round_mantissa,
 )
 from dask_dml.ensemble._early_stopping import SCORES, BlockScorer, EarlyStopping, select_scored_rows
@@ -125,7 +122,8 @@ class BaseHistGradientBoosting(TreeEstimator):
         Score for early stopping: "loss", the name of a scikit-learn scorer such as "roc_auc", or
         None for accuracy or R2. These are computed on the workers. A callable
         ``scorer(estimator, X, y)``, such as the result of `make_scorer`, needs the validation set
-        in memory.
+        in memory. Areas under curves and medians are computed from rounded values if the validation
+        set has over a million raw predictions (samples times trees per iteration).
     validation_fraction : float, int or None
         Fraction or number of the samples to set aside as a validation set, unless ``X_val`` is
         passed to `fit`. If None, early stopping uses the training set. Unlike in scikit-learn, each
@@ -208,8 +206,8 @@ class BaseHistGradientBoosting(TreeEstimator):
         y : array-like, dask array or Series of shape (n,); omit if X is a dataset
         sample_weight : array-like, dask array or Series of shape (n,), optional
         X_val, y_val, sample_weight_val : like X, y and sample_weight, optional
-            Validation set for early stopping. It is binned and kept in the memory of this process,
-            at one byte per value. A `Pipeline` does not apply its transformers to ``X_val``: fit
+            Validation set for early stopping. It is binned at one byte per value. If it is lazy, it
+            stays on the workers. A `Pipeline` does not apply its transformers to ``X_val``: fit
             ``pipeline[:-1]`` first, and pass ``X_val=pipeline[:-1].transform(X_val)``.
         offset, offset_val : array-like, dask array or Series of shape (n,), optional
             A known term that is added to each sample's raw prediction, such as the logarithm of the
@@ -333,21 +331,22 @@ class BaseHistGradientBoosting(TreeEstimator):
             validation_fraction=validation_fraction,
             seed=seed,
         )
-        validation_parts: Sequence[ValidationPart] = ()
+        n_validation_rows = validation_fraction * summary.n_rows
+        validation_executor = None
         if validation is not None:
-            validation_parts = self._load_validation_set(
-                validation, binner, encoder, summary, setup.resources
-            )
+            validation_executor = self._load_validation_set(validation, encoder, setup)
+            n_validation_rows = sum(validation_executor.source.row_chunks)
 
         has_weights = self._is_any_weighted(rows, validation, encoder)
         stopping = self._make_early_stopping(
             n_initial=len(initial.trees) // loss.n_outputs,
-            has_validation_set=len(validation_parts) > 0 or validation_fraction > 0.0,
+            has_validation_set=n_validation_rows > 0,
             has_weights=has_weights,
         )
         parties = rows.parties or (None if validation is None else validation.parties)
-        if parties is not None and stopping.block_scorer is not None:
-            stopping = replace(stopping, block_scorer=stopping.block_scorer.for_parties(parties))
+        if stopping.block_scorer is not None:
+            block_scorer = stopping.block_scorer.for_data(n_validation_rows, parties)
+            stopping = replace(stopping, block_scorer=block_scorer)
         has_scorer = stopping.score_name != ""
         scorer_needs_model = has_scorer and stopping.block_scorer is None
         if self.do_early_stopping_ and scorer_needs_model:
@@ -371,7 +370,7 @@ class BaseHistGradientBoosting(TreeEstimator):
             objective=objective,
             settings=settings,
             stopping=stopping,
-            validation_parts=validation_parts,
+            validation=validation_executor,
         )
 
     def _is_any_weighted(self, rows: Rows, validation: Rows | None, encoder: EncodeTarget) -> bool:
@@ -516,21 +515,20 @@ class BaseHistGradientBoosting(TreeEstimator):
         return tuple(scores)
 
     def _load_validation_set(
-        self,
-        rows: Rows,
-        binner: Binner,
-        encoder: EncodeTarget,
-        training_summary: DataSummary,
-        resources: ExitStack,
-    ) -> Sequence[ValidationPart]:
-        """Load and check the validation set, keeping only the binned form of its features.
-
-        It is held in this process, or by its parties until ``resources`` is closed.
-        """
+        self, rows: Rows, encoder: EncodeTarget, setup: TrainingSetup
+    ) -> Executor:
+        """Check the validation set, and return an executor for its binned blocks."""
         if not rows.has_party_rows:
             rows.require_poolable("X_val")
-        source = bin_source(self._open_validation_source(rows), binner)
-        summarize = BinnedSummaryQuery(self._target_kind, source.feature_names)
+        rows.warn_of_bins("X_val")
+        binner = setup.initial.binner
+        source = bin_source(self._open_validation_source(rows), binner, self._get_loss().n_outputs)
+        executor = setup.run.open_validation(source)
+        with reading_validation_set("X_val, y_val, sample_weight_val, offset_val"):
+            summary = executor.run_round(
+                BinnedSummaryQuery(self._target_kind, source.feature_names)
+            )
+        self._check_validation_summary(summary.total, setup.summary)
         step = InitBlockState(
             BoostingBlockState,
             # As in scikit-learn, class weights are not applied to the validation set.
@@ -539,17 +537,8 @@ class BaseHistGradientBoosting(TreeEstimator):
             row_chunks=source.row_chunks,
             validation_fraction=1.0,
         )
-        if rows.has_party_rows:
-            rows.warn_of_bins("X_val")
-            executor = resources.enter_context(open_party_sums(source, self)).executor
-            self._check_validation_summary(executor.run_round(summarize).total, training_summary)
-            executor.derive(step)
-            return [lambda query: executor.run_round(query).total]
-        with reading_validation_set("X_val, y_val, sample_weight_val, offset_val"):
-            blocks = [Block(number, *load()) for number, load in enumerate(source.loaders())]
-            summary = reduce(add, map(summarize, blocks))
-        self._check_validation_summary(summary, training_summary)
-        return [methodcaller("__call__", block.after([step])) for block in blocks]
+        executor.derive(step)
+        return executor
 
     def _open_validation_source(self, rows: Rows) -> Source:
         """Encode the validation set like the training data, and check that their features match."""

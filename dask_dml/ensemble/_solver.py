@@ -5,26 +5,26 @@ Trees are grown in batches, and each request to the workers builds the histogram
 
 from __future__ import annotations
 
-from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from dask_dml._engine.data_summary import DataSummary
-from dask_dml._engine.executor import Executor
 from dask_dml._engine.query import Query, Step
 from dask_dml._engine.solver import Solver, State
 from dask_dml._numerics.matrix.sampling import rank_rows
 from dask_dml._utils.serialization import Encoded, decode
 from dask_dml._utils.threads import HelperThreads
 from dask_dml._utils.typing import Array
+from dask_dml.core._run import Run
 from dask_dml.ensemble._block_state import EnsembleObjective, InitBlockState, StartTrees
 from dask_dml.ensemble._grower import GrownTrees, TreeGrower, TreeParameters
 from dask_dml.ensemble._predictor import Ensemble, Trees
 
 # One request to the workers builds at most this many bytes of histograms, unless one node has more.
-MAX_HISTOGRAM_BYTES = 2**28
+# Each thread of a worker needs three times as much, in order to add them up.
+MAX_HISTOGRAM_BYTES = 2**24
 # The smallest split gain typically shrinks by this factor from one tree to the next.
 _GAIN_DECAY = 0.92
 
@@ -36,8 +36,7 @@ class TrainingSetup(NamedTuple):
     initial: Ensemble  # the bins and, for a warm start, the trees and baseline of the previous fit
     seed: int
     helpers: HelperThreads  # threads that search for splits
-    executor: Executor
-    resources: ExitStack  # closed when the trees are grown
+    run: Run
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing, contextmanager
+from collections.abc import Callable, Iterable
 from dataclasses import field, replace
 from functools import cache, cached_property, partial
 from typing import Any, NamedTuple, Self
@@ -17,7 +16,6 @@ from sklearn.exceptions import ConvergenceWarning
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
-from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.sgd.local_sgd import DescentProgress, LocalSGD
 from dask_dml._engine.sgd.schedule import BlockSchedule
 from dask_dml._engine.sgd.shortfall import (
@@ -200,8 +198,8 @@ class _TorchEstimator(RunParameters, Estimator):
             The targets; for a regressor also of shape (n, T). Omit them for a dataset.
         sample_weight : array-like, dask array or Series of shape (n,), optional
         X_val, y_val : like X and y, optional
-            A validation set, whose loss after each epoch is recorded in `history_`. The process
-            that drives the fit computes it, not the workers.
+            A validation set, whose loss after each epoch is recorded in `history_`. If it is lazy,
+            it stays on the workers.
 
         Warns
         -----
@@ -251,16 +249,16 @@ class _TorchEstimator(RunParameters, Estimator):
             solver = self._make_solver(
                 recipe, schedule, initial.module, has_validation_set=X_val is not None
             )
-            with self._adding_validation(
+            validating_run = self._add_validation(
                 run, X_val, y_val, training=rows, recipe=recipe, summary=summary.total
-            ) as validating_run:
-                run.executor.derive(AddRecipeSlot())
-                measure_loss = partial(_measure_training_loss, run, recipe, schedule)
-                initial_vector = solver.descent.query.state.ravel()
-                # This also sends the recipe to the workers, so that no round has to.
-                first_loss = measure_loss(initial_vector)
-                spec = run.describe("local SGD with AdamW", why=explain_schedule(run, schedule))
-                state, passes = validating_run.train(solver, spec, summary)
+            )
+            run.executor.derive(AddRecipeSlot())
+            measure_loss = partial(_measure_training_loss, run, recipe, schedule)
+            initial_vector = solver.descent.query.state.ravel()
+            # This also sends the recipe to the workers, so that no round has to.
+            first_loss = measure_loss(initial_vector)
+            spec = run.describe("local SGD with AdamW", why=explain_schedule(run, schedule))
+            state, passes = validating_run.train(solver, spec, summary)
             loss = measure_loss(state.vector)
             warning = self._diagnose(solver, state, measure_loss, first_loss=first_loss, loss=loss)
         Replica(initial.module).load(state.vector)
@@ -470,27 +468,26 @@ class _TorchEstimator(RunParameters, Estimator):
             patience=self.n_iter_no_change if self.early_stopping else math.inf,
         )
 
-    @contextmanager
-    def _adding_validation(
+    def _add_validation(
         self, run: Run, X: Any, y: Any, training: Rows, recipe: Recipe, summary: DataSummary
-    ) -> Iterator[Run]:
-        """Yield a run that can also measure the loss on the validation set X, if there is one."""
+    ) -> Run:
+        """Return a run that can also measure the loss on the validation set X, if there is one."""
         if X is None:
-            yield run
-            return
+            return run
         source = self._open_validation_set(X, y, training, recipe)
-        with closing(LocalExecutor(source)) as validation_executor:
-            query = DataSummaryQuery(self._target_kind, source.feature_names)
-            with reading_validation_set():
-                validation_summary = validation_executor.run_round(query).total
-            if recipe.criterion.classes is not None:
-                recipe.criterion.check_labels(validation_summary.classes, "y_val", known_from="y")
-            elif len(validation_summary.split_targets()) != len(summary.split_targets()):
-                raise DataError(
-                    f"y_val has {len(validation_summary.split_targets())} columns, but y has "
-                    f"{len(summary.split_targets())}: pass the same targets"
-                )
-            yield replace(run, executor=WithValidationSet(run.executor, validation_executor))
+        executor = run.open_validation(source)
+        query = DataSummaryQuery(self._target_kind, source.feature_names)
+        with reading_validation_set():
+            validation_summary = executor.run_round(query).total
+        if recipe.criterion.classes is not None:
+            recipe.criterion.check_labels(validation_summary.classes, "y_val", known_from="y")
+        elif len(validation_summary.split_targets()) != len(summary.split_targets()):
+            raise DataError(
+                f"y_val has {len(validation_summary.split_targets())} columns, but y has "
+                f"{len(summary.split_targets())}: pass the same targets"
+            )
+        executor.derive(AddRecipeSlot())
+        return replace(run, executor=WithValidationSet(run.executor, executor))
 
     def _open_validation_set(self, X: Any, y: Any, training: Rows, recipe: Recipe) -> Source:
         """Open X_val and y_val, and check that they have the columns of the training set."""

@@ -187,8 +187,7 @@ def _recall_recipe(block: Block, sent: Recipe | None) -> Recipe:
     ``sent`` is the query's recipe, if it has one. If the block has none either, `StaleBlockError`
     asks for the query again, with its recipe.
     """
-    # The blocks of a separate validation set have no slot, and get a temporary one.
-    slot: _RecipeSlot = block.kept.get(AddRecipeSlot.name, _RecipeSlot())
+    slot: _RecipeSlot = block.kept[AddRecipeSlot.name]
     if slot.recipe is None:
         if sent is None:
             raise StaleBlockError

@@ -174,9 +174,13 @@ class WithValidationSet(Executor):
             result = self.inner.run_round(query, round)
             self._workers = list(result.busy_s)
             return result
-        return replace(
-            self._validation.run_round(query, round),
-            # The driver does the work. The history would otherwise show it in place of the workers.
-            busy_s=dict.fromkeys(self._workers, 0.0),
+        result = self._validation.run_round(query)
+        # Placement, faults and audits are reported by the executor of the training set.
+        return RoundResult(
+            total=result.total,
+            seconds=result.seconds,
+            # If the driver does the work, the history must not show it in place of the workers.
+            busy_s={worker: result.busy_s.get(worker, 0.0) for worker in self._workers},
+            nbytes=result.nbytes,
             passes=sum(self._validation.source.row_chunks) / sum(self.source.row_chunks),
         )

@@ -149,3 +149,14 @@ def test_errors_name_the_part_of_the_validation_set(wrong):
     (name,) = wrong
     with pytest.raises(ValueError, match=rf"{name}.*: (Input )?{name.removesuffix('_val')}\b"):
         HistGradientBoostingRegressor().fit(X, NUMBER, **{"X_val": X, "y_val": NUMBER} | wrong)
+
+
+@pytest.mark.parametrize(
+    ("y", "scoring"),
+    [(TWO, "roc_auc"), (THREE, "roc_auc_ovr"), (NUMBER, "neg_median_absolute_error")],
+)
+def test_a_large_validation_set_is_ranked_almost_exactly(y, scoring, monkeypatch):
+    exact = fit(y, scoring=scoring, max_iter=2).validation_score_
+    monkeypatch.setattr("dask_dml.ensemble._early_stopping._MAX_RANKED_PREDICTIONS", 100)
+    rounded = fit(y, scoring=scoring, max_iter=2).validation_score_
+    assert 0.0 < np.abs(rounded - exact).max() < 1e-4

@@ -7,7 +7,7 @@ from dataclasses import astuple
 import dask.array as da
 import numpy as np
 import pytest
-from distributed import Client, LocalCluster
+from distributed import Client, LocalCluster, get_worker
 from support.bits import same_bits
 from support.tiers import seeds
 
@@ -44,6 +44,19 @@ def expected(rows, local):
 
 def test_trees_are_identical_on_a_cluster(client, rows, expected):
     assert same_bits(fit(rows), expected)
+
+
+@pytest.mark.usefixtures("client")
+def test_a_lazy_validation_set_stays_on_the_workers(rows, local):
+    def read(chunk):
+        get_worker()  # This raises in the client.
+        return chunk
+
+    X, y = (array[:4_000] for array in rows)
+    model = HistGradientBoostingClassifier(max_iter=3, max_leaf_nodes=3, scoring="roc_auc_ovr")
+    scores = model.fit(X, y, X_val=X.map_blocks(read, meta=X._meta), y_val=y).validation_score_
+    model.set_params(runtime=local).fit(X, y, X_val=X, y_val=y)
+    assert same_bits(scores, model.validation_score_)
 
 
 @pytest.mark.slow
