@@ -143,9 +143,8 @@ class SampleRows(Query[BinningSample]):
     def _list_classes(self, block: Block) -> NDArray[np.generic]:
         if self.target_kind is not TargetKind.CLASSES:
             return np.empty(0)
-        summary: DataSummary
         summary, _ = TargetSummaryPhase(self.target_kind)(block, None)
-        return summary.classes
+        return np.asarray(summary.classes)
 
     def finish(self, total: BinningSample) -> BinningSample:
         check_sampled_rows(total.rows)
