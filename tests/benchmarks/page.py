@@ -40,6 +40,7 @@ SECTIONS = {
         "memory", "streaming", "wide-columns", "clicks-large-linear", "clicks-large-trees",
         "clicks-identical-linear", "clicks-identical-trees",
     ),
+    "A billion rows": ("billion",),
     "Scaling and communication": (
         "rows", "workers", "round", "rounds", "layouts", "bytes", "wires",
     ),

@@ -2,7 +2,7 @@
 
     python tests/benchmarks/run.py [NAME ...] [--scale S] [--peers PYTHON] [--write]
 
-Without names everything is measured; names choose, and figures of other names stay on the page.
+Without names, everything but "billion" is measured. Figures of other names stay on the page.
 Prints tables on stdout, progress on stderr, and ends with status 1 when a target is missed.
 ``--write`` stores the figures in figures.json, and shows them without their targets in
 docs/background/performance_figures.md. The other programs run under the interpreter PYTHON, which
@@ -19,6 +19,7 @@ from dataclasses import asdict, replace
 from functools import partial
 
 import audits
+import billion
 import cold_start
 import components
 import costs
@@ -69,6 +70,7 @@ def main() -> int:
     modules = (
         costs,
         streaming,
+        billion,
         layouts,
         growth,
         recovery,
@@ -122,7 +124,8 @@ def main() -> int:
     arguments = parser.parse_args()
     python = "" if arguments.own else arguments.peers
     benches = own | {name: partial(bench, python=python) for name, bench in beside.items()}
-    chosen = arguments.names or [*WORKS, *own] if arguments.own else arguments.names or names
+    available = [*WORKS, *own] if arguments.own else names
+    chosen = arguments.names or [name for name in available if name not in billion.BENCHES]
     parts: dict[str, Part] = {}
     for name in chosen:
         start_s = time.perf_counter()
