@@ -132,7 +132,7 @@ def _evaluate_constant(plan: Plan, blocks: list[Any], totals: Any, outputs: Outp
 
 def _tabulate_targets(scored: ScoredSamples) -> Tables:
     """Tabulate the values of each target with their weights."""
-    return tabulate_columns(scored.y, scored.weight)
+    return tabulate_columns(scored.y, scored.compact_weight)
 
 
 def choose_constant(totals: dict[Any, Any], quantiles: dict[int, list[float]] | None) -> Array:

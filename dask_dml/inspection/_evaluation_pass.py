@@ -7,6 +7,7 @@ hour. For lazy data, the analysis of these results runs on the workers too, in t
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -28,7 +29,7 @@ from dask_dml._inputs.rows import Rows
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
 from dask_dml._numerics.matrix.operations import as_dense
 from dask_dml._partitions.conversion import lazy_arrays
-from dask_dml._partitions.dask_arrays import align_row_chunks
+from dask_dml._partitions.dask_arrays import align_row_chunks, known_lengths
 from dask_dml._partitions.dask_frames import open_blocks, unchanged
 from dask_dml._partitions.integer_features import widen_integers
 from dask_dml._partitions.values.dtypes import (
@@ -323,6 +324,7 @@ def _test_lazy(
     arrays = align_row_chunks(**lazy_arrays(X=open_blocks(X), y=y, sample_weight=weight))
     chunks = dict(zip(arrays, plan.add_chunks(*arrays.values()), strict=True))
     n_parts = len(chunks["X"])
+    plan.set_block_sizes(known_lengths(arrays["X"]), n_columns=math.prod(arrays["y"].shape[1:]))
     # The model is a task of its own, so that it is sent to each worker only once.
     shared_function = plan.call(unchanged, partial(test_part, n_parts=n_parts))
     weights = chunks.get("sample_weight", [None] * n_parts)

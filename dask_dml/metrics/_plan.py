@@ -12,8 +12,8 @@ from __future__ import annotations
 import math
 import threading
 import warnings
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial, reduce
 from itertools import pairwise
 from typing import Any, NamedTuple, TypeVar
 
@@ -32,14 +32,25 @@ from dask_dml._partitions.conversion import lazy_arrays, refuse_missing, unwrap_
 from dask_dml._partitions.coordinates import check_same_coordinates
 from dask_dml._partitions.dask_arrays import delayed_chunks, known_lengths
 from dask_dml._partitions.parties.results import is_federated
+from dask_dml._partitions.shuffle.plan import group_neighbors
 from dask_dml._partitions.values.dtypes import plain_values
-from dask_dml._utils.batches import chunk_edges, even_edges
+from dask_dml._utils.batches import batch_slices, chunk_edges, even_edges, iter_batches
 from dask_dml.errors import DataError
 
 T = TypeVar("T")
+_Split = Callable[[list[Any], list[int]], list[list[Any]]]  # see `Plan.shuffle`
+_Runs = dict[int, NDArray[Any]]  # consecutive values of a column, by the number of their first row
 
 # `warnings.catch_warnings` changes the state of the whole process, so threads must take turns.
 _WARNINGS_LOCK = threading.Lock()
+
+# About this many scores are summarized or sorted at a time.
+_BATCH_VALUES = 2**20
+# A stage of a shuffle cuts each part into at most this many pieces, each by a task of its own.
+_MAX_PIECES = 16
+# Realigning needs no working memory, so it saves tasks by moving this many chunks together.
+_ALIGNED_CHUNKS = 4
+_GOLDEN_RATIO = (1 + math.sqrt(5)) / 2
 
 
 class ScoredSamples(NamedTuple):
@@ -61,8 +72,13 @@ class ScoredSamples(NamedTuple):
         given = aligned_weight(self.sample_weight)
         return np.ones(len(self.y)) if given is None else np.asarray(given).ravel()
 
-    def take(self, rows: NDArray[Any]) -> ScoredSamples:
-        """Return the rows that a mask or an array of indices selects."""
+    @property
+    def compact_weight(self) -> NDArray[Any]:
+        """Like `weight`, but with one byte for each row if no weights were given."""
+        return np.ones(len(self.y), np.uint8) if self.sample_weight is None else self.weight
+
+    def take(self, rows: NDArray[Any] | slice) -> ScoredSamples:
+        """Return the rows that a mask, a slice or an array of indices selects."""
         return ScoredSamples._make(None if column is None else column[rows] for column in self)
 
 
@@ -80,15 +96,12 @@ def concatenate_samples(*blocks: ScoredSamples) -> ScoredSamples:
     )
 
 
-def group_blocks(n_blocks: int) -> list[tuple[int, int]]:
-    """Divide blocks into groups of neighbors for a shuffle; return each group's (start, stop).
-
-    A shuffle needs one task for each pair of groups. With sqrt(2 * n_blocks) groups, that is about
-    two tasks per block.
-    """
-    n_groups = min(n_blocks, math.ceil(math.sqrt(2 * n_blocks)))
-    bounds = even_edges(n_blocks, n_groups)
-    return list(pairwise(bounds))
+def sum_in_batches(rows: ScoredSamples, summarize: Callable[..., T], *arguments: object) -> T:
+    """Add up ``summarize(batch, *arguments)``, whose temporary arrays may dwarf a whole block."""
+    batch_rows = math.ceil(_BATCH_VALUES / max(math.prod(rows.scores.shape[1:]), 1))
+    batches = map(rows.take, batch_slices(len(rows.y), batch_rows))
+    total: T = reduce(add_all, (summarize(batch, *arguments) for batch in batches))
+    return total
 
 
 def record_warnings(
@@ -104,6 +117,20 @@ def record_warnings(
 
 class Plan:
     """Runs the steps of a reduction immediately, in this process."""
+
+    # The number of scores in each block, if it is known in advance.
+    _block_sizes: Sequence[int] = ()
+
+    def set_block_sizes(self, lengths: Sequence[int] | None, n_columns: int) -> None:
+        """Note the shapes of the blocks' scores. None and NaN stand for unknown sizes."""
+        if lengths is not None and not math.isnan(n_columns):
+            self._block_sizes = [length * n_columns for length in lengths]
+
+    def size_sort(self, n_blocks: int) -> tuple[list[slice], int]:
+        """Return the groups of blocks that one task can sort, and a number of ranges of values."""
+        sizes = self._block_sizes or [_BATCH_VALUES] * n_blocks
+        n_ranges = max(math.ceil(sum(sizes) / _BATCH_VALUES), 1)
+        return list(group_neighbors(sizes, _BATCH_VALUES)), n_ranges
 
     def call(self, function: Callable[..., Any], *arguments: object) -> Any:
         """Call a function. Any of its arguments may be the result of an earlier step."""
@@ -123,9 +150,45 @@ class Plan:
         """Combine the parts along a fixed tree, so that rounding does not depend on the workers."""
         return reduce_in_tree(partial(self.call, add_all), parts)
 
+    def shuffle(
+        self, parts: Sequence[Any], n_outputs: int, split: _Split, merge: Callable[..., Any]
+    ) -> list[Any]:
+        """Move the rows of ``parts`` to outputs, in stages whose tasks hold about one part each.
+
+        ``split(parts, edges)`` adds the steps that cut each part into pieces. It returns a list of
+        pieces for each range of outputs between two ``edges``. ``merge(*pieces)`` joins pieces.
+        """
+
+        def route(pieces: Sequence[Any], start: int, stop: int) -> Iterator[Any]:
+            groups = pairwise(even_edges(len(pieces), min(len(pieces), stop - start)))
+            merged = [self.merge(merge, pieces[first:last]) for first, last in groups]
+            if stop - start == 1:
+                yield from merged
+                return
+            edges = _divide_outputs(start, stop)
+            for selected, outputs in zip(split(merged, edges), pairwise(edges), strict=True):
+                yield from route(selected, *outputs)
+
+        # In sorted data, neighbors send all their rows the same way, and so must not be merged.
+        # Unlike a fixed stride, the golden ratio also spreads data that repeats with any period.
+        order = sorted(range(len(parts)), key=lambda number: number * _GOLDEN_RATIO % 1)
+        return list(route([parts[number] for number in order], 0, n_outputs))
+
+    def merge(self, function: Callable[..., Any], parts: Sequence[Any]) -> Any:
+        """Call a function that joins parts, unless there is only one."""
+        return parts[0] if len(parts) == 1 else self.call(function, *parts)
+
     def compute(self, result: Any) -> Any:
         """Return the value of a step's result."""
         return _require_rows(result)
+
+
+def _divide_outputs(start: int, stop: int) -> list[int]:
+    """Return the edges of a shuffle's next stage. 100 outputs take two stages of 10 pieces."""
+    n_outputs = stop - start
+    n_stages = math.ceil(math.log2(n_outputs) / math.log2(_MAX_PIECES))
+    n_pieces = math.ceil(n_outputs ** (1 / n_stages))
+    return [start + edge for edge in even_edges(n_outputs, n_pieces)]
 
 
 def _unless_empty(function: Callable[..., Any], first: object, *others: object) -> Any:
@@ -176,6 +239,8 @@ class GraphPlan(Plan):
         leader = max(lazy, key=lambda name: lazy[name].numblocks[0])
         block_lengths = known_lengths(lazy[leader])
         n_blocks = lazy[leader].numblocks[0]
+        _, scores, *_ = columns.values()
+        self.set_block_sizes(block_lengths, n_columns=math.prod(scores.shape[1:]))
 
         # Columns of known length are rechunked now. The others are realigned when the graph runs.
         unaligned = []
@@ -247,22 +312,22 @@ class GraphPlan(Plan):
         """
         check_offsets = partial(_check_offsets, name=name, other=leader)
         part_offsets = self.call(check_offsets, self._locate(parts), block_offsets)
-        old_groups = {
-            start: self.call(_concatenate, *parts[start:stop])
-            for start, stop in group_blocks(len(parts))
-        }
-        aligned = []
-        for start, stop in group_blocks(n_blocks):
-            pieces = []
-            for first_part, old_group in old_groups.items():
-                cut_overlap = partial(_cut, first_part=first_part, start=start, stop=stop)
-                pieces.append(self.call(cut_overlap, old_group, part_offsets, block_offsets))
-            new_group = self.call(_concatenate, *pieces)
-            # The new group consists of whole blocks, so `block_offsets` also locates its parts.
-            for block in range(start, stop):
-                cut_block = partial(_cut, first_part=start, start=block, stop=block + 1)
-                aligned.append(self.call(cut_block, new_group, block_offsets, block_offsets))
-        return aligned
+        old_groups = [
+            self.call(_make_runs, part_offsets, group.start, *parts[group])
+            for group in batch_slices(len(parts), _ALIGNED_CHUNKS)
+        ]
+        new_groups = list(iter_batches(range(n_blocks), _ALIGNED_CHUNKS))
+
+        def split(runs: list[TaskRef], edges: list[int]) -> list[list[TaskRef]]:
+            block_edges = [min(edge * _ALIGNED_CHUNKS, n_blocks) for edge in edges]
+            return [self.map(_cut, runs, block_offsets, *ends) for ends in pairwise(block_edges)]
+
+        shuffled = self.shuffle(old_groups, len(new_groups), split, merge=add_all)
+        return [
+            self.call(_assemble, runs, block_offsets, block)
+            for runs, blocks in zip(shuffled, new_groups, strict=True)
+            for block in blocks
+        ]
 
 
 def _accumulate(*lengths: int) -> NDArray[np.int64]:
@@ -285,29 +350,23 @@ def _check_offsets(
     return offsets
 
 
-def _concatenate(*parts: NDArray[Any]) -> NDArray[Any]:
-    # Empty parts are left out, because their dtype may differ from that of the others.
-    return np.concatenate([part for part in parts if len(part)] or parts[:1])
+def _make_runs(offsets: NDArray[np.int64], first_part: int, *parts: NDArray[Any]) -> _Runs:
+    return {int(offsets[n]): part for n, part in enumerate(parts, first_part) if len(part)}
 
 
-def _cut(
-    values: NDArray[Any],
-    part_offsets: NDArray[np.int64],
-    block_offsets: NDArray[np.int64],
-    *,
-    first_part: int,
-    start: int,
-    stop: int,
-) -> NDArray[Any]:
-    """Return the rows of ``values`` that belong to the blocks in ``range(start, stop)``, if any.
+def _cut(runs: _Runs, block_offsets: NDArray[np.int64], start: int, stop: int) -> _Runs:
+    """Return the rows that belong to the blocks in ``range(start, stop)``, if any."""
+    selected = {}
+    for first_row, values in runs.items():
+        low, high = np.clip(block_offsets[[start, stop]] - first_row, 0, len(values)).tolist()
+        if low < high:
+            selected[first_row + low] = values[low:high].copy()  # A view would keep all values.
+    return selected
 
-    ``values`` joins consecutive parts of a column, from ``first_part`` on. The offsets are the row
-    numbers at which the column's parts, and the new blocks, begin.
-    """
-    first_row = part_offsets[first_part]  # the row number of ``values[0]``
-    low = max(block_offsets[start] - first_row, 0)
-    high = max(block_offsets[stop] - first_row, 0)
-    return values[low:high].copy()  # A view would keep all the values in memory.
+
+def _assemble(runs: _Runs, block_offsets: NDArray[np.int64], block: int) -> NDArray[Any]:
+    own = _cut(runs, block_offsets, block, block + 1)
+    return np.concatenate([own[first_row] for first_row in sorted(own)]) if own else np.empty(0)
 
 
 class _UnalignedError(DataError):

@@ -2,8 +2,9 @@
 
 This is a sample sort. Each block is condensed to a sorted table of its distinct values and their
 total weights. The tables are cut at common splitters, and the pieces of each range of values are
-merged. Equal values always fall into the same range, so ties are exact. Each range is then measured
-on its own, given the weight of the ranges before it.
+merged. This repeats within each range until one task can hold it. Equal values always fall into the
+same range, so ties are exact. Each range is then measured on its own, given the weight of the
+ranges before it.
 
 Several tables can be sorted at once, such as one for each class. They are kept in a dict.
 """
@@ -14,30 +15,40 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import accumulate
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._engine.sums import Collected
+from dask_dml._engine.sums import Collected, add_all
 from dask_dml._numerics.matrix.grid_counts import GRID_BITS, round_to_grid
 from dask_dml._numerics.matrix.statistics import Moments
+from dask_dml._partitions.compute import reduce_in_tree
 from dask_dml._utils.arrays import mark_run_starts
+from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.typing import Array
-from dask_dml.metrics._plan import Plan, check_weight, group_blocks
+from dask_dml.metrics._plan import Plan, check_weight
 
-# The splitters are chosen from this many values per range and group. No range then has more than
-# about 1 + 1 / _OVERSAMPLING times its share of the tables' rows.
-_OVERSAMPLING = 4
+# The splitters of a stage are chosen from this many values of each table.
+_SKETCH_VALUES = 256
+_MEASURED_ROWS = 2**16  # at a time
 _FINE_BITS = 16
 _CENTER_BITS = 32  # The last bits of a mean depend on how the rows are divided into blocks.
 
 
 class Table(NamedTuple):
-    """Distinct values in ascending order, and one row of total weights for each of them."""
+    """Distinct values in ascending order, and one row of total weights for each of them.
 
-    values: Array
-    weights: Array
+    To save memory, float32 values keep their type, and unsigned counts take the smallest that fits.
+    """
+
+    values: NDArray[Any]
+    weights: NDArray[Any]
+
+    def as_float64(self, rows: slice = slice(None)) -> Table:
+        """Return rows in a type that is safe for arithmetic."""
+        return Table._make(np.asarray(field[rows], np.float64) for field in self)
 
     def __add__(self, other: Table) -> Table:  # type: ignore[override]
         return _join_tables([self, other])
@@ -46,33 +57,47 @@ class Table(NamedTuple):
 Tables = dict[Any, Table]
 
 
-def tabulate(values: NDArray[Any], weights: Array) -> Table:
+def tabulate(values: NDArray[Any], weights: NDArray[Any]) -> Table:
     """Sort the values, and add up the weights of equal ones. ``weights`` has shape (n, c)."""
-    values = np.asarray(values, np.float64)
+    values, weights = _sort(_as_floats(values), weights)
+    is_first = mark_run_starts(values)
+    if is_first.all():
+        return Table(values, weights)
+    sums = _add_runs(weights, np.flatnonzero(is_first))
+    return Table(values[is_first], sums)
+
+
+def _as_floats(values: NDArray[Any]) -> NDArray[Any]:
+    return values if values.dtype == np.float32 else np.asarray(values, np.float64)
+
+
+def _sort(values: NDArray[Any], weights: NDArray[Any]) -> tuple[NDArray[Any], NDArray[Any]]:
     # A stable sort adds tied rows in the same order on every CPU, and is quick on sorted pieces.
     order = np.argsort(values, kind="stable")
-    values = values[order]
-    weights = weights.take(order, axis=0)
-    starts = np.flatnonzero(mark_run_starts(values))
-    if len(starts) == len(values):
-        return Table(values, weights)
-    return Table(values[starts], np.add.reduceat(weights, starts))
+    return values[order], weights.take(order, axis=0)
 
 
-def tabulate_columns(values: NDArray[Any], weight: Array) -> Tables:
+def _add_runs(weights: NDArray[Any], starts: NDArray[np.intp]) -> NDArray[Any]:
+    if weights.dtype.kind != "u":
+        return np.add.reduceat(weights, starts)
+    counts = np.add.reduceat(weights, starts, dtype=np.min_scalar_type(weights.sum()))
+    return counts.astype(np.min_scalar_type(counts.max()))
+
+
+def tabulate_columns(values: NDArray[Any], weight: NDArray[Any]) -> Tables:
     """Tabulate each column with the weights of the rows. A vector counts as one column."""
     columns = values.reshape(len(values), -1).T
     return {n: tabulate(column, weight[:, None]) for n, column in enumerate(columns)}
 
 
-def tabulate_scores(scores: NDArray[Any], is_positive: NDArray[Any], weight: Array) -> Table:
+def tabulate_scores(scores: NDArray[Any], is_positive: NDArray[Any], weight: NDArray[Any]) -> Table:
     """Tabulate the weights of the positive and of the negative samples, in two columns.
 
     The table's values are the negated scores, so that the highest score comes first.
     """
     # The masks put each weight into the column of its class.
     weights = np.column_stack([weight * is_positive, weight * ~is_positive])
-    return tabulate(-np.asarray(scores, np.float64), weights)
+    return tabulate(-_as_floats(scores), weights)
 
 
 @dataclass(frozen=True)
@@ -91,6 +116,7 @@ class ScoreGrid:
 
     def coarsen(self, table: Table) -> Table:
         """Merge the rows of a table by bins. Weights are rounded too, unless they are counts."""
+        table = table.as_float64()
         origins = [-self.center, -1.0]  # Scores are negated, and probabilities crowd at 1.
         is_count = table.weights == np.rint(table.weights)
         weights = np.where(is_count, table.weights, round_to_grid(table.weights, n_bits=_FINE_BITS))
@@ -117,29 +143,24 @@ def _measure_in_order(
     ``cumulative`` holds the weights up to and including each row of the range's table, counted from
     the smallest value of all blocks. ``total`` holds the weights of all blocks.
     """
-    ranges = _sort_into_ranges(plan, tables)
-    weights_by_range = plan.sum(plan.map(_weigh, ranges))
+    groups, n_ranges = plan.size_sort(len(tables))
+    parts = [plan.merge(_merge, tables[group]) for group in groups]
+    ranges = plan.shuffle(parts, n_ranges, split=partial(_split_by_value, plan), merge=_merge)
+    weights = plan.map(_weigh, ranges)
+    *earlier_weights, total = accumulate([None, *weights], partial(plan.call, add_all))
     results = [
-        plan.call(_measure_range, range_tables, weights_by_range, measure, number)
-        for number, range_tables in enumerate(ranges)
+        plan.apply(_measure_range, range_tables, earlier, total, measure)
+        for range_tables, earlier in zip(ranges, earlier_weights, strict=True)
     ]
     return plan.sum(results)
 
 
-def _sort_into_ranges(plan: Plan, tables: Sequence[Any]) -> list[Any]:
-    """Turn the `Tables` of each block into the `Tables` of each range of values, lowest first."""
-    # Merge neighboring blocks, and choose the values that separate the ranges.
-    groups = [plan.call(_merge, *tables[start:stop]) for start, stop in group_blocks(len(tables))]
-    n_ranges = len(groups)
-    sketches = plan.sum(plan.map(_sketch, groups, _OVERSAMPLING * n_ranges))
-    splitters = plan.call(_choose_splitters, sketches, n_ranges)
-
-    # Each range collects its values from all groups.
-    ranges = []
-    for number in range(n_ranges):
-        pieces = plan.map(_select_range, groups, splitters, number)
-        ranges.append(plan.call(_merge, *pieces))
-    return ranges
+def _split_by_value(plan: Plan, parts: list[Any], edges: list[int]) -> list[list[Any]]:
+    """Cut the parts into ranges of values, whose sizes are proportional to the edges' distances."""
+    sketches = reduce_in_tree(partial(plan.call, _merge_sketches), plan.map(_sketch, parts))
+    fractions = (np.array(edges[1:-1]) - edges[0]) / (edges[-1] - edges[0])
+    splitters = plan.apply(_choose_splitters, sketches, fractions)
+    return [plan.map(_select_range, parts, splitters, number) for number in range(len(edges) - 1)]
 
 
 def _merge(*parts: Tables | None) -> Tables:
@@ -161,26 +182,33 @@ def _join_tables(tables: Sequence[Table]) -> Table:
     )
 
 
-def _sketch(tables: Tables, size: int) -> Tables:
-    """Return evenly spaced values of each table, weighted by the number of rows they stand for.
-
-    Each sketch has at most ``size`` values.
-    """
+def _sketch(tables: Tables) -> Tables:
+    """Return evenly spaced values of each table, weighted by the number of rows they stand for."""
     sketches = {}
     for key, (values, _) in tables.items():
-        step = len(values) // size + 1
-        spaced = values[::step].copy()
+        step = len(values) // _SKETCH_VALUES + 1
+        spaced = values[step // 2 :: step].copy()
         sketches[key] = Table(spaced, weights=np.full((len(spaced), 1), step))
     return sketches
 
 
-def _choose_splitters(sketches: Tables, n_ranges: int) -> dict[Any, Array]:
-    """Return the values that cut each table into ranges of about equally many rows."""
+def _merge_sketches(*parts: Tables | None) -> Tables:
+    """Join sketches, and thin them out to the size of one."""
+    sketches = _merge(*parts)
+    fractions = (np.arange(_SKETCH_VALUES) + 0.5) / _SKETCH_VALUES
+    for key, spaced in _choose_splitters(sketches, fractions).items():
+        step = sketches[key].weights.sum() / _SKETCH_VALUES
+        sketches[key] = Table(spaced, weights=np.full((len(spaced), 1), step))
+    return sketches
+
+
+def _choose_splitters(sketches: Tables, fractions: Array) -> dict[Any, Array]:
+    """Return the values below which about these fractions of each table's rows lie."""
     splitters = {}
     for key, (values, counts) in sketches.items():
-        ranks = counts.sum() * np.arange(1, n_ranges) / n_ranges
-        positions = np.searchsorted(counts.cumsum(), ranks)
-        splitters[key] = np.append(values, np.inf)[positions]  # inf if the table is empty
+        positions = np.searchsorted(counts.cumsum(), counts.sum() * fractions)
+        candidates = values if len(values) else np.zeros(1, values.dtype)
+        splitters[key] = candidates[positions]
     return splitters
 
 
@@ -194,23 +222,29 @@ def _select_range(tables: Tables, splitters: dict[Any, Array], number: int) -> T
     return selected
 
 
-def _weigh(tables: Tables) -> dict[Any, list[Array]]:
-    """Return the total weights of each table, in a list that `Plan.sum` concatenates."""
-    return {key: Collected([table.weights.sum(axis=0)]) for key, table in tables.items()}
+def _weigh(tables: Tables) -> dict[Any, Array]:
+    return {key: table.weights.sum(axis=0, dtype=np.float64) for key, table in tables.items()}
 
 
 def _measure_range(
-    tables: Tables, weights: dict[Any, list[Array]], measure: Callable[..., Any], number: int
+    tables: Tables,
+    earlier: dict[Any, Array] | None,
+    totals: dict[Any, Array],
+    measure: Callable[[Table, Array, Array], Any],
 ) -> dict[Any, Any] | None:
     """Call ``measure(table, cumulative, total)`` on each table of one range of sorted values.
 
-    ``number`` is the position of this range, and ``weights[key]`` lists each range's total weight.
+    ``earlier`` has the weights of the ranges before this one, and ``totals`` those of all ranges.
     """
-    results = {}
+    results: dict[Any, Any] = {}
     for key, table in tables.items():
-        in_earlier_ranges = np.sum(weights[key][:number], axis=0)
-        cumulative = in_earlier_ranges + table.weights.cumsum(axis=0)
-        results[key] = measure(table, cumulative, np.sum(weights[key], axis=0))
+        weight_so_far = earlier[key] if earlier else 0.0
+        # An empty table needs a result too.
+        for rows in batch_slices(max(len(table.values), 1), _MEASURED_ROWS):
+            batch = table.as_float64(rows)
+            cumulative = weight_so_far + batch.weights.cumsum(axis=0)
+            results[key] = add_all(results.get(key), measure(batch, cumulative, totals[key]))
+            weight_so_far = cumulative[-1:]
     return results or None
 
 

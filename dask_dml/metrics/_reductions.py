@@ -30,6 +30,7 @@ from dask_dml.metrics._plan import (
     check_weight,
     concatenate_samples,
     record_warnings,
+    sum_in_batches,
 )
 from dask_dml.metrics._r2 import SquaredErrors, compute_explained, measure_targets
 from dask_dml.metrics._ranking import (
@@ -433,7 +434,8 @@ class AreaUnderCurve(_ClassScores):
         return is_multiclass and self.options.get("multi_class") == "ovo"
 
     def prepare(self, plan: Plan, blocks: Sequence[Any]) -> Any:
-        return plan.apply(self._with_examples, plan.sum(plan.map(self._pick_examples, blocks)))
+        examples = plan.sum(plan.map(sum_in_batches, blocks, self._pick_examples))
+        return plan.apply(self._with_examples, examples)
 
     def summarize(self, rows: ScoredSamples) -> Tables:
         """Return a table of scores for each binary problem that the metric averages over.
@@ -443,7 +445,7 @@ class AreaUnderCurve(_ClassScores):
         """
         y = _as_columns(rows.y)
         scores = _as_columns(rows.scores)
-        weight = rows.weight
+        weight = rows.compact_weight
         classes: Any = self.classes
         if _is_one_column(scores):  # They are those of the positive class.
             classes = classes[-1] if self._is_roc else self.options.get("pos_label", 1)
@@ -562,7 +564,7 @@ class MedianError(_ByOutput):
 
     def summarize(self, rows: ScoredSamples) -> Tables:
         y, predicted = _as_floats(rows)
-        return tabulate_columns(np.abs(predicted - y), rows.weight)
+        return tabulate_columns(np.abs(predicted - y), rows.compact_weight)
 
     def summarize_at_party(self, rows: ScoredSamples, grid: ScoreGrid) -> Tables:
         return grid.coarsen_all(self.summarize(rows))

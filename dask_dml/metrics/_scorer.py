@@ -43,6 +43,7 @@ from dask_dml.metrics._plan import (
     open_columns,
     record_warnings,
     reduce_columns,
+    sum_in_batches,
 )
 from dask_dml.metrics._ranking import ScoreGrid
 from dask_dml.metrics._reductions import AllRows, Metric
@@ -122,7 +123,8 @@ def _reduce(metric: Metric, finish: Callable[..., Any], plan: Plan, blocks: list
 
 
 def _summarize(rows: ScoredSamples, metric: Metric) -> Any:
-    return metric.summarize(rows)
+    has_small_summary = metric.discloses == "sums"
+    return sum_in_batches(rows, metric.summarize) if has_small_summary else metric.summarize(rows)
 
 
 def _finish(total: object, metric: Metric) -> Any:

@@ -12,7 +12,13 @@ from scipy.special import expit, softmax
 from dask_dml._engine.sums import add_all
 from dask_dml.metrics._labels import is_known_class, unknown_classes_error
 from dask_dml.metrics._outputs import Outputs, compute_class_indices
-from dask_dml.metrics._plan import Plan, ScoredSamples, check_weight, record_warnings
+from dask_dml.metrics._plan import (
+    Plan,
+    ScoredSamples,
+    check_weight,
+    record_warnings,
+    sum_in_batches,
+)
 from dask_dml.metrics._ranking import Tables, compute_areas, tabulate_scores
 from dask_dml.metrics._reductions import LabelCounts, Metric, flatten_column
 from dask_dml.metrics._table import METRICS
@@ -68,6 +74,10 @@ def sum_metrics(plan: Plan, blocks: list[Any], outputs: Outputs) -> Any:
 
 def sum_block(block: ScoredSamples, outputs: Outputs) -> Totals:
     """Return a block's part of the totals, except for the areas."""
+    return sum_in_batches(block, _sum_batch, outputs)
+
+
+def _sum_batch(block: ScoredSamples, outputs: Outputs) -> Totals:
     totals = {"n_rows": len(block.y), "weight": block.weight.sum()}
     metrics = _select_metrics(outputs)
     if outputs.classes is None:
@@ -112,7 +122,8 @@ def _sum_classification(
 def tabulate_binary(block: ScoredSamples, outputs: Outputs) -> Tables:
     """Tabulate a block's scores for the areas under the ROC and precision-recall curves."""
     is_positive = block.y.ravel() == outputs.pos_label
-    return {"areas": tabulate_scores(outputs.orient(block.scores), is_positive, block.weight)}
+    scores = outputs.orient(block.scores)
+    return {"areas": tabulate_scores(scores, is_positive, block.compact_weight)}
 
 
 def finish_metrics(totals: Totals, outputs: Outputs) -> dict[str, float]:

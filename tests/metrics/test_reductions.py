@@ -118,6 +118,14 @@ def without_threads():
         yield
 
 
+@pytest.fixture
+def tiny_tasks(monkeypatch):
+    """Make a few rows take several batches, and several stages of a shuffle."""
+    monkeypatch.setattr("dask_dml.metrics._plan._BATCH_VALUES", 20)
+    monkeypatch.setattr("dask_dml.metrics._plan._MAX_PIECES", 2)
+    monkeypatch.setattr("dask_dml.metrics._ranking._MEASURED_ROWS", 3)
+
+
 def lazy(values, chunks=CHUNKS):
     return da.from_array(values, chunks=(chunks, *values.shape[1:]))
 
@@ -135,6 +143,7 @@ def with_warnings(function, *arguments, **options):
 
 
 @pytest.mark.parametrize(("name", "y", "scores", "options"), CASES, ids=[c[0] for c in CASES])
+@pytest.mark.usefixtures("tiny_tasks")
 def test_results_and_warnings_are_those_of_scikit_learn(name, y, scores, options):
     metric = getattr(sklearn.metrics, name)
     options = {"sample_weight": WEIGHT} | options
@@ -163,6 +172,7 @@ def test_invalid_input_is_refused_as_by_scikit_learn(name, y, scores, options, m
     [TWO, lazy(TWO, 25), unknown(TWO, (30, 0, 30)), unknown(TWO, (6,) * 10), unknown(TWO, CHUNKS)],
     ids=["in memory", "known", "fewer chunks", "other chunks", "same chunks"],
 )
+@pytest.mark.usefixtures("tiny_tasks")
 def test_targets_are_matched_by_position_however_they_are_chunked(y, compute):
     expected = sklearn.metrics.mean_squared_error(TWO, SCORE)
     for scores in (lazy(SCORE), unknown(SCORE, CHUNKS)):
@@ -226,11 +236,18 @@ def test_parties_with_different_columns_are_evaluated_in_the_caller(tmp_path, mo
     assert run_test_pass(model, parties).results["metrics"][0][2] == expected
 
 
-def test_the_sort_of_many_blocks_needs_a_few_tasks_for_each():
+@pytest.mark.parametrize(
+    ("lengths", "tasks_per_block"),
+    [([1_000] * 1_000, 2), ([100_000] * 1_000, 4), (None, 45)],
+    ids=["tiny", "small", "unknown"],
+)
+def test_the_tasks_of_a_sort_do_not_grow_with_the_square_of_the_blocks(lengths, tasks_per_block):
     plan = GraphPlan()
-    compute_areas(plan, [plan.call(dict) for _ in range(2_500)])
-    assert len(plan._graph.tasks) < 4 * 2_500
-    assert sum(len(task.dependencies) for task in plan._graph.tasks.values()) < 10 * 2_500
+    plan.set_block_sizes(lengths, n_columns=1)
+    compute_areas(plan, [plan.call(dict) for _ in range(1_000)])
+    tasks = plan._graph.tasks.values()
+    assert len(tasks) < tasks_per_block * 1_000
+    assert sum(len(task.dependencies) for task in tasks) < 3 * tasks_per_block * 1_000
 
 
 class Traffic(Callback):
@@ -248,6 +265,39 @@ class Traffic(Callback):
             results = dask.get(graph, keys, **options)
         self.received_bytes += len(pickle.dumps(results))
         return results
+
+
+ORDERS = {
+    "sorted": np.sort,
+    "random": np.copy,
+    "sorted in each file": lambda scores: np.sort(scores.reshape(8, -1)).ravel(),
+    "skewed": lambda scores: scores**50,
+    "mostly tied": lambda scores: np.maximum(scores, 0.9).astype(np.float32),
+    "constant": np.ones_like,
+}
+
+
+@pytest.mark.slow(quick_cases=1, ci_cases=2)
+@pytest.mark.parametrize("order", ORDERS)
+@pytest.mark.parametrize("name", ["roc_auc_score", "median_absolute_error"])
+def test_no_task_of_a_sort_holds_more_than_a_few_blocks(name, order):
+    random = np.random.default_rng(0)
+    chunks = (1_000,) * 64
+    scores = ORDERS[order](random.random(sum(chunks)))
+    y = random.random(len(scores)) < 0.3
+    traffic = Traffic()
+    with dask.config.set(scheduler=traffic.get):
+        result = getattr(metrics, name)(unknown(y, chunks), unknown(scores, chunks))
+    assert result == pytest.approx(getattr(sklearn.metrics, name)(y, scores))
+    assert traffic.largest_bytes < 4 * 8 * chunks[0]
+
+
+@pytest.mark.parametrize("n_rows", [300, 70_000])
+def test_counts_of_tied_scores_do_not_overflow(n_rows):
+    y = np.arange(n_rows) > 10
+    scores = np.arange(n_rows) > 5
+    result = metrics.average_precision_score(y, lazy(scores, n_rows // 2))
+    assert result == pytest.approx(y.sum() / scores.sum())
 
 
 def score_by_name(name, model, X, y):
@@ -269,6 +319,7 @@ USES = {
 def test_neither_the_caller_nor_any_task_gets_all_rows(use, monkeypatch):
     monkeypatch.setattr("dask_dml.inspection._evaluation_pass._SAMPLE_ROWS", 10)
     monkeypatch.setattr("dask_dml.inspection._error_analysis._SAMPLE_ROWS", 100)
+    monkeypatch.setattr("dask_dml.metrics._plan._BATCH_VALUES", 8_000)
     random = np.random.default_rng(0)
     traffic = Traffic()
     X = random.normal(size=(40_000, 1))
@@ -291,6 +342,7 @@ def test_a_metric_of_the_user_gets_rows_in_memory():
 
 @pytest.mark.slow(quick_cases=1, ci_cases=2)
 @pytest.mark.parametrize("y", [TWO, THREE, SCORE], ids=["binary", "multiclass", "regression"])
+@pytest.mark.usefixtures("tiny_tasks")
 def test_evaluations_and_reports_do_not_depend_on_the_blocks(y):
     model = (LinearRegression if y is SCORE else LogisticRegression)().fit(AMOUNTS, y)
     blocks = lazy(AMOUNTS, 7), lazy(y, 11), lazy(WEIGHT, 7)
