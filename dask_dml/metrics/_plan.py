@@ -156,31 +156,36 @@ class Plan:
         """Move the rows of ``parts`` to outputs, in stages whose tasks hold about one part each.
 
         ``split(parts, edges)`` adds the steps that cut each part into pieces. It returns a list of
-        pieces for each range of outputs between two ``edges``. ``merge(*pieces)`` joins pieces.
+        pieces for each range of outputs between two ``edges``. ``merge(*pieces)`` joins pieces,
+        and must skip those that are None.
         """
 
-        def route(pieces: Sequence[Any], start: int, stop: int) -> Iterator[Any]:
+        def route(pieces: Sequence[Any], start: int, stop: int, barrier: object) -> Iterator[Any]:
             groups = pairwise(even_edges(len(pieces), min(len(pieces), stop - start)))
-            merged = [self.merge(merge, pieces[first:last]) for first, last in groups]
+            merged = [self.call(merge, barrier, *pieces[first:last]) for first, last in groups]
             if stop - start == 1:
                 yield from merged
                 return
             edges = _divide_outputs(start, stop)
-            for selected, outputs in zip(split(merged, edges), pairwise(edges), strict=True):
-                yield from route(selected, *outputs)
+            by_range = split(merged, edges)
+            # Left alone, Dask finishes one range after another. It then keeps all parts until the
+            # last range, and reads them from disk for each. This makes it use up a part at a time.
+            all_cut = self.sum([self.call(_wait, *own) for own in zip(*by_range, strict=True)])
+            for selected, (first, last) in zip(by_range, pairwise(edges), strict=True):
+                yield from route(selected, first, last, barrier=all_cut)
 
         # In sorted data, neighbors send all their rows the same way, and so must not be merged.
         # Unlike a fixed stride, the golden ratio also spreads data that repeats with any period.
         order = sorted(range(len(parts)), key=lambda number: number * _GOLDEN_RATIO % 1)
-        return list(route([parts[number] for number in order], 0, n_outputs))
-
-    def merge(self, function: Callable[..., Any], parts: Sequence[Any]) -> Any:
-        """Call a function that joins parts, unless there is only one."""
-        return parts[0] if len(parts) == 1 else self.call(function, *parts)
+        return list(route([parts[number] for number in order], 0, n_outputs, barrier=None))
 
     def compute(self, result: Any) -> Any:
         """Return the value of a step's result."""
         return _require_rows(result)
+
+
+def _wait(*_: object) -> None:
+    """Do nothing, in a task that can run only after those that give its arguments."""
 
 
 def _divide_outputs(start: int, stop: int) -> list[int]:

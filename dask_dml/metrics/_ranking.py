@@ -144,7 +144,7 @@ def _measure_in_order(
     the smallest value of all blocks. ``total`` holds the weights of all blocks.
     """
     groups, n_ranges = plan.size_sort(len(tables))
-    parts = [plan.merge(_merge, tables[group]) for group in groups]
+    parts = [plan.call(_merge, *tables[group]) for group in groups]
     ranges = plan.shuffle(parts, n_ranges, split=partial(_split_by_value, plan), merge=_merge)
     weights = plan.map(_weigh, ranges)
     *earlier_weights, total = accumulate([None, *weights], partial(plan.call, add_all))

@@ -238,7 +238,7 @@ def test_parties_with_different_columns_are_evaluated_in_the_caller(tmp_path, mo
 
 @pytest.mark.parametrize(
     ("lengths", "tasks_per_block"),
-    [([1_000] * 1_000, 2), ([100_000] * 1_000, 4), (None, 45)],
+    [([1_000] * 1_000, 2), ([100_000] * 1_000, 5), (None, 50)],
     ids=["tiny", "small", "unknown"],
 )
 def test_the_tasks_of_a_sort_do_not_grow_with_the_square_of_the_blocks(lengths, tasks_per_block):
