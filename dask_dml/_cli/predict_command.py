@@ -30,6 +30,7 @@ from dask_dml._faults.scope import using_cluster
 from dask_dml._monitoring.stages import report_stage, track_call
 from dask_dml._partitions.compute import to_parts
 from dask_dml._partitions.dask_frames import EncodedRows, is_dask_frame
+from dask_dml._partitions.task_gate import gating_local_tasks
 from dask_dml._runtime.persistence import load_model
 from dask_dml._tables.readers.read_frame import (
     are_table_files,
@@ -210,6 +211,6 @@ def _compute(columns: dict[str, Any]) -> Iterator[dict[str, Any]]:
     batch_size = 2 * n_threads
     for start in range(0, len(row_blocks), batch_size):
         report_stage("writing the blocks", start, len(row_blocks))
-        with using_cluster():
+        with using_cluster(), gating_local_tasks():
             computed = dask.compute(*row_blocks[start : start + batch_size])
         yield from computed

@@ -38,6 +38,7 @@ with internals_of("dask"):
     from dask._task_spec import convert_legacy_graph
 
 with internals_of("distributed"):
+    from distributed import worker_state_machine
     from distributed.client import _current_client
     from distributed.metrics import monotonic
     from distributed.protocol.pickle import dumps, loads
@@ -53,6 +54,7 @@ with internals_of("distributed"):
     from distributed.worker import _worker_cvar
 
     require_attributes(Client, "sync", "_graph_to_futures", "_release_key", "_send_to_scheduler")
+    require_attributes(worker_state_machine.WorkerState, "_next_ready_task")
 
 
 __all__ = [
@@ -63,6 +65,7 @@ __all__ = [
     "Wait",
     "WorkerState",
     "address_of",
+    "admitting_tasks",
     "adopt_keys",
     "call_handler",
     "call_scheduler",
@@ -79,6 +82,7 @@ __all__ = [
     "fetch_removal",
     "fetch_workers",
     "gather_shielded",
+    "get_executing_keys",
     "get_ip",
     "get_task_key",
     "get_versions",
@@ -100,6 +104,7 @@ __all__ = [
     "runs_its_scheduler",
     "runs_its_workers",
     "shorten_batch_interval",
+    "start_ready_tasks",
     "task_pool",
     "using_client",
     "warn_clients",
@@ -498,6 +503,46 @@ def fetch_removal(client: Client, worker: str) -> Removal | None:
 def task_pool(worker: Worker) -> tuple[Executor, int]:
     """Return the thread pool in which a worker runs tasks, and its number of threads."""
     return worker.executors["default"], worker.state.nthreads
+
+
+@contextmanager
+def admitting_tasks(worker: Worker, admit: Callable[[Key | None], bool]) -> Iterator[None]:
+    """Make a worker start its next task only if ``admit`` agrees. Use this in its event loop.
+
+    ``admit`` is called whenever a thread is free, with None if no task is ready.
+    """
+
+    class AdmittingState(worker_state_machine.WorkerState):
+        __slots__ = ()
+
+        def _next_ready_task(self) -> worker_state_machine.TaskState | None:
+            task = super()._next_ready_task()
+            if admit(None if task is None else task.key) or task is None:
+                return task
+            queue = self.constrained if task.state == "constrained" else self.ready
+            queue.add(task)
+            return None
+
+    worker.state.__class__ = AdmittingState  # Its slots leave no room to replace just the method.
+    try:
+        yield
+    finally:
+        if isinstance(worker.state, AdmittingState):  # A later call may have replaced it.
+            worker.state.__class__ = worker_state_machine.WorkerState
+        start_ready_tasks(worker)
+
+
+def start_ready_tasks(worker: Worker) -> None:
+    """Have a running worker look again for tasks to give to its free threads."""
+    state = worker.state
+    has_free_thread = state.executing_count < state.nthreads
+    if state.running and has_free_thread and (state.ready or state.constrained):
+        worker.handle_stimulus(worker_state_machine.UnpauseEvent(stimulus_id="dml-gate"))
+
+
+def get_executing_keys(worker: Worker) -> set[Key]:
+    """Return the tasks that occupy a worker's threads, which those that have seceded do not."""
+    return {task.key for task in worker.state.executing}
 
 
 def get_task_key() -> Key | None:

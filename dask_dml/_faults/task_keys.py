@@ -7,17 +7,27 @@ which are distinguished by two more numbers.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Hashable, Sequence
 from typing import Any
 
 KEY_PREFIX = "dml-"
 # Kinds of tasks that load, upload or move a block. One for several blocks is named for the first.
 _BLOCK_TASKS = ("dml-load", "dml-made", "dml-send", "dml-cut", "dml-move", "dml-target")
+# The name of a task that fits one candidate of a search.
+SEARCH_FIT = "search-fit"
+# A run's identifier has 12 digits, unlike the tokens in the names of our data chunks.
+_FIT_TASK = re.compile(rf"{KEY_PREFIX}.+-[0-9a-f]{{12}}\b|{SEARCH_FIT}-")
 
 
 def is_dml_key(key: Hashable) -> bool:
     """Whether a Dask key starts with "dml-", like those of this package's tasks and data chunks."""
     return isinstance(key, tuple) and isinstance(key[0], str) and key[0].startswith(KEY_PREFIX)
+
+
+def is_fit_task(key: Hashable) -> bool:
+    """Whether a task is a part of a fit's run, or a whole fit of a search."""
+    return isinstance(key, tuple) and _FIT_TASK.match(str(key[0])) is not None
 
 
 def task_kind_of(key: Any) -> str:

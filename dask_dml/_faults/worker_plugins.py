@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import operator
 import pickle
 import secrets
 import time
@@ -22,6 +23,7 @@ from distributed import Nanny, NannyPlugin, Scheduler, Status, Worker, WorkerPlu
 from dask_dml._compat.distributed import call_handler, dumps, in_loop, keep_nanny_running
 from dask_dml._faults.client import make_interrupt_guard
 from dask_dml._faults.detection.preemption import PreemptionWatch
+from dask_dml._utils.functions import CallOnLoad
 from dask_dml._utils.packing import FIRST_IMPORTED
 from dask_dml._utils.version import __version__
 
@@ -48,6 +50,14 @@ COMPILING = "dml-compiling"
 COMPILING_LOGGER = "dask_dml._numerics.matrix.kernels.jit"
 # The topic on which workers and nannies tell the fault monitor that a background loop has failed.
 FAILURES_TOPIC = "dml-plugin-failures"
+# This is source code, since a pickled function could crash a worker with another Python.
+_CREATE_GATE = """
+try:
+    from dask_dml._partitions.task_gate import WorkerGate
+except ImportError:
+    from distributed import WorkerPlugin as WorkerGate
+gate = WorkerGate()
+"""
 _PROCESS_STATES = {
     psutil.STATUS_ZOMBIE: "gone",
     psutil.STATUS_DEAD: "gone",
@@ -76,11 +86,19 @@ def run_in_background(
     return task
 
 
+def _pickle_gate() -> bytes:
+    """Pickle a `WorkerGate`, which is a plugin that does nothing on a worker that lacks it."""
+    names: dict[str, object] = {}
+    steps = [CallOnLoad(exec, _CREATE_GATE, names), CallOnLoad(operator.getitem, names, "gate")]
+    return pickle.dumps(CallOnLoad(operator.getitem, steps, -1))
+
+
 class Helpers:
     """Runs on the scheduler, installs our worker and nanny plugins, and calls their handlers.
 
     The plugins are not registered with the scheduler in the usual way, because a worker that lacks
-    this package, or has a different version, would then be unable to join the cluster.
+    this package, or has a different version, would then be unable to join the cluster. Only the
+    gate is, since a worker that joins needs it before its first task.
 
     ``equipped`` holds the addresses of the workers and nannies whose plugin is installed.
     ``on_failure`` receives the description of any error in a background task.
@@ -98,6 +116,9 @@ class Helpers:
         self._tasks: set[asyncio.Task[object]] = set()
         self._is_leaving = False
         self.equipped: set[str] = set()  # the workers and nannies that have our plugin
+        self._gate_name = f"dml-gate-{suffix}"
+        self._ungated = set(scheduler.workers)
+        scheduler.worker_plugins[self._gate_name] = _pickle_gate()
 
     def spawn(self, work: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
         """Run a coroutine in the background. It is cancelled if `stop` is called."""
@@ -117,6 +138,10 @@ class Helpers:
 
     def install(self, worker: str, nanny: str | None) -> None:
         """Install the plugins on a worker and its nanny, in the background."""
+        if worker in self._ungated:
+            self._ungated.remove(worker)
+            gate = {"plugin": _pickle_gate(), "name": self._gate_name}
+            self.spawn(self.call(worker, "plugin-add", _INSTALL_S, **gate))
         # Dask spells the names of these handlers differently on workers and on nannies.
         self.spawn(self._install(worker, worker, "plugin-add", self._worker_helper))
         if nanny:
@@ -127,6 +152,9 @@ class Helpers:
         self._is_leaving = True
         for server in self.equipped:
             self.spawn(self._remove(server))
+        self._scheduler.worker_plugins.pop(self._gate_name, None)
+        for worker in self._scheduler.workers.keys() - self._ungated:
+            self.spawn(self.call(worker, "plugin-remove", _INSTALL_S, name=self._gate_name))
 
     async def _install(
         self, worker: str, server: str, op: str, plugin: WorkerHelper | NannyHelper

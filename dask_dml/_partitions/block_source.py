@@ -291,7 +291,8 @@ class GraphLoader:
         """Run the graph in this thread, and return the result of each task in ``keys``."""
         pairs = zip(self.input_keys, self.inputs, strict=True)
         input_nodes = {key: DataNode(key, value) for key, value in pairs}
-        return tuple(dask.get({**self.graph, **input_nodes}, list(self.keys)))
+        # Dask loses its global callbacks, such as the gate, if several threads take them at once.
+        return tuple(dask.get({**self.graph, **input_nodes}, list(self.keys), callbacks=()))
 
     def __call__(self) -> RawBlock:
         return make_raw_block(self.run_tasks())

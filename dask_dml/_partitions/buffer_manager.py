@@ -11,12 +11,13 @@ import math
 import os
 import threading
 import time
-from collections import deque
-from collections.abc import Callable, Hashable, Iterator
+from collections import defaultdict, deque
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import cache
+from itertools import accumulate
 from typing import Protocol
 from weakref import WeakKeyDictionary
 
@@ -34,7 +35,8 @@ _MIN_POLL_S = 0.01
 _MAX_POLL_S = 0.2
 # Between two polls, blocks take at most this many readings, since each costs a system call.
 _READINGS_PER_POLL = 5
-# The room that a block gets until one of its kind has been measured.
+# The first block of a kind gets this much room. It may be unusually small, so the guess is not
+# dropped at once, but halved with each block that ends.
 _FIRST_GROWTH_BYTES = 2**29
 # The growth of this many blocks is remembered. That of the first may be due to imports.
 _N_GROWTHS = 4
@@ -97,81 +99,111 @@ class MemoryGauge:
 
 
 @dataclass(eq=False, slots=True)
-class _Turn:
-    """A thread's permission to work on a block, and the memory of the process meanwhile."""
+class Turn:
+    """A block in progress, and the memory of the process meanwhile."""
 
     kind: Hashable
-    while_waiting: Callable[[], None]
-    start_bytes: int = 0
-    peak_bytes: int = 0
+    start_bytes: int
+    peak_bytes: int
     n_sharing: int = 1  # the most blocks that were in progress at once
 
 
-class Gate:
-    """Lets a thread start a block only if all blocks in progress can grow as earlier ones did.
+class _Growth:
+    """How much memory the blocks of one kind take."""
 
-    One thread may always work.
+    def __init__(self) -> None:
+        self.measured_bytes = 0
+        self._guessed_bytes = _FIRST_GROWTH_BYTES
+        self._recent_bytes: deque[int] = deque(maxlen=_N_GROWTHS)
+
+    @property
+    def expected_bytes(self) -> int:
+        return max(self.measured_bytes, self._guessed_bytes)
+
+    def learn(self, turn: Turn) -> None:
+        self._guessed_bytes //= 2
+        growth_bytes = (turn.peak_bytes - turn.start_bytes) // turn.n_sharing
+        # Others may have freed memory meanwhile, so only a lone block can lower the figure.
+        if turn.n_sharing == 1 or growth_bytes >= self.measured_bytes:
+            self._recent_bytes.append(growth_bytes)
+            self.measured_bytes = max(self._recent_bytes)
+
+
+class Gate:
+    """Lets a block start only if all blocks in progress can grow as earlier ones did.
+
+    Threads call `wait_for_turn`. Schedulers, which must not wait, use `count_fitting` and `start`.
+    One thread may always work, whatever the schedulers run, since it may be a part of their tasks.
     """
 
-    def __init__(self, gauge: MemoryGauge) -> None:
+    def __init__(self, gauge: MemoryGauge, clock: Callable[[], float] = time.monotonic) -> None:
         self._gauge = gauge
+        self._clock = clock
         self._changed = threading.Condition()
-        self._changed_s = 0.0
-        self._reserved_bytes: dict[_Turn, int] = {}
-        self._growths_bytes: dict[Hashable, deque[int]] = {}
+        self._changed_s = clock()
+        self._turns: set[Turn] = set()
+        self._turns_of_threads: set[Turn] = set()
+        self._growths: defaultdict[Hashable, _Growth] = defaultdict(_Growth)
 
-    def get_growth_bytes(self, kind: Hashable, default: int = 0) -> int:
-        """Return the most memory that a recent block of a kind took."""
+    def get_growth_bytes(self, kind: Hashable) -> int:
+        """Return the most memory that a recent block of a kind took, or 0 if none has ended."""
         with self._changed:
-            return max(self._growths_bytes.get(kind, ()), default=default)
+            return self._growths[kind].measured_bytes
 
-    def enter(self, turn: _Turn) -> None:
-        """Wait until there is room for a block, which replaces the turn's previous one."""
+    def count_fitting(self, kinds: Iterable[Hashable]) -> int:
+        """Return how many of some further blocks there is room for, from the first on."""
+        with self._changed:
+            room_bytes = self._gauge.ceiling_bytes - self._gauge.used_bytes
+            n_stalls = (self._clock() - self._changed_s) // _STALL_S
+            if self._turns and n_stalls:
+                room_bytes *= n_stalls  # In the end any block fits, which breaks a deadlock.
+            else:
+                room_bytes -= sum(self._growths[turn.kind].expected_bytes for turn in self._turns)
+            totals_bytes = accumulate(self._growths[kind].expected_bytes for kind in kinds)
+            return sum(total_bytes <= room_bytes for total_bytes in totals_bytes)
+
+    def start(self, kind: Hashable) -> Turn:
+        """Start a block, whether or not there is room."""
+        with self._changed:
+            used_bytes = self._gauge.used_bytes
+            turn = Turn(kind, start_bytes=used_bytes, peak_bytes=used_bytes)
+            self._turns.add(turn)
+            self._changed_s = self._clock()
+            return turn
+
+    def wait_for_turn(
+        self, kind: Hashable, while_waiting: Callable[[], None], previous: Turn | None = None
+    ) -> Turn:
+        """End this thread's ``previous`` block, and start another once there is room."""
         with self._changed:
             # The thread keeps its place if it can, since it may still refer to its last block.
-            self.leave(turn)
-            while self._reserved_bytes and not self._has_room(turn.kind):
+            self.end(previous)
+            while self._turns_of_threads and not self.count_fitting([kind]):
                 self._changed.wait(_MAX_POLL_S)
-                turn.while_waiting()
-            self._reserved_bytes[turn] = self.get_growth_bytes(turn.kind, _FIRST_GROWTH_BYTES)
-            self._changed_s = time.monotonic()
-            turn.start_bytes = self._gauge.used_bytes
-            turn.peak_bytes = turn.start_bytes
-            turn.n_sharing = len(self._reserved_bytes)
+                while_waiting()
+            turn = self.start(kind)
+            self._turns_of_threads.add(turn)
+            return turn
 
-    def leave(self, turn: _Turn) -> None:
-        """End the turn's block, if it has one, and learn from it."""
+    def end(self, turn: Turn | None) -> None:
+        """End a block if it is in progress, and learn from it."""
         with self._changed:
-            if turn not in self._reserved_bytes:
+            if turn not in self._turns:
                 return
-            self._observe(turn)
-            del self._reserved_bytes[turn]
-            growth_bytes = (turn.peak_bytes - turn.start_bytes) // turn.n_sharing
-            # Others may have freed memory meanwhile, so only a lone block can lower the figure.
-            if turn.n_sharing == 1 or growth_bytes >= self.get_growth_bytes(turn.kind):
-                growths = self._growths_bytes.setdefault(turn.kind, deque(maxlen=_N_GROWTHS))
-                growths.append(growth_bytes)
-            self._changed_s = time.monotonic()
+            self.observe()
+            self._turns.remove(turn)
+            self._turns_of_threads.discard(turn)
+            self._growths[turn.kind].learn(turn)
+            self._changed_s = self._clock()
             self._changed.notify_all()
 
     def observe(self) -> None:
         """Note the present memory for all blocks in progress."""
         with self._changed:
-            for turn in self._reserved_bytes:
-                self._observe(turn)
-
-    def _observe(self, turn: _Turn) -> None:
-        turn.peak_bytes = max(turn.peak_bytes, self._gauge.used_bytes)
-        turn.n_sharing = max(turn.n_sharing, len(self._reserved_bytes))
-
-    def _has_room(self, kind: Hashable) -> bool:
-        if time.monotonic() - self._changed_s > _STALL_S:
-            grown_bytes = min(turn.peak_bytes - turn.start_bytes for turn in self._reserved_bytes)
-            needed_bytes = self.get_growth_bytes(kind, default=grown_bytes)
-        else:
-            own_bytes = self.get_growth_bytes(kind, _FIRST_GROWTH_BYTES)
-            needed_bytes = own_bytes + sum(self._reserved_bytes.values())
-        return self._gauge.used_bytes + needed_bytes <= self._gauge.ceiling_bytes
+            used_bytes = self._gauge.used_bytes
+            for turn in self._turns:
+                turn.peak_bytes = max(turn.peak_bytes, used_bytes)
+                turn.n_sharing = max(turn.n_sharing, len(self._turns))
 
 
 class BufferManager:
@@ -184,7 +216,7 @@ class BufferManager:
     def __init__(self, limit_bytes: int) -> None:
         self.gauge = MemoryGauge(limit_bytes)
         self.entries: WeakKeyDictionary[Evictable, None] = WeakKeyDictionary()  # in order of use
-        self._gate = Gate(self.gauge)
+        self.gate = Gate(self.gauge)
         self._evicting = threading.Lock()
         self._starting = threading.Lock()
         self._n_users = 0
@@ -230,11 +262,12 @@ class BufferManager:
         if _has_turn.get():
             yield self.make_room
             return
-        turn = _Turn(kind, while_waiting)
+        turn: Turn | None = None
 
         def begin_block() -> None:
-            self._gate.enter(turn)
-            self.make_room(self._gate.get_growth_bytes(kind))
+            nonlocal turn
+            turn = self.gate.wait_for_turn(kind, while_waiting, previous=turn)
+            self.make_room(self.gate.get_growth_bytes(kind))
             turn.start_bytes = min(turn.start_bytes, self.gauge.used_bytes)
 
         with self.watching(), set_within(_has_turn, True):
@@ -242,7 +275,7 @@ class BufferManager:
                 begin_block()
                 yield begin_block
             finally:
-                self._gate.leave(turn)
+                self.gate.end(turn)
 
     @contextmanager
     def watching(self) -> Iterator[None]:
@@ -250,7 +283,7 @@ class BufferManager:
         with self._starting:
             if not self._n_users:
                 self.gauge.reset()
-                self._gate = Gate(self.gauge)
+                self.gate = Gate(self.gauge)
                 self._stopped = threading.Event()
                 self._watcher = threading.Thread(
                     target=self._watch, args=[self._stopped], name="dml-memory", daemon=True
@@ -269,7 +302,7 @@ class BufferManager:
     def _watch(self, stopped: threading.Event) -> None:
         while not stopped.wait(self.gauge.poll_s):
             self.gauge.update_levels()
-            self._gate.observe()
+            self.gate.observe()
             with suppress(MemoryError):  # The thread that needs the memory will raise it.
                 self.make_room()
 

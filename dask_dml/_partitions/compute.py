@@ -28,6 +28,7 @@ from numpy.typing import NDArray
 from dask_dml._compat.distributed import client_of, fetch_workers
 from dask_dml._faults.client import cluster_client, is_in_task, wait_for_futures
 from dask_dml._faults.scope import get_memory_budgets, using_cluster
+from dask_dml._partitions.task_gate import GATE_CALLBACK, gating_local_tasks
 from dask_dml._utils.batches import iter_batches
 from dask_dml._utils.block_progress import OnProgress
 from dask_dml._utils.packing import as_layered, collect_tasks, pack_graph
@@ -118,9 +119,10 @@ def _run_graph(
                 )
             get = get_scheduler()
             if get is not None and client_of(get) is None:  # The user has chosen a local scheduler.
-                return get(collect_tasks(collections), keys)
+                with gating_local_tasks():
+                    return get(collect_tasks(collections), keys)
     with local_callbacks() as user_callbacks, ThreadPoolExecutor(n_cores()) as pool:
-        callbacks = list(user_callbacks)
+        callbacks = list({*user_callbacks, GATE_CALLBACK})
         if on_progress is not None:
             callbacks.append(_make_callback(keys, on_progress))
         return dask.threaded.get(collect_tasks(collections), keys, pool=pool, callbacks=callbacks)
@@ -162,7 +164,7 @@ def compute(*values: Any) -> tuple[Any, ...]:
     """
     if not any(map(is_dask_collection, values)):
         return values
-    with using_cluster():
+    with using_cluster(), gating_local_tasks():
         return tuple(dask.compute(*values, traverse=False))
 
 

@@ -293,7 +293,6 @@ def call_on_partitions(
     raw rows wait in a worker's memory.
     """
     from dask_dml._compat.dask import map_to_delayed, share_source
-    from dask_dml._partitions.read_limit import limit_reads
 
     given = {"y": y, "sample_weight": sample_weight}
     columns = without_none(given)
@@ -302,7 +301,7 @@ def call_on_partitions(
         frames = freeze_frames(frame, *columns.values())
         if not columns or share_source(frames):
             check_partition_sizes(*frames)
-            return limit_reads(map_to_delayed(call, frames, function=function), frames[0])
+            return map_to_delayed(call, frames, function=function)
 
     # A column has another source, so its rows are matched with the partitions by position.
     arrays = lazy_arrays(X=open_blocks(frame), **columns)

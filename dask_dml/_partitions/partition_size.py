@@ -81,14 +81,6 @@ def check_frames_fit(*frames: dd.DataFrame | dd.Series) -> None:
             _check(_measure_frame(frozen.simplify()))
 
 
-def estimate_partition_bytes(frame: dd.DataFrame | dd.Series) -> float:
-    """Estimate the largest partition that a frozen frame reads from files, or 0 if unknown."""
-    with suppress(*_UNMEASURABLE):
-        peaks_bytes = [estimate.peak_bytes for estimate in _measure_frame(frame.simplify())]
-        return max(peaks_bytes, default=0) / _PARSED_COPIES
-    return 0.0
-
-
 def check_parts_fit(
     parts: Sequence[CsvPart] | Sequence[ParquetPart], columns: Collection[str]
 ) -> None:
@@ -165,8 +157,6 @@ def _measure_parts(parts: Sequence[object], columns: Collection[str]) -> Iterato
         largest = max(parquet_parts, key=lambda part: part.decoded_bytes)
         if _PARQUET_COPIES * largest.decoded_bytes > _ORDINARY_READ_BYTES:
             yield _measure_row_groups(largest.file, largest.row_groups, columns=columns)
-        else:
-            yield _ReadEstimate(_PARQUET_COPIES * largest.decoded_bytes, name="", remedy="")
 
     unsplit = [part for part in parts if isinstance(part, CsvPart) and not part.is_seekable]
     if unsplit:

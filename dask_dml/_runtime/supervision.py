@@ -15,6 +15,7 @@ from dask_dml._faults.client import cluster_client
 from dask_dml._faults.policy import FaultPolicy
 from dask_dml._faults.scope import Scope
 from dask_dml._monitoring.history import describe_fault, tabulate_faults
+from dask_dml._partitions.task_gate import gating_local_tasks
 from dask_dml._runtime.runtime import get_runtime
 from dask_dml.errors import ClusterError
 
@@ -45,6 +46,8 @@ def supervise(
     The calls of this package are always supervised. This gives the same protection to your own
     computations, such as writing lazy predictions. It also sets the fault policy of all calls in
     the block, except those of estimators that have a `Runtime`.
+
+    If memory is short, fewer tasks run at once, with or without a cluster.
 
     Parameters
     ----------
@@ -96,6 +99,7 @@ def supervise(
         if client is not None:
             opened.enter_context(using_client(client))
         scope = opened.enter_context(Supervision(faults))
+        opened.enter_context(gating_local_tasks())
         if client is None:
             client = cluster_client()
         if client is not None:

@@ -21,6 +21,7 @@ from dask_dml._compat.joblib import active_backend
 from dask_dml._compat.stdlib import redirect_warnings
 from dask_dml._engine.job_context import current_driver
 from dask_dml._faults.scope import using_cluster
+from dask_dml._faults.task_keys import SEARCH_FIT
 from dask_dml._partitions.compute import key_about
 from dask_dml._partitions.dask_frames import unchanged
 from dask_dml._utils.call_site import warn_at_call_site
@@ -139,7 +140,7 @@ def _submit_fits(
             sent_fit = replace(
                 fit, X=send_once(fit.X), y=send_once(fit.y), options=fit.options | large_options
             )
-            future = submit(key_about("search-fit", fit.name), _run_in_task, sent_fit, get_config())
+            future = submit(key_about(SEARCH_FIT, fit.name), _run_in_task, sent_fit, get_config())
             index_by_future[future] = index
     return index_by_future
 

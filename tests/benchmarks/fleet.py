@@ -46,6 +46,7 @@ class FleetScheduler:
         self.clients = {"client": None}
         self.handlers: dict[str, Any] = {}
         self.plugins: dict[str, Any] = {}
+        self.worker_plugins: dict[str, bytes] = {}
         self.unrunnable: dict[Any, float] = {}
 
     def subscribe_topic(self, topic: str, client: str) -> None:

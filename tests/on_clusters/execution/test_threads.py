@@ -24,8 +24,8 @@ import dask_dml as dml
 from dask_dml._distributed.executor import ClusterExecutor
 from dask_dml._distributed.memory import BlockMemory
 from dask_dml._partitions.block_source import dask_source
+from dask_dml._partitions.buffer_manager import Gate
 from dask_dml._partitions.compute import sent_once_if_large
-from dask_dml._utils.worker_memory import MemoryBudget
 from dask_dml.callbacks import RoundEnded
 from dask_dml.core import Query, Step
 from dask_dml.ensemble import HistGradientBoostingRegressor
@@ -185,7 +185,7 @@ def test_threads_take_turns_to_read_if_memory_is_short(mixed, monkeypatch, tmp_p
     def read_slowly(rows):
         reading = readers[get_worker().name]
         overlaps.append(not reading.acquire(blocking=False))
-        hashlib.pbkdf2_hmac("sha256", b"", b"", 50_000)  # This releases the GIL.
+        hashlib.pbkdf2_hmac("sha256", b"", b"", 30_000)  # This releases the GIL.
         if not overlaps[-1]:
             reading.release()
         return rows
@@ -193,14 +193,16 @@ def test_threads_take_turns_to_read_if_memory_is_short(mixed, monkeypatch, tmp_p
     readers = {name: threading.Semaphore() for name in THREADS}
     overlaps = []
     hook.call = read_slowly
-    monkeypatch.setattr(MemoryBudget, "resident_bytes", 1.0)
+    monkeypatch.setattr(Gate, "count_fitting", lambda *_: 0)
     X, _ = make_data((50,) * N_THREADS)
     dd.from_dask_array(X, columns=list("abcy")).to_parquet(tmp_path)
     table = dd.read_parquet(tmp_path)
     table = table.map_partitions(call_hook, meta=table._meta)
     model = make_pipeline(TableVectorizer(), Ridge(runtime=dml.Runtime(mixed)))
     model.fit(table.drop(columns="y"), table["y"])
-    assert len(overlaps) >= 2 * N_THREADS
+    with dml.supervise():
+        model.predict(table.drop(columns="y")).compute()
+    assert len(overlaps) >= 3 * N_THREADS
     assert not any(overlaps)
 
 
