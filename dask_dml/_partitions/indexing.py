@@ -63,7 +63,7 @@ View = TypeVar("View", bound=DatasetView)
 
 @dataclass(frozen=True, eq=False, repr=False)
 class DatasetRows(DatasetView):
-    """Selected rows of a dataset, made by `select_rows`."""
+    """Selected rows of a dataset, made by `select_rows` or `take`."""
 
     def __getitem__(self, key: Any) -> DatasetRows:
         """Select a subset of these rows by position."""
@@ -406,7 +406,7 @@ def open_column(values: Any, row_chunks: tuple[int, ...], argument: str) -> Chun
             "inconsistent numbers of samples"
         )
     if not is_dask_collection(values):
-        column = pd.Series(values, copy=False).reset_index(drop=True)
+        column = pd.Series(values).reset_index(drop=True)
         return ChunkedColumn.of_chunks(split_by_lengths(column, row_chunks))
     values = _rechunk(values, row_chunks)
     return open_partitions(values, row_chunks) if is_dask_frame(values) else ChunkedColumn(values)

@@ -66,9 +66,9 @@ def test_a_store_without_a_sample_shape_holds_a_table():
 
 
 def test_custom_models_get_the_shape_from_a_path_a_subset_and_a_copy(dataset):
-    train, _ = train_test_split(dataset, random_state=0)
+    train, _, train_images, _ = train_test_split(dataset, IMAGES, random_state=0)
     copied = dataset.repartition(MemoryStore(), "horizontal", chunks=9)
-    for X, images in [(dataset.url, IMAGES), (train, IMAGES[train.rows]), (copied, IMAGES)]:
+    for X, images in [(dataset.url, IMAGES), (train, train_images), (copied, IMAGES)]:
         assert_array_equal(OneQuery(function=add_samples).fit(X).total_, images.sum(axis=0))
 
 
