@@ -32,6 +32,11 @@ def iter_batches(items: S, batch_size: int) -> Iterator[S]:
     return (items[batch] for batch in batch_slices(len(items), batch_size))
 
 
+def count_batch_rows(n_outputs: int) -> int:
+    """Return how many rows to process at a time, if each needs a float for every output."""
+    return max(_BATCH_PREDICTIONS // n_outputs, 1)
+
+
 def predict_in_batches(
     predict: Callable[[Any, slice], NDArray[Any]], X: Any, n_outputs: int
 ) -> NDArray[Any]:
@@ -41,7 +46,7 @@ def predict_in_batches(
         return predict(X, slice(0, n_rows))
     one_row = predict(X[:1], slice(0, 1))
     result = np.empty((n_rows, *one_row.shape[1:]), one_row.dtype)
-    for batch in batch_slices(n_rows, max(_BATCH_PREDICTIONS // n_outputs, 1)):
+    for batch in batch_slices(n_rows, count_batch_rows(n_outputs)):
         result[batch] = predict(X[batch], batch)
     return result
 

@@ -20,6 +20,7 @@ from dask_dml._numerics.matrix.block_format import BlockFormat
 from dask_dml._numerics.matrix.categorical import expand_codes
 from dask_dml._numerics.matrix.keyed import KeyedValues, Keys
 from dask_dml._numerics.matrix.operations import BlockMatrix, as_csr, as_dense
+from dask_dml._utils.batches import count_batch_rows, iter_batches
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.step_rule import StepRule
 
@@ -159,17 +160,17 @@ class SumGradients(EncodedQuery[Any]):
 
     def __call__(self, block: Block) -> tuple[float, Array | KeyedValues]:
         encoded, terms = open_block(block)
-        n_rows = max(len(encoded.target), 1)
-        # The SGD kernel subtracts `eta` times a batch's mean gradient. With one batch of all rows
-        # and ``eta = n_rows``, that is the sum of their gradients.
-        rule = self.rule.for_loss_only()._replace(eta=float(n_rows), batch_size=n_rows)
         point = self.point.take(terms, axis=1)
-        state = point[None].copy()
-        losses = _run_kernel(
-            rule, encoded, self.class_weight, order=np.arange(len(encoded.target)), state=state
-        )
-        gradient_sum = point - state[0]  # The kernel has moved `state` in place.
-        loss_sum = float(losses[_WEIGHTED].sum())
+        gradient_sum = np.zeros_like(point)
+        loss_sum = 0.0
+        for rows in iter_batches(np.arange(len(encoded.target)), count_batch_rows(len(point))):
+            # The SGD kernel subtracts `eta` times a batch's mean gradient. If `eta` is the number
+            # of rows, that is the sum of their gradients.
+            rule = self.rule.for_loss_only()._replace(eta=float(len(rows)), batch_size=len(rows))
+            state = point[None].copy()
+            losses = _run_kernel(rule, encoded, self.class_weight, order=rows, state=state)
+            gradient_sum += point - state[0]  # The kernel has moved `state` in place.
+            loss_sum += float(losses[_WEIGHTED].sum())
         if get_working_set(block) is None:
             return loss_sum, gradient_sum
         return loss_sum, KeyedValues(terms, gradient_sum)
