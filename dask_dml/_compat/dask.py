@@ -305,7 +305,7 @@ def per_partition(values: Sequence[object]) -> Expr:
 
 class _PerChunk(_PerPartition):
     def _divisions(self) -> tuple[None, ...]:
-        return (None,) * (self.operand("values").npartitions + 1)
+        return (None,) * int(self.operand("values").npartitions + 1)
 
     def _task(self, key: Key, index: int) -> Task:
         return Task(key, _first, TaskRef((self.operand("values").name, index)))

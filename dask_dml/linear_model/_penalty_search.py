@@ -271,7 +271,8 @@ def search_penalties(
     make_fitted = partial(_make_fitted, first_model, solver.problems[0])
     scores = []
     for (_, test), thetas in zip(splits, state.joint.trial[solver.scored], strict=True):
-        test_set = _take_features(X, test), take(target, test), take(weight, test)
+        test_weight = take(weight, test) if np.ndim(weight) else weight
+        test_set = _take_features(X, test), take(target, test), test_weight
         scores.append([score(make_fitted(theta), *test_set) for theta in thetas])
     return scores
 

@@ -62,7 +62,7 @@ def map_metadata(
     mapped = dict(params or {})
     for name, value in mapped.items():
         is_sequence = isinstance(value, Sized) and not np.isscalar(value)
-        if is_sequence and getattr(value, "ndim", 1) and count_samples(value) == n_rows:
+        if is_sequence and getattr(value, "ndim", 1) > 0 and count_samples(value) == n_rows:
             mapped[name] = function(value)
     return mapped
 
@@ -111,7 +111,7 @@ class CandidateFit:
         wrap = partial(_SplitInput, self.split, n_rows)
         options |= {"train": [0], "test": [1]}
         for name in ("fit_params", "score_params"):
-            options[name] = map_metadata(wrap, options[name], n_rows)
+            options[name] = map_metadata(wrap, self.options[name], n_rows)
         return fit_and_score(self.estimator, wrap(self.X), wrap(self.y), **options)
 
     def with_seeds(self) -> CandidateFit:

@@ -38,7 +38,7 @@ def infer_time_key(times: ChunkedColumn, name: object) -> SortKey:
     if not found:
         raise DataError(f"train_test_split(time={name!r}): all values are missing")
     examples, texts = zip(*found, strict=True)
-    sample = pd.concat(examples)
+    sample: pd.Series[Any] = pd.concat(examples)
     sort_key = infer_sort_key(sample, add_all(*texts))
     if sort_key is None:
         raise _ambiguity_error(name, sample)
@@ -125,7 +125,7 @@ def _bin_chunk(
     values = np.sort(chunk[~pd.isna(chunk)])
     windows = [values]
     if bounds is not None:
-        windows = [*bounds, *(values[slice(*values.searchsorted(pair))] for pair in bounds)]
+        windows = [*bounds, *(values[start:stop] for start, stop in values.searchsorted(bounds))]
     pivots = np.concatenate([window[:: len(window) // n_quantiles + 1] for window in windows])
     cuts = values.searchsorted(pivots, "left"), values.searchsorted(pivots, "right")
     edges = np.unique(np.hstack([0, *cuts, len(values)]))
@@ -142,7 +142,7 @@ def find_thresholds(
     """
     test, train = fractions
 
-    def get_ranks(n_rows: int) -> NDArray[np.float64]:
+    def get_ranks(n_rows: int) -> NDArray[np.floating[Any]]:
         return np.round(np.multiply([train, 1.0 - test], n_rows), 6)
 
     found, bins = find_ranks(values, get_ranks)
@@ -173,7 +173,7 @@ def hash_groups(chunk: Any, seed: int) -> NDArray[np.uint64]:
     # Missing labels have the code -1, which selects the last name. It cannot be None, for which
     # pandas returns the highest hash, whatever the seed.
     hashes = pd.util.hash_pandas_object(names, index=False, hash_key=f"{seed:016}")
-    return hashes.to_numpy()[codes]
+    return np.asarray(hashes, np.uint64)[codes]
 
 
 @dataclass(frozen=True)
