@@ -3,7 +3,8 @@ from __future__ import annotations
 import os
 import signal
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import dask
@@ -79,6 +80,15 @@ def spawned_workers(forked_workers: None) -> Iterator[None]:
     """Start new workers with the present environment variables."""
     with dask.config.set({"distributed.worker.multiprocessing-method": "spawn"}):
         yield
+
+
+@pytest.fixture
+def fill_memory() -> Iterator[Callable[..., object]]:
+    """A function after which this process has room for no blocks, or for so many bytes of them."""
+    from support.memory import leave_room
+
+    with ExitStack() as patches:
+        yield lambda *room_bytes: patches.enter_context(leave_room(*room_bytes))
 
 
 @pytest.fixture

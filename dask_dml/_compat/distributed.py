@@ -28,6 +28,7 @@ from distributed import (
     SpecCluster,
     Status,
     Worker,
+    get_worker,
 )
 from tornado.ioloop import PeriodicCallback
 
@@ -55,6 +56,7 @@ with internals_of("distributed"):
 
     require_attributes(Client, "sync", "_graph_to_futures", "_release_key", "_send_to_scheduler")
     require_attributes(worker_state_machine.WorkerState, "_next_ready_task")
+    require_attributes(Worker, "_instances")
 
 
 __all__ = [
@@ -81,6 +83,7 @@ __all__ = [
     "fetch_idle_timeout_s",
     "fetch_removal",
     "fetch_workers",
+    "find_worker",
     "gather_shielded",
     "get_executing_keys",
     "get_ip",
@@ -527,7 +530,8 @@ def admitting_tasks(worker: Worker, admit: Callable[[Key | None], bool]) -> Iter
     try:
         yield
     finally:
-        if isinstance(worker.state, AdmittingState):  # A later call may have replaced it.
+        is_latest = isinstance(worker.state, AdmittingState)  # A later call may have replaced it.
+        if is_latest:
             worker.state.__class__ = worker_state_machine.WorkerState
         start_ready_tasks(worker)
 
@@ -596,12 +600,13 @@ def is_around_task(modules: Collection[str]) -> bool:
     return "distributed.threadpoolexecutor" in modules and not is_at_work
 
 
-def get_pause_bytes(worker: Worker) -> float:
-    """Return the memory of a worker's process at which Dask pauses it, or inf if it never does."""
-    manager = worker.memory_manager
-    if not manager.memory_limit or not manager.memory_pause_fraction:
-        return float("inf")
-    return manager.memory_limit * manager.memory_pause_fraction
+def find_worker() -> Worker | None:
+    """Like `get_worker`, but this also works while a worker receives data, outside any task."""
+    try:
+        return get_worker()
+    except ValueError:
+        closed = Status.closing, Status.closed, Status.failed
+        return next((each for each in list(Worker._instances) if each.status not in closed), None)
 
 
 def keep_nanny_running(nanny: Nanny) -> None:

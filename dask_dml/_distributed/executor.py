@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from functools import partial
 from typing import Any, TypeVar
 
@@ -14,9 +14,8 @@ from dask_dml._distributed.audits import ClusterAudits
 from dask_dml._distributed.block_manager import BlockManager
 from dask_dml._distributed.context import get_driver_host, open_context
 from dask_dml._distributed.load_balancer import MAX_SHARDS, USUAL_ROUNDS
-from dask_dml._distributed.memory import BlockLayout, BlockMemory
 from dask_dml._distributed.network import open_cluster_network
-from dask_dml._distributed.placement import BlockPlacement
+from dask_dml._distributed.placement import BlockLayout, BlockPlacement
 from dask_dml._distributed.rebalancer import Rebalancer
 from dask_dml._distributed.round import ClusterRound
 from dask_dml._distributed.rpc import MAX_REQUEST_BYTES, RPCClient, RPCResult, serve_rpcs
@@ -104,8 +103,9 @@ class ClusterExecutor(Executor):
                 faulty=faulty or (),
             )
             opened.callback(workers.close)
-            memory = BlockMemory(source, layout, workers)
-            self.is_resident = memory.is_resident
+            if cache is None:
+                own_cache = FitCache(client, is_shared=False, is_single_pass=True)
+                cache = opened.enter_context(closing(own_cache))
 
             context = opened.enter_context(
                 open_context(client, run_id, self._scope, workers, source.columns.all_parties)
@@ -113,7 +113,7 @@ class ClusterExecutor(Executor):
             self.context = context
             self.slow_link = "" if context.link.is_near else str(context.link)
 
-            self.placement = BlockPlacement(layout, memory, workers, expected_rounds)
+            self.placement = BlockPlacement(layout, workers, expected_rounds)
             manager_class = VerticalBlockManager if layout.has_column_parts else BlockManager
             self.blocks = manager_class(context, source, self.placement, cache)
             opened.callback(self.blocks.release)
@@ -210,6 +210,7 @@ class ClusterExecutor(Executor):
                     query_s=watch.seconds,
                     query_bytes=cluster_round.nbytes,
                 )
+            self.blocks.record_round(cluster_round.records)
             busy_s_by_worker = self.placement.update_speeds(
                 cluster_round.records, cluster_round.overtaken
             )
@@ -219,7 +220,6 @@ class ClusterExecutor(Executor):
             faults = self._rebalancer.adapt(cluster_round, seconds, timings)
 
         self._scope.record_round(faults, round_number)
-        self.blocks.warn_of_cache_problems(cluster_round.records)
         self._are_blocks_moving = self.placement.placed != placed_before
         if self._are_blocks_moving:
             self.placement.note_move()
@@ -271,16 +271,13 @@ class ClusterExecutor(Executor):
 
     def _choose_shards(self, query: Query[A]) -> list[Shard]:
         """Return the shards of a round, without the blocks that its query does not need."""
-        # Tasks on cached blocks must not queue. Dask would let idle workers steal them, as it
-        # cannot see who has cached the blocks.
-        is_cached = self.blocks.cache is not None and not self.is_resident
-        # Nor must a new worker steal a task before it has compiled the kernels.
-        must_not_queue = is_cached or bool(self.context.workers.newcomers)
+        # Idle workers steal tasks that queue. Dask cannot see that the blocks would come from a
+        # disk, without their states, or that the thief has yet to compile the kernels.
+        must_not_queue = bool(self.blocks.cache.reports or self.context.workers.newcomers)
         # The shards of a collective query must all run at once, and each shard of a bulky one has a
         # large result of its own.
         needs_few = query.is_collective or query.is_bulky or must_not_queue
         shards = self.placement.get_shards(
-            self.blocks.read_with_previous,
             max_shards=1 if needs_few else MAX_SHARDS,
             is_collective=query.is_collective,
         )
@@ -343,7 +340,7 @@ class ClusterExecutor(Executor):
         if not self._rpc.is_suitable(delta_query.nbytes, timings.estimate_busy_s()):
             return None
         inputs = self.blocks.pack_for_rpc(shards, query)
-        if not inputs or max(map(len, inputs.values())) > MAX_REQUEST_BYTES:
+        if max(map(len, inputs.values())) > MAX_REQUEST_BYTES:
             return None
 
         is_bulky = query.is_bulky or self._estimate_result_nbytes(query) > _BULKY_BYTES

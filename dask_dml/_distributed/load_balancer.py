@@ -19,7 +19,6 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import accumulate
 
-from dask_dml._engine.residency import group_reads
 from dask_dml._utils.objects import group_by
 
 # Blocks are moved off a worker whose load exceeds its fair share by this factor.
@@ -247,7 +246,6 @@ def cut_shards(
     placed: Mapping[int, str],
     block_nbytes: Sequence[float],
     per_worker: Mapping[str, int],
-    read_with_previous: Collection[int] = (),
 ) -> list[tuple[str, tuple[int, ...]]]:
     """Split each worker's blocks into shards, which are groups evaluated by one task each.
 
@@ -255,13 +253,11 @@ def cut_shards(
 
     - ``placed``: the worker of each block.
     - ``per_worker``: the maximum number of shards for each worker.
-    - ``read_with_previous``: blocks that are read together with the preceding block, and must
-      therefore be in the same shard.
     """
     by_worker = group_by(sorted(placed), lambda block: placed[block])
     shards: list[tuple[str, tuple[int, ...]]] = []
     for worker, blocks in by_worker.items():
-        split = split_blocks(blocks, block_nbytes, per_worker[worker], read_with_previous)
+        split = split_blocks(blocks, block_nbytes, per_worker[worker])
         shards += [(worker, tuple(shard)) for shard in split]
     return shards
 
@@ -270,22 +266,19 @@ def split_blocks(
     blocks: Collection[int],
     block_nbytes: Sequence[float],
     max_parts: int,
-    read_with_previous: Collection[int] = (),
 ) -> list[list[int]]:
-    """Split blocks into consecutive parts of similar size, without splitting a single read."""
+    """Split blocks into consecutive parts of similar size."""
     target_bytes = sum(block_nbytes[block] for block in blocks) / max_parts
-    groups = group_reads(blocks, read_with_previous)
     parts: list[list[int]] = [[]]
     done_bytes = 0.0
-    for group in groups:
-        group_bytes = sum(block_nbytes[block] for block in group)
-        # A group belongs to the part in which its midpoint lies.
-        midpoint = done_bytes + group_bytes / 2
+    for block in sorted(blocks):
+        # A block belongs to the part in which its midpoint lies.
+        midpoint = done_bytes + block_nbytes[block] / 2
         last_part_end = target_bytes * len(parts)
         if parts[-1] and midpoint > last_part_end:
             parts.append([])
-        parts[-1].extend(group)
-        done_bytes += group_bytes
+        parts[-1].append(block)
+        done_bytes += block_nbytes[block]
     return parts
 
 

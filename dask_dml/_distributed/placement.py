@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from dask_dml._distributed.load_balancer import (
     WorkerSpeeds,
@@ -13,10 +13,11 @@ from dask_dml._distributed.load_balancer import (
     cut_shards,
     limit_capacity,
 )
-from dask_dml._distributed.memory import BlockLayout, BlockMemory
 from dask_dml._distributed.tasks import Shard, TaskRecord
 from dask_dml._distributed.worker_registry import WorkerRegistry
-from dask_dml._utils.objects import without_keys
+from dask_dml._partitions.block_source import DaskSource, Source
+from dask_dml._utils.objects import group_by, without_keys
+from dask_dml._utils.worker_memory import MemoryBudget
 
 # Maps the index of each column block (see `block_manager`) to the workers that hold its data.
 Holders = Mapping[int, Sequence[str]]
@@ -25,9 +26,28 @@ Holders = Mapping[int, Sequence[str]]
 # n_columns values, and this traffic should stay small compared with the n_rows raw predictions.
 # Each worker therefore gets at most n_rows / (_GRADIENT_ROWS * n_columns) tasks per round.
 _GRADIENT_ROWS = 5
-# The state of a streamed block cannot be sent. Another worker reads the source and replays the
-# training so far, at roughly this many bytes of the block per second.
+# A training state on disk is not sent. Another worker replays the training so far, at roughly this
+# many bytes of the block per second.
 _REBUILD_BANDWIDTH = 5e6
+
+
+class BlockLayout:
+    """The sizes and parties of a source's blocks. An empty block counts as one byte."""
+
+    def __init__(self, source: Source) -> None:
+        self.columns = source.columns
+        self.block_nbytes = [max(nbytes, 1.0) for nbytes in source.block_nbytes]
+        self.column_block_nbytes = [max(nbytes, 1.0) for nbytes in source.column_block_nbytes]
+        self.is_on_cluster = isinstance(source, DaskSource) and source.is_on_cluster
+        self.n_blocks = len(self.block_nbytes)
+        self.n_rows = sum(source.row_chunks)
+        self.has_column_parts = self.columns.n_parts > 1
+        # The column blocks of each party. Those without a party are listed under "".
+        self.blocks_by_party = group_by(range(len(self.column_block_nbytes)), self.columns.party)
+
+    def get_target_column_block(self, block: int) -> int:
+        """Return the column block that holds the target of a block of rows."""
+        return self.columns.in_block(block)[self.columns.target_part]
 
 
 class BlockPlacement:
@@ -39,12 +59,11 @@ class BlockPlacement:
     def __init__(
         self,
         layout: BlockLayout,
-        memory: BlockMemory,
         workers: WorkerRegistry,
         expected_rounds: int,
     ) -> None:
         self.layout = layout
-        self.memory = memory
+        self.has_paged_states = False  # whether a worker has moved training states to its disk
         self.placed: dict[int, str] = {}  # the worker of each column block
         self.unusable = workers.paused  # workers that get no blocks as long as there are others
         self.lagging: set[str] = set()  # workers that were overtaken, and have not answered since
@@ -59,7 +78,7 @@ class BlockPlacement:
     @property
     def takeover_bandwidth(self) -> float:
         """The bytes per second at which a worker can take over the blocks of another."""
-        return _REBUILD_BANDWIDTH if self.memory.has_streamed_state else self._workers.bandwidth
+        return _REBUILD_BANDWIDTH if self.has_paged_states else self._workers.bandwidth
 
     @property
     def assigned_holders(self) -> Holders:
@@ -85,7 +104,7 @@ class BlockPlacement:
 
     def is_balanced(self) -> bool:
         """Whether the load is balanced well enough that moving blocks would not pay off."""
-        if self.memory.has_streamed_state:
+        if self.has_paged_states:
             return True  # Such blocks are placed by memory, not by speed.
         if not self._speeds.is_uneven(self.get_usable_threads(), self.placed):
             return True
@@ -110,9 +129,9 @@ class BlockPlacement:
         The latter is how many bytes may be transferred to take one byte off the busiest worker.
         """
         threads = self.get_usable_threads()
-        if self.memory.has_streamed_state:
-            # Memory alone decides, since a state without room is rebuilt in every round. A worker
-            # without a limit counts as the largest.
+        if self.has_paged_states:
+            # Memory alone decides, since speeds would move states that are costly to rebuild. A
+            # worker without a limit counts as the largest.
             limits_bytes = self._workers.memory_limits()
             largest_bytes = max(limits_bytes.values(), default=0) or 1  # 0 means no limit.
             capacity = {
@@ -147,14 +166,17 @@ class BlockPlacement:
         holders_by_index = {i: holders[block] for i, block in enumerate(blocks) if block in holders}
         assignment = assign_blocks(nbytes, capacity, holders_by_index, worth)
 
-        # If that overfills a worker, we assign again within the memory, whatever the moves cost.
-        if self.memory.is_resident:
-            room_bytes = self.memory.compute_resident_room()
-            is_room_known = all(worker in room_bytes for worker in capacity)
-            loads = count_loads(assignment, nbytes)
-            if is_room_known and any(load > room_bytes[worker] for worker, load in loads.items()):
-                limited = limit_capacity(capacity, room_bytes, sum(nbytes))
-                assignment = assign_blocks(nbytes, limited, holders_by_index)
+        # If that overfills a worker although all blocks could be in memory, we assign again.
+        limits_bytes = self._workers.memory_limits()
+        room_bytes = {
+            worker: MemoryBudget(limits_bytes.get(worker) or math.inf).resident_bytes
+            for worker in capacity
+        }
+        loads = count_loads(assignment, nbytes)
+        is_overfilled = any(load > room_bytes[worker] for worker, load in loads.items())
+        if is_overfilled and (self.layout.is_on_cluster or sum(nbytes) <= sum(room_bytes.values())):
+            limited = limit_capacity(capacity, room_bytes, sum(nbytes))
+            assignment = assign_blocks(nbytes, limited, holders_by_index)
         return {blocks[i]: worker for i, worker in assignment.items()}
 
     # -- shards -----------------------------------------------------------------------------
@@ -163,9 +185,7 @@ class BlockPlacement:
         """Return how many threads a task may use. The resources that it holds are for one only."""
         return 1 if self._workers.restriction.resources else self._workers.threads.get(worker, 1)
 
-    def get_shards(
-        self, read_with_previous: Collection[int], max_shards: int = 1, is_collective: bool = False
-    ) -> list[Shard]:
+    def get_shards(self, max_shards: int = 1, is_collective: bool = False) -> list[Shard]:
         """Divide each worker's blocks into shards, which are groups evaluated by one task each.
 
         With vertical partitioning, a block of rows is spread over several workers. It then counts
@@ -174,13 +194,11 @@ class BlockPlacement:
         shard_counts = self._count_shards(max_shards, is_collective)
         is_outdated = (self.placed, shard_counts) != self._cut_from
         if is_outdated:
-            self._shards = self._make_shards(shard_counts, read_with_previous)
+            self._shards = self._make_shards(shard_counts)
             self._cut_from = (dict(self.placed), shard_counts)
         return self._shards
 
-    def _make_shards(
-        self, shard_counts: Mapping[str, int], read_with_previous: Collection[int]
-    ) -> list[Shard]:
+    def _make_shards(self, shard_counts: Mapping[str, int]) -> list[Shard]:
         layout = self.layout
         groups: Iterable[Sequence[int]]
         if layout.has_column_parts:
@@ -194,14 +212,13 @@ class BlockPlacement:
             target_workers = {
                 block: self.placed[layout.get_target_column_block(block)] for block in blocks
             }
-            shards += cut_shards(
-                target_workers, layout.block_nbytes, shard_counts, read_with_previous
-            )
+            shards += cut_shards(target_workers, layout.block_nbytes, shard_counts)
         return shards
 
     def _count_shards(self, max_shards: int, is_collective: bool) -> dict[str, int]:
         """Return how many shards each worker gets."""
-        limits = self._workers.memory_limits() if self.memory.is_resident else None
+        # Dask brings all of a task's persisted inputs into memory at once.
+        limits = self._workers.memory_limits() if self.layout.is_on_cluster else None
         threads = self._workers.threads
         counts = self._speeds.shards(threads, self.placed, max_shards, limits)
         if is_collective or self._workers.restriction.resources:  # Each task has a single thread.

@@ -65,7 +65,7 @@ class Rebalancer:
         self._placement.unusable = unusable
         # Departures are reported before rebalancing, while we still know each worker's blocks.
         for worker in gone:
-            self._report_departure(worker, round_)
+            self._report_departure(worker)
 
         # A worker that is merely paused can still send its blocks to others.
         avoided = unavailable.intersection(current_threads)
@@ -141,7 +141,7 @@ class Rebalancer:
             "worker-joined", worker, "registered with the scheduler", action, recomputed_blocks=0
         )
 
-    def _report_departure(self, worker: str, round_: ClusterRound[Any]) -> None:
+    def _report_departure(self, worker: str) -> None:
         """Report why a worker is gone, and how many blocks were lost with it."""
         removal = fetch_removal(self._context.client, worker)
         if removal is not None and removal.is_expected:
@@ -151,13 +151,7 @@ class Rebalancer:
             kind = "worker-lost"
             evidence = "no longer among the scheduler's running workers"
 
-        if removal is None:
-            n_lost = 0
-        elif self._blocks.is_resident:
-            n_lost = len(self._blocks.get_blocks_by_keys(removal.lost))
-        else:  # Of streamed data, we count the blocks that the worker had tasks for.
-            n_lost = len(round_.get_blocks_by_keys(removal.processing))
-
+        n_lost = 0 if removal is None else len(self._blocks.get_blocks_by_keys(removal.lost))
         n_blocks = self._placement.count_blocks(worker)
         action = f"its {n_blocks} blocks were reassigned" if n_blocks else "it had no blocks left"
         action += f"; workers now: {len(self._placement.get_usable_threads())}"

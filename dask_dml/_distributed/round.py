@@ -7,14 +7,13 @@ failures to `RoundRecovery`, which decides what to retry.
 
 from __future__ import annotations
 
-import math
 import time
 from collections.abc import Callable, Collection, Hashable, Sequence
 from concurrent.futures import CancelledError
 from concurrent.futures import Future as ThreadFuture
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
-from itertools import chain
+from itertools import chain, count
 from typing import Any, Generic, TypeVar
 
 from distributed import Future, KilledWorker
@@ -33,6 +32,7 @@ from dask_dml._distributed.rpc import RPCResult
 from dask_dml._distributed.tasks import Shard, TaskRecord, keep_value
 from dask_dml._engine.audit.receipts import ReceiptRequest, get_receipts
 from dask_dml._engine.executor import ChainQuery
+from dask_dml._engine.held_chunks import ChunkLostError
 from dask_dml._engine.query import Query, Receipt, ShardResult
 from dask_dml._engine.sums import Summable, TreeSum, count_bytes
 from dask_dml._faults.client import require_connection
@@ -130,6 +130,9 @@ class ClusterRound(Generic[A]):
         self._left_on_workers: dict[tuple[int, ...], AttemptKey] = {}
         # Every attempt that has been in `_left_on_workers`, even if a later result replaced it.
         self._ever_left_on_workers: set[AttemptKey] = set()
+        # The attempts that have lost a chunk, and are repeated with the loaders of their blocks.
+        self._given_loaders: set[AttemptKey] = set()
+        self._repeats = count(1)
         self._threads = context.workers.threads
         self._workers_checked_s = time.monotonic()
         self._shortage_timer = ShortageTimer(context.policy.wait_for_workers_s, context.log.add)
@@ -139,13 +142,10 @@ class ClusterRound(Generic[A]):
     def _recovery(self) -> RoundRecovery:
         """The record of attempts. A round that an RPC completes never needs one."""
         manager = self._block_manager
-        # Another worker would have to get a block first, unless it is read from the source anyway.
-        needs_transfer = manager.is_resident or manager.cache is not None
-        bandwidth = manager.placement.takeover_bandwidth if needs_transfer else math.inf
         return RoundRecovery(
             self._context.policy,
             manager.layout.block_nbytes,
-            bandwidth,
+            manager.placement.takeover_bandwidth,
             is_collective=self._query.is_collective,
             is_computed_before=self._serial > 0,
         )
@@ -243,11 +243,6 @@ class ClusterRound(Generic[A]):
                 client, [(*self._key_prefix, *attempt_key) for attempt_key in live_attempts]
             )
 
-    def get_blocks_by_keys(self, keys: Collection[Hashable]) -> set[int]:
-        """Return the blocks that the given tasks of this round were meant to evaluate."""
-        attempts = [self._recovery.attempts[key] for key in self._get_attempts_by_keys(keys)]
-        return {block for attempt in attempts for block in attempt.blocks}
-
     # -- results ----------------------------------------------------------------------------
 
     def _run_by_rpc(self, rpc: Callable[[], RPCResult], shards: Sequence[Shard]) -> set[int]:
@@ -256,8 +251,8 @@ class ClusterRound(Generic[A]):
         blocks_by_worker: dict[str, tuple[int, ...]] = {}
         for worker, blocks in shards:
             blocks_by_worker[worker] = blocks_by_worker.get(worker, ()) + blocks
-        for worker, busy_s, blas, problem in result.done:
-            self.records.append(TaskRecord(worker, blocks_by_worker[worker], busy_s, blas, problem))
+        for worker, busy_s, blas, report in result.done:
+            self.records.append(TaskRecord(worker, blocks_by_worker[worker], busy_s, blas, report))
         self.receipts += map(Receipt._make, result.receipts)
         self.total.update(result.nodes)
         # The traffic is estimated: each worker received the query and sent one sum.
@@ -314,9 +309,7 @@ class ClusterRound(Generic[A]):
         """
         needs_full_query = results[0] is None  # A block lacked cached data that the task relied on.
         if needs_full_query:
-            self._release([key])
-            if key in self._recovery.live:
-                self._submit(self._recovery.attempts[key], is_second_try=True)
+            self._repeat_in_full(key)
             return
         now_s = time.monotonic()
         is_first, redundant = self._recovery.record_result(key, now_s)
@@ -329,6 +322,11 @@ class ClusterRound(Generic[A]):
                 max_speed = nbytes / (now_s - attempt.started_s)
                 self.overtaken.append((attempt.worker, max_speed))
         self._release([key, *redundant])
+
+    def _repeat_in_full(self, key: AttemptKey) -> None:
+        self._release([key])
+        if key in self._recovery.live:
+            self._submit(self._recovery.attempts[key], is_second_try=True)
 
     def _accept(self, blocks: Sequence[int], results: Sequence[Any]) -> None:
         """Make the results of some blocks a part of the round's result.
@@ -407,6 +405,10 @@ class ClusterRound(Generic[A]):
 
         If the task was the sum of the stored results, these are fetched one by one instead.
         """
+        if isinstance(error, ChunkLostError) and self._can_supply_loaders(key):
+            self._given_loaders.add(key)
+            self._repeat_in_full(key)
+            return
         if not isinstance(error, KilledWorker | MemoryError | ResultLostError):
             self.receipts += get_receipts(error)
             raise error
@@ -427,6 +429,11 @@ class ClusterRound(Generic[A]):
         else:
             reason = "its worker ran out of memory"
         self._recovery.record_failure(key, time.monotonic(), reason)
+
+    def _can_supply_loaders(self, key: AttemptKey) -> bool:
+        """Whether an attempt has not had its blocks' loaders yet, and can be repeated alone."""
+        is_peer = self._query.is_collective and not self._query.is_kept_on_worker
+        return key != _SUM and key not in self._given_loaders and not is_peer
 
     # -- workers ----------------------------------------------------------------------------
 
@@ -546,13 +553,17 @@ class ClusterRound(Generic[A]):
         # may be the unresponsive one.
         sends_full_query = attempt.is_retry_or_copy or is_second_try
         if sends_full_query:
-            manager.prepare_retry(attempt.blocks)
+            manager.resend_steps(attempt.blocks)
+        if attempt.key in self._given_loaders:
+            self._recompute_blocks(attempt)  # The loss may have failed a task that moves them.
+            manager.send_loaders(attempt.blocks)
         payload = self._query if sends_full_query else self._payload
         if not manager.has_column_parts:
             self.nbytes += self._query.nbytes if sends_full_query else self._payload_nbytes
 
         # A second try needs a task key of its own.
-        submit_task = partial(self._submit_task, attempt, name=(1,) if is_second_try else ())
+        repeat = (next(self._repeats),) if is_second_try else ()
+        submit_task = partial(self._submit_task, (*attempt.key, *repeat), attempt)
         receipt_request = self._request_receipts(attempt)
         futures = manager.submit(
             attempt.blocks,
@@ -621,6 +632,7 @@ class ClusterRound(Generic[A]):
 
     def _submit_task(
         self,
+        numbers: tuple[int, ...],
         attempt: Attempt,
         function: Callable[..., Any],
         *arguments: object,
@@ -631,11 +643,11 @@ class ClusterRound(Generic[A]):
     ) -> Future[Any]:
         """Submit one task of an attempt, by default to the attempt's worker.
 
-        ``name`` is appended to the task's key, ``is_owned`` ties the task to its worker, and
+        ``numbers`` and ``name`` go into the task's key, ``is_owned`` ties it to its worker, and
         ``nbytes`` is the size of the arguments, which counts toward the round's traffic.
         """
         self.nbytes += nbytes
-        key = (*self._key_prefix, *attempt.key, *name)
+        key = (*self._key_prefix, *numbers, *name)
         future = self._context.tasks.submit(
             function, *arguments, key=key, worker=worker or attempt.worker, is_owned=is_owned
         )

@@ -43,6 +43,7 @@ from dask_dml._engine.audit.receipts import ReceiptRequest
 from dask_dml._engine.query import Query, ShardResult
 from dask_dml._engine.sums import TreeSum, count_bytes
 from dask_dml._faults.python_versions import tell_workers
+from dask_dml._partitions.cache.store import CacheReport
 from dask_dml._partitions.parties.access import granting_access
 from dask_dml._partitions.parties.sealed import unseal
 from dask_dml._utils.packing import call_packed, pack_call
@@ -84,8 +85,8 @@ class RPCResult:
     """The combined result of an RPC from a worker and the workers below it."""
 
     nodes: Sequence[Any]  # partial sums, as nodes of a `TreeSum`
-    # (worker, compute time, BLAS library, cache problem) for each worker included in the sum.
-    done: Sequence[tuple[str, float, str, str]]
+    # (worker, compute time, BLAS library, cache report) for each worker included in the sum.
+    done: Sequence[tuple[str, float, str, CacheReport | None]]
     undone: Sequence[tuple[str, str]]  # (worker, reason) for each failure
     receipts: Sequence[tuple[Any, ...]] = ()  # as plain tuples, whose pickles are shorter
 
@@ -276,7 +277,7 @@ async def evaluate_own_blocks(worker: Worker, request: RoundRequest) -> RPCResul
         abandoned.set()
     return RPCResult(
         nodes=result.nodes,
-        done=[(address, result.busy_s, result.blas, result.cache_problem)],
+        done=[(address, result.busy_s, result.blas, result.cache_report)],
         undone=[],
         receipts=[tuple(receipt) for receipt in result.receipts],
     )

@@ -11,7 +11,7 @@ from distributed.comm import get_address_host
 
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._faults.policy import annotations_of
-from dask_dml._faults.scope import current_policy, get_memory_budgets, using_cluster
+from dask_dml._faults.scope import current_policy, using_cluster
 from dask_dml._numerics.matrix.operations import is_memory_mapped
 from dask_dml._partitions.block_source import ArraySource, DaskSource, Source, dask_source
 from dask_dml._partitions.cache.fit_cache import FitCache
@@ -22,7 +22,7 @@ from dask_dml._partitions.shuffle.plan import ShufflePlan
 from dask_dml._partitions.shuffle.through_cache import shuffle_through_cache
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.packing import packed_tasks
-from dask_dml._utils.worker_memory import COPIES_READ, PROCESS_BYTES, MemoryBudget
+from dask_dml._utils.worker_memory import MemoryBudget
 from dask_dml.errors import PerformanceWarning
 
 # While workers exchange rows, they hold about this many copies of them.
@@ -93,10 +93,7 @@ def _as_lazy(source: ArraySource) -> DaskSource:
 
 def _has_room_to_exchange(source: DaskSource, workers: WorkerRegistry) -> bool:
     """Whether the workers can shuffle all rows in memory, without Dask spilling any to disk."""
-    budgets = get_memory_budgets(workers.memory_limits()).values()
-    in_use_bytes = PROCESS_BYTES + COPIES_READ * source.read_nbytes
-    room_bytes = sum(max(each.get_room_below("spill") - in_use_bytes, 0.0) for each in budgets)
-    return _COPIES_EXCHANGED * sum(source.block_nbytes) <= room_bytes
+    return _COPIES_EXCHANGED * sum(source.block_nbytes) <= workers.count_spare_bytes()
 
 
 @contextmanager

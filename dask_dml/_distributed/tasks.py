@@ -5,22 +5,22 @@ from __future__ import annotations
 import itertools
 import math
 import uuid
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import dask
-from dask.delayed import Delayed
+from dask.task_spec import GraphNode
 from dask.typing import Key as DaskKey
 from dask.utils import parse_bytes
 from distributed import Client, Future
 
 from dask_dml._faults.policy import Restriction
 from dask_dml._faults.task_keys import KEY_PREFIX
-from dask_dml._partitions.block_source import get_task_dependencies
-from dask_dml._partitions.parties.sealed import CALL_AND_REVEAL, CALL_AND_SEAL, PartyGraph, Sealed
+from dask_dml._partitions.cache.store import CacheReport
+from dask_dml._partitions.parties.sealed import CALL_AND_REVEAL, CALL_AND_SEAL, Sealed
 from dask_dml._utils.batches import iter_batches
-from dask_dml._utils.packing import CALL_PACKED, as_layered, pack_call, pack_graph
+from dask_dml._utils.packing import CALL_PACKED, as_layered, pack_call, pack_node, pack_tasks
 
 if TYPE_CHECKING:
     from dask_dml._engine.query import Receipt
@@ -48,7 +48,7 @@ class TaskRecord(NamedTuple):
     column_blocks: tuple[int, ...]
     busy_s: float
     blas: str
-    cache_problem: str = ""  # see `BlockStore.problem`
+    cache_report: CacheReport | None = None
     receipts: Sequence[Receipt] = ()
     was_compiling: bool = False  # see `ShardResult`
 
@@ -139,50 +139,36 @@ class TaskSubmitter:
         key = self.key("sum", next(self._sum_serial))
         return self.submit(add, [*local_results, *branch_sums], key=key, worker=worker)
 
-    def persist(self, parts_by_worker: Mapping[str, Sequence[Delayed]]) -> list[Future[Any]]:
-        """Persist delayed values on their workers.
-
-        They are sent as one graph, so that what they share, such as an encoder, is uploaded once.
-        """
-        parts = [part for assigned in parts_by_worker.values() for part in assigned]
-        if not parts:
-            return []
-        graph = pack_graph(parts)
+    def persist(
+        self, graph: Mapping[DaskKey, GraphNode], outputs: Mapping[DaskKey, str]
+    ) -> list[Future[Any]]:
+        """Run a graph, given the worker of each output. What they share is uploaded once."""
         # Each task runs on the first worker that needs it.
-        workers: dict[DaskKey, list[str]] = {}
-        for worker, assigned in parts_by_worker.items():
-            pending = [part.key for part in assigned]
-            while pending:
-                key = pending.pop()
-                if key not in workers:
-                    workers[key] = [worker]
-                    pending += get_task_dependencies(graph, key)
+        workers = {key: [outputs[user]] for key, user in _find_users(graph, outputs).items()}
         with self._restrict(worker="", is_owned=False), dask.annotate(workers=workers.get):
-            keys = list(dict.fromkeys(part.key for part in parts))
-            return list(self._client.get(as_layered(graph), keys, sync=False))
+            return list(self._client.get(as_layered(pack_tasks(graph)), list(outputs), sync=False))
 
     def persist_sealed(
-        self, graph: PartyGraph, keys_by_block: Mapping[int, Sequence[DaskKey]], worker: str
-    ) -> dict[DaskKey, Future[Sealed]]:
-        """Load chunks of federated data on a worker of their party, and return them by key.
+        self, graph: Mapping[DaskKey, GraphNode], outputs: Mapping[DaskKey, int], worker: str
+    ) -> list[Future[Any]]:
+        """Run a graph on a party's worker, given the block of each output.
 
-        The tasks get new keys in every call, so they never depend on another worker. The result
-        is keyed by the old ones.
+        All other results are sealed, and the outputs get them so. The tasks get new keys in every
+        call, so they never depend on another worker.
         """
-        if not keys_by_block:
-            return {}
-        new_keys: dict[DaskKey, DaskKey] = {}
-        for block, keys in keys_by_block.items():
-            for old_key in graph.list_needed(keys):
-                new_keys.setdefault(old_key, self.key("load", block, next(self._load_serial)))
-        wanted = [old_key for keys in keys_by_block.values() for old_key in keys]
-        with self._restrict(worker, is_owned=True):
-            futures = self._client.get(
-                as_layered(graph.seal(new_keys)),
-                [new_keys[old_key] for old_key in wanted],
-                sync=False,
+        renamed: dict[DaskKey, DaskKey] = {
+            key: self.key("load", outputs[user], next(self._load_serial))
+            for key, user in _find_users(graph, outputs).items()
+        }
+        tasks = {
+            new: pack_node(
+                graph[key], new, renamed, CALL_PACKED if key in outputs else CALL_AND_SEAL
             )
-        return dict(zip(wanted, futures, strict=True))
+            for key, new in renamed.items()
+        }
+        with self._restrict(worker, is_owned=True):
+            keys = [renamed[key] for key in outputs]
+            return list(self._client.get(as_layered(tasks), keys, sync=False))
 
     def _restrict(self, worker: str, is_owned: bool) -> AbstractContextManager[None]:
         """Return Dask annotations that place a task on ``worker``, overriding the user's own."""
@@ -191,6 +177,21 @@ class TaskSubmitter:
             allow_other_workers=not (is_owned or self.is_restricted),
             resources=self._resources,
         )
+
+
+def _find_users(
+    graph: Mapping[DaskKey, GraphNode], outputs: Iterable[DaskKey]
+) -> dict[DaskKey, DaskKey]:
+    """Map each task that the outputs need to the first of them that does."""
+    users: dict[DaskKey, DaskKey] = {}
+    for output in outputs:
+        pending = [output]
+        while pending:
+            key = pending.pop()
+            if key in graph and key not in users:
+                users[key] = output
+                pending += graph[key].dependencies
+    return users
 
 
 def _allow_large_task(nbytes: int) -> AbstractContextManager[object]:

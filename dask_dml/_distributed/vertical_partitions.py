@@ -15,7 +15,7 @@ needs in every round, such as the Cholesky factor of a preconditioner, remain on
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
@@ -26,19 +26,18 @@ from dask_dml._distributed.context import ClusterContext
 from dask_dml._distributed.load_balancer import split_blocks
 from dask_dml._distributed.phase_queries import PhaseRunner, ScoresQuery, SumsQuery, TargetQuery
 from dask_dml._distributed.placement import BlockPlacement
-from dask_dml._distributed.shards import BlockParts
-from dask_dml._distributed.streaming import StreamContext
 from dask_dml._distributed.tasks import TaskRecord
 from dask_dml._distributed.threads import map_on_threads, stop_if_abandoned
 from dask_dml._engine.audit.receipts import ReceiptRequest
 from dask_dml._engine.audit.rerun import Computation
 from dask_dml._engine.compile_ahead import has_compiler_thread
+from dask_dml._engine.held_chunks import BlockRequest, get_store, open_blocks
 from dask_dml._engine.phases import Phases
-from dask_dml._engine.query import Block, Query, Receipt, cut_block
+from dask_dml._engine.query import Block, Query, Receipt
 from dask_dml._engine.sums import Node, Summable, TreeSum, count_bytes
 from dask_dml._faults.client import wait_for_futures
-from dask_dml._partitions.block_source import Source, make_raw_block, read_ahead
-from dask_dml._partitions.cache.fit_cache import FitCache, get_problem
+from dask_dml._partitions.block_source import Source
+from dask_dml._partitions.cache.fit_cache import FitCache
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.typing import Array
 from dask_dml.errors import PreconditionerLostError
@@ -78,7 +77,7 @@ class VerticalBlockManager(BlockManager):
         context: ClusterContext,
         source: Source,
         placement: BlockPlacement,
-        cache: FitCache | None,
+        cache: FitCache,
     ) -> None:
         super().__init__(context, source, placement, cache)
         # `reduce_parts` stores its result for each column part in `_part_values`, and the worker
@@ -125,7 +124,7 @@ class VerticalBlockManager(BlockManager):
         reads = query.reads - {"X"}
         target_worker = self.placed[get_target(numbers[0])]
         targets = [
-            {get_target(block): self._select_parts(block, reads) for block in share}
+            {block: self._request(get_target(block), reads, n_earlier_steps=0) for block in share}
             for share in self._share_out(numbers, self.placement.count_task_threads(target_worker))
         ]
         # The results carry this index, so that an audit can find the `inputs` behind a receipt.
@@ -134,6 +133,8 @@ class VerticalBlockManager(BlockManager):
             evaluate_targets,
             TargetQuery(inputs.target_phase, inputs.scored, self._columns.n_parts),
             targets,
+            reads,
+            self._columns.target_part,
             self._n_blocks,
             receipt_request,
             attempt_index,
@@ -219,17 +220,16 @@ class VerticalBlockManager(BlockManager):
         nbytes = sum(phase.nbytes for phase in phases.values())
         filled_phases = {part: self._fill_in_value(part, phase) for part, phase in phases.items()}
         numbers = [self._columns.in_block(block)[part] for block, part in column_blocks]
-        n_threads = self._limit_readers(numbers, self.placement.count_task_threads(worker))
+        n_threads = self.placement.count_task_threads(worker)
         shares = split_blocks(numbers, self.layout.column_block_nbytes, n_threads)
         task = ColumnTask(
             column_blocks=tuple(column_blocks),
             by_thread=[
-                {number: self._get_future_or_reader(number) for number in share} for share in shares
+                {number: self._request_rows(number, {"X"}) for number in share} for share in shares
             ],
             phases=filled_phases,
             n_parts=self._columns.n_parts,
             n_blocks=self._n_blocks,
-            context=self._describe_stream(worker, n_threads),
         )
         is_owned = any(self._columns.parties[part] for part in parts)
         return task, {"worker": worker, "is_owned": is_owned, "nbytes": nbytes}
@@ -247,11 +247,6 @@ class VerticalBlockManager(BlockManager):
                 "the values computed from a party's columns were lost with its worker"
             )
         return replace(phase, **{phase.own_field: self._part_values[part]})
-
-    def _get_future_or_reader(self, number: int) -> object:
-        X = self._data[number].X
-        is_streamed = callable(X)
-        return self._get_complete_reader(number) if is_streamed else X
 
     def read_results(
         self, numbers: Sequence[int], query: Query[Any], results: Sequence[Any]
@@ -363,26 +358,22 @@ class ColumnTask:
     """The column blocks that one task processes, and the functions that it applies to them."""
 
     column_blocks: tuple[ColumnBlock, ...]
-    # Each thread's column blocks by their numbers, as matrices or as functions that load them.
-    by_thread: Sequence[Mapping[int, Any]]
+    by_thread: Sequence[Mapping[int, BlockRequest]]  # column blocks by their numbers
     phases: Mapping[int, Any]  # maps each column part to the function that is applied to it
     # Total numbers of column parts and of blocks in the dataset.
     n_parts: int
     n_blocks: int
-    context: StreamContext
 
     def run_on_threads(self, handle: Callable[[int, int, Block], None]) -> float:
         """Call ``handle(block, part, data)`` for each column block; return the threads' seconds."""
 
-        def run(share: Mapping[int, Any]) -> float:
+        def run(share: Mapping[int, BlockRequest]) -> float:
             watch = Stopwatch()
-            blocks_or_readers = (X if callable(X) else make_raw_block([X]) for X in share.values())
-            loaded: Iterator[Any] = read_ahead(blocks_or_readers, self.context.n_ahead)
-            for number in share:
-                stop_if_abandoned()
-                block, part = divmod(number, self.n_parts)
-                # Binding the values to a variable would keep them in memory during the next read.
-                handle(block, part, Block(number, next(loaded).X))
+            with open_blocks(share, {"X"}, "columns", stop_if_abandoned) as column_blocks:
+                for data in column_blocks:
+                    block, part = divmod(data.number, self.n_parts)
+                    handle(block, part, data)
+                    del data  # free the memory before the next read
             return watch.seconds
 
         return sum(map_on_threads(run, self.by_thread))
@@ -441,14 +432,17 @@ def evaluate_scores(task: ColumnTask, request: ReceiptRequest | None) -> PhaseRe
 
 def evaluate_targets(
     query: TargetQuery,
-    targets: Sequence[Mapping[int, BlockParts]],
+    targets: Sequence[Mapping[int, BlockRequest]],
+    reads: Collection[str],
+    target_part: int,
     n_blocks: int,
     request: ReceiptRequest | None,
     attempt: int,
 ) -> PhaseResult:
     """Add up the column parts' contributions to the raw predictions, and evaluate the loss.
 
-    - ``targets``: each thread's column blocks that have a target, with None in place of X.
+    - ``targets``: each thread's blocks, of which the query ``reads`` some fields other than X.
+    - ``target_part``: the column part that has the target.
     - ``n_blocks``: the number of blocks in the whole dataset.
     - ``attempt``: is handed back, so that the driver can match the receipts with their inputs.
 
@@ -459,12 +453,13 @@ def evaluate_targets(
     total = TreeSum[Any](n_blocks)
     row_values: dict[int, Array | None] = {}
 
-    def evaluate(share: Mapping[int, BlockParts]) -> float:
+    def evaluate(share: Mapping[int, BlockRequest]) -> float:
         watch = Stopwatch()
-        for column_block, parts in share.items():
-            block = column_block // query.n_parts
-            sums, row_values[block] = runner.run(query, cut_block(column_block, *parts))
-            total.add((0, block), sums)
+        with open_blocks(share, reads, "targets", stop_if_abandoned) as blocks:
+            for block in blocks:
+                column_block = block._replace(number=block.number * query.n_parts + target_part)
+                sums, row_values[block.number] = runner.run(query, column_block)
+                total.add((0, block.number), sums)
         return watch.seconds
 
     busy_s = sum(map_on_threads(evaluate, targets))
@@ -515,7 +510,7 @@ def evaluate_sums(
         column_blocks=numbers,
         busy_s=busy_s,
         blas="",
-        cache_problem=get_problem(task.context.get_store),
+        cache_report=get_store(task.by_thread[0]).report,
         was_compiling=was_compiling,
     )
     records = [record]

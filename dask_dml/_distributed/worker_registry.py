@@ -37,6 +37,7 @@ from dask_dml._utils.packing import packed_function
 from dask_dml._utils.party_names import FEDERATIONS_KEY, party_worker_addresses
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.version import __version__
+from dask_dml._utils.worker_memory import MemoryBudget
 from dask_dml.errors import NoWorkersError, WorkerPackageError
 
 # Seconds to wait for new workers to report their version of this package. Workers that take longer
@@ -281,6 +282,14 @@ class WorkerRegistry:
             for address, worker in self._workers.items()
             if address in self.threads
         }
+
+    def count_spare_bytes(self) -> float:
+        """Return by how much the workers can grow, as last measured, before they need disks."""
+        spare_bytes = 0.0
+        for address, limit_bytes in self.memory_limits().items():
+            room_bytes = MemoryBudget(limit_bytes or math.inf).get_room_below("target")
+            spare_bytes += max(room_bytes - self._workers[address]["metrics"]["memory"], 0.0)
+        return spare_bytes
 
     @property
     def absent_parties(self) -> list[str]:

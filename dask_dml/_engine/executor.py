@@ -40,18 +40,15 @@ class Executor:
     """Runs queries on all blocks of a source. Always call `close`, even after an error.
 
     This base class delegates every method to an ``inner`` executor, so a subclass that wraps
-    another executor only needs to override the methods that it changes. ``is_resident`` is True if
-    all blocks stay in memory instead of being re-read in every pass.
+    another executor only needs to override the methods that it changes.
     """
 
     source: Source
-    is_resident: bool
     slow_link = ""  # describes the network path to the workers if it is slow or closed
 
     def __init__(self, inner: Executor) -> None:
         self.inner = inner
         self.source = inner.source
-        self.is_resident = inner.is_resident
 
     def run_round(self, query: Query[A], round: int = -1) -> RoundResult[A]:
         """Evaluate a query on every block and sum the results.

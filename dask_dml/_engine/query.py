@@ -16,7 +16,7 @@ from dask_dml._engine.blas import blas_name, blas_uses
 from dask_dml._engine.phases import Phases
 from dask_dml._engine.sums import Node, Payload, Summable, TreeSum
 from dask_dml._numerics.matrix.operations import ColumnBlocks
-from dask_dml._partitions.block_source import RawBlock, RowRange, make_raw_block, slice_block
+from dask_dml._partitions.cache.store import CacheReport
 from dask_dml._utils.batches import chunk_edges
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.typing import Array
@@ -31,8 +31,8 @@ EVERYTHING = frozenset({"X", "y", "sample_weight", "kept"})
 class StaleBlockError(RuntimeError):
     """Raised when a block gets an incremental update (`Query.delta`) but missed an earlier one.
 
-    The executor then sends that block the full query. A block that has gone missing from the disk
-    cache raises it too, and is then sent the tasks that read it.
+    The executor then sends that block the full query. A block that has missed a `Step` raises it
+    too, and is then sent all steps.
     """
 
 
@@ -73,7 +73,7 @@ class Step:
       the value.
     - ``reads``: the fields of the block that the step needs. The other fields may be missing.
     - ``is_stateful``: whether queries update the value. It then stays in memory even if its block
-      does not, instead of being computed again each time the block is loaded.
+      does not. Other values may move to disk, or be dropped and computed again.
 
     Examples
     --------
@@ -136,7 +136,7 @@ class ShardResult(Payload, Generic[A]):
     busy_s: float
     worker: str
     blas: str = ""  # name of the BLAS library; empty if the query did not use BLAS
-    cache_problem: str = ""  # see `BlockStore.problem`
+    cache_report: CacheReport | None = None
     receipts: Sequence[Receipt] = ()
     was_compiling: bool = False  # whether the worker was compiling kernels when the task began
 
@@ -278,6 +278,7 @@ class Query(Payload, Generic[A]):
             has_split_columns = isinstance(block.X, ColumnBlocks)
             result = evaluate_in_phases(self, block) if has_split_columns else self(block)
             total.add((0, block.number), result)
+            del block  # free the memory before the next block is read
         # The BLAS library is reported only if it was used, and so may have affected the rounding.
         blas = blas_name() if blas_uses() > blas_uses_before else ""
         return ShardResult(total.nodes, watch.seconds, worker, blas)
@@ -311,19 +312,6 @@ def _assign_skipped(needed: Sequence[int] | None, n_blocks: int) -> dict[int, li
     for block, (start, stop) in zip(needed, pairwise(edges), strict=True):
         skipped[block] = [number for number in range(start, stop) if number != block]
     return skipped
-
-
-def cut_block(
-    number: int,
-    X: object,
-    y: object,
-    sample_weight: Array | None,
-    rows: RowRange,
-    kept: Mapping[str, object] | None,
-) -> Block:
-    """Create a block from a range of rows of a chunk."""
-    parts = slice_block(RawBlock(X, y, sample_weight), rows)
-    return Block(number, *make_raw_block(parts), kept or {})
 
 
 def evaluate_in_phases(query: Query[A], block: Block) -> A:

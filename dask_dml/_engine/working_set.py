@@ -42,10 +42,6 @@ class WorkingSet:
         """Return the keys, and then the model's terms that are no columns, such as an intercept."""
         return np.append(self.keys, np.arange(self.n_used, n_terms))
 
-    def __sizeof__(self) -> int:
-        """Report the size to Dask, which counts the values with the block itself."""
-        return int(self.X.indices.nbytes + self.keys.nbytes)
-
 
 @dataclass(frozen=True, eq=False)
 class RenumberColumns(Step):
@@ -78,7 +74,7 @@ class RenumberColumns(Step):
 
 
 def list_needed_fields(reads: Collection[str], steps: Iterable[Step]) -> Collection[str]:
-    """Leave X out of a query's ``reads`` if a working set replaces it, so it can stay spilled."""
+    """Leave X out of a query's ``reads`` if a working set replaces it, so it can stay on disk."""
     gets_working_set = "kept" in reads and any(isinstance(step, RenumberColumns) for step in steps)
     return set(reads) - {"X"} if gets_working_set else reads
 

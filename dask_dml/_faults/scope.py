@@ -14,11 +14,10 @@ policies share one registration with the monitor. A scope belongs to its thread'
 
 from __future__ import annotations
 
-import math
 import threading
 import time
 import uuid
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from contextvars import ContextVar
@@ -49,7 +48,6 @@ from dask_dml._faults.python_versions import check_cluster_python, tell_workers
 from dask_dml._faults.shortage import ShortageTimer, fetch_shortage, wait_for_workers
 from dask_dml._faults.worker_demand import submit_keepalive
 from dask_dml._utils.context import set_within
-from dask_dml._utils.worker_memory import MemoryBudget
 from dask_dml.errors import ClusterError, IncompatibleError, NoWorkersError
 
 _DEFAULT_POLICY = FaultPolicy()
@@ -78,8 +76,6 @@ class Scope:
         self._outer = _current_scope()
         # Whether this call or an enclosing one has decided where the driver runs.
         self.has_driver: bool = self._outer is not None and self._outer.has_driver
-        # The bytes that this scope and the enclosing ones keep in the cluster's memory.
-        self.reserved_bytes: float = 0.0 if self._outer is None else self._outer.reserved_bytes
         # Dask's asyncio tasks hold on to their context, so a reference would keep a model alive.
         self._owner_id = None if owner is None else id(owner)
         self._started_s = time.monotonic()
@@ -268,16 +264,6 @@ def current_policy() -> FaultPolicy:
     """Return the policy of the enclosing scope, or the default one."""
     scope = _current_scope()
     return _DEFAULT_POLICY if scope is None else scope.policy
-
-
-def get_memory_budgets(limits_bytes: Mapping[str, int]) -> dict[str, MemoryBudget]:
-    """Return each worker's budget, given the limits that Dask reports, in which 0 means none."""
-    scope = _current_scope()
-    reserved_bytes = 0.0 if scope is None else scope.reserved_bytes
-    return {
-        worker: MemoryBudget(limit or math.inf, reserved_bytes / len(limits_bytes))
-        for worker, limit in limits_bytes.items()
-    }
 
 
 def record_large_input(name: str, explanation: str) -> None:

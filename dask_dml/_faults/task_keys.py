@@ -13,7 +13,7 @@ from typing import Any
 
 KEY_PREFIX = "dml-"
 # Kinds of tasks that load, upload or move a block. One for several blocks is named for the first.
-_BLOCK_TASKS = ("dml-load", "dml-made", "dml-send", "dml-cut", "dml-move", "dml-target")
+_BLOCK_TASKS = ("dml-load", "dml-send", "dml-cut", "dml-move")
 # The name of a task that fits one candidate of a search.
 SEARCH_FIT = "search-fit"
 # A run's identifier has 12 digits, unlike the tokens in the names of our data chunks.

@@ -37,7 +37,7 @@ from dask_dml._partitions.dask_arrays import (
     ravel_column,
     refuse_extra_dimensions,
 )
-from dask_dml._partitions.dask_frames import EncodedRows, estimate_read_bytes, is_dask_frame
+from dask_dml._partitions.dask_frames import EncodedRows, is_dask_frame
 from dask_dml._partitions.indexing import PositionalIndexer
 from dask_dml._partitions.integer_features import widen_integers
 from dask_dml._partitions.parties.access import access_error
@@ -426,20 +426,12 @@ def _with_sizes_and_parties(source: DaskSource, X: Any) -> DaskSource:
     """Add to a source what its input X knows about the sizes and the owners of its chunks."""
     row_chunks = source.parts[0].chunks[0]
     if isinstance(X, EncodedRows):
-        # The array's shape does not reveal how many bytes a row takes before or after encoding,
-        # so we take both sizes from `X.encoding`. A persisted array reads no raw rows.
+        # The array's shape does not reveal how many bytes a row takes after encoding.
         encoding = X.encoding
-        raw_row_nbytes = 0.0 if X.is_persisted else encoding.raw_row_nbytes
         encoded_nbytes = tuple(n_rows * encoding.row_nbytes for n_rows in row_chunks)
 
         has_fixed_row_size = encoding.meta is None  # Sparse blocks come with a `meta`.
-        return replace(
-            source,
-            known_nbytes=encoded_nbytes if has_fixed_row_size else None,
-            read_nbytes=raw_row_nbytes * max(row_chunks),
-        )
-    if is_dask_frame(X):
-        return replace(source, read_nbytes=estimate_read_bytes(X, max(row_chunks)))
+        return replace(source, known_nbytes=encoded_nbytes if has_fixed_row_size else None)
     if isinstance(X, OwnedDataset):
         return replace(
             source,

@@ -33,7 +33,7 @@ class Finding:
     cause: str  # a few words, such as "uneven load"
     evidence: str
     advice: str
-    lost_s: float  # seconds lost; infinite if the problem may have changed the result
+    lost_s: float  # seconds lost; infinite if the result may have changed, and NaN if unknown
 
     def __str__(self) -> str:
         return f"{self.cause}: {self.evidence}. {self.advice}."
@@ -107,7 +107,11 @@ def diagnose(
         if lost_s >= min_s
     ]
     # The sort is stable, so findings with an infinite `lost_s` keep the order of their detection.
-    return Diagnosis(sorted(findings, key=lambda finding: -finding.lost_s))
+    findings.sort(key=lambda finding: -finding.lost_s)
+    if evictions := history.attrs.get("beyond_memory"):
+        advice = "The model is the same, but more memory or more workers would make the fit faster"
+        findings.append(Finding("too little memory", evictions, advice, lost_s=math.nan))
+    return Diagnosis(findings)
 
 
 def _advise(cause: str, has_plan: Callable[[TrainingPlan], bool]) -> str:

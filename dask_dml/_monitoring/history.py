@@ -186,6 +186,7 @@ class History:
     layout: str = ""
     driver: str = "client"  # where the solver ran: "client" or "worker"
     slow_link: str = ""  # describes the driver's link to the workers if it was slow or closed
+    beyond_memory: str = ""  # describes what did not fit in memory, if anything
     audits: str = ""  # how many answers were audited, or why none were
 
     def __call__(self, event: Event) -> None:
@@ -339,6 +340,8 @@ class History:
         }
         if self.slow_link:
             frame.attrs["slow_link"] = self.slow_link
+        if self.beyond_memory:
+            frame.attrs["beyond_memory"] = self.beyond_memory
         frame.attrs["environment"] = describe_environment()
         if self.layout:
             frame.attrs["layout"] = self.layout

@@ -135,11 +135,6 @@ def shares_chunk(block: object, other: object) -> bool:
     )
 
 
-def list_continuations(loaders: Sequence[BlockLoader]) -> frozenset[int]:
-    """Return the indices of the blocks that lie in the same chunk as the preceding block."""
-    return frozenset(i for i in range(1, len(loaders)) if shares_chunk(loaders[i], loaders[i - 1]))
-
-
 @dataclass(frozen=True, slots=True)
 class ColumnLayout:
     """How X is split into column ranges (*parts*), and which parties own its columns or rows.
@@ -196,10 +191,6 @@ class Source(Protocol):
     - ``row_chunks``: the number of rows in each block.
     - ``block_nbytes``: the in-memory size of X in bytes, for each block of rows.
     - ``column_block_nbytes``: the same sizes, broken down by column chunk in row-major order.
-    - ``read_nbytes``: the size in bytes of the largest DataFrame partition before it is encoded
-      as features, or 0 if the blocks need no encoding.
-    - ``state_row_bytes``: the part of a row's size that is training state, which stays in memory
-      even if the block is streamed; see `Step.is_stateful`.
     """
 
     @property
@@ -212,10 +203,6 @@ class Source(Protocol):
     def block_nbytes(self) -> tuple[float, ...]: ...
     @property
     def column_block_nbytes(self) -> tuple[float, ...]: ...
-    @property
-    def read_nbytes(self) -> float: ...
-    @property
-    def state_row_bytes(self) -> int: ...
 
     def loaders(self) -> list[BlockLoader]:
         """Return one loader for each block."""
@@ -226,8 +213,6 @@ class WholeRows:
 
     feature_names: Sequence[str]
     block_nbytes: Any
-    read_nbytes = 0.0
-    state_row_bytes = 0
 
     @property
     def columns(self) -> ColumnLayout:
@@ -332,7 +317,6 @@ class DaskSource:
     - ``parties``: the party that owns each column chunk; may be empty.
     - ``target_part``: the index of the column chunk that holds y and the weights.
     - ``chunk_parties``: the party that owns each row chunk; may be empty.
-    - ``read_nbytes``, ``state_row_bytes``: see `Source`.
     - ``min_parts``: the number of blocks that `split_rows` aims for; 0 disables splitting.
     - ``offset``: `Rows.offset` with the same row chunks. It is no part of the blocks.
     - ``mixes_all_chunks``: whether every chunk has rows from all over another source, so that
@@ -348,10 +332,8 @@ class DaskSource:
     parties: tuple[str, ...] = ()
     target_part: int = 0
     chunk_parties: tuple[str, ...] = ()
-    read_nbytes: float = 0.0
     min_parts: int = MIN_PARTS
     offset: da.Array | None = None
-    state_row_bytes: int = 0
     mixes_all_chunks: bool = False
     max_block_rows: float = math.inf
 

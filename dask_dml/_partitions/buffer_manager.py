@@ -53,7 +53,7 @@ class Evictable(Protocol):
         """Give up the memory if that is possible now, without waiting for another thread."""
 
 
-class MemoryGauge:
+class ProcessGauge:
     """The resident size of this process, and the levels that it should stay below.
 
     The levels are Dask's "target" and "pause" fractions of ``limit_bytes``. If that is 0, they are
@@ -136,7 +136,7 @@ class Gate:
     One thread may always work, whatever the schedulers run, since it may be a part of their tasks.
     """
 
-    def __init__(self, gauge: MemoryGauge, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, gauge: ProcessGauge, clock: Callable[[], float] = time.monotonic) -> None:
         self._gauge = gauge
         self._clock = clock
         self._changed = threading.Condition()
@@ -214,7 +214,7 @@ class BufferManager:
     """
 
     def __init__(self, limit_bytes: int) -> None:
-        self.gauge = MemoryGauge(limit_bytes)
+        self.gauge = ProcessGauge(limit_bytes)
         self.entries: WeakKeyDictionary[Evictable, None] = WeakKeyDictionary()  # in order of use
         self.gate = Gate(self.gauge)
         self._evicting = threading.Lock()

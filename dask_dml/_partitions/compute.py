@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import operator
 import uuid
 from collections import Counter
@@ -27,7 +28,7 @@ from numpy.typing import NDArray
 
 from dask_dml._compat.distributed import client_of, fetch_workers
 from dask_dml._faults.client import cluster_client, is_in_task, wait_for_futures
-from dask_dml._faults.scope import get_memory_budgets, using_cluster
+from dask_dml._faults.scope import using_cluster
 from dask_dml._partitions.task_gate import GATE_CALLBACK, gating_local_tasks
 from dask_dml._utils.batches import iter_batches
 from dask_dml._utils.block_progress import OnProgress
@@ -77,8 +78,10 @@ def current_workers() -> list[Worker]:
     if client is None:
         return [Worker(THIS_PROCESS, n_cores(), MemoryBudget.of_this_process())]
     workers = sorted(fetch_workers(client).items())
-    budgets = get_memory_budgets({address: info["memory_limit"] for address, info in workers})
-    return [Worker(address, info["nthreads"], budgets[address]) for address, info in workers]
+    return [
+        Worker(address, info["nthreads"], MemoryBudget(info["memory_limit"] or math.inf))
+        for address, info in workers
+    ]
 
 
 def is_cluster(workers: Sequence[Worker]) -> bool:

@@ -42,9 +42,6 @@ if TYPE_CHECKING:
 
 DaskFrame: TypeAlias = "dd.DataFrame | dd.Series"
 
-# Estimated bytes per string in a DataFrame, including overhead.
-_TEXT_BYTES = 50
-
 
 def is_dask_frame(values: object) -> bool:
     """Whether values are a dask DataFrame or Series."""
@@ -185,27 +182,6 @@ class FrameEncoding:
         import pandas as pd
 
         return pd.DataFrame(np.empty((0, len(self.columns)), self.dtype), columns=self.columns)
-
-    @property
-    def raw_row_nbytes(self) -> int:
-        """Estimated size in bytes of one row of the frame before encoding."""
-        return _estimate_row_bytes(self.frame._meta)
-
-
-def _estimate_row_bytes(meta: pd.DataFrame) -> int:
-    # Some of pandas' dtypes, such as the sparse ones, have no item size.
-    return sum(
-        _TEXT_BYTES if dtype.kind in "OUT" else getattr(dtype, "itemsize", 0)
-        for dtype in meta.dtypes
-    )
-
-
-def estimate_read_bytes(frame: dd.DataFrame, n_rows: int) -> int:
-    """Estimate the size of the table that is read in order to compute a partition of a frame."""
-    from dask_dml._compat.dask import source_metas
-
-    tables = [meta for meta in source_metas(frame.simplify()) if hasattr(meta, "columns")]
-    return n_rows * max(map(_estimate_row_bytes, tables), default=0)
 
 
 def get_meta(table: Any) -> Any:

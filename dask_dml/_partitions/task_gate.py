@@ -63,9 +63,8 @@ class _TaskTurns:
 
 def _kind_of(key: Key) -> str:
     """Return the name of a chunk's collection, or else the key without its unique part."""
-    match key:
-        case (str(collection), int(), *_):
-            return collection
+    if isinstance(key, tuple) and len(key) > 1 and isinstance(key[1], int):
+        return str(key[0])
     return key_split(key)
 
 

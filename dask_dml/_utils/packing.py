@@ -162,10 +162,13 @@ def pack_graph(collections: Sequence[Any]) -> dict[Key, Any]:
     Every task that refers to this package is pickled into bytes, which only the worker unpickles.
     The keys do not change.
     """
+    return pack_tasks(collect_tasks(collections))
+
+
+def pack_tasks(tasks: Mapping[Key, Any]) -> dict[Key, Any]:
+    """Like `pack_graph`, for the tasks themselves."""
     reductions: _Reductions = {}
-    return {
-        key: _pack_task(key, task, reductions) for key, task in collect_tasks(collections).items()
-    }
+    return {key: _pack_task(key, task, reductions) for key, task in tasks.items()}
 
 
 def packed_tasks(collections: Sequence[C]) -> list[C]:

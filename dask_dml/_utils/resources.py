@@ -29,12 +29,24 @@ def free_memory_bytes(root: Path = Path("/")) -> int:
     """Return how much more memory this process can allocate; see `memory_bytes`."""
     usage = psutil.Process().memory_info()
     headrooms_bytes = [
-        int(psutil.virtual_memory().available),
+        unused_memory_bytes(root),
         _dask_limit_bytes() - int(usage.rss),
         _address_limit_bytes() - int(usage.vms),
     ]
-    headrooms_bytes += [limit - used for limit, used in _iter_cgroup_memory(root)]
     return max(min(headrooms_bytes), 0)
+
+
+def unused_memory_bytes(root: Path = Path("/")) -> int:
+    """Return the memory that is left on this machine, or in this container."""
+    headrooms_bytes = [limit - used for limit, used in _iter_cgroup_memory(root)]
+    return min([int(psutil.virtual_memory().available), *headrooms_bytes])
+
+
+def is_in_memory_folder(folder: Path) -> bool:
+    """Whether the files in a folder take the machine's memory."""
+    path = folder.resolve()
+    types = {Path(mount.mountpoint): mount.fstype for mount in psutil.disk_partitions(all=True)}
+    return next((types[parent] for parent in path.parents if parent in types), "") == "tmpfs"
 
 
 def _dask_limit_bytes() -> int:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Literal, Self
 
 import dask
@@ -14,11 +14,6 @@ from dask_dml._utils.resources import free_memory_bytes
 MIN_WORKER_BYTES = 1_000_000_000
 # Libraries alone can fill such a worker, so it is too small even if it finishes some blocks.
 TINY_WORKER_BYTES = MIN_WORKER_BYTES // 2
-# Baseline memory of a worker process that has loaded this package and its compiled kernels.
-PROCESS_BYTES = 450_000_000
-# Reading a partition of a table needs memory for this many copies of it: the file content, the
-# dataframe and the encoded features.
-COPIES_READ = 3
 # Blocks may take this fraction of the memory, or less if Dask's thresholds have been lowered.
 RESIDENT_FRACTION = 0.5
 
@@ -46,10 +41,9 @@ def read_threshold(name: Threshold) -> float:
 
 @dataclass(frozen=True)
 class MemoryBudget:
-    """The memory of one process, from which all answers to "does it fit?" follow."""
+    """The memory of a process, for plans that must be made before anything can be measured."""
 
     limit_bytes: float  # inf for a worker without a limit
-    reserved_bytes: float = 0.0  # what enclosing calls keep there, such as the data of a search
 
     @classmethod
     def of_this_process(cls) -> Self:
@@ -58,28 +52,18 @@ class MemoryBudget:
 
     def get_room_below(self, threshold: Threshold) -> float:
         """Return the bytes that may be in use before Dask takes a measure."""
-        return max(read_threshold(threshold) * self.limit_bytes - self.reserved_bytes, 0.0)
+        return read_threshold(threshold) * self.limit_bytes
 
     @property
     def resident_bytes(self) -> float:
         """How much data may stay in memory for a whole call."""
         lowering = min(read_threshold("target") / DEFAULT_THRESHOLDS["target"], 1.0)
-        return max(lowering * RESIDENT_FRACTION * self.limit_bytes - self.reserved_bytes, 0.0)
+        return lowering * RESIDENT_FRACTION * self.limit_bytes
 
     @property
     def copyable_bytes(self) -> float:
         """How much data may be in memory if a copy has to fit beside it."""
         return self.resident_bytes / 2
-
-    @property
-    def streaming_bytes(self) -> float:
-        """How much memory the reads in progress, and the blocks that stay beside them, may take."""
-        return replace(self, limit_bytes=self.limit_bytes - PROCESS_BYTES).resident_bytes
-
-    def count_readers(self, read_nbytes: float, n_threads: int) -> int:
-        """Return how many of the threads can read this much data each, but at least 1."""
-        n_fitting = self.streaming_bytes / max(COPIES_READ * read_nbytes, 1.0)
-        return max(int(min(n_fitting, n_threads)), 1)
 
 
 def explain_small_workers(limits_bytes: Collection[int]) -> str:

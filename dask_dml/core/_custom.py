@@ -400,6 +400,7 @@ class _GuardedStep(Step):
 
     name = _of_inner("name")
     reads = _of_inner("reads")
+    is_stateful = _of_inner("is_stateful")
 
     def __call__(self, block: Block) -> object:
         return call_guarded(make_read_only(self.inner), self.block_format(block))

@@ -214,6 +214,7 @@ def open_run(source: Source, settings: FitSettings) -> Iterator[Run]:
             # Nothing is saved, but a failed audit can return to a state in memory.
             keeper = StateKeeper({}, history.run_id, history)
         yield builder.start(executor, keeper)
+        history.beyond_memory = cache.describe_evictions()
 
 
 @contextmanager

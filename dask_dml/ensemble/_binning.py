@@ -72,9 +72,6 @@ _ROW_OVERHEAD_BYTES = 33
 _BLOCK_ROWS = 2**17
 _MIN_BLOCKS = 4
 _MIN_BLOCK_VALUES = 500_000
-# Memory that training needs per sample, in bytes, not counting the binned features. This covers the
-# original target, the encoded target, and one output's raw prediction, gradients and sample index.
-STATE_ROW_BYTES = 33
 
 
 @dataclass(frozen=True, slots=True)
@@ -503,7 +500,7 @@ def _choose_row_chunks(n_rows: int, n_values: int, max_rows: int) -> tuple[int, 
 def _bin_lazily(
     source: DaskSource, binner: Binner, names: tuple[str, ...], max_rows: int
 ) -> Source:
-    """Return a source that bins each chunk when it is read, with estimates of its memory use."""
+    """Return a source that bins each chunk when it is read."""
     if source.columns.n_parts > 1:
         source = merge_column_blocks(source, is_recut=False)
     (X,) = source.parts
@@ -522,16 +519,12 @@ def _bin_lazily(
     chunks = (row_chunks, (binner.width,))
     bins = da.map_blocks(call, to_bins, X, token="bin", dtype=np.uint8, chunks=chunks, meta=meta)
     lazy_weight = _join_offset_lazily(source, row_chunks)
-    # While a chunk is being binned, its raw values are also in memory, at up to 8 bytes each.
-    raw_row_bytes = binned_row_bytes if is_csr(meta) else 8.0 * X.shape[1]
     return replace(
         source,
         parts=(bins,),
         sample_weight=lazy_weight,
         feature_names=names,
         known_nbytes=tuple(n * binned_row_bytes for n in row_chunks),
-        read_nbytes=max(source.read_nbytes, raw_row_bytes * max(row_chunks)),
-        state_row_bytes=STATE_ROW_BYTES,
         min_parts=min_parts,
         max_block_rows=min(fair_rows, max_rows),
     )

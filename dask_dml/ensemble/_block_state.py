@@ -2,8 +2,8 @@
 
 For each of its samples, a block keeps the raw prediction and the current node in every tree being
 grown. If a block is lost, both are recomputed from the finished trees and the splits made so far.
-When a block moves to another worker, its raw predictions move with it. If the binned features do
-not fit in memory, they are read from the disk cache for each query, and only this state is kept.
+When a block moves to another worker, its raw predictions move with it. If memory is short, the
+buffer manager moves this state to disk; see `PagedState`.
 """
 
 from __future__ import annotations
@@ -13,22 +13,24 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from copy import deepcopy
 from dataclasses import dataclass, replace
+from itertools import chain
+from types import NoneType
 from typing import Any, NamedTuple, Protocol, Self
 from weakref import WeakValueDictionary
 
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._engine.block_stream import StreamedBlock, take_batch
 from dask_dml._engine.data_summary import EncodeTarget
 from dask_dml._engine.query import A, Block, Query, ShardResult, StaleBlockError, Step
 from dask_dml._engine.sums import TreeSum
 from dask_dml._numerics.matrix.buffer_pool import BufferPool
-from dask_dml._numerics.matrix.operations import BlockMatrix
+from dask_dml._numerics.matrix.operations import BlockMatrix, matrix_nbytes
 from dask_dml._numerics.matrix.sampling import is_sampled
+from dask_dml._partitions.cache.paging import PagedState, Swap
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.typing import Array
-from dask_dml.ensemble._binning import STATE_ROW_BYTES, BinLayout, split_offset
+from dask_dml.ensemble._binning import BinLayout, split_offset
 from dask_dml.ensemble._grower import GrownTrees, Splits
 from dask_dml.ensemble._kernels.partition import (
     BLOCK_ADDRESSES,
@@ -47,6 +49,8 @@ _KEPT = frozenset({"X", "kept"})
 # Blocks keep a second, column-major copy of dense binned data if all of it is at most this large.
 # With that copy, reading one feature of a node's samples is twice as fast.
 _MAX_COPY_BYTES = 2**28
+# If memory is short, blocks share a set of histograms only until they take this much.
+_BATCH_BYTES = 2**25
 _MIN_NODES = 256
 # Stands for the number of trees in raw predictions that must be recomputed.
 _INVALID = -1
@@ -153,21 +157,11 @@ class StartTrees(Query[Any]):
 
 @contextmanager
 def _open_state(block: Block) -> Iterator[TreeBlockState]:
-    """Lock and yield a block's state.
-
-    The state of a streamed block must not keep the binned features in memory, so they are attached
-    only while the lock is held.
-    """
+    """Lock and yield a block's state, with the block's binned features attached."""
     state: TreeBlockState = block.kept[BLOCK_STATE]
-    with state.lock:
-        if not isinstance(block, StreamedBlock):
-            yield state
-            return
-        state.attach(_BinnedData(block.X, state.layout, has_column_copy=False))
-        try:
-            yield state
-        finally:
-            state.detach()
+    with state.opened():
+        state.attach(block.X)
+        yield state
 
 
 @dataclass(frozen=True)
@@ -192,19 +186,20 @@ class HistogramQuery(Query[A]):
         return replace(self, start=start, splits=self.splits.after(self.n_known))
 
     def __call__(self, block: Block) -> A:
-        return self._evaluate([block])
+        _, histograms = self._evaluate_batch(block, iter(()))
+        return histograms
 
     def evaluate_shard(self, n_blocks: int, blocks: Iterable[Block], worker: str) -> ShardResult[A]:
-        """Accumulate the blocks that are in memory together into one set of histograms."""
+        """Accumulate as many blocks at a time as the memory allows into one set of histograms."""
         watch = Stopwatch()
         histograms: Any = None
         block_numbers: list[int] = []
         remaining = iter(blocks)
-        while batch := sorted(take_batch(remaining), key=lambda block: block.number):
-            built = self._evaluate(batch)
+        for block in remaining:
+            numbers, built = self._evaluate_batch(block, remaining)
             histograms = built if histograms is None else histograms + built
-            block_numbers += [block.number for block in batch]
-            del batch, built  # free the memory before the next batch is read
+            block_numbers += numbers
+            del block, built  # free the memory before the next batch is read
 
         # The sum expects a term for each block, so the first gets everything and the others zero.
         # The key of a single block's term is (level 0, block number).
@@ -214,15 +209,32 @@ class HistogramQuery(Query[A]):
         total.update(((0, number), histograms.zero) for number in others)
         return ShardResult(total.nodes, watch.seconds, worker)
 
-    def _evaluate(self, blocks: Sequence[Block]) -> A:
-        """Lock the blocks, bring them up to date, and build one set of histograms for all."""
-        states: list[TreeBlockState] = [block.kept[BLOCK_STATE] for block in blocks]
+    def _evaluate_batch(self, first: Block, others: Iterator[Block]) -> tuple[list[int], A]:
+        """Return the numbers of the next few blocks, and one set of histograms for them all."""
+        batch = []
+        batch_bytes = 0
+        for block in chain([first], others):
+            batch.append(block)
+            state: TreeBlockState = block.kept[BLOCK_STATE]
+            if not state.has_started(self.start):
+                # States are rebuilt one at a time, so that each can be evicted as memory fills.
+                with _open_state(block):
+                    self._catch_up(state, block)
+            if state.is_memory_short:
+                batch_bytes += matrix_nbytes(block.X) + state.nbytes
+                if batch_bytes >= _BATCH_BYTES:
+                    break
+        batch.sort(key=lambda block: block.number)  # All threads lock in this order.
         with ExitStack() as locked:
-            for state, block in zip(states, blocks, strict=True):
-                locked.enter_context(_open_state(block))
-                if not state.has_started(self.start):
-                    state.start(block.X, self.start)
-            return self._build(states, partition_blocks(states, self.splits))
+            states = [locked.enter_context(_open_state(block)) for block in batch]
+            for state, block in zip(states, batch, strict=True):
+                self._catch_up(state, block)
+            histograms = self._build(states, partition_blocks(states, self.splits))
+        return [block.number for block in batch], histograms
+
+    def _catch_up(self, state: TreeBlockState, block: Block) -> None:
+        if not state.has_started(self.start):
+            state.start(block.X, self.start)
 
     def _build(self, states: Sequence[Any], addresses: NDArray[Any]) -> A:
         """Build the histograms, given the blocks' states and their `BlockAddresses`."""
@@ -279,7 +291,6 @@ class _BinnedData:
     """A block's binned data in the forms that the kernels read; see `BlockAddresses`."""
 
     def __init__(self, bins: Any, layout: BinLayout, has_column_copy: bool) -> None:
-        self.bins = bins
         if isinstance(bins, np.ndarray):
             by_rows = np.ascontiguousarray(bins)
             by_columns = np.asfortranarray(bins) if has_column_copy else by_rows
@@ -303,15 +314,9 @@ class _BinnedData:
         # `partition_samples` expands one column at a time, and reads it with these strides.
         self.address_fields.update(row_stride=1, column_stride=0)
 
-    def is_view_of(self, bins: Any) -> bool:
-        """Whether ``bins`` is the same data. A slice of a chunk is a new object in every round."""
-        if isinstance(bins, np.ndarray):
-            return bool(np.may_share_memory(self.bins, bins))
-        return bool(np.may_share_memory(self.bins.data, bins.data))
 
-
-class TreeBlockState:
-    """Base class for a block's training state. Use it only while holding its ``lock``.
+class TreeBlockState(PagedState):
+    """Base class for a block's training state. Use it only while it is `opened`.
 
     Queries may come twice or out of order, because a worker that was declared dead may still be
     running an old one.
@@ -321,14 +326,14 @@ class TreeBlockState:
     _updated_groups = slice(IN_BAG, OUT_OF_BAG + 1)
 
     def __init__(self, samples: BlockSamples, layout: BinLayout) -> None:
+        super().__init__()
         self.samples = samples
         self.layout = layout
-        self.lock = threading.Lock()
         self._predictions_lock = threading.Lock()
         self.buffer_pool = _pools.setdefault("shared", BufferPool())
         self._n_finished = _INVALID  # number of trees included in `raw_predictions`
         self.raw_predictions = np.empty((0, 0))  # one row per output
-        self._baseline = np.empty(0)  # the baseline that the raw predictions started from
+        self._baseline = b""  # the baseline that the raw predictions started from
         self._data: _BinnedData | None = None
         self.n_splits = _NOT_GROWING  # how many splits of the current trees have been applied
         # See `BlockAddresses` for these three arrays.
@@ -338,34 +343,38 @@ class TreeBlockState:
         self._addresses: BlockAddresses | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # The raw predictions are kept when the block is spilled or moved, because recomputing them
-        # requires all trees. Dask pickles on the worker's event loop, so we must not wait for the
-        # lock: predictions that are being updated are left out.
-        kept = {}
+        # The raw predictions move with their block, because recomputing them requires all trees.
+        # Dask pickles on the worker's event loop, which must not wait for the lock or the disk. A
+        # state that would need either becomes None, and is rebuilt.
         if self._predictions_lock.acquire(blocking=False):
             try:
-                names = "_n_finished", "_baseline", "raw_predictions"
-                kept = deepcopy({name: getattr(self, name) for name in names})
+                if not self.is_paged:
+                    names = "_n_finished", "_baseline", "raw_predictions"
+                    kept = deepcopy({name: getattr(self, name) for name in names})
+                    return type(self), (self.samples, self.layout), kept
             finally:
                 self._predictions_lock.release()
-        return type(self), (self.samples, self.layout), kept
+        return NoneType, ()
 
-    def __setstate__(self, attributes: dict[str, Any]) -> None:
-        vars(self).update(deepcopy(attributes))  # We copy because received arrays may be read-only.
+    @property
+    def nbytes(self) -> int:
+        """The size of the arrays that grow with the outputs."""
+        return self.raw_predictions.nbytes + self.sample_indices.nbytes + self._contributions.nbytes
 
-    def __sizeof__(self) -> int:
-        """Report the eventual size, because Dask measures it only once, before training starts."""
-        return STATE_ROW_BYTES * len(self.samples.target)
+    def attach(self, bins: BlockMatrix) -> None:
+        """Let the kernels read the block's binned features, until the state is paged out."""
+        if self._data is None:
+            # A column-major copy speeds up splitting, but doubles the memory of the bins.
+            is_small = self.samples.n_total * bins.shape[1] <= _MAX_COPY_BYTES
+            has_column_copy = is_small and not self.is_memory_short
+            self._data = _BinnedData(bins, self.layout, has_column_copy)
 
-    def attach(self, data: _BinnedData) -> None:
-        """Let the kernels read the block's binned features from ``data``."""
-        self._data = data
-        self._addresses = None
-
-    def detach(self) -> None:
-        """Drop the binned features, until `attach` is called."""
-        self._data = None
-        self._addresses = None
+    def _swap_attributes(self, swap: Swap) -> None:
+        with self._predictions_lock:
+            self._data = None
+            self._addresses = None
+            vars(self).update({name: swap(name, value) for name, value in vars(self).items()})
+            self.samples = BlockSamples._make(map(swap, BlockSamples._fields, self.samples))
 
     def has_started(self, query: StartTrees) -> bool:
         """Whether `start` has run for this batch of trees, so that its splits can be applied.
@@ -379,10 +388,6 @@ class TreeBlockState:
         """Prepare for the next batch of trees, and return the loss of the trees so far."""
         with self._predictions_lock:
             self._update_raw_predictions(bins, query)
-        if self._data is None or not self._data.is_view_of(bins):
-            # A column-major copy speeds up splitting, but doubles the memory of the bins.
-            is_small = self.samples.n_total * bins.shape[1] <= _MAX_COPY_BYTES
-            self.attach(_BinnedData(bins, self.layout, has_column_copy=is_small))
         loss_sums, is_drawn = self._begin_trees(query.objective, query.n_finished)
         self._put_samples_in_roots(is_drawn)
         return loss_sums
@@ -439,7 +444,7 @@ class TreeBlockState:
         is_ahead = n_applied > query.n_finished  # An old query has come late.
         if n_applied == _INVALID or is_ahead:
             self.raw_predictions = self._reset_raw_predictions(query.objective)
-            self._baseline = query.objective.baseline
+            self._baseline = query.objective.baseline.tobytes()
             n_applied = 0
         if n_applied < query.n_finished:
             self._add_trees(bins, query.trees, n_applied, query.objective)
@@ -459,7 +464,7 @@ class TreeBlockState:
 
         Predictions that started from another baseline than the query's are unusable too.
         """
-        has_same_baseline = self._baseline.tobytes() == query.objective.baseline.tobytes()
+        has_same_baseline = self._baseline == query.objective.baseline.tobytes()
         return self._n_finished if has_same_baseline else _INVALID
 
     def _add_leaves(self, grown: GrownTrees) -> None:

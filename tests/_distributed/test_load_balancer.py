@@ -8,7 +8,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dask_dml._distributed.load_balancer import TOLERANCE, assign_blocks, cut_shards, limit_capacity
-from dask_dml._engine.residency import choose_resident
 
 
 def busy(placed, nbytes, capacity):
@@ -158,48 +157,10 @@ def test_shards_hold_each_block_once_in_order_and_on_its_worker(fleet, most):
         )
 
 
-@given(fleets(), st.sets(st.integers(1, 39)), st.integers(1, 6))
-def test_blocks_that_are_read_together_stay_together(fleet, joined, most):
-    nbytes, capacity, holders = fleet
-    placed = assign_blocks(nbytes, capacity, holders)
-    for block in sorted(joined & placed.keys()):
-        placed[block] = placed[block - 1]
-    cut = cut_shards(placed, nbytes, dict.fromkeys(capacity, most), joined)
-    assert sorted(block for _, blocks in cut for block in blocks) == list(range(len(nbytes)))
-    shard_of = {block: number for number, (_, blocks) in enumerate(cut) for block in blocks}
-    kept = choose_resident(nbytes, placed, dict.fromkeys(capacity, sum(nbytes) / 3), joined)
-    for block in joined & placed.keys():
-        assert shard_of[block] == shard_of[block - 1]
-        assert (block in kept) == (block - 1 in kept)
-
-
 def test_shards_of_equal_blocks_are_equal():
     placed = dict.fromkeys(range(8), "a")
     cut = cut_shards(placed, [1.0] * 8, {"a": 4})
     assert cut == [("a", (0, 1)), ("a", (2, 3)), ("a", (4, 5)), ("a", (6, 7))]
-
-
-@given(
-    st.lists(st.tuples(st.integers(1, 100), st.sampled_from("abc")), max_size=40),
-    st.dictionaries(st.sampled_from("abc"), st.floats(0.0, 3000.0)),
-)
-def test_resident_blocks_fit_in_the_memory_of_their_worker(blocks, room):
-    nbytes = [n for n, _ in blocks]
-    placed = dict(enumerate(at for _, at in blocks))
-    kept = choose_resident(nbytes, placed, room)
-    for worker in "abc":
-        own = [block for block, at in placed.items() if at == worker]
-        of_kept = [nbytes[block] for block in own if block in kept]
-        assert sum(of_kept) <= room.get(worker, 0.0) + 1e-9
-        if sum(nbytes[block] for block in own) <= room.get(worker, 0.0):
-            assert len(of_kept) == len(own)
-
-
-def test_resident_blocks_are_spread_over_those_of_a_worker():
-    placed = dict.fromkeys(range(10), "a")
-    assert choose_resident([10.0] * 10, placed, {"a": 50.0}) == {1, 3, 5, 7, 9}
-    assert choose_resident([10.0] * 10, placed, {"a": 9.0}) == set()
-    assert choose_resident([10.0] * 10, placed, {"b": 90.0}) == set()
 
 
 @given(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from types import SimpleNamespace
 
 import numpy as np
@@ -15,13 +16,13 @@ from distributed.protocol.pickle import dumps
 
 from dask_dml._distributed.rpc import RoundRequest, evaluate_own_blocks
 from dask_dml._distributed.shards import ShardInputs
-from dask_dml._distributed.streaming import StreamContext
 from dask_dml._distributed.tasks import keep_value
-from dask_dml._engine.data_summary import EncodedTarget
+from dask_dml._engine.data_summary import EncodeTarget
+from dask_dml._engine.held_chunks import BlockRequest, ChunkSpec, HeldChunk
 from dask_dml._engine.query import Query
 from dask_dml._engine.sums import TreeSum
 from dask_dml._numerics.loss.losses import LogisticLoss
-from dask_dml._partitions.block_source import WHOLE
+from dask_dml._partitions.cache.fit_cache import FitCache
 from dask_dml._solvers.linear_sums.block_sums import block_statistics
 from dask_dml._solvers.linear_sums.request import Request
 from dask_dml._utils.packing import pack_call
@@ -48,8 +49,9 @@ def worker():
     data = {}
     for block in range(N_BLOCKS):
         data["X", block] = rng.normal(size=(10, 3))
-        data["kept", block] = {"target": EncodedTarget(rng.integers(0, 2, size=10), None)}
-    with ThreadPoolExecutor(2) as pool:
+        data["y", block] = rng.integers(0, 2, size=10)
+    with ThreadPoolExecutor(2) as pool, closing(FitCache(None, is_shared=False)) as cache:
+        data["held"] = HeldChunk(ChunkSpec(cache.open(), name="", fields=()), load=None)
         yield SimpleNamespace(
             address="tcp://here",
             status=Status.running,
@@ -62,11 +64,11 @@ def worker():
 
 
 def call(shares, query=None, limit_s=60.0):
-    by_thread = [
-        {b: (TaskRef(("X", b)), None, None, WHOLE, TaskRef(("kept", b))) for b in share}
-        for share in shares
-    ]
-    inputs = ShardInputs(N_BLOCKS, by_thread, {}, StreamContext(0, None, "", frozenset()))
+    def request(block):
+        given = {name: TaskRef((name, block)) for name in ("X", "y")}
+        return BlockRequest(TaskRef("held"), given=given, steps=[EncodeTarget(np.arange(2))])
+
+    inputs = ShardInputs(N_BLOCKS, [{block: request(block) for block in share} for share in shares])
     _, _, packed, references = pack_call(keep_value, [inputs], TaskRef)
     message = dumps((packed, [reference.key for reference in references]))
     return RoundRequest(dumps(query or REQUEST), N_BLOCKS, limit_s, False, {}, message)
@@ -77,7 +79,7 @@ def expected(data, *blocks):
     for block in blocks:
         total.add(
             (0, block),
-            block_statistics(REQUEST, data["X", block], *data["kept", block]["target"][:2]),
+            block_statistics(REQUEST, data["X", block], data["y", block], None),
         )
     return total.nodes
 
@@ -107,10 +109,10 @@ def test_an_rpc_evaluates_its_shards(worker):
 
 
 def test_a_shard_whose_blocks_are_missing_is_left_undone(worker):
-    del worker.data["kept", 2]
+    del worker.data["y", 2]
     answer = answered(worker, THREE_BLOCKS)
     assert answer.nodes == answer.done == []
-    assert "('kept', 2)" in answer.undone[0][1]
+    assert "('y', 2)" in answer.undone[0][1]
 
 
 def test_a_worker_that_is_paused_does_nothing(worker):

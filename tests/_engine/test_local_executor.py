@@ -2,12 +2,15 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from dataclasses import dataclass, field, replace
+from contextlib import closing
+from dataclasses import replace
 
+import dask.array as da
 import numpy as np
 import pytest
 import scipy.sparse
 from support.bits import same_bits
+from support.memory import leave_room
 
 from dask_dml._engine.data_summary import DataSummaryQuery, EncodeTarget, compute_block_summary
 from dask_dml._engine.local_executor import LocalExecutor
@@ -15,7 +18,7 @@ from dask_dml._engine.loop import RunSpec
 from dask_dml._engine.query import Block
 from dask_dml._engine.sums import TreeSum
 from dask_dml._numerics.loss.losses import LogisticLoss, SquaredLoss
-from dask_dml._partitions.block_source import ArraySource, RawBlock
+from dask_dml._partitions.block_source import ArraySource, dask_source
 from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._solvers.linear_sums.block_sums import block_statistics
 from dask_dml._solvers.linear_sums.request import Request
@@ -65,14 +68,15 @@ def by_hand(given, request=REQUEST):
 
 @pytest.mark.slow(quick_cases=6)
 @pytest.mark.parametrize(
-    "memory_bytes", [None, 0, 4 * P * N], ids=["resident", "streamed", "half of each"]
+    "memory_bytes", [10**9, 0, 4 * P * N], ids=["resident", "streamed", "half of each"]
 )
 @pytest.mark.parametrize("n_threads", [1, 2, 16])
 @pytest.mark.parametrize("sparse", [False, True])
-def test_results_do_not_depend_on_threads_or_memory(n_threads, memory_bytes, sparse):
+def test_results_do_not_depend_on_threads_or_memory(n_threads, memory_bytes, sparse, fill_memory):
+    fill_memory(memory_bytes)
     given = source(sparse=sparse)
     survey, sums = by_hand(given)
-    executor = LocalExecutor(given, n_threads, memory_bytes)
+    executor = LocalExecutor(as_lazy(given), n_threads)
     try:
         found = executor.run_round(SURVEY)
         assert same_bits(found.total, survey)
@@ -87,64 +91,50 @@ def test_results_do_not_depend_on_threads_or_memory(n_threads, memory_bytes, spa
     assert (result.nbytes, result.faults) == (0, ())
 
 
-@dataclass
-class Counting:
-    """A source that records which blocks are loaded."""
+def as_lazy(given, note_load=lambda number: None):
+    def load(X, block_id):
+        note_load(block_id[0])
+        return X
 
-    inner: ArraySource
-    loads: list[int] = field(default_factory=list)
-
-    feature_names = NAMES
-    row_chunks = CHUNKS
-    state_row_bytes = 0
-    block_nbytes = tuple(8.0 * P * n for n in CHUNKS)
-
-    @property
-    def columns(self):
-        return self.inner.columns
-
-    def loaders(self):
-        return [
-            lambda number=number, load=load: self._load(number, load)
-            for number, load in enumerate(self.inner.loaders())
-        ]
-
-    def _load(self, number, load) -> RawBlock:
-        self.loads.append(number)
-        return load()
+    X = da.from_array(given.X, (CHUNKS, P), asarray=False).map_blocks(load, meta=given.X[:0])
+    y, weight = (da.from_array(values, (CHUNKS,)) for values in (given.y, given.sample_weight))
+    return dask_source(X, y, weight, NAMES)
 
 
 def count_loads(memory_bytes):
-    """Number of times that each block is loaded in a survey and three rounds."""
-    counting = Counting(source())
-    executor = LocalExecutor(counting, 2, memory_bytes)
-    executor.run_round(SURVEY)
-    executor.derive(ENCODER)
-    for _ in range(3):
-        executor.run_round(REQUEST)
-    executor.close()
-    return Counter(counting.loads)
+    """Number of times that each block is loaded in four rounds."""
+    loads = []
+    lazy = as_lazy(source(), loads.append)
+    with leave_room(memory_bytes), closing(LocalExecutor(lazy, 1)) as executor:
+        for _ in range(4):
+            executor.run_round(SURVEY)
+    return Counter(loads)
 
 
-@pytest.mark.parametrize(("memory_bytes", "times"), [(None, 1), (8 * P * N, 1), (0, 4)])
+@pytest.mark.parametrize(("memory_bytes", "times"), [(10**9, 1), (-1, 4)])
 def test_blocks_in_memory_are_loaded_once_and_others_in_every_round(memory_bytes, times):
     assert count_loads(memory_bytes) == dict.fromkeys(range(len(CHUNKS)), times)
 
 
 def test_as_many_blocks_stay_as_there_is_memory_for():
-    times = count_loads(int(8 * P * N * 0.6))
-    assert set(times.values()) == {1, 4}
-    kept = sum(CHUNKS[block] for block, n in times.items() if n == 1)
-    assert 0.4 * N < kept <= 0.6 * N
+    """Evicting the block that was used first would read all of them in every round."""
+    given = source()
+    nbytes = given.X.nbytes + given.y.nbytes + given.sample_weight.nbytes
+    times = count_loads(0.6 * nbytes)
+    n_rows_read_again = sum((n - 1) * CHUNKS[block] for block, n in times.items())
+    assert 0.3 * N < n_rows_read_again / 3 < 0.7 * N
 
 
 def test_no_thread_is_left_behind_after_a_fit_or_an_error():
     before = set(threading.enumerate())
-    for memory_bytes in (None, 0):
+    for memory_bytes in (10**9, -1):
         given = source()
         given.X[400, 1] = np.nan
-        executor = LocalExecutor(given, 2, memory_bytes)
-        with pytest.raises(DataError, match=r"block 3, column 1 \('b'\), first at row 69"):
+        executor = LocalExecutor(as_lazy(given), 2)
+        with (
+            leave_room(memory_bytes),
+            pytest.raises(DataError, match=r"block 3, column 1 \('b'\), first at row 69"),
+        ):
             executor.run_round(SURVEY)
         executor.close()
     left = [t for t in set(threading.enumerate()) - before if t.is_alive()]
@@ -178,7 +168,8 @@ def test_an_infinite_objective_is_an_error_that_names_the_run():
 
 @pytest.mark.parametrize("memory_bytes", [0, 10**9], ids=["streamed", "resident"])
 @pytest.mark.parametrize("n_threads", [1, 3])
-def test_sums_over_folds_do_not_depend_on_threads_or_memory(memory_bytes, n_threads):
+def test_sums_over_folds_do_not_depend_on_threads_or_memory(memory_bytes, n_threads, fill_memory):
+    fill_memory(memory_bytes)
     given = source()
     encoder = FoldEncoder(ENCODER, consecutive_folds(CHUNKS, 3))
     asked = FoldRequest((REQUEST, replace(REQUEST, order=1)), 3)
@@ -186,7 +177,7 @@ def test_sums_over_folds_do_not_depend_on_threads_or_memory(memory_bytes, n_thre
     for number, load in enumerate(given.loaders()):
         block = Block(number, *load())
         expected.add((0, number), asked(block.after([encoder.for_block(number)])))
-    executor = LocalExecutor(given, n_threads, memory_bytes)
+    executor = LocalExecutor(as_lazy(given), n_threads)
     try:
         executor.run_round(SURVEY)
         executor.derive(encoder)

@@ -87,7 +87,7 @@ def test_the_number_of_tasks_does_not_grow_with_the_square_of_the_blocks():
 
 @pytest.mark.slow(ci_cases=2)
 @pytest.mark.parametrize("limit", ["auto", "20 kB"])
-def test_data_beyond_memory_is_read_once_and_gives_the_same_model(limit, monkeypatch, tmp_path):
+def test_data_beyond_memory_is_read_once_and_gives_the_same_model(limit, fill_memory, tmp_path):
     reads = Counter()
 
     def read(block, block_id=None):
@@ -99,7 +99,7 @@ def test_data_beyond_memory_is_read_once_and_gives_the_same_model(limit, monkeyp
     model = SGDRegressor(max_iter=3, tol=None, runtime=dml.Runtime("local"))
     expected = model.fit(lazy, X[:, 0]).coef_
     reads.clear()
-    monkeypatch.setattr("dask_dml._utils.worker_memory.free_memory_bytes", lambda: 20_000)
+    fill_memory(10_000)
     with dask.config.set({"dml.cache.directory": str(tmp_path), "dml.cache.limit": limit}):
         if limit == "auto":
             model.fit(lazy, X[:, 0])

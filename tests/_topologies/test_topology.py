@@ -67,9 +67,9 @@ def test_fits_that_need_synchronous_rounds_are_refused_before_data_is_read(model
         model.fit("no such dataset")
 
 
-def test_rows_that_do_not_fit_in_memory_are_streamed(monkeypatch):
+def test_rows_that_do_not_fit_in_memory_are_streamed(fill_memory):
     expected = LogisticRegression().fit(X, Y)
-    monkeypatch.setattr("dask_dml._utils.worker_memory.free_memory_bytes", lambda: 1_000)
+    fill_memory()
     runtime = dml.Runtime(client="local", consistency="async")
     fitted = LogisticRegression(runtime=runtime).fit(X, Y)
     np.testing.assert_allclose(fitted.coef_, expected.coef_, atol=1e-3)

@@ -18,6 +18,7 @@ import dask
 import numpy as np
 import psutil
 import sklearn.linear_model
+from dask.sizeof import sizeof
 from figures import Figure, Part
 from scipy.special import expit, log1p
 from threadpoolctl import threadpool_limits
@@ -234,7 +235,7 @@ def bench_memory(scale: float) -> Part:
 
 
 def _held_bytes(dask_worker: Any) -> int:
-    return sum(getattr(value, "nbytes", 0) for value in dask_worker.data.values())
+    return sum(map(sizeof, dask_worker.data.values()))
 
 
 def _trim_memory() -> int:

@@ -26,6 +26,7 @@ from figures import Figure, Part
 
 from dask_dml._distributed import context
 from dask_dml._distributed import executor as execution
+from dask_dml._distributed.block_manager import _BlockData
 from dask_dml._distributed.link import Link
 from dask_dml._distributed.rpc import (
     RoundRequest,
@@ -56,7 +57,7 @@ def run_workers(addresses: Any) -> None:
             called = RoundRequest(*call)
             blocks = pickle.loads(called.inputs)  # noqa: S301 - from the driver
             nodes = [((0, block), sums) for block in blocks]
-            own = RPCResult(nodes, [(server.address, 0.01, "", "")], [])
+            own = RPCResult(nodes, [(server.address, 0.01, "", None)], [])
             below = await forward_rpc(server.rpc, called)
             return merge_rpc_results([own, *below], called.n_blocks).pack()
 
@@ -109,6 +110,7 @@ def open_executor(workers: list[str], stack: ExitStack) -> execution.ClusterExec
         def load(self) -> None:
             for block in range(N_BLOCKS):
                 self.placed[block] = workers[block * N_WORKERS // N_BLOCKS]
+                self._data[block] = _BlockData(held=None)
 
         def pack_for_rpc(self, *_: object) -> dict[str, bytes]:
             return inputs

@@ -15,6 +15,7 @@ from scipy.sparse import csr_array
 from sklearn.base import ClassifierMixin
 from sklearn.pipeline import make_pipeline
 from support.custom import Call, OneQuery
+from support.memory import leave_room
 
 import dask_dml as dml
 from dask_dml import core
@@ -112,8 +113,9 @@ def test_a_query_reads_only_the_blocks_that_it_needs():
     source = core._custom.open_samples(model, LAZY.map_blocks(log, meta=ROWS[:0]), ROWS[:, 0])[
         0
     ].source(model)
-    executor = LocalExecutor(source, memory_bytes=0)
-    found = executor.run_round(Call(lambda block: block.X.sum(), (), (4, 1))).total
+    executor = LocalExecutor(source)
+    with leave_room():
+        found = executor.run_round(Call(lambda block: block.X.sum(), (), (4, 1))).total
     executor.close()
     assert (found, sorted(read)) == (ROWS[4:8].sum() + ROWS[16:20].sum(), [1, 4])
     with pytest.raises(IncompatibleError, match="from 0 to 5"):

@@ -153,9 +153,3 @@ def test_a_checkpoint_of_another_fit_is_refused(tmp_path):
             model.fit(*data)
     with pytest.raises(IncompatibleError, match="argument 'max_leaf_nodes' is 31 there and 15"):
         model.set_params(max_leaf_nodes=15).fit(X, CLASS)
-
-
-def test_rows_that_do_not_fit_into_memory_are_refused(monkeypatch):
-    monkeypatch.setattr("dask_dml._utils.worker_memory.free_memory_bytes", lambda: 1_000_000)
-    with pytest.raises(IncompatibleError, match=r"0\.00076 GB .* add workers"):
-        fit_in_blocks(HistGradientBoostingRegressor(), NUMBER, 5_000)

@@ -79,16 +79,18 @@ def assert_same_results(found, expected, atol=1e-5):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_in_memory", [True, False])
-def test_a_search_reads_its_data_once(rows, is_in_memory, monkeypatch):
+def test_a_search_reads_its_data_once(rows, is_in_memory, monkeypatch, fill_memory):
     X, y = rows
     n_loaded = []
     if not is_in_memory:
-        monkeypatch.setattr(_cache, "_fits_in_memory", lambda _: False)
-        monkeypatch.setattr("dask_dml._utils.worker_memory.free_memory_bytes", lambda: 1_000)
-        read = _cache._CachedPart.read
-        monkeypatch.setattr(
-            _cache._CachedPart, "read", lambda part: n_loaded.append(1) or read(part)
-        )
+        fill_memory()
+        read = _cache._read_part
+
+        def count_and_read(chunk, field):
+            n_loaded.append(field)
+            return read(chunk, field)
+
+        monkeypatch.setattr(_cache, "_read_part", count_and_read)
     single = Source(X)
     source = Source(X)
     pipeline = make_pipeline(StandardScaler(), LogisticRegression())

@@ -11,6 +11,7 @@ import logging
 import math
 from collections.abc import Callable, Iterator
 from concurrent import futures
+from contextlib import ExitStack
 from typing import Any
 
 import dask
@@ -20,6 +21,7 @@ import pytest
 from distributed import Client, LocalCluster, Status, wait
 from support.clusters import DEADLINE_S, wait_until, workers_of
 from support.jobs import forget_jobs
+from support.memory import LittleRoom
 
 import dask_dml as dml
 
@@ -202,8 +204,20 @@ def unaudited(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
+def fill_memory(client: Client) -> Iterator[Callable[..., None]]:
+    """A function after which the workers have room for no blocks, or for so many bytes of them."""
+
+    def fill(*room_bytes: int) -> None:
+        client.register_plugin(LittleRoom(*room_bytes))
+        registered.callback(client.unregister_worker_plugin, LittleRoom.name)
+
+    with ExitStack() as registered:
+        yield fill
+
+
+@pytest.fixture
 def no_disk() -> Iterator[None]:
-    """Turn the disk cache off, so that streamed blocks are read from their source in each round."""
+    """Turn the disk cache off, so that evicted blocks are read from their source in each round."""
     with dask.config.set({"dml.cache.limit": 0}):
         yield
 

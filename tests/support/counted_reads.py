@@ -37,7 +37,9 @@ class CountedRows:
 
 
 def list_cache_files(*folders):
-    return sorted(path for folder in folders for path in Path(folder).glob("dml-blocks-*/chunk-*"))
+    return sorted(
+        path for folder in folders for path in Path(folder).glob("dml-blocks-*/chunk-*-X")
+    )
 
 
 def damage_three(files):

@@ -20,7 +20,9 @@ import cloudpickle
 import numpy as np
 from distributed import Client, Worker, WorkerPlugin
 
+from dask_dml._partitions.buffer_manager import get_buffer_manager
 from support.commands import call
+from support.memory import leave_room
 
 # An imaginary worker of no party, to which Dask copies every result of every task.
 ANY_WORKER = "anyone"
@@ -92,7 +94,12 @@ def spill_everything(dask_worker):
     dask_worker.spy.record_held([*data.fast.d.values()])
     for _ in range(len(data.fast)):
         data.evict()
-    for path in Path(dask_worker.local_directory, "storage").iterdir():
+    manager = get_buffer_manager(dask_worker)
+    dask_worker.spy.record_held([*manager.entries])
+    with leave_room():
+        manager.make_room()
+    folder = Path(dask_worker.local_directory)
+    for path in [*folder.glob("storage/*"), *folder.glob("dml-blocks-*/*")]:
         dask_worker.spy.record("spilled", path.read_bytes())
 
 

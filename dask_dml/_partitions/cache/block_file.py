@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import math
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from io import BufferedIOBase
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -19,7 +19,6 @@ import numpy as np
 import scipy.sparse
 from numpy.typing import NDArray
 
-from dask_dml._numerics.matrix.buffer_pool import BufferPool
 from dask_dml._numerics.matrix.categorical import CategoricalBlock, CodedMatrix, codes_of
 from dask_dml._numerics.matrix.operations import ColumnBlocks, is_csr
 from dask_dml._utils.serialization import LENGTH, Encoded, decode, encode
@@ -163,37 +162,28 @@ def _factorize(values: NDArray[Any]) -> tuple[NDArray[Any], NDArray[np.int32]]:
     return labels, np.array(codes, np.int32).reshape(values.shape)
 
 
-def read_block_file(path: Path, pool: BufferPool) -> list[Any]:
-    """Return the values in a file, of which the first, X, is read into buffers from ``pool``.
-
-    Raises OSError if the file is missing or damaged.
-    """
+def read_block_file(path: Path) -> list[Any]:
+    """Return the values in a file. Raises OSError if it is missing or damaged."""
     with path.open("rb") as file:
         header_bytes = int.from_bytes(file.read(LENGTH.size), "little")
         if header_bytes > path.stat().st_size:
             raise DamagedFileError(f"{path} is shorter than its header")
         reader = _BlockFileReader(file, path)
         header = reader.read_array((header_bytes,), "u1").tobytes()
-        X_description, *other_descriptions = json.loads(header)
-        reader.allocate = pool.empty
-        X = reader.rebuild(X_description)
-        # A target may be kept for the whole fit, and must not hold on to one of the large buffers.
-        reader.allocate = np.empty
-        return [X, *map(reader.rebuild, other_descriptions)]
+        return list(map(reader.rebuild, json.loads(header)))
 
 
 class _BlockFileReader:
     """Reads the arrays of a file in order, and verifies each before it is used."""
 
     def __init__(self, file: BufferedIOBase, path: Path) -> None:
-        self.allocate: Callable[[tuple[int, ...], str], NDArray[Any]] = np.empty
         self._file = file
         self._path = path
         self._checksum = google_crc32c.value(path.name.encode())
 
     def read_array(self, shape: tuple[int, ...], dtype: str) -> NDArray[Any]:
         """Read the next array, and compare the running checksum with the one stored after it."""
-        array = self.allocate(shape, dtype)
+        array = np.empty(shape, dtype)
         content = _as_bytes(array)
         for start in range(0, len(content), _PIECE_BYTES):
             piece = content[start : start + _PIECE_BYTES]
@@ -223,7 +213,6 @@ class _BlockFileReader:
             case ["arrow", content]:
                 return _read_arrow(self.rebuild(content))
             case ["frame", ndim, labels, columns]:
-                self.allocate = np.empty  # The pool's buffers are for whole blocks.
                 return _build_frame(ndim, labels, list(map(self.rebuild, columns)))
             case ["columns", blocks]:
                 return ColumnBlocks(tuple(map(self.rebuild, blocks)))

@@ -12,24 +12,24 @@ import tempfile
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future as ThreadFuture
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import NamedTuple
 
 import dask
 from dask.typing import Key
-from distributed import Client, Future, Status, Worker, get_worker
+from distributed import Client, Status, Worker, get_worker
 
-from dask_dml._compat.distributed import call_scheduler, in_loop, is_connected
+from dask_dml._compat.distributed import call_scheduler, find_worker, in_loop, is_connected
 from dask_dml._compat.stdlib import wait
 from dask_dml._faults.client import is_in_task
 from dask_dml._faults.python_versions import tell_workers
 from dask_dml._faults.worker_demand import submit_keepalive
-from dask_dml._partitions.cache.store import BlockStore, CacheSettings
+from dask_dml._partitions.buffer_manager import get_buffer_manager
+from dask_dml._partitions.cache.store import BlockStore, CacheReport, CacheSettings
 from dask_dml._utils.call_site import warn_at_call_site
-from dask_dml._utils.worker_memory import MemoryBudget
 from dask_dml.errors import PerformanceWarning
 
 # A function that returns the store of the process in which it is called.
@@ -45,15 +45,19 @@ class FitCache:
     """The driver's end of a cache. It costs nothing until `open` is called. Always call `close`.
 
     - ``client``: the cluster that runs the fit, or None for this process.
-    - ``is_shared``: see `CacheSettings`.
+    - ``is_shared``, ``is_single_pass``: see `CacheSettings`.
     """
 
-    def __init__(self, client: Client | None, is_shared: bool) -> None:
+    def __init__(
+        self, client: Client | None, is_shared: bool, is_single_pass: bool = False
+    ) -> None:
         self.client = client
-        self.settings = CacheSettings.from_config(is_shared)
+        settings = CacheSettings.from_config(is_shared and client is not None)
+        self.settings = settings._replace(is_single_pass=is_single_pass)
+        self.reports: dict[str, CacheReport] = {}  # the latest of each process that has one
         self.get_store: GetStore | None = None  # None until `open` is called
-        self.has_warned = False
-        self._lease: Future[int] | None = None
+        self._has_warned = False
+        self._opened = ExitStack()
 
     @property
     def uses_disk(self) -> bool:
@@ -69,49 +73,81 @@ class FitCache:
         if self.get_store is not None:
             return self.get_store
         if self.client is None:
-            store = _create_store(self.settings)
-            self.get_store = lambda: store
+            worker = get_worker() if is_in_task() else None
+            self.get_store = _OwnStore(_open_store(self.settings, worker, self._opened))
         else:
-            self._lease = submit_keepalive(self.client)
-            self.get_store = _WorkerStore(self.settings, self._lease.key)
+            lease = submit_keepalive(self.client)
+            self._opened.callback(_close_on_workers, self.client, self.settings.token)
+            self._opened.callback(lease.release)
+            self.get_store = _WorkerStore(self.settings, lease.key)
         return self.get_store
 
-    def warn_once(self, problem: str) -> None:
-        """Warn of a `BlockStore.problem`, unless it is empty or this fit has warned already."""
-        if problem and not self.has_warned:
-            self.has_warned = True
-            warn_at_call_site(problem, PerformanceWarning)
+    def record(self, worker: str, report: CacheReport | None) -> None:
+        """Keep a store's report, and warn of its problem unless this fit has warned already."""
+        if report is None:
+            return
+        self.reports[worker] = report
+        if report.problem and not self._has_warned:
+            self._has_warned = True
+            warn_at_call_site(report.problem, PerformanceWarning)
+
+    def describe_evictions(self) -> str:
+        """Say what did not fit in memory and how much would have held it, or "" if all did."""
+        reports = self.reports.values()
+        evicted_bytes = max((report.evicted_bytes for report in reports), default=0)
+        if not evicted_bytes:
+            return ""
+        needed_bytes = max(report.needed_bytes for report in reports)
+        who = "this process" if self.client is None else "a worker"
+        origin = "disk" if self.uses_disk else "the source"
+        return (
+            f"{who} worked from {origin} for {evicted_bytes / 1e6:,.0f} MB of blocks and training "
+            f"state, and would have kept them in about {needed_bytes / 1e9:.1f} GB of memory"
+        )
 
     def close(self) -> None:
         """Remove the stores. A worker that does not respond now will do so by itself."""
-        if self.client is not None and self._lease is not None:
-            self._lease.release()
-            _close_on_workers(self.client, self.settings.token)
-        elif self.get_store is not None:
-            self.get_store().close()
+        self._opened.close()
 
 
-def get_problem(get_store: GetStore | None) -> str:
-    """Return the `BlockStore.problem` of this process, or "" if no cache is in use."""
-    return "" if get_store is None else get_store().problem
+@dataclass(frozen=True)
+class _OwnStore:
+    """The `GetStore` of a fit in this process."""
+
+    store: BlockStore
+
+    def __call__(self) -> BlockStore:
+        return self.store
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return partial, (_create_unattended_store, self.store.settings)
 
 
-def _create_store(settings: CacheSettings) -> BlockStore:
-    """Create a store in the configured folder, or else in the worker's or a temporary one.
+def _create_unattended_store(settings: CacheSettings) -> BlockStore:
+    """Return a store for a chunk that has reached a process outside the fit. It ends with it."""
+    return _create_store(settings, worker=None)
 
-    Only a store outside a Dask task may also hold chunks in memory.
-    """
-    memory_bytes = 0 if is_in_task() else int(MemoryBudget.of_this_process().copyable_bytes)
-    if settings.directory is None and is_in_task():
+
+def _open_store(settings: CacheSettings, worker: Worker | None, opened: ExitStack) -> BlockStore:
+    """Create a store, and have its process's memory watched until ``opened`` is closed."""
+    store = opened.enter_context(closing(_create_store(settings, worker)))
+    opened.enter_context(store.manager.watching())
+    return store
+
+
+def _create_store(settings: CacheSettings, worker: Worker | None) -> BlockStore:
+    """Create a store in the configured folder, or else in the worker's or a temporary one."""
+    manager = get_buffer_manager(worker)
+    if settings.directory is None and worker is not None:
         # The local directories of a machine's workers are siblings.
-        return BlockStore(settings, Path(get_worker().local_directory), neighbors="../*")
+        return BlockStore(settings, Path(worker.local_directory), "../*", manager)
     directory = settings.directory or dask.config.get("temporary-directory", None)
     if not directory:
         # Python raises this error if no folder is writable, which the first write will report.
         with suppress(FileNotFoundError):
             directory = tempfile.gettempdir()
     parent = Path(directory or ".").expanduser().absolute()
-    return BlockStore(settings, parent, memory_bytes=memory_bytes)
+    return BlockStore(settings, parent, manager=manager)
 
 
 # -- on the workers -------------------------------------------------------------------------------
@@ -119,6 +155,7 @@ def _create_store(settings: CacheSettings) -> BlockStore:
 
 class _LeasedStore(NamedTuple):
     store: BlockStore
+    opened: ExitStack
     watching: ThreadFuture[None]
 
 
@@ -137,16 +174,22 @@ class _WorkerStore:
     def __call__(self) -> BlockStore:
         return self._store
 
+    def __reduce__(self) -> tuple[object, ...]:
+        return _WorkerStore, (self.settings, self.lease)
+
     # A task keeps the store that it got first, so one that outlives its fit opens no new one.
     @cached_property
     def _store(self) -> BlockStore:
         """The worker's store. Creating it starts a task that closes it when the lease ends."""
-        worker = get_worker()
+        if (worker := find_worker()) is None:
+            return _create_unattended_store(self.settings)
         key = self.settings.token, worker.address
         with _opening:
             if key not in _leased_stores:
-                store = _create_store(self.settings)
-                _leased_stores[key] = _LeasedStore(store, in_loop(worker, self._watch(worker)))
+                opened = ExitStack()
+                store = _open_store(self.settings, worker, opened)
+                watching = in_loop(worker, self._watch(worker))
+                _leased_stores[key] = _LeasedStore(store, opened, watching)
             return _leased_stores[key].store
 
     async def _watch(self, worker: Worker) -> None:
@@ -167,7 +210,7 @@ async def close_store(token: str, address: str) -> None:
     with _opening:
         leased = _leased_stores.pop((token, address), None)
     if leased is not None:
-        await asyncio.to_thread(leased.store.close)
+        await asyncio.to_thread(leased.opened.close)
         # This comes last, because the task that watches the lease may be our caller.
         leased.watching.cancel()
 

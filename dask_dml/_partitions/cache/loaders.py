@@ -1,4 +1,4 @@
-"""Reading blocks through the cache."""
+"""Lets two passes over a source share one read, by way of the cache."""
 
 from __future__ import annotations
 
@@ -15,11 +15,8 @@ from dask.task_spec import Task, TaskRef
 
 from dask_dml._faults.policy import annotations_of
 from dask_dml._partitions.block_source import (
-    BlockLoader,
     DaskSource,
     GraphLoader,
-    RawBlock,
-    SliceLoader,
     Source,
     make_graph_loaders,
 )
@@ -34,38 +31,6 @@ _is_bypassed = ContextVar("is_bypassed", default=False)
 def bypassing_cache() -> AbstractContextManager[None]:
     """Make the sources of `tee_source` read the original data instead of cached chunks."""
     return set_within(_is_bypassed, True)
-
-
-@dataclass(frozen=True, slots=True)
-class CachedLoader:
-    """Loads a chunk from the cache, or else with ``load``, and then stores it."""
-
-    load: BlockLoader
-    get_store: GetStore
-    number: int  # identifies the chunk within the fit
-
-    def __call__(self) -> RawBlock:
-        store = self.get_store()
-        name = f"chunk-{self.number}"
-        if (values := store.read(name)) is not None:
-            return RawBlock(*values)
-        block = self.load()
-        store.write(name, block)
-        return block
-
-
-def cache_loaders(loaders: Sequence[BlockLoader], get_store: GetStore) -> list[BlockLoader]:
-    """Make the loaders of all blocks use the cache. The blocks of a chunk still share one read."""
-    cached: list[BlockLoader] = []
-    for number, loader in enumerate(loaders):
-        if not isinstance(loader, SliceLoader):
-            cached.append(CachedLoader(loader, get_store, number))
-            continue
-        if loader.chunk_slice.rows.start == 0:
-            # The first block of a chunk makes the loader, and the following blocks reuse it.
-            chunk_loader = CachedLoader(loader.whole, get_store, number)
-        cached.append(replace(loader, whole=chunk_loader))
-    return cached
 
 
 def tee_source(source: Source, cache: FitCache) -> tuple[Source, Source]:
@@ -133,7 +98,7 @@ class _TeedChunk:
         if _is_bypassed.get():
             return self._read_source(inputs)
         store = self.get_store()
-        values = store.read(self.name)
+        values = store.peek(self.name)
         if values is None:
             values = self._read_source(inputs)
             store.hold(self.name, values)

@@ -51,7 +51,7 @@ class Sealed:
         """Return the value. The caller needs access to the party's data."""
         with self._loading:
             if self._value is _NOT_LOADED:
-                self._value = dask.get(self.recipe, self.key)
+                self._value = dask.get(self.recipe, self.key, callbacks=())
         return self._value
 
     def __reduce__(self) -> tuple[type[Sealed], tuple[Mapping[str, Task], str, int]]:

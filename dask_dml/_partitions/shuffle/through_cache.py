@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from copy import deepcopy
 from dataclasses import dataclass, replace
 from typing import Any
 from uuid import uuid4
@@ -53,17 +52,7 @@ def shuffle_through_cache(
         tasks[key] = Task(
             key, _ShuffleReader.load, TaskRef(reader_key), block, get_store, *shared_results
         )
-    shuffled = make_shuffled_source(source, plan, tasks, block_keys)
-    # A task holds the pieces of its block while it reads a group.
-    group_nbytes = _estimate_group_nbytes(source, reader)
-    return replace(shuffled, read_nbytes=max(shuffled.block_nbytes) + group_nbytes)
-
-
-def _estimate_group_nbytes(source: DaskSource, reader: _ShuffleReader) -> float:
-    """Estimate the memory that reading a group takes: for its rows, or to decode one chunk."""
-    row_nbytes = sum(source.block_nbytes) / reader.plan.n_rows
-    n_rows_of_largest_group = max(sum(group.lengths) for group in reader.groups)
-    return max(row_nbytes * n_rows_of_largest_group, source.read_nbytes)
+    return make_shuffled_source(source, plan, tasks, block_keys)
 
 
 @dataclass(frozen=True, eq=False)
@@ -101,8 +90,7 @@ class _ShuffleReader:
             cached = store.peek(_name_piece(group, block))
             if cached is None:
                 return self._cut_group(group, block, store, inputs)
-            # Without a copy, each piece would tie up one of the store's large buffers.
-            return RawBlock(*deepcopy(cached))
+            return RawBlock(*cached)
 
     def _cut_group(
         self, group_index: int, block: int, store: BlockStore, inputs: Sequence[object]

@@ -57,14 +57,16 @@ def test_any_changed_byte_and_any_truncation_is_noticed(store, tmp_path):
     content = path.read_bytes()
     for at, byte in enumerate(content):
         for rest in (b"", bytes([byte ^ 1]) + content[at + 1 :]):
+            store.write("a", [X[:1]])
             path.write_bytes(content[:at] + rest)
             assert store.read("a") is None
 
 
 def test_the_file_of_another_chunk_is_not_accepted(store, tmp_path):
     store.write("a", [X])
+    store.write("b", [X])
     (path,) = tmp_path.glob("*/a")
-    path.rename(path.with_name("b"))
+    path.replace(path.with_name("b"))
     assert store.read("b") is None
 
 
@@ -98,7 +100,7 @@ def test_a_closed_store_writes_nothing(store, tmp_path):
 
 
 def test_a_closed_store_holds_nothing_in_memory(tmp_path):
-    store = BlockStore(SETTINGS, tmp_path, memory_bytes=10_000)
+    store = BlockStore(SETTINGS, tmp_path)
     store.close()
     store.hold("a", [X])
     assert store.take("a") is None
@@ -137,9 +139,18 @@ def test_a_neighbor_is_found_while_another_worker_removes_its_folder(tmp_path, m
     np.testing.assert_array_equal(reader.read("a"), [X])
 
 
-def test_the_memory_of_a_chunk_that_was_taken_is_used_again(tmp_path):
-    store = BlockStore(CacheSettings.from_config(is_shared=False), tmp_path, memory_bytes=1_000)
+def test_the_memory_of_a_chunk_that_was_taken_is_used_again(tmp_path, fill_memory):
+    fill_memory(1_000)
+    store = BlockStore(CacheSettings.from_config(is_shared=False), tmp_path)
     for name in "abc":
         store.hold(name, [np.ones(100)])
         assert not list(tmp_path.iterdir())
         assert store.take(name)[0].sum() == 100
+
+
+def test_a_folder_in_memory_is_not_filled_beyond_the_memory(store, monkeypatch):
+    monkeypatch.setattr("dask_dml._partitions.cache.store.is_in_memory_folder", lambda _: True)
+    monkeypatch.setattr("dask_dml._partitions.cache.store.unused_memory_bytes", lambda: 10_000)
+    assert store.write("small", [X])
+    assert not store.write("large", [np.ones(1_000)])
+    assert "tmpfs" in store.problem

@@ -1,5 +1,7 @@
 """A fit in this process reads its source once, and gives the same model with little memory."""
 
+import re
+
 import dask
 import dask.dataframe as dd
 import numpy as np
@@ -9,7 +11,7 @@ import scipy.sparse
 from sklearn.base import clone
 from support.counted_reads import N_CHUNKS, CountedRows, damage_three, list_cache_files
 
-from dask_dml.callbacks import FitStarted
+from dask_dml.callbacks import FitStarted, RoundEnded
 from dask_dml.cluster import KMeans
 from dask_dml.decomposition import PCA
 from dask_dml.ensemble import (
@@ -17,7 +19,7 @@ from dask_dml.ensemble import (
     HistGradientBoostingRegressor,
     RandomForestClassifier,
 )
-from dask_dml.errors import PerformanceWarning
+from dask_dml.errors import IncompatibleError, PerformanceWarning
 from dask_dml.linear_model import LogisticRegression, SGDClassifier
 from dask_dml.model_selection import GridSearchCV
 from dask_dml.model_selection._cache import cache_data
@@ -46,10 +48,11 @@ def folder(tmp_path):
         yield tmp_path / "cache"
 
 
-def stream_all_blocks(monkeypatch):
-    monkeypatch.setattr("dask_dml._engine.local_executor.choose_resident", lambda *_: set())
-    monkeypatch.setattr("dask_dml._utils.worker_memory.MemoryBudget.copyable_bytes", 0)
-    monkeypatch.setattr("dask_dml._engine.block_stream.BATCH_BYTES", 1)
+@pytest.fixture(autouse=True)
+def small_pages(monkeypatch):
+    """Let even the states of these few rows go to disk, and be opened one by one."""
+    monkeypatch.setattr("dask_dml._partitions.cache.paging._MIN_PAGED_BYTES", 1)
+    monkeypatch.setattr("dask_dml.ensemble._block_state._BATCH_BYTES", 1)
 
 
 def apply(model, X):
@@ -59,11 +62,11 @@ def apply(model, X):
 
 @pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("model", MODELS, ids=lambda model: type(model).__name__)
-def test_the_source_is_read_once_and_the_model_is_the_same(model, rows, folder, monkeypatch):
+def test_the_source_is_read_once_and_the_model_is_the_same(model, rows, folder, fill_memory):
     expected = clone(model).fit(rows.X, rows.y)
     assert rows.take_counts() == [1] * N_CHUNKS
     assert not folder.exists()
-    stream_all_blocks(monkeypatch)
+    fill_memory()
     fitted = clone(model).fit(rows.X, rows.y)
     assert rows.take_counts() == [1] * N_CHUNKS
     assert not list(folder.iterdir())
@@ -71,28 +74,70 @@ def test_the_source_is_read_once_and_the_model_is_the_same(model, rows, folder, 
 
 
 @pytest.mark.slow
-def test_trees_on_sparse_blocks_with_weights_and_offsets_are_the_same(rows, monkeypatch):
+def test_trees_on_sparse_blocks_with_weights_and_offsets_are_the_same(rows, fill_memory):
     X = rows.X.clip(0).map_blocks(scipy.sparse.csr_array)
     options = {"sample_weight": abs(rows.X[:, 2]), "offset": rows.X[:, 3]}
     expected = HistGradientBoostingRegressor(max_iter=3).fit(X, rows.y, **options)
-    stream_all_blocks(monkeypatch)
+    fill_memory()
     fitted = clone(expected).fit(X, rows.y, **options)
     np.testing.assert_array_equal(fitted.feature_importances_, expected.feature_importances_)
 
 
-def test_damaged_files_are_rebuilt_once(rows, folder, monkeypatch):
+def test_the_diagnosis_says_how_much_memory_would_have_been_enough(rows, fill_memory):
+    assert not LogisticRegression().fit(rows.X, rows.y).diagnose()
+    fill_memory()
+    (finding,) = LogisticRegression().fit(rows.X, rows.y).diagnose()
+    assert re.search(r"worked from disk .* about [\d.]+ GB of memory", finding.evidence)
+
+
+@pytest.mark.slow
+def test_states_stay_in_memory_without_a_disk_until_that_is_full(rows, fill_memory, monkeypatch):
+    model = HistGradientBoostingClassifier(max_iter=3)
+    expected = model.fit(rows.X, rows.y).feature_importances_
+    fill_memory()
+    with dask.config.set({"dml.cache.limit": 0}):
+        np.testing.assert_array_equal(model.fit(rows.X, rows.y).feature_importances_, expected)
+        monkeypatch.setattr("dask_dml._partitions.cache.store._LAST_FRACTION", 0.0)
+        with pytest.raises(IncompatibleError, match=r"dml.cache.limit is 0.*add workers or memory"):
+            model.fit(rows.X, rows.y)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "model", [SGDClassifier("log_loss", alpha=0.1, random_state=0), LogisticRegression()]
+)
+def test_rounds_on_wide_rows_leave_their_original_columns_on_disk(rows, folder, fill_memory, model):
+    def widen(X):
+        return scipy.sparse.hstack([scipy.sparse.csr_array((len(X), 5_000)), X], format="csr")
+
+    def remove_features(event):
+        if isinstance(event, RoundEnded):
+            removed.extend(file.unlink() for file in list_cache_files(folder))
+
+    removed = []
+    X = rows.X.map_blocks(widen, chunks=(rows.X.chunks[0], 5_006), meta=widen(rows.sample[:0]))
+    expected = clone(model).fit(X, rows.y)
+    n_reads = rows.take_counts()
+    fill_memory()
+    fitted = clone(model).set_params(callbacks=[remove_features]).fit(X, rows.y)
+    assert removed
+    assert rows.take_counts() == n_reads
+    np.testing.assert_array_equal(fitted.coef_, expected.coef_)
+
+
+def test_damaged_files_are_rebuilt_once(rows, folder, fill_memory):
     def damage(event):
         if isinstance(event, FitStarted):
             damage_three(list_cache_files(folder))
 
-    stream_all_blocks(monkeypatch)
+    fill_memory()
     fitted = LogisticRegression(callbacks=[damage]).fit(rows.X, rows.y)
     assert rows.take_counts() == [1, 2, 2, 2]
     np.testing.assert_array_equal(fitted.coef_, LogisticRegression().fit(rows.X, rows.y).coef_)
 
 
-def test_blocks_beyond_the_limit_are_read_again_with_one_warning(rows, monkeypatch):
-    stream_all_blocks(monkeypatch)
+def test_blocks_beyond_the_limit_are_read_again_with_one_warning(rows, fill_memory):
+    fill_memory()
     limited = dask.config.set({"dml.cache.limit": "40 kB"})
     with limited, pytest.warns(PerformanceWarning, match="limit of 40,000 bytes") as warned:
         LogisticRegression().fit(rows.X, rows.y)
@@ -100,21 +145,20 @@ def test_blocks_beyond_the_limit_are_read_again_with_one_warning(rows, monkeypat
     assert rows.take_counts().count(1) == 2
 
 
-def test_an_interrupted_fit_removes_its_files(rows, folder, monkeypatch):
+def test_an_interrupted_fit_removes_its_files(rows, folder, fill_memory):
     def interrupt(event):
         if isinstance(event, FitStarted) and list_cache_files(folder):
             raise KeyboardInterrupt
 
-    stream_all_blocks(monkeypatch)
+    fill_memory()
     with pytest.raises(KeyboardInterrupt):
         LogisticRegression(callbacks=[interrupt]).fit(rows.X, rows.y)
     assert not list(folder.iterdir())
 
 
 @pytest.fixture
-def no_memory(monkeypatch):
-    stream_all_blocks(monkeypatch)
-    monkeypatch.setattr("dask_dml.model_selection._cache._fits_in_memory", lambda _: False)
+def no_memory(fill_memory):
+    fill_memory()
 
 
 def search(rows, callback=lambda event: None):
@@ -175,7 +219,7 @@ def test_a_cached_frame_keeps_its_types(folder, index, n_rows):
     with dask.config.set({"dataframe.convert-string": False}):
         X = dd.from_map(lambda _: table, [0], meta=table[:0])
         with cache_data(X, X["size"].rename(None)) as (cached, y):
-            assert len(list_cache_files(folder)) == 2
+            assert len([*folder.glob("*/*")]) == 2
             pd.testing.assert_frame_equal(cached.compute(), table, check_freq=False)
             pd.testing.assert_series_equal(
                 y.compute(), table["size"].rename(None), check_freq=False

@@ -1,7 +1,6 @@
 """Each kind of model learns data three times as large as the memory of all workers.
 
-A worker is killed on the way, and the model has the same bits. Trees are missing, since they keep
-all rows in memory, if only a byte for each value.
+A worker is killed on the way, and the model has the same bits.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
 """Blocks that do not fit in the workers' memory are read from their local disks."""
 
 from contextlib import closing
-from dataclasses import replace
 from pathlib import Path
 
 import dask
+import dask.array as da
 import numpy as np
 import pytest
 from distributed import Client
@@ -13,10 +13,8 @@ from support.clusters import kill, wait_until, workers_of
 from support.counted_reads import N_CHUNKS, CountedRows, damage_three, list_cache_files
 
 import dask_dml as dml
-from dask_dml._distributed import streaming
 from dask_dml._distributed.block_manager import BlockManager
 from dask_dml._distributed.executor import ClusterExecutor
-from dask_dml._distributed.memory import BlockMemory
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._faults.recovery.retries import RoundRecovery
 from dask_dml._partitions.block_source import dask_source
@@ -34,9 +32,8 @@ each_model = pytest.mark.parametrize(
 
 
 @pytest.fixture
-def rows(client, tmp_path, monkeypatch):
-    monkeypatch.setattr(BlockMemory, "_fits_in_memory", lambda _: False)
-    monkeypatch.setattr(BlockMemory, "compute_streaming_room", lambda *_: {})
+def rows(client, tmp_path, fill_memory):
+    fill_memory()
     return CountedRows(tmp_path)
 
 
@@ -99,7 +96,7 @@ def test_the_files_go_when_their_client_is_gone(client, cluster):
     with Client(cluster, set_as_default=False) as owner:
         cache = FitCache(owner, is_shared=True)
         get_store = cache.open()
-        owner.submit(lambda: get_store().write("chunk-0", [np.ones(3)]), pure=False).result()
+        owner.submit(lambda: get_store().write("chunk-0-X", [np.ones(3)]), pure=False).result()
         assert list_cache_files(*folders)
     wait_for_clean_up(*folders)
 
@@ -121,7 +118,7 @@ def test_each_column_chunk_is_read_once(rows):
     rows.X = rows.X.rechunk({1: 3}, method="tasks")
     model = LogisticRegression(solver="block-newton")
     fitted = fit(model, rows)
-    assert rows.take_counts() == [2] * N_CHUNKS
+    assert rows.take_counts() == [1] * N_CHUNKS
     assert_same_as_in_memory(fitted, model, rows)
 
 
@@ -162,22 +159,24 @@ def test_blocks_settle_again_after_one_slow_task(rows, model, monkeypatch):
     assert sum(n_taken_over) == (6 if isinstance(model, LogisticRegression) else 0)
 
 
-def test_streamed_states_are_shared_with_a_worker_that_returns(client, rows):
-    source = replace(dask_source(rows.X, rows.y, None, None), state_row_bytes=30)
+def test_paged_states_are_shared_with_a_worker_that_returns(client, rows):
+    source = dask_source(rows.X, rows.y, None, None)
     survivor = workers_of(client)[0]
     with closing(ClusterExecutor(client, source)) as executor:
+        executor.placement.has_paged_states = True
         placed = executor.placement.choose_workers(dict.fromkeys(range(N_CHUNKS), (survivor,)))
     assert [*placed.values()].count(survivor) == N_CHUNKS // 2
 
 
 @pytest.mark.stragglers
-@pytest.mark.parametrize(("state_row_bytes", "n_duplicates"), [(0, 1), (30, 0)])
+@pytest.mark.parametrize(("is_paged", "n_duplicates"), [(False, 1), (True, 0)])
 def test_a_late_task_is_not_duplicated_if_rebuilding_its_states_takes_longer(
-    client, rows, monkeypatch, state_row_bytes, n_duplicates
+    client, rows, monkeypatch, is_paged, n_duplicates
 ):
     monkeypatch.setattr(WorkerRegistry, "bandwidth", 1e8)
-    source = replace(dask_source(rows.X, rows.y, None, None), state_row_bytes=state_row_bytes)
+    source = dask_source(rows.X, rows.y, None, None)
     with closing(ClusterExecutor(client, source)) as executor:
+        executor.placement.has_paged_states = is_paged
         recovery = RoundRecovery(
             executor.context.policy, [3e8, 3e8], executor.placement.takeover_bandwidth
         )
@@ -186,13 +185,32 @@ def test_a_late_task_is_not_duplicated_if_rebuilding_its_states_takes_longer(
     assert len(recovery.plan_attempts(30.0, {"fast": 1, "late": 1}, ())) == n_duplicates
 
 
-def test_states_without_room_are_rebuilt_with_one_warning(client, rows):
-    model = HistGradientBoostingClassifier(max_iter=3, max_depth=3)
-    client.run(setattr, streaming, "_STATE_FRACTION", 0.0)
-    try:
-        with pytest.warns(UserWarning, match="only 0 of its 2 blocks.*Add workers") as warned:
-            fitted = fit(model, rows)
-    finally:
-        client.run(setattr, streaming, "_STATE_FRACTION", streaming._STATE_FRACTION)
-    assert len(warned) == 1
+@each_model
+@pytest.mark.usefixtures("unaudited")
+def test_dask_spills_no_rows_and_loses_no_states(client, rows, model, on_round):
+    def spill(dask_worker):
+        while dask_worker.data.fast:
+            dask_worker.data.evict()
+        return dask_worker.data.spilled_total.disk
+
+    spilled_bytes = {}
+    fitted = fit(model, rows, on_round(1, lambda: spilled_bytes.update(client.run(spill))))
+    assert 0 < sum(spilled_bytes.values()) < rows.X.nbytes / 4
+    assert rows.take_counts() == [1] * N_CHUNKS
+    assert "a worker worked from disk" in str(fitted.diagnose())
     assert_same_as_in_memory(fitted, model, rows)
+
+
+@pytest.mark.parametrize("is_persisted", [False, True])
+def test_damaged_chunks_that_have_no_loader_get_one(client, fill_memory, on_round, is_persisted):
+    """All chunks are cut from one large array, which they must not keep in memory."""
+    whole = da.random.default_rng(0).normal(size=(4_000, 6), chunks=-1)
+    X = (whole.persist() if is_persisted else whole).rechunk({0: 1_000}, method="tasks")
+    y = X[:, 0] * X[:, 1] > 0
+    model = LogisticRegression(solver="lbfgs")
+    expected = model.fit(X, y).coef_
+    fill_memory()
+    folders = list_local_directories(client)
+    damaging = on_round(0, lambda: damage_three(list_cache_files(*folders)))
+    np.testing.assert_array_equal(model.set_params(callbacks=[damaging]).fit(X, y).coef_, expected)
+    assert damaging.done

@@ -13,6 +13,7 @@ import pytest
 import s3fs
 from distributed import Client, LocalCluster
 from moto.server import ThreadedMotoServer
+from support.memory import LittleRoom
 
 import dask_dml as dml
 from dask_dml.errors import StoreError
@@ -80,7 +81,7 @@ def test_a_fit_from_a_bucket(bucket, server, problem, local, same_bits, on_round
         lazy = problem.lazy(problem.X)  # which the workers write
         dml.write_dataset(store, lazy, problem.three, chunks=(128, 6))
         same_bits(LogisticRegression().fit(store), expected)
-        monkeypatch.setattr("dask_dml._utils.worker_memory.RESIDENT_FRACTION", 0.0)
+        client.register_plugin(LittleRoom())
         away = on_round(0, lambda: server.restart(after_s=2.0))
         same_bits(LogisticRegression(callbacks=[away]).fit(store), expected)
         assert away.done

@@ -8,12 +8,9 @@ import numpy as np
 import pandas as pd
 import pytest
 import scipy.sparse
-from sklearn.base import clone
 
 import dask_dml as dml
-from dask_dml._distributed.block_manager import BlockManager
-from dask_dml._engine.data_summary import DataSummaryQuery
-from dask_dml.linear_model import LogisticRegression, SGDClassifier
+from dask_dml.linear_model import LogisticRegression
 
 pytestmark = pytest.mark.usefixtures("quiet", "small_blocks")
 
@@ -43,30 +40,6 @@ def test_workers_sum_the_same_preconditioner(client, problem, local, same_bits, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "model", [SGDClassifier("log_loss", alpha=0.1, random_state=0), LogisticRegression()]
-)
-def test_only_the_summary_of_wide_rows_needs_their_original_columns(
-    client, problem, local, same_bits, sparse, monkeypatch, model
-):
-    choose_source = BlockManager._choose_source
-    given_X = set()
-
-    def record(manager, block, query):
-        parts = choose_source(manager, block, query)
-        if parts[0] is not None:
-            given_X.add(type(query))
-        return parts
-
-    monkeypatch.setattr(BlockManager, "_choose_source", record)
-    wide = scipy.sparse.hstack([scipy.sparse.csr_array((1_000, 5_000)), sparse], format="csr")
-    data = da.from_array(wide, chunks=(250, -1), asarray=False), problem.lazy(problem.two, 250)
-    same_bits(clone(model).fit(*data), clone(model).set_params(runtime=local).fit(*data))
-    assert given_X
-    assert all(issubclass(kind, DataSummaryQuery) for kind in given_X)
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("persisted", [False, True], ids=["lazy", "persisted"])
 def test_dask_arrays_of_sparse_blocks(client, problem, local, same_bits, sparse, persisted):
     data = da.from_array(sparse, chunks=(128, -1), asarray=False), problem.lazy(problem.two)
@@ -79,9 +52,9 @@ def test_dask_arrays_of_sparse_blocks(client, problem, local, same_bits, sparse,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("resident", [0.5, 0.0], ids=["held", "streamed"])
-def test_a_store(client, problem, local, same_bits, sparse, tmp_path, monkeypatch, resident):
-    monkeypatch.setattr("dask_dml._utils.worker_memory.RESIDENT_FRACTION", resident)
+@pytest.mark.parametrize("room_bytes", [10**9, 0], ids=["held", "streamed"])
+def test_a_store(client, problem, local, same_bits, sparse, tmp_path, fill_memory, room_bytes):
+    fill_memory(room_bytes)
     rows = da.from_array(sparse, chunks=(100, -1), asarray=False)
     dataset = dml.write_dataset(tmp_path / "a.zarr", rows, problem.three, chunks=(128, -1))
     fitted = LogisticRegression().fit(dataset)
@@ -90,9 +63,11 @@ def test_a_store(client, problem, local, same_bits, sparse, tmp_path, monkeypatc
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("resident", [0.5, 0.0], ids=["held", "streamed"])
-def test_a_store_of_categories(client, problem, local, same_bits, tmp_path, monkeypatch, resident):
-    monkeypatch.setattr("dask_dml._utils.worker_memory.RESIDENT_FRACTION", resident)
+@pytest.mark.parametrize("room_bytes", [10**9, 0], ids=["held", "streamed"])
+def test_a_store_of_categories(
+    client, problem, local, same_bits, tmp_path, fill_memory, room_bytes
+):
+    fill_memory(room_bytes)
     frame = pd.DataFrame(problem.X[:, :2], columns=["a", "b"])
     frame["group"] = np.arange(len(frame)) * 7 % 11
     frame["y"] = problem.two

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import re
 import uuid
 from collections import Counter
 
-import dask.array as da
+import dask
 import numpy as np
 import pytest
 from distributed import Queue
@@ -13,7 +14,6 @@ from distributed import Queue
 import dask_dml as dml
 from dask_dml._compat.distributed import fetch_workers
 from dask_dml._distributed.executor import ClusterExecutor
-from dask_dml._distributed.memory import BlockMemory
 from dask_dml._partitions.block_source import dask_source
 from dask_dml.errors import ClusterError
 from dask_dml.linear_model import LogisticRegression, Ridge
@@ -22,8 +22,8 @@ pytestmark = pytest.mark.usefixtures("quiet")
 
 
 @pytest.fixture
-def streamed(monkeypatch):
-    monkeypatch.setattr("dask_dml._utils.worker_memory.RESIDENT_FRACTION", 0.0)
+def streamed(fill_memory):
+    fill_memory()
 
 
 @pytest.mark.slow
@@ -78,13 +78,9 @@ def test_every_pass_reads_a_chunk_of_several_blocks_once(client, problem, reads,
 
 
 @pytest.fixture
-def half_stays(client, problem, monkeypatch):
-    """Workers on which there is room for two of their four blocks."""
-    source = dask_source(problem.lazy(problem.X), problem.lazy(problem.number), None, None)
-    monkeypatch.setattr("dask_dml._utils.worker_memory.RESIDENT_FRACTION", 0.0)
-    workers = fetch_workers(client)
-    memory_bytes = dict.fromkeys(workers, 2.5 * max(source.block_nbytes))
-    monkeypatch.setattr(BlockMemory, "compute_streaming_room", lambda *_: memory_bytes)
+def half_stays(fill_memory):
+    """Workers on which there is room for two of their four chunks."""
+    fill_memory(18_000)
 
 
 @pytest.mark.slow
@@ -97,7 +93,8 @@ def test_blocks_that_fit_are_read_once_and_the_model_is_identical(
     y = problem.lazy(problem.two)
     fitted = LogisticRegression(solver="lbfgs").fit(X, y)
     times = Counter(reads.counts().values())
-    assert times == {1: 4, int(fitted.n_passes_): 4}
+    # Each worker learns that it is full by reading one chunk in vain.
+    assert times == {1: 4, fitted.n_passes_: 2, fitted.n_passes_ + 1: 2}
     same_bits(fitted, LogisticRegression(solver="lbfgs", runtime=local).fit(problem.X, problem.two))
 
 
@@ -108,7 +105,7 @@ def test_chunks_of_several_blocks_that_fit_are_read_once(client, problem, local,
     X = problem.lazy(problem.X)
     y = problem.lazy(problem.two)
     fitted = LogisticRegression(solver="lbfgs").fit(reads.of(X), y)
-    assert Counter(reads.counts().values()) == {1: 4, int(fitted.n_passes_): 4}
+    assert Counter(reads.counts().values()) == {1: 4, fitted.n_passes_: 2, fitted.n_passes_ + 1: 2}
     same_bits(fitted, LogisticRegression(solver="lbfgs", runtime=local).fit(X, y))
 
 
@@ -122,7 +119,7 @@ def test_what_a_suspect_keeps_is_read_by_others(client, problem):
     its = [block for block, worker in placed.items() if worker == suspect]
     assert blocks.get_blocking_worker(its, [suspect]) == suspect
     assert blocks.get_blocking_worker(its, [other]) == ""
-    assert len(blocks.recompute(its, other, [suspect])) == 2
+    assert len(blocks.recompute(its, other, [suspect])) == 4
     assert blocks.get_blocking_worker(its, [suspect]) == ""
     executor.close()
 
@@ -160,25 +157,16 @@ def test_at_most_three_blocks_are_held_at_a_time(client, problem):
     queue.close()
 
 
-@pytest.mark.parametrize(("size", "stays"), [(0.9, True), (1.1, False)])
-def test_blocks_stay_up_to_a_fraction_of_the_memory(client, monkeypatch, size, stays):
-    share = 1e-4
-    monkeypatch.setattr("dask_dml._utils.worker_memory.RESIDENT_FRACTION", share)
-    workers = fetch_workers(client).values()
-    rows = int(size * share * sum(worker["memory_limit"] for worker in workers) / 8)
-    X = da.zeros((rows, 1), chunks=rows // 4 + 1)
-    y = da.zeros(rows, chunks=rows // 4 + 1)
-    executor = ClusterExecutor(client, dask_source(X, y, None, None))
-    executor.close()
-    assert executor.is_resident is stays
-
-
 @pytest.mark.usefixtures("streamed")
-def test_persisted_data_is_not_read_again(client, problem):
+def test_persisted_data_is_not_copied_to_disk(client, problem, on_round, tmp_path):
     X, y = client.persist([problem.lazy(problem.X), problem.lazy(problem.two)])
-    executor = ClusterExecutor(client, dask_source(X, y, None, None))
-    executor.close()
-    assert executor.is_resident
+    files = []
+    looking = on_round(1, lambda: files.extend(tmp_path.glob("*/*")))
+    with dask.config.set({"dml.cache.directory": tmp_path}):
+        LogisticRegression(callbacks=[looking]).fit(X, y)
+    # Only a block that has moved to another worker is a copy, and so is ours to keep.
+    assert len([file for file in files if file.name.startswith("step")]) > 0
+    assert not [file for file in files if re.fullmatch(r"chunk-\w+-\d+-X", file.name)]
     client.cancel([X, y])
 
 

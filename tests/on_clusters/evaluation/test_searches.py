@@ -21,7 +21,6 @@ from support.clusters import wait_until, workers_of
 from dask_dml.chaos import compare
 from dask_dml.linear_model import LogisticRegression
 from dask_dml.model_selection import GridSearchCV, cross_val_predict
-from dask_dml.model_selection import _cache as keeping
 from dask_dml.model_selection._joblib_backend import SharedPasses
 from dask_dml.naive_bayes import GaussianNB
 from dask_dml.preprocessing import StandardScaler
@@ -94,7 +93,7 @@ def test_an_interrupted_search_leaves_nothing_on_the_cluster(scheduler_tasks, es
 @pytest.mark.slow
 @pytest.mark.parametrize("as_frame", [False, True])
 def test_rows_beyond_memory_are_read_once_and_kept_in_files(
-    client, tmp_path, monkeypatch, as_frame
+    client, tmp_path, fill_memory, as_frame
 ):
     rows = np.random.default_rng(0).normal(size=(4_000, 5))
 
@@ -116,9 +115,9 @@ def test_rows_beyond_memory_are_read_once_and_kept_in_files(
     seen = []
     search = GridSearchCV(model, {"C": [1e-4, 1.0]}, cv=2, scoring=score)
     expected = clone(search).fit(rows, rows.sum(axis=1) > 0.3).cv_results_["mean_test_score"]
-    monkeypatch.setattr(keeping, "_fits_in_memory", lambda _: False)
+    fill_memory()
     np.testing.assert_allclose(search.fit(X, y).cv_results_["mean_test_score"], expected)
-    assert len([*tmp_path.iterdir()]) <= 8 + 3  # three parts of a frame are read for its size
+    assert len([*tmp_path.iterdir()]) == 8
     assert seen[-1] == 2 * 8
     wait_until(lambda: not any(client.run(list_files).values()), "the files are removed")
 
@@ -133,11 +132,10 @@ def test_several_jobs_share_the_rows_that_workers_keep():
 
 
 @pytest.mark.slow
-def test_shuffled_rows_beyond_memory_are_left_to_dask(client, monkeypatch):
+def test_shuffled_rows_can_be_searched_beyond_memory(client, fill_memory):
     table = pd.DataFrame(np.random.default_rng(0).normal(size=(2_000, 2)), columns=["a", "b"])
     X = dd.from_pandas(table, npartitions=4).shuffle("b")
-    monkeypatch.setattr(keeping, "_fits_in_memory", lambda _: False)
-    monkeypatch.delattr(keeping, "_write_parts")
+    fill_memory()
     assert GridSearchCV(GaussianNB(), {}, cv=2).fit(X, X["a"] > 0.0).best_score_ > 0.8
 
 

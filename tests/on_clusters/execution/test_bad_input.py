@@ -17,6 +17,7 @@ from distributed import Client, LocalCluster
 from distributed import Event as ClusterEvent
 from support.audits import list_accused
 from support.clusters import workers_of
+from support.memory import list_buffered
 
 import dask_dml as dml
 from dask_dml._compat.distributed import fetch_workers
@@ -55,11 +56,11 @@ def test_values_that_are_not_finite_are_found(client, problem, bad, persisted):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("resident", [True, False], ids=["resident", "streamed"])
-def test_a_corrupt_chunk_is_named(client, problem, tmp_path, monkeypatch, resident):
+def test_a_corrupt_chunk_is_named(client, problem, tmp_path, fill_memory, resident):
     store = tmp_path / "rows.zarr"
     dataset = dml.write_dataset(store, problem.X, problem.two, chunks=(128, 6))
     if not resident:
-        monkeypatch.setattr("dask_dml._utils.worker_memory.RESIDENT_FRACTION", 0.0)
+        fill_memory()
     (chunk,) = (path for path in store.rglob("*") if path.as_posix().endswith("X/c/5/0"))
     content = bytearray(chunk.read_bytes())
     content[len(content) // 2] ^= 1
@@ -197,8 +198,8 @@ def test_an_exception_in_a_block(client, problem):
 
 
 @pytest.mark.usefixtures("no_disk")
-def test_an_exception_in_a_later_round(client, problem, descent, on_round, monkeypatch):
-    monkeypatch.setattr("dask_dml._utils.worker_memory.RESIDENT_FRACTION", 0.0)
+def test_an_exception_in_a_later_round(client, problem, descent, on_round, fill_memory):
+    fill_memory()
     gone = ClusterEvent(f"gone-{uuid.uuid4()}", client)
     name = gone.name
 
@@ -278,7 +279,7 @@ def test_a_worker_whose_memory_is_spoilt_is_named(client, problem, model, target
     bad = workers_of(client)[1]
 
     def spoil(dask_worker):
-        for value in dask_worker.data.values():
+        for value in list_buffered(dask_worker):
             if type(value).__name__ == "ndarray" and value.dtype.kind == "f":
                 value.flags.writeable = True
                 value[...] = float("nan")

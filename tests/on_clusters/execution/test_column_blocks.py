@@ -141,16 +141,15 @@ def test_absolute_values_of_columns_that_stay(client, problem, local, same_bits,
 
 @pytest.mark.slow
 def test_more_than_fits_is_read_again_and_gives_an_identical_result(
-    client, problem, local, same_bits, tmp_path, monkeypatch
+    client, problem, local, same_bits, tmp_path, fill_memory
 ):
     dataset = dml.write_dataset(
         tmp_path / "v.zarr", problem.X, problem.two, layout="vertical", chunks=(500, 2)
     )
     model = LogisticRegression(solver="block-newton")
     here = fit(model, local, dataset)
-    for share in (0.0, 1e-12):
-        monkeypatch.setattr("dask_dml._utils.worker_memory.RESIDENT_FRACTION", share)
-        same_bits(fit(model, None, dataset), here)
+    fill_memory()
+    same_bits(fit(model, None, dataset), here)
 
 
 @pytest.mark.slow

@@ -260,8 +260,8 @@ def test_few_chunks_are_shared_evenly_and_only_rows_that_move_are_copied(client,
     for block, worker in executor.blocks.placed.items():
         n_rows[worker] += executor.source.row_chunks[block]
     assert set(n_rows.values()) == {500}
-    moved = [held.X for held in executor.blocks._data if held.rows == WHOLE]
-    assert sum(len(part) for part in client.gather(moved)) == 150
+    moved = [data.held for data in executor.blocks._data.values() if data.rows == WHOLE]
+    assert sum(len(part.read(["X"])["X"]) for part in client.gather(moved)) == 150
     assert who_has(client, *few) == before
     executor.close()
 
@@ -289,6 +289,6 @@ def test_lost_parts_of_a_chunk_are_made_again_together(client, few):
     assert suspect != other
     again = blocks.recompute([8, 9], other, [suspect])
     assert again == set(range(8, 16))
-    assert len({blocks._data[block].X.key for block in again}) == 1
+    assert len({blocks._data[block].held.key for block in again}) == 1
     assert blocks.recompute([10, 11], other, [suspect]) == set()
     executor.close()

@@ -19,10 +19,11 @@ from distributed import Client, Worker, get_worker
 from distributed.utils import nbytes
 from sklearn.pipeline import make_pipeline
 from support.clusters import DEADLINE_S, start_cluster, wait_until
+from support.memory import leave_room
 
 import dask_dml as dml
 from dask_dml._distributed.executor import ClusterExecutor
-from dask_dml._distributed.memory import BlockMemory
+from dask_dml._engine.held_chunks import HeldChunk
 from dask_dml._partitions.block_source import dask_source
 from dask_dml._partitions.buffer_manager import Gate
 from dask_dml._partitions.compute import sent_once_if_large
@@ -94,8 +95,8 @@ def test_all_threads_work_at_once_on_one_request_for_each_worker(mixed):
         for _ in ("by tasks", "by RPC"):
             assert executor.run_round(CallHook()).total == sum(range(N_THREADS))
     finished = [key[0] for key, _, state, *_ in scheduler.transition_log if state == "memory"]
-    for name in ("dml-value", "dml-callhook"):
-        assert sum(key.startswith(name) for key in finished) == len(THREADS)
+    assert sum(key.startswith("dml-callhook") for key in finished) == len(THREADS)
+    assert not any(key.startswith("dml-value") for key in finished)
 
 
 def test_two_fits_at_once_share_the_threads_that_a_worker_has(mixed):
@@ -147,15 +148,13 @@ def test_the_model_does_not_depend_on_the_threads(mixed, local, row_chunks):
         np.testing.assert_array_equal(model.predict(rows), expected)
 
 
-def test_later_trees_on_cached_blocks_need_no_tasks(mixed, local, monkeypatch):
+@leave_room()
+def test_later_trees_on_cached_blocks_need_no_tasks(mixed, local):
     def count_tasks(event):
         if isinstance(event, RoundEnded):
             counts.append(mixed.cluster.scheduler.n_tasks)
 
     counts = []
-    no_room = dict.fromkeys(mixed.nthreads(), 0.0)
-    monkeypatch.setattr(BlockMemory, "_fits_in_memory", lambda _: False)
-    monkeypatch.setattr(BlockMemory, "compute_streaming_room", lambda *_: no_room)
     X, y = make_data((50,) * 30)
     runtime = dml.Runtime(mixed, faults=dml.FaultPolicy(audit=0))
     model = make_trees(runtime=runtime, callbacks=[count_tasks]).fit(X, y)
@@ -206,10 +205,10 @@ def test_threads_take_turns_to_read_if_memory_is_short(mixed, monkeypatch, tmp_p
     assert not any(overlaps)
 
 
-def test_moved_blocks_take_their_cached_values_and_leave_none_behind(mixed, monkeypatch):
+def test_moved_blocks_have_their_cached_values_and_leave_none_behind(mixed, monkeypatch):
     def list_kept(worker):
-        groups = [value for value in list(worker.data.values()) if isinstance(value, dict)]
-        return sorted(block for group in groups for block in group)
+        chunks = {value for value in list(worker.data.values()) if isinstance(value, HeldChunk)}
+        return sorted(block for chunk in chunks for block in chunk.derived)
 
     workers = list(mixed.cluster.workers.values())
     kept = {}
@@ -221,7 +220,7 @@ def test_moved_blocks_take_their_cached_values_and_leave_none_behind(mixed, monk
         monkeypatch.setattr(executor.placement, "choose_workers", lambda _: dealt)
         executor.blocks.rebalance(avoided=())
         expected = [[0, 3, 6], [1, 4, 7], [2, 5, 8]]
-        wait_until(lambda: list(map(list_kept, workers)) == expected, "the values have moved")
         kept.clear()
         executor.run_round(CallHook())
+        wait_until(lambda: list(map(list_kept, workers)) == expected, "the values have moved")
     assert kept == {block: block for block in range(9)}

@@ -63,14 +63,14 @@ def test_a_fault_that_cannot_be_injected_is_an_error(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(len(KINDS_OF_DATA), in_soak=200))
 def test_workers_are_killed_stopped_and_slowed_down(
-    client, problem, descent, tmp_path, monkeypatch, seed
+    client, problem, descent, tmp_path, fill_memory, seed
 ):
     kind = KINDS_OF_DATA[seed % len(KINDS_OF_DATA)]
     data = problem.lazy(problem.X), problem.lazy(problem.two)
     if kind == "persisted":
         data = client.persist(data)
     elif kind == "streamed":
-        monkeypatch.setattr("dask_dml._utils.worker_memory.RESIDENT_FRACTION", 0.0)
+        fill_memory()
     elif kind in LAYOUTS:
         store = tmp_path / "rows.zarr"
         arrays = problem.X, problem.two

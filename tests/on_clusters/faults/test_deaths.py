@@ -42,9 +42,9 @@ def make_killer(folder, n_kills):
 
 
 @pytest.fixture
-def streamed(monkeypatch, no_disk):
+def streamed(fill_memory, no_disk):
     """Load the blocks again in every round."""
-    monkeypatch.setattr("dask_dml._utils.worker_memory.RESIDENT_FRACTION", 0.0)
+    fill_memory()
 
 
 def run_wave(cluster, wave):

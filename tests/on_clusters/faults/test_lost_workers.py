@@ -139,7 +139,7 @@ def test_all_workers_die_at_once_and_new_ones_take_over(
 @pytest.mark.parametrize("when", ["summary", "round"])
 @pytest.mark.usefixtures("no_disk")
 def test_a_worker_killed_in_the_middle_of_a_round(
-    client, problem, undisturbed, descent, same_bits, on_round, when, monkeypatch
+    client, problem, undisturbed, descent, same_bits, on_round, when, fill_memory
 ):
     """Whoever reads the fourth block once the event is set dies of it."""
     armed = ClusterEvent(f"armed-{uuid.uuid4()}", client)
@@ -160,7 +160,7 @@ def test_a_worker_killed_in_the_middle_of_a_round(
         armed.set()
     else:
         # Blocks are read anew every round.
-        monkeypatch.setattr("dask_dml._utils.worker_memory.RESIDENT_FRACTION", 0.0)
+        fill_memory()
         callbacks.append(on_round(4, armed.set))
     data = X, problem.lazy(problem.three), problem.lazy(problem.weight)
     fitted = descent(callbacks=callbacks).fit(*data)

@@ -56,7 +56,7 @@ def stop(client, on_round):
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["numpy", "persisted", "streamed"])
 def test_a_fit_goes_on_without_a_worker_that_is_stopped(
-    client, problem, store, descent, local, same_bits, small_blocks, monkeypatch, stop, kind
+    client, problem, store, descent, local, same_bits, small_blocks, fill_memory, stop, kind
 ):
     data = {
         "numpy": (problem.X, problem.three),
@@ -65,7 +65,7 @@ def test_a_fit_goes_on_without_a_worker_that_is_stopped(
     }[kind]
     undisturbed = descent(runtime=local).fit(*data)
     if kind == "streamed":
-        monkeypatch.setattr("dask_dml._utils.worker_memory.RESIDENT_FRACTION", 0.0)
+        fill_memory()
     if kind == "persisted":
         data = dask.persist(*data)
         wait(data)
@@ -128,10 +128,10 @@ def test_a_worker_that_holds_the_global_lock_is_not_evicted(
 @pytest.mark.slow
 @pytest.mark.stragglers
 def test_a_straggler_is_duplicated_and_not_waited_for(
-    client, problem, descent, local, same_bits, monkeypatch
+    client, problem, descent, local, same_bits, fill_memory
 ):
     """The first task that reads block 0 hangs until the fit has ended."""
-    monkeypatch.setattr("dask_dml._utils.worker_memory.RESIDENT_FRACTION", 0.0)
+    fill_memory()
     taken = ClusterEvent("taken", client)
     go_on = ClusterEvent("go-on", client)
 

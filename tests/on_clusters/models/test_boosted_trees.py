@@ -13,7 +13,6 @@ from support.tiers import seeds
 
 from dask_dml.chaos import compare
 from dask_dml.ensemble import HistGradientBoostingClassifier, RandomForestClassifier
-from dask_dml.errors import IncompatibleError
 
 
 @pytest.fixture(scope="module")
@@ -82,11 +81,3 @@ def test_trees_are_identical_while_workers_are_killed_and_stopped(client, rows, 
     grow = grow_forest if seed % 4 == 1 else fit
     (trial,) = compare(lambda _: grow(two), client, seeds=[seed], length_s=3.0)
     assert trial.is_same, trial
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("client")
-def test_rows_that_do_not_fit_into_memory_are_refused(rows, monkeypatch):
-    monkeypatch.setattr("dask_dml._utils.worker_memory.RESIDENT_FRACTION", 0.0)
-    with pytest.raises(IncompatibleError, match="more than is available: add workers"):
-        fit(rows)

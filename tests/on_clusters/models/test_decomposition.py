@@ -35,10 +35,10 @@ def test_components_are_identical_on_a_cluster(client, local, n_columns, across)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(2, in_soak=10))
-def test_components_are_identical_while_workers_are_killed(client, seed, monkeypatch):
+def test_components_are_identical_while_workers_are_killed(client, seed, fill_memory):
     """Every other time, nothing fits into the workers' memory."""
     if seed % 2:
-        monkeypatch.setattr("dask_dml._utils.worker_memory.RESIDENT_FRACTION", 0.0)
+        fill_memory()
     X = da.random.default_rng(0).normal(size=(4_000, 2_010), chunks=(200, -1))
 
     def fit(client):

@@ -37,9 +37,11 @@ def expected(rows):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("client")
-@pytest.mark.parametrize("share", [0.5, 0.0])
-def test_models_are_identical_in_and_beyond_the_workers_memory(expected, rows, share, monkeypatch):
-    monkeypatch.setattr("dask_dml._utils.worker_memory.RESIDENT_FRACTION", share)
+@pytest.mark.parametrize("room_bytes", [10**9, 0])
+def test_models_are_identical_in_and_beyond_the_workers_memory(
+    expected, rows, room_bytes, fill_memory
+):
+    fill_memory(room_bytes)
     assert same_bits(learn(rows), expected)
 
 

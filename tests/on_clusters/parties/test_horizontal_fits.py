@@ -84,15 +84,22 @@ def whole(target):
     ids=["logistic", "streamed", "poisson", "moments", "asynchronous", "peers"],
 )
 def test_no_row_leaves_its_party(
-    client, stores, local, observers, received, monkeypatch, model, target, fits_in_memory
+    client,
+    stores,
+    local,
+    observers,
+    received,
+    monkeypatch,
+    fill_memory,
+    model,
+    target,
+    fits_in_memory,
 ):
     """Neither small data, a sample, nor uneven loads bring rows to other processes."""
     expected = type(model)(**model.get_params() | {"runtime": local}).fit(*whole(target))
     monkeypatch.setattr("dask_dml.linear_model._fit._MIN_VALUES", 0)
     if not fits_in_memory:
-        budget = "dask_dml._distributed.memory.BlockMemory"
-        monkeypatch.setattr(f"{budget}._fits_in_memory", lambda _: False)
-        monkeypatch.setattr(f"{budget}.compute_streaming_room", lambda *_: {})
+        fill_memory()
     dataset = dml.open_dataset(stores[target], join="rows", owners=[*ROWS])
     look, count, look_away = observers
     client.run(look)

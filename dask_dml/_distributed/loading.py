@@ -1,0 +1,184 @@
+"""The tasks that turn the chunks of Dask collections into `HeldChunk` objects.
+
+Dask knows where such a result is, copies it, and computes it again if it is lost. Whether its rows
+are in memory is up to the buffer manager alone.
+"""
+
+from __future__ import annotations
+
+import pickle
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from copy import copy, deepcopy
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import cloudpickle
+from dask.delayed import Delayed
+from dask.sizeof import sizeof
+from dask.task_spec import DataNode, GraphNode, Task, TaskRef
+from dask.typing import Key
+from distributed import get_worker
+from distributed.protocol.serialize import dask_deserialize, dask_serialize
+
+from dask_dml._compat.distributed import convert_legacy_graph
+from dask_dml._engine.held_chunks import BlockRequest, ChunkSpec, HeldChunk
+from dask_dml._engine.query import EVERYTHING
+from dask_dml._partitions.block_source import (
+    WHOLE,
+    BlockLoader,
+    ChunkSlice,
+    GraphLoader,
+    RawBlock,
+    merge_graphs,
+    needs_scheduler,
+    slice_loader,
+)
+from dask_dml._partitions.compute import INLINE_BYTES
+from dask_dml._partitions.parties.access import granting_access
+from dask_dml._partitions.parties.sealed import Sealed, unseal
+from dask_dml._utils.functions import CallOnLoad
+from dask_dml._utils.objects import without_none
+
+# A chunk with more ancestors than this comes from a shuffle or a reduction, which needs a cluster.
+MAX_ANCESTORS = 64
+# Stands for a chunk's number, for the tasks that Dask runs itself.
+_DASK = -1
+
+
+def split_graph(
+    chunks: Sequence[tuple[Delayed, ...]],
+) -> tuple[dict[Key, GraphNode], list[GraphLoader]]:
+    """Return the tasks that are left to Dask, and a loader of each chunk that takes their results.
+
+    A loader has the tasks that only its chunk needs, so their results never wait in memory.
+    """
+    graph: dict[Key, GraphNode] = convert_legacy_graph(merge_graphs(chunks))
+    outputs = [tuple(part.key for part in chunk) for chunk in chunks]
+    runners = _choose_runners(graph, outputs)
+    n_tasks = Counter(runners.values())
+    common: dict[Key, GraphNode] = {}
+    own_tasks: list[dict[Key, GraphNode]] = [{} for _ in chunks]
+    for key, runner in runners.items():
+        is_left_to_dask = runner == _DASK or n_tasks[runner] > MAX_ANCESTORS
+        (common if is_left_to_dask else own_tasks[runner])[key] = graph[key]
+
+    loaders = []
+    for keys, tasks in zip(outputs, own_tasks, strict=True):
+        needed = set(keys).union(*(task.dependencies for task in tasks.values()))
+        loaders.append(GraphLoader(tasks, keys, input_keys=tuple(needed - tasks.keys())))
+    return common, loaders
+
+
+def _choose_runners(
+    graph: Mapping[Key, GraphNode], outputs: Sequence[Sequence[Key]]
+) -> dict[Key, int]:
+    """Map each needed task to the only chunk that needs it, or else to `_DASK`."""
+    runners: dict[Key, int] = {}
+    pending = [(key, chunk) for chunk, keys in enumerate(outputs) for key in keys]
+    while pending:
+        key, runner = pending.pop()
+        if key not in graph or runners.get(key) in (runner, _DASK):
+            continue
+        task = graph[key]
+        follows_barrier = any(needs_scheduler(graph.get(other)) for other in task.dependencies)
+        # Data inside a packed task would take its memory twice.
+        if key in runners or follows_barrier or isinstance(task, DataNode):
+            runner = _DASK
+        runners[key] = runner
+        pending += [(dependency, runner) for dependency in task.dependencies]
+    return runners
+
+
+def make_load_task(key: Key, spec: ChunkSpec, loader: GraphLoader) -> Task:
+    """Return the task that holds a chunk, given its loader from `split_graph`."""
+    return Task(key, partial(_load_chunk, spec, loader), *map(TaskRef, loader.input_keys))
+
+
+def _load_chunk(spec: ChunkSpec, loader: GraphLoader, *inputs: object) -> HeldChunk:
+    load: BlockLoader
+    if spec.is_private:
+        load = partial(_load_at_party, loader, inputs)
+        chunk = HeldChunk(spec, partial(_reload_at_party, loader, _keep_recipes(inputs)))
+    else:
+        load = replace(loader, inputs=inputs)
+        # A loader would keep its inputs in memory, which it must not do if they are rows.
+        input_bytes = sum(sizeof(value) for value in inputs if not isinstance(value, HeldChunk))
+        chunk = HeldChunk(spec, load if input_bytes <= INLINE_BYTES else None)
+    chunk.fill(load)
+    return chunk
+
+
+def _keep_recipes(inputs: Sequence[object]) -> list[object]:
+    return [copy(value) if isinstance(value, Sealed) else value for value in inputs]
+
+
+def _load_at_party(loader: GraphLoader, inputs: Sequence[object]) -> RawBlock:
+    with granting_access(get_worker()):
+        return replace(loader, inputs=list(map(unseal, inputs)))()
+
+
+def _reload_at_party(loader: GraphLoader, recipes: Sequence[object]) -> RawBlock:
+    return _load_at_party(loader, _keep_recipes(recipes))
+
+
+def hold_loaded(spec: ChunkSpec, load: BlockLoader) -> HeldChunk:
+    """Hold the chunk of a loader that needs no other task."""
+    chunk = HeldChunk(spec, load)
+    chunk.fill(load)
+    return chunk
+
+
+def hold_rows(spec: ChunkSpec, rows: RawBlock) -> HeldChunk:
+    """Hold a chunk that is in memory."""
+    chunk = HeldChunk(spec, load=None)
+    chunk.put(without_none(rows._asdict()))
+    return chunk
+
+
+def read_rows(request: BlockRequest) -> RawBlock:
+    """Return all fields of a block."""
+    return request.read_rows(EVERYTHING, loaded={})
+
+
+def cut_out(block: int, request: BlockRequest) -> HeldChunk:
+    """Return a chunk with all fields of one block, which takes the block's states with it."""
+    whole = request.chunk
+    if request.rows == WHOLE and not request.given:
+        return whole
+    rows = read_rows(request)
+    if request.rows != WHOLE:
+        rows = deepcopy(rows)  # A view would keep the whole chunk in memory.
+    fields = (*whole.spec.fields, *request.given)
+    part = hold_rows(whole.spec._replace(name=f"{whole.spec.name}-{block}", fields=fields), rows)
+    if whole.load is not None:
+        part.load = slice_loader(whole.load, ChunkSlice(block, request.rows))
+    if (derived := whole.derived.pop(block, None)) is not None:
+        part.adopt_states(block, dict(derived.states))
+    return part
+
+
+def _serialize(chunk: HeldChunk, context: object = None) -> tuple[dict[str, Any], list[Any]]:
+    """Dask gives a ``context`` for a transfer, and none if it spills. It may spill only a name."""
+    value: object = chunk
+    if context is None:
+        chunk.store.spilled[id(chunk)] = chunk
+        value = CallOnLoad(_find_spilled, chunk.spec, id(chunk))
+    buffers: list[pickle.PickleBuffer] = []
+    pickled = cloudpickle.dumps(value, buffer_callback=buffers.append)
+    return {}, [pickled, *(buffer.raw() for buffer in buffers)]
+
+
+def _deserialize(header: object, frames: Sequence[Any]) -> object:
+    pickled, *buffers = frames
+    # Arrays in a received message may be unaligned, and would keep all of it in memory.
+    return pickle.loads(pickled, buffers=map(bytearray, buffers))  # noqa: S301  # like any result
+
+
+def _find_spilled(spec: ChunkSpec, chunk_id: int) -> object:
+    return spec.get_store().spilled.get(chunk_id) or HeldChunk(spec, load=None)
+
+
+dask_serialize.register(HeldChunk, _serialize)
+dask_deserialize.register(HeldChunk, _deserialize)

@@ -1,0 +1,295 @@
+"""The chunks that a process holds for a fit, and how a query gets its blocks from them."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+from uuid import uuid4
+from weakref import WeakSet
+
+from dask_dml._engine.query import Block, StaleBlockError, Step
+from dask_dml._engine.working_set import list_needed_fields
+from dask_dml._partitions.block_source import WHOLE, BlockLoader, RawBlock, RowRange, slice_rows
+from dask_dml._partitions.cache.fit_cache import GetStore
+from dask_dml._partitions.cache.paging import PagedState
+from dask_dml._partitions.cache.store import BlockStore, ObjectBuffer
+from dask_dml._partitions.values.masks import fill_masked
+from dask_dml.errors import ClusterError
+
+# Some of a chunk's X, y and sample_weight, by these names.
+Fields = dict[str, Any]
+
+
+class ChunkLostError(ClusterError):
+    """A chunk is neither in memory nor intact on disk, and its holder cannot read it again."""
+
+
+class ChunkSpec(NamedTuple):
+    """What the driver says about a chunk."""
+
+    get_store: GetStore
+    name: str  # Chunks of the same name have the same rows.
+    fields: tuple[str, ...]  # those that are held, and not `BlockRequest.given`
+    nbytes: int = 0  # the expected size
+    has_source: bool = True  # whether the driver can always supply a loader
+    is_private: bool = False  # whether the rows belong to a party
+
+
+@dataclass
+class _Derived:
+    """The steps of a block, and their values."""
+
+    steps: list[Step] = field(default_factory=list)
+    n_applied: int = 0
+    # The latest value of each name, or its index in `states`.
+    values: dict[str, ObjectBuffer | int] = field(default_factory=dict)
+    states: dict[int, object] = field(default_factory=dict)  # by the index of a stateful step
+    lock: threading.Lock = field(default_factory=threading.Lock)
+
+
+class HeldChunk:
+    """A chunk, and the values of its blocks' steps, in the care of the buffer manager.
+
+    What has been evicted is read from disk, or else with ``load``, when it is needed.
+    """
+
+    def __init__(self, spec: ChunkSpec, load: BlockLoader | None) -> None:
+        self.spec = spec
+        self.load = load
+        self.store = spec.get_store()
+        self.derived: dict[int, _Derived] = {}  # by block
+        is_replaceable = spec.has_source or load is not None
+        self._buffers = {
+            name: self.store.open_buffer(f"{spec.name}-{name}", is_replaceable)
+            for name in spec.fields
+        }
+        for buffer in self._buffers.values():
+            buffer.companions = WeakSet(self._buffers.values())
+        self._loading = threading.Lock()
+
+    def fill(self, load: BlockLoader) -> None:
+        """Read the chunk ahead of its first query, unless it would only be dropped again."""
+        store = self.store
+        is_memory_short = store.has_evicted or store.manager.is_full()
+        if is_memory_short and self.load is not None and not store.writes_replaceable:
+            return
+        with store.manager.take_turn((store.settings.token, "load")):
+            store.require_room()
+            self.read(self.spec.fields, load)
+        store.manager.make_room()
+
+    def put(self, values: Fields) -> None:
+        """Hold the values of some fields."""
+        for name, value in values.items():
+            self._buffers[name].put([value])
+
+    def peek(self, names: Iterable[str]) -> Fields | None:
+        """Return some fields from memory or disk, or None if one is missing."""
+        values = {}
+        for name in names:
+            if (content := self._buffers[name].get()) is None:
+                return None
+            (values[name],) = content
+        return values
+
+    def read(self, names: Collection[str], load: BlockLoader | None = None) -> Fields:
+        """Return at least these fields, from the source if necessary."""
+        with self._loading:
+            if (values := self.peek(names)) is not None:
+                return values
+            if (load := load or self.load) is None:
+                raise ChunkLostError(
+                    "a chunk had to leave the memory, and has no intact file in "
+                    f"{self.store.parent}: add memory, or set dml.cache.directory and "
+                    "dml.cache.limit in Dask's configuration so that all chunks fit on disk"
+                )
+            raw = load()
+            values = {name: getattr(raw, name) for name in self.spec.fields}
+            self.put(values)
+            return values
+
+    def adopt_states(self, block: int, states: Mapping[int, object]) -> None:
+        """Take over the values of a block's stateful steps. Those that are None are rebuilt."""
+        for index, state in states.items():
+            if state is not None:
+                self.derived.setdefault(block, _Derived()).states[index] = state
+            if isinstance(state, PagedState):
+                state.keep_in(self.store)
+
+    def __sizeof__(self) -> int:
+        """Tell Dask what a transfer costs, whether the rows are in memory or not."""
+        nbytes = sum(buffer.nbytes for buffer in self._buffers.values())
+        return nbytes or self.spec.nbytes * ("X" in self._buffers)
+
+    def __reduce__(self) -> tuple[object, ...]:
+        """A copy has the rows and the states. That of a party's chunk has only its loader."""
+        values = None if self.spec.is_private else self.peek(self.spec.fields)
+        if values is None:
+            return HeldChunk, (self.spec, self.load)
+        states = {block: dict(derived.states) for block, derived in list(self.derived.items())}
+        # The loader stays behind, since it may hold a large encoder.
+        return _restore_chunk, (self.spec, values, states)
+
+
+def _restore_chunk(
+    spec: ChunkSpec, values: Fields, states: Mapping[int, Mapping[int, object]]
+) -> HeldChunk:
+    chunk = HeldChunk(spec, load=None)
+    chunk.put(values)
+    for block, block_states in states.items():
+        chunk.adopt_states(block, block_states)
+    chunk.store.manager.make_room()
+    return chunk
+
+
+class BlockRequest(NamedTuple):
+    """Where a query finds a block, and what the block's chunk has not been told yet."""
+
+    chunk: HeldChunk
+    rows: RowRange = WHOLE
+    # The fields that are in the user's own memory. One that is not expected to be needed is None.
+    given: Mapping[str, Any] = {}
+    n_earlier_steps: int = 0
+    steps: Sequence[Step] = ()  # those after the earlier ones
+    load: BlockLoader | None = None
+
+    def read_rows(self, reads: Collection[str], loaded: Fields) -> RawBlock:
+        """Return the fields in ``reads``. ``loaded`` collects what is read from the chunk."""
+        chunk = self.chunk
+        chunk.load = self.load or chunk.load
+        if missing := [name for name in chunk.spec.fields if name in reads and name not in loaded]:
+            loaded |= chunk.read(missing)
+        values = dict.fromkeys(RawBlock._fields)
+        for name, value in {**loaded, **self.given}.items():
+            if name not in reads:
+                continue
+            if value is None:
+                raise StaleBlockError
+            values[name] = fill_masked(slice_rows(value, self.rows), name)
+        return RawBlock(**values)
+
+    def open(self, number: int, reads: Collection[str], loaded: Fields) -> Block:
+        """Return the block with the fields in ``reads``, after the steps that it has not run."""
+        self.chunk.store.require_room()
+        kept = {}
+        if self.n_earlier_steps or self.steps:
+            derived = self.chunk.derived.get(number) or self.chunk.derived.setdefault(
+                number, _Derived()
+            )
+            with derived.lock:
+                n_repeated = len(derived.steps) - self.n_earlier_steps
+                if n_repeated < 0:
+                    raise StaleBlockError
+                derived.steps += self.steps[n_repeated:]
+                kept = self._run_steps(number, derived, loaded)
+            reads = list_needed_fields(reads, derived.steps)
+        return Block(number, *self.read_rows(reads, loaded), kept)
+
+    def _run_steps(self, number: int, derived: _Derived, loaded: Fields) -> dict[str, object]:
+        """Return the values of a block's steps. If one is lost, the stateless steps run again."""
+        kept = _recall_values(derived)
+        if kept is None:
+            kept = {}
+            derived.values = {}
+            derived.n_applied = 0
+        for index, step in enumerate(derived.steps[derived.n_applied :], derived.n_applied):
+            value = derived.states.get(index)
+            if value is None:
+                value = step(Block(number, *self.read_rows(step.reads, loaded), dict(kept)))
+            kept[step.name] = value
+            if step.is_stateful:
+                self.chunk.adopt_states(number, {index: value})
+                derived.values[step.name] = index
+            else:
+                buffer = ObjectBuffer(self.chunk.store, f"step-{uuid4().hex}", is_replaceable=True)
+                buffer.put([value])
+                derived.values[step.name] = buffer
+            derived.n_applied += 1
+        return kept
+
+
+def _recall_values(derived: _Derived) -> dict[str, object] | None:
+    kept = {}
+    for name, place in derived.values.items():
+        content = [derived.states.get(place)] if isinstance(place, int) else place.get()
+        if content is None:
+            return None
+        (kept[name],) = content
+    return kept
+
+
+@dataclass(frozen=True)
+class BlockStream:
+    """An iterable of blocks, each of which is opened when its turn comes."""
+
+    requests: Mapping[int, BlockRequest]
+    reads: Collection[str]
+    between_blocks: Callable[[], None]
+
+    def __iter__(self) -> Iterator[Block]:
+        chunk = None
+        loaded: Fields = {}  # The blocks of a chunk share one read.
+        for position, (number, request) in enumerate(self.requests.items()):
+            if request.chunk is not chunk:
+                chunk = request.chunk
+                loaded = {}
+            if position > 0:
+                self.between_blocks()
+            yield request.open(number, self.reads, loaded)
+
+
+def get_store(requests: Mapping[int, BlockRequest]) -> BlockStore:
+    """Return the store that holds some blocks."""
+    return next(iter(requests.values())).chunk.store
+
+
+@contextmanager
+def open_blocks(
+    requests: Mapping[int, BlockRequest],
+    reads: Collection[str],
+    label: str | None,
+    check: Callable[[], None] = lambda: None,
+) -> Iterator[BlockStream]:
+    """Yield one thread's blocks, which pass the gate one by one as blocks of the kind ``label``.
+
+    Threads that wait for each other must not wait at the gate, and pass None. ``check`` is called
+    between blocks and while waiting, and may raise an exception to give up.
+    """
+    store = get_store(requests)
+    if label is None:
+        yield BlockStream(requests, reads, check)
+        return
+    with store.manager.take_turn((store.settings.token, label), check) as begin_block:
+
+        def between_blocks() -> None:
+            check()
+            begin_block()
+
+        yield BlockStream(requests, reads, between_blocks)
+    store.manager.make_room()
+
+
+class _BlocksByNumber(Mapping[int, Block]):
+    def __init__(self, stream: BlockStream) -> None:
+        self._stream = stream
+
+    def __getitem__(self, number: int) -> Block:
+        request = self._stream.requests[number]
+        request.chunk.store.manager.make_room()
+        return request.open(number, self._stream.reads, loaded={})
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self._stream.requests)
+
+    def __len__(self) -> int:
+        return len(self._stream.requests)
+
+
+def index_blocks(blocks: Iterable[Block]) -> Mapping[int, Block]:
+    """Return a shard's blocks by number. A block is opened each time it is looked up."""
+    if isinstance(blocks, BlockStream):
+        return _BlocksByNumber(blocks)
+    return {block.number: block for block in blocks}
