@@ -132,7 +132,7 @@ def test_blocks_are_retried_alone_while_large_results_wait_on_the_workers(
     monkeypatch.setattr("dask_dml._distributed.executor._LARGE_BYTES", 0)
     monkeypatch.setattr("dask_dml._distributed.executor._FEW_SHARDS", 0)
     deaths = tmp_path / "deaths"
-    die = make_killer(deaths, n_kills=2)
+    die = make_killer(deaths, n_kills=3)  # in an RPC, a task, and Dask's own retry
     X = problem.lazy(problem.X, 50)
     y = problem.lazy(problem.two, 50)
     deadly = with_hook(X, lambda number: number == 3 and deaths.exists() and die())
