@@ -321,17 +321,9 @@ class BlockManager:
             get_store=self.cache.open(),
             name=f"chunk-{self._token}-{chunk}",
             fields=tuple(fields),
-            nbytes=self._chunk_nbytes[chunk],
             has_source=bool(self._chunks) and not self.layout.is_on_cluster,
             is_private=self._columns.is_owned,
         )
-
-    @cached_property
-    def _chunk_nbytes(self) -> Counter[int]:
-        nbytes = Counter[int]()
-        for column_block, block_nbytes in enumerate(self.layout.column_block_nbytes):
-            nbytes[self._chunk_of(column_block)] += int(block_nbytes)
-        return nbytes
 
     def _choose_chunk_workers(self, column_blocks: Iterable[int]) -> dict[int, str]:
         """Map each chunk to the worker that is assigned the most column blocks from that chunk."""
@@ -477,6 +469,11 @@ class BlockManager:
         for column_block in missing:
             self.placed[column_block] = self.choose_worker(column_block, worker, avoided)
         return self._recompute_column_blocks(missing)
+
+    def remeasure(self, blocks: Iterable[int]) -> None:
+        """Load lazy blocks anew, since Dask counts those that it has copied as being in memory."""
+        if self._source_graph:
+            self._recompute_column_blocks(self._list_column_blocks(blocks))
 
     def get_blocking_worker(self, blocks: Collection[int], avoided: Collection[str]) -> str:
         """Return a worker in ``avoided`` that holds the only copy of a block, or "" if none."""

@@ -428,6 +428,7 @@ class ClusterRound(Generic[A]):
             reason = "its result was lost"
         else:
             reason = "its worker ran out of memory"
+            self._block_manager.remeasure(self._recovery.attempts[key].blocks)
         self._recovery.record_failure(key, time.monotonic(), reason)
 
     def _can_supply_loaders(self, key: AttemptKey) -> bool:

@@ -37,9 +37,9 @@ def evaluate_on_threads(
             result = evaluate_with_receipts(
                 query, inputs.n_blocks, blocks, address, receipt_request
             )
-        if query.is_kept_on_worker:  # The result is the state of a chain, and not a `ShardResult`.
-            return result
-        total.update(result.nodes)
+            if query.is_kept_on_worker:  # The result is then the state of a chain.
+                return result
+            total.update(result.nodes)
         return replace(result, nodes=[])
 
     results = map_on_threads(evaluate, inputs.by_thread)

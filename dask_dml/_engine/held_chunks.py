@@ -6,21 +6,27 @@ import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, NamedTuple
 from uuid import uuid4
 from weakref import WeakSet
 
 from dask_dml._engine.query import Block, StaleBlockError, Step
+from dask_dml._engine.sums import count_bytes, waiting_sums_pager
 from dask_dml._engine.working_set import list_needed_fields
 from dask_dml._partitions.block_source import WHOLE, BlockLoader, RawBlock, RowRange, slice_rows
 from dask_dml._partitions.cache.fit_cache import GetStore
-from dask_dml._partitions.cache.paging import PagedState
+from dask_dml._partitions.cache.paging import PagedState, page_out
 from dask_dml._partitions.cache.store import BlockStore, ObjectBuffer
 from dask_dml._partitions.values.masks import fill_masked
+from dask_dml._utils.context import set_within
 from dask_dml.errors import ClusterError
 
 # Some of a chunk's X, y and sample_weight, by these names.
 Fields = dict[str, Any]
+# Each thread may have a dozen partial sums. If memory is short, those that take more than this
+# fraction of it wait on disk.
+_LARGE_SUM_FRACTION = 0.01
 
 
 class ChunkLostError(ClusterError):
@@ -33,7 +39,6 @@ class ChunkSpec(NamedTuple):
     get_store: GetStore
     name: str  # Chunks of the same name have the same rows.
     fields: tuple[str, ...]  # those that are held, and not `BlockRequest.given`
-    nbytes: int = 0  # the expected size
     has_source: bool = True  # whether the driver can always supply a loader
     is_private: bool = False  # whether the rows belong to a party
 
@@ -73,8 +78,7 @@ class HeldChunk:
     def fill(self, load: BlockLoader) -> None:
         """Read the chunk ahead of its first query, unless it would only be dropped again."""
         store = self.store
-        is_memory_short = store.has_evicted or store.manager.is_full()
-        if is_memory_short and self.load is not None and not store.writes_replaceable:
+        if store.is_memory_short and self.load is not None and not store.writes_replaceable:
             return
         with store.manager.take_turn((store.settings.token, "load")):
             store.require_room()
@@ -119,14 +123,20 @@ class HeldChunk:
             if isinstance(state, PagedState):
                 state.keep_in(self.store)
 
+    @property
+    def _travels_without_rows(self) -> bool:
+        return self.spec.has_source and self.store.is_memory_short
+
     def __sizeof__(self) -> int:
-        """Tell Dask what a transfer costs, whether the rows are in memory or not."""
-        nbytes = sum(buffer.nbytes for buffer in self._buffers.values())
-        return nbytes or self.spec.nbytes * ("X" in self._buffers)
+        """Tell Dask what a transfer costs. It refuses tasks whose inputs exceed the memory."""
+        if self._travels_without_rows:
+            return 0
+        return sum(buffer.nbytes for buffer in self._buffers.values())
 
     def __reduce__(self) -> tuple[object, ...]:
-        """A copy has the rows and the states. That of a party's chunk has only its loader."""
-        values = None if self.spec.is_private else self.peek(self.spec.fields)
+        """A copy has either the rows and the states, or only the loader."""
+        keeps_rows = self.spec.is_private or self._travels_without_rows
+        values = None if keeps_rows else self.peek(self.spec.fields)
         if values is None:
             return HeldChunk, (self.spec, self.load)
         states = {block: dict(derived.states) for block, derived in list(self.derived.items())}
@@ -262,7 +272,10 @@ def open_blocks(
     if label is None:
         yield BlockStream(requests, reads, check)
         return
-    with store.manager.take_turn((store.settings.token, label), check) as begin_block:
+    with (
+        store.manager.take_turn((store.settings.token, label), check) as begin_block,
+        set_within(waiting_sums_pager, partial(_page_out_if_large, store)),
+    ):
 
         def between_blocks() -> None:
             check()
@@ -270,6 +283,13 @@ def open_blocks(
 
         yield BlockStream(requests, reads, between_blocks)
     store.manager.make_room()
+
+
+def _page_out_if_large(store: BlockStore, total: object) -> object:
+    if not store.is_memory_short:
+        return total
+    is_large = count_bytes(total) > _LARGE_SUM_FRACTION * store.manager.gauge.watermark_bytes
+    return page_out(total, store) if is_large else total
 
 
 class _BlocksByNumber(Mapping[int, Block]):

@@ -16,7 +16,7 @@ from uuid import uuid4
 from dask_dml._engine.compile_ahead import BackgroundCompiler, ListKernels, list_no_kernels
 from dask_dml._engine.executor import ChainQuery, Executor, RoundResult, check_aggregate
 from dask_dml._engine.held_chunks import BlockRequest, ChunkSpec, HeldChunk, open_blocks
-from dask_dml._engine.query import Block, Query, ShardResult, Step, list_needed_blocks
+from dask_dml._engine.query import Block, Query, Step, list_needed_blocks
 from dask_dml._engine.sums import Summable, TreeSum
 from dask_dml._faults.fault_events import FaultEvent
 from dask_dml._partitions.block_source import (
@@ -83,25 +83,24 @@ class LocalExecutor(Executor):
     def _evaluate(
         self,
         query: Query[A],
-        map_shards: Callable[[Callable[[int], ShardResult[A]], range], Iterable[ShardResult[A]]],
+        map_shards: Callable[[Callable[[int], float], range], Iterable[float]],
     ) -> RoundResult[A]:
         """Sum a query over all shards. ``map_shards`` works like `map`, on their indices."""
         check_aggregate(query, self.source)
         self._load()
         watch = Stopwatch()
         shards = self._cut_shards(query)
+        total: TreeSum[A] = TreeSum(self._n_blocks)
 
-        def run_shard(index: int) -> ShardResult[A]:
+        def run_shard(index: int) -> float:
             requests = {number: self._requests[number] for number in shards[index]}
             label = None if query.is_collective else query.label
             with open_blocks(requests, query.reads, label) as blocks:
-                return query.evaluate_shard(self._n_blocks, blocks, _WORKER)
+                result = query.evaluate_shard(self._n_blocks, blocks, _WORKER)
+                total.update(result.nodes)
+            return result.busy_s
 
-        total: TreeSum[A] = TreeSum(self._n_blocks)
-        busy_s = 0.0
-        for result in map_shards(run_shard, range(len(shards))):
-            total.update(result.nodes)
-            busy_s += result.busy_s
+        busy_s = sum(map_shards(run_shard, range(len(shards))))
         self._cache.record(_WORKER, self._requests[0].chunk.store.report)
         return RoundResult(
             total=query.finish(total.value),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from contextvars import ContextVar
 from dataclasses import fields, is_dataclass
 from functools import cache, reduce
 from threading import Lock
@@ -120,6 +121,10 @@ def count_bytes(value: object) -> int:
     return int(getattr(value, "nbytes", 0))
 
 
+# Replaces a partial sum that has to wait for its sibling with an equal one that takes less memory.
+waiting_sums_pager = ContextVar[Callable[[Any], Any] | None]("waiting_sums_pager", default=None)
+
+
 class TreeSum(Generic[T]):
     """A sum over blocks whose result does not depend on where or in which order they are added.
 
@@ -168,6 +173,9 @@ class TreeSum(Generic[T]):
                 other = self._nodes.pop(sibling)
                 total = add_all(other, total) if is_right_child else add_all(total, other)
             elif has_sibling:
+                may_wait_long = level > 0 or is_right_child
+                if may_wait_long and (page_out := waiting_sums_pager.get()):
+                    total = page_out(total)
                 break  # The merging goes on when the sibling arrives.
             level += 1
             index //= 2

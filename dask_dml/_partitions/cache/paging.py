@@ -1,8 +1,9 @@
-"""Training states that go on being updated in place after they have moved to disk."""
+"""Training states and partial sums, whose arrays stay usable after they have moved to disk."""
 
 from __future__ import annotations
 
 import mmap
+import pickle
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -13,8 +14,26 @@ import numpy as np
 from dask_dml._partitions.cache.store import BlockStore
 
 _MIN_PAGED_BYTES = 4096  # A smaller array would take a whole page.
+_MIN_FILE_BYTES = 2**20  # for an array that gets a file of its own
 # A function that is given an attribute's name and value, and returns its new value.
 Swap = Callable[[str, object], object]
+
+
+def page_out(value: object, store: BlockStore) -> object:
+    """Return a copy whose large arrays take no memory until they are read, if that is possible."""
+    large: list[memoryview] = []
+
+    def stays_in_pickle(buffer: pickle.PickleBuffer) -> bool:
+        is_small = buffer.raw().nbytes < _MIN_FILE_BYTES
+        if not is_small:
+            large.append(buffer.raw())
+        return is_small
+
+    try:
+        pickled = pickle.dumps(value, protocol=5, buffer_callback=stays_in_pickle)
+    except Exception:  # noqa: BLE001 - a user's object may raise anything
+        return value
+    return pickle.loads(pickled, buffers=map(store.map_copy, large))  # noqa: S301
 
 
 class _PagedArray(NamedTuple):

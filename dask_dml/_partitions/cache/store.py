@@ -153,6 +153,15 @@ class BlockStore:
         )
 
     @property
+    def is_memory_short(self) -> bool:
+        """Whether the process is full, or has been during this fit."""
+        return self.has_evicted or self.manager.is_full()
+
+    @property
+    def _may_write(self) -> bool:
+        return not (self._is_closed or self._is_disk_failing or self.settings.limit_bytes == 0)
+
+    @property
     def writes_replaceable(self) -> bool:
         """Whether a chunk that could be read from its source again is expected to go to disk."""
         return not (self.settings.is_single_pass or self.settings.limit_bytes == 0 or self.problem)
@@ -210,7 +219,7 @@ class BlockStore:
 
         If a failure is going to last, ``problem`` is set to a warning for the user.
         """
-        if name in self._file_bytes or self._is_disk_failing or self.settings.limit_bytes == 0:
+        if name in self._file_bytes or not self._may_write:
             return name in self._file_bytes
         try:
             chunk = pack_chunk(values)
@@ -249,8 +258,6 @@ class BlockStore:
 
     def _extend_page_file(self, nbytes: int) -> int | None:
         offset = self._page_file_bytes
-        if self._is_disk_failing or self.settings.limit_bytes == 0:
-            return None
         try:
             if not self._reserve(f"{_PAGE_FILE}-{offset}", nbytes):
                 return None
@@ -268,6 +275,22 @@ class BlockStore:
         with self._paging:  # On Windows, mapping moves the file's position.
             assert self._page_file is not None
             return mmap.mmap(self._page_file.fileno(), nbytes, offset=offset)
+
+    def map_copy(self, content: memoryview) -> mmap.mmap | memoryview:
+        """Map a copy from a file that ends with the map. On failure, return ``content`` itself."""
+        name = f"{_PAGE_FILE}-{uuid4().hex}"
+        try:
+            if not self._reserve(name, content.nbytes):
+                return content
+            with tempfile.TemporaryFile(dir=self._folder) as file:
+                file.write(content)
+                file.flush()
+                pages = mmap.mmap(file.fileno(), content.nbytes)
+        except OSError as error:
+            self._fail(name, error)
+            return content
+        weakref.finalize(pages, self._discard, name)
+        return pages
 
     def hold(self, name: str, values: Sequence[object]) -> None:
         """Keep a chunk until `take` is called. If a neighbor may want it, it goes to disk."""
@@ -340,7 +363,7 @@ class BlockStore:
         full.
         """
         with self._lock:
-            if self._is_closed or name in self._file_bytes:
+            if name in self._file_bytes or not self._may_write:
                 return False
             if not self._folder.is_dir():
                 self._create_folder()
