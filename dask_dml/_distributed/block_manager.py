@@ -146,6 +146,7 @@ class BlockManager:
         if isinstance(source, DaskSource):
             self._chunks = source.chunks()
             self._slices = source.chunk_slices
+        self._is_lazy = isinstance(source, DaskSource) and not source.is_on_cluster
         self._token = uuid4().hex[:8]  # A fit that is rolled back must not find its old files.
         self._data: dict[int, _BlockData] = {}
         # The results of `pack_for_rpc` by `Query.reads`, until the blocks or these shards change.
@@ -321,7 +322,7 @@ class BlockManager:
             get_store=self.cache.open(),
             name=f"chunk-{self._token}-{chunk}",
             fields=tuple(fields),
-            has_source=bool(self._chunks) and not self.layout.is_on_cluster,
+            has_source=self._is_lazy,
             is_private=self._columns.is_owned,
         )
 
@@ -472,7 +473,7 @@ class BlockManager:
 
     def remeasure(self, blocks: Iterable[int]) -> None:
         """Load lazy blocks anew, since Dask counts those that it has copied as being in memory."""
-        if self._source_graph:
+        if self._is_lazy:
             self._recompute_column_blocks(self._list_column_blocks(blocks))
 
     def get_blocking_worker(self, blocks: Collection[int], avoided: Collection[str]) -> str:

@@ -26,7 +26,7 @@ from distributed import Worker, get_worker
 
 from dask_dml._faults.client import is_in_task
 from dask_dml._utils.context import set_within
-from dask_dml._utils.resources import free_memory_bytes, release_arrow_memory
+from dask_dml._utils.resources import free_memory_bytes, release_arrow_memory, release_heap_memory
 from dask_dml._utils.worker_memory import read_threshold
 
 # A small process fills up sooner than a large one, and is measured more often.
@@ -240,6 +240,9 @@ class BufferManager:
             self.gauge.measure()
             while self.is_full(needed_bytes) and self._evict_one():
                 self.gauge.measure()
+            if self.is_full(needed_bytes):  # This comes last, since it slows later allocations.
+                release_heap_memory()
+                self.gauge.measure()
 
     def _evict_one(self) -> bool:
         """Return whether there was an entry. One that has to stay returns at its next use."""
@@ -305,6 +308,12 @@ class BufferManager:
             self.gate.observe()
             with suppress(MemoryError):  # The thread that needs the memory will raise it.
                 self.make_room()
+
+
+def reclaim_memory(needed_bytes: int) -> int:
+    """Evict entries to make room for a large allocation, and return the bytes that are free."""
+    get_buffer_manager().make_room(needed_bytes)
+    return free_memory_bytes()
 
 
 def get_buffer_manager(worker: Worker | None = None) -> BufferManager:

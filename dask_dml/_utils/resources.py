@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
@@ -103,3 +104,9 @@ def release_arrow_memory() -> None:
 
         pa.allocate_buffer(1)  # Its allocator ignores a thread that has never allocated.
         pa.default_memory_pool().release_unused()
+
+
+def release_heap_memory() -> None:
+    """Have glibc return what was freed. Only the workers of a nanny are set up to do so at once."""
+    if psutil.LINUX and (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)):
+        trim(ctypes.c_size_t(0))

@@ -15,7 +15,7 @@ from dask_dml._engine.executor import Executor
 from dask_dml._engine.query import Query
 from dask_dml._engine.solver import check_convergence
 from dask_dml._numerics.matrix.sampling import rank_rows
-from dask_dml._utils.resources import free_memory_bytes
+from dask_dml._partitions.buffer_manager import reclaim_memory
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble import _solver
 from dask_dml.ensemble._block_state import InitBlockState, StartTrees
@@ -380,7 +380,7 @@ class BoostingSolver(EnsembleSolver):
         """Return an uninitialized pool, or raise if it exceeds the free memory."""
         shape = (capacity, 3, self._n_bins)
         wanted_bytes = self._dtype.itemsize * math.prod(shape)
-        if wanted_bytes > _SMALL_POOL_BYTES and wanted_bytes > free_memory_bytes():
+        if wanted_bytes > _SMALL_POOL_BYTES and wanted_bytes > reclaim_memory(wanted_bytes):
             raise IncompatibleError(
                 f"the trees need {wanted_bytes / 1e9:.3g} GB for their histograms, which "
                 "exceeds the free memory: lower max_leaf_nodes or max_bins, or use fewer "

@@ -21,6 +21,7 @@ from dask_dml._inputs.rows import open_rows
 from dask_dml._numerics.matrix.block_format import BlockFormat
 from dask_dml._numerics.matrix.keyed import pack_keys, spread
 from dask_dml._partitions.block_source import Source
+from dask_dml._partitions.buffer_manager import reclaim_memory
 from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.runtime import Arrange, ColumnRequest
 from dask_dml._solvers.linear_sums.block_sums import list_sum_kernels
@@ -34,7 +35,6 @@ from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.objects import join_reprs
 from dask_dml._utils.param_validation import Count, PositiveOrInf, with_parameters
 from dask_dml._utils.typing import Array
-from dask_dml._utils.worker_memory import MemoryBudget
 from dask_dml.core._estimator import RunParameters, WeightedClasses
 from dask_dml.core._run import Run
 from dask_dml.errors import DataWarning, IncompatibleError
@@ -378,7 +378,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         if max(driver_bytes, worker_bytes) < _SMALL_MODEL_BYTES:
             return
         needs = {
-            "the driver": (driver_bytes, MemoryBudget.of_this_process().limit_bytes),
+            "the driver": (driver_bytes, reclaim_memory(driver_bytes)),
             "each worker": (worker_bytes, self._runtime()._fetch_memory_bytes()),
         }
         for process, (nbytes, limit_bytes) in needs.items():

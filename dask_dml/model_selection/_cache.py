@@ -20,9 +20,7 @@ from dask_dml._distributed.loading import make_load_task, split_graph
 from dask_dml._engine.held_chunks import ChunkSpec, HeldChunk
 from dask_dml._faults.scope import Scope, using_cluster
 from dask_dml._inputs.rows import open_rows
-from dask_dml._partitions.block_source import (
-    RawBlock,
-)
+from dask_dml._partitions.block_source import RawBlock
 from dask_dml._partitions.cache.fit_cache import FitCache
 from dask_dml._partitions.cache.store import CacheReport
 from dask_dml._partitions.compute import compute_tasks, to_parts

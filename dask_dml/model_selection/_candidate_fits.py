@@ -28,10 +28,7 @@ from dask_dml._compat.sklearn import (
 )
 from dask_dml._engine.identity import FitIdentity
 from dask_dml._inputs.rows import open_rows
-from dask_dml._partitions.indexing import (
-    count_samples,
-    take,
-)
+from dask_dml._partitions.indexing import count_samples, take
 from dask_dml._partitions.selection import RowSet, Selection, Split, identify_split
 from dask_dml._runtime.fit_identity import identify_fit
 from dask_dml._runtime.interop import takes_lazy_data

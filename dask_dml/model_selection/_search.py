@@ -37,10 +37,7 @@ from dask_dml._numerics.matrix.operations import stack_rows
 from dask_dml._partitions.compute import compute
 from dask_dml._partitions.conversion import compute_columns, unwrap_if_array
 from dask_dml._partitions.coordinates import read_coordinates
-from dask_dml._partitions.indexing import (
-    count_samples,
-    take,
-)
+from dask_dml._partitions.indexing import count_samples, take
 from dask_dml._partitions.parties.results import PartyArray
 from dask_dml._partitions.selection import RowSet, Selection
 from dask_dml._partitions.values.masks import widen_and_fill

@@ -121,7 +121,7 @@ def test_large_histograms_are_built_in_several_requests(monkeypatch):
     monkeypatch.setattr("dask_dml.ensemble._solver.MAX_HISTOGRAM_BYTES", 10_000)
     assert same_bits(tuple(model.fit(X[:300], Y[:300])._ensemble for model in models), expected)
     monkeypatch.setattr("dask_dml.ensemble._booster._SMALL_POOL_BYTES", 0)
-    monkeypatch.setattr("dask_dml.ensemble._booster.free_memory_bytes", lambda: 10_000)
+    monkeypatch.setattr("dask_dml.ensemble._booster.reclaim_memory", lambda _: 10_000)
     with pytest.raises(IncompatibleError, match="lower max_leaf_nodes or max_bins"):
         models[1].fit(X[:300], Y[:300])
 

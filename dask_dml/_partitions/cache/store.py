@@ -135,7 +135,8 @@ class BlockStore:
         self._page_file: IO[bytes] | None = None
         self._page_file_bytes = 0
         self._paging = threading.Lock()
-        self._lock = threading.RLock()  # The garbage collector may end a buffer at any point.
+        self._lock = threading.RLock()
+        self._unused: list[str] = []  # see `release_after`
         self._named_locks: dict[str, threading.Lock] = {}
         self._is_disk_failing = False
         self._is_closed = False
@@ -176,6 +177,7 @@ class BlockStore:
     def count_evicted(self, name: str, nbytes: int) -> None:
         """Record how much of an entry is out of memory now."""
         with self._lock:
+            self._release_unused()
             self._evicted_bytes[name] = nbytes
             self.has_evicted = True
             total_bytes = sum(self._evicted_bytes.values())
@@ -289,7 +291,7 @@ class BlockStore:
         except OSError as error:
             self._fail(name, error)
             return content
-        weakref.finalize(pages, self._discard, name)
+        self.release_after(pages, name)
         return pages
 
     def hold(self, name: str, values: Sequence[object]) -> None:
@@ -317,6 +319,18 @@ class BlockStore:
         self._held.pop(name, None)
         self.count_returned(name)
         self._discard(name)
+
+    def release_after(self, owner: object, name: str) -> None:
+        """Release a name at the first eviction after its owner is gone.
+
+        The owner may end in a worker's event loop, which must not wait for the disk.
+        """
+        weakref.finalize(owner, self._unused.append, name)
+
+    def _release_unused(self) -> None:
+        while self._unused:
+            if (name := self._unused.pop()) not in self._buffers:
+                self.release(name)
 
     def get_lock(self, name: str) -> threading.Lock:
         """Return a lock with which threads can avoid reading the same chunk from its source."""
@@ -363,6 +377,7 @@ class BlockStore:
         full.
         """
         with self._lock:
+            self._release_unused()
             if name in self._file_bytes or not self._may_write:
                 return False
             if not self._folder.is_dir():
@@ -457,7 +472,7 @@ class Buffer:
         self._store = store
         self._name = name
         self._is_replaceable = is_replaceable
-        weakref.finalize(self, store.release, name)
+        store.release_after(self, name)
 
     def put(self, values: Sequence[object]) -> None:
         """Keep the values in memory for now."""

@@ -1,5 +1,6 @@
 """A fit in this process reads its source once, and gives the same model with little memory."""
 
+import mmap
 import re
 
 import dask
@@ -11,6 +12,7 @@ import scipy.sparse
 from sklearn.base import clone
 from support.counted_reads import N_CHUNKS, CountedRows, damage_three, list_cache_files
 
+from dask_dml._partitions.cache.store import BlockStore
 from dask_dml.callbacks import FitStarted, RoundEnded
 from dask_dml.cluster import KMeans
 from dask_dml.decomposition import PCA
@@ -81,6 +83,24 @@ def test_trees_on_sparse_blocks_with_weights_and_offsets_are_the_same(rows, fill
     fill_memory()
     fitted = clone(expected).fit(X, rows.y, **options)
     np.testing.assert_array_equal(fitted.feature_importances_, expected.feature_importances_)
+
+
+def test_large_partial_sums_wait_on_disk(rows, folder, fill_memory, monkeypatch):
+    def map_and_note(store, content):
+        copies.append(map_copy(store, content))
+        return copies[-1]
+
+    copies = []
+    map_copy = BlockStore.map_copy
+    monkeypatch.setattr(BlockStore, "map_copy", map_and_note)
+    monkeypatch.setattr("dask_dml._engine.held_chunks._LARGE_SUM_FRACTION", 0.0)
+    monkeypatch.setattr("dask_dml._partitions.cache.paging._MIN_FILE_BYTES", 1)
+    expected = LogisticRegression().fit(rows.X, rows.y).coef_
+    assert not copies
+    fill_memory()
+    np.testing.assert_array_equal(LogisticRegression().fit(rows.X, rows.y).coef_, expected)
+    assert set(map(type, copies)) == {mmap.mmap}
+    assert not list(folder.iterdir())
 
 
 def test_the_diagnosis_says_how_much_memory_would_have_been_enough(rows, fill_memory):

@@ -16,6 +16,7 @@ import dask_dml as dml
 from dask_dml._distributed.block_manager import BlockManager
 from dask_dml._distributed.executor import ClusterExecutor
 from dask_dml._distributed.worker_registry import WorkerRegistry
+from dask_dml._faults.detection.failure_detector import MemoryGauge
 from dask_dml._faults.recovery.retries import RoundRecovery
 from dask_dml._partitions.block_source import dask_source
 from dask_dml._partitions.cache.fit_cache import FitCache
@@ -214,3 +215,28 @@ def test_damaged_chunks_that_have_no_loader_get_one(client, fill_memory, on_roun
     damaging = on_round(0, lambda: damage_three(list_cache_files(*folders)))
     np.testing.assert_array_equal(model.set_params(callbacks=[damaging]).fit(X, y).coef_, expected)
     assert damaging.done
+
+
+@pytest.mark.parametrize("is_full_from_the_start", [True, False])
+def test_dask_accepts_tasks_whose_blocks_exceed_the_memory(
+    client, cluster, fill_memory, on_round, monkeypatch, tmp_path, is_full_from_the_start
+):
+    """Blocks that were loaded into memory count in full, as do those of a retired worker."""
+
+    def shrink_memory():
+        fill_memory()
+        for worker in cluster.scheduler.workers.values():
+            monkeypatch.setattr(worker, "memory_limit", rows.X.nbytes // N_CHUNKS)
+
+    monkeypatch.setattr("dask_dml._distributed.rpc.MAX_ROUND_S", 0.0)
+    monkeypatch.setattr(MemoryGauge, "read", lambda *_: (0.0, 0.0))
+    monkeypatch.setattr(
+        WorkerRegistry, "memory_limits", lambda self: dict.fromkeys(self.threads, 0)
+    )
+    rows = CountedRows(tmp_path)
+    model = LogisticRegression(solver="lbfgs")
+    if is_full_from_the_start:
+        shrink_memory()
+    fitted = fit(model, rows, *([] if is_full_from_the_start else [on_round(0, shrink_memory)]))
+    assert ("work-resubmitted" not in set(fitted.faults_["kind"])) == is_full_from_the_start
+    assert_same_as_in_memory(fitted, model, rows)
