@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from threading import Event
 from typing import Any, NamedTuple
 
+from dask.typing import Key
 from distributed import Client, Future, Status, Worker
 
 from dask_dml._compat.distributed import (
@@ -40,12 +41,12 @@ from dask_dml._distributed.shards import ShardInputs, evaluate_on_threads
 from dask_dml._distributed.tasks import FAN_OUT, FAN_OUT_BULKY, keep_value, split_branches
 from dask_dml._distributed.threads import call_like_task
 from dask_dml._engine.audit.receipts import ReceiptRequest
+from dask_dml._engine.held_chunks import HeldChunk
 from dask_dml._engine.query import Query, ShardResult
 from dask_dml._engine.sums import TreeSum, count_bytes
 from dask_dml._faults.python_versions import tell_workers
+from dask_dml._partitions.buffer_manager import get_buffer_manager
 from dask_dml._partitions.cache.store import CacheReport
-from dask_dml._partitions.parties.access import granting_access
-from dask_dml._partitions.parties.sealed import unseal
 from dask_dml._utils.packing import call_packed, pack_call
 
 logger = logging.getLogger(__name__)
@@ -251,6 +252,14 @@ async def handle_rpc(worker: Worker, request: RoundRequest) -> object:
     return merge_rpc_results([local_result, *branch_results], request.n_blocks).pack()
 
 
+def _get_input(worker: Worker, key: Key) -> object:
+    value = worker.data[key]
+    if not isinstance(value, HeldChunk) and get_buffer_manager(worker).is_full():
+        # Dask has probably spilled some. Unlike an RPC, tasks need only a few at a time.
+        raise MemoryError("the persisted chunks do not fit in memory together")
+    return value
+
+
 async def evaluate_own_blocks(worker: Worker, request: RoundRequest) -> RPCResult:
     """Evaluate a worker's blocks in its task threads, or say why that did not succeed in time."""
     address = worker.address
@@ -261,8 +270,7 @@ async def evaluate_own_blocks(worker: Worker, request: RoundRequest) -> RPCResul
     def evaluate() -> ShardResult[Any]:
         query: Query[Any] = loads(request.query)  # This may import modules, which takes a while.
         packed, keys = loads(request.inputs)
-        with granting_access(worker):
-            values = [unseal(worker.data[key]) for key in keys]
+        values = [_get_input(worker, key) for key in keys]
         return evaluate_on_threads(query, call_packed(packed, values), receipt_request)
 
     pool, _ = task_pool(worker)

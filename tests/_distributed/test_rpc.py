@@ -54,6 +54,8 @@ def worker():
         data["held"] = HeldChunk(ChunkSpec(cache.open(), name="", fields=()), load=None)
         yield SimpleNamespace(
             address="tcp://here",
+            id="here",
+            memory_manager=SimpleNamespace(memory_limit=None),
             status=Status.running,
             data=data,
             executors={"default": pool},
@@ -113,6 +115,13 @@ def test_a_shard_whose_blocks_are_missing_is_left_undone(worker):
     answer = answered(worker, THREE_BLOCKS)
     assert answer.nodes == answer.done == []
     assert "('y', 2)" in answer.undone[0][1]
+
+
+def test_a_full_worker_leaves_persisted_chunks_to_tasks(worker, fill_memory):
+    fill_memory()
+    answer = answered(worker, THREE_BLOCKS)
+    assert answer.done == []
+    assert "do not fit in memory together" in answer.undone[0][1]
 
 
 def test_a_worker_that_is_paused_does_nothing(worker):

@@ -5,7 +5,7 @@ any worker when it retires one, replicates or rebalances. Rows are therefore hel
 values. A task on a party's data is packed with one of two callers, which both grant access to the
 party's store and unseal the task's arguments:
 
-- `CALL_AND_SEAL`, for features, targets, weights and everything that is cached with them;
+- `CALL_AND_SEAL`, for rows on their way to a `HeldChunk`, which protects them in the same way;
 - `CALL_AND_REVEAL`, for what has to travel: sums, scores, residuals and predictions.
 """
 
