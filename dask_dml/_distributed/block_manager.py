@@ -71,6 +71,7 @@ from dask_dml._partitions.block_source import (
     slice_loader,
 )
 from dask_dml._partitions.cache.fit_cache import FitCache
+from dask_dml._partitions.parties.access import packing_for_any_worker
 from dask_dml._partitions.shared_tasks import is_worth_sharing, select_shared_tasks
 from dask_dml._utils.objects import group_by, without_keys, without_none
 from dask_dml._utils.worker_memory import MemoryBudget
@@ -251,7 +252,9 @@ class BlockManager:
             if holders and chunk_workers[chunk] not in holders:
                 chunk_workers[chunk] = holders[0]
         graph, keys = self._plan_loads(self.placed)
-        futures = self._tasks.persist(graph, {keys[chunk]: chunk_workers[chunk] for chunk in keys})
+        workers = {keys[chunk]: chunk_workers[chunk] for chunk in keys}
+        with packing_for_any_worker():
+            futures = self._tasks.persist(graph, workers)
         self._record_loads(self.placed, dict(zip(keys, futures, strict=True)))
         self._move({number: (chunk_workers[self._chunk_of(number)],) for number in self.placed})
 

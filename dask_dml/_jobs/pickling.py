@@ -30,7 +30,7 @@ from dask_dml._engine.loop import Callback
 from dask_dml._engine.records import RecordStore
 from dask_dml._partitions.dask_arrays import LazyRows
 from dask_dml._partitions.dask_frames import EncodedRows, is_dask_frame
-from dask_dml._partitions.parties.access import Locked, access_error
+from dask_dml._partitions.parties.access import packing_for_any_worker
 from dask_dml._utils.serialization import from_bytes, to_bytes
 
 RANDOM_STATE_KEY = "random-state"
@@ -126,9 +126,7 @@ class _CallPickler(_Pickler):
         self.generators: list[np.random.RandomState] = []
 
     def reducer_override(self, value: Any) -> Any:
-        """Pickle as usual, but note generators and estimators, and refuse a party's data."""
-        if isinstance(value, Locked):  # The driver's worker may belong to any party.
-            raise access_error(value.party)
+        """Pickle as usual, but note generators and estimators."""
         if isinstance(value, np.random.RandomState):
             self.generators.append(value)
         elif _is_estimator(value):
@@ -176,7 +174,8 @@ def pickle_call(call: Callable[[], object], arguments: Sequence[object]) -> Pick
     """Pickle a call in the client. ``arguments`` are the values in it that may hold data."""
     pickler = _CallPickler()
     inputs = [part for argument in arguments for part in _list_parts(argument)]
-    pickler.dump((call, inputs))
+    with packing_for_any_worker():  # The driver's worker may belong to any party.
+        pickler.dump((call, inputs))
     # The first dump has collected the call's runtimes and generators. The same pickler dumps them
     # again, so the driver gets the very objects that are inside its copy of the call.
     pickler.dump((pickler.runtimes, pickler.generators, _global_generator().get_state()))

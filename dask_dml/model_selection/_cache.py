@@ -32,6 +32,7 @@ from dask_dml._partitions.dask_frames import (
     is_dask_frame,
     unchanged,
 )
+from dask_dml._partitions.parties.access import packing_for_any_worker
 from dask_dml._partitions.values.masks import fill_masked, undo_filling
 from dask_dml._utils.batches import iter_batches
 from dask_dml._utils.objects import group_by
@@ -126,7 +127,8 @@ def _hold(chunks: Sequence[tuple[Delayed, ...]], cache: FitCache) -> Iterator[Se
         fields = RawBlock._fields[: len(loader.keys)]
         spec = ChunkSpec(cache.open(), f"chunk-{number}", fields, has_source=False)
         graph[keys[number]] = make_load_task(keys[number], spec, loader)
-    tasks = graph if cache.client is None else pack_tasks(graph)
+    with packing_for_any_worker():
+        tasks = graph if cache.client is None else pack_tasks(graph)
     held = dask.persist(*in_one_layer([Delayed(key, tasks) for key in keys]), optimize_graph=False)
     try:
         reports = [delayed(_get_report, pure=False)(chunk) for chunk in held]

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, SupportsIndex
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from distributed import Worker
 
 _reading_worker: ContextVar[Worker | None] = ContextVar("reading_worker", default=None)
+_is_for_any_worker = ContextVar("is_for_any_worker", default=False)
 
 # Sums over a group of rows, such as a k-means cluster, may leave a party only if the group has at
 # least this many rows. Sums over one or two rows would reveal the individual values.
@@ -31,9 +32,19 @@ MAX_INTEGER_CLASSES = 10
 
 
 class Locked:
-    """Marks the locked store of a party, so that it can be recognized without importing Zarr."""
+    """Base class for the locked store of a party; see `packing_for_any_worker`."""
 
     party: str
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[Any, ...]:
+        if _is_for_any_worker.get():
+            raise access_error(self.party)
+        return super().__reduce_ex__(protocol)
+
+
+def packing_for_any_worker() -> AbstractContextManager[None]:
+    """Refuse to pickle a party's store. Its task would fail, but show which rows it reads."""
+    return set_within(_is_for_any_worker, True)
 
 
 def granting_access(worker: Worker) -> AbstractContextManager[None]:
