@@ -65,7 +65,7 @@ def _kind_of(key: Key) -> str:
     """Return the name of a chunk's collection, or else the key without its unique part."""
     if isinstance(key, tuple) and len(key) > 1 and isinstance(key[1], int):
         return str(key[0])
-    return key_split(key)
+    return str(key_split(key))
 
 
 class WorkerGate(WorkerPlugin):
