@@ -394,6 +394,7 @@ class BlockManager:
     def derive(self, step: Step) -> None:
         """Have every block run a `Step`, such as encoding its target, before its next query."""
         self._steps.append(step)
+        self._note_paged_states()
         self._packed.clear()
 
     def _share_out(self, blocks: Sequence[int], n_threads: int) -> list[list[int]]:
@@ -816,12 +817,16 @@ class BlockManager:
         n_steps = len(self._steps)
         for record in records:
             self.cache.record(record.worker, record.cache_report)
-            if record.cache_report is not None and record.cache_report.has_paged_states:
-                self.placement.has_paged_states = True
             for number in record.column_blocks:
                 data = self._data[number]
                 if data.n_sent_steps < n_steps or data.needs_loader:
                     self._set_data(number, data._replace(n_sent_steps=n_steps, needs_loader=False))
+        self._note_paged_states()
+
+    def _note_paged_states(self) -> None:
+        has_row_states = any(step.is_stateful and step.reads for step in self._steps)
+        has_evicted = any(report.evicted_bytes for report in self.cache.reports.values())
+        self.placement.has_paged_states |= has_row_states and has_evicted
 
     def get_blocks_by_keys(self, keys: Collection[Hashable]) -> set[int]:
         """Return the blocks whose data is stored under any of the given Dask keys."""

@@ -14,7 +14,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-import cloudpickle
 from dask.delayed import Delayed
 from dask.sizeof import sizeof
 from dask.task_spec import DataNode, GraphNode, Task, TaskRef
@@ -38,7 +37,6 @@ from dask_dml._partitions.block_source import (
 from dask_dml._partitions.compute import INLINE_BYTES
 from dask_dml._partitions.parties.access import granting_access
 from dask_dml._partitions.parties.sealed import Sealed, unseal
-from dask_dml._utils.functions import CallOnLoad
 from dask_dml._utils.objects import without_none
 
 # A chunk with more ancestors than this comes from a shuffle or a reduction, which needs a cluster.
@@ -159,26 +157,18 @@ def cut_out(block: int, request: BlockRequest) -> HeldChunk:
     return part
 
 
-def _serialize(chunk: HeldChunk, context: object = None) -> tuple[dict[str, Any], list[Any]]:
-    """Dask gives a ``context`` for a transfer, and none if it spills. It may spill only a name."""
-    value: object = chunk
-    if context is None:
-        chunk.store.spilled[id(chunk)] = chunk
-        value = CallOnLoad(_find_spilled, chunk.spec, id(chunk))
-    buffers: list[pickle.PickleBuffer] = []
-    pickled = cloudpickle.dumps(value, buffer_callback=buffers.append)
-    return {}, [pickled, *(buffer.raw() for buffer in buffers)]
+def _spill(chunk: HeldChunk, context: object = None) -> tuple[dict[str, Any], list[bytes]]:
+    """Let Dask spill only a name. For a transfer, it gives a ``context``, and must use pickle."""
+    if context is not None:
+        raise NotImplementedError
+    chunk.store.spilled[id(chunk)] = chunk
+    return {}, [pickle.dumps((chunk.spec, id(chunk)))]
 
 
-def _deserialize(header: object, frames: Sequence[Any]) -> object:
-    pickled, *buffers = frames
-    # Arrays in a received message may be unaligned, and would keep all of it in memory.
-    return pickle.loads(pickled, buffers=map(bytearray, buffers))  # noqa: S301  # like any result
-
-
-def _find_spilled(spec: ChunkSpec, chunk_id: int) -> object:
+def _find_spilled(header: object, frames: Sequence[bytes]) -> object:
+    spec, chunk_id = pickle.loads(frames[0])  # noqa: S301  # like all that Dask spills
     return spec.get_store().spilled.get(chunk_id) or HeldChunk(spec, load=None)
 
 
-dask_serialize.register(HeldChunk, _serialize)
-dask_deserialize.register(HeldChunk, _deserialize)
+dask_serialize.register(HeldChunk, _spill)
+dask_deserialize.register(HeldChunk, _find_spilled)

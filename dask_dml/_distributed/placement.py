@@ -63,7 +63,7 @@ class BlockPlacement:
         expected_rounds: int,
     ) -> None:
         self.layout = layout
-        self.has_paged_states = False  # whether a worker has moved training states to its disk
+        self.has_paged_states = False  # whether a worker keeps training states on its disk
         self.placed: dict[int, str] = {}  # the worker of each column block
         self.unusable = workers.paused  # workers that get no blocks as long as there are others
         self.lagging: set[str] = set()  # workers that were overtaken, and have not answered since

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import operator
+import pickle
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 from uuid import uuid4
 from weakref import WeakSet
+
+import cloudpickle
 
 from dask_dml._engine.query import Block, StaleBlockError, Step
 from dask_dml._engine.sums import count_bytes, waiting_sums_pager
@@ -20,6 +25,8 @@ from dask_dml._partitions.cache.paging import PagedState, page_out
 from dask_dml._partitions.cache.store import BlockStore, ObjectBuffer
 from dask_dml._partitions.values.masks import fill_masked
 from dask_dml._utils.context import set_within
+from dask_dml._utils.functions import CallOnLoad
+from dask_dml._utils.packing import packed_function
 from dask_dml.errors import ClusterError
 
 # Some of a chunk's X, y and sample_weight, by these names.
@@ -137,20 +144,33 @@ class HeldChunk:
         """A copy has either the rows and the states, or only the loader."""
         keeps_rows = self.spec.is_private or self._travels_without_rows
         values = None if keeps_rows else self.peek(self.spec.fields)
+        # The receiver may not have imported this package yet.
+        restore = CallOnLoad(pickle.loads, packed_function(_restore_chunk))
         if values is None:
-            return HeldChunk, (self.spec, self.load)
+            # Dask unpickles in the event loop, and would wait for ever if that failed.
+            load = self.load and partial(_call_pickled, cloudpickle.dumps(self.load))
+            return operator.call, (restore, self.spec, load, {}, {})
         states = {block: dict(derived.states) for block, derived in list(self.derived.items())}
         # The loader stays behind, since it may hold a large encoder.
-        return _restore_chunk, (self.spec, values, states)
+        return operator.call, (restore, self.spec, None, values, states)
+
+
+def _call_pickled(pickled: bytes) -> RawBlock:
+    load: BlockLoader = pickle.loads(pickled)  # noqa: S301  # like any task
+    return load()
 
 
 def _restore_chunk(
-    spec: ChunkSpec, values: Fields, states: Mapping[int, Mapping[int, object]]
+    spec: ChunkSpec,
+    load: BlockLoader | None,
+    values: Fields,
+    states: Mapping[int, Mapping[int, object]],
 ) -> HeldChunk:
-    chunk = HeldChunk(spec, load=None)
-    chunk.put(values)
+    chunk = HeldChunk(spec, load)
+    # Arrays in a received message may be unaligned or read-only, and keep all of it in memory.
+    chunk.put(deepcopy(values))
     for block, block_states in states.items():
-        chunk.adopt_states(block, block_states)
+        chunk.adopt_states(block, deepcopy(block_states))
     chunk.store.manager.make_room()
     return chunk
 

@@ -246,6 +246,7 @@ class _SearchMixin(FitsNearWorkers):
             finally:
                 self.cv = given_cv
                 self.scoring = given_scoring
+                vars(self).pop("_checked_cv_orig", None)  # Lazy folds refer to the data.
 
     def _get_cv(self) -> Any:
         return self.cv
@@ -293,8 +294,7 @@ class GridSearchCV(_SearchParameters, _SearchMixin, sklearn.model_selection.Grid
     """Exhaustive search over a grid of hyperparameters, like scikit-learn's `GridSearchCV`.
 
     Lazy data is read once and cached for all fits, on the workers of the current cluster or, if
-    there is none, in this process. Data that would fill more than a quarter of the memory is cached
-    in temporary files.
+    there is none, in this process. What does not fit in memory goes to temporary files.
 
     Candidates that differ only in ``C``, ``alpha`` or ``l1_ratio`` are fitted jointly: all of them
     and all folds share the same passes over the data. This applies to this package's

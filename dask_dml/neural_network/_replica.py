@@ -174,7 +174,7 @@ class AddRecipeSlot(Step):
     """Gives each block a place to keep the recipe."""
 
     name = "recipe"
-    reads = frozenset({"y"})
+    reads = frozenset[str]()
     is_stateful = True
 
     def __call__(self, block: Block) -> _RecipeSlot:

@@ -90,7 +90,6 @@ class CacheReport(NamedTuple):
 
     evicted_bytes: int  # the most that was out of memory at once
     needed_bytes: int  # the memory limit with which the process would have kept it
-    has_paged_states: bool
     problem: str  # a warning about what could not be written, or ""
 
 
@@ -149,7 +148,6 @@ class BlockStore:
         return CacheReport(
             evicted_bytes=self._max_evicted_bytes,
             needed_bytes=self._needed_bytes,
-            has_paged_states=self._page_file is not None,
             problem=self.problem,
         )
 

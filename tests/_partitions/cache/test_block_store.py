@@ -3,16 +3,24 @@
 import errno
 import os
 import pickle
+import subprocess
+import sys
+from contextlib import closing
 from fractions import Fraction
 
 import dask
 import numpy as np
 import pytest
 import scipy.sparse
+from distributed.protocol import serialize_bytes
 
+from dask_dml._distributed.loading import hold_rows
+from dask_dml._engine.held_chunks import ChunkSpec
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
 from dask_dml._numerics.matrix.operations import ColumnBlocks
+from dask_dml._partitions.block_source import RawBlock
 from dask_dml._partitions.cache.block_file import PackedChunk
+from dask_dml._partitions.cache.fit_cache import FitCache
 from dask_dml._partitions.cache.store import BlockStore, CacheSettings
 
 X = np.arange(12.0).reshape(4, 3)
@@ -154,3 +162,16 @@ def test_a_folder_in_memory_is_not_filled_beyond_the_memory(store, monkeypatch):
     assert store.write("small", [X])
     assert not store.write("large", [np.ones(1_000)])
     assert "tmpfs" in store.problem
+
+
+@pytest.mark.slow
+def test_a_process_that_has_not_imported_the_package_can_receive_a_chunk():
+    """If a new worker could not, Dask would wait for ever."""
+    receive = (
+        "import sys; from distributed.protocol import deserialize_bytes; "
+        "print(deserialize_bytes(sys.stdin.buffer.read()).read(['X'])['X'].sum())"
+    )
+    with closing(FitCache(client=None, is_shared=False)) as cache:
+        chunk = hold_rows(ChunkSpec(cache.open(), "chunk", ("X",)), RawBlock(X, None, None))
+        message = serialize_bytes(chunk, context={})
+    assert float(subprocess.check_output([sys.executable, "-c", receive], input=message)) == X.sum()

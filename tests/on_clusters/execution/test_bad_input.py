@@ -279,7 +279,7 @@ def test_a_worker_whose_memory_is_spoilt_is_named(client, problem, model, target
     bad = workers_of(client)[1]
 
     def spoil(dask_worker):
-        for value in list_buffered(dask_worker):
+        for value in [*dask_worker.data.values(), *list_buffered(dask_worker)]:
             if type(value).__name__ == "ndarray" and value.dtype.kind == "f":
                 value.flags.writeable = True
                 value[...] = float("nan")
