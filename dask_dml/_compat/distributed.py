@@ -43,7 +43,13 @@ with internals_of("distributed"):
     from distributed.client import _current_client
     from distributed.metrics import monotonic
     from distributed.protocol.pickle import dumps, loads
-    from distributed.protocol.serialize import Serialize, Serialized, deserialize
+    from distributed.protocol.serialize import (
+        Serialize,
+        Serialized,
+        dask_deserialize,
+        dask_serialize,
+        deserialize,
+    )
     from distributed.scheduler import TaskState, WorkerState, heartbeat_interval
     from distributed.utils import (  # type: ignore[attr-defined]
         LoopRunner,
@@ -77,6 +83,8 @@ __all__ = [
     "connection_pool",
     "convert_legacy_graph",
     "count_running_tasks",
+    "dask_deserialize",
+    "dask_serialize",
     "disconnect_from",
     "dumps",
     "extend_metrics",

@@ -19,9 +19,8 @@ from dask.sizeof import sizeof
 from dask.task_spec import DataNode, GraphNode, Task, TaskRef
 from dask.typing import Key
 from distributed import get_worker
-from distributed.protocol.serialize import dask_deserialize, dask_serialize
 
-from dask_dml._compat.distributed import convert_legacy_graph
+from dask_dml._compat.distributed import convert_legacy_graph, dask_deserialize, dask_serialize
 from dask_dml._engine.held_chunks import BlockRequest, ChunkSpec, HeldChunk
 from dask_dml._engine.query import EVERYTHING
 from dask_dml._partitions.block_source import (

@@ -104,9 +104,8 @@ class BlockPlacement:
 
     def is_balanced(self) -> bool:
         """Whether the load is balanced well enough that moving blocks would not pay off."""
-        if self.has_paged_states:
-            return True  # Such blocks are placed by memory, not by speed.
-        if not self._speeds.is_uneven(self.get_usable_threads(), self.placed):
+        is_by_speed = not self.has_paged_states
+        if is_by_speed and not self._speeds.is_uneven(self.get_usable_threads(), self.placed):
             return True
         best_placement = self.choose_workers(self.assigned_holders)
         return best_placement == self.placed

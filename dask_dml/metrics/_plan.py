@@ -159,25 +159,32 @@ class Plan:
         pieces for each range of outputs between two ``edges``. ``merge(*pieces)`` joins pieces,
         and must skip those that are None.
         """
-
-        def route(pieces: Sequence[Any], start: int, stop: int, barrier: object) -> Iterator[Any]:
-            groups = pairwise(even_edges(len(pieces), min(len(pieces), stop - start)))
-            merged = [self.call(merge, barrier, *pieces[first:last]) for first, last in groups]
-            if stop - start == 1:
-                yield from merged
-                return
-            edges = _divide_outputs(start, stop)
-            by_range = split(merged, edges)
-            # Left alone, Dask finishes one range after another. It then keeps all parts until the
-            # last range, and reads them from disk for each. This makes it use up a part at a time.
-            all_cut = self.sum([self.call(_wait, *own) for own in zip(*by_range, strict=True)])
-            for selected, (first, last) in zip(by_range, pairwise(edges), strict=True):
-                yield from route(selected, first, last, barrier=all_cut)
-
         # In sorted data, neighbors send all their rows the same way, and so must not be merged.
         # Unlike a fixed stride, the golden ratio also spreads data that repeats with any period.
         order = sorted(range(len(parts)), key=lambda number: number * _GOLDEN_RATIO % 1)
-        return list(route([parts[number] for number in order], 0, n_outputs, barrier=None))
+        pieces = [parts[number] for number in order]
+        return list(self._route(pieces, range(n_outputs), split, merge, barrier=None))
+
+    def _route(
+        self,
+        pieces: Sequence[Any],
+        outputs: range,
+        split: _Split,
+        merge: Callable[..., Any],
+        barrier: object,
+    ) -> Iterator[Any]:
+        groups = pairwise(even_edges(len(pieces), min(len(pieces), len(outputs))))
+        merged = [self.call(merge, barrier, *pieces[first:last]) for first, last in groups]
+        if len(outputs) == 1:
+            yield from merged
+            return
+        edges = _divide_outputs(outputs.start, outputs.stop)
+        by_range = split(merged, edges)
+        # Left alone, Dask finishes one range after another. It then keeps all parts until the last
+        # range, and reads them from disk for each. This makes it use up a part at a time.
+        all_cut = self.sum([self.call(_wait, *own) for own in zip(*by_range, strict=True)])
+        for selected, ends in zip(by_range, pairwise(edges), strict=True):
+            yield from self._route(selected, range(*ends), split, merge, barrier=all_cut)
 
     def compute(self, result: Any) -> Any:
         """Return the value of a step's result."""

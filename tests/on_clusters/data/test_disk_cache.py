@@ -25,11 +25,9 @@ from dask_dml.linear_model import LogisticRegression
 
 pytestmark = pytest.mark.slow
 
-each_model = pytest.mark.parametrize(
-    "model",
-    [LogisticRegression(solver="lbfgs"), HistGradientBoostingClassifier(max_iter=4, max_depth=3)],
-    ids=["linear", "trees"],
-)
+LINEAR = LogisticRegression(solver="lbfgs")
+TREES = HistGradientBoostingClassifier(max_iter=4, max_depth=3)
+each_model = pytest.mark.parametrize("model", [LINEAR, TREES], ids=["linear", "trees"])
 
 
 @pytest.fixture
@@ -137,8 +135,12 @@ def test_a_large_dependency_of_all_chunks_is_computed_once(rows, tmp_path):
 
 
 @pytest.mark.stragglers
-@each_model
-def test_blocks_settle_again_after_one_slow_task(rows, model, monkeypatch):
+@pytest.mark.parametrize(
+    ("model", "slow_task", "n_moves"),
+    [(LINEAR, 3, 6), (TREES, 5, 0), (TREES, 3, 6)],
+    ids=["linear", "trees", "trees before their states"],
+)
+def test_blocks_settle_again_after_one_slow_task(rows, model, slow_task, n_moves, monkeypatch):
     """The timings are made up: a block takes a second, and twenty on a worker that took it over."""
     evaluated_by = {}
     n_taken_over = []  # for each task
@@ -149,7 +151,7 @@ def test_blocks_settle_again_after_one_slow_task(rows, model, monkeypatch):
         worker = record.worker
         n_taken_over.append(sum(evaluated_by.get(block, worker) != worker for block in blocks))
         evaluated_by.update(dict.fromkeys(blocks, worker))
-        slowdown = 3.0 if len(n_taken_over) == 3 else 1.0
+        slowdown = 3.0 if len(n_taken_over) == slow_task else 1.0
         busy_s = slowdown * len(blocks) + 19.0 * n_taken_over[-1]
         return nodes, [record._replace(busy_s=busy_s)], nbytes
 
@@ -157,7 +159,7 @@ def test_blocks_settle_again_after_one_slow_task(rows, model, monkeypatch):
     rows.X = rows.X.rechunk({0: 100}, method="tasks")
     fit(model, rows)
     # Three blocks leave and return, unless their states would have to be rebuilt.
-    assert sum(n_taken_over) == (6 if isinstance(model, LogisticRegression) else 0)
+    assert sum(n_taken_over) == n_moves
 
 
 def test_paged_states_are_shared_with_a_worker_that_returns(client, rows):
