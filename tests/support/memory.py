@@ -10,6 +10,8 @@ from dask_dml._partitions.cache.store import Buffer
 
 def leave_room(room_bytes=-1):
     """Return a patch under which this process is full once its buffers exceed ``room_bytes``."""
+    if room_bytes > 0:
+        get_buffer_manager().entries.clear()  # What earlier tests have left would take the room.
 
     def is_full(manager, needed_bytes=0):
         entries = [reference() for reference in manager.entries.keyrefs()]
