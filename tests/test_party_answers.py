@@ -147,7 +147,7 @@ class Observer:
         number = min(query.needed_blocks() or [0])
         loaders = executor.source.loaders()
         parts = loaders[number]()
-        steps = [step.for_block(number) for step in executor._steps]
+        steps = executor._requests[number].steps
 
         def ask(change):
             block = Block(number, *(None if part is None else change(part) for part in parts))

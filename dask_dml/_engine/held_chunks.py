@@ -170,7 +170,7 @@ def _restore_chunk(
     # Arrays in a received message may be unaligned or read-only, and keep all of it in memory.
     chunk.put(deepcopy(values))
     for block, block_states in states.items():
-        chunk.adopt_states(block, deepcopy(block_states))
+        chunk.adopt_states(block, block_states)
     chunk.store.manager.make_room()
     return chunk
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import pairwise, starmap
@@ -65,6 +65,8 @@ View = TypeVar("View", bound=DatasetView)
 class DatasetRows(DatasetView):
     """Selected rows of a dataset, made by `select_rows` or `take`."""
 
+    categories: Mapping[str, Sequence[object]]  # those of the dataset
+
     def __getitem__(self, key: Any) -> DatasetRows:
         """Select a subset of these rows by position."""
         return select_rows(self, select_indices(key, np.arange(self.n_rows)))
@@ -97,6 +99,7 @@ def _view_all_rows(dataset: BaseDataset) -> DatasetRows:
         target=dataset.target,
         classes=dataset.classes,
         url=dataset.url,
+        categories=getattr(dataset, "categories", {}),
     )
 
 

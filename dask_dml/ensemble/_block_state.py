@@ -356,6 +356,10 @@ class TreeBlockState(PagedState):
                 self._predictions_lock.release()
         return NoneType, ()
 
+    def __setstate__(self, attributes: dict[str, Any]) -> None:
+        # Received arrays may be read-only, and keep their whole message in memory.
+        vars(self).update(deepcopy(attributes), samples=deepcopy(self.samples))
+
     @property
     def nbytes(self) -> int:
         """The size of the arrays that grow with the outputs."""

@@ -106,7 +106,7 @@ def _number_periods(limits: NDArray[Any], times: NDArray[Any]) -> NDArray[np.int
 def _select_by_groups(groups: ChunkedColumn, sizes: Sizes, seed: int) -> list[Selection]:
     """Test on the groups with the lowest hashes. As in `GroupShuffleSplit`, sizes count groups."""
     hashes = groups.map(partial(hash_groups, seed=seed))
-    lowest = LowestHashes.compute(hashes)
+    lowest = LowestHashes.of_column(hashes)
     n_train, n_test = resolve_split_sizes(lowest.n_groups, sizes, default_test_size=0.2)
     limits = np.array([lowest.get_limit(n_test), lowest.get_limit(n_test + n_train)])
     cells = Cells.of_labels(hashes.map(partial(np.searchsorted, limits)))

@@ -183,7 +183,7 @@ class LowestHashes:
     hashes: NDArray[np.uint64]
 
     @classmethod
-    def compute(cls, hashes: ChunkedColumn) -> LowestHashes:
+    def of_column(cls, hashes: ChunkedColumn) -> LowestHashes:
         """Read a column in one pass."""
         total = add_in_tree(hashes.map(cls._of_chunk).array.to_delayed().tolist())
         lowest: LowestHashes = compute_tasks([total], hashes.is_local)[0]

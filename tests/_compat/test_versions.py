@@ -13,7 +13,7 @@ import pytest
         ("distributed", "distributed", "distributed.versions.get_versions"),
         ("scheduler", "distributed", "distributed.Scheduler.adaptive_target"),
         ("numba", "numba", "numba.core.ccallback.CFunc"),
-        ("sklearn", "scikit-learn", "sklearn.utils.validation._check_method_params"),
+        ("sklearn", "scikit-learn", "sklearn.utils.validation._check_monotonic_cst"),
     ],
 )
 def test_a_missing_internal_is_explained(module, library, internal, monkeypatch):

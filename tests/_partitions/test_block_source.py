@@ -15,7 +15,6 @@ from dask_dml._partitions.block_source import (
     ColumnLayout,
     DaskSource,
     dask_source,
-    list_continuations,
     merge_column_blocks,
     read_ahead,
 )
@@ -206,7 +205,7 @@ def test_splitting_chunks_does_not_depend_on_their_values(rows):
     source = dask_source(lazy(X), lazy(y), None, None)
     persisted = dask_source(lazy(2 * X).persist(), lazy(y).persist(), None, None)
     assert persisted.row_chunks == source.row_chunks
-    assert list_continuations(source.loaders()) == set(range(20)) - {0, 8, 16}
+    assert [chunk for chunk, _ in source.chunk_slices] == [0] * 8 + [1] * 8 + [2] * 4
 
 
 @pytest.mark.usefixtures("split")

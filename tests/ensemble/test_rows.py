@@ -53,7 +53,7 @@ def fit(request):
     def record(executor, query, *number):
         if isinstance(query, StartTrees | HistogramQuery):
             queries.append(query)
-            blocks.append(executor._blocks[1])
+            blocks.append(executor._requests[1].open(1, query.reads, loaded={}))
         return ask(executor, query, *number)
 
     with pytest.MonkeyPatch.context() as patch:

@@ -118,8 +118,7 @@ def _get_categories(X: object) -> Mapping[str, Sequence[Any]]:
     """
     if not isinstance(X, BaseDataset):
         return {}
-    dataset = getattr(X, "dataset", X)
-    return getattr(dataset, "categories", {})
+    return getattr(X, "categories", {})
 
 
 def _looks_temporal(column: pd.Series[Any]) -> bool:

@@ -101,7 +101,9 @@ class SimulatedExecutor(LocalExecutor):
     def follow(self, query: TrainingQuery, poll: Callable[[], None]) -> RoundResult[PeerResult]:
         """Train with one part for each worker, on the virtual clock."""
         machines = self._machines
-        blocks = dict(enumerate(self._open(range(self._n_blocks))))
+        blocks = {
+            n: request.open(n, query.reads, loaded={}) for n, request in enumerate(self._requests)
+        }
         assigned = list(self._assigned.values())
         run = SimulatedTraining(
             query.trainer, blocks, assigned, machines.block_s, seed=machines.seed
