@@ -91,10 +91,10 @@ __all__ = [
     "fetch_idle_timeout_s",
     "fetch_removal",
     "fetch_workers",
-    "find_worker",
     "gather_shielded",
     "get_executing_keys",
     "get_ip",
+    "get_local_worker",
     "get_task_key",
     "get_versions",
     "heartbeat_interval",
@@ -608,7 +608,7 @@ def is_around_task(modules: Collection[str]) -> bool:
     return "distributed.threadpoolexecutor" in modules and not is_at_work
 
 
-def find_worker() -> Worker | None:
+def get_local_worker() -> Worker | None:
     """Like `get_worker`, but this also works while a worker receives data, outside any task."""
     try:
         return get_worker()

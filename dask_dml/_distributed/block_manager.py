@@ -246,7 +246,7 @@ class BlockManager:
         """Load each chunk on one worker, and move its column blocks from there to their own."""
         chunk_workers = self._choose_chunk_workers(self.placed)
         # Chunks that were on the cluster before the fit may be on any worker.
-        given = {chunk: self._find_given(chunk) for chunk in chunk_workers}
+        given = {chunk: self._get_given(chunk) for chunk in chunk_workers}
         persisted = {chunk: fields["X"] for chunk, fields in given.items() if "X" in fields}
         for chunk, holders in self._get_holders(persisted).items():
             if holders and chunk_workers[chunk] not in holders:
@@ -296,7 +296,7 @@ class BlockManager:
         keys: dict[int, Key] = {}
         for (chunk, numbers), loader in zip(by_chunk.items(), loaders, strict=True):
             key = self._tasks.key("load", self._columns.block(numbers[0]), next(self._serial))
-            fields = without_keys(self._get_parts(chunk), self._find_given(chunk))
+            fields = without_keys(self._get_parts(chunk), self._get_given(chunk))
             graph[key] = make_load_task(key, self._describe_chunk(chunk, fields), loader)
             keys[chunk] = key
         return graph, keys
@@ -305,7 +305,7 @@ class BlockManager:
         self._run_futures.update(held.values())
         for column_block in column_blocks:
             chunk, rows = self._slices[column_block]
-            self._set_data(column_block, _BlockData(held[chunk], rows, self._find_given(chunk)))
+            self._set_data(column_block, _BlockData(held[chunk], rows, self._get_given(chunk)))
 
     def _set_data(self, column_block: int, data: _BlockData) -> None:
         self._data[column_block] = data
@@ -315,7 +315,7 @@ class BlockManager:
         """Return those of X, y and the weights that a chunk has, by name."""
         return dict(zip(RawBlock._fields, self._chunks[chunk], strict=False))
 
-    def _find_given(self, chunk: int) -> dict[str, Future[Any]]:
+    def _get_given(self, chunk: int) -> dict[str, Future[Any]]:
         """Return the fields of a chunk that the user has persisted, and which stay with Dask."""
         parts = self._get_parts(chunk)
         return without_none({name: self._inputs.get(part.key) for name, part in parts.items()})

@@ -164,10 +164,10 @@ def _spill(chunk: HeldChunk, context: object = None) -> tuple[dict[str, Any], li
     return {}, [pickle.dumps((chunk.spec, id(chunk)))]
 
 
-def _find_spilled(header: object, frames: Sequence[bytes]) -> object:
+def _get_spilled(header: object, frames: Sequence[bytes]) -> object:
     spec, chunk_id = pickle.loads(frames[0])  # noqa: S301  # like all that Dask spills
     return spec.get_store().spilled.get(chunk_id) or HeldChunk(spec, load=None)
 
 
 dask_serialize.register(HeldChunk, _spill)
-dask_deserialize.register(HeldChunk, _find_spilled)
+dask_deserialize.register(HeldChunk, _get_spilled)

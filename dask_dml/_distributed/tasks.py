@@ -144,7 +144,7 @@ class TaskSubmitter:
     ) -> list[Future[Any]]:
         """Run a graph, given the worker of each output. What they share is uploaded once."""
         # Each task runs on the first worker that needs it.
-        workers = {key: [outputs[user]] for key, user in _find_users(graph, outputs).items()}
+        workers = {key: [outputs[user]] for key, user in _map_to_outputs(graph, outputs).items()}
         with self._restrict(worker="", is_owned=False), dask.annotate(workers=workers.get):
             return list(self._client.get(as_layered(pack_tasks(graph)), list(outputs), sync=False))
 
@@ -158,7 +158,7 @@ class TaskSubmitter:
         """
         renamed: dict[DaskKey, DaskKey] = {
             key: self.key("load", outputs[user], next(self._load_serial))
-            for key, user in _find_users(graph, outputs).items()
+            for key, user in _map_to_outputs(graph, outputs).items()
         }
         tasks = {
             new: pack_node(
@@ -179,7 +179,7 @@ class TaskSubmitter:
         )
 
 
-def _find_users(
+def _map_to_outputs(
     graph: Mapping[DaskKey, GraphNode], outputs: Iterable[DaskKey]
 ) -> dict[DaskKey, DaskKey]:
     """Map each task that the outputs need to the first of them that does."""

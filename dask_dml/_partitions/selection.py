@@ -215,7 +215,7 @@ class Cells:
         is_chosen = np.isin(np.arange(shares.shape[1]), parts)
         by_chunk = split_by_lengths(shares, self.n_by_chunk)
         rules = [
-            partial(_find_rows, own, is_chosen, None if seed is None else (seed, number))
+            partial(_select_positions, own, is_chosen, None if seed is None else (seed, number))
             for number, own in enumerate(by_chunk, start=1)  # (seed, 0) would repeat `draw`.
         ]
         lengths = [int(own[:, is_chosen].sum()) for own in by_chunk]
@@ -236,7 +236,7 @@ def _count_labels(labels: ArrayLike) -> tuple[NDArray[Any], Counts]:
     return classes, np.bincount(codes)
 
 
-def _find_rows(
+def _select_positions(
     shares: Counts, is_chosen: NDArray[np.bool_], seed: tuple[int, int] | None, labels: ArrayLike
 ) -> NDArray[np.intp]:
     """Return the positions of one chunk's selected rows; see `Cells.select`."""

@@ -21,9 +21,9 @@ from dask_dml.core._estimator import draw_seed
 from dask_dml.errors import DataError
 from dask_dml.model_selection._thresholds import (
     LowestHashes,
-    find_ranks,
     hash_groups,
     infer_time_key,
+    select_ranks,
 )
 
 Sizes = Mapping[str, float | None]  # the arguments "test_size" and "train_size"
@@ -91,7 +91,7 @@ def _select_by_time(times: ChunkedColumn, name: object, edges: Sequence[int]) ->
     """Cut the rows at ``edges`` as if they had been sorted stably, with missing times first."""
     values = times.map(infer_time_key(times, name))
     _, *ranks, n_rows = edges
-    limits, _ = find_ranks(values, lambda n_present: np.subtract(ranks, n_rows - n_present))
+    limits, _ = select_ranks(values, lambda n_present: np.subtract(ranks, n_rows - n_present))
     cells = Cells.of_labels(values.map(partial(_number_periods, limits)))
     n_earlier = (cells.classes < cells.classes[:, None]) @ cells.class_sizes
     return [cells.select_runs(edges - n_earlier[:, None], [part]) for part in (0, 1)]

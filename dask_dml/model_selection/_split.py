@@ -53,7 +53,7 @@ from dask_dml.core._estimator import draw_seed
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.model_selection._lazy_splits import is_of_parties, select_train_and_test
 from dask_dml.model_selection._party_splits import PartyColumn, stratify_at_parties
-from dask_dml.model_selection._thresholds import find_thresholds, hash_groups, infer_time_key
+from dask_dml.model_selection._thresholds import compute_thresholds, hash_groups, infer_time_key
 
 
 def compute_n_splits(cv: Any, X: Any, y: Any = None, groups: Any = None) -> int:
@@ -456,7 +456,7 @@ def _plan_by_time(
     """Plan to test on the latest rows. Also count the partitions before each set's first row."""
     column = open_partitions(times)
     to_values = infer_time_key(column, name)
-    limits, bins = find_thresholds(column.map(to_values), fractions, f"time={name!r}")
+    limits, bins = compute_thresholds(column.map(to_values), fractions, f"time={name!r}")
     train_limit, test_limit = limits
     in_train = np.append(bins.chunk[bins.lowest <= train_limit], np.flatnonzero(bins.n_missing))
     in_test = bins.chunk[bins.highest > test_limit]
@@ -470,7 +470,7 @@ def _plan_by_groups(
     """Read a lazy column of groups, and plan to test on those with the highest hashes."""
     to_hashes = partial(hash_groups, seed=seed)
     hashes = open_partitions(groups).map(to_hashes)
-    thresholds, _ = find_thresholds(hashes, fractions, f"groups={name!r}")
+    thresholds, _ = compute_thresholds(hashes, fractions, f"groups={name!r}")
     return _PartitionSplit("groups", to_hashes, thresholds, seed)
 
 

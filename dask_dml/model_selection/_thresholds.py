@@ -34,10 +34,10 @@ _MAX_COUNTED_GROUPS = 1_000_000
 
 def infer_time_key(times: ChunkedColumn, name: object) -> SortKey:
     """Return a function that makes a chunk of times sortable, or raises DataError if it cannot."""
-    found = list(filter(None, times.summarize(_describe_times)))
-    if not found:
+    descriptions = list(filter(None, times.summarize(_describe_times)))
+    if not descriptions:
         raise DataError(f"train_test_split(time={name!r}): all values are missing")
-    examples, texts = zip(*found, strict=True)
+    examples, texts = zip(*descriptions, strict=True)
     sample: pd.Series[Any] = pd.concat(examples)
     sort_key = infer_sort_key(sample, add_all(*texts))
     if sort_key is None:
@@ -89,7 +89,7 @@ class Bins(NamedTuple):
         return np.column_stack(bounds)
 
 
-def find_ranks(
+def select_ranks(
     values: ChunkedColumn, get_ranks: Callable[[int], ArrayLike]
 ) -> tuple[NDArray[Any], Bins]:
     """Return the values of some ranks, and bins in which no other value is mixed with them.
@@ -132,7 +132,7 @@ def _bin_chunk(
     return values[edges[:-1]], values[edges[1:] - 1], np.diff(edges), len(chunk) - len(values)
 
 
-def find_thresholds(
+def compute_thresholds(
     values: ChunkedColumn, fractions: tuple[float, float], argument: str
 ) -> tuple[list[Any], Bins]:
     """Return the thresholds (low, high) that split ``values`` closest to the given fractions.
@@ -145,7 +145,7 @@ def find_thresholds(
     def get_ranks(n_rows: int) -> NDArray[np.floating[Any]]:
         return np.round(np.multiply([train, 1.0 - test], n_rows), 6)
 
-    found, bins = find_ranks(values, get_ranks)
+    quantiles, bins = select_ranks(values, get_ranks)
     if bins.lowest.min() == bins.highest.max():
         raise DataError(
             f"train_test_split({argument}): the column has only one value, and rows with equal "
@@ -153,7 +153,7 @@ def find_thresholds(
         )
     n_rows = int(bins.sizes.sum())
     thresholds = []
-    for value, n_wanted in zip(found, get_ranks(n_rows), strict=True):
+    for value, n_wanted in zip(quantiles, get_ranks(n_rows), strict=True):
         is_below = bins.highest < value
         n_below = bins.sizes[is_below].sum()
         n_up_to = bins.sizes[bins.highest <= value].sum()

@@ -22,7 +22,7 @@ import dask
 from dask.typing import Key
 from distributed import Client, Status, Worker, get_worker
 
-from dask_dml._compat.distributed import call_scheduler, find_worker, in_loop, is_connected
+from dask_dml._compat.distributed import call_scheduler, get_local_worker, in_loop, is_connected
 from dask_dml._compat.stdlib import wait
 from dask_dml._faults.client import is_in_task
 from dask_dml._faults.python_versions import tell_workers
@@ -181,7 +181,7 @@ class _WorkerStore:
     @cached_property
     def _store(self) -> BlockStore:
         """The worker's store. Creating it starts a task that closes it when the lease ends."""
-        if (worker := find_worker()) is None:
+        if (worker := get_local_worker()) is None:
             return _create_unattended_store(self.settings)
         key = self.settings.token, worker.address
         with _opening:
