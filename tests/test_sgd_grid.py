@@ -98,9 +98,9 @@ def test_a_network_is_as_good_as_with_plain_pytorch(model, order, chunks):
 
 
 @cache
-def make_dense(n_features, noise=1.0):
+def make_dense(n_features, noise=1.0, n_rows=2_048):
     rng = np.random.default_rng(0)
-    X = rng.normal(size=(2_048, n_features))
+    X = rng.normal(size=(n_rows, n_features))
     scores = 3.0 * X @ rng.normal(size=n_features) / n_features**0.5
     return X, 1.0 + scores + noise * rng.logistic(size=len(X))
 
@@ -135,6 +135,15 @@ def test_the_first_steps_do_not_overshoot_on_wide_rows(loss, noise):
     theirs = sklearn.linear_model.SGDClassifier(**options).fit(X, y > 0.0)
     assert compute_objective(ours, X, y) < 1.1 * compute_objective(theirs, X, y)
     assert ours.n_iter_ <= 2 * theirs.n_iter_
+
+
+@pytest.mark.slow
+def test_an_adaptive_rate_stays_while_the_blocks_recover_from_long_steps():
+    X, y = make_dense(1_000, n_rows=10_000)
+    options = {"learning_rate": "adaptive", "eta0": 0.01, "random_state": 0}
+    ours = linear_model.SGDClassifier(**options).fit(*in_blocks(X, y > 0.0, 1_250))
+    theirs = sklearn.linear_model.SGDClassifier(**options).fit(X, y > 0.0)
+    assert compute_objective(ours, X, y) < 1.03 * compute_objective(theirs, X, y)
 
 
 def test_the_quiet_first_epoch_does_not_end_a_noisy_fit():

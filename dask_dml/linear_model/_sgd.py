@@ -105,7 +105,8 @@ class _StochasticDescent(LinearEstimator):
         The learning rate schedule. "optimal" is ``1 / (alpha * (t + t0))``, "constant" is `eta0`,
         and "invscaling" is ``eta0 / t**power_t``. "adaptive" starts at `eta0` and divides it by 5
         whenever the objective stops improving. "pa1" and "pa2" use passive-aggressive updates.
-        Unlike in scikit-learn, t0 is large enough for stable steps if there are several blocks.
+        Unlike in scikit-learn, if there are several blocks, t0 is large enough for stable steps,
+        and "adaptive" counts a fall of ``tol / n_iter_no_change`` in an epoch as an improvement.
     eta0 : float
         The initial learning rate. Blocks that are averaged take larger steps, so that a small rate
         gets as far as in scikit-learn. They do not if the rate is nearly unstable, late in the fit,
@@ -295,11 +296,16 @@ class _StochasticDescent(LinearEstimator):
     def _run_epochs(
         self, run: Run, query: LinearSteps, summary: RoundResult[DataSummary], max_iter: int
     ) -> tuple[LinearSteps, DescentProgress]:
+        is_adaptive = self.learning_rate == "adaptive"
+        is_parallel = np.count_nonzero(query.schedule.row_chunks) > 1
+        # An average of blocks recovers slowly from long steps, and a lower rate would end that. So
+        # the rate stays while the objective falls by `tol` in `n_iter_no_change` epochs together.
+        n_epochs_per_tol = self.n_iter_no_change if is_adaptive and is_parallel else 1
         progress = DescentProgress(
-            tol=run.tol,
+            tol=run.tol / n_epochs_per_tol,
             max_iter=max_iter,
             n_iter_no_change=self.n_iter_no_change,
-            is_adaptive=self.learning_rate == "adaptive",
+            is_adaptive=is_adaptive,
             forgets_first_epoch=len(query.schedule.divide_epoch(0, query.stop)) > 1,
             eta=float(self.eta0),
         )
