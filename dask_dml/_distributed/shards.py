@@ -11,7 +11,7 @@ from distributed import get_worker
 from dask_dml._distributed.threads import map_on_threads, stop_if_abandoned
 from dask_dml._engine.audit.receipts import ReceiptRequest, evaluate_with_receipts
 from dask_dml._engine.compile_ahead import has_compiler_thread
-from dask_dml._engine.held_chunks import BlockRequest, get_store, open_blocks
+from dask_dml._engine.held_chunks import BlockRequest, get_store, stream_blocks
 from dask_dml._engine.query import A, Query, ShardResult, StaleBlockError
 from dask_dml._engine.sums import TreeSum
 
@@ -33,7 +33,7 @@ def evaluate_on_threads(
 
     def evaluate(requests: Mapping[int, BlockRequest]) -> ShardResult[A]:
         label = None if query.is_collective else query.label
-        with open_blocks(requests, query.reads, label, stop_if_abandoned) as blocks:
+        with stream_blocks(requests, query.reads, label, stop_if_abandoned) as blocks:
             result = evaluate_with_receipts(
                 query, inputs.n_blocks, blocks, address, receipt_request
             )

@@ -31,7 +31,7 @@ from dask_dml._distributed.threads import map_on_threads, stop_if_abandoned
 from dask_dml._engine.audit.receipts import ReceiptRequest
 from dask_dml._engine.audit.rerun import Computation
 from dask_dml._engine.compile_ahead import has_compiler_thread
-from dask_dml._engine.held_chunks import BlockRequest, get_store, open_blocks
+from dask_dml._engine.held_chunks import BlockRequest, get_store, stream_blocks
 from dask_dml._engine.phases import Phases
 from dask_dml._engine.query import Block, Query, Receipt
 from dask_dml._engine.sums import Node, Summable, TreeSum, count_bytes
@@ -369,7 +369,7 @@ class ColumnTask:
 
         def run(share: Mapping[int, BlockRequest]) -> float:
             watch = Stopwatch()
-            with open_blocks(share, {"X"}, "columns", stop_if_abandoned) as column_blocks:
+            with stream_blocks(share, {"X"}, "columns", stop_if_abandoned) as column_blocks:
                 for data in column_blocks:
                     block, part = divmod(data.number, self.n_parts)
                     handle(block, part, data)
@@ -455,7 +455,7 @@ def evaluate_targets(
 
     def evaluate(share: Mapping[int, BlockRequest]) -> float:
         watch = Stopwatch()
-        with open_blocks(share, reads, "targets", stop_if_abandoned) as blocks:
+        with stream_blocks(share, reads, "targets", stop_if_abandoned) as blocks:
             for block in blocks:
                 column_block = block._replace(number=block.number * query.n_parts + target_part)
                 sums, row_values[block.number] = runner.run(query, column_block)

@@ -277,7 +277,7 @@ def get_store(requests: Mapping[int, BlockRequest]) -> BlockStore:
 
 
 @contextmanager
-def open_blocks(
+def stream_blocks(
     requests: Mapping[int, BlockRequest],
     reads: Collection[str],
     label: str | None,

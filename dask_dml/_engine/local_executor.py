@@ -15,7 +15,7 @@ from uuid import uuid4
 
 from dask_dml._engine.compile_ahead import BackgroundCompiler, ListKernels, list_no_kernels
 from dask_dml._engine.executor import ChainQuery, Executor, RoundResult, check_aggregate
-from dask_dml._engine.held_chunks import BlockRequest, ChunkSpec, HeldChunk, open_blocks
+from dask_dml._engine.held_chunks import BlockRequest, ChunkSpec, HeldChunk, stream_blocks
 from dask_dml._engine.query import Block, Query, Step, list_needed_blocks
 from dask_dml._engine.sums import Summable, TreeSum
 from dask_dml._faults.fault_events import FaultEvent
@@ -95,7 +95,7 @@ class LocalExecutor(Executor):
         def run_shard(index: int) -> float:
             requests = {number: self._requests[number] for number in shards[index]}
             label = None if query.is_collective else query.label
-            with open_blocks(requests, query.reads, label) as blocks:
+            with stream_blocks(requests, query.reads, label) as blocks:
                 result = query.evaluate_shard(self._n_blocks, blocks, _WORKER)
                 total.update(result.nodes)
             return result.busy_s

@@ -220,7 +220,7 @@ class HistogramQuery(Query[A]):
                 # States are rebuilt one at a time, so that each can be evicted as memory fills.
                 with _open_state(block):
                     self._catch_up(state, block)
-            if state.is_memory_short:
+            if state.has_fit_evicted:
                 batch_bytes += matrix_nbytes(block.X) + state.nbytes
                 if batch_bytes >= _BATCH_BYTES:
                     break
@@ -370,7 +370,7 @@ class TreeBlockState(PagedState):
         if self._data is None:
             # A column-major copy speeds up splitting, but doubles the memory of the bins.
             is_small = self.samples.n_total * bins.shape[1] <= _MAX_COPY_BYTES
-            has_column_copy = is_small and not self.is_memory_short
+            has_column_copy = is_small and not self.has_fit_evicted
             self._data = _BinnedData(bins, self.layout, has_column_copy)
 
     def _swap_attributes(self, swap: Swap) -> None:

@@ -7,13 +7,11 @@ import os
 import shutil
 import signal
 import tempfile
-import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Self
 
 import dask
 import dask.array as da
@@ -29,6 +27,7 @@ from works import cluster
 
 import dask_dml as dml
 from dask_dml._engine.loop import RoundEnded
+from dask_dml._utils.threads import repeating
 from dask_dml.linear_model import LogisticRegression
 from dask_dml.metrics import evaluate
 from dask_dml.model_selection import train_test_split
@@ -86,30 +85,15 @@ class Stage:
         )
 
 
-class Meter(threading.Thread):
+class Meter:
     """Samples the disk and the memory of all processes, including workers that replace others."""
 
     def __init__(self, client: Client, folder: Path) -> None:
-        super().__init__(daemon=True)
         self.stages: list[Stage] = []
         self.worker_pids: set[int] = set()
         self._nannies = list(client.cluster.workers.values())
         self._folder = folder
         self._free_bytes = shutil.disk_usage(folder).free
-        self._over = threading.Event()
-
-    def __enter__(self) -> Self:
-        self.start()
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self._over.set()
-        self.join()
-
-    def run(self) -> None:
-        while not self._over.wait(0.02):
-            if self.stages:
-                self._sample(self.stages[-1])
 
     def _sample(self, stage: Stage) -> None:
         for pid in filter(None, (nanny.pid for nanny in self._nannies)):
@@ -127,7 +111,8 @@ class Meter(threading.Thread):
         self._sample(stage)
         self.stages.append(stage)
         start_s = time.perf_counter()
-        yield
+        with repeating(lambda: self._sample(stage), interval_s=0.02, name="meter"):
+            yield
         stage.duration_s = time.perf_counter() - start_s
         say(f"  {name}: {stage.duration_s:.0f} s; {stage.describe_peaks()}")
 
@@ -232,8 +217,8 @@ def bench_billion(scale: float) -> Part:
         with (
             dask.config.set({"temporary-directory": name}),
             cluster(memory_limit=f"{LIMIT_BYTES}B", n_workers=N_WORKERS) as client,
-            Meter(client, folder) as meter,
         ):
+            meter = Meter(client, folder)
             results = run_job(client, meter, n_chunks, output=folder / "predictions")
     return Part(list_costs(meter, n_rows) + results)
 

@@ -13,7 +13,9 @@ import platform
 import sys
 import tempfile
 from pathlib import Path
+from unittest import mock
 
+import dask
 import dask.array as da
 import numpy as np
 import pandas as pd
@@ -21,6 +23,8 @@ from distributed import Client, LocalCluster
 from sklearn.pipeline import make_pipeline
 
 import dask_dml as dml
+from dask_dml._partitions.buffer_manager import BufferManager
+from dask_dml._partitions.cache.store import BlockStore
 from dask_dml.callbacks import RoundEnded
 from dask_dml.cluster import KMeans
 from dask_dml.ensemble import HistGradientBoostingClassifier
@@ -41,6 +45,26 @@ TABLE = pd.DataFrame(
 
 def trees(folder):
     return HistGradientBoostingClassifier(max_iter=20).fit(X, Y).decision_function(X)
+
+
+def trees_from_disk(folder):
+    """Move all blocks and training states to files, which must be gone afterwards."""
+    lazy = da.from_array(X, (2_000, -1)), da.from_array(Y, 2_000)
+    model = HistGradientBoostingClassifier(max_iter=5)
+    expected = model.fit(*lazy).decision_function(X)
+    with (
+        tempfile.TemporaryDirectory() as scratch,
+        dask.config.set({"dml.cache.directory": scratch}),
+        mock.patch.object(BufferManager, "is_full", return_value=True),
+        mock.patch.object(
+            BlockStore, "map_pages", autospec=True, side_effect=BlockStore.map_pages
+        ) as map_pages,
+    ):
+        model.fit(*lazy)
+        assert map_pages.called
+        assert not list(Path(scratch).iterdir())
+    np.testing.assert_array_equal(model.decision_function(X), expected)
+    return expected
 
 
 def k_means(folder):
@@ -87,6 +111,7 @@ def trees_with_a_killed_worker(folder):
 # The difference that each result may have. Linear models depend on the platform's BLAS.
 TOLERANCES = {
     trees: 0.0,
+    trees_from_disk: 0.0,
     k_means: 0.0,
     pipeline: 1e-6,
     model_of_first_platform: 1e-12,

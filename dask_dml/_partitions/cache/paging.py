@@ -64,7 +64,7 @@ class PagedState:
         store.manager.touch(self)
 
     @property
-    def is_memory_short(self) -> bool:
+    def has_fit_evicted(self) -> bool:
         """Whether the fit has had to evict anything in this process."""
         return self._store is not None and self._store.has_evicted
 
