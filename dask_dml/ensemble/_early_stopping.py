@@ -19,7 +19,6 @@ from sklearn.base import BaseEstimator, ClassifierMixin, RegressorMixin
 
 from dask_dml._compat.sklearn import get_sign
 from dask_dml._numerics.loss.losses import Loss
-from dask_dml._numerics.matrix.grid_counts import GRID_BITS
 from dask_dml._numerics.matrix.sampling import is_sampled
 from dask_dml._partitions.base_dataset import Parties
 from dask_dml._utils.arrays import squeeze_outputs, take_optional
@@ -40,9 +39,6 @@ from dask_dml.metrics._scorer import (
 # As in scikit-learn, the training set is scored on a subsample of about this many samples.
 _SCORED_TRAINING_ROWS = 10_000
 _SUBSAMPLE_SEED = 7
-# An exact ranking brings every prediction to the driver, so larger sets are counted on a grid.
-_MAX_RANKED_PREDICTIONS = 1_000_000
-_FINEST_GRID_BITS = 15
 # The columns of a curve.
 LOSSES = slice(0, 2)
 SCORES = slice(2, 4)
@@ -135,12 +131,9 @@ class BlockScorer:
         if parties is not None:
             check_disclosure(self.metric, self.scorer, parties)
             return replace(self, grid=ScoreGrid())
-        n_outputs = self.model.loss.n_outputs
-        is_large = n_validation_rows * n_outputs > _MAX_RANKED_PREDICTIONS
-        if is_large and self.metric.discloses == "bins":
-            # Each output has counts of its own, and each bit doubles their number.
-            n_bits = max(_FINEST_GRID_BITS - round(math.log2(n_outputs)), GRID_BITS)
-            return replace(self, grid=ScoreGrid(n_bits=n_bits))
+        if self.metric.discloses == "bins":
+            grid = ScoreGrid.for_size(n_validation_rows, n_tables=self.model.loss.n_outputs)
+            return replace(self, grid=grid)
         return self
 
     def summarize(self, samples: BlockSamples, raw_predictions: Array) -> dict[int, Any]:

@@ -205,9 +205,9 @@ _METRICS: dict[str, folds.FoldMetric] = {
     "accuracy": folds.Accuracy(),
     "neg_log_loss": folds.NegativeLogLoss(),
     "neg_brier_score": folds.NegativeBrierScore(),
-    "average_precision": folds.AreaUnderCurve("average_precision_score"),
+    "average_precision": folds.AreaUnderCurve("average_precision"),
     "f1": folds.F1(),
-    "roc_auc": folds.AreaUnderCurve("roc_auc_score"),
+    "roc_auc": folds.AreaUnderCurve("roc_auc"),
 }
 # These metrics need a binary target, and treat the second class as positive.
 _BINARY_METRICS = ("average_precision", "f1", "roc_auc")
@@ -239,8 +239,9 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
         "accuracy", "neg_log_loss" or "neg_brier_score", or for binary targets also "roc_auc",
         "average_precision" or "f1". None means accuracy. The model with the highest mean score over
         the folds is selected, with ties going to the first C. Scores use the sample weights but,
-        unlike in scikit-learn 1.10, not the class weights. "roc_auc" and "average_precision"
-        collect all predictions in this process, which takes 8 bytes per sample and penalty.
+        unlike in scikit-learn 1.10, not the class weights. If the samples times the penalties
+        exceed a million, "roc_auc" and "average_precision" are computed from predictions that are
+        rounded to three digits or more.
     tol : float
         Tolerance on the relative optimality gap of the final model, which is fitted on all samples.
     path_tol : float or None

@@ -11,6 +11,7 @@ Several tables can be sorted at once, such as one for each class. They are kept 
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -34,6 +35,9 @@ from dask_dml.metrics._plan import Plan, check_weight
 _SKETCH_VALUES = 256
 _MEASURED_ROWS = 2**16  # at a time
 _FINE_BITS = 16
+# A query sends its tables to the driver, so more scores than this are counted on a grid.
+_MAX_EXACT_SCORES = 1_000_000
+_LONE_TABLE_BITS = 15
 _CENTER_BITS = 32  # The last bits of a mean depend on how the rows are divided into blocks.
 
 
@@ -102,7 +106,7 @@ def tabulate_scores(scores: NDArray[Any], is_positive: NDArray[Any], weight: NDA
 
 @dataclass(frozen=True)
 class ScoreGrid:
-    """The bins in which parties count their scores, instead of sending each; see `grid_counts`."""
+    """The bins in which scores are counted, instead of sending each; see `grid_counts`."""
 
     center: float = 0.0
     n_bits: int = GRID_BITS
@@ -113,6 +117,14 @@ class ScoreGrid:
         (center,) = round_to_grid(np.nan_to_num([scores.mean]), n_bits=_CENTER_BITS)
         # Among a few rows, a single false tie would show in the area.
         return cls(center, _FINE_BITS if scores.weight < 2**GRID_BITS else GRID_BITS)
+
+    @classmethod
+    def for_size(cls, n_rows: float, n_tables: int) -> ScoreGrid | None:
+        """Return a grid for tables of ``n_rows`` each, or None if the driver can hold them."""
+        if n_rows * n_tables <= _MAX_EXACT_SCORES:
+            return None
+        # Each bit doubles the number of bins.
+        return cls(n_bits=max(_LONE_TABLE_BITS - round(math.log2(n_tables)), GRID_BITS))
 
     def coarsen(self, table: Table) -> Table:
         """Merge the rows of a table by bins. Weights are rounded too, unless they are counts."""

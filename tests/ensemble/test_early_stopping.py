@@ -157,6 +157,6 @@ def test_errors_name_the_part_of_the_validation_set(wrong):
 )
 def test_a_large_validation_set_is_ranked_almost_exactly(y, scoring, monkeypatch):
     exact = fit(y, scoring=scoring, max_iter=2).validation_score_
-    monkeypatch.setattr("dask_dml.ensemble._early_stopping._MAX_RANKED_PREDICTIONS", 100)
+    monkeypatch.setattr("dask_dml.metrics._ranking._MAX_EXACT_SCORES", 100)
     rounded = fit(y, scoring=scoring, max_iter=2).validation_score_
     assert 0.0 < np.abs(rounded - exact).max() < 1e-4

@@ -14,6 +14,7 @@ import dask_dml as dml
 from dask_dml._engine.loop import StageStarted
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.linear_model import LogisticRegressionCV, RidgeCV
+from dask_dml.linear_model._objective import folds
 
 LOCAL = dml.Runtime(client="local")
 CS = [1e-3, 0.1, 1.0, 100.0]
@@ -91,6 +92,29 @@ def test_scores_of_two_classes_are_scikit_learns(scoring):
     assert mine.score(*lazy) == pytest.approx(mine.score(X, y, weight))
     with pytest.raises(IncompatibleError, match=f"'{scoring}'.*is for two classes, and y has 3"):
         LogisticRegressionCV(scoring=scoring).fit(X, np.arange(len(X)) % 3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("scoring", ["roc_auc", "average_precision"])
+def test_areas_of_many_rows_are_counted_on_a_grid(scoring, monkeypatch):
+    X, y, weight = classification(n=300_000)
+    y = y == y[0]
+    rows = da.from_array(X, chunks=(50_000, -1)), y, weight
+    # The first penalty leaves all predictions close to the intercept.
+    model = LogisticRegressionCV(Cs=[1e-12, 1.0], cv=2, scoring=scoring, runtime=LOCAL)
+    exact = model.fit(*rows).scores_
+
+    n_values = []
+    compute_areas = folds.compute_areas
+
+    def count_values(plan, tables):
+        n_values.extend(len(table.values) for table in tables[0].values())
+        return compute_areas(plan, tables)
+
+    monkeypatch.setattr(folds, "compute_areas", count_values)
+    model.set_params(Cs=[1e-12, 1.0] * 8).fit(*rows)
+    np.testing.assert_allclose(model.scores_[..., :2], exact, atol=1e-4)
+    assert max(n_values) < len(y) / 10
 
 
 @pytest.mark.slow(quick_cases=1)

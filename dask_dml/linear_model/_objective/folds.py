@@ -48,7 +48,9 @@ from dask_dml._utils.batches import chunk_edges, split_by_lengths
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError, DataWarning, IncompatibleError
+from dask_dml.metrics._plan import Plan
 from dask_dml.metrics._r2 import SquaredErrors
+from dask_dml.metrics._ranking import ScoreGrid, Tables, compute_areas, tabulate_scores
 
 DEFAULT_FOLDS = 5
 
@@ -418,6 +420,10 @@ class FoldMetric:
         sums = [column_moments(columns, weight)[0] for columns in summands]
         return np.stack(np.broadcast_arrays(*sums), axis=-1)
 
+    def condense(self, sums: Any) -> Any:
+        """Return the form in which the sums of one fold leave their block."""
+        return sums
+
     def value(self, sums: Any) -> Array:
         """Compute the scores, shape (n_folds, m), from a list with the sums of each fold."""
         total, weight = np.moveaxis(sums, -1, 0)
@@ -516,34 +522,27 @@ class R2Score(FoldMetric):
 
 
 @dataclass(frozen=True, slots=True)
-class ScoredRows(SumRecord):
-    """The validation rows of one fold, in block order."""
-
-    batches: Collected[tuple[Array, Array, Array]]
-
-    def join(self) -> list[Array]:
-        """Return the raw predictions, shape (n, n_models, K), the encoded targets and weights."""
-        return [np.concatenate(parts) for parts in zip(*self.batches, strict=True)]
-
-
-@dataclass(frozen=True, slots=True)
 class AreaUnderCurve(FoldMetric):
     """Area under the ROC or precision-recall curve, which depends on the ranking of all rows."""
 
-    name: str  # name of the function in `dask_dml.metrics`
+    name: str  # a field of `Areas`
+    grid: ScoreGrid | None = None
 
-    def sums(self, raw_prediction: Array, target: NDArray[np.generic], weight: Array) -> ScoredRows:
+    def sums(
+        self, raw_prediction: Array, target: NDArray[np.generic], weight: Array
+    ) -> Collected[tuple[Array, NDArray[np.bool_], Array]]:
         # The next batch may overwrite the predictions.
-        return ScoredRows(Collected([(raw_prediction.copy(), target.astype(np.float64), weight)]))
+        return Collected([(raw_prediction[..., 0].copy(), target == 1, weight)])
 
-    def value(self, sums: list[ScoredRows]) -> Array:
-        area = getattr(metrics, self.name)
-        areas = []
-        for raw_prediction, target, weight in map(ScoredRows.join, sums):
-            if len(target):
-                by_model = raw_prediction[..., 0].T
-                areas.append([area(target > 0.0, raw, sample_weight=weight) for raw in by_model])
-        return np.array(areas)
+    def condense(self, sums: Any) -> Tables:
+        """Return a table of scores for each model."""
+        scores, is_positive, weight = map(np.concatenate, zip(*sums, strict=True))
+        tables = dict(enumerate(tabulate_scores(own, is_positive, weight) for own in scores.T))
+        return tables if self.grid is None else self.grid.coarsen_all(tables)
+
+    def value(self, sums: list[Tables]) -> Array:
+        by_fold = [compute_areas(Plan(), [tables]) for tables in sums if len(tables[0].values)]
+        return np.array([[getattr(fold[n], self.name) for n in sorted(fold)] for fold in by_fold])
 
 
 @dataclass(frozen=True, slots=True)
@@ -562,6 +561,17 @@ class ValidationRequest(EncodedQuery[Any]):
 
     what = _SCORING
 
+    @classmethod
+    def create(cls, metric: FoldMetric, theta: Array, center: Array, n_rows: int) -> Self:
+        """Return a request whose answer does not grow with the ``n_rows`` of all folds."""
+        if isinstance(metric, AreaUnderCurve):
+            n_folds, n_models = theta.shape[:2]
+            grid = ScoreGrid.for_size(n_rows / n_folds, n_tables=n_folds * n_models)
+            metric = replace(metric, grid=grid)
+            # The grid is finest at 0, and a ranking does not depend on the intercept.
+            theta = theta[..., : len(center)]
+        return cls(metric, theta, center)
+
     @property
     def is_bulky(self) -> bool:  # type: ignore[override]
         return isinstance(self.metric, AreaUnderCurve)
@@ -577,7 +587,7 @@ class ValidationRequest(EncodedQuery[Any]):
             sums = [zero] * len(self.theta)
             for fold, of_batch in self._sum_batches(block):
                 sums[fold] = sums[fold] + of_batch
-        return sums
+        return list(map(self.metric.condense, sums))
 
     def _sum_batches(self, block: EncodedBlock) -> Iterator[tuple[int, Any]]:
         """Yield the fold and the sums of each batch, from the models not trained on that fold."""

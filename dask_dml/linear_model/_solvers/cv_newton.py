@@ -252,7 +252,12 @@ class JointNewton(Solver[GridState]):
         if not len(unsolved_models):
             if self.n_folds == 1:
                 return self.leave_one_out(joint)
-            return ValidationRequest(self.metric, joint.trial[self.scored], problem.center)
+            return ValidationRequest.create(
+                self.metric,
+                theta=joint.trial[self.scored],
+                center=problem.center,
+                n_rows=problem.summary.n_rows,
+            )
         points, gram_fraction = self._plan(joint, unsolved_models)
         requests = (
             Request(problem.loss, theta, problem.center, order=2, gram_fraction=gram_fraction)
