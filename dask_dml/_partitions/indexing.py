@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
-from itertools import pairwise, starmap
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 import dask.array as da
@@ -206,6 +207,21 @@ class RowLocations(NamedTuple):
     order: NDArray[np.int32] | None
 
 
+# An empty slice of the first block, which keeps the columns.
+_NO_ROWS = RowLocations(blocks=[0], selections=[slice(0)], order=None)
+
+
+def _locate_range(edges: Sequence[int], start: int, stop: int) -> RowLocations:
+    """Locate consecutive rows in the blocks between ``edges``."""
+    if start == stop:
+        return _NO_ROWS
+    blocks = list(range(bisect_right(edges, start) - 1, bisect_left(edges, stop)))
+    selections: list[slice | NDArray[np.int32]] = [
+        slice(max(start - edges[block], 0), stop - edges[block]) for block in blocks
+    ]
+    return RowLocations(blocks, selections, order=None)
+
+
 def locate_rows(rows: NDArray[np.int64], row_chunks: Sequence[int]) -> RowLocations:
     """Locate rows in the blocks of an array. ``rows`` must not be empty, but may be unsorted."""
     edges = chunk_edges(row_chunks)
@@ -250,10 +266,7 @@ class PositionalIndexer:
         rows = np.where(positions < 0, positions + n_rows, positions)
         if not _are_in_bounds(rows, n_rows):
             raise IndexError(f"take needs positions from {-n_rows} to {n_rows - 1}")
-        partition_of_row = np.searchsorted(np.cumsum(lengths), rows, side="right")
-        # Partition i of the result gets as many rows as are selected from the frame's partition i.
-        row_chunks = np.bincount(partition_of_row, minlength=len(lengths))
-        return take_partitions(self._frame, lengths, rows, row_chunks.tolist())
+        return _take_from_frame(self._frame, lengths, rows)
 
     def __getitem__(self, rows: Any) -> Any:
         """Select rows by position, mask or slice, as in `frame.iloc[rows]`."""
@@ -265,43 +278,37 @@ class PositionalIndexer:
         return count_rows(self._frame)
 
 
-def take_partitions(
-    frame: DaskFrame, lengths: Sequence[int], rows: NDArray[np.int64], row_chunks: Sequence[int]
-) -> Any:
-    """Select rows of a dask frame by position, in any order.
+def _take_from_frame(frame: DaskFrame, lengths: Sequence[int], rows: NDArray[np.int64]) -> Any:
+    """Select rows by position, in any order, given the ``lengths`` of the frame's partitions.
 
-    ``lengths`` holds the partition lengths of ``frame``, as returned by `count_rows`.
-    ``row_chunks`` holds the partition lengths that the result should have.
+    Partition i of the result gets as many rows as are selected from the frame's partition i.
     """
     from dask_dml._compat.dask import per_partition
 
     (frame,) = freeze_frames(frame)
-    rows_by_partition = split_by_lengths(rows, row_chunks)  # the rows of each new partition
-    if len(rows_by_partition) == len(lengths):
-        starts = chunk_edges(lengths[:-1])
-        positions = [
-            wanted - start for wanted, start in zip(rows_by_partition, starts, strict=True)
-        ]
-        if all(map(_are_in_bounds, positions, lengths)):
-            # No row leaves its partition, so Dask can fuse the selection with the read.
-            return frame.map_partitions(_take_positions, per_partition(positions), meta=frame._meta)
-    return _gather_across_partitions(frame, lengths, rows_by_partition)
+    partition_of_row = np.searchsorted(np.cumsum(lengths), rows, side="right")
+    new_lengths = np.bincount(partition_of_row, minlength=len(lengths)).tolist()
+    rows_by_partition = split_by_lengths(rows, new_lengths)
+    starts = chunk_edges(lengths[:-1])
+    positions = [wanted - start for wanted, start in zip(rows_by_partition, starts, strict=True)]
+    if all(map(_are_in_bounds, positions, lengths)):
+        # No row leaves its partition, so Dask can fuse the selection with the read.
+        return frame.map_partitions(_take_positions, per_partition(positions), meta=frame._meta)
+    locations = (
+        locate_rows(wanted, lengths) if len(wanted) else _NO_ROWS for wanted in rows_by_partition
+    )
+    return _gather_across_partitions(frame, locations)
 
 
-def _gather_across_partitions(
-    frame: DaskFrame, lengths: Sequence[int], rows_by_partition: Iterable[NDArray[np.int64]]
-) -> Any:
+def _gather_across_partitions(frame: DaskFrame, locations: Iterable[RowLocations]) -> Any:
     """Build each new partition from all partitions of a frozen frame that hold any of its rows."""
     from dask_dml._compat.dask import join_partitions
 
     parts = frame.to_delayed()
     pick = delayed(_take_positions, pure=True)
     gather = delayed(_gather_parts, pure=True)
-    # An empty partition is an empty slice of the first one, which keeps the columns.
-    no_rows = RowLocations(blocks=[0], selections=[slice(0)], order=None)
     gathered = []
-    for wanted in rows_by_partition:
-        sources, selections, order = locate_rows(wanted, lengths) if len(wanted) else no_rows
+    for sources, selections, order in locations:
         taken = [
             pick(parts[i], selection) for i, selection in zip(sources, selections, strict=True)
         ]
@@ -390,8 +397,9 @@ def _rechunk(data: Any, row_chunks: tuple[int, ...]) -> Any:
     (frame,) = freeze_frames(data)
     if data.take.lengths == row_chunks:
         return frame
-    rows_by_partition = starmap(np.arange, pairwise(chunk_edges(row_chunks)))
-    return _gather_across_partitions(frame, data.take.lengths, rows_by_partition)
+    edges = chunk_edges(data.take.lengths)
+    locations = (_locate_range(edges, *ends) for ends in pairwise(chunk_edges(row_chunks)))
+    return _gather_across_partitions(frame, locations)
 
 
 def open_column(values: Any, row_chunks: tuple[int, ...], argument: str) -> ChunkedColumn:

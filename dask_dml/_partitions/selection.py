@@ -29,6 +29,9 @@ from dask_dml.errors import DataError
 T = TypeVar("T")
 Counts = NDArray[np.int64]
 
+# Ratings have a few fractional labels. More than this many in a chunk are measurements.
+_MAX_FRACTIONAL_LABELS = 1_000
+
 
 @dataclass(frozen=True, eq=False)
 class ChunkedColumn:
@@ -90,7 +93,7 @@ class Selection:
     row_chunks: tuple[int, ...]  # the chunks that the rows are selected from
     positions: ChunkedColumn  # of the selected rows, each within its chunk
     identity: str  # With the labels, it determines the rows.
-    # The arguments of `Cells.select_runs`, if that made this selection.
+    # The edges of the runs and the numbers of the chosen ones, if `Cells.select_runs` made this.
     edges: Counts | None = None
     parts: Sequence[int] = ()
 
@@ -188,8 +191,8 @@ class Cells:
             drawn += np.sign(shortfall) * rng.binomial(pool, chance)
         return drawn
 
-    def select_runs(self, edges: ArrayLike, parts: Sequence[int]) -> Selection:
-        """Cut each class into runs of consecutive rows, and select the runs numbered ``parts``.
+    def select_runs(self, edges: ArrayLike, choices: Iterable[Sequence[int]]) -> list[Selection]:
+        """Cut each class into runs of consecutive rows, and select each choice of their numbers.
 
         Among the rows of class c, run k reaches from ``edges[c, k]`` to ``edges[c, k + 1]``. The
         runs must cover the class, and may exceed it.
@@ -200,7 +203,8 @@ class Cells:
         starts[by_class] = chunk_edges(self.sizes[by_class][:-1])
         starts -= np.take(chunk_edges(self.class_sizes), self.codes)
         shares = np.diff(np.clip(edges[self.codes] - starts[:, None], 0, self.sizes[:, None]))
-        return replace(self.select(shares, parts), edges=edges, parts=parts)
+        shares = shares.astype(np.min_scalar_type(self.sizes.max(initial=0)))
+        return [replace(self.select(shares, parts), edges=edges, parts=parts) for parts in choices]
 
     def select_classes(self, is_chosen: NDArray[np.bool_], seed: int | None = None) -> Selection:
         """Select all rows of some classes."""
@@ -233,6 +237,14 @@ def _factorize(labels: Any) -> tuple[NDArray[np.intp], NDArray[Any]]:
 
 def _count_labels(labels: ArrayLike) -> tuple[NDArray[Any], Counts]:
     codes, classes = _factorize(labels)
+    n_fractional = (
+        np.count_nonzero(classes != np.floor(classes)) if classes.dtype.kind == "f" else 0
+    )
+    if n_fractional > _MAX_FRACTIONAL_LABELS:
+        raise DataError(
+            f"stratify needs classes, but one chunk has {n_fractional:,} different fractional "
+            "values: leave it out, or cut the values into a few bins"
+        )
     return classes, np.bincount(codes)
 
 
@@ -247,7 +259,7 @@ def _select_positions(
             "read: persist the data, or write it to files, before you split it"
         )
     codes = codes.astype(np.min_scalar_type(len(classes)))  # Short integers sort in linear time.
-    is_taken = np.repeat(np.tile(is_chosen, len(shares)), shares.ravel())
+    is_taken = np.repeat(np.tile(is_chosen, len(shares)), shares.ravel().astype(np.intp))
     if seed is None:
         return np.sort(np.argsort(codes, kind="stable")[is_taken], kind="stable")
     generator = np.random.default_rng(seed)

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import chain
 from numbers import Integral
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 from sklearn.base import BaseEstimator, is_classifier
 from sklearn.model_selection import KFold, StratifiedKFold, TimeSeriesSplit, check_cv
 from sklearn.utils import get_tags
@@ -57,10 +58,7 @@ def resolve_lazy_cv(cv: Any, estimator: BaseEstimator, X: object, y: object, gro
         edges = deal_to_folds(cells.class_sizes, np.arange(len(cells.classes)), n_folds)
         warn_of_rare_class(cells.class_sizes, n_folds)
     folds = list(range(n_folds))
-    return [
-        (cells.select_runs(edges, folds[:k] + folds[k + 1 :]), cells.select_runs(edges, [k]))
-        for k in folds
-    ]
+    return _select_splits(cells, edges, [(folds[:k] + folds[k + 1 :], [k]) for k in folds])
 
 
 def count_classes(y: Any, row_chunks: tuple[int, ...]) -> Cells | None:
@@ -96,8 +94,13 @@ def _split_time_series(cv: TimeSeriesSplit, row_chunks: Sequence[int]) -> list[S
         train_start = max(train_stop - (cv.max_train_size or n_rows), 0)
         bounds.append([(train_start, train_stop), (test_start, test_start + n_test)])
     edges = np.union1d([0], bounds)
-    cells = Cells.of_rows(row_chunks)
-    return [
-        (cells.select_runs([edges], range(*train)), cells.select_runs([edges], range(*test)))
-        for train, test in edges.searchsorted(bounds)
-    ]
+    runs = [(range(*train), range(*test)) for train, test in edges.searchsorted(bounds)]
+    return _select_splits(Cells.of_rows(row_chunks), [edges], runs)
+
+
+def _select_splits(
+    cells: Cells, edges: ArrayLike, runs: Sequence[tuple[Sequence[int], Sequence[int]]]
+) -> list[Split]:
+    """Select the training runs and the test runs of each split, which all share their counts."""
+    sets = cells.select_runs(edges, chain.from_iterable(runs))
+    return list(zip(sets[::2], sets[1::2], strict=True))

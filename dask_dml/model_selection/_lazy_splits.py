@@ -62,8 +62,8 @@ def select_train_and_test(
 
 def select_ranges(row_chunks: Sequence[int], edges: Sequence[int]) -> list[Selection]:
     """Select the rows between each edge and the next. The edges must cover all rows."""
-    cells = Cells.of_rows(row_chunks)
-    return [cells.select_runs([edges], [part]) for part in range(len(edges) - 1)]
+    single_runs = [[run] for run in range(len(edges) - 1)]
+    return Cells.of_rows(row_chunks).select_runs([edges], single_runs)
 
 
 def _select_at_random(
@@ -94,7 +94,7 @@ def _select_by_time(times: ChunkedColumn, name: object, edges: Sequence[int]) ->
     limits, _ = select_ranks(values, lambda n_present: np.subtract(ranks, n_rows - n_present))
     cells = Cells.of_labels(values.map(partial(_number_periods, limits)))
     n_earlier = (cells.classes < cells.classes[:, None]) @ cells.class_sizes
-    return [cells.select_runs(edges - n_earlier[:, None], [part]) for part in (0, 1)]
+    return cells.select_runs(edges - n_earlier[:, None], choices=[[0], [1]])
 
 
 def _number_periods(limits: NDArray[Any], times: NDArray[Any]) -> NDArray[np.intp]:

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate
 from numbers import Integral
+from operator import itemgetter
 from typing import Any
 
 import dask.array as da
@@ -154,6 +155,7 @@ def train_test_split(
 
     warn_of_order(*opened, key)
     opened = _prepare_for_indexing(opened)
+    (key,) = _freeze_together([key])
     sizes = {"test_size": test_size, "train_size": train_size}
     return _split_exactly(arrays, opened, rule, key, sizes=sizes, random_state=random_state)
 
@@ -174,8 +176,6 @@ def _split_exactly(
     """
     chunks_by_input = list(map(measure_row_chunks, opened))
     n_rows = _count_common_rows(opened, chunks_by_input)
-    # Rows stay in the chunks of the first lazy input. The others follow it, and so stay aligned.
-    row_chunks = next(filter(None, chunks_by_input), (n_rows,))
     joined = next(filter(get_parties, opened), None)
     if joined is not None:
         opened = [PartyColumn.wrap(array, joined) for array in opened]
@@ -183,6 +183,7 @@ def _split_exactly(
     sets: Sequence[RowSet]
     n_empty = [0, 0]
     if any(chunks_by_input) and not any(map(is_of_parties, [*opened, key])):
+        row_chunks = _get_widest_chunks(opened, chunks_by_input)
         sets = select_train_and_test(row_chunks, rule, key, sizes=sizes, random_state=random_state)
         if rule == "time":
             n_empty = [int(np.flatnonzero(rows.positions.lengths)[0]) for rows in sets]
@@ -194,10 +195,24 @@ def _split_exactly(
     else:
         key = None if key is None else _read_column(key, rule, n_rows)
         indices = _split_indices(n_rows, rule, key, sizes=sizes, random_state=random_state)
+        row_chunks = next(filter(None, chunks_by_input), (n_rows,))
         sets = [_group_by_chunk(rows, row_chunks) for rows in indices]
     inputs = zip(originals, opened, strict=True)
     parts = [_take(original, array, rows) for original, array in inputs for rows in sets]
     return _skip_empty_partitions(parts, n_empty)
+
+
+def _get_widest_chunks(
+    arrays: Sequence[Any], chunks_by_input: Sequence[tuple[int, ...] | None]
+) -> tuple[int, ...]:
+    """Return the chunks of the widest lazy input. In those of another, it might not fit."""
+    lazy = [
+        (math.prod(array.shape[1:]), chunks)
+        for array, chunks in zip(arrays, chunks_by_input, strict=True)
+        if chunks
+    ]
+    _, row_chunks = max(lazy, key=itemgetter(0))
+    return row_chunks
 
 
 def _check_one_rule(names: Iterable[str], shuffle: bool) -> None:

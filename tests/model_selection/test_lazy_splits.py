@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import tracemalloc
+
 import dask.array as da
 import dask.dataframe as dd
 import numpy as np
@@ -86,6 +88,41 @@ def test_frames_with_a_number_of_test_rows_stay_aligned():
     test = X.assign(y=y).compute()
     assert [*test["x"] % 3] == [*test["y"]]
     assert [*test["y"].value_counts()] == [10, 10, 10]
+
+
+def test_wide_rows_keep_their_chunks_beside_a_column_in_one_chunk():
+    X = da.from_array(np.column_stack([ROWS, ROWS]), (100, -1))
+    ids, _, X_train, _ = train_test_split(da.from_array(ROWS, -1), X)
+    assert X_train.numblocks[0] == 3
+    np.testing.assert_array_equal(X_train[:, 0], ids)
+
+
+def test_a_series_follows_partitions_that_differ_from_its_own():
+    wide = dd.from_dask_array(da.stack([LAZY_ROWS, LAZY_ROWS], axis=1))
+    narrow = dd.from_dask_array(da.from_array(ROWS, ((0, 70, 100, 0, 5, 125, 0),)))
+    column, _, table, _ = train_test_split(narrow, wide, test_size=30)
+    assert column.compute().tolist() == table[0].compute().tolist()
+
+
+def test_measurements_are_refused_as_strata_but_ratings_are_not():
+    values = da.random.default_rng(0).random(4_000, chunks=2_000)
+    with pytest.raises(DataError, match="one chunk has 2,000 different fractional values"):
+        train_test_split(values, stratify=values)
+    _, test = train_test_split(values, stratify=(10 * values).round() / 2)
+    assert len(test) == 1_000
+
+
+def test_many_folds_of_many_classes_take_less_memory_than_the_labels():
+    y = da.random.default_rng(0).integers(500, size=1_000_000, chunks=10_000)
+    resolve_lazy_cv(2, LogisticRegression(), y[:, None], y, None)  # for the imports
+    tracemalloc.start()
+    try:
+        splits = resolve_lazy_cv(10, LogisticRegression(), y[:, None], y, None)
+        held_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert len(splits) == 10
+    assert held_bytes < y.nbytes
 
 
 def test_labels_that_change_after_the_split_are_refused():
