@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 import uuid
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
@@ -20,7 +20,14 @@ from dask_dml._faults.task_keys import KEY_PREFIX
 from dask_dml._partitions.cache.store import CacheReport
 from dask_dml._partitions.parties.sealed import CALL_AND_REVEAL, CALL_AND_SEAL, Sealed
 from dask_dml._utils.batches import iter_batches
-from dask_dml._utils.packing import CALL_PACKED, as_layered, pack_call, pack_node, pack_tasks
+from dask_dml._utils.packing import (
+    CALL_PACKED,
+    as_layered,
+    map_to_outputs,
+    pack_call,
+    pack_node,
+    pack_tasks,
+)
 
 if TYPE_CHECKING:
     from dask_dml._engine.query import Receipt
@@ -144,7 +151,7 @@ class TaskSubmitter:
     ) -> list[Future[Any]]:
         """Run a graph, given the worker of each output. What they share is uploaded once."""
         # Each task runs on the first worker that needs it.
-        workers = {key: [outputs[user]] for key, user in _map_to_outputs(graph, outputs).items()}
+        workers = {key: [outputs[user]] for key, user in map_to_outputs(graph, outputs).items()}
         with self._restrict(worker="", is_owned=False), dask.annotate(workers=workers.get):
             return list(self._client.get(as_layered(pack_tasks(graph)), list(outputs), sync=False))
 
@@ -158,7 +165,7 @@ class TaskSubmitter:
         """
         renamed: dict[DaskKey, DaskKey] = {
             key: self.key("load", outputs[user], next(self._load_serial))
-            for key, user in _map_to_outputs(graph, outputs).items()
+            for key, user in map_to_outputs(graph, outputs).items()
         }
         tasks = {
             new: pack_node(
@@ -177,21 +184,6 @@ class TaskSubmitter:
             allow_other_workers=not (is_owned or self.is_restricted),
             resources=self._resources,
         )
-
-
-def _map_to_outputs(
-    graph: Mapping[DaskKey, GraphNode], outputs: Iterable[DaskKey]
-) -> dict[DaskKey, DaskKey]:
-    """Map each task that the outputs need to the first of them that does."""
-    users: dict[DaskKey, DaskKey] = {}
-    for output in outputs:
-        pending = [output]
-        while pending:
-            key = pending.pop()
-            if key in graph and key not in users:
-                users[key] = output
-                pending += graph[key].dependencies
-    return users
 
 
 def _allow_large_task(nbytes: int) -> AbstractContextManager[object]:

@@ -156,6 +156,19 @@ def collect_tasks(collections: Sequence[Any]) -> dict[Key, Any]:
     return dict(needed)
 
 
+def map_to_outputs(graph: Mapping[Key, GraphNode], outputs: Iterable[Key]) -> dict[Key, Key]:
+    """Map each task of a graph that the outputs need to the first of them that does."""
+    users: dict[Key, Key] = {}
+    for output in outputs:
+        pending = [output]
+        while pending:
+            key = pending.pop()
+            if key in graph and key not in users:
+                users[key] = output
+                pending += graph[key].dependencies
+    return users
+
+
 def pack_graph(collections: Sequence[Any]) -> dict[Key, Any]:
     """Return one graph for Dask collections, whose tasks import this package in a safe order.
 

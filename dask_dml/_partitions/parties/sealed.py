@@ -26,7 +26,7 @@ from distributed import get_worker
 from dask_dml._compat.distributed import convert_legacy_graph
 from dask_dml._partitions.block_source import merge_graphs
 from dask_dml._partitions.parties.access import granting_access
-from dask_dml._utils.packing import call_packed, pack_node, packed_function
+from dask_dml._utils.packing import call_packed, map_to_outputs, pack_node, packed_function
 
 _NOT_LOADED = object()
 
@@ -102,15 +102,7 @@ class PartyGraph:
 
     def list_needed(self, keys: Iterable[Key]) -> list[Key]:
         """Return the keys of all tasks that have to run in order to compute ``keys``."""
-        needed: dict[Key, None] = {}  # an ordered set
-        pending = list(keys)
-        while pending:
-            key = pending.pop()
-            # Keys without a node are on the cluster already.
-            if key in self._nodes and key not in needed:
-                needed[key] = None
-                pending += self._nodes[key].dependencies
-        return list(needed)
+        return list(map_to_outputs(self._nodes, keys))
 
     def seal(self, renamed: Mapping[Key, Key], revealed: Collection[Key] = ()) -> dict[Key, Task]:
         """Return the tasks that ``renamed`` lists, with all results sealed except ``revealed``.
