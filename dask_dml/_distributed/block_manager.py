@@ -774,7 +774,7 @@ class BlockManager:
         """Return what one worker needs for its blocks."""
         if query.is_collective:  # A peer cannot be repeated alone, so it gets all it may need.
             self.resend_steps(blocks)
-            if self.cache.reports:
+            if self._is_lazy and self.cache.reports:  # Other chunks are never dropped.
                 self.send_loaders(blocks)
         by_thread = [
             {n: self._request(n, query.reads, self._data[n].n_sent_steps) for n in share}
@@ -789,7 +789,10 @@ class BlockManager:
 
     def send_loaders(self, blocks: Iterable[int]) -> None:
         """Let the next task for these blocks bring the functions that read them from the source."""
-        for number in self._list_column_blocks(blocks):
+        column_blocks = self._list_column_blocks(blocks)
+        if not self._columns.is_owned:  # One request to the scheduler serves all chunks.
+            self._get_loaders(set(map(self._chunk_of, column_blocks)))
+        for number in column_blocks:
             self._set_data(number, self._data[number]._replace(needs_loader=True))
 
     def read_results(

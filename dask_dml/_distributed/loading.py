@@ -142,6 +142,8 @@ def read_rows(request: BlockRequest) -> RawBlock:
 def cut_out(block: int, request: BlockRequest) -> HeldChunk:
     """Return a chunk with all fields of one block, which takes the block's states with it."""
     whole = request.chunk
+    # The chunk may have just arrived in the event loop, which must not wait for the disk.
+    whole.store.manager.make_room()
     if request.rows == WHOLE and not request.given:
         return whole
     rows = read_rows(request)

@@ -171,7 +171,6 @@ def _restore_chunk(
     chunk.put(deepcopy(values))
     for block, block_states in states.items():
         chunk.adopt_states(block, block_states)
-    chunk.store.manager.make_room()
     return chunk
 
 

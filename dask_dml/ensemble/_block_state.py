@@ -51,6 +51,8 @@ _KEPT = frozenset({"X", "kept"})
 _MAX_COPY_BYTES = 2**28
 # If memory is short, blocks share a set of histograms only until they take this much.
 _BATCH_BYTES = 2**25
+# Nor do more blocks than this, since each array of an open paged state takes a file descriptor.
+_BATCH_BLOCKS = 8
 _MIN_NODES = 256
 # Stands for the number of trees in raw predictions that must be recomputed.
 _INVALID = -1
@@ -222,7 +224,7 @@ class HistogramQuery(Query[A]):
                     self._catch_up(state, block)
             if state.has_fit_evicted:
                 batch_bytes += matrix_nbytes(block.X) + state.nbytes
-                if batch_bytes >= _BATCH_BYTES:
+                if batch_bytes >= _BATCH_BYTES or len(batch) >= _BATCH_BLOCKS:
                     break
         batch.sort(key=lambda block: block.number)  # All threads lock in this order.
         with ExitStack() as locked:

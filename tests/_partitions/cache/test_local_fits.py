@@ -2,6 +2,7 @@
 
 import mmap
 import re
+import weakref
 
 import dask
 import dask.dataframe as dd
@@ -83,6 +84,26 @@ def test_trees_on_sparse_blocks_with_weights_and_offsets_are_the_same(rows, fill
     fill_memory()
     fitted = clone(expected).fit(X, rows.y, **options)
     np.testing.assert_array_equal(fitted.feature_importances_, expected.feature_importances_)
+
+
+@pytest.mark.slow
+def test_the_states_of_many_small_blocks_need_few_open_files(rows, fill_memory, monkeypatch):
+    def map_and_count(store, offset, nbytes):
+        pages = map_pages(store, offset, nbytes)
+        open_maps.add(pages)
+        counts.append(len(open_maps))
+        return pages
+
+    open_maps = weakref.WeakSet()
+    counts = []
+    map_pages = BlockStore.map_pages
+    monkeypatch.setattr(BlockStore, "map_pages", map_and_count)
+    monkeypatch.setattr("dask_dml.ensemble._block_state._BATCH_BYTES", 2**30)
+    monkeypatch.setattr("dask_dml._engine.local_executor.n_cores", lambda: 1)
+    X = rows.X.rechunk({0: len(rows.X) // 100})
+    fill_memory()
+    HistGradientBoostingClassifier(max_iter=1, max_leaf_nodes=3).fit(X, rows.y)
+    assert 0 < max(counts) <= 64
 
 
 def test_large_partial_sums_wait_on_disk(rows, folder, fill_memory, monkeypatch):
