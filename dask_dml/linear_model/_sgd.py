@@ -45,7 +45,14 @@ from dask_dml.linear_model._objective.local_steps import (
     list_step_kernels,
 )
 from dask_dml.linear_model._objective.sparse_steps import SparseSteps, prepare_blocks
-from dask_dml.linear_model._objective.step_rule import HESSIANS, LOG, LOSSES, SCHEDULES, StepRule
+from dask_dml.linear_model._objective.step_rule import (
+    HESSIANS,
+    HINGE,
+    LOG,
+    LOSSES,
+    SCHEDULES,
+    StepRule,
+)
 
 _OUR_CONSTRAINTS = {
     "batch_size": [Interval(Integral, 1, None, closed="left")],
@@ -57,6 +64,8 @@ _DRIVER_COPIES = 10  # The driver holds about this many arrays of the state's si
 # Sparse blocks have gains, and raise their rate only to this fraction of the stable one. More
 # would make frequent features noisy, and a squared loss diverge on long rows.
 _SPARSE_RAISE = 0.05
+# The hinge's gradient stays large near the minimum, so the same raise would leave more noise.
+_SPARSE_HINGE_RAISE = _SPARSE_RAISE / 8
 # Every row moves the intercept, so a rate that suits rare features would leave it noisy. On sparse
 # blocks it averages over at least this many rows. scikit-learn always divides its rate by as much.
 _INTERCEPT_ROWS = 100
@@ -484,7 +493,8 @@ class _StochasticDescent(LinearEstimator):
         if is_parallel and summary.columns is not None:
             # An L1 penalty needs a longer way, and the log loss can bear the larger steps.
             needs_full_raise = l1_ratio > 0.0 and loss_code == LOG
-            safe_eta *= 1.0 if needs_full_raise else _SPARSE_RAISE
+            if not needs_full_raise:
+                safe_eta *= _SPARSE_HINGE_RAISE if loss_code == HINGE else _SPARSE_RAISE
             max_intercept_eta = schedule.batch_size / (hessian * _INTERCEPT_ROWS)
         return StepRule(
             loss=loss_code,
