@@ -632,11 +632,10 @@ class LeaveOneOutRequest(EncodedQuery[Any]):
     def evaluate(self, block: EncodedBlock) -> list[Any]:
         y = block.target.astype(np.float64, copy=False)
         weight = weights_or_ones(block.weight, len(y))
-        sums = [
-            self.metric.sums(predicted[..., None], y[rows], weight[rows])
-            for rows, predicted in self.predict_left_out(block.X, y, weight)
-        ]
-        return [add_all(*sums)]
+        total = self.metric.sums(np.empty((0, len(self.inverse), 1)), y[:0], weight[:0])
+        for rows, predicted in self.predict_left_out(block.X, y, weight):
+            total = total + self.metric.sums(predicted[..., None], y[rows], weight[rows])
+        return [total]
 
     def predict_left_out(
         self, X: BlockMatrix, target: Array, weight: Array
