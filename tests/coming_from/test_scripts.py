@@ -16,6 +16,10 @@ SCRIPTS = sorted({*Path(__file__).parent.glob("*.py")} - {Path(__file__)})
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.stem)
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:OrdinalEncoder encodes all columns")  # unlike dask-ml's
+# Whether scikit-learn's own SGD converges depends on the candidate that a search draws.
+@pytest.mark.filterwarnings(
+    "ignore:Maximum number of it::sklearn.linear_model._stochastic_gradient"
+)
 def test_a_script_runs_after_its_import_is_changed(script, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     text = script.read_text("utf-8").replace("dask_ml", "dask_dml")
