@@ -91,7 +91,7 @@ class LocalExecutor(Executor):
         watch = Stopwatch()
         shards = self._cut_shards(query)
         total: TreeSum[A] = TreeSum(self._n_blocks)
-        # A lone block cannot wait for another, and measuring would slow its short rounds by 15 %.
+        # A lone block cannot wait for another, and its rounds may be too short to bear measuring.
         is_gated = self._n_blocks > 1 and not query.is_collective
         label = query.label if is_gated else None
 

@@ -159,7 +159,7 @@ def compare_coefficients(scaler: StandardScaler, model: LogisticRegression, n_ro
 def run_job(client: Client, meter: Meter, n_chunks: int, output: Path) -> list[Figure]:
     """Run the stages, and return the figures that show whether their results are right."""
     X, y = make_rows(n_chunks)
-    n_held_out = len(y) // 10
+    n_test = len(y) // 10
     with meter.stage("stratified split"):
         X_train, X_test, y_train, y_test = train_test_split(
             X, y, test_size=0.1, stratify=y, random_state=0
@@ -169,19 +169,19 @@ def run_job(client: Client, meter: Meter, n_chunks: int, output: Path) -> list[F
     with meter.stage("logistic regression, while a worker is killed"):
         model = fit_with_kill(client, scaler.transform(X_train), y_train)
     pipeline = make_pipeline(scaler, model)
-    with meter.stage("`evaluate` on the held-out tenth"):
+    with meter.stage("`evaluate` on the test set"):
         metrics = evaluate(pipeline, X_test, y_test)
     with meter.stage("its predictions to Parquet"), dml.supervise():
         predictions = dd.from_dask_array(pipeline.predict_proba(X_test)[:, 1:], ["probability"])
         predictions.to_parquet(output, write_index=False)
 
     n_written = pyarrow.dataset.dataset(output).count_rows()
-    n_wrong = max(abs(n_rows - n_held_out) for n_rows in (n_written, metrics["n_rows"]))
-    counts = f"{n_written:,} rows in Parquet and {metrics['n_rows']:,} evaluated, of {n_held_out:,}"
+    n_wrong = max(abs(n_rows - n_test) for n_rows in (n_written, metrics["n_rows"]))
+    counts = f"{n_written:,} rows in Parquet and {metrics['n_rows']:,} evaluated, of {n_test:,}"
     return [
-        compare_coefficients(scaler, model, len(y) - n_held_out),
+        compare_coefficients(scaler, model, len(y) - n_test),
         Figure("ROC AUC", metrics["roc_auc"], "", math.inf, f"log loss {metrics['log_loss']:.4f}"),
-        Figure("held-out rows lost or repeated", n_wrong, "", 0.0, counts),
+        Figure("test rows lost or repeated", n_wrong, "", 0.0, counts),
     ]
 
 
