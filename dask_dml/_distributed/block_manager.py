@@ -194,19 +194,19 @@ class BlockManager:
         n_blocks = Counter(self.placed.values())
         return min(candidates, key=lambda candidate: n_blocks[candidate])
 
-    def is_stranded(self, blocks: Collection[int]) -> bool:
-        """Whether any of the blocks has lost its worker and may only move to certain workers.
+    def list_required_workers(self, blocks: Collection[int]) -> set[str]:
+        """Return the workers without which tasks that are submitted now would wait forever."""
+        column_blocks = self._list_column_blocks(blocks)
+        return {self.placed[n] for n in column_blocks if self._is_bound(n)}
 
-        Dask would recompute such a block on an arbitrary worker. That is not allowed if the block
-        belongs to a party, or if `dask.annotate` restricts the fit to certain workers.
-        """
-        return any(map(self._is_stranded, self._list_column_blocks(blocks)))
+    def _is_bound(self, column_block: int) -> bool:
+        """Whether an owner or a restriction keeps Dask from recomputing a block elsewhere."""
+        return bool(self._columns.party(column_block)) or self._tasks.is_restricted
 
     def _is_stranded(self, column_block: int) -> bool:
         """Whether a column block's worker is gone, and Dask may not move the block elsewhere."""
-        party = self._columns.party(column_block)
-        is_bound = bool(party) or self._tasks.is_restricted
-        return is_bound and self.placed[column_block] not in self._workers_of(party)
+        workers = self._workers_of(self._columns.party(column_block))
+        return self._is_bound(column_block) and self.placed[column_block] not in workers
 
     def load(self) -> None:
         """Assign every block to a worker and load it, preferring workers that hold its data."""
@@ -498,7 +498,7 @@ class BlockManager:
         """Return the column blocks that must be recomputed, and the workers holding each block.
 
         A column block must be recomputed if its task failed, if only workers in ``avoided`` hold
-        it, or if it has lost its worker and Dask may not relocate it (see `is_stranded`).
+        it, or if it has lost its worker and Dask may not relocate it (see `_is_stranded`).
         """
         stranded = set(filter(self._is_stranded, column_blocks))
         unstranded = [number for number in column_blocks if number not in stranded]

@@ -124,6 +124,8 @@ class ClusterRound(Generic[A]):
         # While an attempt's tasks are being submitted, this holds the futures created so far, so
         # that `close` can release them if the submission is interrupted.
         self._submitting: dict[AttemptKey, list[Future[Any]]] = {}
+        # The workers that each attempt's tasks cannot do without. Its blocks may have moved since.
+        self._required_workers: dict[AttemptKey, set[str]] = {}
         # Maps attempts that were sent as a direct call (RPC), not as a Dask task, to their workers.
         self._rpc_workers: dict[AttemptKey, str] = {}
         # Finished attempts whose large results remain on the workers, keyed by their blocks.
@@ -482,11 +484,12 @@ class ClusterRound(Generic[A]):
     def _locate_attempts(self, unavailable: Collection[str], now_s: float) -> None:
         """Update the worker of each attempt, since Dask may have moved its tasks.
 
-        An attempt fails if its blocks have lost their worker, and Dask may not move them.
+        An attempt fails if its inputs have lost their worker, and Dask may not move them.
         """
         live = self._recovery.live
-        for attempt_key, attempt in live.items():
-            if self._block_manager.is_stranded(attempt.blocks):
+        present = self._context.workers.workers_of(party="")
+        for attempt_key in live:
+            if not self._required_workers[attempt_key].issubset(present):
                 self._release([attempt_key])
                 self._recovery.record_failure(attempt_key, now_s)
         for worker, task_keys in self._context.client.processing().items():
@@ -573,6 +576,7 @@ class ClusterRound(Generic[A]):
             submit=submit_task,
             receipt_request=receipt_request,
         )
+        self._required_workers[attempt.key] = manager.list_required_workers(attempt.blocks)
         keep_remote = self._sums_on_workers or self._query.is_kept_on_worker
         self._attempt_tasks[attempt.key] = self._start_fetch(futures, keep_remote)
         # Drop our futures of the intermediate tasks. Dask keeps those tasks alive for as long as

@@ -80,18 +80,20 @@ class VerticalBlockManager(BlockManager):
         cache: FitCache,
     ) -> None:
         super().__init__(context, source, placement, cache)
-        # `reduce_parts` stores its result for each column part in `_part_values`, and the worker
-        # that holds the result in `_value_workers`. `_values_name` is the name passed to
-        # `reduce_parts`.
+        # `reduce_parts` stores its result for each column part in `_part_values`, and the name that
+        # it was given in `_values_name`.
         self._part_values: dict[int, Future[Any]] = {}
-        self._value_workers: dict[int, str] = {}
         self._values_name = ""
+        # The workers that Dask would need to compute those results again. It may keep the only copy
+        # of a result on any worker that has used it, so the loss of another one can call for that.
+        self._value_workers: set[str] = set()
         # Futures of the sums that stay on the workers until `reduce_parts` is called.
         # `_submitted_sums` maps task keys to futures for all attempts, including retries and
         # duplicates. `_accepted_sums` lists, for each column part, only the futures of the attempts
         # that were accepted.
         self._submitted_sums: dict[Hashable, Future[PhaseResult]] = {}
         self._accepted_sums: dict[int, list[Future[PhaseResult]]] = {}
+        self._accepted_workers: set[str] = set()  # those that took part in `_accepted_sums`
         # For audits: the inputs of this round's attempts, and the receipts of the accepted ones.
         self._attempt_inputs: list[_PhaseInputs] = []
         self._matched_receipts: list[tuple[Receipt, Computation]] = []
@@ -262,6 +264,8 @@ class VerticalBlockManager(BlockManager):
         nodes = join_sums(self._n_blocks, query.phases(self._columns.edges), results)
         records = [record for result in results for record in result.records]
         holders = frozenset(record.worker for record in records)
+        if query.keeps_parts:
+            self._accepted_workers |= holders
         for result in results:
             self._keep_receipts(result, holders)
         return nodes, records, sum(result.nbytes + result.moved_nbytes for result in results)
@@ -332,10 +336,13 @@ class VerticalBlockManager(BlockManager):
                 is_owned=self._columns.is_owned,
             )
             self._run_futures.add(self._part_values[part])
-            self._value_workers[part] = worker
+            self._accepted_workers.add(worker)
+        is_bound = self._columns.is_owned or self._tasks.is_restricted
+        self._value_workers = self._accepted_workers if is_bound else set()
         self._values_name = name
         self._submitted_sums = {}
         self._accepted_sums = {}
+        self._accepted_workers = set()
         wait_for_futures(self._client, list(self._part_values.values()), RECOMPUTE_S)
 
     def has_values(self, name: str) -> bool:
@@ -343,14 +350,16 @@ class VerticalBlockManager(BlockManager):
         are_finished = all(value.status == "finished" for value in self._part_values.values())
         return self._values_name == name and are_finished and not self._is_value_lost
 
+    def list_required_workers(self, blocks: Collection[int]) -> set[str]:
+        """Add the workers behind the results of `reduce_parts`, which the tasks may need."""
+        # If those are lost already, `submit` refuses the queries that need them.
+        value_workers = set() if self._is_value_lost else self._value_workers
+        return super().list_required_workers(blocks) | value_workers
+
     @property
     def _is_value_lost(self) -> bool:
-        """Whether a worker that held a party's `reduce_parts` result has left."""
-        for part, worker in self._value_workers.items():
-            party = self._columns.parties[part]
-            if party and worker not in self._workers_of(party):
-                return True
-        return False
+        """Whether Dask might wait forever for a result of `reduce_parts`."""
+        return not self._value_workers.issubset(self._workers_of(party=""))
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 import scipy.sparse
 from distributed import Client, Nanny, SpecCluster
+from sklearn.base import clone
 from support.clusters import start_cluster, workers_of
 
 import dask_dml as dml
@@ -179,6 +180,32 @@ def test_a_lost_worker_of_a_party_does_not_change_the_model(
     here = LogisticRegression(solver=solver, max_iter=6, runtime=local).fit(without_cluster)
     same_bits(fitted, here)
     assert "worker-lost" in set(fitted.faults_["kind"])
+
+
+@pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
+@pytest.mark.exhaustive
+def test_a_copy_of_a_silent_workers_task_does_not_wait_for_its_preconditioner(
+    client, stores, without_cluster, local, same_bits, on_round, until
+):
+    """The copy starts while the worker is only suspected, and needs what is lost with it."""
+
+    def list_holders():
+        holders = client.who_has()
+        return next(holders[key] for key in holders if "dml-value" in key[0] and key[1] == 0)
+
+    def freeze_sole_holder():
+        for _ in range(2):  # The first answer may come before the scheduler knows of the replica.
+            client.amm.run_once()
+            until(lambda: len(list_holders()) == 1, "Dask has dropped the replica")
+        holder, *_ = list_holders()
+        os.kill(client.run(os.getpid)[holder], signal.SIGSTOP)
+
+    runtime = dml.Runtime(faults=dml.FaultPolicy(wait_for_workers_s=10.0))
+    model = LogisticRegression(solver="block-newton", max_iter=6, runtime=runtime)
+    fitted = clone(model).set_params(callbacks=[on_round(4, freeze_sole_holder)])
+    fitted.fit(owned(stores, "two"))
+    assert "work-duplicated" in set(fitted.faults_["kind"])
+    same_bits(fitted, model.set_params(runtime=local).fit(without_cluster))
 
 
 @pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
