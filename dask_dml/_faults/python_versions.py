@@ -70,11 +70,16 @@ def check_cluster_python(client: Client) -> None:
 
 async def tell_workers(
     client: Client, function: Callable[..., object], limit_s: float | None = None
-) -> None:
-    """Run a function on all workers that have this Python, and ignore any failure."""
+) -> list[object]:
+    """Run a function on all workers that have this Python, and return their replies.
+
+    Failures are ignored. There are no replies at all if one takes more than ``limit_s``.
+    """
     with suppress(OSError, RuntimeError):  # raised if the cluster is closing
         check_scheduler_python(client)
         async with asyncio.timeout(limit_s):
             pythons = await fetch_worker_pythons(client)
             workers = [worker for worker, python in pythons.items() if python == PYTHON]
-            await client.run(function, workers=workers, on_error="ignore")
+            replies = await client.run(function, workers=workers, on_error="ignore")
+            return list(replies.values())
+    return []

@@ -10,6 +10,7 @@ import asyncio
 import sys
 import tempfile
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import Future as ThreadFuture
 from contextlib import ExitStack, closing, suppress
@@ -37,7 +38,8 @@ GetStore = Callable[[], BlockStore]
 
 # The interval at which a worker checks the lease, in seconds.
 _LEASE_S = 1.0
-# A fit waits at most this many seconds for the workers to remove their files.
+# A fit waits this long for the workers to remove their files, as long as they all reply in time.
+_REMOVAL_S = 60.0
 _CLOSE_S = 2.0
 
 
@@ -155,7 +157,7 @@ def _create_store(settings: CacheSettings, worker: Worker | None) -> BlockStore:
 
 class _LeasedStore(NamedTuple):
     store: BlockStore
-    opened: ExitStack
+    ended: asyncio.Event  # set when the driver says that the fit is over
     watching: ThreadFuture[None]
 
 
@@ -188,41 +190,57 @@ class _WorkerStore:
             if key not in _leased_stores:
                 opened = ExitStack()
                 store = _open_store(self.settings, worker, opened)
-                watching = in_loop(worker, self._watch(worker))
-                _leased_stores[key] = _LeasedStore(store, opened, watching)
+                ended = asyncio.Event()
+                watching = in_loop(worker, self._watch(worker, opened, ended))
+                _leased_stores[key] = _LeasedStore(store, ended, watching)
             return _leased_stores[key].store
 
-    async def _watch(self, worker: Worker) -> None:
-        """Close the store once the scheduler has forgotten the lease, or the worker stops."""
+    async def _watch(self, worker: Worker, opened: ExitStack, ended: asyncio.Event) -> None:
+        """Close the store once the fit is over, the lease is forgotten or the worker stops."""
         while worker.status not in (Status.closing, Status.closed, Status.failed):
-            await asyncio.sleep(_LEASE_S)
-            # A worker that has lost its scheduler for good closes itself.
-            with suppress(OSError, RuntimeError):
-                states = await call_scheduler(worker, "get_task_status", keys=[self.lease])
-                is_lease_known = any(states.values())
-                if not is_lease_known:
-                    break
-        await close_store(self.settings.token, worker.address)
+            with suppress(TimeoutError):
+                await asyncio.wait_for(ended.wait(), _LEASE_S)
+            if ended.is_set() or await self._is_lease_forgotten(worker):
+                break
+        try:
+            await asyncio.to_thread(opened.close)
+        finally:
+            with _opening:
+                del _leased_stores[self.settings.token, worker.address]
+
+    async def _is_lease_forgotten(self, worker: Worker) -> bool:
+        try:
+            states = await call_scheduler(worker, "get_task_status", keys=[self.lease])
+        except (OSError, RuntimeError):
+            return False  # A worker that has lost its scheduler for good closes itself.
+        return not any(states.values())
 
 
-async def close_store(token: str, address: str) -> None:
-    """Remove a worker's store, if it has one. This runs in its event loop."""
-    with _opening:
-        leased = _leased_stores.pop((token, address), None)
-    if leased is not None:
-        await asyncio.to_thread(leased.opened.close)
-        # This comes last, because the task that watches the lease may be our caller.
-        leased.watching.cancel()
+async def close_store(token: str, address: str) -> bool:
+    """Start removing a worker's store, wait briefly, and return whether that is still going on."""
+    leased = _leased_stores.get((token, address))
+    if leased is None:
+        return False
+    leased.ended.set()
+    await asyncio.wait([asyncio.wrap_future(leased.watching)], timeout=_CLOSE_S / 2)
+    return not leased.watching.done()
 
 
 def _close_on_workers(client: Client, token: str) -> None:
-    """Ask all workers to remove the store of a fit. Wait only briefly, and ignore failures."""
+    """Ask all workers to remove the store of a fit, and ignore failures.
+
+    Thousands of files take a while, and a cluster that is closed meanwhile raises a timeout.
+    """
     module_name = __name__
 
     # This is a local function, so that it is pickled by value for workers without the package.
-    async def close(dask_worker: Worker) -> None:
-        if (module := sys.modules.get(module_name)) is not None:
-            await module.close_store(token, dask_worker.address)
+    async def close(dask_worker: Worker) -> bool:
+        module = sys.modules.get(module_name)
+        return module is not None and await module.close_store(token, dask_worker.address)
 
-    if is_connected(client):
-        wait([in_loop(client, tell_workers(client, close, _CLOSE_S))], 2 * _CLOSE_S)
+    deadline_s = time.monotonic() + _REMOVAL_S
+    is_removing = True
+    while is_removing and is_connected(client) and time.monotonic() < deadline_s:
+        replies = in_loop(client, tell_workers(client, close, _CLOSE_S))
+        wait([replies], 2 * _CLOSE_S)
+        is_removing = replies.done() and replies.exception() is None and any(replies.result())
