@@ -17,7 +17,7 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
 RECIPE = yaml.safe_load((ROOT / "conda" / "recipe.yaml").read_text("utf-8"))
 IMPORT = re.compile(r"^( *)(?:from|import) (\w+)[\w.]*(?: import | as \w+|  #|$)", re.MULTILINE)
 # These modules are themselves only imported by the feature that needs the extra.
-LAZY_MODULES = {"to_onnx.py"}
+LAZY_MODULES = {"s3.py", "to_onnx.py"}
 CONDA_NAMES = {"msgpack": "msgpack-python"}
 
 
@@ -37,7 +37,8 @@ def names_of(requirements):
 
 def test_every_imported_package_is_declared():
     """An import at the top of a module needs a dependency; one in a function may use an extra."""
-    distributions = {"nats": "nats_py", "sklearn": "scikit_learn"}
+    # s3fs needs a narrow range of botocore, which pip finds slowly if we ask for botocore too.
+    distributions = {"botocore": "s3fs", "nats": "nats_py", "sklearn": "scikit_learn"}
     required = names_of(PROJECT["dependencies"]) | sys.stdlib_module_names | {"dask_dml"}
     extras = PROJECT["optional-dependencies"]
     for_users = extras.keys() - {"dev", "docs", "lint", "test"}

@@ -15,7 +15,6 @@ from typing import Any, TypeVar
 
 import click
 import dask
-import fsspec
 from distributed import Client, LocalCluster, Security
 
 from dask_dml._cli.gateway import connect_to_gateway
@@ -26,6 +25,7 @@ from dask_dml._storage.zarr.locations import explain_access_errors
 from dask_dml._storage.zarr.overwrite import check_output_file
 from dask_dml._utils.display import plain_json
 from dask_dml._utils.paths import without_secrets
+from dask_dml._utils.storage_requests import open_filesystem
 from dask_dml.errors import ClusterError, StoreExistsError
 
 Command = TypeVar("Command", bound=Callable[..., Any])
@@ -155,7 +155,7 @@ def _check_certificate(scheduler: str) -> None:
 def check_output_free(path: str, overwrite: bool) -> None:
     """Raise an error if an output file or URL exists and must be kept, or its folder does not."""
     check_output_file(path)
-    filesystem, name = fsspec.core.url_to_fs(path)
+    filesystem, name = open_filesystem(path)
     with explain_access_errors(path, {}):
         if not overwrite and filesystem.exists(name):
             raise StoreExistsError(

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import NamedTuple, Self, TypeVar
 
 import dask
+from dask.utils import parse_timedelta
 
 from dask_dml._utils.context import set_within
 from dask_dml._utils.paths import is_url
@@ -69,6 +70,11 @@ def read_setting(name: str, default: str, parse: Callable[[str], T]) -> T:
             f"{name} in Dask's configuration is {value!r}, which cannot be read: write it like "
             f"{default!r}"
         ) from error
+
+
+def read_store_wait_s() -> float:
+    """Return for how long a store that does not respond is asked again."""
+    return float(read_setting("dml.store-wait", "40 seconds", parse_timedelta))
 
 
 def shows_progress_bars() -> bool:

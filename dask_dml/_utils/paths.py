@@ -15,6 +15,7 @@ from typing import Any
 import fsspec
 from fsspec.implementations.local import LocalFileSystem
 
+from dask_dml._utils.storage_requests import open_filesystem
 from dask_dml.errors import IncompatibleError, StoreError
 
 # Windows' codes for a denied access, a sharing violation and a lock violation.
@@ -129,7 +130,7 @@ def atomic_path(
 @contextmanager
 def _upload_at_exit(url: str, storage_options: Mapping[str, object]) -> Iterator[Path]:
     """Yield a temporary path, which is uploaded to ``url`` if the context ends without an error."""
-    filesystem, remote = fsspec.core.url_to_fs(url, **storage_options)
+    filesystem, remote = open_filesystem(url, storage_options)
     with TemporaryDirectory() as folder:
         temporary = Path(folder, f"upload{PurePosixPath(remote).suffix}")
         yield temporary

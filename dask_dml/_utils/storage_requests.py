@@ -1,4 +1,4 @@
-"""Lets requests to storage overlap, since each takes tens of milliseconds in an object store."""
+"""Opens filesystems, and lets their requests overlap, since each takes tens of milliseconds."""
 
 from __future__ import annotations
 
@@ -13,6 +13,18 @@ Item = TypeVar("Item")
 T = TypeVar("T")
 
 MAX_REQUESTS = 64
+
+
+def open_filesystem(
+    url: str, storage_options: Mapping[str, Any] | None = None
+) -> tuple[fsspec.AbstractFileSystem, str]:
+    """Return the filesystem of a path or URL, and the path on it, as `fsspec.url_to_fs` does."""
+    filesystem, path = fsspec.core.url_to_fs(url, **(storage_options or {}))
+    if type(filesystem).__module__ == "s3fs.core":
+        from dask_dml._utils.s3 import PatientS3FileSystem  # s3fs is optional.
+
+        filesystem = PatientS3FileSystem(**filesystem.storage_options)
+    return filesystem, path
 
 
 def map_requests(request: Callable[[Item], T], items: Iterable[Item]) -> list[T]:

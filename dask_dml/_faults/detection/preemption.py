@@ -14,16 +14,13 @@ from __future__ import annotations
 
 import json
 import math
-import os
 import re
 import time
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from functools import partial
-from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -31,21 +28,8 @@ from tornado.httpclient import HTTPClientError, HTTPRequest, HTTPResponse
 from tornado.httputil import HTTPInputError
 from tornado.simple_httpclient import SimpleAsyncHTTPClient
 
-METADATA_URL = "http://169.254.169.254"
-DMI_FOLDER = Path("/sys/class/dmi/id")
-# Strings that identify a provider's VMs. We look for them in the firmware's hardware description
-# (DMI) and, because some sandboxes hide DMI, in environment variables. Variables for credentials or
-# regions are no evidence of a VM, since they are set on laptops too.
-DMI_EVIDENCE = (
-    ("aws", "sys_vendor", "Amazon EC2"),
-    ("aws", "bios_version", "amazon"),  # instances on Xen
-    ("google", "product_name", "Google Compute Engine"),
-    ("azure", "chassis_asset_tag", "7783-7084-3265-9085-8269-3286-77"),
-)
-ENVIRONMENT_EVIDENCE = (
-    ("aws", "AWS_EXECUTION_ENV", "EC2"),
-    ("azure", "AZ_BATCH_NODE_ID", ""),  # any value
-)
+from dask_dml._utils.cloud import METADATA_URL, detect_provider
+
 _MAX_BODY_BYTES = 65_536
 WORD = re.compile(r"[\w.=+/-]{1,1024}")
 
@@ -68,18 +52,6 @@ class PreemptionNotice:
     # Unix time of the shutdown. If the provider gives none, its typical notice period is assumed.
     deadline_s: float
     detail: str  # human-readable description
-
-
-def detect_provider() -> str:
-    """Return this machine's cloud provider, or "none", without using the network."""
-    for provider, field, text in DMI_EVIDENCE:
-        with suppress(OSError):
-            if text in (DMI_FOLDER / field).read_text(errors="replace"):
-                return provider
-    for provider, variable, text in ENVIRONMENT_EVIDENCE:
-        if variable in os.environ and text in os.environ[variable]:
-            return provider
-    return "none"
 
 
 class PreemptionWatch:

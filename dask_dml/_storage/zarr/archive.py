@@ -12,7 +12,6 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-import fsspec
 from zarr.buffer.cpu import Buffer
 from zarr.storage import MemoryStore, ZipStore
 
@@ -42,6 +41,7 @@ from dask_dml._storage.zarr.zip_members import (
     pack_folder,
 )
 from dask_dml._utils.paths import atomic_path, without_secrets
+from dask_dml._utils.storage_requests import open_filesystem
 from dask_dml.errors import StoreExistsError, StoreFormatError
 
 Options = Mapping[str, Any] | None
@@ -135,7 +135,7 @@ def _unpack_metadata(content: bytes) -> dict[str, bytes]:
 
 def _read_file(url: str, storage_options: Options) -> bytes | None:
     with explain_access_errors(url, storage_options or {}):
-        filesystem, path = fsspec.core.url_to_fs(url, **(storage_options or {}))
+        filesystem, path = open_filesystem(url, storage_options)
         return bytes(filesystem.cat_file(path)) if filesystem.isfile(path) else None
 
 

@@ -32,16 +32,19 @@ from shutil import rmtree
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 from urllib.parse import parse_qsl, quote, urlsplit
 
-from dask.utils import parse_timedelta
 from fsspec.implementations.local import LocalFileSystem
 from zarr.abc.buffer import Buffer, BufferPrototype
 from zarr.abc.store import ByteRequest, Store
 from zarr.storage import FsspecStore, LocalStore, MemoryStore, StorePath, ZipStore
 
 from dask_dml._compat.zarr import sync
-from dask_dml._utils.config import read_setting
+from dask_dml._utils.config import read_store_wait_s
 from dask_dml._utils.paths import LOCK_PAUSES_S, as_local_path, is_locked, without_secrets
-from dask_dml._utils.storage_requests import map_requests, with_enough_connections
+from dask_dml._utils.storage_requests import (
+    map_requests,
+    open_filesystem,
+    with_enough_connections,
+)
 from dask_dml.errors import IncompatibleError, StoreError
 
 if TYPE_CHECKING:
@@ -87,8 +90,7 @@ class RetryingAccess:
         self.url = without_secrets(url)
         self._full_url = url
         self._options = dict(options or {})
-        default_s = read_setting("dml.store-wait", "40 seconds", parse_timedelta)
-        self._wait_s = default_s if wait_s is None else wait_s
+        self._wait_s = read_store_wait_s() if wait_s is None else wait_s
         self._outage_start_s: float | None = None
 
     def __reduce__(self) -> tuple[type[RetryingAccess], tuple[object, ...]]:
@@ -460,9 +462,10 @@ def resolve_location(store: Any, storage_options: Mapping[str, Any] | None = Non
         access = RetryingAccess(_normalize(store), storage_options)
 
         async def connect() -> FsspecStore:
-            return FsspecStore.from_url(
-                _normalize(store), with_enough_connections(store, storage_options)
-            )
+            url = _normalize(store)
+            options = {"asynchronous": True, **with_enough_connections(url, storage_options)}
+            filesystem, path = open_filesystem(url, options)
+            return FsspecStore.from_mapper(filesystem.get_mapper(path))
 
         return StoreLocation(RemoteStore(sync(access.request(connect)), access))
     if isinstance(store, str | Path):

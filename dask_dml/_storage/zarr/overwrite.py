@@ -20,7 +20,6 @@ from itertools import compress
 from pathlib import PurePosixPath
 from typing import Any
 
-import fsspec
 from zarr.buffer import default_buffer_prototype
 
 from dask_dml._compat.zarr import sync
@@ -36,7 +35,7 @@ from dask_dml._storage.zarr.locations import (
     resolve_location,
 )
 from dask_dml._utils.paths import check_folder
-from dask_dml._utils.storage_requests import map_requests
+from dask_dml._utils.storage_requests import map_requests, open_filesystem
 from dask_dml.errors import StoreError, StoreExistsError
 
 # Matches the start of a manifest or one of its entries, even if the JSON around it is broken.
@@ -273,7 +272,7 @@ def _is_own_array(key: str, metadata: dict[str, Any]) -> bool:
 
 def _is_zipped_store(url: str) -> bool:
     if url.lower().endswith(".zip"):
-        filesystem, path = fsspec.core.url_to_fs(url)
+        filesystem, path = open_filesystem(url)
         with (
             suppress(FileNotFoundError, IsADirectoryError, zipfile.BadZipFile),
             filesystem.open(path) as file,

@@ -35,7 +35,7 @@ from dask_dml._tables.readers.table_formats import (
 )
 from dask_dml._utils.objects import shorten_list
 from dask_dml._utils.paths import without_secrets
-from dask_dml._utils.storage_requests import with_enough_connections
+from dask_dml._utils.storage_requests import open_filesystem, with_enough_connections
 from dask_dml.errors import IngestError
 
 Format = Literal["csv", "parquet", "svmlight"]
@@ -145,7 +145,7 @@ def _locate(url: str, storage_options: Mapping[str, Any] | None) -> File:
     try:
         options = with_enough_connections(url, options_of(url, storage_options))
         with explain_access_errors(url, options):
-            filesystem, path = fsspec.core.url_to_fs(url, **options)
+            filesystem, path = open_filesystem(url, options)
     except (ImportError, ValueError) as error:
         raise IngestError(without_secrets(f"{url} cannot be reached: {error}")) from error
     filesystem.invalidate_cache()

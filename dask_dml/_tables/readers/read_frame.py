@@ -11,7 +11,6 @@ from itertools import chain
 from operator import add
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
-import fsspec
 import pandas as pd
 import pyarrow as pa
 from dask.dataframe.utils import clear_known_categories
@@ -51,6 +50,7 @@ from dask_dml._tables.readers.listing import (
     plain_suffix,
 )
 from dask_dml._utils.objects import shorten_list, without_none
+from dask_dml._utils.storage_requests import open_filesystem
 from dask_dml.errors import IngestError, StoreExistsError
 
 if TYPE_CHECKING:
@@ -92,7 +92,7 @@ def are_table_files(source: object) -> bool:
         return False
     if suffix in _TABLES:
         return True
-    filesystem, path = fsspec.core.url_to_fs(url)
+    filesystem, path = open_filesystem(url)
     if is_glob(path):
         return True
     filesystem.invalidate_cache()
@@ -467,7 +467,7 @@ def check_frame_free(folder: str | os.PathLike[str], overwrite: bool) -> None:
     from dask_dml._storage.zarr.overwrite import check_no_store
 
     check_no_store(folder)
-    filesystem, path = fsspec.core.url_to_fs(os.fspath(folder))
+    filesystem, path = open_filesystem(os.fspath(folder))
     if filesystem.exists(path) and not overwrite:
         raise StoreExistsError(f"{folder} exists: pass overwrite=True or choose another name")
 
@@ -480,7 +480,8 @@ def write_frame(frame: dd.DataFrame, folder: str | os.PathLike[str], overwrite: 
     if names := [name for name, dtype in frame.dtypes.items() if isinstance(dtype, pd.ArrowDtype)]:
         frame = frame.map_partitions(_with_objects, names, meta=frame._meta, enforce_metadata=False)
     with using_cluster():
-        frame.to_parquet(folder, write_index=False, overwrite=overwrite)
+        filesystem, path = open_filesystem(os.fspath(folder))
+        frame.to_parquet(path, filesystem=filesystem, write_index=False, overwrite=overwrite)
 
 
 def _with_objects(part: pd.DataFrame, names: Sequence[str]) -> pd.DataFrame:

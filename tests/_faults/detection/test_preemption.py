@@ -11,6 +11,7 @@ from support.metadata import StandInMetadata
 
 from dask_dml._faults.detection import preemption
 from dask_dml._faults.detection.preemption import PROVIDERS, PreemptionWatch
+from dask_dml._utils import cloud
 
 DEADLINE_S = 1_790_000_000.0
 
@@ -218,7 +219,7 @@ def test_proxies_of_the_environment_are_bypassed(monkeypatch, closed_url):
 def test_by_default_only_cloud_machines_ask(dmi, variables, provider, tmp_path, monkeypatch):
     for field, text in dmi.items():
         (tmp_path / field).write_text(f"{text}\n")
-    monkeypatch.setattr(preemption, "DMI_FOLDER", tmp_path)
+    monkeypatch.setattr(cloud, "DMI_FOLDER", tmp_path)
     monkeypatch.setattr("os.environ", variables)
     with StandInMetadata(provider or "aws") as metadata:
         monkeypatch.setattr(preemption, "METADATA_URL", metadata.url)
