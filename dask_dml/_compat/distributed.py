@@ -16,9 +16,7 @@ from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
-import dask
 from dask.typing import Key
-from dask.utils import parse_timedelta
 from distributed import (
     Client,
     Future,
@@ -30,7 +28,6 @@ from distributed import (
     Worker,
     get_worker,
 )
-from tornado.ioloop import PeriodicCallback
 
 from dask_dml._compat.versions import internals_of, require_attributes
 from dask_dml._utils.context import set_within
@@ -41,6 +38,7 @@ with internals_of("dask"):
 with internals_of("distributed"):
     from distributed import worker_state_machine
     from distributed.client import _current_client
+    from distributed.deploy.spec import ProcessInterface
     from distributed.metrics import monotonic
     from distributed.protocol.pickle import dumps, loads
     from distributed.protocol.serialize import (
@@ -106,15 +104,16 @@ __all__ = [
     "is_loop_closed",
     "is_reconnecting",
     "is_task_cancelled",
-    "keep_planned_workers",
+    "list_self_named_machines",
     "loads",
     "monotonic",
     "reconnecting_for",
-    "restore_workers",
+    "run_on_cluster_scheduler",
     "run_on_worker",
     "runs_its_scheduler",
     "runs_its_workers",
     "shorten_batch_interval",
+    "start_missing_workers",
     "start_ready_tasks",
     "task_pool",
     "using_client",
@@ -130,8 +129,6 @@ Wait = Callable[[Client, ThreadFuture[Any]], None]
 
 # Interval at which the client batches outgoing messages, in seconds. Dask's default is 0.01.
 _BATCH_INTERVAL_S = 0.001
-# Interval between checks for workers that the cluster has closed, in seconds.
-_CHECK_S = 1.0
 
 
 # -- event loops and remote procedure calls -------------------------------------------------------
@@ -209,7 +206,11 @@ async def run_on_worker(
     An error is returned rather than raised.
     """
     message = {"function": dumps(function), "args": dumps(args)}
-    reply = await call_handler(pool, worker, "run", limit_s, **message)
+    return _unpack_reply(await call_handler(pool, worker, "run", limit_s, **message))
+
+
+def _unpack_reply(reply: Any) -> Any:
+    """Return the result or the error of a function that a worker or the scheduler has run."""
     if isinstance(reply, Exception):
         return reply
     if reply["status"] != "OK":
@@ -631,41 +632,47 @@ def warn_clients(worker: Worker, message: str, category: type[Warning]) -> None:
 # -- clusters -------------------------------------------------------------------------------------
 
 
-@contextmanager
-def keep_planned_workers(client: Client) -> Iterator[None]:
-    """While in this context, restart the workers that the client's cluster has lost."""
-    cluster: Any = client.cluster
-    # A client that connected by address has no cluster object, so it cannot restart workers.
-    if not isinstance(client.cluster, SpecCluster):
-        yield
-        return
-    upkeep = PeriodicCallback(lambda: restore_workers(cluster), 1e3 * _CHECK_S)
-    cluster.loop.add_callback(upkeep.start)
-    try:
-        yield
-    finally:
-        cluster.loop.add_callback(_end_upkeep, cluster, upkeep)
+def list_self_named_machines(cluster: Any) -> dict[object, Any]:
+    """Return a cluster's started machines whose workers are not named after the machines' keys."""
+    return {
+        key: machine
+        for key, machine in cluster.workers.items()
+        if key in cluster.worker_spec
+        and isinstance(machine, ProcessInterface)
+        and machine.status != Status.created
+        and getattr(machine, "name", None) not in (None, key)
+    }
 
 
-def _end_upkeep(cluster: Any, upkeep: PeriodicCallback) -> None:
-    """Stop the periodic calls of `restore_workers`, and schedule a last one."""
-    upkeep.stop()
-    # Dask closes a lost worker only after a timeout, so one more check is needed after the job.
-    timeout = dask.config.get("distributed.deploy.lost-worker-timeout")
-    cluster.loop.call_later(parse_timedelta(timeout) + _CHECK_S, restore_workers, cluster)
-
-
-def restore_workers(cluster: Any) -> None:
-    """Restart workers that a cluster should have, but that were closed or failed to start.
-
-    A restart can itself fail, if the old worker reconnects under the same name at that moment.
-    """
-    for name, worker in list(cluster.workers.items()):
-        if getattr(worker, "status", None) == Status.failed:
-            del cluster.workers[name]  # It now counts as missing.
+async def start_missing_workers(cluster: Any) -> str:
+    """Start the workers that a cluster should have but lacks. Return why that failed, if it did."""
+    _drop_failed_workers(cluster)
     missing = cluster.plan - cluster.requested
-    if missing and cluster.status == Status.running:
-        logger.info("restarting workers that the cluster has closed: %s", missing)
-        # Scaling to the current size starts the missing workers and changes nothing else. We call
-        # the base class's `scale`, because a subclass may count in jobs of several workers each.
-        SpecCluster.scale(cluster, len(cluster.worker_spec))
+    if not missing or cluster.status != Status.running:
+        return ""
+    logger.info("starting workers that the cluster lacks: %s", missing)
+    try:
+        await cluster._correct_state()
+    except Exception as error:  # noqa: BLE001 - each kind of cluster has errors of its own
+        _drop_failed_workers(cluster)
+        return repr(error)
+    return ""
+
+
+def _drop_failed_workers(cluster: Any) -> None:
+    """Dask keeps a worker that failed to start, starts no other, and then fails to close it."""
+    for key, worker in list(cluster.workers.items()):
+        if getattr(worker, "status", None) in (Status.created, Status.failed):
+            worker.status = Status.failed
+            del cluster.workers[key]
+
+
+async def run_on_cluster_scheduler(
+    cluster: Any, function: Callable[[Scheduler], object], limit_s: float
+) -> Any:
+    """Like `Client.run_on_scheduler`, without a client. An error is returned rather than raised."""
+    message = {"function": dumps(function), "args": dumps(())}
+    reply = await call_handler(
+        lambda _: cluster.scheduler_comm, "", "run_function", limit_s, **message
+    )
+    return _unpack_reply(reply)

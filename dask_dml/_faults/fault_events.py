@@ -27,6 +27,8 @@ NOT_DETERMINISTIC = "not-deterministic"
 TOO_FAR = "steps-too-far"
 TOO_LATE = "changes-too-late"
 PARAMETERS_LOST = "parameters-lost"
+MACHINE_LOST = "machine-lost"
+REPLACEMENT_FAILED = "replacement-failed"
 
 # Maps each kind of event to its description.
 KINDS = {
@@ -39,6 +41,8 @@ KINDS = {
     "worker-evicted": "a worker is dead and was removed from the cluster",
     "worker-restarted": "the nanny of an evicted worker was told to start a new one",
     "worker-draining": "a worker will soon be lost: its data is copied away, then it is retired",
+    MACHINE_LOST: "a VM has lost its worker for good, and was terminated to be replaced",
+    REPLACEMENT_FAILED: "a new worker did not start, or a VM could not be terminated",
     "work-duplicated": "a task of a slow, silent or paused worker was given to another worker",
     "work-resubmitted": "a task that failed because its worker died was submitted again",
     "blocks-placed": "blocks were moved: a worker is slow, unresponsive or differs in thread count",

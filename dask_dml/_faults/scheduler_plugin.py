@@ -758,6 +758,10 @@ class FaultMonitor(SchedulerPlugin):
         self._execute(self._detector.record_notice(worker, left_s, f"{source} ({detail})"))
         return True
 
+    def dml_publish(self, kind: str, evidence: str, action: str) -> None:
+        """Publish what the owner of the cluster has done about its machines."""
+        self.publish(kind, worker="", evidence=evidence, action=action)
+
     def dml_stopped(self, worker: str, stopped_s: float) -> None:
         """Handle a nanny's report that its worker has been stopped for ``stopped_s`` seconds."""
         self._tell_detector(self._detector.record_stop, worker, stopped_s)

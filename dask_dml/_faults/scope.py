@@ -33,7 +33,6 @@ from dask_dml._compat.distributed import (
     intercept_graphs,
     intercept_waits,
     is_connected,
-    keep_planned_workers,
 )
 from dask_dml._faults.client import (
     cluster_client,
@@ -41,7 +40,8 @@ from dask_dml._faults.client import (
     make_interrupt_guard,
     wait_for_reply,
 )
-from dask_dml._faults.fault_events import FaultEvent
+from dask_dml._faults.cluster_upkeep import keep_planned_workers
+from dask_dml._faults.fault_events import REPLACEMENT_FAILED, FaultEvent
 from dask_dml._faults.monitor_client import MonitorClient
 from dask_dml._faults.policy import FaultPolicy, Restriction
 from dask_dml._faults.python_versions import check_cluster_python, tell_workers
@@ -115,13 +115,21 @@ class Scope:
             _scope.set(_current_scope())  # That is now the nearest scope that is still open.
         if isinstance(error, ClusterError):
             self._name_large_inputs(error)
+        if isinstance(error, NoWorkersError):
+            self._name_failed_replacement(error)
         self._pass_on_failure(error)
 
     def _name_large_inputs(self, error: ClusterError) -> None:
         """Add the large input files to an error about memory, which names only tasks."""
         for explanation in self._large_inputs.values():
-            if "memory" in str(error) and explanation not in str(error):
-                error.args = (*error.args[:-1], f"{error}. A likely cause: {explanation}")
+            if "memory" in str(error):
+                _add_likely_cause(error, explanation)
+
+    def _name_failed_replacement(self, error: NoWorkersError) -> None:
+        """Add to an error about a lack of workers why no new ones have come."""
+        events = [event for event, _ in self.list_faults() if event.kind == REPLACEMENT_FAILED]
+        if events:
+            _add_likely_cause(error, events[-1].evidence)
 
     def _pass_on_failure(self, error: BaseException | None) -> None:
         """Make sure that a lack of workers ends this scope and the enclosing one.
@@ -251,6 +259,14 @@ class Scope:
             if not scope._is_closed:
                 yield scope
             scope = scope._outer
+
+
+def _add_likely_cause(error: ClusterError, cause: str) -> None:
+    """Extend an error's message, which need not be its only argument."""
+    message = str(error)
+    if cause not in message:
+        extended = f"{message}. A likely cause: {cause}"
+        error.args = tuple(extended if each == message else each for each in error.args)
 
 
 def _current_scope() -> Scope | None:

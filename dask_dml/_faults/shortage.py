@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from distributed import Client
 
 from dask_dml._compat.distributed import address_of, count_running_tasks, fetch_workers
+from dask_dml._faults.cluster_upkeep import keep_planned_workers
 from dask_dml._faults.fault_events import FaultEvent, make_fault_event
 from dask_dml._faults.python_versions import PYTHON, SET_ASIDE, check_cluster_python
 from dask_dml._faults.worker_demand import submit_keepalive
@@ -147,10 +148,11 @@ def wait_for_workers(
     timer = ShortageTimer(limit_s, report)
     keepalive = submit_keepalive(client)
     try:
-        while shortage is not None:
-            timer.update(shortage)
-            time.sleep(_POLL_S)
-            shortage = detect()
+        with keep_planned_workers(client):
+            while shortage is not None:
+                timer.update(shortage)
+                time.sleep(_POLL_S)
+                shortage = detect()
     finally:
         keepalive.release()
     logger.warning("Workers are available: continuing")

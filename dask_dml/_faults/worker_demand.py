@@ -15,7 +15,6 @@ from typing import Any
 from distributed import Client, Future, Scheduler, SchedulerPlugin
 from tornado.ioloop import PeriodicCallback
 
-from dask_dml._compat.distributed import keep_planned_workers
 from dask_dml._compat.scheduler import (
     raise_adaptive_target,
     renew_unrunnable,
@@ -26,6 +25,7 @@ from dask_dml._faults.client import (
     SilentSchedulerError,
     require_synchronous,
 )
+from dask_dml._faults.cluster_upkeep import keep_planned_workers
 from dask_dml._faults.python_versions import check_scheduler_python
 
 logger = logging.getLogger(__name__)

@@ -24,11 +24,11 @@ from dask_dml._compat.distributed import (
     in_loop,
     is_connected,
     is_reconnecting,
-    keep_planned_workers,
     reconnecting_for,
 )
 from dask_dml._compat.stdlib import wait
 from dask_dml._faults.client import SCHEDULER_ERRORS, SilentSchedulerError, wait_for_reply
+from dask_dml._faults.cluster_upkeep import keep_planned_workers
 from dask_dml._faults.policy import FaultPolicy
 from dask_dml._jobs.messages import (
     ClientMessage,

@@ -255,7 +255,7 @@ def test_warn_topic(worker, recwarn):
 
 def test_spec_cluster_plan_requested_and_worker_spec(cluster, client, run):
     cluster.worker_spec["planned"] = cluster.worker_spec[0]
-    run(lambda: compat.restore_workers(cluster))
+    assert run(compat.start_missing_workers(cluster)) == ""
     client.wait_for_workers(2, timeout=DEADLINE_S)
     wait_until(lambda: "planned" in cluster.workers, "the cluster has the worker")
     del cluster.worker_spec["planned"]

@@ -12,7 +12,7 @@ import pytest
 from distributed import Adaptive, Client, LocalCluster, Status
 
 import dask_dml as dml
-from dask_dml._compat.distributed import restore_workers
+from dask_dml._compat.distributed import start_missing_workers
 from dask_dml._faults.worker_demand import claim_cluster
 from dask_dml.errors import NoWorkersError
 from dask_dml.linear_model import Ridge
@@ -179,7 +179,7 @@ def test_a_worker_that_failed_to_start_is_started_again(until):
         cluster.sync(nanny.close)
         nanny.status = Status.failed
         cluster.workers[name] = nanny
-        cluster.loop.add_callback(restore_workers, cluster)
+        cluster.loop.add_callback(start_missing_workers, cluster)
         until(lambda: len(cluster.scheduler.workers) == 1, "there is another one")
 
 
