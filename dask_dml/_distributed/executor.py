@@ -133,6 +133,9 @@ class ClusterExecutor(Executor):
     def follow(self, query: Query[A], poll: Callable[[], None]) -> RoundResult[A]:
         return self._evaluate(query, round_number=-1, poll=poll)
 
+    def has_new_workers(self) -> bool:
+        return self._rebalancer.has_new_workers()
+
     def compile_ahead(
         self, for_blocks: ListKernels, for_driver: ListKernels = list_no_kernels
     ) -> None:
@@ -214,6 +217,8 @@ class ClusterExecutor(Executor):
             busy_s_by_worker = self.placement.update_speeds(
                 cluster_round.records, cluster_round.overtaken
             )
+            if query.is_collective:
+                self.placement.level_speeds(cluster_round.records)
             timings.busy_s.append(max(busy_s_by_worker.values(), default=0.0))
             self._rebalancer.compare_blas(cluster_round.records)
             seconds = watch.seconds

@@ -68,6 +68,7 @@ class BlockPlacement:
         self.unusable = workers.paused  # workers that get no blocks as long as there are others
         self.lagging: set[str] = set()  # workers that were overtaken, and have not answered since
         self._workers = workers
+        self._expected_rounds = expected_rounds
         self._speeds = WorkerSpeeds(layout.column_block_nbytes, expected_rounds)
         self._n_rounds_so_far = 0
         self._evaluated_by: dict[int, str] = {}  # the latest worker of each column block
@@ -258,6 +259,17 @@ class BlockPlacement:
         busiest_s = max(thread_s.values(), default=0.0)
         self._speeds.learn(self._measure_speeds(records), overtaken, threads, busiest_s)
         return thread_s
+
+    def level_speeds(self, records: Sequence[TaskRecord]) -> None:
+        """After an asynchronous training, count all workers as equally fast.
+
+        They are all busy until it ends, so their times only tell what a better balance is worth.
+        """
+        nbytes = self.layout.column_block_nbytes
+        speed = sum(nbytes) / max(sum(record.busy_s for record in records), 1e-9)
+        workers = self._workers.threads
+        self._speeds = WorkerSpeeds(nbytes, self._expected_rounds)
+        self._speeds.learn(dict.fromkeys(workers, speed), overtaken=(), workers=workers)
 
     def _measure_speeds(self, records: Sequence[TaskRecord]) -> dict[str, float]:
         """Return the bytes of features that each worker has evaluated per second."""

@@ -13,6 +13,7 @@ from dask_dml._distributed.round import ClusterRound
 from dask_dml._distributed.tasks import TaskRecord
 from dask_dml._distributed.timings import RoundTimings
 from dask_dml._faults.fault_events import FaultEvent
+from dask_dml._utils.objects import without_keys
 from dask_dml._utils.version import __version__
 
 # Seconds for which the list of workers is cached, as long as the fault monitor reports no events.
@@ -31,6 +32,7 @@ class Rebalancer:
         self._placement = blocks.placement
         # Maps each BLAS library seen so far to one of the workers that use it.
         self._blas_users: dict[str, str] = {}
+        self._unused: set[str] = set()  # the workers that have joined too late to be peers
 
     def adapt(
         self, round_: ClusterRound[Any], seconds: float, timings: RoundTimings
@@ -47,6 +49,10 @@ class Rebalancer:
         unavailable = self._context.monitor.unavailable
         log.read_monitor()
         current_threads = self._refresh_workers(round_.records)
+        if round_.query.excludes_new_workers:
+            self._report_unused(current_threads)
+        # An unused worker is admitted after all if it has stood in for a lost one.
+        current_threads = without_keys(current_threads, self._unused - registry.contributors)
         previous_threads = registry.threads  # `admit` updates this below; a refresh does not.
         unusable = (unavailable | registry.paused).intersection(current_threads)
         is_undisturbed = log.is_empty and self._is_well_placed(
@@ -78,6 +84,19 @@ class Rebalancer:
         extra_s = _estimate_delay_s(seconds, timings, len(gone), len(previous_threads))
         return log.take_events(extra_s, registry.newcomers)
 
+    def has_new_workers(self) -> bool:
+        """During a long round, have new workers get ready, and return whether any of them is."""
+        registry = self._context.workers
+        registry.warm_up(registry.refresh(_REFRESH_S), max_wait_s=0.0)
+        return not registry.refresh(_REFRESH_S).keys() <= registry.threads.keys()
+
+    def _report_unused(self, workers: Iterable[str]) -> None:
+        """Note those of the workers that have joined a training which could not take them in."""
+        registry = self._context.workers
+        self._unused = set(workers) - registry.threads.keys() - registry.contributors
+        for worker in sorted(self._unused):
+            self._report_joined(worker, "not used for training: peers take in no new workers")
+
     def _is_well_placed(
         self,
         previous_threads: Mapping[str, int],
@@ -89,7 +108,7 @@ class Rebalancer:
 
     def report_latecomers(self) -> None:
         """At the end of a fit, report the workers that have joined but are not admitted yet."""
-        for worker in sorted(self._context.workers.newcomers):
+        for worker in sorted(self._context.workers.newcomers.keys() - self._unused):
             self._report_joined(worker, "given nothing: the fit ended while it was getting ready")
 
     def compare_blas(self, records: Iterable[TaskRecord]) -> None:

@@ -98,6 +98,7 @@ class ClusterRound(Generic[A]):
         sums_on_workers: bool = False,
         receipt_request: ReceiptRequest | None = None,
     ) -> None:
+        self.query = query
         self.total: TreeSum[A] = TreeSum(blocks.layout.n_blocks)  # sum of the results
         self.records: list[TaskRecord] = []  # what each task evaluated
         self.receipts: list[Receipt] = []
@@ -109,7 +110,6 @@ class ClusterRound(Generic[A]):
         self.overtaken: list[tuple[str, float]] = []
         self._context = context
         self._block_manager = blocks
-        self._query = query
         self._receipt_request = receipt_request
         # The payload of first attempts: the query or its delta, or a future of it if it is large.
         self._payload: Query[A] | Future[Query[A]] = query
@@ -148,7 +148,7 @@ class ClusterRound(Generic[A]):
             self._context.policy,
             manager.layout.block_nbytes,
             manager.placement.takeover_bandwidth,
-            is_collective=self._query.is_collective,
+            is_collective=self.query.is_collective,
             is_computed_before=self._serial > 0,
         )
 
@@ -196,11 +196,11 @@ class ClusterRound(Generic[A]):
     def _choose_form(self, is_repeated: bool, follows_rpc: bool) -> Query[A]:
         """Return the query, or its delta: a short form for blocks that have seen earlier ones."""
         if not is_repeated:
-            return self._query
+            return self.query
         # The delta may be why the RPC missed a shard, so only a large query is worth another try.
-        if follows_rpc and self._query.nbytes <= _LARGE_QUERY_BYTES:
-            return self._query
-        return self._query.delta
+        if follows_rpc and self.query.nbytes <= _LARGE_QUERY_BYTES:
+            return self.query
+        return self.query.delta
 
     def _set_payload(self, query: Query[A], worker: str) -> None:
         """Let first attempts evaluate ``query``. If it is large, they fetch it from ``worker``."""
@@ -260,7 +260,7 @@ class ClusterRound(Generic[A]):
         # The traffic is estimated: each worker received the query and sent one sum.
         sum_nbytes = max((count_bytes(value) for _, value in result.nodes), default=0)
         answered = {record.worker for record in self.records}
-        self.nbytes += len(answered) * (self._query.delta.nbytes + sum_nbytes)
+        self.nbytes += len(answered) * (self.query.delta.nbytes + sum_nbytes)
         return {number for number, (worker, _) in enumerate(shards) if worker in answered}
 
     def _start_fetch(
@@ -335,11 +335,11 @@ class ClusterRound(Generic[A]):
 
         If the query keeps its result on a worker, ``results`` holds a future instead of a value.
         """
-        if self._query.is_kept_on_worker:
+        if self.query.is_kept_on_worker:
             # A new future keeps the result alive, since the task's own future will be released.
             self.remote_result = Future(results[0].key, self._context.client)
             return
-        nodes, records, nbytes = self._block_manager.read_results(blocks, self._query, results)
+        nodes, records, nbytes = self._block_manager.read_results(blocks, self.query, results)
         for record in records:
             self.receipts.extend(record.receipts)
         self.total.update(nodes)
@@ -435,7 +435,7 @@ class ClusterRound(Generic[A]):
 
     def _can_supply_loaders(self, key: AttemptKey) -> bool:
         """Whether an attempt has not had its blocks' loaders yet, and can be repeated alone."""
-        is_peer = self._query.is_collective and not self._query.is_kept_on_worker
+        is_peer = self.query.is_collective and not self.query.is_kept_on_worker
         return key != _SUM and key not in self._given_loaders and not is_peer
 
     # -- workers ----------------------------------------------------------------------------
@@ -561,9 +561,9 @@ class ClusterRound(Generic[A]):
         if attempt.key in self._given_loaders:
             self._recompute_blocks(attempt)  # The loss may have failed a task that moves them.
             manager.send_loaders(attempt.blocks)
-        payload = self._query if sends_full_query else self._payload
+        payload = self.query if sends_full_query else self._payload
         if not manager.has_column_parts:
-            self.nbytes += self._query.nbytes if sends_full_query else self._payload_nbytes
+            self.nbytes += self.query.nbytes if sends_full_query else self._payload_nbytes
 
         # A second try needs a task key of its own.
         repeat = (next(self._repeats),) if is_second_try else ()
@@ -571,13 +571,13 @@ class ClusterRound(Generic[A]):
         receipt_request = self._request_receipts(attempt)
         futures = manager.submit(
             attempt.blocks,
-            self._query,
+            self.query,
             payload,
             submit=submit_task,
             receipt_request=receipt_request,
         )
         self._required_workers[attempt.key] = manager.list_required_workers(attempt.blocks)
-        keep_remote = self._sums_on_workers or self._query.is_kept_on_worker
+        keep_remote = self._sums_on_workers or self.query.is_kept_on_worker
         self._attempt_tasks[attempt.key] = self._start_fetch(futures, keep_remote)
         # Drop our futures of the intermediate tasks. Dask keeps those tasks alive for as long as
         # the final tasks depend on them.
@@ -606,7 +606,7 @@ class ClusterRound(Generic[A]):
 
         That happens if the state was lost, and more workers died while Dask computed it again.
         """
-        state = self._query.state if isinstance(self._query, ChainQuery) else None
+        state = self.query.state if isinstance(self.query, ChainQuery) else None
         if isinstance(state, Future) and state.status == "error":
             retry_key(self._context.client, state.key)
 

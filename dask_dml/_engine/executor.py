@@ -64,6 +64,10 @@ class Executor:
         """
         return self.inner.follow(query, poll)
 
+    def has_new_workers(self) -> bool:
+        """Whether workers have joined that are ready to be given blocks after the current round."""
+        return self.inner.has_new_workers()
+
     def compile_ahead(
         self, for_blocks: ListKernels, for_driver: ListKernels = list_no_kernels
     ) -> None:

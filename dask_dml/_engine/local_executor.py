@@ -80,6 +80,9 @@ class LocalExecutor(Executor):
 
         return self._evaluate(query, map_and_poll)
 
+    def has_new_workers(self) -> bool:
+        return False
+
     def _evaluate(
         self,
         query: Query[A],

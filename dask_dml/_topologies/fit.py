@@ -38,13 +38,13 @@ class TrainingResult:
     point: Array  # the final parameters
     objectives: Array  # the objective after each sweep over the data
     passes: float
+    reason: str = ""  # `PAUSED`, or why SGD has stopped
 
     # These fields belong to the Newton-type methods of linear models.
     n_back: int = 0  # number of steps that were too large and had to be rolled back
     n_rounds: int = 0  # exchanges between peers since the membership last changed
 
     # These fields belong to SGD.
-    reason: str = ""
     clock: float = 0.0  # the global step count, which sets the learning rate
     n_changes: Mapping[str, int] = field(default_factory=dict)  # updates from each worker
     n_late: Mapping[str, int] = field(default_factory=dict)  # those discarded as stale
@@ -76,6 +76,9 @@ def fit_asynchronously(
 
     The callbacks run in this thread, and the peers do not wait for them. An exception in a callback
     stops the peers, and is raised unchanged.
+
+    If new workers are ready, a trainer that can do so ends with its current sweep, and gives
+    `PAUSED` as the reason. The executor then moves blocks to them, and the caller trains on.
     """
     with executor.open_network(transport) as cluster_handle:
         handle = cluster_handle or LocalNetwork().open()  # A local executor gives None.
@@ -89,6 +92,8 @@ def fit_asynchronously(
                 if reader is not None and reader.wants_all and reporter.is_answered:
                     with suppress(TransportError):  # The next poll tries again.
                         snapshots.fetch()
+            if trainer.can_pause and executor.has_new_workers():
+                handle.ask_rendezvous(Message("pause"), _REQUEST_S)
 
         try:
             reporter.fetch()  # The first request starts the clock of the rendezvous.

@@ -30,6 +30,8 @@ _JOIN_S = 0.2
 # Maximum time for which a peer delays its reply, in seconds. If the answer is still not ready, the
 # peer replies with a "wait" message.
 HOLD_S = 0.2
+# The `TrainingResult.reason` of a training that has stopped early, to go on with more workers.
+PAUSED = "paused"
 _MIN_BYTES_PER_S = 5e6  # A large request gets the time that it takes on such a link.
 
 
@@ -100,6 +102,7 @@ class Registration:
         self.saved_number = -1  # see `SnapshotStore.number`
         self.sweep_log = SweepLog()
         self.result: Message | None = None
+        self.should_pause = False  # whether the driver wants this sweep to be the last
         self.worker = worker
         self._address = address
         self.blocks = blocks
@@ -213,6 +216,10 @@ class Trainer(Protocol):
     @property
     def what(self) -> str:
         """Human-readable description of a sweep over the data, shown in ``history_``."""
+
+    @property
+    def can_pause(self) -> bool:
+        """Whether it heeds `Registration.should_pause`."""
 
     def programs(self, registration: Registration) -> tuple[Responder, Program[Message]]:
         """Return a peer's request handler, and a generator that trains and returns the result."""

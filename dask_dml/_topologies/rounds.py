@@ -20,7 +20,8 @@ class Rounds:
     emit: Callback
     passes: float  # passes over the full data so far
     n_rounds: int = 0
-    n_earlier_sweeps: int = 0  # those that were reported before the fit resumed
+    n_earlier_sweeps: int = 0  # those that were reported before the fit resumed or paused
+    n_workers: int = 0  # that hold blocks after the latest sweep; 0 if that is not known
     # Results of the set-up queries. Their time and traffic count towards the next sweep.
     setup_results: list[RoundResult[object]] = field(default_factory=list)
 
@@ -41,6 +42,8 @@ class Rounds:
         """Report an asynchronous sweep over the data to the callbacks as one round."""
         result = join_results([*self.setup_results, cost])
         self.setup_results.clear()
+        if cost.placement is not None:
+            self.n_workers = len(set(cost.placement.values()))
         event = RoundEnded(
             run=self.run,
             round=self.n_rounds,

@@ -224,6 +224,7 @@ class PeerRunner:
                 self._has_ended.set()
             else:
                 n_missed = 0
+                self._registration.should_pause = reply.values["should_pause"]
                 self._has_ended.wait(reply.values["heartbeat_s"])
 
     def _note_missed_heartbeat(self, n_missed: int) -> None:
@@ -371,6 +372,10 @@ class TrainingQuery(Query[PeerResult]):
 
     is_collective = True
     is_aggregate = True  # peers only exchange gradients and parameters
+
+    @property
+    def excludes_new_workers(self) -> bool:  # type: ignore[override]
+        return not self.trainer.can_pause
 
     def evaluate_shard(
         self, n_blocks: int, blocks: Iterable[Block], worker: str

@@ -15,6 +15,7 @@ from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.loop import Callback, FitEnded, FitStarted, RunSpec, combine_callbacks
 from dask_dml._engine.sgd.local_sgd import DescentProgress, DescentState, LocalSGD
 from dask_dml._topologies.fit import TrainingResult, fit_asynchronously
+from dask_dml._topologies.membership import PAUSED
 from dask_dml._topologies.parameter_server.ranges import ServerLayout, count_ranges
 from dask_dml._topologies.parameter_server.sgd import AsynchronousDescent
 from dask_dml._topologies.peers.sgd import PeerDescent
@@ -53,10 +54,13 @@ def run_sgd_on_workers(
         result = fit_asynchronously(trainer, executor, plan.transport, rounds)
         progress = replace(state.progress, objectives=result.objectives, reason=result.reason)
         state = _move_to(state, result, progress)
-    elif not state.reason:
-        n_ranges = count_ranges(state.parameters.size, run.n_columns, len(summary.busy_s))
-        server = _ServerDriver(plan, descent, state, n_ranges, keeper)
-        state = server.train(executor, rounds)
+    else:
+        while not state.reason:  # The server pauses whenever it takes in new workers.
+            n_workers = rounds.n_workers or len(summary.busy_s)
+            n_ranges = count_ranges(state.parameters.size, run.n_columns, n_workers)
+            server = _ServerDriver(plan, descent, state, n_ranges, keeper)
+            state = server.train(executor, rounds)
+            rounds.n_earlier_sweeps = state.n_iter
     state.progress.check_finite()
     emit(FitEnded(run, state.reason, np.nan))
     return state
@@ -122,6 +126,8 @@ class _ServerDriver:
     def read(self, pieces: Mapping[str, NDArray[np.uint8]]) -> TrainingResult:
         parameters, leading = self._layout.assemble(pieces)
         progress = leading.progress
+        if progress.reason == PAUSED:
+            progress = replace(progress, reason="")
         result = TrainingResult(
             point=parameters,
             objectives=progress.objectives,

@@ -93,6 +93,7 @@ class Rendezvous:
         self._n_joined = 0
         self._result: Message | None = None
         self._board = ProgressBoard(now)
+        self._should_pause = False
         self._is_stopped = False
 
     def handle(self, message: Message) -> Message:
@@ -109,13 +110,17 @@ class Rendezvous:
             return Message("stored")
         if message.kind == "snapshot":
             return self._snapshots.describe(message.values["known_number"])
+        if message.kind == "pause":
+            self._should_pause = True
+            return Message("stored")
         if message.kind == "stop":
             self._is_stopped = True
         if self._is_stopped:
             return Message("unknown")
         if message.kind == "heartbeat":
             self._board.record(Heartbeat(**message.values))
-            return Message("continue", {"heartbeat_s": self._board.heartbeat_s})
+            values = {"heartbeat_s": self._board.heartbeat_s, "should_pause": self._should_pause}
+            return Message("continue", values)
         return self._update_membership(message)
 
     def _update_membership(self, message: Message) -> Message:

@@ -24,6 +24,7 @@ from numpy.typing import NDArray
 from dask_dml._engine.sgd.local_sgd import LocalSGD
 from dask_dml._engine.sgd.schedule import Part
 from dask_dml._numerics.matrix.keyed import unpack_keys
+from dask_dml._topologies.membership import PAUSED
 from dask_dml._topologies.parameter_server.changes import apply_change
 from dask_dml._topologies.parameter_server.server import (
     RangeState,
@@ -275,6 +276,8 @@ class LeadingRange(ServerState):
         ends_epoch = self.clock >= self._epoch_end and has_loss_of_every_block
         if ends_epoch:
             self._end_epoch()
+            if values.get("should_pause") and not self.progress.reason:
+                self.progress.reason = PAUSED
         ended_epoch = len(self.progress.objectives) if ends_epoch else 0
         ticket = Ticket(self._keys.ticket.sequence + 1, ended_epoch)
         self._accepted[block] = values["update"]

@@ -516,6 +516,8 @@ class ServerClient:
                 "member": registration.number,
                 "generation": view.generation,
                 "key_range": self._key_range,
+                # As a part of an update, this reaches the replica at the same point as the primary.
+                "should_pause": registration.should_pause,
             }
             message = Message(request.kind, {**request.values, **header}, request.arrays)
             # The timeout is longer because the server may wait for its replica or for slower peers.

@@ -56,6 +56,7 @@ class AsynchronousDescent:
     is_quantized: bool = False  # whether updates are quantized from eight bytes per value to one
 
     what = "asynchronous SGD steps"
+    can_pause = True
 
     def programs(self, registration: Registration) -> tuple[Responder, Program[Message]]:
         hosts = _RangeHosts(self.layout, registration)

@@ -40,6 +40,7 @@ class PeerDescent:
     groups: Grouping = None
 
     what = "SGD steps of peers"
+    can_pause = False
 
     def programs(self, registration: Registration) -> tuple[Responder, Program[Message]]:
         peer = _DescendingPeer(self, registration)

@@ -20,7 +20,7 @@ import numpy as np
 import scipy.linalg
 
 from dask_dml._solvers.protocol import EvaluationSpec
-from dask_dml._topologies.membership import OnBlock, Program, Registration, Responder
+from dask_dml._topologies.membership import PAUSED, OnBlock, Program, Registration, Responder
 from dask_dml._topologies.parameter_server.server import ServerClient, ServerHost, ServerState
 from dask_dml._transport.message import Message
 from dask_dml._transport.progress import SweepLog
@@ -69,6 +69,7 @@ class AsynchronousFit:
     staleness: int | None = None
 
     what = "asynchronous gradients of blocks"
+    can_pause = True
 
     def programs(self, registration: Registration) -> tuple[Responder, Program[Message]]:
         host = ServerHost(registration, lambda: AsynchronousState(self))
@@ -225,17 +226,25 @@ class AsynchronousState(ServerState):
         self._version += 1
         self._arrival_versions[block] = self._version
 
+        n_earlier_sweeps = len(self._objectives)
         point = self._next_point()
         # A block's next gradient is computed at a point no older than its last report.
         oldest_version_in_use = int(self._arrival_versions.min())
         n_needed = self._version + 1 - oldest_version_in_use
         self._points = np.vstack([self._points, point])[-n_needed:]
+        has_good_sweep_ended = len(self._objectives) > n_earlier_sweeps and self._step_size == 1.0
         if self._is_over():
-            self.result = Message(
-                "finished",
-                {"passes": self._version / len(self._n_reports), "n_back": self._n_back},
-                {"point": point, "objectives": self._objectives},
-            )
+            self._finish(point, reason="")
+        elif has_good_sweep_ended and values.get("should_pause"):
+            self._finish(point, PAUSED)
+
+    def _finish(self, point: Array, reason: str) -> None:
+        passes = self._version / len(self._n_reports)
+        self.result = Message(
+            "finished",
+            {"passes": passes, "n_back": self._n_back, "reason": reason},
+            {"point": point, "objectives": self._objectives},
+        )
 
     def _record_correction(self, block: int, arrays: Mapping[str, Array]) -> None:
         """Keep a report's BFGS update, or zeros, for a worker that may take over the block."""

@@ -20,7 +20,7 @@ from dask_dml._engine.solver import BIASED, check_convergence
 from dask_dml._solvers.newton import Newton
 from dask_dml._solvers.protocol import EvaluationSpec, Optimizer
 from dask_dml._topologies.fit import fit_asynchronously
-from dask_dml._topologies.membership import Trainer
+from dask_dml._topologies.membership import PAUSED, Trainer
 from dask_dml._topologies.rounds import Rounds
 from dask_dml._topologies.topology import TrainingPlan
 from dask_dml._utils.typing import Array
@@ -93,10 +93,11 @@ def minimize_asynchronously(
     # a better starting point.
     if initial_optimizer is not None and np.array_equal(start, problem.start()):
         start = run_synchronously(initial_optimizer, start).state.point
-    trainer = _make_trainer(plan, problem, start, executor, rounds)
-    if trainer is not None:
+    while (trainer := _make_trainer(plan, problem, start, executor, rounds)) is not None:
         result = fit_asynchronously(trainer, executor, plan.transport, rounds)
         start = result.point
+        if result.reason != PAUSED:
+            break
     if plan.rule == "tracking":
         solution = run_synchronously(final_optimizer, start)
     else:

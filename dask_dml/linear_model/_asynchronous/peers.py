@@ -54,6 +54,8 @@ class PeerFit:
     mixing: Mixing = None
     groups: Grouping = None
 
+    can_pause = False
+
     @property
     def what(self) -> str:
         return f"gradients of peers, rule={self.rule!r}"
