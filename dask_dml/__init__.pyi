@@ -27,6 +27,7 @@ from ._jobs.api import submit as submit
 from ._jobs.handle import Job as Job
 from ._jobs.lookup import attach as attach
 from ._jobs.lookup import jobs as jobs
+from ._monitoring.doctor import doctor as doctor
 from ._monitoring.progress_bar import ProgressBar as ProgressBar
 from ._runtime.io import ingest as ingest
 from ._runtime.io import read_frame as read_frame

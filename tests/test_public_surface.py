@@ -30,6 +30,7 @@ PUBLIC = {
     "__version__",
     "attach",
     "jobs",
+    "doctor",
     "compare",
     "export",
     "compare_models",

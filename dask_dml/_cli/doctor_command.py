@@ -2,17 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
-import math
 import sys
-import time
-from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, TypeAlias
 
 import click
-from dask.utils import format_bytes
-from distributed import Client, Worker, connect
 
 from dask_dml._cli.common import (
     cluster_options,
@@ -22,38 +14,8 @@ from dask_dml._cli.common import (
     use_cluster,
     wants_json,
 )
-from dask_dml._compat.distributed import fetch_workers, get_versions
-from dask_dml._distributed.link import measure_link
 from dask_dml._faults.client import current_client
-from dask_dml._faults.fault_events import LOSSES
-from dask_dml._faults.monitor_client import MonitorClient
-from dask_dml._faults.policy import FaultPolicy, Restriction
-from dask_dml._faults.python_versions import check_cluster_python
-from dask_dml._faults.scope import Scope
-from dask_dml._numerics.matrix.operations import matrix_nbytes
-from dask_dml._storage.parties.federated_dataset import require_features
-from dask_dml._storage.zarr.dataset import Dataset, open_single_dataset
-from dask_dml._utils.resources import memory_bytes
-from dask_dml._utils.stopwatch import Stopwatch
-from dask_dml.errors import ClusterError, WorkerPackageError
-
-_PACKAGES = ("dask-dml", "dask", "distributed", "numpy", "numba", "scikit-learn", "zarr")
-_CONNECT_S = 3.0
-# Each worker tests its connection to this many other workers.
-_NEIGHBORS = 3
-# Clocks may differ by at most this much, because event timestamps are compared across machines.
-_MAX_CLOCK_SKEW_S = 1.0
-# The memory limits of a machine's workers may add up to this multiple of its memory.
-_MAX_OVERCOMMIT = 1.05
-# The best number of threads for a worker; see docs/distributed/clusters.md.
-_BEST_THREADS = 4
-# Below this speed, in bytes per second, reading the data takes longer than the fit's computation.
-_MIN_READ_BYTES_PER_S = 100e6
-# The speed does not matter if one thread reads the whole dataset within this time.
-_BRIEF_READ_S = 5.0
-
-# The result of one `doctor` check: what it observed, and a remedy ("" if there is no problem).
-CheckResult: TypeAlias = tuple[str, str]
+from dask_dml._monitoring.doctor import PROBLEM, doctor
 
 
 @click.command("doctor")
@@ -66,212 +28,18 @@ def doctor_command(dataset: str | None) -> None:
     Checks package versions, plugins, ports, the link to the workers, clocks, memory, threads, read
     speed and block sizes. A remedy is printed for each problem, and the exit status is then 1.
     """
-    opened = None if dataset is None else open_single_dataset(dataset)
-    if opened is not None:
-        require_features(opened)
-    findings = []
-    for subject, (observation, remedy) in _examine(use_cluster() or current_client(), opened):
-        findings.append({"subject": subject, "found": observation, "remedy": remedy})
-        if not wants_json():
-            click.echo(f"{'problem' if remedy else 'fine':<9}{subject:<10}{observation}")
-            if remedy:
-                click.echo(f"{'':<19}{remedy}")
-    if wants_json():
-        print_result({"findings": findings})
-    if any(each["remedy"] for each in findings):
-        sys.exit(1)
-
-
-def _examine(client: Client | None, dataset: Dataset | None) -> Iterator[tuple[str, CheckResult]]:
-    """Yield the subject and result of each check, and then any worker lost during them."""
-    with Scope() as scope:
-        try:
-            yield from _run_checks(client, dataset)
-        except WorkerPackageError as error:
-            remedy = "run this again afterwards, since the other checks were skipped"
-            yield "python", (str(error), remedy)
-    # A check that waits for a frozen worker has it replaced, and then passes.
-    for event, _ in scope.list_faults():
-        if event.kind in LOSSES:
-            observation = f"{event.worker} was lost during these checks: {event.evidence}"
-            yield "workers", (observation, "look at its logs and its machine, and check again")
-
-
-def _run_checks(
-    client: Client | None, dataset: Dataset | None
-) -> Iterator[tuple[str, CheckResult]]:
-    yield "versions", _check_versions(client)
+    client = use_cluster() or current_client()
     if client is None:
         print_status(
             "only this process is checked: specify a cluster with --scheduler or --workers"
         )
+    findings = doctor(client, dataset).to_dict("records")
+    if wants_json():
+        print_result({"findings": findings})
     else:
-        check_cluster_python(client)
-        yield "plugins", _check_plugins(client)
-        yield "ports", _check_ports(client)
-        yield "link", _check_link(client)
-        yield "clocks", _check_clocks(client)
-        yield "memory", _check_memory(client)
-        yield "threads", _check_threads(client)
-    if dataset is not None:
-        yield "reading", _check_reading(client, dataset)
-        n_row_blocks, n_column_blocks = dataset.grid.shape
-        observation = f"{dataset.layout}, {n_row_blocks} x {n_column_blocks}"
-        yield "blocks", (observation, "; ".join(dataset.overview().advice))
-
-
-def _run_on_workers(
-    client: Client, function: Callable[..., Any], *arguments: Any
-) -> dict[str, Any]:
-    """Run a function on every worker, and return each worker's result or exception."""
-    results: dict[str, Any] = client.run(function, *arguments, on_error="return")
-    return results
-
-
-def _check_versions(client: Client | None) -> CheckResult:
-    local_versions = _read_versions(get_versions(_PACKAGES))
-    local_listing = ", ".join(local_versions)
-    if client is None:
-        return local_listing, ""
-    cluster_versions: Any = client.get_versions(packages=_PACKAGES)
-    processes = {"the scheduler": cluster_versions["scheduler"], **cluster_versions["workers"]}
-    for process, report in processes.items():
-        differing = [version for version in _read_versions(report) if version not in local_versions]
-        if differing:
-            return (
-                f"{process} has {', '.join(differing)}, but this process has {local_listing}",
-                "install the same versions everywhere, ideally from one container image",
-            )
-    return f"identical on {len(processes) + 1} processes: {local_listing}", ""
-
-
-def _read_versions(reported: Mapping[str, Any]) -> list[str]:
-    """Format the versions that Dask reports for one process as "name version" strings."""
-    versions = reported["packages"]
-    python = versions["python"].removesuffix(".final.0")
-    return [f"python {python}", *(f"{name} {versions[name] or 'missing'}" for name in _PACKAGES)]
-
-
-def _check_plugins(client: Client) -> CheckResult:
-    try:
-        # A restriction to no existing worker keeps the monitor's helpers off all of them.
-        MonitorClient(client, FaultPolicy(), "doctor", Restriction(workers=("none",))).close()
-    except ClusterError as error:
-        return str(error.__cause__), "install this version on the scheduler, and allow plugins"
-    return "the scheduler accepts them", ""
-
-
-def _check_ports(client: Client) -> CheckResult:
-    addresses = list(fetch_workers(client))
-    for worker, unreachable in _run_on_workers(client, _list_unreachable, addresses).items():
-        if isinstance(unreachable, Exception) or unreachable:
-            return (
-                f"{worker} cannot connect to {unreachable}",
-                "open the workers' ports; set them with `dask worker --worker-port 40000:40100`",
-            )
-    return f"{len(addresses)} workers can reach each other", ""
-
-
-async def _list_unreachable(addresses: Sequence[str], dask_worker: Worker) -> list[str]:
-    """Try to connect to the next few workers in the list, and return those that are unreachable."""
-    position = addresses.index(dask_worker.address)
-    following = [*addresses[position + 1 :], *addresses[:position]]
-    unreachable = []
-    for address in following[:_NEIGHBORS]:
-        options = dask_worker.security.get_connection_args("worker")
-        try:
-            comm = await asyncio.wait_for(connect(address, **options), _CONNECT_S)
-        except (OSError, TimeoutError):
-            unreachable.append(address)
-        else:
-            await comm.close()
-    return unreachable
-
-
-def _check_link(client: Client) -> CheckResult:
-    link = measure_link(client)
-    # A slow link needs no remedy, since fits avoid it by themselves.
-    verdict = (
-        "fits are driven from here"
-        if link.is_near
-        else "the link is slow or closed, so workers drive fits"
-    )
-    return f"{link}: {verdict}", ""
-
-
-def _check_clocks(client: Client) -> CheckResult:
-    started_s = time.time()
-    times = _run_on_workers(client, time.time)
-    ended_s = time.time()
-    for worker, clock_s in times.items():
-        if isinstance(clock_s, Exception):
-            continue
-        # The worker read its clock while ours was between `started_s` and `ended_s`. If the reading
-        # lies outside that interval, the clock is off by at least the excess.
-        skew_s = max(started_s - clock_s, clock_s - ended_s)
-        if skew_s > _MAX_CLOCK_SKEW_S:
-            remedy = "run a time service such as chrony on each machine"
-            return f"the clock of {worker} is {skew_s:.1f} s off", remedy
-    return "synchronized to within a second", ""
-
-
-def _check_memory(client: Client) -> CheckResult:
-    machine_bytes_by_worker = _run_on_workers(client, memory_bytes)
-    summed_limits: Counter[str] = Counter()
-    for worker, info in fetch_workers(client).items():
-        limit = info["memory_limit"]
-        host = info["host"]
-        summed_limits[host] += limit
-        if not limit:
-            return (
-                f"{worker} has no memory limit, so the operating system may kill it",
-                "start workers with --memory-limit",
-            )
-        # A worker that has just joined, or whose reply was an error, has no known machine size.
-        machine_bytes = machine_bytes_by_worker.get(worker)
-        if isinstance(machine_bytes, int) and summed_limits[host] > _MAX_OVERCOMMIT * machine_bytes:
-            return (
-                f"workers on {host} may use more than its {format_bytes(machine_bytes)}",
-                "lower --memory-limit, or start fewer workers there",
-            )
-        if info["metrics"]["memory"] > 0.5 * limit:
-            return (
-                f"{worker} has used more than half of its memory limit",
-                "release data with `del` or client.restart()",
-            )
-    return f"{format_bytes(summed_limits.total())} on {len(machine_bytes_by_worker)} workers", ""
-
-
-def _check_threads(client: Client) -> CheckResult:
-    n_threads = max(client.nthreads().values(), default=0)
-    observation = f"up to {n_threads} per worker; {_BEST_THREADS} suit a large cluster best"
-    if n_threads > _BEST_THREADS:  # This costs speed, but is no reason to fail the check.
-        observation += (
-            ", since more wait for Python's GIL. Split such a machine with `dask worker "
-            f"--nworkers {math.ceil(n_threads / _BEST_THREADS)} --nthreads {_BEST_THREADS}`"
-        )
-    return observation, ""
-
-
-def _check_reading(client: Client | None, dataset: Dataset) -> CheckResult:
-    block_bytes, block_s = (
-        _time_first_block(dataset)
-        if client is None
-        else client.submit(_time_first_block, dataset, pure=False).result()
-    )
-    speed = block_bytes / block_s
-    is_slow = speed < _MIN_READ_BYTES_PER_S and block_s * dataset.X.npartitions > _BRIEF_READ_S
-    remedy = "keep the dataset near the workers, or give them enough memory to cache it"
-    observation = f"{format_bytes(int(speed))}/s per thread"
-    return observation, remedy if is_slow else ""
-
-
-def _time_first_block(dataset: Dataset) -> tuple[int, float]:
-    """Read the first block, and return its size in bytes and the seconds that it took."""
-    durations_s = []
-    # The block is read twice, because the first read includes the time to import the codecs.
-    for _ in range(2):
-        stopwatch = Stopwatch()
-        block = dataset.X.blocks[0].compute(scheduler="synchronous")
-        durations_s.append(stopwatch.seconds)
-    return matrix_nbytes(block), min(durations_s)
+        for row in findings:
+            click.echo(f"{row['status']:<9}{row['check']:<10}{row['finding']}")
+            if row["remedy"]:
+                click.echo(f"{'':<19}{row['remedy']}")
+    if any(row["status"] == PROBLEM for row in findings):
+        sys.exit(1)

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import json
+import threading
 import time
 
 import numpy as np
 import pytest
 import scipy.sparse
 from click.testing import CliRunner
-from distributed import LocalCluster
+from distributed import Client, LocalCluster
+from support.daemons import pick_free_ports
 
 import dask_dml as dml
-from dask_dml._cli import doctor_command as commands
 from dask_dml._cli import main
+from dask_dml._monitoring import doctor as checks
 
 SUBJECTS = [
     "versions",
@@ -45,7 +47,7 @@ def store(tmp_path_factory):
 
 def examine(*arguments):
     done = CliRunner().invoke(main, ["doctor", *arguments, "--json"])
-    return done.exit_code, {each["subject"]: each for each in json.loads(done.stdout)["findings"]}
+    return done.exit_code, {each["check"]: each for each in json.loads(done.stdout)["findings"]}
 
 
 @pytest.mark.slow
@@ -53,6 +55,41 @@ def test_a_good_cluster_and_dataset_have_no_problem(cluster, store):
     status, findings = examine(store, "--scheduler", cluster.scheduler_address)
     assert list(findings) == SUBJECTS
     assert (status, [each["remedy"] for each in findings.values()]) == (0, [""] * len(SUBJECTS))
+
+
+@pytest.mark.slow
+def test_the_function_returns_what_the_command_prints(cluster, store):
+    _, printed = examine(store, "--scheduler", cluster.scheduler_address)
+    with Client(cluster, set_as_default=False) as client:
+        table = dml.doctor(client, dml.open_dataset(store))
+    assert list(table) == ["check", "status", "finding", "remedy"]
+    assert list(table["check"]) == SUBJECTS
+    assert table.iloc[0].to_dict() == printed["versions"]
+    assert set(table["status"]) == {"fine"}
+
+
+@pytest.mark.slow
+def test_a_busy_worker_is_not_taken_for_a_closed_port(cluster, monkeypatch):
+    """A worker's event loop is blocked, as by imports, for longer than a connection may take."""
+
+    def block(dask_worker):
+        dask_worker.loop.add_callback(threading.Event().wait, 1.0)
+
+    monkeypatch.setattr(checks, "_CONNECT_S", 0.2)
+    with Client(cluster) as client:
+        client.run(block, workers=[min(client.nthreads())])
+        assert checks._check_ports(client) == ("2 workers can reach each other", "")
+
+
+@pytest.mark.slow
+def test_a_closed_port_is_named(cluster, monkeypatch):
+    (port,) = pick_free_ports(1)
+    closed = f"tcp://127.0.0.1:{port}"
+    monkeypatch.setattr(checks, "fetch_workers", lambda client: [*client.nthreads(), closed])
+    with Client(cluster) as client:
+        finding, remedy = checks._check_ports(client)
+    assert closed in finding
+    assert "--worker-port" in remedy
 
 
 @pytest.mark.slow
@@ -70,17 +107,17 @@ def test_a_small_dataset_is_not_blamed_for_the_overhead_of_reading(tmp_path):
 
 @pytest.mark.slow
 def test_problems_come_with_remedies(cluster, store, monkeypatch):
-    on_all = commands._run_on_workers
+    on_all = checks._run_on_workers
 
-    def on_unlike_machines(client, function, *arguments):
-        found = on_all(client, function, *arguments)
+    def on_unlike_machines(client, function):
+        found = on_all(client, function)
         if function is time.time:
             return {worker: at + 5.0 for worker, at in found.items()}
         return found
 
-    monkeypatch.setattr(commands, "_run_on_workers", on_unlike_machines)
-    monkeypatch.setattr(commands, "_MIN_READ_BYTES_PER_S", np.inf)
-    monkeypatch.setattr(commands, "_BRIEF_READ_S", 0.0)
+    monkeypatch.setattr(checks, "_run_on_workers", on_unlike_machines)
+    monkeypatch.setattr(checks, "_MIN_READ_BYTES_PER_S", np.inf)
+    monkeypatch.setattr(checks, "_BRIEF_READ_S", 0.0)
     done = CliRunner().invoke(main, ["doctor", store, "--scheduler", cluster.scheduler_address])
     assert done.exit_code == 1
     assert done.stdout.count("problem") == 2
@@ -100,7 +137,7 @@ def test_workers_without_a_memory_limit_are_named():
 def test_a_worker_with_many_threads_is_advised_to_split():
     with LocalCluster(n_workers=1, threads_per_worker=16, dashboard_address=":0") as cluster:
         _, findings = examine("--scheduler", cluster.scheduler_address)
-    assert "--nworkers 4 --nthreads 4" in findings["threads"]["found"]
+    assert "--nworkers 4 --nthreads 4" in findings["threads"]["finding"]
 
 
 def test_a_scheduler_that_needs_certificates_is_an_error_of_one_line():

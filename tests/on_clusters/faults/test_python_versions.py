@@ -97,7 +97,7 @@ class TestAWorkerThatIsThereAlready:
         result = CliRunner().invoke(main, ["doctor", "--json"])
         assert result.exit_code == 1
         last_finding = json.loads(result.stdout)["findings"][-1]
-        assert f"{worker.address} has Python 3.5" in last_finding["found"]
+        assert f"{worker.address} has Python 3.5" in last_finding["finding"]
 
 
 @pytest.mark.slow(quick_cases=1)
