@@ -17,7 +17,7 @@ PIP := $(BIN)/python -m pip --disable-pip-version-check
 # The tests start hundreds of processes, which should not all have to parse the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help install demo test test-slow test-all test-soak test-newest test-lowest test-upstream test-platforms test-deployments coverage lint format docs dist bench clean
+.PHONY: help install demo test test-slow test-all test-soak test-newest test-lowest test-upstream test-platforms test-deployments coverage lint format docs dist image bench clean
 .DEFAULT_GOAL := help
 
 help:
@@ -27,10 +27,11 @@ help:
 	@echo "make coverage  report what the quick tests cover"
 	@echo "make test-newest, test-lowest, test-upstream  run them with other versions of the libraries"
 	@echo "make test-platforms  fit models on Windows and ARM, under wine and qemu"
-	@echo "make test-deployments  run jobs on a real Slurm and dask-gateway, on this machine"
+	@echo "make test-deployments  run jobs on Slurm, dask-gateway, SSH and an emulated EC2, on this machine"
 	@echo "make lint      ruff, imports and mypy   make format    let ruff rewrite"
 	@echo "make docs      build docs/_build/html   make bench     measure, beside other programs"
 	@echo "make dist      build and try the files of a release, in dist"
+	@echo "make image     build a container image with your versions of Python and the packages"
 	@echo "make install   the package, JupyterLab and example data, in $(VENV)"
 	@echo "make clean     remove what make has made"
 
@@ -109,11 +110,11 @@ $(LOWEST)/.stamp: pyproject.toml | $(VENV)/.stamp-dev
 	$(BIN)/uv pip install -q -p $(LOWEST)/bin/python -c $(LOWEST)/pins.txt --editable '.[test]'
 	@touch $@
 
-# Slurm comes from Debian 12, and runs from this folder, without rights.
-$(DEPLOYMENTS)/.stamp: pyproject.toml tests/deployments/unpack_slurm.sh | $(VENV)/.stamp-dev
+# Slurm and sshd come from Debian 12, and run from this folder.
+$(DEPLOYMENTS)/.stamp: pyproject.toml tests/deployments/unpack_programs.sh | $(VENV)/.stamp-dev
 	$(BIN)/uv venv -q --clear -p $(BIN)/python $(DEPLOYMENTS)
 	$(BIN)/uv pip install -q -p $(DEPLOYMENTS)/bin/python --compile-bytecode --group deployments --editable '.[gateway,test]'
-	tests/deployments/unpack_slurm.sh $(DEPLOYMENTS)/slurm
+	tests/deployments/unpack_programs.sh $(DEPLOYMENTS)/debian
 	@touch $@
 
 # $(call run-tests,ENVIRONMENT,MARKS,OPTIONS). The tests of a file share one cluster, and files start in
@@ -181,6 +182,7 @@ test-platforms: $(VENV)/.stamp-dev
 	done
 
 # These tests mostly wait for time limits, so four run at a time. They print what they have measured.
+# Those on EC2 and SSH need root, for their network namespaces.
 test-deployments: $(DEPLOYMENTS)/.stamp
 	$(call PYTEST,$(DEPLOYMENTS)) -n 4 --dist worksteal -raP tests/deployments
 
@@ -213,6 +215,24 @@ dist: $(VENV)/.stamp-dev
 	$(TRIAL)/bin/python -m pip --disable-pip-version-check install --quiet --no-compile --only-binary=:all: dist/*.whl
 	$(TRIAL)/bin/python tests/installed.py
 	rm -rf $(TRIAL)
+
+# The versions are those of the active environment if it has this package, and otherwise those of .venv.
+HAS_PACKAGE := import importlib.metadata as m, sys; m.version("dask-dml"); print(sys.executable)
+LIST_PINS := import importlib.metadata as m; \
+  names = {each.name for each in m.distributions()} - {None, "dask-dml", "dask_dml"}; \
+  print(*(name + "==" + m.version(name).partition("+")[0] for name in sorted(names)))
+IMAGE ?= dask-dml
+IMAGE_PYTHON ?= $(shell python -I -c '$(HAS_PACKAGE)' 2>/dev/null || echo $(BIN)/python)
+PYTHON_VERSION = $(shell $(IMAGE_PYTHON) -c 'import platform; print(platform.python_version())')
+BASE ?= docker.io/library/python:$(PYTHON_VERSION)-slim
+BUILDER ?= $(shell for each in docker podman buildah; do $$each info >/dev/null 2>&1 && echo $$each && break; done)
+image:
+	@$(IMAGE_PYTHON) -I -c '$(HAS_PACKAGE)' >/dev/null 2>&1 || \
+	  { echo "$(IMAGE_PYTHON) lacks dask_dml: activate the environment that you work in, or run make install"; exit 1; }
+	@test -n "$(BUILDER)" || { echo "make image needs docker, podman or buildah, and none of them works"; exit 1; }
+	$(BUILDER) build --tag $(IMAGE) --build-arg BASE=$(BASE) --build-arg PYTHON=$(basename $(PYTHON_VERSION)) \
+	  --build-arg PINS="$$($(IMAGE_PYTHON) -I -c '$(LIST_PINS)')" \
+	  --build-arg PACKAGES="$(PACKAGES)" $(IMAGE_FLAGS) .
 
 bench: $(VENV)/.stamp-dev $(VENV)/.stamp-fine-tuning $(PEERS)/.stamp
 	$(BIN)/python tests/benchmarks/run.py --peers $(PEERS)/bin/python $(BENCH)

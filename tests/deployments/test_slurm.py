@@ -20,7 +20,7 @@ import dask_dml as dml
 
 pytestmark = pytest.mark.slow
 
-SLURM = Path(sys.prefix) / "slurm" / "usr"  # where `make test-deployments` unpacks it
+SLURM = Path(sys.prefix) / "debian" / "usr"  # where `make test-deployments` unpacks it
 N_DEPARTURES = 3
 QUEUE_S = 20
 MAX_REPEATED_S = 30.0
