@@ -217,9 +217,11 @@ dist: $(VENV)/.stamp-dev
 	rm -rf $(TRIAL)
 
 # The versions are those of the active environment if it has this package, and otherwise those of .venv.
+# s3fs needs a botocore that suits its aiobotocore, so that is only pinned together with it.
 HAS_PACKAGE := import importlib.metadata as m, sys; m.version("dask-dml"); print(sys.executable)
 LIST_PINS := import importlib.metadata as m; \
   names = {each.name for each in m.distributions()} - {None, "dask-dml", "dask_dml"}; \
+  names -= set() if "aiobotocore" in names else {"botocore"}; \
   print(*(name + "==" + m.version(name).partition("+")[0] for name in sorted(names)))
 IMAGE ?= dask-dml
 IMAGE_PYTHON ?= $(shell python -I -c '$(HAS_PACKAGE)' 2>/dev/null || echo $(BIN)/python)

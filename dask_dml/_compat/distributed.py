@@ -84,6 +84,7 @@ __all__ = [
     "dask_deserialize",
     "dask_serialize",
     "disconnect_from",
+    "drop_failed_workers",
     "dumps",
     "extend_metrics",
     "fetch_idle_timeout_s",
@@ -108,6 +109,7 @@ __all__ = [
     "loads",
     "monotonic",
     "reconnecting_for",
+    "refresh_cluster_workers",
     "run_on_cluster_scheduler",
     "run_on_worker",
     "runs_its_scheduler",
@@ -633,20 +635,18 @@ def warn_clients(worker: Worker, message: str, category: type[Warning]) -> None:
 
 
 def list_self_named_machines(cluster: Any) -> dict[object, Any]:
-    """Return a cluster's started machines whose workers are not named after the machines' keys."""
+    """Return a cluster's machines whose workers are not named after the machines' keys."""
     return {
         key: machine
         for key, machine in cluster.workers.items()
         if key in cluster.worker_spec
         and isinstance(machine, ProcessInterface)
-        and machine.status != Status.created
         and getattr(machine, "name", None) not in (None, key)
     }
 
 
 async def start_missing_workers(cluster: Any) -> str:
     """Start the workers that a cluster should have but lacks. Return why that failed, if it did."""
-    _drop_failed_workers(cluster)
     missing = cluster.plan - cluster.requested
     if not missing or cluster.status != Status.running:
         return ""
@@ -654,17 +654,24 @@ async def start_missing_workers(cluster: Any) -> str:
     try:
         await cluster._correct_state()
     except Exception as error:  # noqa: BLE001 - each kind of cluster has errors of its own
-        _drop_failed_workers(cluster)
         return repr(error)
     return ""
 
 
-def _drop_failed_workers(cluster: Any) -> None:
-    """Dask keeps a worker that failed to start, starts no other, and then fails to close it."""
+def drop_failed_workers(cluster: Any) -> None:
+    """Forget workers that failed to start. Dask would start no others, and fail to close them."""
     for key, worker in list(cluster.workers.items()):
         if getattr(worker, "status", None) in (Status.created, Status.failed):
             worker.status = Status.failed
             del cluster.workers[key]
+
+
+async def refresh_cluster_workers(cluster: Any, limit_s: float) -> None:
+    """Update a cluster's `scheduler_info`, which Dask stops doing if a connection breaks once."""
+    if cluster._watch_worker_status_task.done():
+        identity = await call_handler(lambda _: cluster.scheduler_comm, "", "identity", limit_s)
+        if isinstance(identity, dict):
+            cluster.scheduler_info["workers"] = identity["workers"]
 
 
 async def run_on_cluster_scheduler(

@@ -14,6 +14,7 @@ import re
 import time
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
+from contextvars import Context
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -24,7 +25,9 @@ from distributed.comm import get_address_host_port
 from tornado.ioloop import PeriodicCallback
 
 from dask_dml._compat.distributed import (
+    drop_failed_workers,
     list_self_named_machines,
+    refresh_cluster_workers,
     run_on_cluster_scheduler,
     start_missing_workers,
 )
@@ -38,14 +41,20 @@ _CONNECT_S = 3.0
 _REQUEST_S = 15.0
 # After a failure, the next try waits this long, and twice as long after each further one.
 _FIRST_PAUSE_S = 5.0
-_MAX_TRIES = 6
+_LONGEST_PAUSE_S = 300.0
+_MIN_TRIES = 6
+# A replacement whose worker is gone within this time counts as a failed launch.
+_TRIAL_S = 60.0
 # A cloud forgets a VM some time after its end, and then cannot terminate it.
 _NOT_FOUND = re.compile("not ?found", re.IGNORECASE)
 
 
 @contextmanager
-def keep_planned_workers(client: Client) -> Iterator[None]:
-    """While in this context, replace the workers that the client's cluster has lost."""
+def keep_planned_workers(client: Client, patience_s: float = 0.0) -> Iterator[None]:
+    """While in this context, replace the workers that the client's cluster has lost.
+
+    Launches that fail are tried several times, and for at least ``patience_s``.
+    """
     cluster: Any = client.cluster
     # A client that connected by address has no cluster object, so it cannot start workers.
     if not isinstance(client.cluster, SpecCluster):
@@ -53,11 +62,12 @@ def keep_planned_workers(client: Client) -> Iterator[None]:
         return
     # It stays with the cluster, to know later which machines once had a worker.
     upkeep = vars(cluster).setdefault("_dml_upkeep", _Upkeep(cluster))
-    cluster.loop.add_callback(upkeep.acquire)
+    # It gets an empty context, because the caller's would keep its data alive.
+    Context().run(cluster.loop.add_callback, upkeep.acquire, patience_s)
     try:
         yield
     finally:
-        cluster.loop.add_callback(upkeep.release)
+        cluster.loop.add_callback(upkeep.release, patience_s)
 
 
 @dataclass
@@ -65,20 +75,18 @@ class _Backoff:
     """Spaces out the tries of something that keeps failing."""
 
     n_failures: int = 0
+    paused_s: float = 0.0  # in all
     not_before_s: float = -math.inf
 
     @property
-    def is_exhausted(self) -> bool:
-        return self.n_failures >= _MAX_TRIES
-
-    @property
     def is_due(self) -> bool:
-        return not self.is_exhausted and time.monotonic() >= self.not_before_s
+        return time.monotonic() >= self.not_before_s
 
     def record_failure(self) -> float:
         """Count a failure, and return the seconds until the next try."""
-        pause_s = _FIRST_PAUSE_S * 2.0**self.n_failures
+        pause_s = min(self.paused_s + _FIRST_PAUSE_S, _LONGEST_PAUSE_S)
         self.n_failures += 1
+        self.paused_s += pause_s
         self.not_before_s = time.monotonic() + pause_s
         return pause_s
 
@@ -88,9 +96,24 @@ class _Sighting:
     """What is known of a machine that names its own workers."""
 
     absent_since_s: float = field(default_factory=time.monotonic)
-    has_joined: bool = False
+    joined_s: float | None = None
+    is_on_trial: bool = False  # whether it is a replacement that has yet to work for `_TRIAL_S`
     nannies: set[str] = field(default_factory=set)
     terminations: _Backoff = field(default_factory=_Backoff)
+
+    @property
+    def has_joined(self) -> bool:
+        return self.joined_s is not None
+
+    def record(self, nannies: set[str]) -> None:
+        """Note that the machine has workers now, with these nannies."""
+        now_s = time.monotonic()
+        self.absent_since_s = now_s
+        self.nannies |= nannies
+        if self.joined_s is None:
+            self.joined_s = now_s
+        if now_s - self.joined_s > _TRIAL_S:
+            self.is_on_trial = False
 
 
 class _Upkeep:
@@ -98,56 +121,56 @@ class _Upkeep:
 
     def __init__(self, cluster: Any) -> None:
         self._cluster = cluster
-        self._n_holders = 0
+        self._patiences_s: list[float] = []  # of each call that has acquired it
         self._active_until_s = -math.inf
         self._sightings: dict[str, _Sighting] = {}  # by the machine's name
+        self._replaced_keys: set[object] = set()
         self._launches = _Backoff()
-        self._workers: set[str] = set()
 
-    def acquire(self) -> None:
-        self._n_holders += 1
+    def acquire(self, patience_s: float) -> None:
+        self._patiences_s.append(patience_s)
         callbacks = self._cluster.periodic_callbacks  # Dask stops them when the cluster closes.
         if "dml-upkeep" not in callbacks and self._cluster.status == Status.running:
             callbacks["dml-upkeep"] = PeriodicCallback(self._check, 1e3 * _CHECK_S)
             callbacks["dml-upkeep"].start()
             self._observe()
 
-    def release(self) -> None:
-        self._n_holders -= 1
+    def release(self, patience_s: float) -> None:
+        self._patiences_s.remove(patience_s)
         # A worker that was lost at the end of the call is given up only after a timeout.
         self._active_until_s = time.monotonic() + _read_lost_timeout_s() + 3 * _CHECK_S
 
     async def _check(self) -> None:
+        await refresh_cluster_workers(self._cluster, _REQUEST_S)
         self._observe()
-        is_active = self._n_holders > 0 or time.monotonic() < self._active_until_s
+        is_active = bool(self._patiences_s) or time.monotonic() < self._active_until_s
         if not is_active or self._cluster.status != Status.running:
             return
         machines = list_self_named_machines(self._cluster)
         await asyncio.gather(*(self._close_if_lost(*item) for item in machines.items()))
-        if not self._launches.is_due:
-            return
+        if self._launches.is_due:
+            await self._launch_missing()
+
+    async def _launch_missing(self) -> None:
         cause = await start_missing_workers(self._cluster)
         self._observe()
         if cause:
             await self._record_failed_launch(cause)
+        elif not any(sighting.is_on_trial for sighting in self._sightings.values()):
+            self._launches = _Backoff()
 
     def _observe(self) -> None:
         """Note which machines have a worker now."""
-        workers = self._cluster.scheduler_info["workers"]
-        if workers.keys() - self._workers:
-            self._launches.n_failures = 0
-        self._workers = set(workers)
-
+        drop_failed_workers(self._cluster)
+        workers = self._cluster.scheduler_info["workers"].values()
         sightings = {}
-        for machine in list_self_named_machines(self._cluster).values():
+        for key, machine in list_self_named_machines(self._cluster).items():
             if machine.name not in self._sightings:
                 self._forgive_failed_closing(machine)
-            sighting = sightings[machine.name] = self._sightings.get(machine.name, _Sighting())
-            own = [each for each in workers.values() if str(each["name"]).startswith(machine.name)]
-            if own:
-                sighting.absent_since_s = time.monotonic()
-                sighting.has_joined = True
-                sighting.nannies |= {each["nanny"] for each in own if each["nanny"]}
+                self._sightings[machine.name] = _Sighting(is_on_trial=key in self._replaced_keys)
+            sightings[machine.name] = self._sightings[machine.name]
+            if own := [each for each in workers if str(each["name"]).startswith(machine.name)]:
+                sightings[machine.name].record({each["nanny"] for each in own if each["nanny"]})
         self._sightings = sightings
 
     def _forgive_failed_closing(self, machine: Any) -> None:
@@ -161,22 +184,22 @@ class _Upkeep:
             try:
                 await close()
             except Exception as error:  # noqa: BLE001 - each cloud has errors of its own
-                if _NOT_FOUND.search(repr(error)):
-                    machine.status = Status.closed
+                if not _NOT_FOUND.search(repr(error)):
+                    machine.status = Status.closing
+                    await self._report(
+                        REPLACEMENT_FAILED,
+                        evidence=f"{machine.name} could not be terminated ({error!r})",
+                        action="it may still cost money: terminate it in your cloud's console",
+                    )
                     return
-                machine.status = Status.closing
-                await self._report(
-                    REPLACEMENT_FAILED,
-                    evidence=f"{machine.name} could not be terminated ({error!r})",
-                    action="it may still cost money: terminate it in your cloud's console",
-                )
+            machine.status = Status.closed  # Google's machines do not set this themselves.
 
         machine.close = close_or_report
 
     async def _close_if_lost(self, key: object, machine: Any) -> None:
         """Terminate a lost machine. Only if that succeeds is there room for another."""
         sighting = self._sightings[machine.name]
-        if not sighting.terminations.is_due:
+        if not sighting.terminations.is_due or sighting.terminations.n_failures >= _MIN_TRIES:
             return
         evidence = await self._explain_loss(machine.name, sighting)
         if not evidence:
@@ -187,7 +210,8 @@ class _Upkeep:
             return
         if self._cluster.workers.get(key) is machine:  # The user may have scaled down meanwhile.
             del self._cluster.workers[key]
-        if sighting.has_joined:
+            self._replaced_keys.add(key)
+        if sighting.has_joined and not sighting.is_on_trial:
             await self._report(MACHINE_LOST, evidence, "terminated, to be replaced")
         else:
             await self._record_failed_launch(f"{evidence}, and was terminated")
@@ -233,14 +257,16 @@ class _Upkeep:
     async def _record_failed_launch(self, cause: str) -> None:
         """Report a failure. After too many, the cluster makes do with the workers that it has."""
         cluster = self._cluster
+        n_tries = self._launches.n_failures + 1
+        has_waited_enough = self._launches.paused_s >= max(self._patiences_s, default=0.0)
         action = f"trying again in {self._launches.record_failure():g} s"
-        if self._launches.is_exhausted:
+        if n_tries >= _MIN_TRIES and has_waited_enough:
             n_planned = len(cluster.worker_spec)
             for key in cluster.worker_spec.keys() - cluster.workers.keys():
                 del cluster.worker_spec[key]
             self._launches = _Backoff()
-            action = f"given up after {_MAX_TRIES} tries: cluster.scale({n_planned}) tries again"
-        await self._report(REPLACEMENT_FAILED, f"a new worker did not start: {cause}", action)
+            action = f"given up after {n_tries} tries: cluster.scale({n_planned}) tries again"
+        await self._report(REPLACEMENT_FAILED, f"a new worker has failed: {cause}", action)
 
     async def _report(self, kind: str, evidence: str, action: str) -> None:
         """Log an event, and have the fault monitor pass it to the running fits."""

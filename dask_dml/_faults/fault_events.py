@@ -42,7 +42,7 @@ KINDS = {
     "worker-restarted": "the nanny of an evicted worker was told to start a new one",
     "worker-draining": "a worker will soon be lost: its data is copied away, then it is retired",
     MACHINE_LOST: "a VM has lost its worker for good, and was terminated to be replaced",
-    REPLACEMENT_FAILED: "a new worker did not start, or a VM could not be terminated",
+    REPLACEMENT_FAILED: "a new worker has failed, or a VM could not be terminated",
     "work-duplicated": "a task of a slow, silent or paused worker was given to another worker",
     "work-resubmitted": "a task that failed because its worker died was submitted again",
     "blocks-placed": "blocks were moved: a worker is slow, unresponsive or differs in thread count",

@@ -206,7 +206,8 @@ class Scope:
             _check_python(client)
             # Keep the cluster from going idle, restart closed workers, and shield them from Ctrl-C.
             outermost._resources.callback(submit_keepalive(client).release)
-            outermost._resources.enter_context(keep_planned_workers(client))
+            upkeep = keep_planned_workers(client, self.policy.wait_for_workers_s)
+            outermost._resources.enter_context(upkeep)
             in_loop(client, tell_workers(client, make_interrupt_guard()))
             return outermost.open_monitor(client, uuid.uuid4().hex[:12], restriction)
 

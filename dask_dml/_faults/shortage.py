@@ -148,7 +148,7 @@ def wait_for_workers(
     timer = ShortageTimer(limit_s, report)
     keepalive = submit_keepalive(client)
     try:
-        with keep_planned_workers(client):
+        with keep_planned_workers(client, limit_s):
             while shortage is not None:
                 timer.update(shortage)
                 time.sleep(_POLL_S)

@@ -268,7 +268,7 @@ class Job:
             return
 
         async def keep() -> None:
-            with keep_planned_workers(client):
+            with keep_planned_workers(client, self._patience_s):
                 while is_connected(client) or is_reconnecting(client):
                     try:
                         reply = await call_scheduler(client, "dml_job_poll", **request)

@@ -125,6 +125,9 @@ def _run_checks(
     if client is not None:
         check_cluster_python(client)
         yield "plugins", _check_plugins(client)
+        if not fetch_workers(client):
+            yield "workers", ("there are none", "start some, or call client.wait_for_workers")
+            return
         yield "ports", _check_ports(client)
         yield "link", _check_link(client)
         yield "clocks", _check_clocks(client)

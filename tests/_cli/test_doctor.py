@@ -126,6 +126,12 @@ def test_problems_come_with_remedies(cluster, store, monkeypatch):
     assert "near the workers" in done.stdout
 
 
+def test_a_cluster_without_workers_is_a_problem():
+    with Client(n_workers=0, dashboard_address=":0") as client:
+        findings = dml.doctor(client).set_index("check")
+    assert findings.loc["workers", "status"] == "problem"
+
+
 def test_workers_without_a_memory_limit_are_named():
     options = {"threads_per_worker": 1, "memory_limit": 0, "dashboard_address": ":0"}
     with LocalCluster(n_workers=2, **options) as cluster:

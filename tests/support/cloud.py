@@ -239,7 +239,7 @@ class Cloud:
         key.write_public_key(keys / "authorized_keys")
         (keys / "id_ed25519").chmod(0o600)
         (keys / "known_hosts").write_bytes(b"* " + key.export_public_key())
-        variables = " ".join(f"{name}={value}" for name, value in self.environment.items())
+        variables = " ".join(f'"{name}={value}"' for name, value in self.environment.items())
         (keys / "sshd_config").write_text(
             f"HostKey {keys}/id_ed25519\nAuthorizedKeysFile {keys}/authorized_keys\n"
             "StrictModes no\nPidFile none\nPermitUserRC no\n"

@@ -236,7 +236,7 @@ class AsynchronousState(ServerState):
         if self._is_over():
             self._finish(point, reason="")
         elif has_good_sweep_ended and values.get("should_pause"):
-            self._finish(point, PAUSED)
+            self._finish(self._start, PAUSED)  # The next point may yet overshoot.
 
     def _finish(self, point: Array, reason: str) -> None:
         passes = self._version / len(self._n_reports)

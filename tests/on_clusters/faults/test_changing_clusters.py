@@ -12,7 +12,7 @@ import pytest
 from distributed import Adaptive, Client, LocalCluster, Status
 
 import dask_dml as dml
-from dask_dml._compat.distributed import start_missing_workers
+from dask_dml._faults.cluster_upkeep import keep_planned_workers
 from dask_dml._faults.worker_demand import claim_cluster
 from dask_dml.errors import NoWorkersError
 from dask_dml.linear_model import Ridge
@@ -174,13 +174,13 @@ def test_a_cluster_comes_back_to_its_size_however_often_it_loses_workers(descent
 def test_a_worker_that_failed_to_start_is_started_again(until):
     """Dask keeps such a worker in its list, and starts no other."""
     options = {"n_workers": 1, "threads_per_worker": 1, "dashboard_address": ":0"}
-    with LocalCluster(**options) as cluster:
+    with LocalCluster(**options) as cluster, Client(cluster) as client:
         name, nanny = next(iter(cluster.workers.items()))
         cluster.sync(nanny.close)
         nanny.status = Status.failed
         cluster.workers[name] = nanny
-        cluster.loop.add_callback(start_missing_workers, cluster)
-        until(lambda: len(cluster.scheduler.workers) == 1, "there is another one")
+        with keep_planned_workers(client):
+            until(lambda: len(cluster.scheduler.workers) == 1, "there is another one")
 
 
 @pytest.mark.slow

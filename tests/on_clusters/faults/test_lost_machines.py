@@ -183,6 +183,46 @@ def test_the_error_of_a_fit_names_why_no_worker_came(client, provider, descent, 
         model.fit(problem.lazy(problem.X), problem.lazy(problem.two))
 
 
+def test_replacements_that_die_at_once_are_given_up(
+    client, provider, lose_first, wait_for_checks, until, caplog
+):
+    lose_first()
+    for number in range(1, 1 + N_TRIES):
+        until(lambda n=number: len(provider.launched) > n, "another one is launched")
+        client.wait_for_workers(1)
+        wait_for_checks()
+        client.sync(provider.launched[number].lose_worker)
+    until(lambda: "given up" in caplog.text, "it gives up")
+    assert len(provider.launched) == 1 + N_TRIES
+
+
+def test_launches_are_tried_for_as_long_as_a_call_waits(client, provider, lose_first, until):
+    with keep_planned_workers(client, patience_s=60.0):
+        lose_first(launch_error=RuntimeError("no capacity"))
+        until(lambda: len(provider.launched) > 2 + N_TRIES, "it has tried more often")
+        provider.launch_error = None
+        client.wait_for_workers(1, timeout=30)
+
+
+def test_a_launch_that_fails_between_calls_does_not_break_closing(
+    client, provider, wait_for_checks
+):
+    with keep_planned_workers(client):
+        wait_for_checks()
+    wait_for_checks()
+    provider.launch_error = provider.termination_error = RuntimeError("no capacity")
+    client.cluster.scale(1)
+    wait_for_checks()
+    client.cluster.close()
+    assert not provider.terminated
+
+
+def test_a_loss_is_noticed_after_the_clusters_connection_broke(client, provider, lose_first, until):
+    client.sync(client.cluster._watch_worker_status_comm.close)
+    lose_first()
+    until(lambda: len(provider.launched) == 2, "it is replaced")
+
+
 def test_a_machine_that_cannot_be_terminated_is_not_replaced(
     provider, lose_first, wait_for_checks, until, caplog
 ):
