@@ -103,6 +103,13 @@ class _BlockData(NamedTuple):
     given: Mapping[str, Future[Any]] = {}  # the fields that the user has persisted
     n_sent_steps: int = 0
     needs_loader: bool = False  # whether the next task must bring a loader
+    copied_from: str = ""  # the worker that held the block before, if it was moved
+
+    @property
+    def awaited_worker(self) -> str:
+        """The worker from which the block has yet to arrive, or ""."""
+        has_arrived = not self.copied_from or self.held.status == "finished"
+        return "" if has_arrived else self.copied_from
 
     @property
     def features(self) -> Future[Any]:
@@ -196,8 +203,9 @@ class BlockManager:
 
     def list_required_workers(self, blocks: Collection[int]) -> set[str]:
         """Return the workers without which tasks that are submitted now would wait forever."""
-        column_blocks = self._list_column_blocks(blocks)
-        return {self.placed[n] for n in column_blocks if self._is_bound(n)}
+        bound = list(filter(self._is_bound, self._list_column_blocks(blocks)))
+        awaited = {self._data[number].awaited_worker for number in bound} - {""}
+        return awaited.union(self.placed[number] for number in bound)
 
     def _is_bound(self, column_block: int) -> bool:
         """Whether an owner or a restriction keeps Dask from recomputing a block elsewhere."""
@@ -207,6 +215,12 @@ class BlockManager:
         """Whether a column block's worker is gone, and Dask may not move the block elsewhere."""
         workers = self._workers_of(self._columns.party(column_block))
         return self._is_bound(column_block) and self.placed[column_block] not in workers
+
+    def _is_stuck_in_transit(self, column_block: int) -> bool:
+        """Whether a block waits for a former holder that is gone, and that Dask may not replace."""
+        awaited = self._data[column_block].awaited_worker
+        is_gone = bool(awaited) and awaited not in self._workers_of(party="")
+        return is_gone and self._is_bound(column_block)
 
     def load(self) -> None:
         """Assign every block to a worker and load it, preferring workers that hold its data."""
@@ -501,6 +515,7 @@ class BlockManager:
         it, or if it has lost its worker and Dask may not relocate it (see `_is_stranded`).
         """
         stranded = set(filter(self._is_stranded, column_blocks))
+        stranded.update(filter(self._is_stuck_in_transit, column_blocks))
         unstranded = [number for number in column_blocks if number not in stranded]
         holders = self._find_block_holders(unstranded, avoided)
 
@@ -635,6 +650,7 @@ class BlockManager:
             self._cut_out(column_block, name="cut", worker=holder)
         # Dask transfers what a task needs to the task's worker.
         self._cut_out(column_block, name="move", worker=self.placed[column_block])
+        self._set_data(column_block, self._data[column_block]._replace(copied_from=holder))
 
     def _cut_out(self, column_block: int, name: str, worker: str) -> None:
         block = self._columns.block(column_block)
