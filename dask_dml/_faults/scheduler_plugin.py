@@ -783,12 +783,18 @@ class FaultMonitor(SchedulerPlugin):
     async def _inspect(self, worker: str) -> None:
         """Ask a worker's nanny for the state of the process."""
         worker_state = self._scheduler.workers.get(worker)
-        if worker_state is not None and worker_state.nanny in self._helpers.equipped:
+        if worker_state is None or worker_state.nanny is None:
+            return
+        if worker_state.nanny in self._helpers.equipped:
             reply = await self._helpers.call(
                 worker_state.nanny, "dml_inspect", _INSPECT_TIMEOUT_S, worker=worker
             )
             state = reply if isinstance(reply, str) else "unknown"
-            self._tell_detector(self._detector.record_process, worker, state)
+        elif await self._helpers.is_importing(worker_state.nanny, _INSPECT_TIMEOUT_S):
+            state = "running"
+        else:
+            state = ""
+        self._tell_detector(self._detector.record_process, worker, state)
 
     def _tell_detector(self, record: Callable[..., list[Action]], *report: object) -> None:
         """Call the detector method ``record``, and execute the actions that it returns.

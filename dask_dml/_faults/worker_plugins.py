@@ -19,6 +19,7 @@ from typing import Any, TypeVar, cast
 import dask
 import psutil
 from distributed import Nanny, NannyPlugin, Scheduler, Status, Worker, WorkerPlugin
+from distributed.comm import get_address_host_port
 
 from dask_dml._compat.distributed import call_handler, dumps, in_loop, keep_nanny_running
 from dask_dml._faults.client import make_interrupt_guard
@@ -116,6 +117,7 @@ class Helpers:
         self._tasks: set[asyncio.Task[object]] = set()
         self._is_leaving = False
         self.equipped: set[str] = set()  # the workers and nannies that have our plugin
+        self._importing: set[str] = set()  # those that have just been sent it for the first time
         self._gate_name = f"dml-gate-{suffix}"
         self._ungated = set(scheduler.workers)
         scheduler.worker_plugins[self._gate_name] = _pickle_gate()
@@ -147,6 +149,21 @@ class Helpers:
         if nanny:
             self.spawn(self._install(worker, nanny, "plugin_add", self._nanny_helper))
 
+    async def is_importing(self, server: str, limit_s: float) -> bool:
+        """Whether a server is alive, but cannot answer while it imports this package.
+
+        That can take long on a fresh VM. The operating system accepts connections meanwhile.
+        """
+        if server not in self._importing:
+            return False
+        try:
+            connecting = asyncio.open_connection(*get_address_host_port(server))
+            _, writer = await asyncio.wait_for(connecting, limit_s)
+        except OSError:
+            return False
+        writer.close()
+        return True
+
     def remove_all(self) -> None:
         """Remove the plugins. Any that are still being installed are removed once that is done."""
         self._is_leaving = True
@@ -165,6 +182,7 @@ class Helpers:
         # and the nanny would then wait for the worker forever.
         while worker in workers and workers[worker].status == Status.init:
             await asyncio.sleep(_POLL_S)
+        self._importing.add(server)
         for _ in range(_INSTALL_TIMES):
             async with self._install_slots:
                 # Unpickling the plugin imports this module on the event loop. A thread would not
@@ -172,6 +190,7 @@ class Helpers:
                 reply = await self.call(
                     server, op, _INSTALL_S, plugin=dumps(plugin), name=plugin.name
                 )
+            self._importing.discard(server)
             if worker not in workers:
                 return
             if isinstance(reply, dict) and reply.get("status") == "OK":

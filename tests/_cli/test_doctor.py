@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
+import signal
+import sys
 import threading
 import time
 
@@ -11,10 +14,12 @@ import pytest
 import scipy.sparse
 from click.testing import CliRunner
 from distributed import Client, LocalCluster
-from support.daemons import pick_free_ports
+from support.clusters import wait_until
+from support.daemons import pick_free_ports, run_daemon
 
 import dask_dml as dml
 from dask_dml._cli import main
+from dask_dml._faults.monitor_client import MonitorClient
 from dask_dml._monitoring import doctor as checks
 
 SUBJECTS = [
@@ -79,6 +84,33 @@ def test_a_busy_worker_is_not_taken_for_a_closed_port(cluster, monkeypatch):
     with Client(cluster) as client:
         client.run(block, workers=[min(client.nthreads())])
         assert checks._check_ports(client) == ("2 workers can reach each other", "")
+
+
+@pytest.mark.exhaustive
+def test_a_fresh_machine_that_imports_slowly_is_not_evicted(tmp_path):
+    """The worker and its nanny are both silent when the monitor sends them its plugins."""
+    policy = dml.FaultPolicy(pause_s=0.5, confirm_s=1.0, unreachable_s=2.0)
+    options = {"processes": False, "protocol": "tcp", "host": "127.0.0.1", "threads_per_worker": 1}
+    with Client(n_workers=1, dashboard_address=":0", **options) as client:
+        healthy = client.nthreads().keys()
+        command = [sys.executable, "-m", "dask", "worker", client.scheduler.address]
+        with run_daemon([*command, "--host", "127.0.0.1", "--no-dashboard"], tmp_path / "log"):
+            client.wait_for_workers(2)
+            (fresh,) = client.nthreads().keys() - healthy
+            pids = [
+                client.run(os.getpid, workers=[fresh], nanny=each)[fresh] for each in (False, True)
+            ]
+            for pid in pids:
+                os.kill(pid, signal.SIGSTOP)
+            events = []
+            try:
+                with MonitorClient(client, policy, "run", on_event=events.append):
+                    deadline_s = time.monotonic() + 3 * policy.unreachable_s
+                    wait_until(lambda: time.monotonic() > deadline_s, "it has been silent for long")
+            finally:
+                for pid in pids:
+                    os.kill(pid, signal.SIGCONT)
+    assert not events
 
 
 @pytest.mark.slow

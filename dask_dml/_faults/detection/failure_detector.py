@@ -244,14 +244,17 @@ class FailureDetector:
             health.n_failed_indirect += 1
 
     def record_process(self, worker: str, state: str, now_s: float) -> list[Action]:
-        """Record the process state reported by the nanny, or "unknown" if it did not reply."""
+        """Record the process state reported by the nanny.
+
+        It is "unknown" if the nanny did not reply, and empty if it cannot be asked.
+        """
         health = self._workers.get(worker)
         if health is None:
             return []
         health.process = state
         if state == "gone":
             return self._evict(health, "its nanny reports that the process is gone")
-        if state != "unknown":
+        if state not in ("", "unknown"):
             health.nanny_reply_s = self._clock.time_s(now_s)
         return []
 
