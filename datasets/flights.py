@@ -15,7 +15,7 @@ import numpy as np
 import pandas as pd
 
 from dask_dml._tables.readers.read_frame import check_frame_free
-from dask_dml._utils.paths import atomic_path
+from dask_dml._utils.atomic_files import atomic_path
 from dask_dml.preprocessing import TableVectorizer
 
 from ._source import ROW_BLOCKS, Split, draw_test_mask, package_folder, write_store

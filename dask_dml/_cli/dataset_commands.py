@@ -32,8 +32,9 @@ from dask_dml._storage.zarr.job_folder import locate_model
 from dask_dml._storage.zarr.overwrite import check_output_file
 from dask_dml._storage.zarr.store import read_manifest
 from dask_dml._tables.readers.read_frame import are_table_files, read_frame
+from dask_dml._utils.atomic_files import atomic_path
 from dask_dml._utils.objects import shorten_list
-from dask_dml._utils.paths import atomic_path, without_secrets
+from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml.inspection._drift import Drift, compare
 from dask_dml.inspection._effects import SEVERITIES

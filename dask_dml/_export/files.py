@@ -16,8 +16,9 @@ from dask_dml._export.pipelines import translate_pipeline
 from dask_dml._export.runtimes import Connection, run_onnx, run_sql
 from dask_dml._export.to_onnx import to_onnx
 from dask_dml._export.to_sql import to_sql
+from dask_dml._utils.atomic_files import atomic_path
 from dask_dml._utils.objects import join_reprs
-from dask_dml._utils.paths import atomic_path, without_secrets
+from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.pipelines import iter_steps
 from dask_dml.errors import IncompatibleError
 

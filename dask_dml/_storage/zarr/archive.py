@@ -40,7 +40,8 @@ from dask_dml._storage.zarr.zip_members import (
     is_json,
     pack_folder,
 )
-from dask_dml._utils.paths import atomic_path, without_secrets
+from dask_dml._utils.atomic_files import atomic_path
+from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.storage_requests import open_filesystem
 from dask_dml.errors import StoreExistsError, StoreFormatError
 
