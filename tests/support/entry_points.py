@@ -37,7 +37,7 @@ ROWS = TABLE[FEATURES]
 # For each module, the names that are settings, results, base classes, or functions of such.
 READS_NO_DATA = {
     "": "Checkpoint FaultPolicy Job JoinedRows OwnedDataset ProgressBar Runtime jobs "
-    "load_model save",
+    "load_model save doctor",  # It only times one block, and reports a lost worker as a finding.
     "callbacks": "*",
     "chaos": "*",
     "compose": "make_column_selector make_column_transformer",
