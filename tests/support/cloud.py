@@ -31,6 +31,7 @@ import psutil
 import pytest
 
 from support.clusters import wait_until
+from support.metadata import as_iso
 
 LAPTOP = "203.0.113.7"  # also the address of AWS
 METADATA = "169.254.169.254"
@@ -315,10 +316,6 @@ class Cloud:
         answer = answers.get(Path(request["PATH_INFO"]).name, "")
         start_response("200 OK" if answer else "404 Not Found", [])
         return [answer.encode()]
-
-
-def as_iso(time_s):
-    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time_s))
 
 
 def serve(host, port, application):
