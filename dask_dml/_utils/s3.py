@@ -11,13 +11,16 @@ import os
 from http import HTTPStatus
 from typing import Any
 
-import aiohttp
-import s3fs
-from botocore.exceptions import CredentialRetrievalError, NoCredentialsError
-
 from dask_dml._utils.cloud import METADATA_URL, detect_provider
 from dask_dml._utils.config import read_store_wait_s
 from dask_dml._utils.stopwatch import Stopwatch
+
+try:
+    import aiohttp
+    from botocore.exceptions import CredentialRetrievalError, NoCredentialsError
+    from s3fs import S3FileSystem
+except ModuleNotFoundError:  # Every module must load without extras. fsspec then refuses s3://.
+    from fsspec import AbstractFileSystem as S3FileSystem
 
 logger = logging.getLogger(__name__)
 
@@ -25,7 +28,7 @@ _PAUSE_S = 1.0
 _TIMEOUT_S = 1.5  # long enough to resend a lost packet
 
 
-class PatientS3FileSystem(s3fs.S3FileSystem):
+class PatientS3FileSystem(S3FileSystem):
     """An `s3fs.S3FileSystem` that retries a look-up of credentials, like a slow bucket."""
 
     async def _call_s3(self, *args: Any, **kwargs: Any) -> Any:
@@ -66,7 +69,7 @@ class PatientS3FileSystem(s3fs.S3FileSystem):
 
 
 # `s3fs.S3FileSystem.clear_instance_cache` is how users make a change of their environment count.
-PatientS3FileSystem._cache = s3fs.S3FileSystem._cache
+PatientS3FileSystem._cache = S3FileSystem._cache
 
 
 async def _ask_for_role(url: str) -> int:
