@@ -454,7 +454,10 @@ class BlockManager:
         """
         missing, holders = self._list_missing(self.placed, avoided)
         self.placement.reassign(holders)
-        recomputed = self._recompute_column_blocks(missing)
+        # A block that is still being loaded cannot move, and its task may never end.
+        loading = self._find_loading_workers(holders)
+        misplaced = [number for number, worker in loading.items() if worker != self.placed[number]]
+        recomputed = self._recompute_column_blocks(sorted({*missing, *misplaced}))
         holders_of_intact = {
             number: holders[number] for number in holders if number not in recomputed
         }
@@ -497,14 +500,23 @@ class BlockManager:
     def get_blocking_worker(self, blocks: Collection[int], avoided: Collection[str]) -> str:
         """Return a worker in ``avoided`` that holds the only copy of a block, or "" if none."""
         missing, holders = self._list_missing(self._list_column_blocks(blocks), avoided)
-        sole_holders: set[str] = set()
-        for column_block in missing:
-            sole_holders.update(self._locate(column_block, holders))
+        locations = self._locate(holders)
+        sole_holders = {worker for number in missing for worker in locations[number]}
         return min(sole_holders.intersection(avoided), default="")
 
-    def _locate(self, column_block: int, holders: Holders) -> Sequence[str]:
-        """Return the holders of a column block, or its assigned worker if nobody holds it yet."""
-        return holders.get(column_block) or (self.placed[column_block],)
+    def _locate(self, holders: Holders) -> Holders:
+        """Return each column block's holders, or else the worker that loads it or is to do so."""
+        expected = self.placed | self._find_loading_workers(holders)
+        return {number: holders.get(number) or (worker,) for number, worker in expected.items()}
+
+    def _find_loading_workers(self, holders: Holders) -> dict[int, str]:
+        """For blocks that nobody holds yet, ask who has their tasks. Dask may have moved them."""
+        keys = {number: self._data[number].held.key for number in holders if not holders[number]}
+        if not keys:
+            return {}
+        processing = self._client.processing()
+        workers = {key: worker for worker in processing for key in processing[worker]}
+        return {number: workers[key] for number, key in keys.items() if key in workers}
 
     def _list_missing(
         self, column_blocks: Collection[int], avoided: Collection[str]
@@ -518,12 +530,13 @@ class BlockManager:
         stranded.update(filter(self._is_stuck_in_transit, column_blocks))
         unstranded = [number for number in column_blocks if number not in stranded]
         holders = self._find_block_holders(unstranded, avoided)
+        locations = self._locate(holders)
 
         def is_missing(column_block: int) -> bool:
             futures = self._data[column_block].futures
             if column_block in stranded or any(future.status == "error" for future in futures):
                 return True
-            return all(worker in avoided for worker in self._locate(column_block, holders))
+            return all(worker in avoided for worker in locations[column_block])
 
         return list(filter(is_missing, column_blocks)), holders
 

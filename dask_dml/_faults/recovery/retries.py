@@ -100,6 +100,7 @@ Action = Attempt | Stop
 @dataclass(slots=True)
 class _Shard:
     blocks: tuple[int, ...]
+    first_worker: str
     live: dict[int, Attempt] = field(default_factory=dict)
     n_attempts: int = 0
     n_failed: int = 0
@@ -136,6 +137,7 @@ class RoundRecovery:
         self.attempts: dict[AttemptKey, Attempt] = {}
         self._policy = policy
         self._is_collective = is_collective
+        self._is_computed_before = is_computed_before
         self._bandwidth = bandwidth
         self._block_nbytes = [max(nbytes, 1.0) for nbytes in block_nbytes]
         self._n_blocks = len(block_nbytes)
@@ -180,7 +182,7 @@ class RoundRecovery:
         attempts = []
         for worker, blocks in shards:
             shard_number = next(self._shard_numbers)
-            self._open_shards[shard_number] = _Shard(blocks)
+            self._open_shards[shard_number] = _Shard(blocks, first_worker=worker)
             self._original_workers[worker] += 1
             attempts.append(self._add_attempt(shard_number, worker, now_s))
         return attempts
@@ -319,6 +321,9 @@ class RoundRecovery:
                 names = ", ".join(sorted(shard.workers))
                 reason = f"{names} is suspect, paused or about to be lost"
                 actions += self._assign(shard_number, now_s, loads, "work-duplicated", reason)
+            elif self._is_held_up_elsewhere(shard, now_s, loads):
+                reason = f"{shard.first_worker} is idle, and waits for {min(shard.workers)}"
+                actions += self._assign(shard_number, now_s, loads, "work-duplicated", reason)
             else:
                 lateness = self._explain_straggling(shard, now_s, s_per_byte, threads, computed)
                 if lateness and (is_mostly_done or loads.has_idle):
@@ -332,6 +337,19 @@ class RoundRecovery:
             loads.add(attempt.worker, self._count_bytes(attempt.blocks), is_isolated)
         return loads
 
+    def _is_held_up_elsewhere(self, shard: _Shard, now_s: float, loads: _WorkerLoads) -> bool:
+        """Whether a shard's worker waits for another, while no result tells what time is usual.
+
+        A worker that hangs in a cancelled task of an earlier round looks idle to Dask, and so takes
+        tasks from the others. All shards may then depend on it.
+        """
+        if self._finished_by_worker or self._is_collective or not self._is_computed_before:
+            return False
+        if shard.n_attempts > 1 or not loads.is_idle(shard.first_worker):
+            return False
+        (attempt,) = shard.live.values()
+        return now_s - attempt.started_s > straggler_limit_s(0.0, self._policy.speculation_factor)
+
     def _explain_straggling(
         self,
         shard: _Shard,
@@ -341,12 +359,13 @@ class RoundRecovery:
         computed: Collection[AttemptKey],
     ) -> str:
         """Say how late a running shard is if it deserves a speculative copy, or else return ""."""
-        has_copy = len(shard.live) > 1
+        # Dask may have moved a copy to the worker of its original. It is then replaced, once.
+        has_copy = len(shard.workers) > 1 or len(shard.live) > 2
         if has_copy or shard.is_isolated:
             return ""
-        (attempt,) = shard.live.values()
-        if attempt.key in computed:
+        if any(attempt.key in computed for attempt in shard.live.values()):
             return ""
+        *_, attempt = shard.live.values()
 
         # Time spent queued behind the worker's previous attempt is not counted.
         started_s = attempt.started_s
@@ -561,7 +580,10 @@ class _WorkerLoads:
 
     @property
     def has_idle(self) -> bool:
-        return any(load.bytes_per_thread == 0.0 for load in self._loads.values())
+        return any(map(self.is_idle, self._loads))
+
+    def is_idle(self, worker: str) -> bool:
+        return worker in self._loads and self._loads[worker].bytes_per_thread == 0.0
 
     def select_least_busy(self, excluded: Collection[str]) -> str:
         """Return the worker with the least work, or "" if all workers are excluded."""

@@ -230,6 +230,26 @@ def test_early_in_a_round_a_straggler_is_duplicated_only_if_a_worker_is_idle():
     assert [s.worker for s in submits(busy.pass_time(0.1))] == ["c"]
 
 
+def test_a_copy_that_ends_up_beside_its_original_is_replaced_once():
+    cluster = Cluster([("a", (0,)), ("b", (1,))])
+    cluster.finish((1, 0))
+    for _ in range(2):
+        (copy,) = cluster.pass_time(5.0)
+        assert copy.worker == "b"
+        cluster.move({copy.key: "a"})
+    assert cluster.pass_time(5.0) == []
+
+
+def test_a_worker_gets_its_shard_back_if_all_shards_wait_for_another():
+    threads = {"a": 1, "b": 1}
+    recovery = RoundRecovery(FaultPolicy(), [1.0, 1.0], is_computed_before=True)
+    _, second = recovery.start([("a", (0,)), ("b", (1,))], 0.0)
+    assert recovery.plan_attempts(5.0, threads, ()) == []
+    second.worker = "a"
+    (copy,) = recovery.plan_attempts(5.0, threads, ())
+    assert (copy.blocks, copy.worker) == ((1,), "b")
+
+
 def test_short_rounds_have_no_stragglers():
     cluster = three_workers()
     cluster.now_s += 0.01

@@ -6,6 +6,7 @@ import ctypes
 import os
 import signal
 import threading
+import time
 from contextlib import suppress
 
 import dask
@@ -16,7 +17,7 @@ import pandas as pd
 import pytest
 from distributed import Client, LocalCluster, futures_of, wait
 from distributed import Event as ClusterEvent
-from support.clusters import kill, workers_of
+from support.clusters import DEADLINE_S, kill, workers_of
 
 import dask_dml as dml
 from dask_dml._distributed.block_manager import join_graphs
@@ -154,6 +155,32 @@ def test_a_straggler_is_duplicated_and_not_waited_for(
     assert len(duplicated) < len(fitted.history_) / 2
     taken.clear()
     go_on.clear()
+
+
+@pytest.mark.exhaustive
+@pytest.mark.stragglers
+def test_later_rounds_do_not_wait_for_a_copy_that_hangs(
+    client, problem, descent, local, same_bits, monkeypatch
+):
+    """The first read of block 0 lasts until a second begins, which hangs until the fit's end."""
+    monkeypatch.setattr("dask_dml._distributed.block_manager.RECOMPUTE_S", 0.1)
+
+    def stuck(block, block_info=None):
+        if block_info[0]["chunk-location"][0] == 0:
+            for begun, awaited in [("original", "copy"), ("copy", "fitted")]:
+                if not ClusterEvent(begun).is_set():
+                    ClusterEvent(begun).set()
+                    ClusterEvent(awaited).wait(DEADLINE_S)
+                    break
+        return block
+
+    X = problem.lazy(problem.X).map_blocks(stuck, dtype=float, meta=np.empty((0, 0)))
+    y = problem.lazy(problem.three)
+    start_s = time.monotonic()
+    fitted = descent().fit(X, y)
+    ClusterEvent("fitted", client).set()
+    assert time.monotonic() - start_s < DEADLINE_S
+    same_bits(fitted, descent(runtime=local).fit(problem.lazy(problem.X), y))
 
 
 def scattered(client, problem):
