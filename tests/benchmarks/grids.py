@@ -185,7 +185,9 @@ def spread(*arrays: Any) -> list[Any]:
     lazy = []
     for array in arrays:
         parts = zip(np.array_split(array, 2), sorted(client.nthreads()), strict=True)
-        placed = [(client.scatter(part, workers=[worker]), part.shape) for part, worker in parts]
+        # With keys by content, the release of the last shape's rows could remove these too.
+        scatter = partial(client.scatter, hash=False)
+        placed = [(scatter(part, workers=[worker]), part.shape) for part, worker in parts]
         lazy.append(da.concatenate([da.from_delayed(*each, array.dtype) for each in placed]))
     return lazy
 
