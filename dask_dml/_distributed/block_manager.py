@@ -500,14 +500,19 @@ class BlockManager:
     def get_blocking_worker(self, blocks: Collection[int], avoided: Collection[str]) -> str:
         """Return a worker in ``avoided`` that holds the only copy of a block, or "" if none."""
         missing, holders = self._list_missing(self._list_column_blocks(blocks), avoided)
-        locations = self._locate(holders)
+        if not missing:
+            return ""
+        locations = self._locate(missing, holders)
         sole_holders = {worker for number in missing for worker in locations[number]}
         return min(sole_holders.intersection(avoided), default="")
 
-    def _locate(self, holders: Holders) -> Holders:
+    def _locate(self, column_blocks: Iterable[int], holders: Holders) -> Holders:
         """Return each column block's holders, or else the worker that loads it or is to do so."""
-        expected = self.placed | self._find_loading_workers(holders)
-        return {number: holders.get(number) or (worker,) for number, worker in expected.items()}
+        loading = self._find_loading_workers(holders)
+        return {
+            number: holders.get(number) or (loading.get(number, self.placed[number]),)
+            for number in column_blocks
+        }
 
     def _find_loading_workers(self, holders: Holders) -> dict[int, str]:
         """For blocks that nobody holds yet, ask who has their tasks. Dask may have moved them."""
@@ -530,7 +535,7 @@ class BlockManager:
         stranded.update(filter(self._is_stuck_in_transit, column_blocks))
         unstranded = [number for number in column_blocks if number not in stranded]
         holders = self._find_block_holders(unstranded, avoided)
-        locations = self._locate(holders)
+        locations = self._locate(unstranded, holders)
 
         def is_missing(column_block: int) -> bool:
             futures = self._data[column_block].futures
