@@ -50,6 +50,8 @@ def plain_json(value: object) -> Any:
         return plain_json(value.tolist())
     if isinstance(value, list | tuple):
         return [plain_json(item) for item in value]
-    if isinstance(value, float) and not math.isfinite(value):
+    if value is pd.NaT or (isinstance(value, float) and not math.isfinite(value)):
         return None
+    if isinstance(value, pd.Timestamp):
+        return value.isoformat()
     return value
