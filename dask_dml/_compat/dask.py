@@ -19,6 +19,7 @@ from typing import Any
 
 import dask.dataframe as dd
 import numpy as np
+import pandas as pd
 from dask.delayed import Delayed
 from dask.highlevelgraph import HighLevelGraph
 from dask.task_spec import DataNode, GraphNode, Task, TaskRef
@@ -34,6 +35,8 @@ with internals_of("dask"):
     from dask.dataframe.dask_expr._categorical import Categorize
     from dask.dataframe.dask_expr._expr import (
         ArrowStringConversion,
+        Assign,
+        AssignAlign,
         Blockwise,
         Elemwise,
         Expr,
@@ -348,6 +351,40 @@ def skip_partitions(frames: Sequence[Any], n_skipped: int) -> list[Any]:
         leader = next(other for other in frames if other is frame or share_source([other, frame]))
         results.append(new_collection(_SkipPartitions(frame.expr, n_skipped, leader.expr._name)))
     return results
+
+
+class _AssignToRows(Assign):
+    @staticmethod
+    def operation(part: pd.DataFrame, *names_and_values: object) -> pd.DataFrame:
+        assigned: pd.DataFrame = Assign.operation(part, *names_and_values)
+        if len(assigned) == len(part):
+            return assigned
+        return assigned.iloc[:0].astype(part.dtypes.drop([*names_and_values[::2]], errors="ignore"))
+
+
+class _AlignAndAssignToRows(AssignAlign):
+    _expr_cls = _AssignToRows
+
+
+class _AssignmentGuard(Elemwise):
+    _parameters = ["frame"]  # noqa: RUF012 - as in Dask
+    _projection_passthrough = True
+    operation = staticmethod(_first)
+
+    def _simplify_up(self, parent: Expr, dependents: Any) -> object:
+        replacement = {Assign: _AssignToRows, AssignAlign: _AlignAndAssignToRows}.get(type(parent))
+        if replacement is not None:
+            return _AssignmentGuard(replacement(*parent.operands))
+        return super()._simplify_up(parent, dependents)
+
+
+def guard_assignments(frame: Any) -> Any:
+    """Return an equal frame or Series, such that an ``assign`` of it or to it adds no rows.
+
+    pandas gives a partition without rows all those of a Series that is assigned to it. The guard
+    outlasts selections of columns and further assignments, but no other steps.
+    """
+    return new_collection(_AssignmentGuard(frame.expr))
 
 
 class _WithPosition(Blockwise):

@@ -12,6 +12,7 @@ import dask.array as da
 import dask.dataframe as dd
 import numpy as np
 
+from dask_dml._compat.dask import guard_assignments
 from dask_dml._partitions.dask_arrays import WRAPPER_ADVICE
 
 
@@ -23,8 +24,12 @@ class PredictedSeries(dd.Series):
     """
 
     def __init__(self, series: dd.Series, rows: da.Array) -> None:
-        super().__init__(series.expr)
+        super().__init__(guard_assignments(series).expr)
         self._rows = rows
+
+    def persist(self, fuse: bool = True, **options: Any) -> Any:
+        """Persist the predictions, so that they can still be assigned to some rows of the table."""
+        return guard_assignments(super().persist(fuse=fuse, **options))
 
     def __getattr__(self, name: str) -> Any:
         if name == "reshape":  # `TransformedTargetRegressor.predict` expects an array.

@@ -199,6 +199,10 @@ def _split_exactly(
         sets = [_group_by_chunk(rows, row_chunks) for rows in indices]
     inputs = zip(originals, opened, strict=True)
     parts = [_take(original, array, rows) for original, array in inputs for rows in sets]
+    frames = list(filter(is_dask_frame, opened))
+    if frames and not _are_partitioned_alike(frames):
+        # Dask would align them by their divisions, which may differ between sources.
+        parts = [part.clear_divisions() if is_dask_frame(part) else part for part in parts]
     return _skip_empty_partitions(parts, n_empty)
 
 
@@ -355,9 +359,6 @@ def _take(given: Any, array: Any, rows: RowSet) -> Any:
         has_row_labels = any(given.dims[0] in labels.dims for labels in given.coords.values())
         template = given[np.asarray(rows)] if has_row_labels else given[: len(rows)]
         return template.copy(deep=False, data=take(array, rows))
-    if is_dask_frame(array):
-        # Dask would align frames by their divisions, which may differ between sources.
-        return take(array, rows).clear_divisions()
     if measure_row_chunks(array):
         return take(array, rows)
     rows = np.asarray(rows)
@@ -445,13 +446,13 @@ def _skip_empty_partitions(parts: Sequence[Any], n_empty: Sequence[int]) -> list
     ``parts`` alternates between the training and the test set, and ``n_empty`` has the number of
     leading partitions without rows in each of the two.
     """
-    from dask_dml._compat.dask import skip_partitions
+    from dask_dml._compat.dask import guard_assignments, skip_partitions
 
     results = dict(enumerate(parts))
     for side, n_skipped in enumerate(n_empty):
         positions = [i for i in range(side, len(parts), 2) if is_dask_frame(parts[i])]
         shortened = skip_partitions([parts[i] for i in positions], n_skipped)
-        results.update(zip(positions, shortened, strict=True))
+        results.update(zip(positions, map(guard_assignments, shortened), strict=True))
     return list(results.values())
 
 
