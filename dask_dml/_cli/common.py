@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import math
+import re
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -59,6 +60,36 @@ def columns_option(name: str, help: str) -> Callable[[Command], Command]:
     return click.option(name, multiple=True, metavar="COLUMN", help=f"{help} Repeatable.")
 
 
+def _parse_filter(text: str) -> tuple[str, str, str]:
+    """Split "day>=2027-01-01" into its three parts. The value gets its type from the column."""
+    parts = re.fullmatch(r"\s*([^<>=!]+?)\s*([<>=]=?+|!=)\s*(\S.*?)\s*", text)
+    if parts is None:
+        raise click.BadParameter(
+            f"expected a column, one of == != < <= > >=, and a value, as in 'day>=2027-01-01'; "
+            f"found {text!r}"
+        )
+    column, operator, value = parts.groups()
+    if quoted := re.fullmatch(r"""(["'])(.*)\1""", value):
+        value = quoted[2]
+    elif re.search("[<>=]", value):
+        raise click.BadParameter(
+            f"{text!r} has several operators: repeat --filter for each condition, or put the value "
+            "in quotes"
+        )
+    return column, operator, value
+
+
+filter_option = shared_option(
+    "--filter",
+    "filters",
+    multiple=True,
+    metavar="CONDITION",
+    type=_parse_filter,
+    help="Read only the rows of files that meet a condition, such as 'day>=2027-01-01'. "
+    "Repeatable; all must hold.",
+)
+
+
 def output_options(command: Command) -> Command:
     """Add the options `--json` and `--quiet`."""
 
@@ -78,7 +109,7 @@ def output_options(command: Command) -> Command:
 
 
 def stores_argument(command: Command) -> Command:
-    """Add the STORE... argument and the --owner and --key options to a command.
+    """Add the STORE... argument and the --filter, --owner and --key options to a command.
 
     STORE... may be table files, one Zarr store, or one store for each of several parties.
     """
@@ -86,6 +117,7 @@ def stores_argument(command: Command) -> Command:
     owner_help = "Party that owns a STORE; only its workers read it. Give one per store, in order."
     command = shared_option("--key", type=click.File("rb"), metavar="FILE", help=key_help)(command)
     command = shared_option("--owner", multiple=True, metavar="NAME", help=owner_help)(command)
+    command = filter_option(command)
     return click.argument("stores", nargs=-1, required=True, metavar="STORE...")(command)
 
 

@@ -13,6 +13,8 @@ from dask.utils import parse_bytes
 from dask_dml._cli.common import (
     cluster_options,
     columns_option,
+    filter_option,
+    get_option,
     output_options,
     overwrite_option,
     print_result,
@@ -20,6 +22,7 @@ from dask_dml._cli.common import (
     use_cluster,
     wants_json,
 )
+from dask_dml._cli.inputs import open_files, refuse_filter
 from dask_dml._cli.model_text import describe_model
 from dask_dml._partitions.chunking import Layout
 from dask_dml._partitions.values.names import NumberedNames
@@ -31,7 +34,7 @@ from dask_dml._storage.zarr.dataset import Dataset, open_single_dataset
 from dask_dml._storage.zarr.job_folder import locate_model
 from dask_dml._storage.zarr.overwrite import check_output_file
 from dask_dml._storage.zarr.store import read_manifest
-from dask_dml._tables.readers.read_frame import are_table_files, read_frame
+from dask_dml._tables.readers.read_frame import are_table_files
 from dask_dml._utils.atomic_files import atomic_path
 from dask_dml._utils.objects import shorten_list
 from dask_dml._utils.paths import without_secrets
@@ -81,6 +84,7 @@ chunks_option = click.option(
     help="Column to predict. Omit it for svmlight files, or with --ids if another party has "
     "the target.",
 )
+@filter_option
 @columns_option("--drop", "Column to exclude.")
 @columns_option("--one-hot", "Column to one-hot encode.")
 @columns_option("--categorical", "Like --one-hot, but stored as codes; suits many categories.")
@@ -125,7 +129,9 @@ def ingest_command(sources: tuple[str, ...], store: str, sep: str | None, **opti
     stopwatch = Stopwatch()
     source = sources[0] if len(sources) == 1 else list(sources)
     is_escaped_tab = sep == r"\t"
-    dataset = ingest(source, store, sep="\t" if is_escaped_tab else sep, **options)
+    dataset = ingest(
+        source, store, sep="\t" if is_escaped_tab else sep, filters=get_option("filters"), **options
+    )
     print_status(f"wrote {dataset.url} in {stopwatch.seconds:.1f} s")
     _print_dataset(dataset)
 
@@ -222,17 +228,18 @@ plot_option = click.option(
 drop_option = columns_option("--drop", "Column of the input files to exclude.")
 
 
-def _drop_columns(sources: list[str], drop: tuple[str, ...]) -> list[Any]:
-    """Read each source as a frame without the columns in ``drop``.
+def _open_sources(sources: list[str], drop: tuple[str, ...] = ()) -> list[Any]:
+    """Read each source as a frame of the rows of --filter, without the columns in ``drop``.
 
-    Each of these columns must occur in at least one source. If there is nothing to drop, the paths
+    Each of these columns must occur in at least one source. If nothing is left out, the paths
     are returned as they are.
     """
-    if not drop:
+    if not drop and not get_option("filters"):
         return sources
     if not are_table_files(sources):
+        refuse_filter()
         raise click.UsageError("--drop is for CSV and Parquet files, not datasets: leave it out")
-    frames = [read_frame(source) for source in sources]
+    frames = [open_files([source]).frame for source in sources]
     columns = {name for frame in frames for name in frame.columns}
     if unknown := [name for name in drop if name not in columns]:
         raise click.UsageError(f"--drop {unknown[0]}: neither table has such a column")
@@ -249,6 +256,7 @@ def _save_plot(result: Profile | Drift, path: str | None) -> None:
 
 @click.command("profile")
 @click.argument("store")
+@filter_option
 @plot_option
 @cluster_options
 @output_options
@@ -261,7 +269,10 @@ def profile_command(store: str, plot: str | None) -> None:
     """
     print_status(f"reading {without_secrets(store)}")
     use_cluster()
-    result = profile(store)
+    (table,) = _open_sources([store])
+    result = profile(table)
+    if table is not store:  # `profile` was given a frame, so it does not know its path.
+        result.source = without_secrets(store)
     _save_plot(result, plot)
     tables = ("columns", "categories", "times", "class_fractions", "target", "outliers", "blocks")
     fields = {"source": result.source, "n_rows": result.n_rows}
@@ -276,6 +287,7 @@ def profile_command(store: str, plot: str | None) -> None:
     type=click.Choice(SEVERITIES[1:].tolist()),  # all except "none"
     help="Exit with status 1 if a column or the target has drifted at least this much.",
 )
+@filter_option
 @drop_option
 @plot_option
 @cluster_options
@@ -290,9 +302,9 @@ def compare_command(
     """
     print_status(f"reading {without_secrets(old)} and {without_secrets(new)}")
     use_cluster()
-    old_table, new_table = _drop_columns([old, new], drop)
+    old_table, new_table = _open_sources([old, new], drop)
     drift = compare(old_table, new_table)
-    if drop:  # `compare` was given frames, so it does not know their paths.
+    if old_table is not old:  # `compare` was given frames, so it does not know their paths.
         drift = replace(drift, old=without_secrets(old), new=without_secrets(new))
     _save_plot(drift, plot)
     tables = {"columns": _records(drift.columns), "target": _records(drift.target)}

@@ -10,12 +10,14 @@ from dask_dml._cli.common import (
     check_output_free,
     cluster_options,
     columns_option,
+    filter_option,
+    get_option,
     output_options,
     overwrite_option,
     print_result,
     use_cluster,
 )
-from dask_dml._cli.inputs import open_inputs
+from dask_dml._cli.inputs import open_files, open_inputs, refuse_filter
 from dask_dml._cli.model_commands import parse_pos_label, pos_label_option
 from dask_dml._export.dialects import DIALECTS
 from dask_dml._export.files import export
@@ -37,6 +39,7 @@ from dask_dml.inspection._report import write_report
     help="Raw rows in CSV or Parquet, on which the export must predict what the model does.",
 )
 @click.option("--connection", metavar="URL", help="The PostgreSQL server that runs --check.")
+@filter_option
 @overwrite_option
 @output_options
 def export_command(model: str, out: str, overwrite: bool, **options: Any) -> None:
@@ -51,7 +54,12 @@ def export_command(model: str, out: str, overwrite: bool, **options: Any) -> Non
     if needs_server != has_connection:
         raise click.UsageError("--connection goes together with --check and --dialect postgresql")
     check_output_free(out, overwrite)
-    export(load_model(model), out, **options)
+    fitted = load_model(model)
+    if get_option("filters"):
+        if options["check"] is None:
+            raise click.UsageError("--filter selects the rows of --check: give both or neither")
+        options["check"] = open_files([options["check"]], fitted).frame
+    export(fitted, out, **options)
     print_result({"exported": without_secrets(out)})
 
 
@@ -61,6 +69,7 @@ def export_command(model: str, out: str, overwrite: bool, **options: Any) -> Non
 @click.option("--out", required=True, metavar="FILE", help="Output file or URL, in HTML.")
 @click.option("--target", metavar="COLUMN", help="Target column, if the input is files.")
 @click.option("--title", help="Title of the report.")
+@filter_option
 @pos_label_option
 @cluster_options
 @overwrite_option
@@ -85,6 +94,7 @@ def report_command(
     if are_table_files(sources):
         X, y = open_inputs(sources, target, fitted=fitted)
     elif len(sources) == 1 and target is None:
+        refuse_filter()
         X = sources[0]
         y = None
     else:

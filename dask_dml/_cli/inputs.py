@@ -16,15 +16,49 @@ from dask_dml._cli.common import (
 from dask_dml._partitions.compute import compute
 from dask_dml._storage.parties.federated_dataset import OwnedDataset
 from dask_dml._storage.zarr.dataset import Dataset
+from dask_dml._tables.readers.filters import RowFilter, parse_filters
 from dask_dml._tables.readers.read_frame import (
+    OpenedTable,
     are_table_files,
     open_for_model,
 )
 from dask_dml.errors import DataError
 
 
+def get_filter() -> RowFilter:
+    """Return the conditions of the current command's --filter."""
+    return parse_filters(get_option("filters"))
+
+
+def refuse_filter() -> None:
+    """Raise a usage error if --filter is given. Call this if the input is a dataset."""
+    if get_option("filters"):
+        raise click.UsageError("--filter is for files: filter a dataset's rows when you ingest it")
+
+
+def require_matches(frame: Any) -> None:
+    """Raise DataError if --filter has left no rows of a table."""
+    row_filter = get_filter()
+    if row_filter.keeps_all:
+        return
+    (n_rows,) = compute(frame[frame.columns[0]].size)
+    if not n_rows:
+        raise DataError(
+            f"no rows match the filter {row_filter}: check --filter, and that these rows have "
+            "been written"
+        )
+
+
+def open_files(paths: Sequence[str], fitted: BaseEstimator | None = None) -> OpenedTable:
+    """Open the rows that --filter selects, parsed like the training data of a model, if any."""
+    opened = open_for_model(fitted, list(paths), get_filter())
+    require_matches(opened.frame)
+    return opened
+
+
 def open_stores(stores: tuple[str, ...]) -> Dataset | OwnedDataset:
     """Open the STORE... arguments as one dataset; several stores are joined by row id."""
+    refuse_filter()
     owners = get_option("owner")
     key_file = get_option("key")
     if len(stores) == 1 and not owners and key_file is None:
@@ -61,7 +95,7 @@ def open_inputs(
         return dataset, None
     if target is None:
         raise click.UsageError(f"{stores[0]} is a table: name the column to predict with --target")
-    frame = open_for_model(fitted, list(stores)).frame
+    frame = open_files(stores, fitted).frame
     require_columns(frame, "--target", [target])
     require_columns(frame, "--drop", drop)
     if missing == "drop":

@@ -14,6 +14,7 @@ from sklearn.base import BaseEstimator
 from dask_dml._cli.common import (
     cluster_options,
     columns_option,
+    filter_option,
     output_options,
     overwrite_option,
     print_result,
@@ -21,7 +22,7 @@ from dask_dml._cli.common import (
     stores_argument,
     use_cluster,
 )
-from dask_dml._cli.inputs import open_inputs
+from dask_dml._cli.inputs import get_filter, open_inputs, refuse_filter, require_matches
 from dask_dml._inputs.rows import open_rows
 from dask_dml._monitoring.stages import report_stage, with_progress
 from dask_dml._partitions.indexing import DatasetRows
@@ -60,6 +61,7 @@ from dask_dml.model_selection import train_test_split
 @click.option("--time", metavar="COLUMN", help="Time column; the latest rows become the test set.")
 @click.option("--seed", type=int, default=0, help="Random seed, for a reproducible split.")
 @columns_option("--as-text", "Column of ids or codes, such as 1.10, that must not become numbers.")
+@filter_option
 @cluster_options
 @overwrite_option
 @output_options
@@ -104,14 +106,17 @@ def split(
     """Write both sets, and return their numbers of rows. ``rules`` go to `train_test_split`."""
     source: Any = sources[0]
     if are_table_files(list(sources)):
-        file_format, files = list_files(sources, given=None)
+        file_format, files = list_files(sources, given=None, row_filter=get_filter())
         _check_sources_survive([file.url for file in files], train=train, test=test)
         dtype = dict.fromkeys(as_text, str) or None
-        source = open_tables(file_format, files, CsvOptions(), dtype).frame
+        source = open_tables(file_format, files, CsvOptions(), dtype, get_filter()).frame
+        require_matches(source)
     elif as_text:
         raise click.UsageError(f"--as-text is for files, but {source} is a dataset: leave it out")
     elif len(sources) > 1:
         raise click.UsageError(f"expected one dataset, got {len(sources)}: split each by itself")
+    else:
+        refuse_filter()
     parts = train_test_split(source, **rules)
     # Both are checked first, so that a refusal does not leave the halves of two different splits.
     for location, rows in zip((train, test), parts, strict=True):

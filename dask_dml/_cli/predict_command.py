@@ -23,7 +23,7 @@ from dask_dml._cli.common import (
     stores_argument,
     use_cluster,
 )
-from dask_dml._cli.inputs import open_stores, require_columns
+from dask_dml._cli.inputs import open_files, open_stores, require_columns
 from dask_dml._cli.prediction_files import WRITERS, prediction_frame, write_frames
 from dask_dml._faults.client import current_client
 from dask_dml._faults.scope import using_cluster
@@ -32,10 +32,7 @@ from dask_dml._partitions.compute import to_parts
 from dask_dml._partitions.dask_frames import EncodedRows, is_dask_frame
 from dask_dml._partitions.task_gate import gating_local_tasks
 from dask_dml._runtime.persistence import load_model
-from dask_dml._tables.readers.read_frame import (
-    are_table_files,
-    open_for_model,
-)
+from dask_dml._tables.readers.read_frame import are_table_files
 from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.pipelines import is_wrapper, iter_steps, walk_steps
 from dask_dml._utils.resources import n_cores
@@ -104,7 +101,7 @@ def predict_command(
 
     if are_table_files(stores):
         # `outputs` starts with the columns that are copied from the input.
-        rows, outputs = _open_files(stores, fitted, keep)
+        rows, outputs = _open_table(stores, fitted, keep)
     elif keep:
         raise click.UsageError(
             "--keep copies columns of CSV or Parquet files, but the input is a dataset: leave it "
@@ -154,14 +151,14 @@ def _set_on_mismatch(model: BaseEstimator, on_mismatch: str, path: str) -> None:
         vectorizer.set_params(on_mismatch=on_mismatch)
 
 
-def _open_files(
+def _open_table(
     paths: tuple[str, ...], model: BaseEstimator, keep: tuple[str, ...]
 ) -> tuple[Any, dict[str, Any]]:
     """Return the rows to predict, and the lazy columns of --keep that go to the output.
 
     Those columns are a list of delayed DataFrames, one per partition, under the key "kept".
     """
-    frame, parts, read_verbatim = open_for_model(model, list(paths))
+    frame, parts, read_verbatim = open_files(paths, model)
     require_columns(frame, "--keep", keep)
     if not keep:
         return frame, {}

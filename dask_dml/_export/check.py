@@ -36,8 +36,9 @@ def check_export(
     if are_table_files(X):
         opened = open_for_model(pipeline, X)
         X = opened.frame
-        parquet_parts = (part for part in opened.parts if isinstance(part, ParquetPart))
-        parquet_files = [part.file for part in parquet_parts if part.row_groups.start == 0]
+        parts = (part for partition in opened.partitions for part in partition.parts)
+        parquet_parts = (part for part in parts if isinstance(part, ParquetPart))
+        parquet_files = [part.file for part in parquet_parts if 0 in part.row_groups]
     rows = _load_rows(pipeline, graph, X)
     expected = _predict(pipeline, graph, rows)
     rows = rows.rename(columns=str)[graph.input_names]

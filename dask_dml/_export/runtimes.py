@@ -14,6 +14,7 @@ from typing import Any, Protocol, TypeAlias
 import numpy as np
 import pandas as pd
 import pyarrow as pa
+import pyarrow.parquet as pq
 from numpy.typing import NDArray
 
 from dask_dml._export.dialects import DIALECTS, quote_name
@@ -153,6 +154,11 @@ def reread_with_duckdb(rows: pd.DataFrame, files: Sequence[File]) -> pd.DataFram
             file.filesystem.get_file(file.path, copy)
         with _reporting_failure("DuckDB"), duckdb.connect() as database:
             table = pa.table(database.read_parquet(list(copies), union_by_name=True))
+        if any(file.deleted_rows for file in files):
+            masks = [
+                copies[copy].mask_kept_rows(pq.read_metadata(copy).num_rows) for copy in copies
+            ]
+            table = table.filter(np.concatenate(masks))
     if len(table) != len(rows):
         raise IncompatibleError(
             f"DuckDB finds {len(table):,} rows in check, and read_frame {len(rows):,}: unless the "

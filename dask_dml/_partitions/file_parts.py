@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import math
+import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from io import BytesIO
 from pathlib import Path
-from typing import IO, Any, TypeVar
+from typing import IO, Any, Generic, TypeVar
 
 import fsspec
 import numpy as np
@@ -20,6 +22,7 @@ from fsspec.spec import AbstractBufferedFile
 from fsspec.utils import infer_compression
 from numpy.typing import NDArray
 
+from dask_dml._partitions.shuffle.plan import group_neighbors
 from dask_dml._utils.storage_requests import map_requests
 from dask_dml.errors import IngestError
 
@@ -31,6 +34,9 @@ _OFFSET_BYTES = 8
 # A Parquet file ends with its footer, and a trailer that gives the footer's length.
 _MAX_FOOTER_BYTES = 2**22
 _TRAILER_BYTES = 8
+_USUAL_COMPRESSION = 10
+# Arrow parses less than 2 GB of text at once.
+_MAX_CSV_ROWS = 2**31
 _ETAG_KEYS = ("ETag", "etag")
 _PHYSICAL_BYTES = {"BOOLEAN": 1, "INT32": 4, "FLOAT": 4}
 
@@ -45,6 +51,8 @@ class File:
     - ``folders``: the values of its partition. A parent directory named ``year=2024`` gives
       ``{"year": "2024"}``, and "" stands for a missing value.
     - ``table_schema``: the columns of the Delta table that it belongs to, if any.
+    - ``deleted_rows``: its deletion vector in that table, if any; see `pack_mask`.
+    - ``is_schema_only``: whether this is no file, but stands for a Delta table that has none.
     """
 
     filesystem: fsspec.AbstractFileSystem
@@ -54,10 +62,24 @@ class File:
     version: str = ""
     folders: Mapping[str, str] = field(default_factory=dict)
     table_schema: pa.Schema | None = None
+    deleted_rows: bytes = field(default=b"", repr=False)
+    is_schema_only: bool = False
 
     @property
     def is_compressed(self) -> bool:
         return infer_compression(self.path) is not None
+
+    @property
+    def text_bytes(self) -> float:
+        """The likely size after decompression, or infinity if the file's size is unknown."""
+        return self.size_bytes * (_USUAL_COMPRESSION if self.is_compressed else 1) or math.inf
+
+    def mask_kept_rows(self, n_rows: int) -> NDArray[np.bool_]:
+        """Tell for each stored row whether the deletion vector, if any, spares it."""
+        if not self.deleted_rows:
+            return np.ones(n_rows, bool)
+        bits = np.frombuffer(zlib.decompress(self.deleted_rows), np.uint8)
+        return ~np.unpackbits(bits, count=n_rows).view(bool)
 
     def with_status(self, listed: Mapping[str, Any]) -> File:
         """Fill in the size and version, from an entry of a listing if that has an ETag.
@@ -92,9 +114,17 @@ class File:
     @contextmanager
     def open(self, read_ahead_bytes: int = 1, content: bytes = b"") -> Iterator[IO[bytes]]:
         """Open the file, or its downloaded ``content``. Errors become an IngestError naming it."""
+        with (
+            self.explain_errors(),
+            BytesIO(content) if content else self._open_stream(read_ahead_bytes) as stream,
+        ):
+            yield stream
+
+    @contextmanager
+    def explain_errors(self) -> Iterator[None]:
+        """Turn errors in reading or parsing the file into an IngestError that names it."""
         try:
-            with BytesIO(content) if content else self._open_stream(read_ahead_bytes) as stream:
-                yield stream
+            yield
         except (pa.ArrowException, OSError, EOFError, ValueError) as error:
             if self.version:
                 self.check_unchanged()
@@ -120,6 +150,11 @@ class File:
         stream.seek(0)
         content: IO[bytes] = compr[infer_compression(self.path)](stream, mode="rb")
         return content
+
+
+def pack_mask(mask: NDArray[np.bool_]) -> bytes:
+    """Compress a mask of rows, which may end after its last True, for the tasks that need it."""
+    return zlib.compress(np.packbits(mask).tobytes())
 
 
 class _StoredObject(AbstractBufferedFile):
@@ -168,6 +203,8 @@ class CsvPart:
       ``end`` of None means the end of the file.
     - ``is_seekable``: False if the file must be read from the beginning.
     - ``note``: the file's first line if it comes before the header, as a title does; otherwise "".
+    - ``n_rows``, ``scanned_bytes``: the number of rows and the size of their text, after a scan.
+    - ``first_label``: the first row's label in the table; see `plan_partitions`.
     """
 
     file: File
@@ -178,6 +215,22 @@ class CsvPart:
     end: int | None = None
     is_seekable: bool = True
     note: str = ""
+    n_rows: int | None = None
+    scanned_bytes: int | None = None
+    first_label: int = 0
+
+    @property
+    def max_rows(self) -> int:
+        """The number of rows, or without a scan a number that they cannot exceed."""
+        if self.n_rows is not None:
+            return self.n_rows
+        end = self.end or self.file.size_bytes
+        return end - self.start if end and self.is_seekable else _MAX_CSV_ROWS
+
+    @property
+    def decoded_bytes(self) -> float:
+        """The size of the text. Without a scan, it is an estimate for the whole file."""
+        return self.file.text_bytes if self.scanned_bytes is None else self.scanned_bytes
 
     @property
     def columns(self) -> list[str]:
@@ -187,36 +240,54 @@ class CsvPart:
 
 @dataclass(frozen=True)
 class ParquetPart:
-    """Consecutive row groups of a file, which are read as one partition."""
+    """Row groups of a file that are read together.
+
+    - ``max_rows``: their number of rows, before deletions and filters.
+    - ``first_label``: the first row's label in the table; see `plan_partitions`.
+    """
 
     file: File
-    row_groups: range
-    first_row: int
+    row_groups: tuple[int, ...]
+    max_rows: int
     decoded_bytes: int
+    first_label: int = 0
 
 
-def split_file(file: File, metadata: pq.FileMetaData, schema: pa.Schema) -> list[ParquetPart]:
-    """Combine the row groups of a file into parts. An empty file has one part."""
+Part = TypeVar("Part", CsvPart, ParquetPart)
+
+
+@dataclass(frozen=True)
+class Partition(Generic[Part]):
+    """What one task reads: a part of a large file, or any number of small files."""
+
+    parts: tuple[Part, ...]
+
+    def fetch(self, request: Callable[[Part], T]) -> list[T]:
+        """Call a function on all parts, at once if `map_files` would."""
+        part_by_url = {part.file.url: part for part in self.parts}
+        files = [part.file for part in self.parts]
+        return map_files(lambda file: request(part_by_url[file.url]), files)
+
+
+def split_file(
+    file: File, metadata: pq.FileMetaData, schema: pa.Schema, row_groups: Sequence[int]
+) -> list[ParquetPart]:
+    """Combine some row groups of a file into parts, of which there is at least one."""
     is_dictionary = pa.types.is_dictionary
     # Our reader decodes dictionaries, since they differ from one row group to the next.
     types = {
         field.name: field.type.value_type if is_dictionary(field.type) else field.type
         for field in schema
     }
-    parts = []
-    first_group = 0
-    first_row = 0
-    part_bytes = 0
-    for group, group_bytes in enumerate(estimate_decoded_bytes(metadata, types).tolist()):
-        if part_bytes and part_bytes + group_bytes > PART_BYTES:
-            parts.append(ParquetPart(file, range(first_group, group), first_row, part_bytes))
-            first_row += sum(metadata.row_group(i).num_rows for i in range(first_group, group))
-            first_group = group
-            part_bytes = 0
-        part_bytes += group_bytes
+    sizes_bytes = estimate_decoded_bytes(metadata, types)[list(row_groups)].tolist()
     return [
-        *parts,
-        ParquetPart(file, range(first_group, metadata.num_row_groups), first_row, part_bytes),
+        ParquetPart(
+            file,
+            row_groups=tuple(row_groups[span]),
+            max_rows=sum(metadata.row_group(group).num_rows for group in row_groups[span]),
+            decoded_bytes=sum(sizes_bytes[span]),
+        )
+        for span in group_neighbors(sizes_bytes, max_size=PART_BYTES)
     ]
 
 

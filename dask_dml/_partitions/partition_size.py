@@ -23,7 +23,13 @@ from fsspec.utils import infer_compression
 from dask_dml._compat.distributed import fetch_workers
 from dask_dml._faults.client import cluster_client
 from dask_dml._faults.scope import record_large_input
-from dask_dml._partitions.file_parts import CsvPart, File, ParquetPart, estimate_decoded_bytes
+from dask_dml._partitions.file_parts import (
+    CsvPart,
+    File,
+    ParquetPart,
+    Partition,
+    estimate_decoded_bytes,
+)
 from dask_dml._utils.paths import without_secrets
 from dask_dml.errors import ClusterError, IngestError
 
@@ -147,7 +153,8 @@ def _measure_frame(frame: dd.DataFrame | dd.Series) -> Iterator[_ReadEstimate]:
         elif isinstance(read, CsvRead):
             yield _measure_dask_csv(read)
         else:
-            yield from _measure_parts(read.parts, read.columns)
+            ours = [each for each in read.parts if isinstance(each, Partition)]
+            yield from _measure_parts([part for each in ours for part in each.parts], read.columns)
 
 
 def _measure_parts(parts: Sequence[object], columns: Collection[str]) -> Iterator[_ReadEstimate]:

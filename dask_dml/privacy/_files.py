@@ -14,7 +14,7 @@ from pathlib import Path
 import pandas as pd
 from dask.delayed import Delayed, delayed
 
-from dask_dml._partitions.file_parts import CsvPart, File, ParquetPart
+from dask_dml._partitions.file_parts import CsvPart, File, ParquetPart, Partition
 from dask_dml._partitions.partition_size import check_parts_fit
 from dask_dml._tables.readers import csv
 from dask_dml._tables.readers.file_schema import VERBATIM, CsvOptions
@@ -30,6 +30,8 @@ def open_partitions(paths: Sequence[str], names: Sequence[str]) -> list[Delayed]
     kind, listed = list_files(paths, None)
     if kind == "svmlight":
         raise IngestError(f"{listed[0].url} has no named columns: pass CSV or Parquet files")
+    if all(file.is_schema_only for file in listed):
+        raise IngestError(f"the Delta table {listed[0].url} has no files: write or restore some")
     # The rows of a file that two patterns match would otherwise count twice.
     files = {_resolve_location(file): file for file in listed}.values()
     parts: list[CsvPart] | list[ParquetPart]
@@ -56,7 +58,11 @@ def identify_version(paths: Sequence[str]) -> str | None:
 
 
 def _read_version(file: File) -> str:
-    """Return text that changes whenever the file is written."""
+    """Return text that changes whenever the file is written, or Delta deletes rows of it."""
+    return _read_time_of_writing(file) + file.deleted_rows.hex()
+
+
+def _read_time_of_writing(file: File) -> str:
     path = as_local_path(file.url)
     if path is None:
         return str(file.filesystem.modified(file.path))
@@ -76,21 +82,22 @@ def _split_csv(files: Sequence[File]) -> list[CsvPart]:
     parts = []
     for file in files:
         with csv.open_csv(file) as raw:
-            of_file, _ = csv.scan_file(csv.read_head(file, raw, options), raw, options, columns=())
-        parts += of_file
+            scanned = csv.scan_file(csv.read_head(file, raw, options), raw, options, columns=())
+            parts += [part for part, _ in scanned]
     return parts
 
 
 def _read_csv(part: CsvPart, names: Sequence[str]) -> pd.DataFrame:
     present = [name for name in names if name in part.names or name in part.file.folders]
-    return csv.read_part(part, present, dict.fromkeys(present, VERBATIM), attrs={})
+    return csv.read_csv(Partition((part,)), present, dict.fromkeys(present, VERBATIM), attrs={})
 
 
 def _read_parquet(part: ParquetPart, names: Sequence[str]) -> pd.DataFrame:
     file = part.file
-    table, _ = read_stored(part, names)
-    frame: pd.DataFrame = table.to_pandas(types_mapper=pd.ArrowDtype, ignore_metadata=True)
+    rows = read_stored(part, names)
+    columns = {name: pd.arrays.ArrowExtensionArray(values) for name, values in rows.columns.items()}
+    frame = pd.DataFrame(columns, pd.RangeIndex(len(rows.labels)))
     # Folder names such as "year=2024" give constant columns.
-    for name in file.folders.keys() - table.column_names:
+    for name in file.folders.keys() - columns:
         frame[name] = file.folders[name]
     return frame

@@ -33,7 +33,7 @@ SECTIONS = {
     "Reading and encoding files": (
         "clicks", "months", "clicks-decoding", "clicks-files", "wide-table", "codecs",
     ),
-    "Object storage": ("storage",),
+    "Object storage": ("storage", "lakes"),
     "Encoding rules": ("encoding-tables", "encoding-ids", "encoding-rules"),
     "Date features": ("dates",),
     "Memory and large data": (

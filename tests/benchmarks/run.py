@@ -32,6 +32,7 @@ import far_client
 import grids
 import growth
 import hashed_ids
+import lakes
 import layouts
 import networks
 import parquet
@@ -83,6 +84,7 @@ def main() -> int:
         parquet,
         parties,
         storage,
+        lakes,
         dashboard,
         trees,
         tree_workers,

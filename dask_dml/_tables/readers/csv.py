@@ -13,8 +13,9 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from io import SEEK_END, StringIO
-from itertools import islice, pairwise
-from typing import IO, Any
+from itertools import groupby, islice, pairwise
+from types import MappingProxyType
+from typing import IO, Any, NamedTuple
 from zipfile import ZipFile
 
 import numpy as np
@@ -23,16 +24,16 @@ import pyarrow as pa
 import pyarrow.csv
 from numpy.typing import NDArray
 
-from dask_dml._partitions.file_parts import CsvPart, File
-from dask_dml._partitions.values.parse_text import FALSE, TRUE, TextSummary, summarize_text
+from dask_dml._partitions.file_parts import CsvPart, File, Partition
+from dask_dml._partitions.values.parse_text import FALSE, TRUE
 from dask_dml._tables.readers.file_schema import (
     VERBATIM,
     ColumnType,
     CsvOptions,
-    blank_missing,
     convert_column,
     unique_names,
 )
+from dask_dml._tables.readers.filters import ALL_ROWS, RowFilter
 from dask_dml.errors import IngestError
 
 # Text that is not valid UTF-8 is assumed to be in the western European Windows encoding, which
@@ -219,11 +220,9 @@ def split_file(whole: CsvPart) -> list[CsvPart]:
 
 def scan_file(
     whole: CsvPart, raw: IO[bytes], options: CsvOptions, columns: Collection[str]
-) -> tuple[list[CsvPart], dict[str, TextSummary]]:
-    """Read a whole file, split it into parts at row boundaries, and summarize each column."""
-    summaries = {name: TextSummary() for name in whole.columns if name in columns}
-    as_text = dict.fromkeys(summaries, VERBATIM)
-    parts: list[CsvPart] = []
+) -> Iterator[tuple[CsvPart, pa.Table]]:
+    """Split a file into parts at row boundaries, and yield each with the text of some columns."""
+    as_text = {name: VERBATIM for name in whole.columns if name in columns}
     encoding = whole.encoding
     # We switch to the fallback encoding only if all earlier text was ASCII. Otherwise the file
     # really is UTF-8, and an error means that it is corrupt.
@@ -240,10 +239,8 @@ def scan_file(
             text = _as_utf8(content, part)
         can_fall_back = can_fall_back and content.isascii()
         table = _parse(text, part, as_text)
-        for name in summaries:
-            summaries[name] += summarize_text(blank_missing(table[name], options.missing))
-        parts.append(part)
-    return parts, summaries
+        scanned = replace(part, n_rows=table.num_rows, scanned_bytes=len(text))
+        yield scanned, table.select(list(as_text))
 
 
 def _cut(whole: CsvPart, stream: IO[bytes]) -> Iterator[tuple[CsvPart, bytes]]:
@@ -332,36 +329,83 @@ def _drop_literal_quotes(
     return np.array(delimiting, np.intp)
 
 
-def read_part(
-    part: CsvPart, columns: Sequence[str], types: Mapping[str, ColumnType], attrs: Mapping[Any, str]
+def read_csv(
+    partition: Partition[CsvPart],
+    columns: Sequence[str],
+    types: Mapping[str, ColumnType],
+    attrs: Mapping[Any, str],
+    row_filter: RowFilter = ALL_ROWS,
+    filter_types: Mapping[str, ColumnType] = MappingProxyType({}),
 ) -> pd.DataFrame:
-    """Read the given columns of a part, including any that come from Hive partition directories."""
-    stored_types = {name: types[name] for name in columns if name in part.names}
+    """Read some columns of the rows that match a filter, which has types of its own."""
+    texts = partition.fetch(_fetch_text)
+    frame = _build_frame(partition.parts, texts, {name: types[name] for name in columns})
+    if not row_filter.keeps_all:
+        tested = _build_frame(partition.parts, texts, filter_types)
+        arrays = {name: pa.array(tested[name]) for name in filter_types}
+        frame = frame.loc[row_filter.match(arrays, len(frame))]
+    frame.attrs.update(attrs)
+    return frame
+
+
+def _fetch_text(part: CsvPart) -> bytes:
     with open_csv(part.file) as raw:
         text = _as_utf8(_read_content(part, part.file.decompress(raw)), part)
+    part.file.check_unchanged()
+    return text
+
+
+class _ParsedPart(NamedTuple):
+    url: str
+    table: pa.Table
+    labels: pd.RangeIndex
+
+
+def _build_frame(
+    parts: Sequence[CsvPart], texts: Sequence[bytes], types: Mapping[str, ColumnType]
+) -> pd.DataFrame:
+    if not parts:
+        return pd.DataFrame({name: pd.Series(dtype=types[name].dtype) for name in types})
+    parsed = (_parse_part(part, text, types) for part, text in zip(parts, texts, strict=True))
+    # Most of the cost of converting a short column is fixed, so files that are alike share it.
+    runs = groupby(parsed, key=lambda piece: piece.table.schema)
+    return pd.concat([_convert_parts(list(pieces), types) for _, pieces in runs])
+
+
+def _parse_part(part: CsvPart, text: bytes, types: Mapping[str, ColumnType]) -> _ParsedPart:
+    """Parse the columns in ``types``, and add those that come from Hive partition directories."""
+    stored_types = {name: types[name] for name in types if name in part.names}
+    with part.file.explain_errors():
         try:
             table = _parse(text, part, stored_types)
         except pa.ArrowInvalid as error:
             if "conversion error" not in str(error):
                 raise
             # Arrow cannot parse numbers such as "+5", so read them as strings and convert later.
-            as_text = {
-                name: replace(column_type, is_plain=False)
-                for name, column_type in stored_types.items()
-            }
-            table = _parse(text, part, as_text)
-    part.file.check_unchanged()
-    for name in set(columns) - stored_types.keys():
-        table = table.append_column(
-            name, pa.repeat(part.file.folders.get(name, ""), table.num_rows)
-        )
-    converted = {
-        name: convert_column(table[name], types[name], f"column {name!r} of {part.file.url}")
-        for name in columns
-    }
-    frame = pd.DataFrame(converted, copy=False)
-    frame.attrs.update(attrs)
-    return frame
+            table = _parse(text, part, dict.fromkeys(stored_types, VERBATIM))
+    for name in types.keys() - stored_types:
+        value = pa.scalar(part.file.folders.get(name, ""), pa.string())
+        table = table.append_column(name, pa.repeat(value, table.num_rows))
+    labels = pd.RangeIndex(part.first_label, part.first_label + table.num_rows)
+    return _ParsedPart(part.file.url, table, labels)
+
+
+def _convert_parts(pieces: Sequence[_ParsedPart], types: Mapping[str, ColumnType]) -> pd.DataFrame:
+    first, *others = pieces
+    table = pa.concat_tables(piece.table for piece in pieces)
+    try:
+        converted = {
+            name: convert_column(table[name], wanted, f"column {name!r} of {first.url}").array
+            for name, wanted in types.items()
+        }
+    except IngestError:
+        if not others:
+            raise
+    else:
+        labels = first.labels.append([piece.labels for piece in others])
+        return pd.DataFrame(converted, labels, copy=False)
+    # One at a time, the error names the right file.
+    return pd.concat([_convert_parts([piece], types) for piece in pieces])
 
 
 def _read_content(part: CsvPart, stream: IO[bytes]) -> bytes:

@@ -53,6 +53,7 @@ from dask_dml._tables.encoding.summaries import (
 )
 from dask_dml._tables.encoding.summarize import drop_incomplete, summarize_table
 from dask_dml._tables.readers.file_schema import CsvOptions, unique_names
+from dask_dml._tables.readers.filters import Filters, parse_filters
 from dask_dml._tables.readers.listing import Format, describe_files, list_files
 from dask_dml._tables.readers.read_frame import open_tables
 from dask_dml._utils.objects import shorten_list, without_keys, without_none
@@ -74,6 +75,7 @@ def ingest(
     store: Any,
     target: str | None = None,
     *,
+    filters: Filters | None = None,
     drop: Sequence[str] = (),
     one_hot: Sequence[str] = (),
     categorical: Sequence[str] | Mapping[str, Sequence[Any]] = (),
@@ -107,6 +109,8 @@ def ingest(
     target : str, optional
         The column to predict. Omit it for svmlight files, whose format defines the target. In
         federated learning, omit it if another party holds the target; `ids` is then required.
+    filters : list of tuple, or list of such lists, optional
+        The rows to read from CSV or Parquet files; see `read_frame`.
     drop : sequence of str
         Columns to exclude.
     one_hot : sequence of str
@@ -192,10 +196,12 @@ def ingest(
     csv_options = CsvOptions(
         sep=sep, decimal=decimal, thousands=thousands, encoding=encoding, na_values=na_values
     )
+    row_filter = parse_filters(filters)
 
     if are_files:
-        file_format, files = list_files(source, format, storage_options)
+        file_format, files = list_files(source, format, storage_options, row_filter=row_filter)
         if file_format == "svmlight":
+            column_arguments["filters"] = filters
             csv_options.require_defaults(file_format)
             return _ingest_svmlight(
                 files, store, column_arguments, dtype=dtype, write_options=write_options
@@ -203,8 +209,12 @@ def ingest(
         # Labels must not be parsed as dates, and dropped columns need not be parsed at all.
         categorical_columns = [name for name in (target, ids, *one_hot, *categorical) if name]
         csv_options = replace(csv_options, categorical=categorical_columns, as_text=drop)
-        frame = open_tables(file_format, files, csv_options).frame
-        label = describe_files(files)
+        frame = open_tables(file_format, files, csv_options, row_filter=row_filter).frame
+        label = describe_files(files) + (f" with the filter {row_filter}" if filters else "")
+    elif filters:
+        raise IngestError(
+            "filters is for files: select the rows of a DataFrame before ingesting it"
+        )
     elif format is not None:
         raise IngestError(f"format={format!r} is for files, source is a {type(source).__name__}")
     else:

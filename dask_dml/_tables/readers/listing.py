@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import takewhile
+from numbers import Integral
 from os import fspath
 from pathlib import PurePosixPath
 from typing import Any, Literal, NamedTuple, get_args
@@ -28,11 +29,9 @@ from fsspec.utils import glob_translate
 from dask_dml._partitions.file_parts import File, is_object_store, map_files
 from dask_dml._partitions.values.parse_warnings import warn_of_data
 from dask_dml._storage.zarr.locations import explain_access_errors, options_of
-from dask_dml._tables.readers.table_formats import (
-    is_delta_table,
-    list_delta_files,
-    refuse_versioned_tables,
-)
+from dask_dml._tables.readers.delta import is_delta_table, list_delta_files
+from dask_dml._tables.readers.filters import ALL_ROWS, RowFilter
+from dask_dml._tables.readers.table_formats import refuse_versioned_tables
 from dask_dml._utils.objects import shorten_list
 from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.storage_requests import open_filesystem, with_enough_connections
@@ -75,19 +74,29 @@ class _Selection(NamedTuple):
 
 
 def list_files(
-    source: Any, given: Format | None, storage_options: Mapping[str, Any] | None = None
+    source: Any,
+    given: Format | None,
+    storage_options: Mapping[str, Any] | None = None,
+    version: int | None = None,
+    row_filter: RowFilter = ALL_ROWS,
 ) -> tuple[Format, list[File]]:
     """Expand paths, globs, directories and URLs into files, and determine their common format.
 
     ``given`` is the format that the user named, or None to infer it from the suffixes.
+    ``version`` and ``row_filter`` select the files of a Delta table.
     """
+    if isinstance(version, bool) or not isinstance(version, Integral | None):
+        raise IngestError(
+            f"version must be the number of a Delta table's commit, found {version!r}"
+        )
     if given is not None and given not in get_args(Format):
         raise IngestError(f"format must be one of {', '.join(get_args(Format))}, found {given!r}")
     patterns = list(source) if isinstance(source, list | tuple) else [source]
     urls = list(map(fspath, patterns))
     # This is not done in the threads, each of which would make a connection of its own.
     locations = [_locate(url, storage_options) for url in urls]
-    selections = map_files(partial(_list_source, given_format=given), locations)
+    list_source = partial(_list_source, given_format=given, version=version, row_filter=row_filter)
+    selections = map_files(list_source, locations)
     files: list[File] = []
     for location, (files_at_url, skipped) in zip(locations, selections, strict=True):
         files += files_at_url
@@ -107,7 +116,8 @@ def _infer_common_format(files: Sequence[File]) -> Format:
     """Return the format that the suffixes of all files stand for, or raise IngestError."""
     first_url_by_format: dict[Format, str] = {}
     for file in files:
-        file_format = SUFFIXES.get(plain_suffix(file.path))
+        is_of_delta_table = file.table_schema is not None
+        file_format = SUFFIXES.get(".parquet" if is_of_delta_table else plain_suffix(file.path))
         if file_format is None:
             raise IngestError(
                 f"{file.url}: its format cannot be inferred from its name: {_PASS_FORMAT}; give "
@@ -152,7 +162,9 @@ def _locate(url: str, storage_options: Mapping[str, Any] | None) -> File:
     return File(filesystem, path, without_secrets(url))
 
 
-def _list_source(source: File, given_format: Format | None) -> _Selection:
+def _list_source(
+    source: File, given_format: Format | None, version: int | None, row_filter: RowFilter
+) -> _Selection:
     """List the files that one path, pattern or folder stands for."""
     filesystem = source.filesystem
     selection = _Selection([])
@@ -160,6 +172,8 @@ def _list_source(source: File, given_format: Format | None) -> _Selection:
         if is_glob(source.path):
             selection = _Selection(_match_pattern(source))
         elif _is_folder(source, status := _look_up(source)):
+            if is_delta_table(source):
+                return _Selection(list_delta_files(source, version, row_filter))
             selection = _read_folder(source, given_format)
         elif status:
             selection = _Selection([_make_file(source, source.path, status)])
@@ -167,6 +181,10 @@ def _list_source(source: File, given_format: Format | None) -> _Selection:
         raise IngestError(
             f"no file matches {source.url}: check the path, and that its files have been written. "
             "Names that begin with . or _ are skipped"
+        )
+    if version is not None:
+        raise IngestError(
+            f"version={version} is for Delta tables, but {source.url} has plain files: leave it out"
         )
     # As in `dask.dataframe.read_parquet`, part.2 comes before part.10.
     selection.files.sort(key=lambda file: (natural_sort_key(file.path), file.path))
@@ -215,8 +233,6 @@ def _match_pattern(source: File) -> list[File]:
 
 def _read_folder(source: File, given_format: Format | None) -> _Selection:
     """List a folder's tables. With a ``given_format``, files are read whatever their suffix."""
-    if is_delta_table(source):
-        return _Selection(list_delta_files(source))
     listing = source.filesystem.find(source.path, detail=True)
     visible = _discover(source, source.path, listing)
     refuse_versioned_tables(source, visible, listed=listing)

@@ -1,12 +1,13 @@
-"""Reads Parquet files through `pyarrow.dataset`, with the same dtypes in all partitions."""
+"""Reads Parquet files through Arrow, with the same dtypes in all partitions."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
-from typing import Any
+from functools import partial
+from typing import Any, NamedTuple
 
 import numpy as np
 import pandas as pd
@@ -15,15 +16,18 @@ import pyarrow.dataset as ds
 import pyarrow.fs
 import pyarrow.parquet as pq
 from fsspec.implementations.local import LocalFileSystem
+from numpy.typing import NDArray
 
-from dask_dml._partitions.file_parts import File, ParquetPart, split_file
+from dask_dml._partitions.file_parts import File, ParquetPart, Partition, split_file
 from dask_dml._partitions.values.notation import ATTRIBUTE
 from dask_dml._tables.readers.file_schema import ColumnType, convert_column, unique_names
+from dask_dml._tables.readers.filters import ALL_ROWS, RowFilter
 from dask_dml.errors import IngestError
 
 # In nanoseconds, Spark's timestamps would wrap around after the year 2262. Without the extensions,
 # UUIDs would be bytes.
-_FORMAT = ds.ParquetFileFormat(coerce_int96_timestamp_unit="us", arrow_extensions_enabled=True)
+_OPTIONS = {"coerce_int96_timestamp_unit": "us", "arrow_extensions_enabled": True}
+_FORMAT = ds.ParquetFileFormat(**_OPTIONS)
 _UNNAMED_INDEX = re.compile(r"__index_level_\d+__|__null_dask_index__")
 # Arrow does not unify these types with the others for the same values.
 _PLAIN_TYPES = {pa.string_view(): pa.large_string(), pa.binary_view(): pa.large_binary()}
@@ -48,10 +52,11 @@ class Footer:
     - ``types``: the type of each column, including the index.
     - ``n_nulls``: by column, as far as the statistics tell.
     - ``within_int64``: the columns of decimals whose values are known to fit that type.
-    - ``index``: the column that was the index in pandas, if there is exactly one.
+    - ``index``: the column that was the index in pandas, if there is exactly one and it has a name.
     - ``attrs``: the decimal marks and date formats of the CSV files that the data came from.
     """
 
+    file: File
     parts: list[ParquetPart]
     n_rows: int
     types: pa.Schema
@@ -65,9 +70,27 @@ class Footer:
         """The names of the columns, without an index that had no name."""
         return [name for name in self.types.names if not _UNNAMED_INDEX.fullmatch(name)]
 
+    @property
+    def text_columns(self) -> set[str]:
+        """The names of the columns of strings."""
+        text_types = (pa.string(), pa.large_string())
+        return {field.name for field in self.types if _as_plain(field.type) in text_types}
 
-def read_footer(file: File) -> Footer:
-    """Describe a file, and split it into partitions."""
+
+def read_footer(file: File, row_filter: RowFilter = ALL_ROWS) -> Footer:
+    """Describe a file, and make parts of the row groups that may have matching rows."""
+    if file.table_schema is not None and file.is_schema_only:
+        n_nulls = dict.fromkeys(file.table_schema.names, 0)
+        return Footer(
+            file=file,
+            parts=[],
+            n_rows=0,
+            types=file.table_schema,
+            n_nulls=n_nulls,
+            within_int64=(),
+            index=None,
+            attrs={},
+        )
     with _open_fragment(file) as fragment:
         metadata = fragment.metadata
         stored = fragment.physical_schema
@@ -83,19 +106,20 @@ def read_footer(file: File) -> Footer:
             for field in stored
             if pa.types.is_decimal(field.type) and _fits_int64(field.type, statistics[field.name])
         ]
-        parts = split_file(file, metadata, stored)
+        parts = split_file(file, metadata, stored, _select_row_groups(fragment, row_filter))
 
     types = stored if file.table_schema is None else file.table_schema
     pandas_metadata = types.pandas_metadata or {}
     levels = [level for level in pandas_metadata.get("index_columns", ()) if level in types.names]
-    index = levels[0] if len(levels) == 1 else None
+    index = levels[0] if len(levels) == 1 and not _UNNAMED_INDEX.fullmatch(levels[0]) else None
     numbering = _get_range_index(types, metadata.num_rows)
-    if numbering is not None and numbering.name is not None:
+    if numbering is not None:
         index = str(numbering.name)
         types = types.append(pa.field(index, pa.int64()))
         n_nulls[index] = 0
     attrs = pandas_metadata.get("attributes", {})
     return Footer(
+        file=file,
         parts=parts,
         n_rows=metadata.num_rows,
         types=types.remove_metadata(),
@@ -104,6 +128,19 @@ def read_footer(file: File) -> Footer:
         index=index,
         attrs={ATTRIBUTE: attrs[ATTRIBUTE]} if ATTRIBUTE in attrs else {},
     )
+
+
+def _select_row_groups(fragment: ds.ParquetFileFragment, row_filter: RowFilter) -> Sequence[int]:
+    if row_filter.columns:
+        schema = pa.schema(
+            {field.name: _as_plain(field.type) for field in fragment.physical_schema}
+        )
+        bounded = row_filter.for_statistics(schema)
+        if not bounded.keeps_all:
+            with suppress(pa.ArrowNotImplementedError):  # Some types have no usable statistics.
+                subset = fragment.subset(bounded.as_expression(), schema)
+                return [group.id for group in subset.row_groups]
+    return range(fragment.metadata.num_row_groups)
 
 
 def _collect_statistics(metadata: pq.FileMetaData) -> dict[str, list[pq.Statistics | None]]:
@@ -130,10 +167,12 @@ def _fits_int64(dtype: pa.DataType, groups: Sequence[pq.Statistics | None]) -> b
 
 
 def _get_range_index(schema: pa.Schema, n_rows: int) -> pd.RangeIndex | None:
-    """Return the RangeIndex of a file, of which pandas stores only the bounds."""
+    """Return the named RangeIndex of a file, of which pandas stores only the bounds."""
     match (schema.pandas_metadata or {}).get("index_columns"):
         case [{"start": start, "stop": stop, "step": step, "name": name}]:
-            index = pd.RangeIndex(start, stop, step, name=None if name in schema.names else name)
+            if name is None or name in schema.names:
+                return None
+            index = pd.RangeIndex(start, stop, step, name=name)
             # Each partition of a table that Arrow has split claims the whole range.
             return index if len(index) == n_rows else None
     return None
@@ -170,11 +209,11 @@ def unify_footers(footers: Sequence[Footer], of_folders: Mapping[str, ColumnType
         for name, dtype in zip(footer.types.names, footer.types.types, strict=True):
             declared.setdefault(name, dtype)
             if footer.n_nulls.get(name) != footer.n_rows:
-                with_values.setdefault(name, {}).setdefault(dtype, footer.parts[0].file)
+                with_values.setdefault(name, {}).setdefault(dtype, footer.file)
     types = {
         name: _unify_types(name, with_values[name]) if name in with_values else _as_plain(dtype)
         for name, dtype in declared.items()
-        if name == index or not _UNNAMED_INDEX.fullmatch(name)
+        if not _UNNAMED_INDEX.fullmatch(name)
     }
     return TableSchema(
         types=pa.schema(types),
@@ -235,60 +274,113 @@ def with_pandas_types(schema: TableSchema, footers: Sequence[Footer]) -> TableSc
     return replace(schema, types=types)
 
 
+def make_filter_schema(
+    schema: TableSchema, exact: TableSchema, names: Sequence[str]
+) -> TableSchema:
+    """Return how a filter reads its columns. Decimals stay exact, as they are in the statistics."""
+    pairs = zip(exact.types, schema.types, strict=True)
+    fields = [stored if pa.types.is_decimal(stored.type) else read for stored, read in pairs]
+    return replace(schema, types=pa.schema(field for field in fields if field.name in names))
+
+
 # -- the rows -------------------------------------------------------------------------------------
 
 
-def read_stored(part: ParquetPart, columns: Collection[str]) -> tuple[pa.Table, pd.Index[int]]:
-    """Read those of the columns that a file has, in its own types, and the numbers of the rows."""
-    with _open_fragment(part.file) as fragment:
-        n_rows = fragment.metadata.num_rows
-        stored = fragment.physical_schema
-        is_remote = not isinstance(part.file.filesystem, LocalFileSystem)
-        table = fragment.subset(row_group_ids=part.row_groups).to_table(
-            schema=pa.schema([field for field in stored if field.name in columns]),
-            fragment_scan_options=ds.ParquetFragmentScanOptions(
-                pre_buffer=is_remote, arrow_extensions_enabled=True
-            ),
-            use_threads=False,
-        )
-    part.file.check_unchanged()
-    numbering = _get_range_index(stored, n_rows)
-    if numbering is None:
-        return table, pd.RangeIndex(table.num_rows)
-    return table, numbering[part.first_row :][: table.num_rows]
+class StoredRows(NamedTuple):
+    """Rows in the types of their file, and their labels in the table."""
+
+    file: File
+    columns: dict[str, pa.ChunkedArray]
+    labels: pd.Index[int]
 
 
-def read_parquet(part: ParquetPart, columns: Sequence[str], schema: TableSchema) -> pd.DataFrame:
-    """Read some columns of a part, and restore the index that pandas stored."""
-    table, numbering = read_stored(part, {*columns, schema.index or ""})
-    return build_frame(table, numbering, part.file, columns, schema)
+def read_stored(part: ParquetPart, columns: Collection[str]) -> StoredRows:
+    """Read those of the columns that a file has, without its deleted rows."""
+    file = part.file
+    is_local = isinstance(file.filesystem, LocalFileSystem)
+    # For a small file, this is faster than a scan by `pyarrow.dataset`.
+    with (
+        file.open() as stream,
+        pq.ParquetFile(
+            file.path if is_local else stream, pre_buffer=not is_local, **_OPTIONS
+        ) as reader,
+    ):
+        metadata = reader.metadata
+        stored = reader.schema_arrow
+        names = [name for name in stored.names if name in columns]
+        table = reader.read_row_groups(part.row_groups, names, use_threads=False)
+    file.check_unchanged()
+    arrays = dict(zip(table.column_names, table.columns, strict=True))
+    numbering = _get_range_index(stored, metadata.num_rows)
+    if numbering is not None:
+        numbers = numbering.start + numbering.step * _locate_rows(part, metadata)
+        arrays[str(numbering.name)] = pa.chunked_array([numbers])
+    labels = pd.RangeIndex(part.first_label, part.first_label + part.max_rows)
+    if not file.deleted_rows:
+        return StoredRows(file, arrays, labels)
+    is_kept = file.mask_kept_rows(metadata.num_rows)[_locate_rows(part, metadata)]
+    kept = {name: values.filter(is_kept) for name, values in arrays.items()}
+    return StoredRows(file, kept, labels[is_kept])
 
 
-def build_frame(
-    table: pa.Table,
-    numbering: pd.Index[int],
-    file: File,
+def _locate_rows(part: ParquetPart, metadata: pq.FileMetaData) -> NDArray[np.int64]:
+    """Return the positions of a part's rows in their file."""
+    lengths = (metadata.row_group(group).num_rows for group in range(metadata.num_row_groups))
+    edges = np.cumsum([0, *lengths])
+    ranges = (np.arange(edges[group], edges[group + 1]) for group in part.row_groups)
+    return np.concatenate([np.arange(0), *ranges])
+
+
+def read_parquet(
+    partition: Partition[ParquetPart],
     columns: Sequence[str],
     schema: TableSchema,
+    row_filter: RowFilter,
+    filter_schema: TableSchema,
 ) -> pd.DataFrame:
-    """Convert the rows of one file to the dtypes of the whole table."""
-    stored = dict(zip(table.column_names, table.columns, strict=True))
-    if numbering.name is not None:
-        stored[str(numbering.name)] = pa.array(numbering)
+    """Read some columns of the rows that match a filter, which has types of its own."""
+    names = list(columns) if schema.index is None else [*columns, schema.index]
+    pieces = partition.fetch(partial(read_stored, columns={*names, *row_filter.columns}))
+    arrays = {name: _join_column(pieces, name, schema) for name in names}
+    labels = pd.RangeIndex(0).append([piece.labels for piece in pieces])
+    if not row_filter.keeps_all:
+        tested = {name: _join_column(pieces, name, filter_schema) for name in row_filter.columns}
+        for name in tested.keys() & filter_schema.of_folders:
+            tested[name] = pa.array(_parse_folders(tested[name], name, filter_schema))
+        matches = row_filter.match(tested, len(labels))
+        arrays = {name: values.filter(matches) for name, values in arrays.items()}
+        labels = labels[matches]
+    return _build_frame(arrays, labels, schema)[list(columns)]
+
+
+def _join_column(pieces: Sequence[StoredRows], name: str, schema: TableSchema) -> pa.ChunkedArray:
+    """Concatenate a column in the table's type, or as text if only directories have it."""
+    field = pa.field(name, pa.string()) if name in schema.of_folders else schema.types.field(name)
+    chunks: list[pa.Array] = []
+    for file, columns, labels in pieces:
+        values = columns.get(name)
+        if values is None:
+            values = pa.repeat(pa.scalar(file.folders.get(name) or None, pa.string()), len(labels))
+        values = _cast_column(values, field, file)
+        chunks += values.chunks if isinstance(values, pa.ChunkedArray) else [values]
+    return pa.chunked_array(chunks or [pa.nulls(0, field.type)])
+
+
+def _parse_folders(text: pa.ChunkedArray, name: str, schema: TableSchema) -> pd.Series[Any]:
+    return convert_column(text.combine_chunks(), schema.of_folders[name], f"column {name!r}")
+
+
+def _build_frame(
+    columns: Mapping[str, pa.ChunkedArray], labels: pd.Index[int], schema: TableSchema
+) -> pd.DataFrame:
+    """Convert columns to pandas. A stored index replaces the labels."""
     arrays = {}
     # Arrow converts a whole table faster than its columns, but cannot give these their dtypes.
     special: dict[str, Any] = {}
-    for name in columns if schema.index is None else [*columns, schema.index]:
-        values = stored.get(name)
-        if values is None:
-            values = pa.repeat(
-                pa.scalar(file.folders.get(name) or None, pa.string()), len(numbering)
-            )
+    for name, values in columns.items():
         if name in schema.of_folders:
-            special[name] = convert_column(values, schema.of_folders[name], f"column {name!r}")
-            continue
-        values = _cast_column(values, schema.types.field(name), file)
-        if name in schema.categorical:
+            special[name] = _parse_folders(values, name, schema)
+        elif name in schema.categorical:
             special[name] = values.to_pandas(integer_object_nulls=True).astype("category")
         elif (dtype := _choose_extension_dtype(values.type, name in schema.nullable)) is not None:
             special[name] = dtype.__from_arrow__(values)
@@ -297,15 +389,11 @@ def build_frame(
 
     frame: pd.DataFrame = pa.table(arrays).to_pandas(use_threads=False)
     if special or not arrays:
-        others = pd.DataFrame(special, pd.RangeIndex(len(numbering)), copy=False)
+        others = pd.DataFrame(special, pd.RangeIndex(len(labels)), copy=False)
         frame = pd.concat([frame, others], axis=1)
-    if schema.index is None:
-        frame.index = numbering.rename(None)
-    else:
-        index_name = None if _UNNAMED_INDEX.fullmatch(schema.index) else schema.index
-        frame = frame.set_index(schema.index).rename_axis(index=index_name)
+    frame = frame.set_axis(labels) if schema.index is None else frame.set_index(schema.index)
     frame.attrs.update(schema.attrs)
-    return frame[list(columns)]
+    return frame
 
 
 def _cast_column(values: pa.ChunkedArray, field: pa.Field, file: File) -> pa.ChunkedArray:

@@ -6,9 +6,8 @@ import os
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial, reduce
-from itertools import chain
-from operator import add
+from functools import partial
+from itertools import chain, compress
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import pandas as pd
@@ -18,7 +17,7 @@ from dask.delayed import delayed
 
 from dask_dml._faults.scope import using_cluster
 from dask_dml._partitions.compute import compute_sum, key_about
-from dask_dml._partitions.file_parts import CsvPart, File, map_files
+from dask_dml._partitions.file_parts import CsvPart, File, Partition, map_files
 from dask_dml._partitions.partition_size import check_parts_fit
 from dask_dml._partitions.shuffle.plan import group_neighbors
 from dask_dml._partitions.values.notation import Notation, as_attrs
@@ -40,6 +39,7 @@ from dask_dml._tables.readers.file_schema import (
     convert_column,
     keep_verbatim,
 )
+from dask_dml._tables.readers.filters import ALL_ROWS, Filters, RowFilter, parse_filters
 from dask_dml._tables.readers.listing import (
     COMPRESSIONS,
     SUFFIXES,
@@ -49,7 +49,8 @@ from dask_dml._tables.readers.listing import (
     list_files,
     plain_suffix,
 )
-from dask_dml._utils.objects import shorten_list, without_none
+from dask_dml._tables.readers.plan import MERGED_BYTES, plan_partitions
+from dask_dml._utils.objects import group_by, shorten_list, without_keys, without_none
 from dask_dml._utils.storage_requests import open_filesystem
 from dask_dml.errors import IngestError, StoreExistsError
 
@@ -67,13 +68,13 @@ _MIN_SCANNED_BYTES = 2**16  # as much as Arrow reads for a footer
 class OpenedTable(NamedTuple):
     """Files opened as a Dask DataFrame, plus a way to read their values without conversion.
 
-    - ``parts``: for each partition of ``frame``, the file and the range that it is read from.
-    - ``read_verbatim``: a function of ``(parts[i], columns)`` that reads those columns of partition
-      i, in dtypes that preserve the values exactly as they were written.
+    - ``partitions``: for each partition of ``frame``, the parts of files that it is read from.
+    - ``read_verbatim``: a function of ``(partitions[i], columns)`` that reads those columns of
+      partition i, in dtypes that preserve the values exactly as they were written.
     """
 
     frame: Any
-    parts: Sequence[Any]
+    partitions: Sequence[Partition[Any]]
     read_verbatim: Callable[..., pd.DataFrame]
 
 
@@ -104,6 +105,8 @@ def are_table_files(source: object) -> bool:
 def read_frame(
     source: Any,
     *,
+    filters: Filters | None = None,
+    version: int | None = None,
     dtype: Any = None,
     sep: str | None = None,
     decimal: str | None = None,
@@ -114,8 +117,12 @@ def read_frame(
 ) -> Any:
     r"""Read CSV files, Parquet files or a Delta table as a Dask DataFrame.
 
-    The files are listed now, and large ones are split into partitions. A column that some files
-    lack is missing in their rows, with a warning.
+    The files are listed now, large ones are split, and tiny neighbors are merged into partitions of
+    up to 4 MB. A column that some files lack is missing in their rows, with a warning.
+
+    A named index that Parquet files store is kept. Otherwise the rows get unique, increasing
+    labels, with known divisions. These may have gaps, and a call with other files or arguments may
+    label a row differently.
 
     Parquet's decimals become the nearest floats, or stay exact if their scale is 0. Dates become
     ``datetime64[us]``. Lists, structs and bytes keep their Arrow types.
@@ -134,7 +141,15 @@ def read_frame(
         named ``year=2024`` adds a column ``year``. The files of a glob or directory are sorted as
         by `dask.dataframe.read_parquet`, with ``part.2`` before ``part.10``. A list keeps its
         order. Files and directories whose names begin with ``.`` or ``_`` are skipped. The
-        directory of a Delta table gives its current version, and needs the extra ``delta``.
+        directory of a Delta table is read in the order of its appends, and needs the extra
+        ``delta``.
+    filters : list of tuple, or list of such lists, optional
+        The rows to read, as in `pandas.read_parquet`: those that meet every ``(column, operator,
+        value)`` of the list, or of any one of several lists. The operators are ``==``, ``!=``,
+        ``<``, ``<=``, ``>``, ``>=``, ``in`` and ``not in``. Text such as ``"2027-01-01"`` is read
+        as the column's type. Folders, files and row groups that cannot match are not fetched.
+    version : int, optional
+        The version of a Delta table. The default is the current one.
     dtype : type or dict of str to type, optional
         Types of some or all columns, as in `pandas.read_csv`. If every column has a type, CSV files
         are not scanned.
@@ -150,14 +165,15 @@ def read_frame(
     Returns
     -------
     dask DataFrame
-        A lazy DataFrame with the rows of all files.
+        A lazy DataFrame with the matching rows of all files.
 
     Raises
     ------
     IngestError
         If files are missing or malformed, their columns conflict, or values cannot be converted to
         ``dtype``, or if a compressed CSV file is too large for the workers. For Iceberg and Hudi
-        tables, and Delta tables with deletion vectors or column mapping. When the rows are
+        tables, and Delta tables with column mapping. If a filter has an unknown column or a value
+        of the wrong type, or if ``version`` does not exist or was vacuumed. When the rows are
         computed, if a file has changed or vanished since this call.
 
     Examples
@@ -172,17 +188,20 @@ def read_frame(
     >>> frame["price"].tolist()
     [1.5, 2.25]
     """
-    kind, files = list_files(source, given=None, storage_options=storage_options)
+    row_filter = parse_filters(filters)
+    kind, files = list_files(
+        source, given=None, storage_options=storage_options, version=version, row_filter=row_filter
+    )
     options = CsvOptions(
         sep=sep, decimal=decimal, thousands=thousands, encoding=encoding, na_values=na_values
     )
-    return open_tables(kind, files, options, dtype).frame
+    return open_tables(kind, files, options, dtype, row_filter).frame
 
 
-def open_for_model(model: object, source: object) -> OpenedTable:
+def open_for_model(model: object, source: object, row_filter: RowFilter = ALL_ROWS) -> OpenedTable:
     """Open files for a fitted model, parsing them in the same way as its training data."""
-    file_format, files = list_files(source, given=None)
-    return open_tables(file_format, files, get_csv_options(model))
+    file_format, files = list_files(source, given=None, row_filter=row_filter)
+    return open_tables(file_format, files, get_csv_options(model), row_filter=row_filter)
 
 
 def get_csv_options(model: Any) -> CsvOptions:
@@ -202,15 +221,19 @@ def get_csv_options(model: Any) -> CsvOptions:
 
 
 def open_tables(
-    kind: Format, files: Sequence[File], options: CsvOptions, dtype: object = None
+    kind: Format,
+    files: Sequence[File],
+    options: CsvOptions,
+    dtype: object = None,
+    row_filter: RowFilter = ALL_ROWS,
 ) -> OpenedTable:
     """Open CSV or Parquet files; `read_frame` explains the arguments."""
     if kind == "svmlight":
         raise IngestError(f"{files[0].url} has no named columns: give svmlight files to ingest")
     if kind == "csv":
-        return _open_csv(files, options, dtype)
+        return _open_csv(files, options, dtype, row_filter)
     options.require_defaults(kind)
-    opened = _open_parquet(files)
+    opened = _open_parquet(files, row_filter)
     return opened if dtype is None else opened._replace(frame=opened.frame.astype(dtype))
 
 
@@ -253,35 +276,64 @@ def _summarize_folders(files: Iterable[File], name: str, missing: frozenset[str]
     return summarize_text(blank_missing(values, missing))
 
 
-def _open_csv(files: Sequence[File], options: CsvOptions, dtype: object) -> OpenedTable:
+def _select_files(
+    files: Sequence[File], row_filter: RowFilter, types: Mapping[str, ColumnType]
+) -> list[File]:
+    """Return the files whose directories, read with these types, do not rule out a match."""
+
+    def parse(name: str, alike: Sequence[File]) -> pa.Array:
+        text = pa.array([file.folders[name] or None for file in alike], pa.string())
+        if (schema := alike[0].table_schema) is not None:
+            return text.cast(schema.field(name).type)
+        return pa.array(convert_column(text, types[name], f"column {name!r}"))
+
+    selected: set[str] = set()
+    for names, alike in group_by(files, lambda file: tuple(file.folders)).items():
+        tested = {name: parse(name, alike) for name in row_filter.columns if name in names}
+        selected.update(file.url for file in compress(alike, row_filter.match(tested, len(alike))))
+    return [file for file in files if file.url in selected]
+
+
+def _open_csv(
+    files: Sequence[File], options: CsvOptions, dtype: object, row_filter: RowFilter
+) -> OpenedTable:
     """Open CSV files. They are scanned first, unless the dtypes of all columns are given."""
     import dask.dataframe as dd
 
-    scan = _scan_csv(files, options, dtype)
+    # A filter compares numbers and dates as such, even if a model wants their text.
+    as_text = set(options.as_text).difference(row_filter.columns)
+    filter_options = replace(options, as_text=as_text, categorical=(), warns=False)
+    choose_filter_types = partial(
+        _choose_csv_types, files, row_filter.columns, filter_options, dtype
+    )
+    selected = _select_files(files, row_filter, choose_filter_types(_CsvScan([], [], {})))
+    # If no file can match, one must still tell the columns.
+    scan = _scan_csv(selected or files[-1:], filter_options, dtype)
     heads = scan.heads
-    parts = scan.parts
     notes = [head.note for head in heads if head.note]
     if notes:
         warn_of_data(f"{describe_files(files)}: lines before the names are left out: {notes[0]!r}")
     _check_headers(heads)
-    names = _unite_columns(files, [head.columns for head in heads])
+    names = _unite_columns([head.file for head in heads], [head.columns for head in heads])
+    row_filter.check_columns(names)
 
     given_dtypes = _collect_given_dtypes(dtype, names, options)
     unknown = [name for name in given_dtypes if name not in names]
     if unknown:
         raise IngestError(f"dtype: there is no column {unknown[0]!r}, but {shorten_list(names)}")
-    column_types = {
-        name: _make_column_type(wanted, options) for name, wanted in given_dtypes.items()
-    }
-    untyped = [name for name in names if name not in column_types]
-    column_types |= _infer_csv_types(scan, untyped, options)
+    column_types = _choose_csv_types(files, names, options, dtype, scan)
 
-    meta = pd.DataFrame({name: pd.Series(dtype=column_types[name].dtype) for name in names})
-    meta.attrs.update(
-        as_attrs({name: column_type.notation for name, column_type in column_types.items()})
-    )
+    read = csv_files.read_csv
+    arguments: dict[str, Any] = {
+        "types": column_types,
+        "attrs": as_attrs({name: chosen.notation for name, chosen in column_types.items()}),
+        "row_filter": row_filter,
+        "filter_types": choose_filter_types(scan),
+    }
+    partitions, divisions = plan_partitions(scan.parts if selected else [])
+    meta = read(Partition(()), names, **arguments)
     frame = dd.from_map(
-        csv_files.read_part, parts, columns=names, types=column_types, attrs=meta.attrs, meta=meta
+        read, partitions, columns=names, meta=meta, divisions=divisions, **arguments
     )
     # Dtypes such as "category" are read as text, and converted afterwards.
     conversions = {
@@ -292,7 +344,8 @@ def _open_csv(files: Sequence[File], options: CsvOptions, dtype: object) -> Open
     if conversions:
         frame = frame.astype(conversions)
     verbatim_types = {name: keep_verbatim(column_types[name]) for name in names}
-    return OpenedTable(frame, parts, partial(csv_files.read_part, types=verbatim_types, attrs={}))
+    verbatim: dict[str, Any] = arguments | {"types": verbatim_types, "attrs": {}}
+    return OpenedTable(frame, partitions, partial(read, **verbatim))
 
 
 def _collect_given_dtypes(
@@ -341,9 +394,7 @@ def _scan_csv(files: Sequence[File], options: CsvOptions, dtype: object) -> _Csv
     with csv_files.open_csv(largest) as raw:
         head = csv_files.read_head(largest, raw, options)
     with using_cluster():
-        if untyped := set(head.columns).difference(
-            _collect_given_dtypes(dtype, head.columns, options)
-        ):
+        if untyped := _list_untyped(head, options, dtype):
             check_parts_fit([head], untyped)
         return scan_files(partial(_scan_csv_files, options, dtype), files)
 
@@ -351,7 +402,31 @@ def _scan_csv(files: Sequence[File], options: CsvOptions, dtype: object) -> _Csv
 def _scan_csv_files(options: CsvOptions, dtype: object, files: Sequence[File]) -> _CsvScan:
     """Download small files at once, but parse them in turn, since a task has one thread's CPU."""
     contents = map_files(_download, files) if len(files) > 1 else [b""]
-    return reduce(add, map(partial(_scan_csv_file, options, dtype), files, contents))
+    scan = _CsvScan([], [], {})
+    # Most of the cost of summarizing a short column is fixed, so small files share it.
+    waiting: list[pa.Table] = []
+    waiting_bytes = 0.0
+    for file, content in zip(files, contents, strict=True):
+        with csv_files.open_csv(file, content) as raw:
+            head = csv_files.read_head(file, raw, options)
+            scan.heads.append(head)
+            untyped = _list_untyped(head, options, dtype)
+            if not untyped:
+                scan.parts.extend(csv_files.split_file(head))
+                continue
+            for part, text in csv_files.scan_file(head, raw, options, untyped):
+                scan.parts.append(part)
+                waiting.append(text)
+                waiting_bytes += part.decoded_bytes
+                if waiting_bytes >= MERGED_BYTES:
+                    scan += _summarize_tables(waiting, options)
+                    waiting = []
+                    waiting_bytes = 0.0
+    return scan + _summarize_tables(waiting, options)
+
+
+def _list_untyped(head: CsvPart, options: CsvOptions, dtype: object) -> set[str]:
+    return set(head.columns).difference(_collect_given_dtypes(dtype, head.columns, options))
 
 
 def _download(file: File) -> bytes:
@@ -359,25 +434,35 @@ def _download(file: File) -> bytes:
         return stream.read()
 
 
-def _scan_csv_file(options: CsvOptions, dtype: object, file: File, content: bytes) -> _CsvScan:
-    with csv_files.open_csv(file, content) as raw:
-        head = csv_files.read_head(file, raw, options)
-        given = _collect_given_dtypes(dtype, head.columns, options)
-        if untyped := set(head.columns).difference(given):
-            return _CsvScan([head], *csv_files.scan_file(head, raw, options, untyped))
-    return _CsvScan([head], csv_files.split_file(head), summaries={})
+def _summarize_tables(tables: Sequence[pa.Table], options: CsvOptions) -> _CsvScan:
+    # A column that a table lacks is null, and nulls are not counted.
+    text = pa.concat_tables(tables or [pa.table({})], promote_options="default")
+    summaries = {
+        name: summarize_text(blank_missing(text[name], options.missing))
+        for name in text.column_names
+    }
+    return _CsvScan([], [], summaries)
 
 
-def _infer_csv_types(
-    scan: _CsvScan, names: list[str], options: CsvOptions
+def _choose_csv_types(
+    files: Sequence[File], names: list[str], options: CsvOptions, dtype: object, scan: _CsvScan
 ) -> dict[str, ColumnType]:
-    """Infer the columns' types, and warn of text that looks like numbers or dates."""
-    files = [head.file for head in scan.heads]
-    stored = [(head.file, set(head.names)) for head in scan.heads]
-    summaries = {}
-    for name in names:
-        summaries[name] = scan.summaries.get(name, TextSummary())
-        if lacking := [file for file, columns in stored if name not in columns]:
+    """Infer the types that are not given, and warn of text that looks like numbers or dates.
+
+    The directories of all ``files`` count, whether or not they were scanned.
+    """
+    given = _collect_given_dtypes(dtype, names, options)
+    given_types = {name: _make_column_type(given[name], options) for name in given if name in names}
+    stored = {head.file.url: set(head.names) for head in scan.heads}
+
+    def lacks(file: File, name: str) -> bool:
+        return name not in stored[file.url] if file.url in stored else name in file.folders
+
+    summaries = {
+        name: scan.summaries.get(name, TextSummary()) for name in names if name not in given
+    }
+    for name in summaries:
+        if lacking := [file for file in files if lacks(file, name)]:
             summaries[name] += _summarize_folders(lacking, name, options.missing)
     are_commas_separators = all(head.sep == "," for head in scan.heads)
     types, doubts = choose_types(summaries, options, are_commas_separators)
@@ -387,36 +472,56 @@ def _infer_csv_types(
             f"{describe_files(files)}: some columns stay text. Where that is right, "
             f"read_frame(..., dtype={{{next(iter(doubts))!r}: str}}) does not warn.\n{reasons}"
         )
-    return types
+    return given_types | types
 
 
-def _open_parquet(files: Sequence[File]) -> OpenedTable:
+def _open_parquet(files: Sequence[File], row_filter: RowFilter) -> OpenedTable:
     """Open Parquet files with one common schema."""
     import dask.dataframe as dd
 
-    footers = read_footers(files)
-    stored = [footer.columns for footer in footers]
-    stored_names = set(chain.from_iterable(stored))
     in_folders = dict.fromkeys(name for file in files for name in file.folders)
-    folder_types = _infer_folder_types(
-        files, [name for name in in_folders if name not in stored_names]
-    )
+    folder_types = _infer_folder_types(files, list(in_folders))
+    footers = _read_selected_footers(files, row_filter, folder_types)
+    stored = [footer.columns for footer in footers]
+    folder_types = without_keys(folder_types, set(chain.from_iterable(stored)))
     exact = parquet.unify_footers(footers, folder_types)
-    names = [name for name in _unite_columns(files, stored) if name != exact.index]
+    names = _unite_columns([footer.file for footer in footers], stored)
+    row_filter.check_columns(names)
+    names = [name for name in names if name != exact.index]
 
     schema = parquet.with_pandas_types(exact, footers)
-    no_rows = parquet.build_frame(pa.table({}), pd.RangeIndex(0), files[0], names, schema)
-    parts = [part for footer in footers for part in footer.parts]
+    read = parquet.read_parquet
+    filtering: dict[str, Any] = {
+        "row_filter": row_filter,
+        "filter_schema": parquet.make_filter_schema(schema, exact, row_filter.columns),
+    }
+    partitions, divisions = plan_partitions([part for footer in footers for part in footer.parts])
     frame = dd.from_map(
-        parquet.read_parquet,
-        parts,
+        read,
+        partitions,
         columns=names,
         schema=schema,
-        meta=clear_known_categories(no_rows),
+        meta=clear_known_categories(read(Partition(()), names, schema, **filtering)),
+        divisions=divisions if schema.index is None else None,
+        **filtering,
     )
     as_written = {name: keep_verbatim(chosen) for name, chosen in folder_types.items()}
     verbatim = replace(exact, categorical=(), of_folders=as_written)
-    return OpenedTable(frame, parts, partial(parquet.read_parquet, schema=verbatim))
+    return OpenedTable(frame, partitions, partial(read, schema=verbatim, **filtering))
+
+
+def _read_selected_footers(
+    files: Sequence[File], row_filter: RowFilter, folder_types: Mapping[str, ColumnType]
+) -> list[parquet.Footer]:
+    """Read the footers of the files that may match, or else of one that tells the columns."""
+    selected = _select_files(files, row_filter, folder_types)
+    footers = read_footers(selected or files[-1:], row_filter)
+    # Some writers store a partition's column too, and "shop=7" may then turn out to be text.
+    stored_as_text = footers[0].text_columns & folder_types.keys()
+    corrected = {**folder_types, **dict.fromkeys(stored_as_text, VERBATIM)}
+    if stored_as_text and _select_files(files, row_filter, corrected) != selected:
+        return _read_selected_footers(files, row_filter, corrected)
+    return footers if selected else [replace(footers[0], parts=[])]
 
 
 def _infer_folder_types(files: Sequence[File], names: Sequence[str]) -> dict[str, ColumnType]:
@@ -433,20 +538,16 @@ def _infer_folder_types(files: Sequence[File], names: Sequence[str]) -> dict[str
     return types
 
 
-def read_footers(files: Iterable[File]) -> list[parquet.Footer]:
+def read_footers(files: Iterable[File], row_filter: RowFilter = ALL_ROWS) -> list[parquet.Footer]:
     """Read the footers of Parquet files, on the workers if there are any."""
-    return scan_files(partial(map_files, parquet.read_footer), files, count_bytes=lambda file: 0)
-
-
-def _estimate_scanned_bytes(file: File) -> int:
-    typical_ratio = 10 if file.is_compressed else 1
-    return typical_ratio * file.size_bytes or _SCAN_BYTES  # An unknown size may be large.
+    read = partial(parquet.read_footer, row_filter=row_filter)
+    return scan_files(partial(map_files, read), files, count_bytes=lambda file: 0)
 
 
 def scan_files(
     scan: Callable[[Sequence[File]], Scan],
     files: Iterable[File],
-    count_bytes: Callable[[File], int] = _estimate_scanned_bytes,
+    count_bytes: Callable[[File], float] = lambda file: file.text_bytes,
 ) -> Scan:
     """Sum ``scan(batch)`` over batches of files. ``count_bytes`` says how much it reads of one."""
     listed = list(files)

@@ -115,16 +115,10 @@ def test_a_delta_table_names_the_extra_that_it_needs(lake, monkeypatch):
         read(lake)
 
 
-@pytest.mark.parametrize(
-    ("setting", "feature"),
-    [
-        ({"delta.enableDeletionVectors": "true"}, "deletionVectors"),
-        ({"delta.columnMapping.mode": "name"}, "columnMapping"),
-    ],
-)
-def test_delta_features_that_would_change_the_rows_are_refused(tmp_path, setting, feature):
+def test_column_mapping_is_refused(tmp_path):
+    setting = {"delta.columnMapping.mode": "name"}
     write_deltalake(tmp_path, pa.table({"x": [1]}), configuration=setting)
-    with pytest.raises(IngestError, match=feature):
+    with pytest.raises(IngestError, match="columnMapping"):
         read(tmp_path)
 
 

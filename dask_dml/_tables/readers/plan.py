@@ -1,0 +1,38 @@
+"""Plans a table's partitions and the labels of its rows, from its files alone."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
+from itertools import accumulate
+
+from dask_dml._partitions.file_parts import Part, Partition
+from dask_dml._partitions.shuffle.plan import group_neighbors
+from dask_dml._utils.storage_requests import MAX_REQUESTS
+
+# Neighboring files are merged up to this decoded size, so that a medium table still has many tasks.
+MERGED_BYTES = 4 * 2**20
+
+
+def plan_partitions(parts: Sequence[Part]) -> tuple[list[Partition[Part]], tuple[int, ...]]:
+    """Merge tiny files, and return at least one partition, and Dask's divisions of the labels."""
+    with_rows = [part for part in parts if part.max_rows]
+    if not with_rows:
+        return [Partition(())], (0, 0)
+    *first_labels, n_labels = accumulate((part.max_rows for part in with_rows), initial=0)
+    labeled = [
+        replace(part, first_label=label)
+        for part, label in zip(with_rows, first_labels, strict=True)
+    ]
+
+    n_parts = Counter(part.file.url for part in labeled)
+    min_bytes = MERGED_BYTES / MAX_REQUESTS  # All files of a partition are requested at once.
+    sizes_bytes = [
+        max(part.decoded_bytes, min_bytes) if n_parts[part.file.url] == 1 else math.inf
+        for part in labeled
+    ]
+    spans: list[slice] = list(group_neighbors(sizes_bytes, max_size=MERGED_BYTES))
+    divisions = (*(first_labels[span.start] for span in spans), n_labels - 1)
+    return [Partition(tuple(labeled[span])) for span in spans], divisions
