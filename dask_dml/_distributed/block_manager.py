@@ -168,7 +168,7 @@ class BlockManager:
         self._inputs: dict[Key, Future[Any]] = {}
         # Functions that reload a chunk after its worker has died, by chunk number.
         self._loaders: dict[int, BlockLoader] = {}
-        self._shared_results: Future[Sequence[Any]] | None = None  # see `_share_tasks`
+        self._shared_results: dict[str, Future[Sequence[Any]]] = {}  # see `_share_tasks`
 
     @property
     def placed(self) -> dict[int, str]:
@@ -623,6 +623,8 @@ class BlockManager:
             return self._send(column_block, loader())
         chunk = self._chunk_of(column_block)
         spec = self._describe_chunk(chunk, self._get_parts(chunk))
+        # Otherwise each reloaded chunk would keep its own copy of an encoder in memory.
+        loader = self._share_tasks(loader, column_block, worker)
         return self._persist(
             hold_loaded, spec, loader, name="load", column_block=column_block, worker=worker
         )
@@ -722,17 +724,24 @@ class BlockManager:
         load = self._get_loaders([chunk_slice.chunk])[chunk_slice.chunk]
         return slice_loader(self._share_tasks(load, column_block), chunk_slice)
 
-    def _share_tasks(self, load: BlockLoader, column_block: int) -> BlockLoader:
-        """Replace the tasks that a chunk's loader has in common with all others by a future."""
-        # A shared result could be stuck on a silent worker, or be tied to one.
-        may_share = not (self._context.monitor.unavailable or self._tasks.is_restricted)
+    def _share_tasks(self, load: BlockLoader, column_block: int, worker: str = "") -> BlockLoader:
+        """Replace the tasks that a chunk's loader has in common with all others by a future.
+
+        A named ``worker`` gets a future of its own, and so depends on no other.
+        """
+        # Another worker's result could be stuck on a silent worker, or be tied to one.
+        may_share = worker or not (self._context.monitor.unavailable or self._tasks.is_restricted)
         if not (may_share and isinstance(load, GraphLoader) and self._shared_tasks):
             return load
-        if self._shared_results is None or self._shared_results.status == "error":
-            self._shared_results = self._persist(
-                self._shared_tasks.run_tasks, name="shared", column_block=column_block
+        results = self._shared_results
+        if worker not in results or results[worker].status == "error":
+            results[worker] = self._persist(
+                self._shared_tasks.run_tasks,
+                name="shared",
+                column_block=column_block,
+                worker=worker,
             )
-        return replace(load.without(self._shared_tasks), inputs=self._shared_results)
+        return replace(load.without(self._shared_tasks), inputs=results[worker])
 
     @cached_property
     def _shared_tasks(self) -> GraphLoader | None:

@@ -77,6 +77,19 @@ def test_a_fit_goes_on_without_a_worker_that_is_stopped(
     assert seen & set(fitted.faults_["kind"]), fitted.faults_
 
 
+@pytest.mark.exhaustive
+def test_chunks_that_are_read_again_share_their_encoder(client, problem, descent, stop, tmp_path):
+    def encode(block, table):
+        (tmp_path / f"{os.getpid()}-{table.ctypes.data}").touch()
+        return block
+
+    table = dask.delayed(np.ones(200_000))
+    X = problem.lazy(problem.X, 50).map_blocks(encode, table, dtype=float, meta=np.empty((0, 0)))
+    runtime = dml.Runtime(faults=dml.FaultPolicy(audit=0.0))
+    descent(runtime=runtime, callbacks=[stop]).fit(X, problem.lazy(problem.three, 50))
+    assert len(list(tmp_path.iterdir())) <= 6  # two for each worker, and for a replacement
+
+
 @pytest.mark.slow
 def test_partitions_of_a_persisted_frame_are_made_again(client, problem, descent, same_bits, stop):
     table = pd.DataFrame(problem.X, columns=[*"abcdef"]).assign(y=problem.three)
