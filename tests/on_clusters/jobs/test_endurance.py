@@ -167,6 +167,13 @@ def test_many_jobs_leave_nothing_behind(own_client, n_jobs):
         for number, job in running:
             check_job(number, job)
         check_nothing_stays(own_client)
+        # A worker stops measuring its memory when the lease of a cancelled fit runs out.
+        wait_until(
+            lambda: all(
+                "dml-memory" not in names for _, names, _ in own_client.run(measure).values()
+            ),
+            "the workers have closed their stores",
+        )
         return own_client.run(measure)
 
     before = run(range(10))
