@@ -41,6 +41,7 @@ _MOSTLY = 0.5
 # This matches ranges such as "2-10", "100+", "3 or more" and "<5". When they occur among numbers,
 # we must not suggest treating them as missing values.
 _RANGE = re.compile(r"[<>≤≥]|(?i:under|over|up to|less than|more than) \d|\d[\d.,]*[-–+ ]")
+_CODE = re.compile(r"\d+[A-Za-z]+|[A-Za-z]+[ -]?\d+")  # such as 85123A or PC 17599
 _PLAIN_NUMBER = re.compile(r"-?[\d.]+([eE][-+]?\d+)?")
 
 
@@ -379,6 +380,8 @@ def _explain_unread(
         if n_unread > (1.0 - NEARLY_ALL) * summary.n_known:
             return ""  # A column with many ranges holds categories.
         remedy = "write them as numbers"
+    elif kind == "numbers" and any(_CODE.fullmatch(examples[i]) for i in unread):
+        return ""
     return (
         f"{n_unread:,} of {summary.n_known:,} values are not {kind} like {usual!r}, "
         f"such as {odd!r}: {remedy}"

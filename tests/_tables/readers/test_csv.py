@@ -288,8 +288,7 @@ def test_the_months_of_a_year_have_one_schema(tmp_path):
     for number, row in enumerate(months):
         (tmp_path / f"{number:02}").mkdir()
         (tmp_path / f"{number:02}" / "a.csv").write_text(f"id;amount;is_new;day\n{row}\n")
-    with pytest.warns(UserWarning, match="'id': .* such as 'A3'"):
-        found = read_frame(f"{tmp_path}/*/*.csv").compute()
+    found = read_frame(f"{tmp_path}/*/*.csv").compute()
     assert found["id"].tolist() == ["1", "2", "A3"]
     assert found["amount"].tolist() == [5, 5.5, 1234.5]
     assert found["is_new"].tolist() == [True, pd.NA, False]
