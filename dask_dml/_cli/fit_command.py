@@ -42,8 +42,8 @@ VECTORIZER_OPTIONS: dict[str, dict[str, Any]] = {
         "help": "Maximum number of categories per column; by default 1000.",
     },
     "text": {
-        "type": click.Choice(["drop", "hash"]),
-        "help": "Drop free text, which is the default, or hash its words.",
+        "type": click.Choice(["words", "drop", "hash"]),
+        "help": "Free text gets the target means of its words by default; or drop or hash it.",
     },
     "fold_by": {
         "metavar": "COLUMN",

@@ -30,6 +30,7 @@ from dask_dml._export.expressions import (
     step_function,
 )
 from dask_dml._export.features import (
+    UNSEEN,
     CannotExportError,
     Categorical,
     Feature,
@@ -91,7 +92,14 @@ def translate_vectorizer(vectorizer: TableVectorizer, features: StepFeatures) ->
     columns = dict(zip(column_names, features.columns, strict=True))
     schema = vectorizer._schema
     table_encoder = vectorizer._encoder
-    category_names = {choice.column: choice.table_names for choice in vectorizer._choices}
+    category_names = {choice.column: choice.parts[-1].table_names for choice in vectorizer._choices}
+    for encoder in table_encoder.encoders:
+        if isinstance(encoder, encoders.WordMeansEncoder):
+            raise CannotExportError(
+                f"column {encoder.column!r} has the target means of its words, which only Python "
+                "can look up: fit TableVectorizer(text='drop'), without the kind 'words' in "
+                "encodings, or use --text drop"
+            )
     times = {
         name: _read_time(encoder, columns[name], schema[name])
         for name, encoder in table_encoder.times.items()
@@ -107,9 +115,14 @@ def translate_vectorizer(vectorizer: TableVectorizer, features: StepFeatures) ->
             _refuse_bytes(name, encoder.categories, schema[name])
             encoded = _EncodedColumn(numbers=[], codes=[_encode_category(encoder, columns[name])])
         elif isinstance(encoder, HighCardinalityEncoder):
-            encoded = _encode_high_cardinality(
-                encoder, category_names[name], columns[name], schema[name]
-            )
+            first = table_encoder.columns[name]
+            if isinstance(first, NumberEncoder):
+                x = _read_number(first, columns[name], schema[name])
+                encoded = _encode_numbered_id(encoder, category_names[name], x)
+            else:
+                encoded = _encode_high_cardinality(
+                    encoder, category_names[name], columns[name], schema[name]
+                )
         elif isinstance(encoder, TimeEncoder):
             encoded = _encode_time(encoder, times[name])
             if interval := encoder.interval:
@@ -185,6 +198,25 @@ def _encode_high_cardinality(
     ]
     codes = [_encode_category(encoder.frequent, feature)] if encoder.frequent else []
     return _EncodedColumn(numbers, codes)
+
+
+def _encode_numbered_id(
+    encoder: HighCardinalityEncoder, packed: PackedNames | None, x: Expression
+) -> _EncodedColumn:
+    """Look up the target means of a column that is also read as a number."""
+    names = [] if packed is None else packed.unpack()
+    ids = list(map(float, names))
+    if packed is None or max(map(abs, ids), default=0.0) >= 2**53:
+        raise CannotExportError(
+            f"column {encoder.column!r} has target means for its ids, and an export can look up at "
+            f"most {MAX_EXPORTED_CATEGORIES:,} numbers, all below 2**53: fit "
+            f"TableVectorizer(encodings={{{encoder.column!r}: 'number'}})"
+        )
+    numbers = []
+    for j in range(len(encoder.numbers)):
+        *means, other, missing = _get_values(encoder.table, j, [*names, UNSEEN, None])
+        numbers.append(lookup(x, dict(zip(ids, means, strict=True)), other, missing))
+    return _EncodedColumn(numbers, codes=[])
 
 
 def _get_values(table: CategoryTable, feature_index: int, categories: list[Any]) -> list[float]:

@@ -96,7 +96,7 @@ _RECORDS = (
     select_encoder.EncoderChoice, encoders.CategoryEncoder, encoders.CoarseColumn,
     encoders.Interval, encoders.Logarithm, encoders.NumberEncoder, encoders.Pair,
     encoders.TimeEncoder, encoders.WordEncoder, encoders.HighCardinalityEncoder, CategoryTable,
-    PackedNames, encoders.VectorEncoder,
+    PackedNames, encoders.VectorEncoder, encoders.WordMeansEncoder,
 )  # fmt: skip
 
 

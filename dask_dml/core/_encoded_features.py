@@ -18,7 +18,8 @@ from dask_dml.errors import PerformanceWarning
 
 # Such as "ad: target mean" for linear models, and "ad.weighted_share_of_late" for trees.
 _TARGET_MEAN = re.compile(
-    r"(?P<column>.+?)(: |\.)(?P<weighted>weighted[ _])?((?P<mean>target[ _]mean)|share[ _]of[ _].+)"
+    r"(?P<column>.+?)(: |\.)(?P<weighted>weighted[ _])?"
+    r"((?P<mean>target[ _]mean)([ _]of[ _]words)?|share[ _]of[ _].+)"
 )
 _ONE_HOT = re.compile(r"([^=]*[^<>!=])=[^=]")
 

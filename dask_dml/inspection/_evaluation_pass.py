@@ -105,9 +105,7 @@ class FittedSteps:
         self._fitted_columns = getattr(first_step, "feature_names_in_", None)
         # If the first step is a `TableVectorizer`, its encoders know how to parse each text column.
         table_encoder = getattr(first_step, "_encoder", None)
-        self._encoders = {
-            encoder.column: encoder for encoder in getattr(table_encoder, "encoders", ())
-        }
+        self._encoders = getattr(table_encoder, "columns", {})
 
     def select_columns(self, columns: Iterable[Any]) -> list[Any]:
         """Return the columns that the model was fitted on, leaving out extras such as the target.

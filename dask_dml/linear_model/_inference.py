@@ -146,7 +146,7 @@ def _describe_target_means(names: Iterable[str]) -> str:
         "The intervals and p-values are not valid beside the target means of "
         f"{join_reprs(columns)}, which were computed from y. For valid ones, give every "
         "category its own feature, with TableVectorizer(high_cardinality='one-hot', "
-        "max_categories=...)."
+        "max_categories=...), which also omits the means of words and numbered ids."
     )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from numbers import Real
 from typing import Any, ClassVar, Literal, NamedTuple, Self
 
@@ -49,6 +49,7 @@ from dask_dml._partitions.values.parse_warnings import warn_of_columns
 from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
 from dask_dml._runtime.persistence import SavedWhole
 from dask_dml._runtime.set_output import RowTransformer
+from dask_dml._tables.encoding.added_means import add_means
 from dask_dml._tables.encoding.cross_fitting import choose_folds, cross_fit, guess_folds, list_folds
 from dask_dml._tables.encoding.encoders import (
     FEW_ROWS,
@@ -74,6 +75,7 @@ from dask_dml._tables.encoding.select_encoder import (
     CATEGORY_KINDS,
     DATE_KINDS,
     KINDS,
+    NUMBERED_ID,
     EncoderChoice,
     EncoderOptions,
     choose_encoders,
@@ -100,6 +102,8 @@ from dask_dml.errors import DataError, IncompatibleError
 _SCALARS = (str, float, int, bool)  # For these, `is_list_like` is slow and not needed.
 # For each `target_type`, up to how many whole numbers are classes.
 _MAX_CLASSES = {"auto": MAX_CLASSES, "binary": 2, "multiclass": sys.maxsize, "continuous": 0}
+# The kinds that need a target, and what comes closest without one.
+_KINDS_WITHOUT_TARGET = {"target": "frequency", "words": "text", NUMBERED_ID: "number"}
 
 
 class _TrainingTable(NamedTuple):
@@ -108,7 +112,7 @@ class _TrainingTable(NamedTuple):
     table: Any
     y: Any
     summary: TableSummary
-    target_means: Mapping[str, TargetMeans]
+    target_means: Sequence[TargetMeans]
 
 
 @with_parameters
@@ -125,12 +129,16 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
     - Columns with hundreds to millions of categories, such as customers or ads, become the mean
       target of each category, as in `TargetEncoder`, or its frequency if there is no target. Their
       frequent categories keep one-hot features.
+    - Strings of several words that are too many for one-hot features also get the target means of
+      their words, if these predict more than the whole string does. They cannot be exported.
+    - Whole numbers with over 255 values also get their target mean, if a value predicts more than
+      its neighbors do, as an id does. Amounts with a smooth effect stay plain numbers.
     - Dates and times, including text like 2024-12-31 or 31.12.2024, become year, month, weekday,
       hour and day of the month. To extrapolate to later dates, the training data must span a week
       for weekday effects, a year for month effects, and 14 months for a trend.
     - Lists of numbers of one length, such as embeddings, become that many standardized features.
       Other lists, structs and bytes are dropped.
-    - Constant columns are dropped, and so are ids and free text, whose values are nearly unique.
+    - Constant columns are dropped, and so are nearly unique strings whose words predict nothing.
       Row numbers are kept if they are floats.
 
     With ``for_trees=True`` the result is a DataFrame for tree-based estimators, including those in
@@ -144,6 +152,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         The kinds of encoding for some columns, such as ``{"zip": "category", "card": "drop"}``:
 
         - "number", "date", "text" (hashed words), "vector" or "drop".
+        - "words" and "number+target" add the target means of words or of numbers without a test.
         - "category" is "one-hot" or ``high_cardinality``, depending on the number of categories.
         - "one-hot", "target" or "frequency". Trees get "one-hot" as one categorical column. Like
           "category", these refuse dates and durations, which each file format spells differently.
@@ -156,6 +165,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
     high_cardinality : {"target", "frequency", "one-hot", "drop"}, default "target"
         The kind for columns that have over 255 categories, or mostly rare ones. "one-hot" keeps the
         ``max_categories`` most frequent. Without a target, "target" falls back to frequencies.
+        Only "target" lets words and whole numbers get target means by default.
     target_type : {"auto", "binary", "multiclass", "continuous"}, default "auto"
         As in `TargetEncoder`, except that "auto" takes over 10 distinct integers as continuous.
     fold_by : str, int or None, default "auto"
@@ -169,8 +179,9 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         with the square root of the number of samples, from 2 (for 100 samples) up to 50.
     max_categories : int, default 1000
         Maximum number of categories per column that get their own feature. The rest are "other".
-    text : {"drop", "hash"}, default "drop"
-        Whether to drop free text or to hash its words into 128 features.
+    text : {"words", "drop", "hash"}, default "words"
+        Whether free text gets the target means of its words, is dropped, or has its words hashed
+        into 128 features. Without a target, "words" is like "drop".
     for_trees : bool, default False
         Whether to produce features for tree-based models instead of linear models.
     interactions : bool, default False
@@ -219,7 +230,11 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
     3. Random folds, with a warning. Only these depend on the partitions.
 
     The first pass assumes the weeks of the first datetime column, or else the hash. Any other folds
-    that are tried take a further pass.
+    that are tried take a further pass. Words and whole numbers never fall back to other folds.
+
+    The means of a text's distinct words are centered, and give three features: their sum over the
+    root of their number, the lowest and the highest. With several classes, each gets only the sum.
+    In scripts without spaces, each character and each pair of neighboring ones is a word.
 
     Interactions are selected on the same sample. A pair must predict validation rows better than
     the main effects of its two columns do [1]_. Trees find bins and interactions themselves.
@@ -252,7 +267,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
     fold_by: str | int | None = "auto"
     min_frequency: int | None = None
     max_categories: int = 1000
-    text: Literal["drop", "hash"] = "drop"
+    text: Literal["words", "drop", "hash"] = "words"
     for_trees: bool = False
     interactions: bool = False
     splines: bool = False
@@ -371,7 +386,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
 
     def _csv_options(self) -> CsvOptions:
         """Return the options that parse CSV files in the same way as the training data."""
-        encoders = self._encoder.encoders
+        encoders = self._encoder.columns.values()
         decimals = {
             encoder.column: encoder.form.decimal
             for encoder in encoders
@@ -422,8 +437,9 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         if encoder is None:
             return "drop", 0, choice.reason
         became = choice.encoding or encoder.kind.removesuffix(" mean")
-        one_column_encoder = replace(self._encoder, encoders=[encoder], pairs=())
-        return became, len(one_column_encoder.names), choice.reason
+        one_column_encoder = replace(self._encoder, encoders=_list_encoders([choice]), pairs=())
+        reason = "; ".join(part.reason for part in choice.parts)
+        return became, len(one_column_encoder.names), reason
 
     def __sklearn_is_fitted__(self) -> bool:
         return "n_features_in_" in vars(self)
@@ -462,7 +478,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         # Record the decimal separators of all columns read from the files. This includes the
         # target column, so that `score` can parse it in the same way.
         self._decimals = get_decimals(X)
-        target_means = _get_target_means(choices)
+        target_means = [means for _, means in _list_target_means(choices)]
         self._fit_encoder(choices, summary)
 
         _warn_about_unused_data(self._choices)
@@ -478,10 +494,12 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
     ) -> tuple[TableSummary, list[EncoderChoice]]:
         """Summarize the table, unless its summary is ``known``, and choose the encoders."""
         wanted = self._make_summary_options(get_meta(table))
-        if y is None and (names := self._list_columns("target")):
+        if y is None and (names := self._list_columns(*_KINDS_WITHOUT_TARGET)):
+            kind = self._encodings[names[0]]
             raise DataError(
-                f"encodings asks for 'target' in column {names[0]!r}, which needs a y with one "
-                "column of numbers or labels: pass one to fit, or use 'frequency'"
+                f"encodings asks for {kind!r} in column {names[0]!r}, which needs a y with one "
+                "column of numbers or labels: pass one to fit, or use "
+                f"{_KINDS_WITHOUT_TARGET[kind]!r}"
             )
 
         summaries = {} if known is None else {known.options.folds: known}
@@ -501,14 +519,25 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             )
         options = self._make_encoder_options(summary.n_rows)
         choices = choose_encoders(summary, options)
-        if not _get_target_means(choices):
+        if y is None:
             return summary, choices
-        candidates = list_folds(summary, self._fold_by, self._list_columns("drop"))
+
+        @cache
+        def list_candidates() -> list[Folds]:
+            return list_folds(summary, self._fold_by, self._list_columns("drop"))
+
         for j, choice in enumerate(choices):
             if choice.target_means is not None:
-                self._check_target_type(choice.target_means.sums.labels)
-                choices[j] = choose_folds(choice, candidates, summarize, options)
-        _warn_about_target_means(_get_target_means(choices), preferred=candidates[0])
+                choice = choose_folds(choice, list_candidates(), summarize, options)
+            choices[j] = add_means(choice, summary, options)
+            # Only means that help under the guessed folds are worth a pass for the safest ones.
+            has_added = choices[j].parts[-1].encoder is not choice.encoder
+            if has_added and (safest := list_candidates()[0]) != wanted.folds:
+                choices[j] = add_means(choice, summarize(safest), options)
+        if target_means := _list_target_means(choices):
+            for _, means in target_means:
+                self._check_target_type(means.sums.labels)
+            _warn_about_target_means(choices, preferred=list_candidates()[0])
         return summary, choices
 
     def _check_target_type(self, labels: NDArray[Any] | None) -> None:
@@ -551,8 +580,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
 
     def _fit_encoder(self, choices: Sequence[EncoderChoice], summary: TableSummary) -> None:
         """Combine the columns' encoders, and add interactions if rows were sampled for them."""
-        # Only cross fitting needs the `target_means`, so the fitted vectorizer does not keep them.
-        self._set_choices([replace(choice, target_means=None) for choice in choices])
+        self._set_choices([choice.without_sums() for choice in choices])
         if not self._encoder.encoders:
             reasons = "; ".join(f"{choice.column!r}: {choice.reason}" for choice in choices)
             raise DataError(
@@ -570,7 +598,10 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
 
     def _uses_target(self, source: pd.DataFrame) -> bool:
         """Whether a target is of use for a table with these dtypes, even if none is needed."""
-        return has_text_columns(source) or bool(self._list_columns("category", "target"))
+        has_numbers = any(dtype.kind in "iuf" for dtype in source.dtypes)
+        may_have_ids = has_numbers and self.high_cardinality == "target"
+        is_requested = bool(self._list_columns("category", *_KINDS_WITHOUT_TARGET))
+        return has_text_columns(source) or may_have_ids or is_requested
 
     def _make_summary_options(self, source: pd.DataFrame) -> SummaryOptions:
         """Check the columns that the parameters name, and say what the first pass must collect."""
@@ -579,19 +610,25 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         if self._fold_by not in ("auto", None):
             _check_columns("fold_by", [str(self.fold_by)], labels)
         # Text and categoricals are counted anyway. Objects may turn out to be numbers.
-        requested = (source[labels[name]] for name in self._list_columns(*CATEGORY_KINDS))
+        requested = (
+            source[labels[name]] for name in self._list_columns(*CATEGORY_KINDS, NUMBERED_ID)
+        )
+        undecided = labels.keys() - self._encodings if self.high_cardinality == "target" else set()
+        texts = [*(undecided if self.text == "words" else ()), *self._list_columns("words")]
         return SummaryOptions(
             counted=[
                 str(column.name)
                 for column in requested
                 if kind_of(column) != CATEGORY or column.dtype == object
             ],
-            parsed=self._list_columns("number", *DATE_KINDS),
+            parsed=self._list_columns("number", NUMBERED_ID, *DATE_KINDS),
             min_categories=max(2 * self.max_categories, SummaryOptions.min_categories),
             n_groups=N_FOLDS,
             folds=guess_folds(source, self._fold_by, self._list_columns("drop")),
             max_classes=_MAX_CLASSES[self.target_type],
             samples_rows=self.interactions,
+            possible_texts=frozenset(texts),
+            possible_ids=frozenset(undecided),
         )
 
     def _summarizer(self, table: FrameEncoding, later: Sequence[BaseEstimator] = ()) -> Summarizer:
@@ -635,8 +672,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
     def _set_choices(self, choices: list[EncoderChoice], pairs: Sequence[Pair] = ()) -> None:
         self._choices = choices
         encoder_class = FrameEncoder if self.for_trees else TableEncoder
-        encoders = [choice.encoder for choice in choices if choice.encoder is not None]
-        self._encoder = encoder_class(encoders, pairs=pairs)
+        self._encoder = encoder_class(_list_encoders(choices), pairs=pairs)
         self.n_features_in_ = len(choices)
 
     def _check_arguments(self) -> None:
@@ -711,8 +747,13 @@ def _choose_min_frequency(n_rows: int) -> int:
     return int(np.clip(round(0.2 * n_rows**0.5), 2, 50))
 
 
-def _get_target_means(choices: Sequence[EncoderChoice]) -> dict[str, TargetMeans]:
-    return {choice.column: choice.target_means for choice in choices if choice.target_means}
+def _list_target_means(choices: Sequence[EncoderChoice]) -> list[tuple[str, TargetMeans]]:
+    parts = (part for choice in choices for part in choice.parts)
+    return [(part.column, part.target_means) for part in parts if part.target_means]
+
+
+def _list_encoders(choices: Sequence[EncoderChoice]) -> list[Encoder]:
+    return [part.encoder for choice in choices for part in choice.parts if part.encoder]
 
 
 def _has_names(X: object) -> bool:
@@ -741,10 +782,12 @@ def _warn_about_unused_data(choices: Sequence[EncoderChoice]) -> None:
     )
 
 
-def _warn_about_target_means(target_means: Mapping[str, TargetMeans], preferred: Folds) -> None:
+def _warn_about_target_means(choices: Sequence[EncoderChoice], preferred: Folds) -> None:
     problems = {}
-    for name, means in target_means.items():
-        if means.is_confined:
+    for name, means in _list_target_means(choices):
+        if means.caveat:
+            problems[name] = means.caveat
+        elif means.is_confined:
             problems[name] = (
                 f"its categories hardly recur in other {means.folds}, so the model can learn "
                 "little from them. Drop it, give fold_by a column with more groups, or pass "

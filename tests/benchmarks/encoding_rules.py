@@ -69,7 +69,7 @@ SWITCHES = {
     "missing-value indicators": patch.object(select_encoder, "_MAX_MISSING_INDICATORS", 0),
     "dropping row numbers": patch.object(select_encoder, "_MIN_ROW_NUMBERS", math.inf),
     "dropping unique text": patch.object(select_encoder, "_NEARLY_UNIQUE", 2),
-    "means of many categories": patch.object(select_encoder, "_MANY_CATEGORIES", math.inf),
+    "means of many categories": patch.object(select_encoder, "MANY_CATEGORIES", math.inf),
     "means of rare categories": patch.multiple(
         select_encoder, _MIN_COVERAGE=1e-9, _MANY_RARE=math.inf
     ),
@@ -159,20 +159,26 @@ def bench_against_skrub(scale: float, python: str) -> Part:
 
 def bench_ids(scale: float) -> Part:
     """Count the simulated tables on which an id raises the loss without a warning."""
+    return Part([count_harmed_tables(spelling, scale) for spelling in id_tables.SPELLINGS])
+
+
+def count_harmed_tables(spelling: str, scale: float) -> Figure:
     kinds = itertools.product(id_tables.TARGETS, (True, False), (False, True), id_tables.SITUATIONS)
     draws = itertools.islice(itertools.cycle(kinds), math.ceil(scale * N_DRAWS))
     outcomes = [
-        id_tables.compare(seed, situation, target, is_useful, for_trees)
+        id_tables.compare(seed, situation, target, is_useful, for_trees, spelling)
         for seed, (target, is_useful, for_trees, situation) in enumerate(draws)
     ]
     ratios = [each.with_id / each.without_id for each in outcomes if not each.is_warned]
     percent = 100 * sum(ratio > HARM for ratio in ratios) / len(outcomes)
-    what = "simulated tables on which an id silently raises the test loss by over 3 %"
+    what = (
+        f"simulated tables on which an id, as {spelling}, silently raises the test loss by over 3 %"
+    )
     detail = (
         f"{len(outcomes)} tables ({', '.join(id_tables.SITUATIONS)}); "
         f"{len(outcomes) - len(ratios)} warn, and the worst of the others has {max(ratios):.3f} x"
     )
-    return Part([Figure(what, percent, "%", 5.0, detail)])
+    return Figure(what, percent, "%", 5.0, detail)
 
 
 BENCHES = {"encoding-rules": bench_rules, "encoding-ids": bench_ids}

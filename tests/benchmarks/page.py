@@ -38,7 +38,7 @@ SECTIONS = {
     "Date features": ("dates",),
     "Memory and large data": (
         "memory", "streaming", "wide-columns", "clicks-large-linear", "clicks-large-trees",
-        "clicks-identical-linear", "clicks-identical-trees",
+        "clicks-identical-linear", "clicks-identical-trees", "texts",
     ),
     "A billion rows": ("billion",),
     "Scaling and communication": (

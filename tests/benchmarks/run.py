@@ -45,6 +45,7 @@ import scaling
 import simulated_fleet
 import storage
 import streaming
+import texts
 import topologies
 import tree_defaults
 import tree_workers
@@ -85,6 +86,7 @@ def main() -> int:
         parties,
         storage,
         lakes,
+        texts,
         dashboard,
         trees,
         tree_workers,

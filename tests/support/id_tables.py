@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import warnings
 from typing import NamedTuple
 
@@ -16,6 +17,12 @@ from dask_dml.preprocessing import TableVectorizer
 
 SITUATIONS = ("plain", "oversampled", "repeated", "weighted", "bursts", "never return")
 TARGETS = ("two classes", "many classes", "regression")
+# The ways to write an id, given its number and that of the row.
+SPELLINGS = {
+    "a code": lambda number, row: f"u{number}",
+    "a number": lambda number, row: 1_000 + number,
+    "a word in a text": lambda number, row: f"ticket {row} of u{number}",
+}
 N_ROWS = 6_000  # for training, before any are copied, and as many for testing
 
 
@@ -25,7 +32,7 @@ class Outcome(NamedTuple):
     is_warned: bool
 
 
-def draw_tables(seed: int, situation: str, target: str, is_useful: bool):
+def draw_tables(seed: int, situation: str, target: str, is_useful: bool, spelling: str = "a code"):
     """Return training rows and later ones, with the columns "y" and "weight" among others."""
     rng = np.random.default_rng(seed)
     n_rows = 2 * N_ROWS
@@ -46,7 +53,8 @@ def draw_tables(seed: int, situation: str, target: str, is_useful: bool):
     effects = rng.normal(size=(2 * n_ids, 4)) * rng.uniform(0.4, 0.9) * is_useful
     scores = x @ [[1, 0, 0, -1], [0.5, 0, 1, 0]] + effects[ids] + noise - [3, 0, 0, 0]
     targets = [scores[:, 0] > scores[:, 1], scores.argmax(axis=1), scores[:, 0]]
-    table = pd.DataFrame({"id": map("u{}".format, ids), "a": x[:, 0], "b": x[:, 1]})
+    names = map(SPELLINGS[spelling], ids, range(n_rows))
+    table = pd.DataFrame({"id": names, "a": x[:, 0], "b": x[:, 1]})
     table["y"] = targets[TARGETS.index(target)]
     if situation == "bursts" or rng.random() < 0.5:
         table["at"] = pd.Timestamp("2024-01-01") + pd.to_timedelta(days, unit="D")
@@ -62,9 +70,16 @@ def draw_tables(seed: int, situation: str, target: str, is_useful: bool):
     return train, table[N_ROWS:]
 
 
-def compare(seed: int, situation: str, target: str, is_useful: bool, for_trees: bool) -> Outcome:
+def compare(
+    seed: int,
+    situation: str,
+    target: str,
+    is_useful: bool,
+    for_trees: bool,
+    spelling: str = "a code",
+) -> Outcome:
     """Return the test losses with and without the id, and whether a warning names it."""
-    train, test = draw_tables(seed, situation, target, is_useful)
+    train, test = draw_tables(seed, situation, target, is_useful, spelling)
     has_classes = target != "regression"
     if for_trees:
         trees = HistGradientBoostingClassifier if has_classes else HistGradientBoostingRegressor
@@ -84,5 +99,5 @@ def compare(seed: int, situation: str, target: str, is_useful: bool, for_trees: 
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         with_id = measure_loss(["id", "a", "b", "at"])
-    is_warned = any("'id'" in str(warning.message) for warning in caught)
+    is_warned = any(re.search("'id'(?!: left out)", str(each.message)) for each in caught)
     return Outcome(with_id, measure_loss(["a", "b", "at"]), is_warned)

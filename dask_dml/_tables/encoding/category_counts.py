@@ -78,6 +78,8 @@ class CategoryCounts:
         return len(self.keys)
 
     def __add__(self, other: CategoryCounts) -> CategoryCounts:
+        if not other and other.target is None:
+            return self
         keys = np.concatenate([self.keys, other.keys])
         order = np.argsort(keys, kind="stable")  # This merges two sorted runs in linear time.
         keys = keys[order]

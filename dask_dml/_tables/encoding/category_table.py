@@ -54,6 +54,11 @@ class CategoryTable:
         are_keys_sorted = np.all(self.keys[:-1] <= self.keys[1:])
         require(n_folds > 0 and are_keys_sorted, "keys")
 
+    @property
+    def name(self) -> str:
+        """The first feature, which tells this table from the others of a vectorizer."""
+        return self.features[0]
+
     def locate_names(self, names: pa.LargeStringArray) -> NDArray[np.intp]:
         """Return the position of each name, or else that of its `plain_name`, or else `ABSENT`."""
         positions = self._locate_keys(hash_names(names))

@@ -15,7 +15,9 @@ from numpy.typing import NDArray
 from scipy.sparse import csr_array
 
 from dask_dml._tables.encoding.folds import N_FOLDS, Folds, mark_independent_pairs
-from dask_dml._tables.encoding.target_sums import TargetSums, pool_all, select_training_groups
+from dask_dml._tables.encoding.target_sums import TargetSums, pool_all
+from dask_dml._utils.arrays import positive_or_one
+from dask_dml._utils.typing import Array
 
 # The share of the target's variance that categories are taken to explain: at least, and typically.
 _MIN_SHARE = 0.001
@@ -59,13 +61,10 @@ def estimate_credibility(
     repeated = sums.take(np.flatnonzero(n_rows > 1))
     n_rows = n_rows[n_rows > 1]
     totals = repeated.compute_moments(label)
-    masks = [~select_training_groups(fold, N_FOLDS) for fold in range(N_FOLDS)]
-    by_fold = [repeated.compute_moments(label, mask) for mask in masks]
+    by_fold = repeated.compute_fold_moments(label, N_FOLDS)
+    weights = by_fold.weight
     # Each fold is centered, since targets drift in time.
-    centers = np.array([pooled.compute_moments(label, mask).mean for mask in masks])
-    # These have the shape (N_FOLDS, n_categories).
-    weights = np.array([fold.weight for fold in by_fold])
-    deviations = np.array([fold.mean for fold in by_fold]) - centers
+    deviations = by_fold.mean - pooled.compute_fold_moments(label, N_FOLDS).mean
 
     # A sparse product does not wake the threads of BLAS, which would then spin.
     pairs = csr_array(mark_independent_pairs(folds))
@@ -81,7 +80,7 @@ def estimate_credibility(
     # Both counts leave out the fold of a category's first row.
     n_reached = np.count_nonzero(weights) - len(n_rows)
     n_expected = np.sum((N_FOLDS - 1) * (1.0 - (1.0 - 1.0 / N_FOLDS) ** (n_rows - 1)))
-    differ_within_folds = 2 * sum(fold.scatter.sum() for fold in by_fold) > totals.scatter.sum()
+    differ_within_folds = 2 * by_fold.scatter.sum() > totals.scatter.sum()
     is_crowded = bool(differ_within_folds and n_reached < _MIN_SPREAD * n_expected)
 
     weights = weights[:, is_compared]
@@ -112,3 +111,68 @@ def estimate_credibility(
         n_compared=n_compared,
         is_crowded=is_crowded,
     )
+
+
+def _standardize_folds(sums: TargetSums, label: object) -> tuple[Array, Array]:
+    """Return each category's weight and standardized mean, in the shape (N_FOLDS, n_categories)."""
+    by_fold = sums.compute_fold_moments(label, N_FOLDS)
+    weights = by_fold.weight
+    centers = np.sum(weights * by_fold.mean, axis=1) / positive_or_one(weights.sum(axis=1))
+    variance = pool_all(by_fold).variance
+    if not 0.0 < variance < np.inf:
+        return weights, np.zeros_like(weights)
+    return weights, (by_fold.mean - centers[:, None]) / np.sqrt(variance)
+
+
+def _is_sum_significant(terms: Array) -> bool:
+    """Whether independent terms are positive on average. A few large ones are not enough."""
+    return bool(terms.sum() > _SIGNIFICANT_ERRORS * np.sqrt(np.sum(terms**2)))
+
+
+def do_neighbors_differ(
+    sums: TargetSums, n_rows: NDArray[np.int64], label: object, folds: Folds
+) -> bool:
+    """Whether the folds agree that ordered categories differ from their neighbors.
+
+    This estimates the nugget of a variogram, which is near 0 for a smooth effect of an amount.
+    """
+    weights, means = _standardize_folds(sums, label)
+    excesses = weights * means
+    pairs = csr_array(mark_independent_pairs(folds))
+    # These are sums over the folds whose noise is independent of a fold's own.
+    other_weights = np.asarray(pairs @ weights)
+    other_excesses = np.asarray(pairs @ excesses)
+    compared = np.flatnonzero(np.sum(weights * other_weights, axis=0))
+    lower = compared[:-1:2]
+    upper = compared[1::2]
+
+    def multiply(first: NDArray[np.intp], second: NDArray[np.intp]) -> Array:
+        """Estimate the products of the true means of two lists of categories."""
+        products = np.sum(excesses[:, first] * other_excesses[:, second], axis=0)
+        pair_weights = np.sum(weights[:, first] * other_weights[:, second], axis=0)
+        return np.asarray(products / positive_or_one(pair_weights))
+
+    shares = (multiply(lower, lower) + multiply(upper, upper)) / 2 - multiply(lower, upper)
+    precisions = (1 / n_rows[lower] + 1 / n_rows[upper] + 2 * _TYPICAL_SHARE) ** -2
+    terms = precisions * shares
+    return _is_sum_significant(terms) and terms.sum() > _NEGLIGIBLE_SHARE * precisions.sum()
+
+
+def does_score_add(
+    scores: Array, sums: TargetSums, n_rows: NDArray[np.int64], label: object, folds: Folds
+) -> bool:
+    """Whether cross-fitted scores, of shape (N_FOLDS, n_categories), add to the target means."""
+    weights, means = _standardize_folds(sums, label)
+    excesses = weights * means
+    smoothing = estimate_credibility(sums, n_rows, label, folds).smoothing
+    other_weights = weights.sum(axis=0) - weights
+    known = (excesses.sum(axis=0) - excesses) / positive_or_one(other_weights + smoothing)
+
+    def remove_known(values: Array) -> Array:
+        centered = values - np.sum(weights * values) / (weights.sum() or 1.0)
+        slope = np.sum(weights * centered * known) / (np.sum(weights * known**2) or 1.0)
+        return np.asarray(centered - slope * known)
+
+    products = np.sum(weights * remove_known(scores) * remove_known(means), axis=0)
+    # With equal variances, a few frequent categories cannot drown the many rare ones.
+    return _is_sum_significant(products / np.sqrt(n_rows))

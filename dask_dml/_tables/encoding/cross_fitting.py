@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from dask_dml._partitions.conversion import lazy_arrays
 from dask_dml._partitions.dask_arrays import align_row_chunks
 from dask_dml._partitions.dask_frames import freeze_frames, is_dask_frame, map_partitions
-from dask_dml._tables.encoding.encoders import GROUP_COLUMN, HighCardinalityEncoder, TableEncoder
+from dask_dml._tables.encoding.encoders import GROUP_COLUMN, CrossFitted, TableEncoder
 from dask_dml._tables.encoding.folds import (
     N_FOLDS,
     WEEK_DAYS,
@@ -98,13 +98,13 @@ def choose_folds(
 
 def cross_fit(
     fitted: TableEncoder,
-    target_means: Mapping[str, TargetMeans],
+    target_means: Sequence[TargetMeans],
     frame: Any,
     y: Any,
     summary: TableSummary,
 ) -> tuple[TableEncoder, Any]:
     """Return an encoder that hides the targets of a row's own fold, and the frame that it takes."""
-    fold_columns = {means.folds: f"{GROUP_COLUMN} {means.folds}" for means in target_means.values()}
+    fold_columns = {means.folds: f"{GROUP_COLUMN} {means.folds}" for means in target_means}
     by_row = {
         name: folds for folds, name in fold_columns.items() if not isinstance(folds, AtRandom)
     }
@@ -115,14 +115,15 @@ def cross_fit(
     if by_row:
         frame = map_partitions(add_folds, frame) if is_dask_frame(frame) else add_folds(frame)
 
+    by_table = {means.features[0]: means for means in target_means}
     encoders = []
     for encoder in fitted.encoders:
-        if isinstance(encoder, HighCardinalityEncoder) and encoder.column in target_means:
-            table = target_means[encoder.column].tabulate(folds=range(N_FOLDS))
+        if isinstance(encoder, CrossFitted) and encoder.table.name in by_table:
+            table = by_table[encoder.table.name].tabulate(folds=range(N_FOLDS))
             encoder = replace(encoder, table=table)
         encoders.append(encoder)
-    by_column = {name: fold_columns[means.folds] for name, means in target_means.items()}
-    return replace(fitted, encoders=encoders, fold_columns=by_column), frame
+    of_tables = {name: fold_columns[means.folds] for name, means in by_table.items()}
+    return replace(fitted, encoders=encoders, fold_columns=of_tables), frame
 
 
 def _add_folds(

@@ -53,6 +53,7 @@ from dask_dml._partitions.values.dtypes import (
 from dask_dml._partitions.values.nested import BATCH_ROWS, read_vectors
 from dask_dml._partitions.values.parse_text import DURATION, ISO, MISSING_MARKS, NumberFormat
 from dask_dml._tables.encoding.category_table import MISSING_POSITION, CategoryTable
+from dask_dml._tables.encoding.words import name_scores, score_texts
 from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.objects import index_by_value, join_reprs
 from dask_dml._utils.serialization import get_fields
@@ -606,6 +607,44 @@ class WordEncoder:
 
 
 @dataclass(frozen=True)
+class WordMeansEncoder:
+    """Encodes text by the target means of its words, which ``table`` holds; see `score_texts`."""
+
+    column: str
+    table: CategoryTable
+    for_trees: bool
+
+    kind: ClassVar[str] = "words"
+    groups: ClassVar[Sequence[Sequence[str]]] = ()
+    expected: ClassVar[str] = ""
+
+    @cached_property
+    def numbers(self) -> Sequence[str]:
+        return name_scores(self.table, self.for_trees)
+
+    def encode(
+        self,
+        values: Column,
+        numbers: Numbers,
+        codes: Codes,
+        row_groups: NDArray[np.int64] | None = None,
+    ) -> RowMask:
+        """Write the features, and return which rows are missing. Several folds need the groups."""
+        import pandas as pd
+
+        column = pd.Series(values, dtype=object) if isinstance(values, list) else values
+        text_of_row, texts = read_categories(column)
+        has_text = text_of_row >= 0
+        # A text is scored once for each fold that it occurs in.
+        n_folds = len(self.table.values)
+        fold_of_row = 0 if row_groups is None else row_groups[has_text] % n_folds
+        pair_of_row, pairs = pd.factorize(text_of_row[has_text] * np.int64(n_folds) + fold_of_row)
+        positions, folds = np.divmod(pairs, n_folds)
+        numbers[has_text] = score_texts(self.table, texts.take(positions), folds)[pair_of_row]
+        return ~has_text
+
+
+@dataclass(frozen=True)
 class VectorEncoder:
     """Makes a standardized feature of each position in a list of numbers; missing ones become 0.
 
@@ -647,8 +686,10 @@ Encoder: TypeAlias = (
     | HighCardinalityEncoder
     | TimeEncoder
     | WordEncoder
+    | WordMeansEncoder
     | VectorEncoder
 )
+CrossFitted: TypeAlias = HighCardinalityEncoder | WordMeansEncoder
 # A callback that is called after each column is encoded. It receives the encoder, the raw values,
 # and a mask of the rows whose value was missing, unparsable or an unknown category.
 Inspector: TypeAlias = Callable[[Encoder, Column, RowMask], None]
@@ -742,11 +783,11 @@ class Pair:
 
 @dataclass(frozen=True)
 class TableEncoder:
-    """Encodes a whole table by applying one encoder to each column.
+    """Encodes a whole table by applying encoders to its columns.
 
     ``dtype`` is the dtype of the numeric features. ``pairs`` lists the interactions between two
     columns, whose features come last. While the training rows are encoded, ``fold_columns`` names
-    the temporary column with the folds of each column that has target means.
+    the temporary column with the folds of each table of target means, by its first feature.
     """
 
     encoders: Sequence[Encoder]
@@ -759,9 +800,12 @@ class TableEncoder:
         return get_fields(self) or {}
 
     @cached_property
-    def columns(self) -> dict[str, None]:
-        """Names of the columns that are encoded, in order."""
-        return dict.fromkeys(encoder.column for encoder in self.encoders)
+    def columns(self) -> dict[str, Encoder]:
+        """The first encoder of each column, in order. A second one only adds target means."""
+        first: dict[str, Encoder] = {}
+        for encoder in self.encoders:
+            first.setdefault(encoder.column, encoder)
+        return first
 
     @cached_property
     def times(self) -> dict[str, TimeEncoder]:
@@ -825,12 +869,12 @@ class TableEncoder:
         codes = np.full((n_rows, len(self.sizes)), NO_CATEGORY, np.int32, order="F")
         for encoder, numbers_out, codes_out in self._iter_output_views(numbers, codes):
             values = columns[encoder.column]
-            if isinstance(encoder, HighCardinalityEncoder) and encoder.column in self.fold_columns:
-                folds = np.asarray(table[self.fold_columns[encoder.column]])
+            if isinstance(encoder, CrossFitted) and encoder.table.name in self.fold_columns:
+                folds = np.asarray(table[self.fold_columns[encoder.table.name]])
                 unusable = encoder.encode(values, numbers_out, codes_out, folds)
             else:
                 unusable = encoder.encode(values, numbers_out, codes_out)
-            if inspect is not None:
+            if inspect is not None and encoder is self.columns[encoder.column]:
                 inspect(encoder, values, unusable)
             if isinstance(encoder, TimeEncoder) and encoder.interval:
                 # Its last feature, the days since another column's time, needs both columns.

@@ -72,6 +72,7 @@ class TargetMeans:
     - ``is_confined``: whether the categories hardly occur in two independent folds, so that a model
       could not learn from their means.
     - ``is_significant``, ``do_rows_agree``: see `Credibility`.
+    - ``caveat``: any other reason to warn of these means.
     """
 
     features: Sequence[str]
@@ -84,6 +85,7 @@ class TargetMeans:
     is_confined: bool
     is_significant: bool
     do_rows_agree: bool
+    caveat: str = ""
 
     def tabulate(self, folds: Sequence[int | None]) -> CategoryTable:
         """Return each category's target means, in one version for each of ``folds``.
@@ -142,7 +144,7 @@ def fit_target_means(
     """
     assert counts.target is not None
     included = counts.locate_others(excluded)
-    labels = _choose_labels(counts.target)
+    labels = choose_labels(counts.target)
     sums = counts.target.take(included)
     n_rows = counts.counts[included]
     estimates = [estimate_credibility(sums, n_rows, label, summarized.folds) for label in labels]
@@ -158,14 +160,8 @@ def fit_target_means(
         kept = kept[:0]  # Trees would split on noise, however far it is shrunk.
     kept, keys = _sort_by_key(counts, kept)
 
-    if len(labels) > 1:
-        statistics = [f"share of {category_name(label)}" for label in labels]
-    else:
-        statistics = ["target mean"]
-    if summarized.is_weighted:  # Models tell by the name; see `check_target_means`.
-        statistics = [f"weighted {statistic}" for statistic in statistics]
     means = TargetMeans(
-        features=_name_features(column, statistics, for_trees),
+        features=_name_means(column, labels, for_trees, summarized),
         keys=keys,
         sums=_pool_sums(counts, included, kept),
         labels=labels,
@@ -177,6 +173,46 @@ def fit_target_means(
         do_rows_agree=all(estimate.do_rows_agree for estimate in estimates),
     )
     return means, _pack_names(counts, kept)
+
+
+def fit_word_means(
+    column: str, words: CategoryCounts, for_trees: bool, summarized: SummaryOptions
+) -> TargetMeans:
+    """Fit the target means of words. They are summed, so even trees get them centered."""
+    assert words.target is not None
+    labels = choose_labels(words.target)
+    included = np.arange(len(words))
+    sums = words.target.take(included)
+    estimates = [
+        estimate_credibility(sums, words.counts, label, summarized.folds) for label in labels
+    ]
+    smoothing = [estimate.smoothing for estimate in estimates]
+    kept = _select_worth_keeping(sums, smoothing)
+    suffix = "_of_words" if for_trees else " of words"
+    return TargetMeans(
+        features=[name + suffix for name in _name_means(column, labels, for_trees, summarized)],
+        keys=words.keys[kept],
+        sums=_pool_sums(words, included, kept),
+        labels=labels,
+        smoothing=smoothing,
+        for_trees=False,
+        folds=summarized.folds,
+        is_confined=not estimates[0].n_compared,
+        is_significant=any(estimate.is_significant for estimate in estimates),
+        do_rows_agree=False,
+    )
+
+
+def _name_means(
+    column: str, labels: Sequence[object], for_trees: bool, summarized: SummaryOptions
+) -> list[str]:
+    if len(labels) > 1:
+        statistics = [f"share of {category_name(label)}" for label in labels]
+    else:
+        statistics = ["target mean"]
+    if summarized.is_weighted:  # Models tell by the name; see `check_target_means`.
+        statistics = [f"weighted {statistic}" for statistic in statistics]
+    return _name_features(column, statistics, for_trees)
 
 
 def _select_worth_keeping(sums: TargetSums, smoothing: Sequence[float]) -> NDArray[np.intp]:
@@ -238,7 +274,7 @@ def fit_frequencies(
     return table, _pack_names(counts, kept)
 
 
-def _choose_labels(sums: TargetSums) -> list[object]:
+def choose_labels(sums: TargetSums) -> list[object]:
     """Return the classes that get a feature each, or [None] for a continuous target.
 
     Of two classes, only the second gets one. Of many, only the most frequent do.

@@ -38,6 +38,7 @@ from dask_dml._partitions.values.dtypes import (
     as_text,
     is_missing_value,
     plain_column,
+    read_floats,
 )
 from dask_dml._partitions.values.notation import Notation
 from dask_dml._partitions.values.parse_text import DURATION, ISO, MISSING_MARKS, NumberFormat
@@ -92,6 +93,7 @@ class ColumnSchema:
     - ``is_duration``: whether the values were durations rather than numbers. If None, new data is
       not checked for this.
     - ``type``: the type of the values; see `type_of`.
+    - ``has_exact_ids``: whether the values were integers that have target means.
     """
 
     missing: float
@@ -101,6 +103,7 @@ class ColumnSchema:
     has_offset: bool | None = None
     is_duration: bool | None = None
     type: str = ""
+    has_exact_ids: bool = False
 
 
 def learn_schema(
@@ -124,7 +127,10 @@ def learn_schema(
         adapted.append(replace(choice, encoder=encoder))
         if encoder is not None:
             learned = _learn_column(encoder, table.columns[name], table.n_rows, notation)
-            schema[name] = replace(learned, has_unread=bool(choice.unread))
+            has_exact_ids = learned.type == "integer" and choice.added is not None
+            schema[name] = replace(
+                learned, has_unread=bool(choice.unread), has_exact_ids=has_exact_ids
+            )
     return adapted, schema
 
 
@@ -366,6 +372,8 @@ def _describe_unit_change(encoder: Encoder, schema: ColumnSchema, values: Column
     Examples are durations instead of plain numbers, and times that have gained or lost a UTC
     offset. Returns "" if there is no such difference.
     """
+    if schema.has_exact_ids and _has_rounded_integers(values):
+        return "ids are too long for floats, which have rounded them: give integers or text"
     if isinstance(encoder, NumberEncoder) and schema.is_duration is not None:
         if schema.is_duration and _has_numbers(values):
             return "numbers count as seconds, but training had durations: use pandas.to_timedelta"
@@ -381,6 +389,15 @@ def _describe_unit_change(encoder: Encoder, schema: ColumnSchema, values: Column
                 "give local times without an offset"
             )
     return ""
+
+
+def _has_rounded_integers(values: Column) -> bool:
+    floats = (value for value in _representatives(values) if isinstance(value, float | np.floating))
+    if next(floats, None) is None:
+        return False
+    dtype = np.float32 if getattr(values, "dtype", None) == np.float32 else np.float64
+    sizes = np.abs(read_floats(values))
+    return bool(np.any(sizes[np.isfinite(sizes)] > 2 / np.finfo(dtype).eps))
 
 
 def _has_time_zone(value: object) -> bool:

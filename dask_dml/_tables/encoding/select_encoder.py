@@ -35,7 +35,12 @@ from dask_dml._tables.encoding import encoders, high_cardinality
 from dask_dml._tables.encoding.category_counts import CategoryCounts
 from dask_dml._tables.encoding.encoders import MISSING, OTHER, Encoder, NumberEncoder, TimeEncoder
 from dask_dml._tables.encoding.high_cardinality import PackedNames, TargetMeans
-from dask_dml._tables.encoding.summaries import Calendar, ColumnSummary, TableSummary
+from dask_dml._tables.encoding.summaries import (
+    MANY_CATEGORIES,
+    Calendar,
+    ColumnSummary,
+    TableSummary,
+)
 from dask_dml._utils.objects import join_reprs
 from dask_dml.errors import DataError
 
@@ -50,6 +55,7 @@ _FEW_NUMBERS = 10
 # The distinct numbers in a text column are counted only if it has at most this many distinct
 # strings. Counting requires parsing, since strings such as "1" and "1.0" denote the same number.
 _FEW_TEXTS = 100
+_TYPO_FRACTION = 0.01  # of the distinct values
 _HASHED_WIDTH = 128
 _SAMPLED_NAMES = 1_000
 _SECOND = 1 / 86_400  # in days
@@ -71,7 +77,6 @@ _MIN_COVERAGE = 0.05
 _NEARLY_UNIQUE = 0.95
 # A column has high cardinality if it has more categories than fit in a byte, or if at least
 # `_MANY_RARE` rare ones make up `_RARE_FRACTION` of its values.
-_MANY_CATEGORIES = 255
 _MANY_RARE = 50
 _RARE_FRACTION = 0.5
 # In such a column, a category with this fraction of the rows gets its own feature in any case.
@@ -90,7 +95,8 @@ _MAX_ROW_NUMBER_STEP = 10
 
 CATEGORY_KINDS = ("category", "one-hot", "target", "frequency")
 DATE_KINDS = ("date", "calendar", "trend", "interval")
-KINDS = ("number", *CATEGORY_KINDS, *DATE_KINDS, "text", "vector", "drop")
+NUMBERED_ID = "number+target"
+KINDS = ("number", NUMBERED_ID, *CATEGORY_KINDS, *DATE_KINDS, "words", "text", "vector", "drop")
 
 
 @dataclass(frozen=True)
@@ -102,7 +108,7 @@ class EncoderOptions:
 
     min_frequency: int
     max_categories: int
-    text: Literal["drop", "hash"]
+    text: Literal["words", "drop", "hash"]
     for_trees: bool
     splines: bool = False
     interactions: bool = False
@@ -121,6 +127,9 @@ class EncoderChoice:
     ``encoding`` is the entry of ``encodings`` that repeats this choice, or "" for the encoder's own
     kind. It is "drop" only if the user has asked for that.
 
+    ``has_many_strings`` says that one-hot features cannot cover the values. ``added`` is a second
+    encoder of the column; see `added_means`.
+
     The last two fields belong to a `HighCardinalityEncoder`, and are kept apart because workers
     need neither. ``table_names`` names the categories of its table, unless they are too many to
     export. ``target_means`` serves for cross fitting, and is discarded after `fit`.
@@ -131,8 +140,19 @@ class EncoderChoice:
     reason: str
     unread: str = ""
     encoding: str = ""
+    has_many_strings: bool = False
+    added: EncoderChoice | None = None
     table_names: PackedNames | None = None
     target_means: TargetMeans | None = None
+
+    @property
+    def parts(self) -> list[EncoderChoice]:
+        """The choice itself, and the one that is added to it, if any."""
+        return [self] if self.added is None else [self, self.added]
+
+    def without_sums(self) -> EncoderChoice:
+        """Return a copy without the ``target_means``, which only cross fitting needs."""
+        return replace(self, target_means=None, added=self.added and self.added.without_sums())
 
 
 def choose_encoders(table: TableSummary, options: EncoderOptions) -> list[EncoderChoice]:
@@ -196,23 +216,26 @@ def choose_encoder(name: str, table: TableSummary, options: EncoderOptions) -> E
         )
     elif kind in DATE_KINDS:
         choice = _try_times(name, table, options)
-    elif kind == "number":
+    elif kind in ("number", NUMBERED_ID):
         choice = _try_numbers(name, table, options)
     elif kind in CATEGORY_KINDS:
         if column.type in TEMPORAL:
             problem = f"it has {column.type}, which would not match their text in JSON or CSV"
-            raise _cannot_encode(name, kind, f"{problem}: {TEMPORAL_ADVICE}")
+            raise cannot_encode(name, kind, f"{problem}: {TEMPORAL_ADVICE}")
         choice = _choose_categories(name, table, options)
+    elif kind == "words" and len(column.name_counts):
+        automatic = replace(options, encodings={}, text="words")
+        choice = _choose_categories(name, table, automatic)
     elif kind == "text" and len(column.name_counts):
         choice = _hash_words(name)
     if choice is None:
         examples = join_reprs(column.name_counts.most_common(3))
         values = f"values such as {examples}" if examples else f"values of the type {column.type}"
-        raise _cannot_encode(name, kind, f"it has {values}: convert them, or choose another kind")
+        raise cannot_encode(name, kind, f"it has {values}: convert them, or choose another kind")
     return choice
 
 
-def _cannot_encode(name: str, kind: str | None, problem: str) -> DataError:
+def cannot_encode(name: str, kind: str | None, problem: str) -> DataError:
     return DataError(f"encodings asks for {kind!r} in column {name!r}, but {problem}")
 
 
@@ -253,7 +276,9 @@ def _try_numbers(name: str, table: TableSummary, options: EncoderOptions) -> Enc
         form = parse_text.guess_number_format(column.text) or ANY_FORM
     numbers = table.numbers(name, form, n_padded=_count_padded(column) if is_requested else 0)
     unread = _describe_unparsed(name, table, options, form=form, n_read=numbers.n_finite)
-    if unread is None or (_has_long_digits(column) and not is_requested):
+    if unread is None:
+        return None
+    if not is_requested and (_has_long_digits(column) or (unread and _has_lettered_codes(column))):
         return None
     if not numbers.minimum < numbers.maximum:
         return _choose_categories(name, table, replace(options, encodings={}))
@@ -321,6 +346,13 @@ def _has_long_digits(column: ColumnSummary) -> bool:
         if digits.isdecimal() and len(digits) > sys.float_info.dig:
             n_long += n_rows
     return n_long > 0 and 2 * n_long > column.text.n_known
+
+
+def _has_lettered_codes(column: ColumnSummary) -> bool:
+    """Whether too many of a column's values are like 85123A or C536379 for them to be typos."""
+    names = column.name_counts.names
+    n_codes = compute.match_substring_regex(names, r"^(\d{3,}[A-Z]+|[A-Z]+\d{3,})$").true_count
+    return bool(n_codes > max(_TYPO_FRACTION * len(names), 1) and not column.numbers.n_finite)
 
 
 def _select_time_format(column: ColumnSummary) -> str:
@@ -471,10 +503,10 @@ def _measure_intervals(
     for end in ends:
         name = end.column
         if start is None:
-            raise _cannot_encode(name, "interval", "X has no other dates to count from: use 'date'")
+            raise cannot_encode(name, "interval", "X has no other dates to count from: use 'date'")
         gaps = table.sampled_days(name, end.form) - table.sampled_days(start.column, start.form)
         if np.isnan(gaps).all():
-            raise _cannot_encode(name, "interval", f"its rows lack {start.column!r}: use 'date'")
+            raise cannot_encode(name, "interval", f"its rows lack {start.column!r}: use 'date'")
         center = float(np.nanmean(gaps))
         deviation = float(np.nanstd(gaps))
         assert end.training is not None
@@ -672,7 +704,7 @@ class _Cardinality:
     def is_high(self) -> bool:
         """Whether one-hot features would be too many, or would cover too few rows."""
         n_repeating = self.n_rare if self.do_rare_repeat else 0
-        exceeds_byte = self.n_frequent + n_repeating > _MANY_CATEGORIES
+        exceeds_byte = self.n_frequent + n_repeating > MANY_CATEGORIES
         is_mostly_rare = self.n_rare_rows >= _RARE_FRACTION * self.n_known
         return exceeds_byte or self.lacks_frequent or (is_mostly_rare and n_repeating >= _MANY_RARE)
 
@@ -706,15 +738,16 @@ def _choose_categories(name: str, table: TableSummary, options: EncoderOptions) 
     if options.text == "hash" and (has_free_text or is_mostly_words):
         return _hash_words(name)
     if kind is None and cardinality.is_nearly_unique and not column.is_categorical:
+        reason = f"an id: nearly every row has its own value, such as {example!r}"
         if has_words:
-            return _leave_out(name, "free text; text='hash' turns its words into features")
-        return _leave_out(name, f"an id: nearly every row has its own value, such as {example!r}")
+            reason = "free text; text='hash' turns its words into features"
+        return EncoderChoice(name, encoder=None, reason=reason, has_many_strings=True)
 
     has_many = cardinality.is_high
     if kind in (None, "category"):
         kind = options.high_cardinality if has_many else "one-hot"
     elif kind == "one-hot" and has_many and counts.n_distinct > options.max_categories:
-        raise _cannot_encode(
+        raise cannot_encode(
             name,
             kind,
             f"it has {counts.n_distinct:,} categories: use 'target', or raise max_categories from "
@@ -723,7 +756,7 @@ def _choose_categories(name: str, table: TableSummary, options: EncoderOptions) 
     if kind == "drop":
         return _drop_on_request(name)
     if kind == "one-hot":
-        has_few = counts.n_distinct < _MANY_CATEGORIES and not has_free_text
+        has_few = counts.n_distinct < MANY_CATEGORIES and not has_free_text
         # On real tables, pooling rare categories harms more fits than it helps.
         if options.adapts_frequency and (has_few or has_many):
             frequent = _select_frequent(top_counts, min_rows=1)
@@ -740,7 +773,8 @@ def _choose_categories(name: str, table: TableSummary, options: EncoderOptions) 
             f"{n_rare_rows:,} of {n_rows:,} rows have free text, whose words are not used; "
             "text='hash' turns them into features"
         )
-    return replace(choice, reason=reason, unread=warning)
+    has_many_strings = has_many or cardinality.is_often_unique
+    return replace(choice, reason=reason, unread=warning, has_many_strings=has_many_strings)
 
 
 def _select_frequent(counts: Mapping[str, int], min_rows: int) -> dict[str, int]:

@@ -37,6 +37,7 @@ from dask_dml._tables.encoding.category_counts import CategoryCounts, compute_fa
 from dask_dml._tables.encoding.folds import ByValues, Folds
 from dask_dml._tables.encoding.number_summary import CountLimit, NumberSummary
 from dask_dml._tables.encoding.target_sums import MAX_TARGET_CLASSES, N_GROUPS
+from dask_dml._tables.encoding.words import count_words, have_several_words
 
 # Quantiles are estimated from a random sample of about `_SAMPLE_VALUES` cells (16 MB), which has
 # between `_MIN_SAMPLE_ROWS` and `_MAX_SAMPLE_ROWS` rows. With 99 % probability, the rank error of a
@@ -48,7 +49,10 @@ _MAX_SAMPLE_ROWS = 2**16
 # with target sums keeps more, if they fit in an equal share of the budget below.
 MAX_COUNTED_CATEGORIES = 50_000
 # The categories of all other columns share this much memory, with their names and target sums.
+# Their words and whole numbers get half as much again.
 CATEGORY_BUDGET_BYTES = 32_000_000
+# More categories than this do not fit in a byte.
+MANY_CATEGORIES = 255
 _NO_ROWS = ColumnStatistics()
 _NO_CATEGORIES = CategoryCounts()
 
@@ -68,6 +72,8 @@ class SummaryOptions:
     - ``is_weighted``: whether the partitions come with sample weights.
     - ``needs_quantiles``: whether the sample of a wide table may exceed its size to stay accurate.
     - ``count_limit``: how many distinct values are counted in numeric columns.
+    - ``possible_texts``: columns whose evicted values leave the target sums of their words.
+    - ``possible_ids``: columns that get target sums for their values, if these are whole numbers.
     """
 
     counted: Collection[str] = ()
@@ -80,6 +86,8 @@ class SummaryOptions:
     is_weighted: bool = False
     needs_quantiles: bool = True
     count_limit: CountLimit = field(default_factory=CountLimit)
+    possible_texts: Collection[str] = ()
+    possible_ids: Collection[str] = ()
 
 
 @dataclass(frozen=True)
@@ -154,10 +162,13 @@ class NonNumericSummary:
     sampled_times: SampledCells = _NO_TIMES
     zone: str | None = None
     nested: NestedSummary | None = None
+    evicted_words: CategoryCounts = _NO_CATEGORIES
+    whole_numbers: CategoryCounts = _NO_CATEGORIES
 
     @property
     def nbytes(self) -> int:
-        parts = (self.categories, self.text, *self.sampled_text, *self.sampled_times)
+        counts = self.categories, self.evicted_words, self.whole_numbers
+        parts = (*counts, self.text, *self.sampled_text, *self.sampled_times)
         return sum(part.nbytes for part in parts)
 
     def merge(self, other: NonNumericSummary, new_positions: _NewPositions) -> NonNumericSummary:
@@ -178,6 +189,8 @@ class NonNumericSummary:
             sampled_times=self.sampled_times.merge(other.sampled_times, new_positions),
             zone=self.zone or other.zone,
             nested=nested,
+            evicted_words=self.evicted_words + other.evicted_words,
+            whole_numbers=self.whole_numbers + other.whole_numbers,
         )
 
 
@@ -196,6 +209,8 @@ class ColumnSummary:
     - ``name_counts``: rows per text value, or per value of any type if the column was ``counted``.
     - ``number_counts``: rows per number that is not in ``name_counts``; empty if there are many.
     - ``nested``: None unless the column holds lists, structs or bytes.
+    - ``evicted_words``: the words of the rows that ``name_counts`` has no room for.
+    - ``whole_numbers``: the values of the batches in which a numeric column may hold ids.
     """
 
     type: str
@@ -209,6 +224,8 @@ class ColumnSummary:
     name_counts: CategoryCounts
     number_counts: Mapping[float, int]
     nested: NestedSummary | None
+    evicted_words: CategoryCounts
+    whole_numbers: CategoryCounts
 
     @property
     def n_infinite(self) -> int:
@@ -335,6 +352,8 @@ class TableSummary:
                 name_counts=non_numeric.categories,
                 number_counts=number_counts,
                 nested=non_numeric.nested,
+                evicted_words=non_numeric.evicted_words,
+                whole_numbers=non_numeric.whole_numbers,
             )
         return columns
 
@@ -433,7 +452,37 @@ def evict_rare_categories(columns: dict[str, NonNumericSummary], options: Summar
             n_kept = max(column.categories.count_fitting(share_bytes), options.min_categories)
         else:
             continue
-        columns[name] = replace(column, categories=column.categories.keep_frequent(n_kept))
+        counts = column.categories
+        words = column.evicted_words
+        may_hold_text = name in options.possible_texts and counts.target is not None
+        has_times = 2 * column.text.times.total() > column.text.n_known
+        if may_hold_text and not has_times and have_several_words(counts.names):
+            words += count_words(counts, np.flatnonzero(~counts.select_frequent(n_kept)))
+        columns[name] = replace(
+            column, categories=counts.keep_frequent(n_kept), evicted_words=words
+        )
+    _evict_words_and_numbers(columns)
+
+
+def _evict_words_and_numbers(columns: dict[str, NonNumericSummary]) -> None:
+    sizes = {
+        name: column.evicted_words.nbytes + column.whole_numbers.nbytes
+        for name, column in columns.items()
+        if column.evicted_words or column.whole_numbers
+    }
+    share_bytes = compute_fair_share(sizes.values(), CATEGORY_BUDGET_BYTES // 2)
+
+    def cut(counts: CategoryCounts) -> CategoryCounts:
+        return counts.keep_frequent(max(counts.count_fitting(share_bytes), 1))
+
+    for name, nbytes in sizes.items():
+        if nbytes > share_bytes:
+            column = columns[name]
+            columns[name] = replace(
+                column,
+                evicted_words=cut(column.evicted_words),
+                whole_numbers=cut(column.whole_numbers),
+            )
 
 
 def draw_rows(

@@ -46,6 +46,7 @@ from dask_dml._tables.encoding.folds import AtRandom, Folds
 from dask_dml._tables.encoding.frame_reader import FactorizedColumn, FrameReader
 from dask_dml._tables.encoding.number_summary import NumberSummary
 from dask_dml._tables.encoding.summaries import (
+    MANY_CATEGORIES,
     Calendar,
     NonNumericSummary,
     SampledCells,
@@ -345,11 +346,15 @@ def _summarize_batch(batch: Sequence[_WaitingPartition], options: SummaryOptions
     n_missing = np.zeros(len(names), np.int64)
     is_complete = np.ones(len(frame), bool)
     tiles = []
+    possible_ids: list[int] = []
     for columns, values in reader.read_numbers():
         tiles.append(NumberSummary.of_values(columns, values, sample_indices, options.count_limit))
         n_missing[columns] = tiles[-1].statistics.missing
         if n_missing[columns].any():
             is_complete &= ~np.isnan(values).any(axis=0)
+        if options.possible_ids and row_sums is not None:
+            whole = columns[_may_be_ids(values, tiles[-1])].tolist()
+            possible_ids += [j for j in whole if names[j] in options.possible_ids]
 
     # The other columns, and those whose numbers are counted by name.
     non_numeric = {}
@@ -365,6 +370,10 @@ def _summarize_batch(batch: Sequence[_WaitingPartition], options: SummaryOptions
             counts = CategoryCounts.of_rows(reader.read_categories(j), row_sums)
             non_numeric[name] = replace(non_numeric[name], categories=counts)
             reader.release(j)
+    for j in possible_ids:
+        counts = CategoryCounts.of_rows(reader.read_categories(j), row_sums)
+        non_numeric[names[j]] = NonNumericSummary(whole_numbers=counts)
+        reader.release(j)
     evict_rare_categories(non_numeric, options)
 
     is_column_empty = n_missing == len(frame)
@@ -382,6 +391,15 @@ def _summarize_batch(batch: Sequence[_WaitingPartition], options: SummaryOptions
         ranks=ranks[sample_indices],
         sampled_rows=sampled_rows,
     )
+
+
+def _may_be_ids(values: Array, summary: NumberSummary) -> NDArray[np.bool_]:
+    """Tell which columns have only whole numbers, apart from flags and other small codes."""
+    largest = np.maximum(summary.statistics.maximum, -summary.statistics.minimum)
+    is_candidate: NDArray[np.bool_] = largest > MANY_CATEGORIES
+    large = values[is_candidate]
+    is_candidate[is_candidate] = ~np.any(np.floor(large) < large, axis=1)
+    return is_candidate
 
 
 def _assign_groups(

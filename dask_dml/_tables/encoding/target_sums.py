@@ -197,6 +197,16 @@ class TargetSums:
         scatter = np.maximum(squares - sums * means, 0.0)
         return Moments(n_rows, means + shift, scatter)
 
+    def compute_fold_moments(self, label: object, n_folds: int) -> Moments:
+        """Return the moments within each fold, in the shape (n_folds, n_sets)."""
+        masks = (~select_training_groups(fold, n_folds) for fold in range(n_folds))
+        folds = [self.compute_moments(label, mask) for mask in masks]
+        return Moments(
+            np.array([fold.weight for fold in folds]),
+            np.array([fold.mean for fold in folds]),
+            np.array([fold.scatter for fold in folds]),
+        )
+
 
 def _are_classes(values: NDArray[Any], max_classes: int) -> bool:
     is_numeric = values.dtype.kind in "biuf"

@@ -1,0 +1,188 @@
+"""Target means that are added to a column's encoding: those of its words, or of its whole numbers.
+
+Unless the user asks for them, the folds must show that they predict what the encoding does not.
+They use only the safest folds, since the column can do without them.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+import pyarrow as pa
+from pyarrow import compute
+
+from dask_dml._tables.encoding.category_counts import CategoryCounts
+from dask_dml._tables.encoding.credibility import (
+    do_neighbors_differ,
+    does_score_add,
+    estimate_credibility,
+)
+from dask_dml._tables.encoding.encoders import (
+    HighCardinalityEncoder,
+    NumberEncoder,
+    WordMeansEncoder,
+)
+from dask_dml._tables.encoding.folds import N_FOLDS, ByValues
+from dask_dml._tables.encoding.high_cardinality import (
+    TargetMeans,
+    choose_labels,
+    fit_target_means,
+    fit_word_means,
+)
+from dask_dml._tables.encoding.select_encoder import (
+    NUMBERED_ID,
+    EncoderChoice,
+    EncoderOptions,
+    cannot_encode,
+)
+from dask_dml._tables.encoding.summaries import MANY_CATEGORIES, TableSummary
+from dask_dml._tables.encoding.words import count_words, have_several_words, score_texts
+
+_N_RAREST_WORDS = 200
+_MAX_TESTED_TEXTS = 100_000
+
+
+def add_means(choice: EncoderChoice, table: TableSummary, options: EncoderOptions) -> EncoderChoice:
+    """Return the choice with the target means of its words or whole numbers, if they help."""
+    kind = options.encodings.get(choice.column)
+    is_ours = kind is None and options.high_cardinality == "target"
+    if isinstance(choice.encoder, NumberEncoder) and (is_ours or kind == NUMBERED_ID):
+        return _add_number_means(choice, table, options)
+    wants_words = is_ours and options.text == "words" and choice.has_many_strings
+    if wants_words or kind == "words":
+        return _add_word_means(choice, table, options)
+    return choice
+
+
+def _has_target(counts: CategoryCounts) -> bool:
+    return len(counts) > 1 and counts.target is not None and counts.target.matrix.nnz > 0
+
+
+# -- whole numbers --------------------------------------------------------------------------------
+
+
+def _add_number_means(
+    choice: EncoderChoice, table: TableSummary, options: EncoderOptions
+) -> EncoderChoice:
+    name = choice.column
+    column = table.columns[name]
+    counts = column.whole_numbers or column.name_counts
+    is_requested = name in options.encodings
+    if not (is_requested or len(counts) > MANY_CATEGORIES):
+        return choice
+    # Ids are looked up by name, so "$1,234" or a duration would not match its number.
+    are_whole = not compute.match_substring_regex(counts.names, r"^-?\d+$").false_count
+    is_possible = are_whole and _has_target(counts)
+    if is_requested and not is_possible:
+        problem = "it needs plain whole numbers with a target: use 'number' or 'category'"
+        raise cannot_encode(name, NUMBERED_ID, problem)
+    sample = table.sampled(name)
+    sample = sample[np.isfinite(sample)]
+    has_fractions = np.any(sample % 1.0)  # A batch with fractions is not among the counts.
+    if not (is_requested or (is_possible and not has_fractions and _are_ids(counts, table))):
+        return choice
+    means, names = fit_target_means(name, counts, [], options.for_trees, table.options)
+    # Rows that agree are the lines of one order, say, and the number may well be its total.
+    is_unsafe = means.is_confined or means.do_rows_agree or not means.is_significant
+    if is_unsafe and not is_requested:
+        return choice
+    is_sorted = np.all(np.diff(sample) >= 0.0)
+    if is_sorted and isinstance(means.folds, ByValues) and not is_requested:
+        caveat = (
+            "its values act as ids, but rise from row to row, like times. If new rows will have "
+            f"later ones, give it the kind 'number' in encodings, and otherwise {NUMBERED_ID!r}"
+        )
+        means = replace(means, caveat=caveat)
+    encoder = HighCardinalityEncoder(name, "target mean", means.tabulate([None]), frequent=None)
+    reason = (
+        f"as ids, its {counts.n_distinct:,} values also get their target mean, which voids the "
+        f"intervals of summary(); {means.folds}"
+    )
+    added = EncoderChoice(name, encoder, reason, table_names=names, target_means=means)
+    return replace(choice, encoding=NUMBERED_ID, added=added)
+
+
+def _are_ids(counts: CategoryCounts, table: TableSummary) -> bool:
+    """Whether whole numbers predict more than their neighbors do."""
+    assert counts.target is not None
+    repeated = np.flatnonzero(counts.counts > 1)
+    values = counts.names.take(repeated).cast(pa.float64()).to_numpy()
+    ordered = repeated[np.argsort(values, kind="stable")]
+    sums = counts.target.take(ordered)
+    return any(
+        do_neighbors_differ(sums, counts.counts[ordered], label, table.options.folds)
+        for label in choose_labels(counts.target)
+    )
+
+
+# -- words ----------------------------------------------------------------------------------------
+
+
+def _add_word_means(
+    choice: EncoderChoice, table: TableSummary, options: EncoderOptions
+) -> EncoderChoice:
+    name = choice.column
+    column = table.columns[name]
+    texts = column.name_counts
+    is_requested = name in options.encodings
+    if not _has_target(texts):
+        return choice
+    if not (is_requested or have_several_words(texts.names)):
+        return choice
+    words = count_words(texts, np.arange(len(texts))) + column.evicted_words
+    if not _has_target(words):
+        return choice
+    means = fit_word_means(name, words, options.for_trees, table.options)
+    if not (is_requested or _do_words_add(texts, means)):
+        note = "its words do not seem to predict the target"
+        return replace(choice, reason=f"{choice.reason}; {note}")
+    may_part_variants = isinstance(means.folds, ByValues)
+    if may_part_variants and not is_requested and _do_rare_words_agree(words, means):
+        caveat = (
+            "rows that share a rare word nearly always have the same target, so the model will "
+            "rely on it. If they are variants of one text, name a column that marks them with "
+            "fold_by. Otherwise, give it the kind 'words' in encodings"
+        )
+        means = replace(means, caveat=caveat)
+
+    lookup = means.tabulate([None])
+    encoder = WordMeansEncoder(name, lookup, options.for_trees)
+    reason = (
+        f"the target means of {len(lookup.keys):,} words, which cannot be exported and void the "
+        f"intervals of summary(); {means.folds}"
+    )
+    added = EncoderChoice(name, encoder, reason, target_means=means)
+    # The means of texts that recur only as copies would teach nothing.
+    is_confined = choice.target_means is not None and choice.target_means.is_confined
+    if choice.encoder is None or (is_confined and not choice.encoder.groups):
+        return added
+    return replace(choice, encoding="words", unread="", added=added)
+
+
+def _do_rare_words_agree(words: CategoryCounts, means: TargetMeans) -> bool:
+    """Whether the rarest of the words that span folds give their rows' target away."""
+    assert words.target is not None
+    by_fold = words.target.compute_fold_moments(means.labels[0], N_FOLDS)
+    spanning = np.flatnonzero(np.count_nonzero(by_fold.weight[:, : len(words)], axis=0) > 1)
+    rarest = spanning[np.argsort(words.counts[spanning], kind="stable")[:_N_RAREST_WORDS]]
+    sums = words.target.take(rarest)
+    return all(
+        estimate_credibility(sums, words.counts[rarest], label, means.folds).do_rows_agree
+        for label in means.labels
+    )
+
+
+def _do_words_add(texts: CategoryCounts, means: TargetMeans) -> bool:
+    """Whether the words, as the other folds see them, predict more than the whole texts do."""
+    assert texts.target is not None
+    tested = np.arange(min(len(texts), _MAX_TESTED_TEXTS))  # Their order, by key, is random.
+    sums = texts.target.take(tested)
+    folds, positions = np.nonzero(sums.compute_fold_moments(means.labels[0], N_FOLDS).weight)
+    scores = score_texts(means.tabulate(range(N_FOLDS)), texts.names.take(positions), folds)
+    for j, label in enumerate(means.labels):
+        by_fold = np.zeros((N_FOLDS, len(tested)))
+        by_fold[folds, positions] = scores[:, j]
+        if does_score_add(by_fold, sums, texts.counts[tested], label, means.folds):
+            return True
+    return False
