@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
-from functools import cache, partial
+from functools import partial
 from numbers import Real
 from typing import Any, ClassVar, Literal, NamedTuple, Self
 
@@ -49,7 +49,7 @@ from dask_dml._partitions.values.parse_warnings import warn_of_columns
 from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
 from dask_dml._runtime.persistence import SavedWhole
 from dask_dml._runtime.set_output import RowTransformer
-from dask_dml._tables.encoding.added_means import add_means
+from dask_dml._tables.encoding.added_means import add_means, may_add_means
 from dask_dml._tables.encoding.cross_fitting import choose_folds, cross_fit, guess_folds, list_folds
 from dask_dml._tables.encoding.encoders import (
     FEW_ROWS,
@@ -519,25 +519,29 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             )
         options = self._make_encoder_options(summary.n_rows)
         choices = choose_encoders(summary, options)
-        if y is None:
+        extensible = {
+            choice.column
+            for choice in choices
+            if y is not None and may_add_means(choice, summary, options)
+        }
+        if not (extensible or _list_target_means(choices)):
             return summary, choices
-
-        @cache
-        def list_candidates() -> list[Folds]:
-            return list_folds(summary, self._fold_by, self._list_columns("drop"))
-
+        candidates = list_folds(summary, self._fold_by, self._list_columns("drop"))
+        safest = candidates[0]
+        # Weeks cannot test anything in a log of a few days.
+        is_guess_usable = wanted.folds in candidates
         for j, choice in enumerate(choices):
             if choice.target_means is not None:
-                choice = choose_folds(choice, list_candidates(), summarize, options)
-            choices[j] = add_means(choice, summary, options)
-            # Only means that help under the guessed folds are worth a pass for the safest ones.
-            has_added = choices[j].parts[-1].encoder is not choice.encoder
-            if has_added and (safest := list_candidates()[0]) != wanted.folds:
-                choices[j] = add_means(choice, summarize(safest), options)
-        if target_means := _list_target_means(choices):
-            for _, means in target_means:
-                self._check_target_type(means.sums.labels)
-            _warn_about_target_means(choices, preferred=list_candidates()[0])
+                choices[j] = choose_folds(choice, candidates, summarize, options)
+            if choice.column in extensible:
+                extended = add_means(choices[j], summary, options)
+                has_helped = extended.parts[-1].encoder is not choices[j].encoder
+                if safest != wanted.folds and (has_helped or not is_guess_usable):
+                    extended = add_means(choices[j], summarize(safest), options)
+                choices[j] = extended
+        for _, means in _list_target_means(choices):
+            self._check_target_type(means.sums.labels)
+        _warn_about_target_means(choices, preferred=safest)
         return summary, choices
 
     def _check_target_type(self, labels: NDArray[Any] | None) -> None:

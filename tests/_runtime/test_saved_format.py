@@ -25,6 +25,9 @@ OPTIONAL_KEYS = {
     "fold_by",
     "counts_days",
     "reader_version",
+    "added",
+    "has_many_strings",
+    "has_exact_ids",
 }
 ADVICE = (
     "The format of saved models has changed, which affects the files that users already have. If "

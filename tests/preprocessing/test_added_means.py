@@ -145,6 +145,13 @@ def test_only_plain_digits_can_be_ids():
             get_kind(X.assign(c=values), y, encodings={"c": "number+target"})
 
 
+@BOTH_KINDS
+def test_a_log_of_one_day_gets_the_same_kinds(make):
+    X, y = make()
+    times = pd.date_range("2027-01-04", periods=N_ROWS, freq="20s")
+    assert get_kind(X.assign(at=times), y) == get_kind(X, y)
+
+
 def test_words_that_add_nothing_to_the_whole_string_are_left_out():
     X, y = make_ids()
     X["c"] = [f"w{number % 20} of v{number // 20}" for number in X["c"]]

@@ -43,16 +43,25 @@ _N_RAREST_WORDS = 200
 _MAX_TESTED_TEXTS = 100_000
 
 
+def may_add_means(choice: EncoderChoice, table: TableSummary, options: EncoderOptions) -> bool:
+    """Whether a column has words or whole numbers that are asked for, or worth a test."""
+    if choice.column in options.encodings:
+        is_number = isinstance(choice.encoder, NumberEncoder)
+        return options.encodings[choice.column] == (NUMBERED_ID if is_number else "words")
+    if options.high_cardinality != "target":
+        return False
+    column = table.columns[choice.column]
+    if isinstance(choice.encoder, NumberEncoder):
+        return len(column.whole_numbers or column.name_counts) > MANY_CATEGORIES
+    wants_words = options.text == "words" and choice.has_many_strings
+    return wants_words and have_several_words(column.name_counts.names)
+
+
 def add_means(choice: EncoderChoice, table: TableSummary, options: EncoderOptions) -> EncoderChoice:
-    """Return the choice with the target means of its words or whole numbers, if they help."""
-    kind = options.encodings.get(choice.column)
-    is_ours = kind is None and options.high_cardinality == "target"
-    if isinstance(choice.encoder, NumberEncoder) and (is_ours or kind == NUMBERED_ID):
+    """Give a choice that `may_add_means` those of its words or whole numbers, if they help."""
+    if isinstance(choice.encoder, NumberEncoder):
         return _add_number_means(choice, table, options)
-    wants_words = is_ours and options.text == "words" and choice.has_many_strings
-    if wants_words or kind == "words":
-        return _add_word_means(choice, table, options)
-    return choice
+    return _add_word_means(choice, table, options)
 
 
 def _has_target(counts: CategoryCounts) -> bool:
@@ -69,8 +78,6 @@ def _add_number_means(
     column = table.columns[name]
     counts = column.whole_numbers or column.name_counts
     is_requested = name in options.encodings
-    if not (is_requested or len(counts) > MANY_CATEGORIES):
-        return choice
     # Ids are looked up by name, so "$1,234" or a duration would not match its number.
     are_whole = not compute.match_substring_regex(counts.names, r"^-?\d+$").false_count
     is_possible = are_whole and _has_target(counts)
@@ -128,8 +135,6 @@ def _add_word_means(
     is_requested = name in options.encodings
     if not _has_target(texts):
         return choice
-    if not (is_requested or have_several_words(texts.names)):
-        return choice
     words = count_words(texts, np.arange(len(texts))) + column.evicted_words
     if not _has_target(words):
         return choice
@@ -179,7 +184,12 @@ def _do_words_add(texts: CategoryCounts, means: TargetMeans) -> bool:
     tested = np.arange(min(len(texts), _MAX_TESTED_TEXTS))  # Their order, by key, is random.
     sums = texts.target.take(tested)
     folds, positions = np.nonzero(sums.compute_fold_moments(means.labels[0], N_FOLDS).weight)
-    scores = score_texts(means.tabulate(range(N_FOLDS)), texts.names.take(positions), folds)
+    # A word of only one text, such as a house number, merely repeats that text's own mean.
+    in_texts = count_words(replace(texts, counts=np.ones_like(texts.counts)), tested)
+    is_shared = np.isin(means.keys, in_texts.keys[in_texts.counts > 1])
+    table = means.tabulate(range(N_FOLDS))
+    table.values[:, np.flatnonzero(~is_shared)] = 0.0
+    scores = score_texts(table, texts.names.take(positions), folds)
     for j, label in enumerate(means.labels):
         by_fold = np.zeros((N_FOLDS, len(tested)))
         by_fold[folds, positions] = scores[:, j]
