@@ -455,7 +455,7 @@ class BlockManager:
         missing, holders = self._list_missing(self.placed, avoided)
         self.placement.reassign(holders)
         # A block that is still being loaded cannot move, and its task may never end.
-        loading = self._find_loading_workers(holders)
+        loading = self._fetch_loading_workers(holders)
         misplaced = [number for number, worker in loading.items() if worker != self.placed[number]]
         recomputed = self._recompute_column_blocks(sorted({*missing, *misplaced}))
         holders_of_intact = {
@@ -508,13 +508,13 @@ class BlockManager:
 
     def _locate(self, column_blocks: Iterable[int], holders: Holders) -> Holders:
         """Return each column block's holders, or else the worker that loads it or is to do so."""
-        loading = self._find_loading_workers(holders)
+        loading = self._fetch_loading_workers(holders)
         return {
             number: holders.get(number) or (loading.get(number, self.placed[number]),)
             for number in column_blocks
         }
 
-    def _find_loading_workers(self, holders: Holders) -> dict[int, str]:
+    def _fetch_loading_workers(self, holders: Holders) -> dict[int, str]:
         """For blocks that nobody holds yet, ask who has their tasks. Dask may have moved them."""
         keys = {number: self._data[number].held.key for number in holders if not holders[number]}
         if not keys:

@@ -267,11 +267,11 @@ def _read_commit(file: File) -> dict[str, str | None]:
     removed_by_folder = group_by(removed, posixpath.dirname)
     adds_no_rows = not collect("commitInfo", "operation").isdisjoint({"DELETE", "UPDATE"})
 
-    def find_original(name: str) -> str | None:
+    def get_original(name: str) -> str | None:
         if name in removed:  # It has a new deletion vector.
             return name
         candidates = removed_by_folder.get(posixpath.dirname(name), [])
         return candidates[0] if adds_no_rows and len(candidates) == 1 else None
 
     added = sorted(map(unquote, collect("add", "path")), key=natural_sort_key)
-    return {name: find_original(name) for name in added}
+    return {name: get_original(name) for name in added}
