@@ -8,6 +8,7 @@ import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -94,6 +95,7 @@ def list_delta_files(folder: File, version: int | None, row_filter: RowFilter) -
             _download(folder, list(filter(_DELETION_VECTORS.fullmatch, statuses)), copy)
             with _explain_errors(label, "if a deletion vector was vacuumed, read a later version"):
                 deleted = dict(_read_deletions(table, copy))
+        entries = _sort_by_append(entries, log, log_names, copy / DELTA_LOG)
 
     files = [
         replace(
@@ -102,7 +104,7 @@ def list_delta_files(folder: File, version: int | None, row_filter: RowFilter) -
             table_schema=schema,
             deleted_rows=deleted[entry.name] if entry.has_deletions else b"",
         )
-        for entry in _sort_by_append(entries, log, log_names)
+        for entry in entries
     ]
     return files or [replace(folder, table_schema=schema, is_schema_only=True)]
 
@@ -234,13 +236,15 @@ def _read_deletions(table: DeltaTable, root: Path) -> Iterator[tuple[str, bytes]
 # -- the order of the files -----------------------------------------------------------------------
 
 
-def _sort_by_append(entries: list[_DataFile], log: File, names: Sequence[str]) -> list[_DataFile]:
+def _sort_by_append(
+    entries: list[_DataFile], log: File, names: Sequence[str], copy: Path
+) -> list[_DataFile]:
     """Sort files by their commits. Those from before the commits that we read go by their age."""
     if len(entries) <= 1:
         return entries
     commits = list(filter(_COMMIT.fullmatch, names))[-_MAX_ORDERED_COMMITS:]
     ranks: dict[str, int] = {}
-    for added in map_files(_read_commit, [_join(log, name) for name in commits]):
+    for added in map_files(partial(_read_commit, copy), [_join(log, name) for name in commits]):
         for name, original in added.items():
             ranks.setdefault(name, len(ranks) if original is None else ranks.get(original, -1))
     return sorted(
@@ -253,12 +257,13 @@ def _sort_by_append(entries: list[_DataFile], log: File, names: Sequence[str]) -
     )
 
 
-def _read_commit(file: File) -> dict[str, str | None]:
+def _read_commit(copy: Path, file: File) -> dict[str, str | None]:
     """Map the files that a commit adds to the one whose rows they keep, if that is certain."""
     actions = []
     with suppress(FileNotFoundError):  # A writer may have cleaned up old commits meanwhile.
-        lines = file.filesystem.cat_file(file.path).splitlines()
-        actions = [json.loads(line) for line in lines if line.strip()]
+        copied = copy / posixpath.basename(file.path)
+        content = copied.read_bytes() if copied.exists() else file.filesystem.cat_file(file.path)
+        actions = [json.loads(line) for line in content.splitlines() if line.strip()]
 
     def collect(kind: str, field: str) -> set[str]:
         return {action[kind].get(field, "") for action in actions if action.get(kind)}

@@ -93,6 +93,12 @@ class RowFilter:
         """The names of the columns that are tested."""
         return sorted({condition.column for each in self.alternatives for condition in each})
 
+    def without(self, names: Collection[str]) -> RowFilter:
+        """Drop the conditions on some columns."""
+        return RowFilter(
+            [[test for test in each if test.column not in names] for each in self.alternatives]
+        )
+
     def check_columns(self, names: Collection[str]) -> None:
         """Raise IngestError if a column is tested that the table lacks."""
         if unknown := [name for name in self.columns if name not in names]:

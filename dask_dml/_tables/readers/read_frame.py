@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain, compress
@@ -16,7 +17,7 @@ from dask.dataframe.utils import clear_known_categories
 from dask.delayed import delayed
 
 from dask_dml._faults.scope import using_cluster
-from dask_dml._partitions.compute import compute_sum, key_about
+from dask_dml._partitions.compute import compute, compute_sum, key_about
 from dask_dml._partitions.file_parts import CsvPart, File, Partition, map_files
 from dask_dml._partitions.partition_size import check_parts_fit
 from dask_dml._partitions.shuffle.plan import group_neighbors
@@ -294,6 +295,45 @@ def _select_files(
     return [file for file in files if file.url in selected]
 
 
+def _list_coarse_folders(
+    kind: Format, file: File, stored: Sequence[str], options: CsvOptions, row_filter: RowFilter
+) -> list[str]:
+    """Return the filter's columns of which a file stores other values than its directories name.
+
+    A folder "time=2027-01-01" may hold the times of a whole day, and so cannot rule out a match.
+    """
+    names = [name for name in row_filter.columns if name in file.folders and name in stored]
+    if not names or file.table_schema is not None:
+        return []
+    frame = open_tables(kind, [file], replace(options, warns=False)).frame
+    (rows,) = compute(
+        frame.reset_index()[names].drop_duplicates(split_out=1).head(2, compute=False)
+    )
+
+    def is_exact(name: str) -> bool:
+        as_folder = parse_filters([(name, "in", [file.folders[name] or None])])
+        with suppress(IngestError):  # The folder's value may not even have the column's type.
+            return len(rows) == 1 and bool(as_folder.match({name: pa.array(rows[name])}, 1)[0])
+        return False
+
+    return [name for name in names if not is_exact(name)]
+
+
+def _warn_of_guessed_decimals(types: Mapping[str, ColumnType], sep: str) -> None:
+    """Warn of numbers such as 1,234, whose meaning the skipped files might have settled."""
+    guessed = [
+        name
+        for name, chosen in types.items()
+        if chosen.notation.is_guess and not (chosen.is_plain and sep == ",")
+    ]
+    if guessed:
+        warn_of_data(
+            f"the files that the filter selects leave the decimal mark of {shorten_list(guessed)} "
+            "open, so 1,234 is read as 1234, and 1.234 as a fraction: pass decimal='.' if that is "
+            "right, and otherwise decimal=','"
+        )
+
+
 def _open_csv(
     files: Sequence[File], options: CsvOptions, dtype: object, row_filter: RowFilter
 ) -> OpenedTable:
@@ -306,9 +346,15 @@ def _open_csv(
     choose_filter_types = partial(
         _choose_csv_types, files, row_filter.columns, filter_options, dtype
     )
-    selected = _select_files(files, row_filter, choose_filter_types(_CsvScan([], [], {})))
+    folder_types = choose_filter_types(_CsvScan([], [], {}))
+    selected = _select_files(files, row_filter, folder_types)
     # If no file can match, one must still tell the columns.
     scan = _scan_csv(selected or files[-1:], filter_options, dtype)
+    if len(selected) < len(files):
+        last = scan.heads[-1]
+        if coarse := _list_coarse_folders("csv", last.file, last.names, filter_options, row_filter):
+            selected = _select_files(files, row_filter.without(coarse), folder_types)
+            scan = _scan_csv(selected or files[-1:], filter_options, dtype)
     heads = scan.heads
     notes = [head.note for head in heads if head.note]
     if notes:
@@ -322,6 +368,8 @@ def _open_csv(
     if unknown:
         raise IngestError(f"dtype: there is no column {unknown[0]!r}, but {shorten_list(names)}")
     column_types = _choose_csv_types(files, names, options, dtype, scan)
+    if options.warns and 0 < len(selected) < len(files):
+        _warn_of_guessed_decimals(column_types, heads[0].sep)
 
     read = csv_files.read_csv
     arguments: dict[str, Any] = {
@@ -521,6 +569,12 @@ def _read_selected_footers(
     corrected = {**folder_types, **dict.fromkeys(stored_as_text, VERBATIM)}
     if stored_as_text and _select_files(files, row_filter, corrected) != selected:
         return _read_selected_footers(files, row_filter, corrected)
+    if len(selected) < len(files):
+        last = footers[-1]
+        coarse = _list_coarse_folders("parquet", last.file, last.columns, CsvOptions(), row_filter)
+        if coarse:
+            selected = _select_files(files, row_filter.without(coarse), folder_types)
+            footers = read_footers(selected or files[-1:], row_filter)
     return footers if selected else [replace(footers[0], parts=[])]
 
 

@@ -16,7 +16,7 @@ from support.slow_s3 import slow_bucket
 from support.tiers import seeds
 
 import dask_dml as dml
-from dask_dml.errors import IngestError
+from dask_dml.errors import DataWarning, IngestError
 
 NOON = dt.datetime(2027, 1, 1, 12)
 TIMES = [NOON + dt.timedelta(microseconds=n) for n in (0, 1_500, 10**11)]
@@ -138,6 +138,38 @@ def test_a_value_is_not_rounded_to_its_column(tmp_path, condition, expected):
 def test_a_folders_column_has_the_type_that_its_files_store(tmp_path):
     pl.DataFrame({"row": [0, 1], "shop": ["10", "9"]}).write_parquet(tmp_path, partition_by="shop")
     assert read(tmp_path, ("shop", "<", "5")) == [0]
+
+
+@pytest.mark.parametrize("kind", ["csv", "parquet"])
+@pytest.mark.parametrize("period", ["%Y-%m-%d", "%Y-%m"])
+def test_a_folder_that_is_coarser_than_its_stored_column_hides_no_rows(tmp_path, kind, period):
+    rows = pd.DataFrame({"row": range(4), "time": pd.date_range("2027-01-31", None, 4, "12h")})
+    for name, part in rows.groupby(rows["time"].dt.strftime(period)):
+        (tmp_path / f"time={name}").mkdir()
+        getattr(part, f"to_{kind}")(tmp_path / f"time={name}" / f"a.{kind}", index=False)
+    assert read(tmp_path, ("time", ">", "2027-01-31 06:00")) == [1, 2, 3]
+    assert read(tmp_path, ("time", "==", "2027-01-31 12:00")) == [1]
+
+
+@pytest.mark.parametrize("kind", ["csv", "parquet"])
+def test_a_folder_that_repeats_its_stored_column_is_still_skipped(tmp_path, kind):
+    other, wanted = (tmp_path / f"day=2027-01-0{day}" / f"a.{kind}" for day in (1, 2))
+    for file in (other, wanted):
+        file.parent.mkdir()
+    other.write_text("unreadable")
+    rows = pd.DataFrame({"row": [0, 1], "day": dt.date(2027, 1, 2)})
+    getattr(rows, f"to_{kind}")(wanted, index=False)
+    assert read(tmp_path, ("day", "==", "2027-01-02")) == [0, 1]
+
+
+def test_a_decimal_mark_that_only_skipped_files_could_settle_is_warned_of(tmp_path):
+    write_csv(pa.table({"row": [0, 1], "day": [1, 2], "kg": ["0,5", "1,234"]}), tmp_path, "day")
+    filters = [("day", "==", 2)]
+    with pytest.warns(DataWarning, match="decimal mark of .*kg"):
+        dml.read_frame(tmp_path, filters=filters)
+    for decimal, expected in {",": 1.234, ".": 1234}.items():
+        frame = dml.read_frame(tmp_path, filters=filters, decimal=decimal)
+        assert frame["kg"].compute().tolist() == [expected]
 
 
 def test_a_named_index_can_be_filtered_and_keeps_its_labels(tmp_path):

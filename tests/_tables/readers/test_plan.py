@@ -2,6 +2,7 @@
 
 from itertools import pairwise
 
+import dask
 import fsspec
 import numpy as np
 import pandas as pd
@@ -79,7 +80,7 @@ def test_each_row_gets_its_own_prediction(open_table, model, kind, layout, step)
     expected = ROWS.assign(p=model.predict(ROWS[["x", "shop"]])).loc[ids]
     own = model.predict(part[["x", "shop"]])
     of_table = model.predict(table[["x", "shop"]])
-    for predictions in (own, own.persist(), of_table, of_table.persist()):
+    for predictions in (own, own.persist(), of_table, of_table.persist(), *dask.persist(of_table)):
         for scored in (part.assign(p=predictions), part.join(predictions.to_frame("p"))):
             pd.testing.assert_frame_equal(scored.compute().astype({"shop": "str"}), expected)
     narrow = part.drop(columns="shop").assign(p=of_table).assign(x=table["x"])
