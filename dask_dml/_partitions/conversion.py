@@ -52,6 +52,7 @@ from dask_dml._partitions.values.dtypes import (
     plain_values,
 )
 from dask_dml._partitions.values.masks import fill_masked_chunks, widen_and_fill
+from dask_dml._partitions.values.nested import is_nested
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.objects import get_library, without_none
 from dask_dml._utils.typing import Array
@@ -343,7 +344,9 @@ def open_single_target(y: Any) -> Any:
         return None
     if y.ndim == 2 and y.shape[1] == 1:
         return y[y.columns[0]] if is_dask_frame(y) else y[:, 0]
-    return y if y.ndim == 1 else None
+    if y.ndim != 1 or (isinstance(y, np.ndarray) and is_nested(y[:1].tolist())):
+        return None
+    return y
 
 
 def refuse_missing(values: Any, argument: str, block_info: Any = None) -> Any:

@@ -618,7 +618,6 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             source[labels[name]] for name in self._list_columns(*CATEGORY_KINDS, NUMBERED_ID)
         )
         undecided = labels.keys() - self._encodings if self.high_cardinality == "target" else set()
-        texts = [*(undecided if self.text == "words" else ()), *self._list_columns("words")]
         return SummaryOptions(
             counted=[
                 str(column.name)
@@ -631,7 +630,8 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             folds=guess_folds(source, self._fold_by, self._list_columns("drop")),
             max_classes=_MAX_CLASSES[self.target_type],
             samples_rows=self.interactions,
-            possible_texts=frozenset(texts),
+            texts=self._list_columns("words"),
+            possible_texts=frozenset(undecided if self.text == "words" else ()),
             possible_ids=frozenset(undecided),
         )
 

@@ -77,11 +77,13 @@ def test_the_features_depend_on_neither_partitions_nor_the_named_kind(make, monk
     np.testing.assert_allclose(features.compute(), expected, atol=1e-5)
 
 
-def test_texts_that_outgrow_the_memory_still_give_their_words(monkeypatch):
-    X, y = make_texts()
-    expected = TableVectorizer().fit_transform(X, y)
+@pytest.mark.parametrize(("separator", "encodings"), [(" ", None), ("-", {"c": "words"})])
+def test_texts_that_outgrow_the_memory_still_give_their_words(monkeypatch, separator, encodings):
+    X, y = make_texts(separator=separator)
+    vectorizer = TableVectorizer(encodings=encodings)
+    expected = vectorizer.fit_transform(X, y)
     monkeypatch.setattr("dask_dml._tables.encoding.summaries.CATEGORY_BUDGET_BYTES", 100_000)
-    np.testing.assert_allclose(TableVectorizer().fit_transform(X, y), expected, atol=1e-5)
+    np.testing.assert_allclose(vectorizer.fit_transform(X, y), expected, atol=1e-5)
 
 
 @pytest.mark.parametrize(("make", "kind"), [(make_texts, "words"), (make_ids, "number+target")])
@@ -134,6 +136,17 @@ def test_variants_of_one_text_and_numbered_days_are_warned_of():
     order = np.argsort(X["c"])
     with pytest.warns(DataWarning, match="'c': .* like times"):
         get_kind(X.iloc[order], y[order])
+
+
+def test_unsorted_numbered_days_are_warned_of_in_the_forecast():
+    X, y = make_ids()
+    with pytest.warns(DataWarning, match="'c'.* follow those of training"):
+        fit_ridge(X, y).predict(X.assign(c=X["c"] + 300))
+
+
+def test_a_target_of_lists_is_not_used():
+    X, y = make_ids()
+    assert get_kind(X, pd.Series([[value] for value in y])) == "number"
 
 
 def test_only_plain_digits_can_be_ids():

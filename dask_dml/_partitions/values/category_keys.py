@@ -54,12 +54,16 @@ def hash_names(names: pa.LargeStringArray) -> Keys:
     """Return the `hash_name` of each name."""
     data, offsets = get_buffers(names)
     keys = np.empty(len(names), np.uint64)
-    # Hash about `_PIECE_BYTES` of text at a time, so that temporary arrays stay in the CPU cache.
-    cuts = np.searchsorted(offsets, np.arange(_PIECE_BYTES, len(data), _PIECE_BYTES))
-    for start, stop in pairwise(sorted({0, *cuts.tolist(), len(names)})):
+    for start, stop in cut_by_bytes(offsets, _PIECE_BYTES):
         piece = data[offsets[start] : offsets[stop]]
         keys[start:stop] = _hash_piece(piece, offsets[start : stop + 1] - offsets[start])
     return keys
+
+
+def cut_by_bytes(offsets: NDArray[np.int64], size_bytes: int) -> list[tuple[int, int]]:
+    """Return the start and stop of consecutive runs of strings, each of about this size."""
+    cuts = np.searchsorted(offsets, np.arange(size_bytes, offsets[-1], size_bytes))
+    return list(pairwise(sorted({0, *cuts.tolist(), len(offsets) - 1})))
 
 
 def _hash_piece(data: NDArray[np.uint8], offsets: NDArray[np.int64]) -> Keys:

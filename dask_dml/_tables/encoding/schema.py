@@ -94,6 +94,7 @@ class ColumnSchema:
       not checked for this.
     - ``type``: the type of the values; see `type_of`.
     - ``has_exact_ids``: whether the values were integers that have target means.
+    - ``largest_id``: the maximum of numbers that have target means.
     """
 
     missing: float
@@ -104,6 +105,7 @@ class ColumnSchema:
     is_duration: bool | None = None
     type: str = ""
     has_exact_ids: bool = False
+    largest_id: float | None = None
 
 
 def learn_schema(
@@ -127,6 +129,9 @@ def learn_schema(
         adapted.append(replace(choice, encoder=encoder))
         if encoder is not None:
             learned = _learn_column(encoder, table.columns[name], table.n_rows, notation)
+            if isinstance(encoder, NumberEncoder) and choice.added is not None:
+                largest_id = float(table.numbers(name, encoder.form).maximum)
+                learned = replace(learned, largest_id=largest_id)
             has_exact_ids = learned.type == "integer" and choice.added is not None
             schema[name] = replace(
                 learned, has_unread=bool(choice.unread), has_exact_ids=has_exact_ids
@@ -222,8 +227,9 @@ class BatchCheck:
         # encoders of numbers and times describe what is `expected`.
         reports_values = is_all_unusable or (n_unusable and encoder.expected)
         odd_counts = _count_values(values, unusable) if reports_values else Counter()
-        hint = _describe_unit_change(encoder, self.schema[encoder.column], values)
-        caveat = _describe_far_times(encoder, values)
+        schema = self.schema[encoder.column]
+        hint = _describe_unit_change(encoder, schema, values)
+        caveat = _describe_far_times(encoder, values) or _describe_later_ids(schema, values)
         if is_all_unusable or odd_counts or hint or caveat:
             finding = _ColumnFinding(
                 n_unusable=n_unusable if is_all_unusable else 0,
@@ -363,6 +369,20 @@ def _describe_far_times(encoder: Encoder, values: Column) -> str:
     return (
         f"the target's trend is extrapolated only from {start} to {end}, so predictions for other "
         "dates may be far off: fit again on a longer or more recent period"
+    )
+
+
+def _describe_later_ids(schema: ColumnSchema, values: Column) -> str:
+    """Return a warning if numbered ids seem to count time, and otherwise ""."""
+    if schema.largest_id is None or _RAREST ** len(values) > _UNLIKELY:
+        return ""
+    numbers = read_floats(values)
+    # A split by time may leave its last day on both sides.
+    if np.any(numbers < schema.largest_id) or not np.any(numbers > schema.largest_id):
+        return ""
+    return (
+        "its values act as ids, but these all follow those of training, so they have no target "
+        "means. If they count time, fit again with the kind 'number' in encodings"
     )
 
 

@@ -72,7 +72,8 @@ class SummaryOptions:
     - ``is_weighted``: whether the partitions come with sample weights.
     - ``needs_quantiles``: whether the sample of a wide table may exceed its size to stay accurate.
     - ``count_limit``: how many distinct values are counted in numeric columns.
-    - ``possible_texts``: columns whose evicted values leave the target sums of their words.
+    - ``texts``: columns whose evicted values leave the target sums of their words.
+    - ``possible_texts``: columns for which that holds if their values have several words.
     - ``possible_ids``: columns that get target sums for their values, if these are whole numbers.
     """
 
@@ -86,6 +87,7 @@ class SummaryOptions:
     is_weighted: bool = False
     needs_quantiles: bool = True
     count_limit: CountLimit = field(default_factory=CountLimit)
+    texts: Collection[str] = ()
     possible_texts: Collection[str] = ()
     possible_ids: Collection[str] = ()
 
@@ -454,9 +456,10 @@ def evict_rare_categories(columns: dict[str, NonNumericSummary], options: Summar
             continue
         counts = column.categories
         words = column.evicted_words
-        may_hold_text = name in options.possible_texts and counts.target is not None
         has_times = 2 * column.text.times.total() > column.text.n_known
-        if may_hold_text and not has_times and have_several_words(counts.names):
+        may_hold_text = name in options.possible_texts and not has_times
+        holds_text = name in options.texts or (may_hold_text and have_several_words(counts.names))
+        if holds_text and counts.target is not None:
             words += count_words(counts, np.flatnonzero(~counts.select_frequent(n_kept)))
         columns[name] = replace(
             column, categories=counts.keep_frequent(n_kept), evicted_words=words

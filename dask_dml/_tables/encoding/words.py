@@ -8,7 +8,6 @@ from __future__ import annotations
 import string
 from collections.abc import Iterator
 from dataclasses import replace
-from itertools import pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -17,7 +16,13 @@ import scipy.sparse
 from numpy.typing import NDArray
 from pyarrow import compute
 
-from dask_dml._partitions.values.category_keys import Keys, get_buffers, hash_names, locate_keys
+from dask_dml._partitions.values.category_keys import (
+    Keys,
+    cut_by_bytes,
+    get_buffers,
+    hash_names,
+    locate_keys,
+)
 from dask_dml._tables.encoding.category_counts import N_EXTRA_SETS, CategoryCounts
 from dask_dml._tables.encoding.category_table import CategoryTable
 from dask_dml._utils.typing import Array
@@ -97,9 +102,7 @@ def score_texts(
 
 
 def _split_in_batches(texts: pa.LargeStringArray) -> Iterator[tuple[slice, _SplitTexts]]:
-    data, offsets = get_buffers(texts)
-    cuts = np.searchsorted(offsets, np.arange(_BATCH_BYTES, len(data), _BATCH_BYTES))
-    for start, stop in pairwise(sorted({0, *cuts.tolist(), len(texts)})):
+    for start, stop in cut_by_bytes(get_buffers(texts).offsets, _BATCH_BYTES):
         yield slice(start, stop), _split(texts[start:stop])
 
 
