@@ -20,6 +20,7 @@ from dask_dml._engine.query import Block, StaleBlockError, Step
 from dask_dml._engine.sums import count_bytes, waiting_sums_pager
 from dask_dml._engine.working_set import list_needed_fields
 from dask_dml._partitions.block_source import WHOLE, BlockLoader, RawBlock, RowRange, slice_rows
+from dask_dml._partitions.buffer_manager import requeue_as
 from dask_dml._partitions.cache.fit_cache import GetStore
 from dask_dml._partitions.cache.paging import PagedState, page_out
 from dask_dml._partitions.cache.store import BlockStore, ObjectBuffer
@@ -111,12 +112,17 @@ class HeldChunk:
         with self._loading:
             if (values := self.peek(names)) is not None:
                 return values
-            if (load := load or self.load) is None:
-                raise ChunkLostError(
-                    "a chunk had to leave the memory, and has no intact file in "
-                    f"{self.store.parent}: add memory, or set dml.cache.directory and "
-                    "dml.cache.limit in Dask's configuration so that all chunks fit on disk"
-                )
+        if (load := load or self.load) is None:
+            raise ChunkLostError(
+                "a chunk had to leave the memory, and has no intact file in "
+                f"{self.store.parent}: add memory, or set dml.cache.directory and "
+                "dml.cache.limit in Dask's configuration so that all chunks fit on disk"
+            )
+        # The blocks of a query that were in memory say nothing of what loading takes.
+        requeue_as((self.store.settings.token, "load"))
+        with self._loading:
+            if (values := self.peek(names)) is not None:  # Another thread was faster.
+                return values
             raw = load()
             values = {name: getattr(raw, name) for name in self.spec.fields}
             self.put(values)

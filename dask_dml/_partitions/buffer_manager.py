@@ -43,7 +43,8 @@ _N_GROWTHS = 4
 # If no block starts or ends for this long, those in progress may be waiting for the others.
 _STALL_S = 10.0
 
-_has_turn = ContextVar("has_turn", default=False)
+# While a block has its turn, this changes its kind.
+_switch_kind: ContextVar[Callable[[Hashable], None] | None] = ContextVar("switch", default=None)
 
 
 class Evictable(Protocol):
@@ -262,18 +263,23 @@ class BufferManager:
         Blocks of the same ``kind`` should take similar memory. ``while_waiting`` may raise an
         exception to give up. Work that a block starts itself is part of its turn.
         """
-        if _has_turn.get():
+        if _switch_kind.get() is not None:
             yield self.make_room
             return
         turn: Turn | None = None
+        thread = threading.current_thread()
 
-        def begin_block() -> None:
+        def begin_block(kind: Hashable = kind) -> None:
             nonlocal turn
             turn = self.gate.wait_for_turn(kind, while_waiting, previous=turn)
             self.make_room(self.gate.get_growth_bytes(kind))
             turn.start_bytes = min(turn.start_bytes, self.gauge.used_bytes)
 
-        with self.watching(), set_within(_has_turn, True):
+        def switch_kind(other: Hashable) -> None:
+            if turn is not None and turn.kind != other and threading.current_thread() is thread:
+                begin_block(other)
+
+        with self.watching(), set_within(_switch_kind, switch_kind):
             try:
                 begin_block()
                 yield begin_block
@@ -308,6 +314,12 @@ class BufferManager:
             self.gate.observe()
             with suppress(MemoryError):  # The thread that needs the memory will raise it.
                 self.make_room()
+
+
+def requeue_as(kind: Hashable) -> None:
+    """Pass the gate again, because this thread's block turns out to be of a costlier kind."""
+    if (switch_kind := _switch_kind.get()) is not None:
+        switch_kind(kind)
 
 
 def reclaim_memory(needed_bytes: int) -> int:

@@ -120,6 +120,11 @@ class File:
         ):
             yield stream
 
+    def download(self) -> bytes:
+        """Return the whole content."""
+        with self.open() as stream:
+            return stream.read()
+
     @contextmanager
     def explain_errors(self) -> Iterator[None]:
         """Turn errors in reading or parsing the file into an IngestError that names it."""

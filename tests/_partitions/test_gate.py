@@ -11,7 +11,7 @@ from dask.callbacks import Callback
 from support.clusters import DEADLINE_S
 
 import dask_dml as dml
-from dask_dml._partitions.buffer_manager import BufferManager, Gate
+from dask_dml._partitions.buffer_manager import BufferManager, Gate, requeue_as
 from dask_dml._partitions.compute import compute, compute_tasks
 
 MB = 10**6
@@ -138,3 +138,19 @@ def test_a_process_with_ample_memory_uses_all_threads(monkeypatch):
     meet = dask.delayed(Barrier(4).wait)
     with ThreadPoolExecutor(4) as pool, dask.config.set(pool=pool):
         assert sorted(compute(*(meet(DEADLINE_S) for _ in range(4)))) == [0, 1, 2, 3]
+
+
+def test_a_block_that_must_be_read_again_waits_for_room_as_a_read():
+    manager = BufferManager(limit_bytes=10**12)
+
+    def reread():
+        with manager.take_turn("sum", while_waiting=give_up):
+            steps.append("admitted")
+            requeue_as("read")
+
+    steps = []
+    with manager.take_turn("sum"), ThreadPoolExecutor(1) as pool:
+        manager.gate._growths["read"].measured_bytes = 10**12
+        with pytest.raises(TimeoutError):
+            pool.submit(reread).result()
+    assert steps == ["admitted"]

@@ -20,6 +20,7 @@ from dask_dml._partitions.block_source import (
     Source,
     make_graph_loaders,
 )
+from dask_dml._partitions.buffer_manager import requeue_as
 from dask_dml._partitions.cache.fit_cache import FitCache, GetStore
 from dask_dml._partitions.dask_arrays import delayed_chunks, select_item
 from dask_dml._partitions.shared_tasks import select_shared_tasks
@@ -62,7 +63,7 @@ def tee_source(source: Source, cache: FitCache) -> tuple[Source, Source]:
         name = f"read-chunk-{uuid4().hex}"
         tasks = dict(shared.graph)
         for number, loader in enumerate(loaders):
-            teed_chunk = _TeedChunk(loader, get_store, f"raw-{number}")
+            teed_chunk = _TeedChunk(loader, get_store, f"raw-{number}", cache.settings.token)
             tasks[name, number] = Task((name, number), read, teed_chunk, *map(TaskRef, shared.keys))
         chunk_keys = [(name, number) for number in range(len(loaders))]
         with dask.annotate(**annotations):
@@ -92,6 +93,7 @@ class _TeedChunk:
     loader: GraphLoader
     get_store: GetStore
     name: str
+    token: str  # that of the cache
 
     def read_first(self, *inputs: object) -> Sequence[Any]:
         """Return the chunk and leave it in the cache. ``inputs`` are results of shared tasks."""
@@ -111,4 +113,5 @@ class _TeedChunk:
         return self.get_store().take(self.name) or self._read_source(inputs)
 
     def _read_source(self, inputs: Sequence[object]) -> Sequence[Any]:
+        requeue_as((self.token, "source"))  # Loads from the cache take hardly any memory.
         return replace(self.loader, inputs=inputs).run_tasks()

@@ -6,7 +6,6 @@ import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -28,6 +27,7 @@ from dask_dml.errors import IngestError
 # UUIDs would be bytes.
 _OPTIONS = {"coerce_int96_timestamp_unit": "us", "arrow_extensions_enabled": True}
 _FORMAT = ds.ParquetFileFormat(**_OPTIONS)
+FOOTER_BYTES = 2**16  # as much as Arrow reads for a footer
 _UNNAMED_INDEX = re.compile(r"__index_level_\d+__|__null_dask_index__")
 # Arrow does not unify these types with the others for the same values.
 _PLAIN_TYPES = {pa.string_view(): pa.large_string(), pa.binary_view(): pa.large_binary()}
@@ -294,22 +294,34 @@ class StoredRows(NamedTuple):
     labels: pd.Index[int]
 
 
-def read_stored(part: ParquetPart, columns: Collection[str]) -> StoredRows:
-    """Read those of the columns that a file has, without its deleted rows."""
+def _download_if_tiny(part: ParquetPart) -> bytes:
+    """Return a merged part's whole file, unless that is local or mostly skipped by a filter."""
+    file = part.file
+    is_mostly_skipped = file.size_bytes > part.decoded_bytes + FOOTER_BYTES
+    if is_mostly_skipped or isinstance(file.filesystem, LocalFileSystem):
+        return b""
+    content = file.download()
+    file.check_unchanged()
+    return content
+
+
+def read_stored(part: ParquetPart, columns: Collection[str], content: bytes = b"") -> StoredRows:
+    """Read those of the columns that a file or its ``content`` has, without deleted rows."""
     file = part.file
     is_local = isinstance(file.filesystem, LocalFileSystem)
     # For a small file, this is faster than a scan by `pyarrow.dataset`.
     with (
-        file.open() as stream,
+        file.open(content=content) as stream,
         pq.ParquetFile(
-            file.path if is_local else stream, pre_buffer=not is_local, **_OPTIONS
+            file.path if is_local else stream, pre_buffer=not (is_local or content), **_OPTIONS
         ) as reader,
     ):
         metadata = reader.metadata
         stored = reader.schema_arrow
         names = [name for name in stored.names if name in columns]
         table = reader.read_row_groups(part.row_groups, names, use_threads=False)
-    file.check_unchanged()
+    if not content:
+        file.check_unchanged()
     arrays = dict(zip(table.column_names, table.columns, strict=True))
     numbering = _get_range_index(stored, metadata.num_rows)
     if numbering is not None:
@@ -340,7 +352,12 @@ def read_parquet(
 ) -> pd.DataFrame:
     """Read some columns of the rows that match a filter, which has types of its own."""
     names = list(columns) if schema.index is None else [*columns, schema.index]
-    pieces = partition.fetch(partial(read_stored, columns={*names, *row_filter.columns}))
+    # Only downloads overlap, since Arrow's allocator takes 8 MB for each thread that decodes.
+    contents = partition.fetch(_download_if_tiny) if len(partition.parts) > 1 else [b""]
+    pieces = [
+        read_stored(part, {*names, *row_filter.columns}, content)
+        for part, content in zip(partition.parts, contents, strict=False)
+    ]
     arrays = {name: _join_column(pieces, name, schema) for name in names}
     labels = pd.RangeIndex(0).append([piece.labels for piece in pieces])
     if not row_filter.keeps_all:

@@ -63,7 +63,6 @@ Scan = TypeVar("Scan")
 _TABLES = tuple(suffix for suffix, kind in SUFFIXES.items() if kind != "svmlight")
 # One task scans as many files at once as hold this many bytes.
 _SCAN_BYTES = 2**24
-_MIN_SCANNED_BYTES = 2**16  # as much as Arrow reads for a footer
 
 
 class OpenedTable(NamedTuple):
@@ -202,7 +201,8 @@ def read_frame(
 def open_for_model(model: object, source: object, row_filter: RowFilter = ALL_ROWS) -> OpenedTable:
     """Open files for a fitted model, parsing them in the same way as its training data."""
     file_format, files = list_files(source, given=None, row_filter=row_filter)
-    return open_tables(file_format, files, get_csv_options(model), row_filter=row_filter)
+    options = get_csv_options(model) if file_format == "csv" else CsvOptions()
+    return open_tables(file_format, files, options, row_filter=row_filter)
 
 
 def get_csv_options(model: Any) -> CsvOptions:
@@ -218,7 +218,14 @@ def get_csv_options(model: Any) -> CsvOptions:
         steps = (step for _, step in model.steps if step not in (None, "passthrough"))
         return get_csv_options(next(steps, None))
     options: CsvOptions = model._csv_options() if hasattr(model, "_csv_options") else CsvOptions()
-    return options
+    if (stored := getattr(model, "_raw_columns", None)) is None:
+        return options
+    return CsvOptions(
+        na_values=stored.na_values,
+        as_text=list(stored.encoded),
+        known_decimals=stored.decimals,
+        warns=False,  # The model warns instead, and only about the columns that it uses.
+    )
 
 
 def open_tables(
@@ -449,7 +456,7 @@ def _scan_csv(files: Sequence[File], options: CsvOptions, dtype: object) -> _Csv
 
 def _scan_csv_files(options: CsvOptions, dtype: object, files: Sequence[File]) -> _CsvScan:
     """Download small files at once, but parse them in turn, since a task has one thread's CPU."""
-    contents = map_files(_download, files) if len(files) > 1 else [b""]
+    contents = map_files(File.download, files) if len(files) > 1 else [b""]
     scan = _CsvScan([], [], {})
     # Most of the cost of summarizing a short column is fixed, so small files share it.
     waiting: list[pa.Table] = []
@@ -475,11 +482,6 @@ def _scan_csv_files(options: CsvOptions, dtype: object, files: Sequence[File]) -
 
 def _list_untyped(head: CsvPart, options: CsvOptions, dtype: object) -> set[str]:
     return set(head.columns).difference(_collect_given_dtypes(dtype, head.columns, options))
-
-
-def _download(file: File) -> bytes:
-    with file.open() as stream:
-        return stream.read()
 
 
 def _summarize_tables(tables: Sequence[pa.Table], options: CsvOptions) -> _CsvScan:
@@ -605,7 +607,7 @@ def scan_files(
 ) -> Scan:
     """Sum ``scan(batch)`` over batches of files. ``count_bytes`` says how much it reads of one."""
     listed = list(files)
-    sizes_bytes = [max(count_bytes(file), _MIN_SCANNED_BYTES) for file in listed]
+    sizes_bytes = [max(count_bytes(file), parquet.FOOTER_BYTES) for file in listed]
     tasks = []
     for span in group_neighbors(sizes_bytes, max_size=_SCAN_BYTES):
         batch = listed[span]
