@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from copy import copy
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -11,6 +12,11 @@ import sklearn.impute
 from numpy.typing import DTypeLike, NDArray
 from sklearn.utils.validation import validate_data
 
+from dask_dml._partitions.base_dataset import BaseDataset
+from dask_dml._partitions.raw_columns import (
+    Category,
+    drop_blank,
+)
 from dask_dml._partitions.values.dtypes import as_pandas, check_numeric, float_type
 from dask_dml._tables.encoding.surrogate import SurrogateSample, reduce_known
 from dask_dml.errors import IncompatibleError
@@ -29,6 +35,10 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
     `dask_dml.preprocessing.RobustScaler` for the accuracy. The most frequent value is exact for
     columns with up to 50,000 distinct values. If parties hold the rows, both come from counts on a
     grid; see the guide to federated learning.
+
+    As the first step on a dataset, "most_frequent" also fills blank categories, and so does
+    "constant" where ``fill_value`` is one of the categories. Otherwise, and with ``add_indicator``,
+    blanks stay a category of their own. If ``fill_value`` is text, missing numbers become 0.
 
     Examples
     --------
@@ -55,6 +65,21 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
     def _needs_quantiles(self) -> bool:  # type: ignore[override]
         return bool(self.strategy == "median")
 
+    def _choose_columns(self, dataset: BaseDataset) -> BaseDataset:
+        """Fill blank categories before they become one-hot features, where they are no NaN."""
+        columns = dataset._raw_columns
+        # A category for blanks already says all that a filled value and an indicator would.
+        if self.add_indicator or not columns.encoded:
+            return dataset
+        if self.strategy == "most_frequent":
+            fills = _compute_frequent_categories(dataset)
+        elif self.strategy == "constant":
+            value = 0 if self.fill_value is None else self.fill_value
+            fills = {name: value for name in columns.encoded if columns.get_code(name, value) >= 0}
+        else:
+            return dataset
+        return dataset._with_columns(replace(columns.without_blanks(fills), fills=fills))
+
     def _fit_surrogate(self, X: SurrogateSample) -> None:
         if callable(self.strategy) or not pd.isna(self.missing_values):
             argument = "strategy" if callable(self.strategy) else "missing_values"
@@ -67,6 +92,10 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
         if self.strategy == "most_frequent":
             self._fit_modes(X, non_empty)
             return
+        has_categories = self._raw_columns is not None and bool(self._raw_columns.encoded)
+        if has_categories and self.strategy == "constant" and isinstance(self.fill_value, str):
+            self._fit_beside_text(X)
+            return
         # `X.counted` lists representative values without their frequencies. Fitting on it sets all
         # attributes, but the mean or median must then be corrected.
         self._fit_matrix(X.counted)
@@ -75,6 +104,12 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
         elif self.strategy == "median":
             sample = X.sampled_rows.to_numpy(np.float64)
             self.statistics_[non_empty] = reduce_known(np.median, sample)[non_empty]
+
+    def _fit_beside_text(self, X: SurrogateSample) -> None:
+        """Fit a text constant, which has filled the categories. Numbers get the default of 0."""
+        fitted = copy(self).set_params(fill_value=None)
+        fitted._fit_matrix(X.counted)
+        self.__dict__.update(vars(fitted), fill_value=self.fill_value)
 
     def _fit_modes(self, X: SurrogateSample, non_empty: NDArray[np.intp]) -> None:
         """Fit the strategy "most_frequent". ``non_empty`` lists the columns that have any value."""
@@ -128,6 +163,19 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
         if self.add_indicator:
             sources += self.indicator_.features_.tolist()
         return sources
+
+
+def _compute_frequent_categories(dataset: BaseDataset) -> dict[str, Category]:
+    """Return the most frequent category of each encoded column; in a tie, the first."""
+    encoded = dataset.select(list(dataset._raw_columns.encoded))
+    counts = np.rint(SimpleImputer().fit(encoded).statistics_ * dataset.n_rows)
+    columns = encoded._raw_columns
+    modes = {}
+    for name, span in columns.locate_features().items():
+        sizes = dict(zip(columns.encoded[name], counts[span], strict=True))
+        if values := drop_blank(list(sizes)):
+            modes[name] = max(values, key=sizes.__getitem__)
+    return modes
 
 
 def __dir__() -> list[str]:

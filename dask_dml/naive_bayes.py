@@ -331,7 +331,7 @@ class GaussianNB(_NaiveBayes, naive_bayes.GaussianNB):
             setattr(self, f"{name}_", getattr(self, f"{name}_").astype(dtype))
 
     def _result_dtype(self, X: Any) -> np.dtype[Any]:
-        return np.result_type(open_rows(X).dtype, self.theta_.dtype)
+        return np.result_type(self._get_input_dtype(X), self.theta_.dtype)
 
     def _make_log_likelihood(self) -> ColumnSum:
         means = self.theta_.astype(np.float64)

@@ -63,6 +63,9 @@ from dask_dml._runtime.interop import (
     takes_lazy_data,
     to_memory,
 )
+from dask_dml._runtime.raw_input import (
+    match_dataset,
+)
 from dask_dml._runtime.runtime import default_runtime
 from dask_dml._runtime.supervision import supervised
 from dask_dml._tables.readers.read_frame import are_table_files, open_for_model
@@ -256,6 +259,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         """Apply a method of the estimator to all blocks."""
         model = self._model
         check_can_predict(model)
+        X = match_dataset(model, X)
         rows = _open_rows(open_for_model(model, X).frame if _are_files(X) else X)
         check_coordinates(self, X)
         if not rows.is_lazy:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import warnings
+from contextlib import nullcontext
 from functools import cache
 
 import numpy as np
@@ -100,7 +101,8 @@ def change_west(column, value):
 def test_the_join_has_the_columns_of_the_pooled_table(tmp_path, encoding, west):
     table = change_west("diabetes", west)
     table.loc[::17, "diabetes"] = None
-    joined = open_clinics(tmp_path, table=table, encoding=encoding)
+    with pytest.warns(DataWarning, match="'west' has 'mild'") if west else nullcontext():
+        joined = open_clinics(tmp_path, table=table, encoding=encoding)
     pooled = ingest_patients(table, tmp_path / "pooled", encoding=encoding)
     assert joined.feature_names == pooled.feature_names
     np.testing.assert_array_equal(read_features(joined), read_features(pooled))
@@ -110,13 +112,24 @@ def test_the_join_has_the_columns_of_the_pooled_table(tmp_path, encoding, west):
     ("column", "value", "message"),
     [
         ("diabetes", "None ", "'diabetes' differ only in case or spacing.*'west' has 'None '"),
-        ("diabetes", 0, "'diabetes' holds numbers at some.*'west' has 0"),
-        ("ill", 2, "no party has all 3 classes.*'west' has 2"),
+        ("diabetes", 0, "'diabetes' seem to be coded.*'west' has 0"),
+        ("ill", 2, "the target seem to be coded.*'west' has 2"),
     ],
 )
 def test_a_party_that_codes_a_column_differently_is_named(tmp_path, column, value, message):
     with pytest.warns(DataWarning, match=message):
         open_clinics(tmp_path, table=change_west(column, value))
+
+
+def test_booleans_beside_zeros_and_ones_are_one_coding(tmp_path):
+    rows = pd.DataFrame({"smoker": [0, 0, 1, 1, 1], "ill": [0, 1, 1, 1, 0]})
+    stores = [tmp_path / "a", tmp_path / "b"]
+    for store, dtype in zip(stores, (bool, int), strict=True):
+        dml.ingest(rows.astype(dtype), store, "ill", categorical=["smoker"])
+    joined = dml.open_dataset(stores, join="rows", owners=["a", "b"])
+    model = LogisticRegression(C=np.inf, tol=1e-12).fit(joined)
+    for smoker in (True, 1):
+        assert model.predict_proba({"smoker": smoker})[0, 1] == pytest.approx(2 / 3, abs=1e-5)
 
 
 def test_numbers_at_one_party_and_text_at_another_are_refused(tmp_path):

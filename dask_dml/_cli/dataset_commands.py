@@ -94,7 +94,7 @@ chunks_option = click.option(
     "--missing",
     type=click.Choice(["error", "drop", "keep"]),
     default="error",
-    help="On missing values: raise an error, drop their rows, or keep them as NaN.",
+    help="On missing values: raise an error, drop their rows, or keep them.",
 )
 @click.option(
     "--dtype",

@@ -7,6 +7,9 @@ from collections.abc import Sequence
 
 from sklearn.base import BaseEstimator
 
+from dask_dml._runtime.raw_input import (
+    get_raw_columns,
+)
 from dask_dml._utils.pipelines import get_wrapped, iter_steps, iter_unwrapped_steps, walk_steps
 
 _WIDTH = 100
@@ -20,7 +23,8 @@ def describe_model(model: BaseEstimator) -> str:
     steps = list(iter_unwrapped_steps(model))
     first = steps[0]
     last = steps[-1]
-    columns = getattr(first, "feature_names_in_", None)
+    raw = get_raw_columns(first)
+    columns = getattr(first, "feature_names_in_", None) if raw is None else raw.names
     *_, last_with_wrapper = iter_steps(model)
     environment = getattr(last, "environment_", {})
     fields = {

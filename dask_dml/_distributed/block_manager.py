@@ -147,7 +147,7 @@ class BlockManager:
         self._n_blocks = len(source.row_chunks)
         # If the rows are divided among parties, a task may only run on its party's workers, and
         # exchanges data only with the driver: the parties may be unable to reach each other.
-        self.has_owned_rows = bool(source.columns.block_parties)
+        self.has_owned_rows = source.columns.has_owned_rows
         # The chunk in which each column block lies, and its rows in that chunk.
         self._slices = [ChunkSlice(block, WHOLE) for block in range(self._n_blocks)]
         self._chunks: list[tuple[Delayed, ...]] = []  # see `DaskSource.chunks`

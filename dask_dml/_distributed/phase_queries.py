@@ -16,6 +16,7 @@ from dask_dml._engine.audit.receipts import ReceiptRequest, compute_answer, writ
 from dask_dml._engine.phases import TargetResult
 from dask_dml._engine.query import Block, Query, Receipt, Step
 from dask_dml._engine.sums import TreeSum
+from dask_dml._partitions.parties.region_key import RegionKey
 from dask_dml._utils.typing import Array
 
 
@@ -38,6 +39,7 @@ class TargetQuery(Query[TargetResult]):
     phase: Callable[[Block, Array | None], TargetResult]
     scored: Sequence[Any]  # the results of `evaluate_scores`; empty if `phase` needs no scores
     n_parts: int
+    key: RegionKey
     steps: Sequence[Step] = ()  # those that the block has yet to run
 
     what = "loss, on the column block with the target"
@@ -54,7 +56,8 @@ class TargetQuery(Query[TargetResult]):
         total: TreeSum[Array] = TreeSum(self.n_parts)
         for worker_scores in self.scored:
             partial_sums_by_block = worker_scores.nodes
-            total.update(partial_sums_by_block.get(row_block_number, ()))
+            for node, scores in partial_sums_by_block.get(row_block_number, ()):
+                total.add(node, self.key.unmask(scores))
         has_scores = bool(total.nodes)
         return total.value if has_scores else None
 
@@ -66,12 +69,14 @@ class SumsQuery(Query[Any]):
     phase: Callable[[int, Any, Array | None], Any]
     targets: Any  # the result of `evaluate_targets`
     n_parts: int
+    key: RegionKey
 
     what = "sums of a column block"
 
     def __call__(self, block: Block) -> Any:
         row_block_number = block.number // self.n_parts
-        return self.phase(row_block_number, block.X, self.targets.row_values[row_block_number])
+        row_values = self.key.unmask(self.targets.row_values[row_block_number])
+        return self.phase(row_block_number, block.X, row_values)
 
 
 class PhaseRunner:

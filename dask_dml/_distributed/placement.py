@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 from dask_dml._distributed.load_balancer import (
     WorkerSpeeds,
@@ -48,6 +48,10 @@ class BlockLayout:
     def get_target_column_block(self, block: int) -> int:
         """Return the column block that holds the target of a block of rows."""
         return self.columns.in_block(block)[self.columns.target_part]
+
+    def get_target_party(self, block: int) -> str:
+        """Return the party that holds the target of a block of rows, or ""."""
+        return self.columns.party(self.get_target_column_block(block))
 
 
 class BlockPlacement:
@@ -200,13 +204,9 @@ class BlockPlacement:
 
     def _make_shards(self, shard_counts: Mapping[str, int]) -> list[Shard]:
         layout = self.layout
-        groups: Iterable[Sequence[int]]
-        if layout.has_column_parts:
-            groups = [range(layout.n_blocks)]
-        else:
-            # Blocks of different parties never share a shard, even on the same worker. If that
-            # worker died, there might be no other that may hold the data of both parties.
-            groups = layout.blocks_by_party.values()
+        # Blocks of different parties or regions never share a shard, even on the same worker. If
+        # that worker died, there might be no other that may hold the data of both.
+        groups = group_by(range(layout.n_blocks), layout.get_target_party).values()
         shards: list[Shard] = []
         for blocks in groups:
             target_workers = {

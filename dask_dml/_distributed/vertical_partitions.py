@@ -38,6 +38,7 @@ from dask_dml._engine.sums import Node, Summable, TreeSum, count_bytes
 from dask_dml._faults.client import wait_for_futures
 from dask_dml._partitions.block_source import Source
 from dask_dml._partitions.cache.fit_cache import FitCache
+from dask_dml._partitions.parties.region_key import RegionKey, draw_region_keys
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.typing import Array
 from dask_dml.errors import PreconditionerLostError
@@ -80,6 +81,8 @@ class VerticalBlockManager(BlockManager):
         cache: FitCache,
     ) -> None:
         super().__init__(context, source, placement, cache)
+        blocks = range(self.layout.n_blocks)
+        self._region_keys = draw_region_keys(list(map(self.layout.get_target_party, blocks)))
         # `reduce_parts` stores its result for each column part in `_part_values`, and the name that
         # it was given in `_values_name`.
         self._part_values: dict[int, Future[Any]] = {}
@@ -131,9 +134,10 @@ class VerticalBlockManager(BlockManager):
         ]
         # The results carry this index, so that an audit can find the `inputs` behind a receipt.
         attempt_index = len(self._attempt_inputs)
+        key = self._region_keys[numbers[0]]
         inputs.target_result = submit(
             evaluate_targets,
-            TargetQuery(inputs.target_phase, inputs.scored, self._columns.n_parts),
+            TargetQuery(inputs.target_phase, inputs.scored, self._columns.n_parts, key),
             targets,
             reads,
             self._columns.target_part,
@@ -142,7 +146,7 @@ class VerticalBlockManager(BlockManager):
             attempt_index,
             name=(_TARGETS_TASK, 0),
             worker=target_worker,
-            is_owned=bool(self._columns.parties[self._columns.target_part]),
+            is_owned=self._columns.is_owned,
             nbytes=inputs.target_phase.nbytes,
         )
         if receipt_request is not None:
@@ -232,9 +236,9 @@ class VerticalBlockManager(BlockManager):
             phases=filled_phases,
             n_parts=self._columns.n_parts,
             n_blocks=self._n_blocks,
+            key=self._region_keys[self._columns.block(numbers[0])],
         )
-        is_owned = any(self._columns.parties[part] for part in parts)
-        return task, {"worker": worker, "is_owned": is_owned, "nbytes": nbytes}
+        return task, {"worker": worker, "is_owned": self._columns.is_owned, "nbytes": nbytes}
 
     def _fill_in_value(self, part: int, phase: Any) -> Any:
         """Give a phase the value that `reduce_parts` left on the worker of its column part.
@@ -289,12 +293,13 @@ class VerticalBlockManager(BlockManager):
         """Return the query that one phase ran on a column block, for an audit to repeat."""
         n_parts = self._columns.n_parts
         block, part = divmod(column_block, n_parts)
+        key = self._region_keys[block]
         if query_class is ScoresQuery:
             return ScoresQuery(inputs.scores_phases[part])
         if query_class is SumsQuery:
-            return SumsQuery(inputs.sums_phases[part], inputs.target_result, n_parts)
+            return SumsQuery(inputs.sums_phases[part], inputs.target_result, n_parts, key)
         steps = [step.for_block(block) for step in self._steps]
-        return TargetQuery(inputs.target_phase, inputs.scored, n_parts, steps)
+        return TargetQuery(inputs.target_phase, inputs.scored, n_parts, key, steps)
 
     def count_answers(self, query: Query[Any], n_column_blocks: int) -> int:
         """Count the answers of all three phases, since each is audited by itself."""
@@ -372,6 +377,7 @@ class ColumnTask:
     # Total numbers of column parts and of blocks in the dataset.
     n_parts: int
     n_blocks: int
+    key: RegionKey
 
     def run_on_threads(self, handle: Callable[[int, int, Block], None]) -> float:
         """Call ``handle(block, part, data)`` for each column block; return the threads' seconds."""
@@ -436,7 +442,11 @@ def evaluate_scores(task: ColumnTask, request: ReceiptRequest | None) -> PhaseRe
 
     busy_s = task.run_on_threads(add_scores)
     records = [TaskRecord(get_worker().address, column_blocks=(), busy_s=busy_s, blas="")]
-    return PhaseResult(_list_nodes(totals), records, receipts=runner.receipts)
+    masked = {
+        block: [(node, task.key.mask(scores)) for node, scores in nodes]
+        for block, nodes in _list_nodes(totals).items()
+    }
+    return PhaseResult(masked, records, receipts=runner.receipts)
 
 
 def evaluate_targets(
@@ -467,7 +477,8 @@ def evaluate_targets(
         with stream_blocks(share, reads, "targets", stop_if_abandoned) as blocks:
             for block in blocks:
                 column_block = block._replace(number=block.number * query.n_parts + target_part)
-                sums, row_values[block.number] = runner.run(query, column_block)
+                sums, values = runner.run(query, column_block)
+                row_values[block.number] = query.key.mask(values)
                 total.add((0, block.number), sums)
         return watch.seconds
 
@@ -507,7 +518,7 @@ def evaluate_sums(
     totals = {part: TreeSum[Any](task.n_blocks) for part in task.phases}
 
     def add_sums(block: int, part: int, data: Block) -> None:
-        query = SumsQuery(task.phases[part], target_result, task.n_parts)
+        query = SumsQuery(task.phases[part], target_result, task.n_parts, task.key)
         totals[part].add((0, block), runner.run(query, data))
 
     busy_s = task.run_on_threads(add_sums)

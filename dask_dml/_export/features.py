@@ -31,6 +31,7 @@ class RawTable:
 
     inputs: dict[str, Expression] = field(default_factory=dict)
     checks: list[Expression] = field(default_factory=list)
+    has_guessed_dtype: bool = False  # whether a scaler has not recorded what it was fitted on
 
     def read(self, name: str, kind: InputKind) -> Expression:
         """Return the input for a column."""

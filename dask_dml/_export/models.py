@@ -266,7 +266,8 @@ def _read_tree_features(model: TreeEstimator, features: StepFeatures) -> list[Ex
             tree_features.append(lookup(numbers[input_index], bins, other=0, missing=0))
         else:
             thresholds = edges[:-1]  # The highest bin has no upper edge.
-            check_precision(numbers[input_index], thresholds)
+            if features.table.has_guessed_dtype:
+                check_precision(numbers[input_index], thresholds)
             tree_features.append(numbers[input_index])
     return tree_features
 

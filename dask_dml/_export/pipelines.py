@@ -42,7 +42,11 @@ from dask_dml._export.expressions import (
 from dask_dml._export.features import CannotExportError, InputColumn, RawTable, StepFeatures
 from dask_dml._export.models import one_versus_rest, translate_model
 from dask_dml._export.transformers import blaming, is_identity, transform
+from dask_dml._export.vectorizer import translate_raw_columns
 from dask_dml._partitions.values.names import default_names
+from dask_dml._runtime.raw_input import (
+    get_raw_columns,
+)
 from dask_dml._utils.pipelines import check_can_predict, flatten_pipeline, get_wrapped, iter_steps
 from dask_dml.metrics._outputs import get_threshold_and_label
 from dask_dml.wrappers import ParallelPostFit
@@ -72,6 +76,8 @@ def list_columns(pipeline: BaseEstimator) -> list[str]:
         return list_columns(wrapped[0])
     if isinstance(first, preprocessing.TableVectorizer):
         return [choice.column for choice in first._choices]
+    if (raw := get_raw_columns(first)) is not None:
+        return list(raw.names)
     # A step that has neither attribute, such as a text vectorizer, is refused later.
     unnamed = list(default_names(getattr(first, "n_features_in_", 0)))
     return list(map(str, getattr(first, "feature_names_in_", unnamed)))
@@ -100,6 +106,7 @@ def _list_steps(pipeline: BaseEstimator) -> list[BaseEstimator]:
 
 def _translate(pipeline: BaseEstimator, features: StepFeatures) -> GraphOutputs:
     *transformers, model = _list_steps(pipeline)
+    features = translate_raw_columns(transformers[0] if transformers else model, features)
     for step in transformers:
         features = transform(step, features)
     translate = _META_ESTIMATORS.get(type(model), translate_model)

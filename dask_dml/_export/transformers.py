@@ -159,6 +159,7 @@ def _as_in_training(
     """
     if scaler._training_dtype is not None:
         return features.as_dtype(scaler._training_dtype)
+    features.table.has_guessed_dtype = True
     if statistic is None or features.is_float32:
         return features
     return features.as_dtype(statistic.dtype)

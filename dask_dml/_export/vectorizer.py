@@ -5,12 +5,14 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
+from sklearn.base import BaseEstimator
 
 from dask_dml._export.expressions import (
     Expression,
@@ -43,6 +45,9 @@ from dask_dml._numerics.matrix.categorical import NO_CATEGORY
 from dask_dml._partitions.values import dates
 from dask_dml._partitions.values.dtypes import R_MISSING_INTEGER, plain_name
 from dask_dml._partitions.values.parse_text import DURATION, ISO
+from dask_dml._runtime.raw_input import (
+    get_raw_columns,
+)
 from dask_dml._tables.encoding import encoders
 from dask_dml._tables.encoding.category_table import CategoryTable
 from dask_dml._tables.encoding.encoders import (
@@ -57,7 +62,9 @@ from dask_dml._tables.encoding.encoders import (
 )
 from dask_dml._tables.encoding.high_cardinality import MAX_EXPORTED_CATEGORIES, PackedNames
 from dask_dml._tables.encoding.schema import ColumnSchema
+from dask_dml._tables.encoding.stored_encoding import make_encoder
 from dask_dml._utils.objects import index_by_value
+from dask_dml.ensemble._base import TreeEstimator
 from dask_dml.preprocessing import TableVectorizer
 
 # An exported model knows the UTC offsets of a time zone between these dates.
@@ -144,6 +151,26 @@ def translate_vectorizer(vectorizer: TableVectorizer, features: StepFeatures) ->
     return StepFeatures(
         features.table, [*numbers, *_expand_codes(table_encoder, codes)], is_float32=True
     )
+
+
+def translate_raw_columns(step: BaseEstimator, features: StepFeatures) -> StepFeatures:
+    """Encode the input of a step that was fitted on a store with categories, as `ingest` does."""
+    raw = get_raw_columns(step)
+    if raw is None or not raw.encoded:
+        return features
+    table = make_encoder(raw, FrameEncoder if isinstance(step, TreeEstimator) else TableEncoder)
+    is_float32 = raw.dtype == "float32"
+    numbers = []
+    codes = []
+    for encoder, column in zip(table.encoders, features.columns, strict=True):
+        if not isinstance(encoder, CategoryEncoder):
+            numbers.append(float32(as_number(column)) if is_float32 else as_number(column))
+        elif encoder.is_dense:
+            code = _encode_category(replace(encoder, is_dense=False), column)
+            numbers += [equals(code, k) for k in range(len(encoder.categories))]
+        else:
+            codes.append(_encode_category(encoder, column))
+    return StepFeatures(features.table, [*numbers, *_expand_codes(table, codes)], is_float32)
 
 
 def _expand_codes(table: TableEncoder, codes: Sequence[Expression]) -> list[Feature]:

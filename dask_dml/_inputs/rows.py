@@ -182,6 +182,7 @@ class Rows:
     sample_weight: Any = None
     offset: Any = None  # a number for each row that is added to a model's raw predictions
     coordinates: list[str] | None = None  # the labels of a DataArray's columns
+    continues_fit: bool = False  # whether a fitted model has made these features its own
 
     @cached_property
     def dataset(self) -> BaseDataset | None:
@@ -435,9 +436,10 @@ def _with_sizes_and_parties(source: DaskSource, X: Any) -> DaskSource:
     if isinstance(X, OwnedDataset):
         return replace(
             source,
-            # Any worker may read a part whose party is "".
-            parties=tuple(party.name if party.is_pinned else "" for party in X.owners),
-            target_part=X.owners.index(X.target_party),
+            chunk_parties=tuple(
+                party.name for region in X.chunk_parties for party in region if party.is_pinned
+            ),
+            target_part=X.target_part,
             # To estimate the size of a sparse part, an arbitrary worker would have to read it.
             known_nbytes=X.column_block_nbytes,
         )

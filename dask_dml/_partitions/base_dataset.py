@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dask_dml._utils.objects import join_reprs
@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from dask_dml._partitions.chunking import BlockGrid
+    from dask_dml._partitions.raw_columns import Category, RawColumns
 
 
 class Parties(NamedTuple):
@@ -35,6 +36,7 @@ class BaseDataset:
     target: str | None
     classes: NDArray[Any] | None
     url: str
+    _raw_columns: RawColumns
     owner: str | None = None
 
     if TYPE_CHECKING:  # These are lazy properties in `Dataset`, and fields in the other classes.
@@ -62,6 +64,46 @@ class BaseDataset:
     def shape(self) -> tuple[int, int]:
         """Number of rows and number of columns."""
         return self.n_rows, self.n_columns
+
+    @property
+    def categories(self) -> dict[str, list[Category]]:
+        """The categories of each column that is stored as codes. None stands for blanks."""
+        return dict(self._raw_columns.categorical)
+
+    def select(self, columns: Collection[str]) -> BaseDataset:
+        """Keep some columns, with the target, weights, ids and owners. Nothing is read or copied.
+
+        Parameters
+        ----------
+        columns : list of str
+            Columns of the table that was ingested, such as "arm" for all its one-hot features.
+
+        Returns
+        -------
+        dataset
+            Its features are in the given order, except that those of ``categorical=`` come last,
+            and that each party's stay together in a join by id.
+
+        Raises
+        ------
+        DataError
+            If the list is empty, or has an unknown or repeated column.
+
+        Examples
+        --------
+        >>> import pandas as pd
+        >>> import dask_dml as dml
+        >>> from zarr.storage import MemoryStore
+        >>> rows = pd.DataFrame({"age": [61, 45], "arm": ["drug", "placebo"], "ill": [0, 1]})
+        >>> dml.ingest(rows, MemoryStore(), "ill", one_hot=["arm"]).select(["arm"]).feature_names
+        ['arm=drug', 'arm=placebo']
+        """
+        self._raw_columns.check_selection(columns)
+        return self._with_columns(self._raw_columns.select(list(map(str, columns))))
+
+    def _with_columns(self, columns: RawColumns) -> BaseDataset:
+        """Return a view with some of the columns, which may have other categories."""
+        raise NotImplementedError
 
     @property
     def parties(self) -> Parties | None:

@@ -144,16 +144,14 @@ class ColumnLayout:
 
     # A part is a range of adjacent columns; part j has the columns `edges[j]:edges[j + 1]`.
     edges: tuple[int, ...]
-    # The party that owns each part. Only that party's workers may read it; "" allows all workers.
-    parties: tuple[str, ...]
     target_part: int = 0  # index of the column range that is stored together with y and the weights
-    # The party that owns each block of rows; empty if the rows do not belong to parties.
+    # The party whose workers alone may read each column block; empty if all workers may.
     block_parties: tuple[str, ...] = ()
 
     @property
     def n_parts(self) -> int:
         """Number of ranges into which the columns are split."""
-        return len(self.parties)
+        return len(self.edges) - 1
 
     @property
     def has_whole_rows(self) -> bool:
@@ -162,18 +160,26 @@ class ColumnLayout:
     @property
     def is_owned(self) -> bool:
         """Whether any columns or rows belong to a party."""
-        return any(self.all_parties)
+        return bool(self.block_parties)
+
+    @property
+    def has_owned_rows(self) -> bool:
+        """Whether parties hold whole rows."""
+        return self.is_owned and self.has_whole_rows
+
+    @property
+    def target_parties(self) -> tuple[str, ...]:
+        """The party that holds the target of each block of rows, which stands for its region."""
+        return self.block_parties[self.target_part :: self.n_parts]
 
     @property
     def all_parties(self) -> tuple[str, ...]:
         """The distinct party names; "" stands for data that belongs to no party."""
-        return tuple(dict.fromkeys(self.block_parties or self.parties))
+        return tuple(dict.fromkeys(self.block_parties or [""]))
 
     def party(self, number: int) -> str:
         """Return the party that owns the column block with this row-major index, or "" if none."""
-        if self.block_parties:
-            return self.block_parties[self.block(number)]
-        return self.parties[number % self.n_parts]
+        return self.block_parties[number] if self.block_parties else ""
 
     def block(self, number: int) -> int:
         """Return the index of the row block that contains the column block ``number``."""
@@ -217,7 +223,7 @@ class WholeRows:
     @property
     def columns(self) -> ColumnLayout:
         """A `ColumnLayout` with all columns in a single range."""
-        return ColumnLayout(edges=(0, len(self.feature_names)), parties=("",))
+        return ColumnLayout(edges=(0, len(self.feature_names)))
 
     @property
     def column_block_nbytes(self) -> tuple[float, ...]:
@@ -314,9 +320,8 @@ class DaskSource:
       several blocks.
     - ``known_nbytes``: the size of each chunk of X in bytes, in row-major order, if it is known
       without computing X.
-    - ``parties``: the party that owns each column chunk; may be empty.
     - ``target_part``: the index of the column chunk that holds y and the weights.
-    - ``chunk_parties``: the party that owns each row chunk; may be empty.
+    - ``chunk_parties``: the party that owns each chunk of X, in row-major order; may be empty.
     - ``min_parts``: the number of blocks that `split_rows` aims for; 0 disables splitting.
     - ``offset``: `Rows.offset` with the same row chunks. It is no part of the blocks.
     - ``mixes_all_chunks``: whether every chunk has rows from all over another source, so that
@@ -329,7 +334,6 @@ class DaskSource:
     sample_weight: da.Array | None
     feature_names: Sequence[str]
     known_nbytes: tuple[float, ...] | None = None
-    parties: tuple[str, ...] = ()
     target_part: int = 0
     chunk_parties: tuple[str, ...] = ()
     min_parts: int = MIN_PARTS
@@ -341,15 +345,14 @@ class DaskSource:
     def columns(self) -> ColumnLayout:
         """How the columns are split, and which parties own the data."""
         widths = [int(width) for part in self.parts for width in part.chunks[1]]
-        column_parties = self.parties or ("",) * len(widths)
-        block_parties = []
-        if self.chunk_parties:
-            # A large chunk is split into several blocks, which all belong to the chunk's party.
-            for party, lengths in zip(self.chunk_parties, self._block_lengths, strict=True):
-                block_parties += [party] * len(lengths)
-        return ColumnLayout(
-            chunk_edges(widths), column_parties, self.target_part, tuple(block_parties)
-        )
+        # A large chunk is split into several blocks, which all belong to the chunk's party.
+        slices = self.chunk_slices if self.chunk_parties else []
+        block_parties = tuple(self.chunk_parties[each.chunk] for each in slices)
+        return ColumnLayout(chunk_edges(widths), self.target_part, block_parties)
+
+    @property
+    def _n_parts(self) -> int:
+        return sum(part.numblocks[1] for part in self.parts)
 
     @property
     def row_chunks(self) -> tuple[int, ...]:
@@ -379,7 +382,7 @@ class DaskSource:
     @property
     def chunk_slices(self) -> list[ChunkSlice]:
         """For each column block (see `ColumnLayout`), its dask chunk and its rows in that chunk."""
-        if self.columns.n_parts > 1:
+        if self._n_parts > 1:
             return [ChunkSlice(chunk, WHOLE) for chunk in range(len(self._chunk_nbytes))]
         chunk_slices = []
         for chunk, lengths in enumerate(self._block_lengths):
@@ -396,7 +399,7 @@ class DaskSource:
     @cached_property
     def _block_lengths(self) -> list[tuple[int, ...]]:
         """For each row chunk, the number of rows in each of the blocks that it is split into."""
-        has_column_chunks = sum(part.numblocks[1] for part in self.parts) > 1
+        has_column_chunks = self._n_parts > 1
         is_splitting_disabled = not self.min_parts
         if has_column_chunks or is_splitting_disabled:
             return [(n,) for n in self._chunk_lengths]

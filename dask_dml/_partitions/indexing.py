@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeVar, cast
 
 import dask.array as da
 import numpy as np
@@ -31,6 +31,10 @@ from dask_dml._partitions.dask_frames import (
     freeze_frames,
     is_dask_frame,
     unchanged,
+)
+from dask_dml._partitions.raw_columns import (
+    RawColumns,
+    rearrange,
 )
 from dask_dml._partitions.selection import ChunkedColumn, RowSet, Selection
 from dask_dml._utils.batches import chunk_edges, split_by_lengths
@@ -57,6 +61,20 @@ class DatasetView(BaseDataset):
     # The sorted distinct values of y. It is None unless y holds labels or few distinct integers.
     classes: NDArray[Any] | None
     url: str
+    _raw_columns: RawColumns
+
+    def _with_columns(self, columns: RawColumns) -> Self:
+        names = columns.feature_names
+        fraction = columns.n_stored / self._raw_columns.n_stored
+        return replace(
+            self,
+            X=rearrange(self.X, self._raw_columns, columns),
+            grid=BlockGrid(self.grid.row_chunks, (len(names),)),
+            block_nbytes=tuple(round(fraction * nbytes) for nbytes in self.block_nbytes),
+            feature_names=names,
+            sample_shape=(len(names),),
+            _raw_columns=columns,
+        )
 
 
 View = TypeVar("View", bound=DatasetView)
@@ -65,8 +83,6 @@ View = TypeVar("View", bound=DatasetView)
 @dataclass(frozen=True, eq=False, repr=False)
 class DatasetRows(DatasetView):
     """Selected rows of a dataset, made by `select_rows` or `take`."""
-
-    categories: Mapping[str, Sequence[object]]  # those of the dataset
 
     def __getitem__(self, key: Any) -> DatasetRows:
         """Select a subset of these rows by position."""
@@ -84,10 +100,11 @@ def select_rows(
     if row_chunks is None:
         stored_chunks = dataset.grid.row_chunks
         row_chunks = choose_row_chunks(np.sort(rows), stored_chunks, max(stored_chunks))
-    return take_view(_view_all_rows(dataset), rows, row_chunks)
+    return take_view(view_all_rows(dataset), rows, row_chunks)
 
 
-def _view_all_rows(dataset: BaseDataset) -> DatasetRows:
+def view_all_rows(dataset: BaseDataset) -> DatasetRows:
+    """Return a view of a dataset, in blocks of whole rows."""
     return DatasetRows(
         X=with_whole_samples(dataset.X),
         y=dataset.y,
@@ -100,7 +117,7 @@ def _view_all_rows(dataset: BaseDataset) -> DatasetRows:
         target=dataset.target,
         classes=dataset.classes,
         url=dataset.url,
-        categories=getattr(dataset, "categories", {}),
+        _raw_columns=dataset._raw_columns,
     )
 
 
@@ -365,7 +382,7 @@ def take(data: Any, rows: RowSet) -> Any:
 
     if isinstance(rows, Selection):
         if isinstance(data, BaseDataset):
-            return combine_views(partial(take, rows=rows), _view_all_rows(data))
+            return combine_views(partial(take, rows=rows), view_all_rows(data))
         if isinstance(data, da.Array):
             return _take_from_chunks(_rechunk(data, rows.row_chunks), rows.positions.array)
         if is_dask_frame(data):

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, overload
 
 from dask_dml._faults.scope import current_policy
+from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._storage.parties.federated_dataset import OwnedDataset
 from dask_dml._storage.zarr.dataset import Dataset, open_single_dataset
 from dask_dml._storage.zarr.locations import check_options
@@ -26,6 +27,10 @@ def open_dataset(
     *,
     storage_options: Mapping[str, Any] | None = ...,
 ) -> OwnedDataset: ...
+
+
+@overload
+def open_dataset(store: Sequence[OwnedDataset], join: Literal["rows"]) -> OwnedDataset: ...
 
 
 @overload
@@ -70,7 +75,8 @@ def open_dataset(
         `write_dataset` or `ingest` stored. Rows whose id is missing at any party are dropped, and
         their number is reported in the log and in ``alignment``.
         "rows": the parties hold different rows with the same columns, which are matched by name.
-        A column gets the categories of all parties.
+        A column gets the categories of all parties. The list may also hold *regions*: datasets
+        that were joined by id, and that all divide their columns in the same way.
     owners : sequence of str, optional
         Names of the parties, in the same order as the stores. A named party is *pinned*: only its
         own workers read its data. Its workers are those with a Dask resource named after the party.
@@ -112,13 +118,12 @@ def open_dataset(
         If ids are missing, duplicated, of different types or have no matches, if two parties have a
         column with the same name or disagree on the target, or if no party has columns. With
         ``join="rows"``, if the stores differ in their columns, float types, sample shapes, type of
-        target or weights.
+        target or weights, or if one is listed twice.
 
     Warns
     -----
     DataWarning
-        With ``join="rows"``, if no party has all classes, or if classes or categories differ only
-        in case or spacing.
+        With ``join="rows"``, if one party's classes or categories look like another coding.
 
     Notes
     -----
@@ -154,6 +159,13 @@ def open_dataset(
     if len(store) == 1 and owners is not None and join is None:
         join = "rows"
     _check_join(len(store), join, key, target)
+    if any(isinstance(each, BaseDataset) for each in store):
+        if join != "rows" or owners is not None or storage_options is not None:
+            raise IncompatibleError(
+                "open_dataset joins opened datasets only with join='rows', and they keep their own "
+                "owners and storage_options: leave these out, or list the paths of stores"
+            )
+        return _open_regions(store)
     check_options(storage_options, store, "store")
     from dask_dml._storage.parties.join import (
         PartyReader,
@@ -176,6 +188,23 @@ def open_dataset(
     if join == "rows":
         return join_rows(stores, reader, storage_options)
     return join_stores(stores, key, target, reader, storage_options=storage_options)
+
+
+def _open_regions(regions: Sequence[Any]) -> OwnedDataset:
+    from dask_dml._distributed.party_workers import pinned_site
+    from dask_dml._faults.client import current_client
+    from dask_dml._storage.parties.join import PartyReader
+    from dask_dml._storage.parties.regions import join_regions
+
+    for region in regions:
+        if not (isinstance(region, OwnedDataset) and len(region.regions) == 1):
+            raise IncompatibleError(
+                f"{without_secrets(repr(region))} is not one region: list either the paths of "
+                "stores, or only datasets from open_dataset([...], join='id')"
+            )
+    if owners := [party.name for region in regions for party in region.owners if party.is_pinned]:
+        return join_regions(regions, pinned_site(owners, current_client(), current_policy()))
+    return join_regions(regions, PartyReader(is_pinned=False))
 
 
 def _check_join(

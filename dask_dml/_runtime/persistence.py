@@ -24,6 +24,9 @@ from sklearn.pipeline import Pipeline
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._engine.environment import describe_environment
+from dask_dml._partitions.raw_columns import (
+    RawColumns,
+)
 from dask_dml._partitions.values import dates, parse_text
 from dask_dml._runtime import saved_wrappers
 from dask_dml._runtime.saved_wrappers import is_fitted_name
@@ -96,7 +99,7 @@ _RECORDS = (
     select_encoder.EncoderChoice, encoders.CategoryEncoder, encoders.CoarseColumn,
     encoders.Interval, encoders.Logarithm, encoders.NumberEncoder, encoders.Pair,
     encoders.TimeEncoder, encoders.WordEncoder, encoders.HighCardinalityEncoder, CategoryTable,
-    PackedNames, encoders.VectorEncoder, encoders.WordMeansEncoder,
+    PackedNames, encoders.VectorEncoder, encoders.WordMeansEncoder, RawColumns,
 )  # fmt: skip
 
 
@@ -594,6 +597,7 @@ class SavedWhole:
     """Mixin for transformers, which are saved with all of their attributes."""
 
     _coordinates: list[str] | None = None  # see `remember_coordinates`
+    _raw_columns: RawColumns | None = None  # see `remember_raw_columns`
 
     def _state(self) -> dict[str, Any]:
         """Return the parameters and fitted attributes to save."""
@@ -624,6 +628,7 @@ class Storable(BaseEstimator):
     _ownership: Ownership | None = None
     _slice_owner: str | None = None
     _coordinates: list[str] | None = None  # see `remember_coordinates`
+    _raw_columns: RawColumns | None = None  # see `remember_raw_columns`
 
     if not TYPE_CHECKING:  # mypy would accept any attribute name if it saw `__getattr__`
 
@@ -647,7 +652,7 @@ class Storable(BaseEstimator):
                 f"{type(self).__name__} has owner_columns_ after a fit of the columns of several "
                 "parties, open_dataset([...], join='id')"
             )
-        return dict(self._ownership.columns)
+        return self._ownership.all_columns
 
     def save(
         self,
@@ -687,6 +692,8 @@ class Storable(BaseEstimator):
         }
         if self._coordinates:
             state["coordinates"] = self._coordinates
+        if self._raw_columns is not None:
+            state["raw_columns"] = self._raw_columns
         state["classes"] = _describe_classes(getattr(self, "classes_", None))
         state["ownership"] = self._ownership
         # Built-in models list their fitted arrays and numbers. Custom models list neither, and get
@@ -733,6 +740,9 @@ class Storable(BaseEstimator):
         if (coordinates := state.get("coordinates")) is not None:
             require(len(coordinates) == state["n_features"], "coordinates")
             self._coordinates = list(map(str, coordinates))
+        if (raw_columns := state.get("raw_columns")) is not None:
+            require(isinstance(raw_columns, RawColumns), "raw_columns")
+            self._raw_columns = raw_columns
         if (labels := state["classes"]) is not None:
             self.classes_ = build_array(labels["dtype"], [len(labels["values"])], labels["values"])
         if state["feature_names"] is not None:

@@ -263,7 +263,7 @@ class Runtime:
         columns = source.columns
         party_names = join_reprs(filter(None, columns.all_parties))
         # The data of parties is never merged, whether it is split by rows or by columns.
-        if columns.block_parties:
+        if columns.has_owned_rows:
             return source, f"rows of {party_names} stay with their parties"
         if columns.has_whole_rows or not isinstance(source, DaskSource):
             return source, ""

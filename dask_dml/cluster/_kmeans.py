@@ -196,15 +196,14 @@ class KMeans(
         """Return the distances to all centers, shape (n, n_clusters); lazy if X is lazy."""
         check_is_fitted(self)
         centers = self.cluster_centers_
-        dtype = np.result_type(open_rows(X).dtype, centers.dtype)
+        dtype = np.result_type(self._get_input_dtype(X), centers.dtype)
         measure = self._sum_distances(partial(_take_roots, dtype=dtype))
         return self._map_rows(measure, X, dtype, len(centers))
 
     @supervised
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
         """Return the negative inertia of X, so that higher is better."""
-        check_is_fitted(self)
-        rows = open_rows(X, sample_weight=sample_weight)
+        rows = self._open_rows(X, sample_weight=sample_weight)
         features = rows.X if rows.dataset is None else rows.dataset.X
         if isinstance(rows.dataset, OwnedDataset) or not has_column_chunks(features):
             return -float(self._run_query(Inertia(self.cluster_centers_), X, None, sample_weight))

@@ -52,6 +52,9 @@ from dask_dml._partitions.shuffle.plan import ShufflePlan
 from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.coordinates import check_coordinates
 from dask_dml._runtime.persistence import Storable
+from dask_dml._runtime.raw_input import (
+    read_like_training,
+)
 from dask_dml._runtime.rollback import get_rollback
 from dask_dml._runtime.runtime import (
     Arrange,
@@ -477,7 +480,8 @@ class Estimator(FitsNearWorkers, Storable):
         placement = self._runtime().place(rows.parties)
         # `rows.features` refuses such data. Here it is safe, since the result is placed too.
         features = widen_integers(dataset.X)
-        return dataset.with_features(transform(features), placement)
+        names = list(map(str, self._names_out)) if rows.names else None
+        return dataset.with_features(transform(features), placement, names)
 
     def _map_partitions(
         self, function: Callable[[Any], Any], X: Any, dtype: DTypeLike, width: int = 0
@@ -517,7 +521,15 @@ class Estimator(FitsNearWorkers, Storable):
     def _open_rows(self, X: object, y: object = None, sample_weight: object = None) -> Rows:
         """Open the input data, and check its feature names against those seen during fit."""
         check_is_fitted(self)
-        rows = open_rows(X, y, sample_weight)
+        return self._open_features(read_like_training(self, X), y, sample_weight)
+
+    def _get_input_dtype(self, X: object) -> np.dtype[np.floating[Any]]:
+        """Return the float type of the features of X."""
+        return open_rows(read_like_training(self, X)).dtype
+
+    def _open_features(self, X: object, y: object, sample_weight: object) -> Rows:
+        """Like `_open_rows`, for input that needs no encoding."""
+        rows = replace(open_rows(X, y, sample_weight), continues_fit=True)
         check_coordinates(self, X if rows.dataset is None else rows.dataset)
         if rows.dataset is None:
             self._feature_schema.check_names(rows.X)

@@ -14,6 +14,9 @@ from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.values.names import default_names
 from dask_dml._runtime.coordinates import remember_coordinates
 from dask_dml._runtime.persistence import Storable
+from dask_dml._runtime.raw_input import (
+    remember_raw_columns,
+)
 from dask_dml._storage.parties.federated_dataset import OwnedDataset
 from dask_dml.errors import DataError
 
@@ -50,6 +53,8 @@ class FeatureSchema:
     def record(self, rows: Rows, width: int) -> None:
         """Store the features of the training data, replacing those of an earlier fit."""
         remember_coordinates(self._estimator, rows.coordinates)
+        if not rows.continues_fit:
+            remember_raw_columns(self._estimator, rows.dataset)
         self._estimator.n_features_in_ = width
         if rows.names is not None:
             self._estimator.feature_names_in_ = np.asarray(rows.names, dtype=object)

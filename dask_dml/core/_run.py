@@ -80,7 +80,7 @@ class Run:
         If the fit saves its state, this pass also hashes the data.
         The total is a `DataSummary`, or the subclass of it that the query returns.
         """
-        query = replace(query, block_parties=self.source.columns.block_parties)
+        query = replace(query, block_parties=self.source.columns.target_parties)
         if self.checkpoints is not None:
             query = replace(query, with_hashes=self.checkpoints.is_stored)
         try:

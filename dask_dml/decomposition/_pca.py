@@ -170,7 +170,7 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
     def transform(self, X: Any) -> Any:
         """Project X onto the components, giving shape (n, n_components); lazy if X is lazy."""
         check_is_fitted(self)
-        dtype = self._result_dtype(open_rows(X))
+        dtype = self._result_dtype(self._get_input_dtype(X))
         vectors = self.components_ / self._whitening_scales[:, None]
         parameters = {"vectors": vectors, "mean": self._center}
         names = self._feature_schema.display_names
@@ -206,7 +206,7 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
         # The inverse is computed as a linear model with one output per original feature. The last
         # column of `vectors` holds the intercepts, which are the feature means.
         vectors = np.column_stack([self.components_.T * self._whitening_scales, self._center])
-        dtype = self._result_dtype(rows)
+        dtype = self._result_dtype(rows.dtype)
         zeros = np.zeros(len(component_names))
         restore = partial(
             _project_rows, vectors=vectors, mean=zeros, names=component_names, dtype=dtype
@@ -218,8 +218,8 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
             restored = map_row_blocks(restore, projections, dtype, len(feature_names))
         return like_rows(restored, X, self, feature_names)
 
-    def _result_dtype(self, rows: Rows) -> np.dtype[Any]:
-        return np.result_type(rows.dtype, self.components_.dtype)
+    def _result_dtype(self, input_dtype: np.dtype[Any]) -> np.dtype[Any]:
+        return np.result_type(input_dtype, self.components_.dtype)
 
     @property
     def _center(self) -> Array:
@@ -515,7 +515,7 @@ class PCA(_Decomposition):
         n_components = len(self.explained_variance_)
         noise_precision = 1.0 / self.noise_variance_ if n_components < len(variances) else 0.0
         precisions = 1.0 / variances[:n_components]
-        dtype = self._result_dtype(open_rows(X))
+        dtype = self._result_dtype(self._get_input_dtype(X))
         log_normalizer = np.log(2.0 * np.pi * variances).sum()
         log_likelihood = ColumnSum(
             contribution=_project_with_distances,

@@ -36,12 +36,17 @@ from dask_dml._partitions.parties.access import MIN_GROUP_ROWS
 from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.coordinates import check_coordinates
 from dask_dml._runtime.party_sums import PartySums
+from dask_dml._runtime.raw_input import (
+    read_like_training,
+    remember_raw_columns,
+)
 from dask_dml._runtime.supervision import supervised
 from dask_dml._tables.encoding.category_codes import (
     FrameCategories,
     detect_categorical_features,
     get_table_meta,
 )
+from dask_dml._tables.encoding.encoders import FrameEncoder
 from dask_dml._utils.batches import predict_in_batches
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.param_validation import (
@@ -286,7 +291,10 @@ class TreeEstimator(RunParameters, Estimator):
 
             # When the run ends, it records the names of the features from these rows.
             schema_rows = Rows(
-                table_meta, sample_weight=rows.sample_weight, coordinates=self._coordinates
+                table_meta,
+                sample_weight=rows.sample_weight,
+                coordinates=self._coordinates,
+                continues_fit=True,
             )
             with (
                 self._open_run(
@@ -367,6 +375,7 @@ class TreeEstimator(RunParameters, Estimator):
             self._warn_of_new_values(table, previous.binner, binner)
             return previous
         self._feature_schema.record(Rows(table, coordinates=rows.coordinates), binner.n_features)
+        remember_raw_columns(self, rows.dataset)
         return Ensemble(binner, Trees.none(), np.empty(0))
 
     def _warn_of_new_values(self, table: Any, old_binner: Binner, new_binner: Binner) -> None:
@@ -479,6 +488,7 @@ class TreeEstimator(RunParameters, Estimator):
         if not self.__sklearn_is_fitted__():  # `check_is_fitted` is slow for a single row.
             check_is_fitted(self)
         check_coordinates(self, X)
+        X = read_like_training(self, X, FrameEncoder)
         # A short DataFrame of floats and categoricals takes a shortcut. Other input gives None.
         encoded = self._categories.encode_few_rows(X)
         if encoded is not None:
@@ -490,8 +500,8 @@ class TreeEstimator(RunParameters, Estimator):
         # One-hot columns must be collapsed into one column of category codes per feature before the
         # feature names can be compared with those seen during `fit`.
         if self._categories.is_one_hot_encoded(X):
-            return super()._open_rows(self._categories.encode(X), y, sample_weight)
-        rows = super()._open_rows(X, y, sample_weight)
+            return self._open_features(self._categories.encode(X), y, sample_weight)
+        rows = self._open_features(X, y, sample_weight)
         return replace(rows, X=self._categories.encode(rows.X))
 
     def _get_monotonic_cst(self, binner: Binner, n_outputs: int) -> NDArray[np.int64]:

@@ -283,6 +283,10 @@ def profile(data: Any) -> Profile:
         columns = summarize(given.X, given.names, given.is_local)
         source = without_secrets(data) if isinstance(data, str | PathLike) else type(data).__name__
         return Profile(source, columns, raw_columns=raw_columns)
+    stored = dataset._raw_columns
+    if (without_blanks := stored.without_blanks(stored.categorical)) != stored:
+        dataset = dataset._with_columns(without_blanks)  # They are to count as missing.
+        rows = open_rows(dataset)
     if rows.has_party_rows:
         return _profile_at_parties(rows)
     features = summarize(rows.collections("profile").X, dataset.feature_names)

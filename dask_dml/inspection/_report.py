@@ -20,6 +20,9 @@ from dask_dml._monitoring.stages import track_call
 from dask_dml._numerics.matrix.operations import as_dense
 from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.values.names import default_names
+from dask_dml._runtime.raw_input import (
+    match_dataset,
+)
 from dask_dml._utils.atomic_files import atomic_path
 from dask_dml._utils.display import plain_json
 from dask_dml._utils.version import __version__
@@ -190,6 +193,7 @@ def _test_model(subject: _Subject, X: Any, y: Any, sample_weight: Any) -> dict[s
 
 
 def _analyze_test_set(subject: _Subject, X: Any, y: Any, sample_weight: Any) -> dict[str, Any]:
+    X = match_dataset(subject.model, X)
     if get_parties(X) is not None and (rows := open_rows(X, y, sample_weight)).has_party_rows:
         return analyze_at_parties(subject.model, rows, subject.target, subject.pos_label)
     results, sample = run_test_pass(

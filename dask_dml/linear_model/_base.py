@@ -15,13 +15,14 @@ from sklearn.exceptions import ConvergenceWarning
 from dask_dml._engine.compile_ahead import ListKernels, describe_blocks, list_no_kernels
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.executor import RoundResult
-from dask_dml._engine.solver import BIASED, CONVERGED, STALLED, VANISHED
+from dask_dml._engine.solver import BIASED, CONVERGED, NO_OPTIMUM, STALLED, VANISHED
 from dask_dml._engine.working_set import RenumberColumns
 from dask_dml._inputs.rows import open_rows
 from dask_dml._numerics.matrix.block_format import BlockFormat
 from dask_dml._numerics.matrix.keyed import pack_keys, spread
 from dask_dml._partitions.block_source import Source
 from dask_dml._partitions.buffer_manager import reclaim_memory
+from dask_dml._partitions.raw_columns import is_blank_feature
 from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.runtime import Arrange, ColumnRequest
 from dask_dml._solvers.linear_sums.block_sums import list_sum_kernels
@@ -32,7 +33,7 @@ from dask_dml._storage.parties.ownership import Ownership
 from dask_dml._topologies.topology import TrainingPlan
 from dask_dml._utils.arrays import squeeze_outputs
 from dask_dml._utils.call_site import warn_at_call_site
-from dask_dml._utils.objects import join_reprs
+from dask_dml._utils.objects import join_reprs, shorten_reprs
 from dask_dml._utils.param_validation import Count, PositiveOrInf, with_parameters
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import RunParameters, WeightedClasses
@@ -201,8 +202,12 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         self._ownership = None
         self._slice_owner = None  # A fit yields the coefficients of all parties.
         if isinstance(X, OwnedDataset):
-            columns = {owner.name: owner.columns for owner in X.owners}
-            self._ownership = Ownership(run_id, columns, X.target_party.name)
+            first, *others = X.regions
+            columns = {owner.name: owner.columns for owner in first}
+            counterparts = {
+                owner.name: first[j].name for region in others for j, owner in enumerate(region)
+            }
+            self._ownership = Ownership(run_id, columns, X.target_party.name, counterparts)
 
     def _set_solutions(self, solutions: Sequence[Solution]) -> None:
         """Set the fitted attributes, given one solution per column of y."""
@@ -269,6 +274,13 @@ class LinearEstimator(RunParameters, FittedLinearModel):
     def _choose_advice(self, reason: str, rounding_advice: str, better_solver: str) -> str:
         """Return the remedy for a solver that stopped for `reason` before it converged."""
         advice_by_reason = self._advice | _ADVICE | {STALLED: rounding_advice}
+        blanks = list(filter(is_blank_feature, getattr(self, "feature_names_in_", ())))
+        if reason == NO_OPTIMUM and blanks:
+            return (
+                f"{advice_by_reason.get(reason, 'Add a penalty')}. If the blanks of "
+                f"{shorten_reprs(blanks)} all have one outcome, drop them or fill them with "
+                "SimpleImputer(strategy='most_frequent') instead"
+            )
         if reason in advice_by_reason:
             return advice_by_reason[reason]
         advice = "Increase the number of iterations: raise max_iter"

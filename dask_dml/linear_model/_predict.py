@@ -9,29 +9,35 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import partial
-from typing import Any, ClassVar
+from functools import partial, reduce
+from itertools import product
+from typing import Any, ClassVar, cast
 
 import dask.array as da
 import numpy as np
+from dask.base import tokenize
+from dask.highlevelgraph import HighLevelGraph
+from dask.task_spec import Task, TaskRef
+from dask.typing import DaskCollection
 from numpy.typing import DTypeLike, NDArray
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._numerics.matrix.keyed import KeyedValues, drop_empty_columns
 from dask_dml._numerics.matrix.operations import BlockMatrix, check_structure, is_csr
-from dask_dml._partitions.base_dataset import Parties
 from dask_dml._partitions.column_sums import ColumnSum
 from dask_dml._partitions.conversion import check_finite
 from dask_dml._partitions.dask_arrays import has_column_chunks, map_row_blocks
 from dask_dml._partitions.dask_frames import as_predictions, has_partitions
+from dask_dml._partitions.parties.region_key import RegionKey, draw_region_keys
 from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.supervision import supervised
 from dask_dml._storage.parties.federated_dataset import OwnedDataset
 from dask_dml._utils.arrays import squeeze_outputs
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import Estimator
 from dask_dml.core._scoring import score_predictions
-from dask_dml.errors import IncompatibleError
+from dask_dml.errors import DataWarning, IncompatibleError
 from dask_dml.linear_model._inference import Summary, compute_inference_summary
 
 # A function that converts raw predictions of shape (n, K) to outputs of shape (n,) or (n, m).
@@ -95,7 +101,7 @@ class FittedLinearModel(Estimator):
             return self._map_partitions(predictor, rows.X, dtype, width)
         if isinstance(rows.dataset, OwnedDataset):
             return self._sum_over_parties(
-                predictor, rows.dataset.parts, rows.parties, dtype=dtype, output_shape=output_shape
+                predictor, rows.dataset, dtype=dtype, output_shape=output_shape
             )
 
         def predict(features: Any) -> Any:
@@ -113,32 +119,40 @@ class FittedLinearModel(Estimator):
     def _sum_over_parties(
         self,
         predictor: ColumnSum,
-        parts: Sequence[da.Array],
-        parties: Parties | None,
+        dataset: OwnedDataset,
         *,
         dtype: DTypeLike,
         output_shape: Sequence[int],
     ) -> da.Array:
-        """Predict from ``parts``, which hold the columns of one party each.
+        """Predict from the columns of several parties.
 
         Each party computes the partial raw predictions for its columns on its own workers. They are
         then summed on the workers of the party that holds the target.
 
-        If `parties` is None, the tasks are not restricted to any workers.
+        Without owners, the tasks are not restricted to any workers.
         """
+        parts = dataset.parts
+        parties = dataset.parties
         partial_predictors = predictor.split([part.shape[1] for part in parts])
         contributions = [
             map_row_blocks(partial_predictor, part, np.float64, predictor.n_sums)
             for partial_predictor, part in zip(partial_predictors, parts, strict=True)
         ]
+        pooled = predictor.add(contributions, dtype, output_shape)
         if parties is None:
-            return predictor.add(contributions, dtype, output_shape)
+            return pooled
         placement = self._runtime().place(parties)
+        keys = draw_region_keys(parties.by_chunk)
         pinned = [
-            placement.reader.pin(contribution, [party] * contribution.numblocks[0])
-            for party, contribution in zip(parties.names, contributions, strict=True)
+            placement.reader.pin(
+                _map_with_keys(RegionKey.mask, keys, [contribution], like=contribution),
+                [region[j].name for region in dataset.chunk_parties],
+            )
+            for j, contribution in enumerate(contributions)
         ]
-        return placement.pin(predictor.add(pinned, dtype, output_shape))
+        # One task unmasks and adds, since the recipe of a sealed step would carry the key.
+        add = partial(_add_masked, predictor.finish)
+        return placement.pin(_map_with_keys(add, keys, pinned, like=pooled))
 
     @supervised
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
@@ -218,13 +232,50 @@ class FittedLinearModel(Estimator):
                 "no summary: fit it again. Nor has one whose columns stayed on different workers, "
                 "as those of several parties do, or one with more than 2,000 coefficients"
             )
-        return compute_inference_summary(
+        summary = compute_inference_summary(
             name,
             likelihood,
             columns=self._feature_schema.display_names,
             classes=getattr(self, "classes_", None),
             level=level,
         )
+        self._warn_of_blank_reference(summary)
+        return summary
+
+    def _warn_of_blank_reference(self, summary: Summary) -> None:
+        """Notice the blanks of a store of version 0.1, which are rows without any category."""
+        columns = self._raw_columns
+        if columns is None or not self.fit_intercept:
+            return
+        slopes = summary.coefficients["estimate"].to_numpy()[1:]  # those of the first equation
+        for name, span in columns.locate_features().items():
+            if columns.encoded.get(name) and np.isfinite(slopes[span]).all():
+                warn_at_call_site(
+                    f"the rows in which {name!r} is missing are its reference group, since their "
+                    "store is from an earlier version of dask_dml: ingest the table again",
+                    DataWarning,
+                )
+
+
+def _map_with_keys(
+    function: Callable[..., object],
+    keys: Sequence[RegionKey],
+    arrays: Sequence[da.Array],
+    like: da.Array,
+) -> da.Array:
+    """Call ``function(key, *chunks)`` for each row chunk, in a task that has no other key."""
+    name = f"in-region-{tokenize(function, keys, [array.name for array in arrays])}"
+    tasks: dict[Any, Task] = {
+        output: Task(output, partial(function, keys[i]), *(TaskRef((a.name, i, 0)) for a in arrays))
+        for i, output in enumerate(product([name], *map(range, like.numblocks)))
+    }
+    graph = HighLevelGraph.from_collections(name, tasks, cast("Sequence[DaskCollection]", arrays))
+    return da.Array(graph, name, like.chunks, meta=like._meta)
+
+
+def _add_masked(finish: Finish, key: RegionKey, *contributions: object) -> NDArray[Any]:
+    with np.errstate(over="ignore"):  # `finish` reports any overflow.
+        return finish(reduce(np.add, map(key.unmask, contributions)))
 
 
 def _multiply(X: Any, coef: Array) -> Array:

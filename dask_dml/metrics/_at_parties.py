@@ -19,6 +19,9 @@ from dask_dml._inputs.rows import Rows
 from dask_dml._numerics.matrix.statistics import Moments
 from dask_dml._partitions.conversion import refuse_missing
 from dask_dml._runtime.party_sums import KEPT, PartySums, open_party_sums
+from dask_dml._runtime.raw_input import (
+    match_dataset,
+)
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml.errors import DataError
 from dask_dml.metrics._blockwise import as_model_input, get_expected_names
@@ -93,6 +96,7 @@ def open_test_sums(model: BaseEstimator, rows: Rows) -> AbstractContextManager[P
 @contextmanager
 def open_party_scores(model: BaseEstimator, rows: Rows, score: Score) -> Iterator[PartyScores]:
     """Load a test set at its parties, which will apply the model to it by calling ``score``."""
+    rows = replace(rows, X=match_dataset(model, rows.X))
     names = get_expected_names(model, rows)
     with open_test_sums(model, rows) as sums:
         sums.keep(partial(_score_block, score, copy_for_blocks(model), names))

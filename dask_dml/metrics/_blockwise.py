@@ -15,6 +15,9 @@ from dask_dml._numerics.matrix.categorical import CategoricalBlock
 from dask_dml._partitions.dask_arrays import map_row_blocks
 from dask_dml._partitions.dask_frames import is_of_frame, map_frame, open_blocks
 from dask_dml._runtime.interop import as_standard, takes_lazy_data
+from dask_dml._runtime.raw_input import (
+    match_dataset,
+)
 from dask_dml._tables.encoding.encoders import NamedBlock
 from dask_dml._utils.pipelines import is_wrapper, iter_steps, list_first_steps
 from dask_dml.metrics._nested_models import check_whole_frame, copy_for_blocks, is_vectorizer
@@ -68,7 +71,7 @@ class _BlockwiseModel:
     def _map(self, method: str, X: Any) -> Any:
         """Apply the model's method to each block of X, and return the lazy result."""
         # For the X that this stand-in was made for, reuse the check that `__init__` has set up.
-        rows = open_rows(self._checked_X if X is self._X else X)
+        rows = open_rows(match_dataset(self._fitted, self._checked_X if X is self._X else X))
         names = get_expected_names(self._fitted, rows)
         features = rows.collections("an estimator of another package").X
         empty = self._make_empty_result(method)

@@ -13,6 +13,9 @@ from sklearn.base import BaseEstimator, is_classifier, is_clusterer
 from dask_dml._inputs.rows import Rows, open_rows, open_with_target
 from dask_dml._partitions.conversion import compute_known_columns
 from dask_dml._runtime.coordinates import check_coordinates
+from dask_dml._runtime.raw_input import (
+    match_dataset,
+)
 from dask_dml._runtime.runtime import default_runtime, get_runtime
 from dask_dml._runtime.supervision import supervised
 from dask_dml._storage.parties.federated_dataset import OwnedDataset
@@ -129,7 +132,7 @@ def open_test_set(model: BaseEstimator, X: Any, y: Any, sample_weight: Any) -> R
     if are_table_files(X):
         X = open_for_model(first_step, X).frame
     X, y = open_with_target(X, y)
-    return open_rows(X, y, sample_weight)
+    return open_rows(match_dataset(model, X), y, sample_weight)
 
 
 def score_rows(
@@ -155,7 +158,12 @@ def _open_scores(model: BaseEstimator, rows: Rows) -> dict[str, Any]:
         # Everything comes straight to this process, so that no other party gets to see it.
         placement = (get_runtime(model) or default_runtime()).place(rows.parties)
         assert isinstance(rows.dataset, OwnedDataset)  # `require_poolable` refused other parties.
-        read = partial(placement.reader.read, rows.dataset.target_party.name)
+        spans = rows.dataset.party_rows.items()
+
+        def read(column: da.Array) -> NDArray[Any]:
+            pieces = [(party, column[span.start : span.stop]) for party, span in spans]
+            return np.concatenate([placement.reader.read(*piece) for piece in pieces])
+
         if isinstance(y, da.Array):
             y = read(y)
         if isinstance(sample_weight, da.Array):

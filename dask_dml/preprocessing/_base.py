@@ -77,6 +77,7 @@ from dask_dml._numerics.matrix.operations import (
     is_csr,
     max_row_nbytes,
 )
+from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.chunking import BLOCK_BYTES
 from dask_dml._partitions.compute import sent_once_if_large
 from dask_dml._partitions.conversion import column_names, is_frame, unwrap_array, unwrap_if_array
@@ -112,6 +113,10 @@ from dask_dml._partitions.values.parse_warnings import warn_of_columns
 from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
 from dask_dml._runtime.party_sums import open_party_sums
 from dask_dml._runtime.persistence import SavedWhole
+from dask_dml._runtime.raw_input import (
+    read_like_training,
+    remember_raw_columns,
+)
 from dask_dml._runtime.runtime import default_runtime
 from dask_dml._runtime.set_output import in_container, like_rows, names_out
 from dask_dml._storage.parties.federated_dataset import JoinedRows, TransformedRows
@@ -147,6 +152,8 @@ def open_for_transformer(X: Any) -> Any:
     # The lazy output of an earlier step is used as it is, unless it has sparse blocks.
     if isinstance(X, EncodedRows) and X.encoding.meta is None:
         return X.encoding
+    if rows.dataset is not None and rows.dataset.categories:
+        X = X.map_blocks(as_dense, meta=X._meta)
     lengths = None
     if isinstance(X, da.Array):
         array = X
@@ -169,6 +176,10 @@ def open_for_transformer(X: Any) -> Any:
         lengths=lengths,
         dataset=rows.dataset,
     )
+
+
+def _open_if_dataset(X: object) -> BaseDataset | None:
+    return None if isinstance(X, FrameEncoding) or are_table_files(X) else open_rows(X).dataset
 
 
 def _array_to_frame(X: da.Array, names: Sequence[str] | None) -> dd.DataFrame:
@@ -283,7 +294,7 @@ def _transform_block(step: LazyTransformer, columns: pd.Index[Any], X: BlockMatr
 
 
 def _select_one_hot(block: Block) -> BlockMatrix:
-    """Return the features as `transform` gets them, with zeros for a missing category."""
+    """Return the features as `transform` gets them."""
     expanded: BlockMatrix = expand_codes(block.X)
     return expanded
 
@@ -376,12 +387,14 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
             same library with the same index, unless the result is stored as category codes.
         """
         check_is_fitted(self)
+        given = X
+        X = read_like_training(self, X)
         if (party_rows := self._open_party_rows(X)) is not None:
             self._reject_options(options)
             return in_container(self._transform_at_parties(party_rows), X, self)
         if hasattr(self, "feature_names_in_"):
             X = self._name_features(X)
-        original = X
+        original = given if is_dask_frame(given) or is_frame(given) else X
         X = open_for_model(self, X).frame if are_table_files(X) else X
         wide_array = None if hasattr(self, "feature_names_in_") else self._open_wide(X)
         X = open_for_transformer(X) if wide_array is None else wide_array
@@ -455,7 +468,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
 
     def _name_features(self, X: Any) -> Any:
         """Turn encoded rows into a DataFrame, so that their names reach the next step."""
-        if self._learns_from_sums and isinstance(X, NamedBlock):
+        if (self._learns_from_sums or self._raw_columns) and isinstance(X, NamedBlock):
             return pd.DataFrame(X.toarray(), columns=X.columns)
         return X
 
@@ -520,6 +533,11 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
 
     def _open_training(self, X: Any) -> Any:
         """Open the training data, and record its text columns and decimal separators."""
+        dataset = _open_if_dataset(X)
+        if dataset is not None:
+            dataset = self._choose_columns(dataset)
+            X = dataset
+        remember_raw_columns(self, dataset)
         opened = self._open_party_rows(X) or self._open_wide(X)
         X = open_for_transformer(X) if opened is None else opened
         # Forget the last fit's xarray coordinates. scikit-learn's `fit` may call `partial_fit` or
@@ -529,6 +547,10 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         self._text_columns = _list_text_columns(table) if is_frame(table) else []
         self._decimals = get_decimals(X.frame if isinstance(X, FrameEncoding) else X)
         return X
+
+    def _choose_columns(self, dataset: BaseDataset) -> BaseDataset:
+        """Return the view of a dataset whose features this transformer is to take."""
+        return dataset
 
     def _warn_of_parsed_dates(self, table: Any) -> None:
         """Warn of parsed dates in place of text, since they would not match its categories."""

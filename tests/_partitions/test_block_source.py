@@ -86,7 +86,7 @@ def test_dask_arrays_with_other_chunks_are_rechunked_like_x(rows, weighted):
     assert source.feature_names == ("x0", "x1", "x2")
     assert source.block_nbytes == tuple(8 * P * n for n in CHUNKS)
     assert_blocks(source, X, y, weight if weighted else None)
-    assert source.columns == ColumnLayout((0, 2, 3), ("", ""))
+    assert source.columns == ColumnLayout((0, 2, 3))
     assert source.column_block_nbytes == tuple(8 * n * p for n in CHUNKS for p in (2, 1))
 
 
@@ -103,7 +103,14 @@ def test_column_chunks_are_combined(rows, is_recut):
 def test_the_target_is_with_the_part_that_has_it(rows):
     X, y, weight = rows
     parts = lazy(X[:, :1]), lazy(X[:, 1:])
-    source = DaskSource(parts, lazy(y), lazy(weight), ("a", "b", "c"), None, ("p", "q"), 1)
+    source = DaskSource(
+        parts,
+        lazy(y),
+        lazy(weight),
+        ("a", "b", "c"),
+        target_part=1,
+        chunk_parties=("p", "q") * len(CHUNKS),
+    )
     assert source.columns.is_owned
     assert [len(chunk) for chunk in source.chunks()] == [1, 3] * len(CHUNKS)
     first, second = (load() for load in source.chunk_loaders()[:2])

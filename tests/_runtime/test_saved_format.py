@@ -18,6 +18,8 @@ from dask_dml.errors import DataWarning
 
 # These have defaults, so the archive need not be replaced, and keeps the models of version 0.1.0.
 OPTIONAL_KEYS = {
+    "counterparts",
+    "largest_id",
     "encoding",
     "encodings",
     "high_cardinality",

@@ -112,7 +112,8 @@ def get_party(process):
 class WatchedCluster:
     """The parties' worker processes. The process "client" is this one, and has the scheduler."""
 
-    def __init__(self, client, folder):
+    def __init__(self, client, folder, n_workers=N_WORKERS):
+        self._n_workers = n_workers
         self._client = client
         self.cluster = client.cluster
         self.folder = folder
@@ -154,7 +155,7 @@ class WatchedCluster:
 
         wait_until(is_settled, "each nanny has a worker or is closed")
         self.nannies = [nanny for nanny in self.nannies if nanny.status != Status.closed]
-        for party, n_workers in N_WORKERS.items():
+        for party, n_workers in self._n_workers.items():
             for nanny in self.list_nannies(party)[n_workers:]:
                 self.remove(nanny)
             for _ in range(n_workers - len(self.list_nannies(party))):

@@ -26,7 +26,12 @@ from dask_dml._partitions.indexing import (
 )
 from dask_dml._partitions.parties.access import MIN_GROUP_ROWS, amounts_error, are_amounts
 from dask_dml._partitions.parties.results import PartyArray, Placement
-from dask_dml._partitions.values.names import default_names
+from dask_dml._partitions.raw_columns import (
+    RawColumns,
+    rearrange,
+)
+from dask_dml._partitions.values.names import NumberedNames, default_names
+from dask_dml._utils.batches import chunk_edges
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.objects import join_reprs
 from dask_dml.errors import DataError, DataWarning, IncompatibleError
@@ -54,7 +59,10 @@ class Party:
 class JoinedDataset(DatasetView):
     """Base class of the datasets of several parties, which refuse to be used as arrays."""
 
-    owners: tuple[Party, ...]
+    if TYPE_CHECKING:
+
+        @property
+        def owners(self) -> tuple[Party, ...]: ...
 
     def __array__(self, *args: object, **kwargs: object) -> NoReturn:
         raise IncompatibleError(
@@ -90,14 +98,16 @@ class JoinedDataset(DatasetView):
         if isinstance(key, tuple) and key[1:] not in ((), (...,), (slice(None),)):
             raise IncompatibleError(
                 f"only rows can be selected from {self!r}, which joins the stores of parties: "
-                "leave out columns when the stores are written, with ingest(drop=[...])"
+                "select columns with select([...])"
             )
         rows = select_indices(key, np.arange(self.n_rows))
         if not len(rows):
             raise DataError(f"no rows of {self!r} are selected: select at least {MIN_GROUP_ROWS}")
-        return self._select(rows)
+        chunks = {name: self._choose_chunks(name, own) for name, own in self._divide(rows)}
+        return self._take(rows, chunks) if chunks else select_rows(self, rows)
 
-    def _select(self, rows: NDArray[np.int64]) -> BaseDataset:
+    def _take(self, rows: NDArray[np.int64], chunks: Mapping[str, Sequence[int]]) -> BaseDataset:
+        """Select rows, of which each party gets its own in chunks of the given lengths."""
         raise NotImplementedError
 
     def _divide(self, rows: NDArray[np.int64]) -> list[tuple[str, NDArray[np.int64]]]:
@@ -167,10 +177,14 @@ class OwnedDataset(JoinedDataset):
     rows whose id occurs in every store, in the order of the party that holds the target. If no
     store has a target, ``y`` is None and the first party sets the order. It can be pickled.
 
+    Several of them are the *regions* of `dask_dml.open_dataset([north, south], join="rows")`.
+
     Attributes
     ----------
     owners : tuple of Party
         The parties, in the order of the given stores, which is also the order of their columns.
+    regions : tuple of tuple of Party
+        The same parties by region. Those at the same position hold the same columns.
     parts : tuple of dask array of shape (n_rows, n_columns of the party)
         The matched rows of each party, with the row chunks of the grid and a single column chunk.
         Blocks keep the format of the party's store: NumPy arrays, CSR, or category codes.
@@ -207,9 +221,16 @@ class OwnedDataset(JoinedDataset):
     ['bank', 'shop']
     """
 
-    owners: tuple[Party, ...]
+    regions: tuple[tuple[Party, ...], ...]
     parts: tuple[da.Array, ...]
     alignment: pd.DataFrame
+    _part_columns: tuple[RawColumns, ...]
+    _chunk_regions: tuple[int, ...]
+
+    @property
+    def owners(self) -> tuple[Party, ...]:
+        """The parties of all regions."""
+        return tuple(chain.from_iterable(self.regions))
 
     @property
     def layout(self) -> Layout:
@@ -217,20 +238,69 @@ class OwnedDataset(JoinedDataset):
         return "vertical" if self.grid.shape[0] == 1 else "hybrid"
 
     @property
+    def target_part(self) -> int:
+        """The position in each region of the party with y, or else 0."""
+        return next((j for j, party in enumerate(self.regions[0]) if party.holds_target), 0)
+
+    @property
     def target_party(self) -> Party:
-        """The party that orders the rows and adds the scores: the one with y, or else the first."""
-        return next((party for party in self.owners if party.holds_target), self.owners[0])
+        """The party of the first region that orders its rows and adds its scores."""
+        return self.regions[0][self.target_part]
+
+    @property
+    def chunk_parties(self) -> list[tuple[Party, ...]]:
+        """For each row chunk, the party that holds each of its parts."""
+        return [self.regions[region] for region in self._chunk_regions]
 
     @property
     def chunk_owners(self) -> tuple[str, ...]:
         """For each row chunk, the name of the party that holds its target."""
-        return (self.target_party.name,) * len(self.grid.row_chunks)
+        return tuple(parties[self.target_part].name for parties in self.chunk_parties)
 
-    def _select(self, rows: NDArray[np.int64]) -> OwnedDataset:
-        row_chunks = self._choose_chunks(self.target_party.name, rows)
+    def _with_columns(self, columns: RawColumns) -> OwnedDataset:
+        parts = []
+        part_columns = []
+        for part, own in zip(self.parts, self._part_columns, strict=True):
+            kept = list(filter(set(own.names).__contains__, columns.names))
+            wanted = replace(own.select(kept).with_categories(columns.encoded), fills=columns.fills)
+            part_columns.append(wanted)
+            parts.append(rearrange(part, own, wanted))
+        return self._with_parts(parts, part_columns)
+
+    def _with_parts(self, parts: Sequence[da.Array], columns: Sequence[RawColumns]) -> OwnedDataset:
+        """Replace the features of all parties."""
+        widths = tuple(part.shape[1] for part in parts)
+        spans = list(pairwise(chunk_edges(widths)))
+        joined = join_part_columns(columns)
+        # Dask drops the chunks of arrays without columns.
+        no_columns = da.zeros((self.n_rows, 0), chunks=(self.grid.row_chunks, (0,)))
+        return replace(
+            self,
+            X=concatenate_columns(parts),
+            parts=tuple(part if part.shape[1] else no_columns for part in parts),
+            regions=tuple(
+                tuple(replace(party, columns=spans[j]) for j, party in enumerate(region))
+                for region in self.regions
+            ),
+            grid=BlockGrid(self.grid.row_chunks, widths),
+            feature_names=joined.feature_names,
+            sample_shape=(sum(widths),),
+            _raw_columns=joined,
+            _part_columns=tuple(columns),
+        )
+
+    def _take(self, rows: NDArray[np.int64], chunks: Mapping[str, Sequence[int]]) -> OwnedDataset:
+        row_chunks = tuple(chain.from_iterable(chunks.values()))
         views = [take_view(replace(self, X=part), rows, row_chunks) for part in self.parts]
         parts = tuple(view.X for view in views)
-        selected = replace(views[0], X=concatenate_columns(parts), parts=parts)
+        regions = {region[self.target_part].name: region for region in self.regions}
+        selected = replace(
+            views[0],
+            X=concatenate_columns(parts),
+            parts=parts,
+            regions=tuple(regions[name] for name in chunks),
+            _chunk_regions=tuple(i for i, name in enumerate(chunks) for _ in chunks[name]),
+        )
         if isinstance(self.ids, PartyArray) and selected.ids is not None:
             placement = Placement(self.ids.placement.reader, selected.chunk_owners)
             return replace(selected, ids=PartyArray.wrap(selected.ids, placement))
@@ -239,12 +309,14 @@ class OwnedDataset(JoinedDataset):
     @property
     def column_block_nbytes(self) -> tuple[float, ...]:
         """The in-memory size of each party's part of each row chunk, in row-major order."""
-        datasets = [party.dataset for party in self.owners]
-        row_nbytes_by_party = [sum(dataset.block_nbytes) / dataset.n_rows for dataset in datasets]
+        row_nbytes = {
+            party.name: sum(party.dataset.block_nbytes) / party.dataset.n_rows
+            for party in self.owners
+        }
         return tuple(
-            n_rows * row_nbytes
-            for n_rows in self.grid.row_chunks
-            for row_nbytes in row_nbytes_by_party
+            n_rows * row_nbytes[party.name]
+            for n_rows, parties in zip(self.grid.row_chunks, self.chunk_parties, strict=True)
+            for party in parties
         )
 
     def __repr__(self) -> str:
@@ -266,7 +338,7 @@ class OwnedDataset(JoinedDataset):
         import pandas as pd
 
         spans = (party.columns for party in self.owners)
-        owners = self.alignment.assign(
+        owners = self.alignment.loc[[party.name for party in self.owners]].assign(
             columns=[
                 f"{start:,} to {stop - 1:,}" if stop > start else "none" for start, stop in spans
             ],
@@ -285,6 +357,13 @@ class OwnedDataset(JoinedDataset):
             self.target_party.name,
             self.ids is None,
         )
+
+
+def join_part_columns(parts: Sequence[RawColumns]) -> RawColumns:
+    """Put the columns of parties side by side, without listing millions of default names."""
+    if all(isinstance(part.names, NumberedNames) for part in parts):
+        return RawColumns(default_names(sum(len(part.names) for part in parts)))
+    return RawColumns.side_by_side(parts)
 
 
 @dataclass
@@ -330,7 +409,6 @@ class JoinedRows(JoinedDataset):
 
     owners: tuple[Party, ...]
     _chunk_owners: tuple[str, ...]
-    categories: Mapping[str, Sequence[object]]
     layout: Layout = "horizontal"
     _warning: _Once = field(default_factory=_Once)  # All selections of a dataset share it.
 
@@ -362,18 +440,13 @@ class JoinedRows(JoinedDataset):
             raise DataError(
                 f"this dataset has no rows of party {name!r}: use one of {join_reprs(spans)}"
             )
-        return self._take([(name, np.arange(spans[name].start, spans[name].stop))])
+        rows = np.arange(spans[name].start, spans[name].stop)
+        return self._take(rows, {name: self._choose_chunks(name, rows)})
 
-    def _select(self, rows: NDArray[np.int64]) -> BaseDataset:
-        by_party = self._divide(rows)
-        return self._take(by_party) if by_party else select_rows(self, rows)
-
-    def _take(self, by_party: Sequence[tuple[str, NDArray[np.int64]]]) -> JoinedRows:
-        chunks = {name: self._choose_chunks(name, rows) for name, rows in by_party}
-        positions = np.concatenate([rows for _, rows in by_party])
+    def _take(self, rows: NDArray[np.int64], chunks: Mapping[str, Sequence[int]]) -> JoinedRows:
         owners = {party.name: party for party in self.owners}
         return replace(
-            take_view(self, positions, tuple(chain.from_iterable(chunks.values()))),
+            take_view(self, rows, tuple(chain.from_iterable(chunks.values()))),
             owners=tuple(owners[name] for name in chunks),
             _chunk_owners=tuple(name for name in chunks for _ in chunks[name]),
         )
@@ -399,13 +472,14 @@ class JoinedRows(JoinedDataset):
         transformed = TransformedRows.wrap(X, placement)
         row_chunks = self.grid.row_chunks
         n_columns = X.shape[1]
+        names = default_names(n_columns) if names is None else names
         transformed.joined = replace(
             self,
             X=X,
             grid=BlockGrid(row_chunks, (n_columns,)),
             block_nbytes=tuple(n * n_columns * X.dtype.itemsize for n in row_chunks),
-            feature_names=default_names(n_columns) if names is None else names,
-            categories={},
+            feature_names=names,
+            _raw_columns=RawColumns(names),
             sample_shape=(n_columns,),
         )
         return transformed

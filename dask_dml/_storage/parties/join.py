@@ -19,6 +19,7 @@ import numpy as np
 from dask.optimization import cull
 from numpy.typing import NDArray
 
+from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.block_source import needs_cluster
 from dask_dml._partitions.chunking import BlockGrid
 from dask_dml._partitions.conversion import compute_columns
@@ -27,12 +28,17 @@ from dask_dml._partitions.indexing import choose_row_chunks, select_rows
 from dask_dml._partitions.integer_features import widen_integers
 from dask_dml._partitions.parties.access import MIN_GROUP_ROWS, require_enough_rows
 from dask_dml._partitions.parties.results import PartyArray, Placement
+from dask_dml._partitions.raw_columns import (
+    RawColumns,
+    rearrange,
+)
 from dask_dml._partitions.values.names import NumberedNames, default_names
-from dask_dml._storage.parties.common_columns import CommonColumns, unite_classes
+from dask_dml._storage.parties.common_columns import unite_classes, unite_columns
 from dask_dml._storage.parties.federated_dataset import (
     JoinedRows,
     OwnedDataset,
     Party,
+    join_part_columns,
     merge_tiny_chunks,
     require_features,
 )
@@ -40,9 +46,10 @@ from dask_dml._storage.zarr.dataset import Dataset, open_party_dataset, open_sin
 from dask_dml._storage.zarr.feature_formats import working_type
 from dask_dml._storage.zarr.locations import options_of, resolve_location
 from dask_dml._utils.batches import chunk_edges, split_by_lengths
-from dask_dml._utils.objects import join_reprs, shorten_reprs
+from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.objects import group_by, join_reprs, shorten_reprs
 from dask_dml._utils.party_names import NAME_SEPARATORS
-from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.errors import DataError, DataWarning, IncompatibleError
 
 if TYPE_CHECKING:
     import pandas as pd  # Imported lazily, because pandas would cost every worker 65 MB.
@@ -97,10 +104,14 @@ def default_party_names(
     stores: Sequence[object], storage_options: Mapping[str, Any] | None = None
 ) -> list[str]:
     """Name each party after the last path component of its store, numbering any duplicates."""
+    locations = (resolve_location(store, options_of(store, storage_options)) for store in stores)
+    return number_duplicates([location.name.removesuffix(".zarr") for location in locations])
+
+
+def number_duplicates(stems: Sequence[str]) -> list[str]:
+    """Make names unique, as "bank" and "bank-2"."""
     names: list[str] = []
-    for store in stores:
-        location = resolve_location(store, options_of(store, storage_options))
-        stem = location.name.removesuffix(".zarr")
+    for stem in stems:
         name = stem
         number = 1
         while name in names:
@@ -163,7 +174,9 @@ def join_stores(
             f"none of the stores {url} has columns: add the store of a party that holds features"
         )
     ids = _require_ids(datasets)
-    feature_names = _join_feature_names(datasets)
+    part_columns = _list_part_columns(datasets)
+    columns = join_part_columns(part_columns)
+    feature_names = columns.feature_names
     parties_with_target = _select_target_parties(datasets, target)
     target_holder = parties_with_target[0] if parties_with_target else None
     leader = next(iter(datasets)) if target_holder is None else target_holder
@@ -196,10 +209,8 @@ def join_stores(
     widths = [dataset.n_columns for dataset in datasets.values()]
     column_ranges = pairwise(chunk_edges(widths))
     owners = tuple(
-        Party(
-            name, dataset, columns, holds_target=name == target_holder, is_pinned=reader.is_pinned
-        )
-        for (name, dataset), columns in zip(datasets.items(), column_ranges, strict=True)
+        Party(name, dataset, span, holds_target=name == target_holder, is_pinned=reader.is_pinned)
+        for (name, dataset), span in zip(datasets.items(), column_ranges, strict=True)
     )
     parts = tuple(widen_integers(subset.X) for subset in matched.values())
     row_nbytes = sum(sum(dataset.block_nbytes) / dataset.n_rows for dataset in datasets.values())
@@ -209,7 +220,7 @@ def join_stores(
         matched_ids = PartyArray.wrap(matched_ids, Placement(reader, (leader,) * len(row_chunks)))
     return OwnedDataset(
         X=concatenate_columns(parts),
-        owners=owners,
+        regions=(owners,),
         parts=parts,
         y=leader_rows.y,
         sample_weight=leader_rows.sample_weight,
@@ -222,6 +233,9 @@ def join_stores(
         classes=leader_rows.classes,
         url=url,
         alignment=_count_matches(datasets, row_indices),
+        _raw_columns=columns,
+        _part_columns=tuple(part_columns),
+        _chunk_regions=(0,) * len(row_chunks),
     )
 
 
@@ -285,19 +299,23 @@ def _count_matches(
     return table
 
 
-def _join_feature_names(datasets: Mapping[str, Dataset]) -> Sequence[str]:
-    """Return the column names of all parties. Raises DataError if two parties share a name.
+def _list_part_columns(datasets: Mapping[str, Dataset]) -> list[RawColumns]:
+    """Return the columns of each party. Raises DataError if two parties share a name.
 
     Default names (x0, x1, ...) are renumbered by their position in the joined dataset.
     """
-    if all(isinstance(dataset.feature_names, NumberedNames) for dataset in datasets.values()):
-        return default_names(sum(dataset.n_columns for dataset in datasets.values()))
-    joined: list[str] = []
+    parts = []
+    edges = chunk_edges([dataset.n_columns for dataset in datasets.values()])
+    for dataset, span in zip(datasets.values(), pairwise(edges), strict=True):
+        is_unnamed = dataset.feature_names == default_names(dataset.n_columns)
+        parts.append(
+            RawColumns(NumberedNames(range(*span))) if is_unnamed else dataset._raw_columns
+        )
+    if all(isinstance(part.names, NumberedNames) for part in parts):
+        return parts
     party_of: dict[str, str] = {}
-    for party, dataset in datasets.items():
-        columns = dataset.feature_names
-        if columns == default_names(dataset.n_columns):
-            columns = [f"x{len(joined) + j}" for j in range(dataset.n_columns)]
+    for party, part in zip(datasets, parts, strict=True):
+        columns = part.names
         twice = [column for column in columns if column in party_of]
         if twice:
             raise DataError(
@@ -306,8 +324,7 @@ def _join_feature_names(datasets: Mapping[str, Dataset]) -> Sequence[str]:
                 "without these columns"
             )
         party_of.update(dict.fromkeys(columns, party))
-        joined += columns
-    return joined
+    return parts
 
 
 def _select_target_parties(datasets: Mapping[str, Dataset], requested: str | None) -> list[str]:
@@ -437,8 +454,9 @@ def join_rows(
         require_features(dataset)
         if reader.is_pinned:
             require_enough_rows(name, dataset.n_rows, "in its store")
-    columns = CommonColumns(opened)
-    n_columns = len(columns.names)
+    check_distinct_stores(opened, reader.is_pinned)
+    columns = unite_columns({name: dataset._raw_columns for name, dataset in opened.items()})
+    n_columns = len(columns.feature_names)
     parties = [
         Party(
             name,
@@ -449,51 +467,65 @@ def join_rows(
         )
         for name, dataset in opened.items()
     ]
-    first, *others = parties
-    for other in others:
-        _check_formats(first, other)
+    first = parties[0]
+    check_formats({name: describe_formats(dataset) for name, dataset in opened.items()})
 
     row_chunks = chain.from_iterable(dataset.grid.row_chunks for dataset in datasets)
     sample_shape = first.dataset.sample_shape
     joined = JoinedRows(
-        X=da.concatenate([columns.arrange(dataset) for dataset in datasets]),
-        y=_join_column("y", datasets),
-        sample_weight=_join_column("sample_weight", datasets),
-        ids=_join_column("ids", datasets),
+        X=da.concatenate([rearrange(each.X, each._raw_columns, columns) for each in datasets]),
+        y=join_column("y", datasets),
+        sample_weight=join_column("sample_weight", datasets),
+        ids=join_column("ids", datasets),
         grid=BlockGrid(tuple(row_chunks), (n_columns,)),
         block_nbytes=tuple(chain.from_iterable(dataset.block_nbytes for dataset in datasets)),
-        feature_names=columns.names,
+        feature_names=columns.feature_names,
         sample_shape=sample_shape if len(sample_shape) > 1 else (n_columns,),
         target=first.dataset.target,
-        classes=unite_classes(opened),
+        classes=unite_classes({name: dataset.classes for name, dataset in opened.items()}),
         url=", ".join(dataset.url for dataset in datasets),
         owners=tuple(parties),
         _chunk_owners=tuple(name for name in opened for _ in opened[name].grid.row_chunks),
-        categories=columns.categories,
+        _raw_columns=columns,
     )
     if reader.is_pinned and min(joined.grid.row_chunks) < MIN_GROUP_ROWS:
         return cast(JoinedRows, joined[:])  # A selection merges tiny chunks.
     return joined
 
 
-def _join_column(name: str, datasets: Sequence[Dataset]) -> da.Array | None:
+def join_column(name: str, datasets: Sequence[BaseDataset]) -> da.Array | None:
     """Concatenate "y", "sample_weight" or "ids", or return None if any dataset lacks it."""
     columns = [getattr(dataset, name) for dataset in datasets]
     return None if any(column is None for column in columns) else da.concatenate(columns)
 
 
-def _check_formats(first: Party, other: Party) -> None:
-    """Raise DataError unless two parties store their features, targets and weights alike."""
-    actual = _describe(other.dataset)
-    for aspect, expected in _describe(first.dataset).items():
-        if actual[aspect] != expected:
-            raise DataError(
-                f"{aspect} of {first.name!r} and {other.name!r} are incompatible, {expected} "
-                f"and {actual[aspect]}: write both stores alike, with or without sample_weight"
+def check_distinct_stores(datasets: Mapping[str, Dataset], has_owners: bool) -> None:
+    """Refuse a store whose rows would count twice. Two owners may try things out on one store."""
+    for names in group_by(datasets, lambda name: datasets[name].uid).values():
+        if len(names) > 1:
+            message = (
+                f"the store {datasets[names[0]].url} is listed twice, as {join_reprs(names)}, so "
+                "its rows would count twice: list each store once"
             )
+            if not has_owners:
+                raise DataError(message)
+            warn_at_call_site(message, DataWarning)
 
 
-def _describe(dataset: Dataset) -> dict[str, str]:
+def check_formats(formats: Mapping[str, Mapping[str, str]]) -> None:
+    """Raise DataError unless all parties have the same `describe_formats`."""
+    first, *others = formats
+    for other in others:
+        for aspect, expected in formats[first].items():
+            if formats[other][aspect] != expected:
+                raise DataError(
+                    f"{aspect} of {first!r} and {other!r} are incompatible, {expected} and "
+                    f"{formats[other][aspect]}: write both stores alike, with or without "
+                    "sample_weight"
+                )
+
+
+def describe_formats(dataset: Dataset) -> dict[str, str]:
     """Describe a dataset's features, target and weights. These must match in all joined stores."""
     target = "none"
     if dataset.y is not None:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from dask_dml._partitions.raw_columns import (
+    RawColumns,
+)
 from dask_dml._utils.objects import join_reprs
 from dask_dml._utils.serialization import Encoded, decode
 from dask_dml.errors import DataError, IncompatibleError, StoreFormatError
@@ -31,6 +34,14 @@ class Ownership:
     columns: Mapping[str, tuple[int, int]]
     # The party that holds the target. Only it receives the intercept, classes and hyperparameters.
     target: str
+    # For each party of a further region, the party of the first that holds the same columns.
+    counterparts: Mapping[str, str] = field(default_factory=dict)
+
+    @property
+    def all_columns(self) -> dict[str, tuple[int, int]]:
+        """The column ranges of the parties of all regions."""
+        further = {name: self.columns[first] for name, first in self.counterparts.items()}
+        return {**self.columns, **further}
 
     def describe(self, owner: str) -> str:
         """Describe a party and its columns for an error message."""
@@ -43,7 +54,7 @@ class Ownership:
         whose name the fit did not know is not checked.
         """
         for owner in dataset.owners:
-            fitted = self.columns.get(owner.name, owner.columns)  # (start, stop)
+            fitted = self.all_columns.get(owner.name, owner.columns)  # (start, stop)
             # Empty ranges are equal, so a party without columns may be anywhere in the list.
             if range(*fitted) != range(*owner.columns):
                 raise DataError(
@@ -64,7 +75,7 @@ def slice_of(model: dict[str, Any], owner: str) -> dict[str, Any]:
     intercept, are None unless the party holds the target or the entry is listed in `_SHARED`.
     """
     ownership = model["ownership"]
-    column_ranges = {} if ownership is None else ownership.columns
+    column_ranges = {} if ownership is None else ownership.all_columns
     if owner not in column_ranges:
         description = (
             f"columns of {join_reprs(column_ranges)}" if column_ranges else "no parties' columns"
@@ -74,11 +85,16 @@ def slice_of(model: dict[str, Any], owner: str) -> dict[str, Any]:
             "of those parties, or leave owner out to save the whole model"
         )
     start, stop = column_ranges[owner]
+    owner = ownership.counterparts.get(owner, owner)
     names = model["feature_names"]
     holds_target = owner == ownership.target
     visible = {
         key: value if holds_target or key in _SHARED else None for key, value in model.items()
     }
+    if (raw := model.get("raw_columns")) is not None:
+        spans = raw.locate_features().items()
+        own = [name for name, span in spans if start <= span.start < stop]
+        visible["raw_columns"] = raw.select(own)
     return visible | {
         "kind": SLICE,
         "owner": owner,
@@ -97,6 +113,8 @@ def join_slices(
     whole = by_party[ownership.target] | {"owner": None}
     if whole["feature_names"] is not None:
         whole["feature_names"] = [name for part in in_order for name in part["feature_names"]]
+    if "raw_columns" in whole:
+        whole["raw_columns"] = RawColumns.side_by_side([part["raw_columns"] for part in in_order])
     return whole | {"coef": np.concatenate([part["coef"] for part in in_order], axis=-1)}
 
 

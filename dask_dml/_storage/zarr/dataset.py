@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
@@ -28,15 +28,18 @@ from dask_dml._partitions.chunking import (
     make_grid,
 )
 from dask_dml._partitions.compute import current_workers
-from dask_dml._partitions.indexing import DatasetRows, select_indices, select_rows
+from dask_dml._partitions.indexing import DatasetRows, select_indices, select_rows, view_all_rows
 from dask_dml._partitions.parties.access import (
     access_error,
     are_amounts,
     require_enough_rows,
 )
+from dask_dml._partitions.raw_columns import (
+    RawColumns,
+)
 from dask_dml._partitions.values.names import default_names
 from dask_dml._partitions.values.targets import count_numbers
-from dask_dml._storage.zarr.feature_formats import features_of
+from dask_dml._storage.zarr.feature_formats import features_of, working_type
 from dask_dml._storage.zarr.locations import StoreLocation, resolve_location
 from dask_dml._storage.zarr.store import ZarrArray, lock_array, read_arrays, read_chunk, read_store
 from dask_dml._utils.objects import shorten_list
@@ -92,6 +95,7 @@ class Dataset(BaseDataset):
         Number of stored values, if the features are sparse.
     categories : dict of str to list
         For each column that is stored as integer codes, its categories in code order; see `ingest`.
+        None is the category of blanks.
     block_nbytes : tuple of int
         In-memory size of the features of each row chunk, in bytes. Integers count as float64.
     url : str
@@ -140,8 +144,16 @@ class Dataset(BaseDataset):
         self.storage = self._features.storage
         n_values_by_block = manifest["features"].get("values")  # only in sparse stores
         self.n_values: int | None = None if n_values_by_block is None else sum(n_values_by_block)
-        self.categories: dict[str, list[Any]] = manifest["features"].get("categories", {})
-        self._one_hot: dict[str, list[Any]] = manifest.get("one_hot", {})
+        self._raw_columns = replace(
+            RawColumns.of_features(
+                self.feature_names,
+                one_hot=manifest.get("one_hot", {}),
+                categorical=manifest["features"].get("categories", {}),
+            ),
+            dtype=working_type(self._features.dtype).name,
+            decimals=manifest.get("decimals", {}),
+            na_values=manifest.get("na_values", []),
+        )
         self.block_nbytes = self._features.block_nbytes(grid)
         self.url = location.url
         self.classes = _read_classes(manifest)
@@ -195,6 +207,10 @@ class Dataset(BaseDataset):
     def __getitem__(self, key: Any) -> DatasetRows:
         """Select rows by position, as scikit-learn's cross-validation splitters do."""
         return select_rows(self, select_indices(key, np.arange(self.n_rows)))
+
+    def _with_columns(self, columns: RawColumns) -> DatasetRows:
+        # Columns are selected before their chunks are joined, so that the others are not read.
+        return replace(view_all_rows(self), X=self.X)._with_columns(columns)
 
     def repartition(
         self,

@@ -42,6 +42,9 @@ from dask_dml._partitions.dask_arrays import (
 from dask_dml._partitions.dask_frames import is_dask_frame, open_blocks
 from dask_dml._partitions.indexing import DatasetRows
 from dask_dml._partitions.integer_features import IntegerType, choose_integer_type, integer_block
+from dask_dml._partitions.raw_columns import (
+    RawColumns,
+)
 from dask_dml._partitions.values.dtypes import (
     check_numeric,
     float_type,
@@ -255,12 +258,12 @@ class InputRows:
     """The data to be written to a dataset, as Dask arrays with known chunk sizes.
 
     - ``X``: the features, of shape (n, p). Its blocks hold numbers, or are `CategoricalBlock`
-      objects if ``categories`` is not empty.
+      objects if some ``raw_columns`` are categorical.
     - ``columns``: whichever of y, sample_weight and ids were given, by name.
     - ``target_name``: the name of y, if it has one.
     - ``is_local``: whether the arrays are computed by threads in this process.
     - ``sample_shape``: the shape that a row of X had, if it was flattened.
-    - ``one_hot``: the categories of the columns that have become a column of numbers for each.
+    - ``raw_columns``: how `ingest` has made the features.
     """
 
     X: da.Array
@@ -268,9 +271,8 @@ class InputRows:
     columns: dict[str, da.Array]
     target_name: str | None
     is_local: bool
-    categories: Mapping[str, list[Any]] = field(default_factory=dict)
     sample_shape: tuple[int, ...] | None = None
-    one_hot: Mapping[str, list[Any]] = field(default_factory=dict)
+    raw_columns: RawColumns = field(default_factory=lambda: RawColumns([]))
 
 
 def read_rows(
@@ -623,8 +625,9 @@ def write_rows(
             "classes": None if target is None else _list_classes(target, written),
             "sample": {"rows": n_sampled, "seed": seed},
         }
-        if rows.one_hot:
-            manifest["one_hot"] = dict(rows.one_hot)
+        for entry in ("one_hot", "decimals", "na_values"):
+            if value := getattr(rows.raw_columns, entry):
+                manifest[entry] = value
         if rows.sample_shape is not None:
             manifest["sample_shape"] = list(rows.sample_shape)
         mark_complete(zarr_group, "dataset", [*arrays, *sample_array_names], manifest)
@@ -697,12 +700,16 @@ def _plan_features(
         return _plan_sparse_features(rows, chunks, layout)
 
     # The rest is dense, with or without categories. `n_columns` has a column for each category.
-    n_numbers = n_columns - sum(map(len, rows.categories.values()))
-    row_nbytes = coded_row_nbytes(working_type(dtype), n_numbers, len(rows.categories))
+    n_numbers = n_columns - sum(map(len, rows.raw_columns.categorical.values()))
+    row_nbytes = coded_row_nbytes(working_type(dtype), n_numbers, len(rows.raw_columns.categorical))
     value_nbytes = row_nbytes / n_columns
     grid = make_grid(n_rows, n_columns, value_nbytes, chunks=chunks, layout=layout)
-    if rows.categories:
-        return CategoricalFeatures(dtype, n_numbers, dict(rows.categories)), grid, value_nbytes
+    if rows.raw_columns.categorical:
+        return (
+            CategoricalFeatures(dtype, n_numbers, dict(rows.raw_columns.categorical)),
+            grid,
+            value_nbytes,
+        )
     return FeatureFormat(dtype), grid, value_nbytes
 
 

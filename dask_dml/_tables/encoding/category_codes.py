@@ -116,9 +116,7 @@ def _get_categories(X: object) -> Mapping[str, Sequence[Any]]:
 
     X may also be a selection of a dataset's rows. Any other input gives an empty dict.
     """
-    if not isinstance(X, BaseDataset):
-        return {}
-    return getattr(X, "categories", {})
+    return X.categories if isinstance(X, BaseDataset) else {}
 
 
 def _looks_temporal(column: pd.Series[Any]) -> bool:

@@ -232,8 +232,7 @@ class CategoryEncoder:
     """Encodes categories as integer codes, with optional extra codes for "other" and "missing".
 
     Unseen categories map to "other". Missing values also map to "other" if there is no "missing"
-    category. If ``is_dense`` is set, the output is a dense one-hot encoding instead of codes, with
-    NaN in the rows that have no category.
+    category. If ``is_dense`` is set, the output is a dense one-hot encoding instead of codes.
     """
 
     column: str
@@ -307,9 +306,7 @@ class CategoryEncoder:
             values, self._codes_by_spelling, self._other_code, self._missing_code
         )
         if self.is_dense:
-            one_hot = row_codes[:, None] == np.arange(len(self.categories))
-            numbers[:] = one_hot
-            numbers[row_codes == NO_CATEGORY] = np.nan
+            numbers[:] = row_codes[:, None] == np.arange(len(self.categories))
         else:
             codes[:, 0] = row_codes
         return self.is_unnamed(row_codes)

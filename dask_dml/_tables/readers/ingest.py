@@ -25,6 +25,11 @@ from dask_dml._partitions.conversion import lazy_arrays
 from dask_dml._partitions.dask_arrays import with_known_chunks
 from dask_dml._partitions.dask_frames import is_dask_frame
 from dask_dml._partitions.file_parts import File
+from dask_dml._partitions.raw_columns import (
+    Category,
+    RawColumns,
+    drop_blank,
+)
 from dask_dml._partitions.values.dtypes import (
     NUMERIC,
     as_pandas,
@@ -33,6 +38,7 @@ from dask_dml._partitions.values.dtypes import (
     category_name,
     is_sparse,
 )
+from dask_dml._partitions.values.notation import get_decimals
 from dask_dml._partitions.values.parse_text import NumberFormat, parse_numbers
 from dask_dml._storage.zarr.dataset import Dataset
 from dask_dml._storage.zarr.locations import check_options, options_of, resolve_location
@@ -44,8 +50,8 @@ from dask_dml._storage.zarr.write_dataset import (
     write_dataset,
     write_rows,
 )
-from dask_dml._tables.encoding.encoders import CategoryEncoder, Encoder, NumberEncoder, TableEncoder
 from dask_dml._tables.encoding.schema import encode_table
+from dask_dml._tables.encoding.stored_encoding import make_encoder
 from dask_dml._tables.encoding.summaries import (
     ColumnSummary,
     SummaryOptions,
@@ -119,14 +125,14 @@ def ingest(
     categorical : sequence of str, or dict of str to sequence
         High-cardinality columns. They are encoded as with `one_hot`, but are stored compactly as
         one integer code per row, and their one-hot features come after all other features. A dict
-        also specifies the categories: pass ``train.categories`` when ingesting a test set. With
-        ``missing="keep"``, a missing value is encoded as all zeros.
+        also specifies the categories, and other values are then refused.
     ids, sample_weight : str, optional
         The columns that hold the row identifiers and the sample weights. With `ids`, the source
         needs no features, since other parties may hold them.
     missing : {"error", "drop", "keep"}
         Whether missing values (null or NaN) raise an error, cause their rows to be dropped, or are
-        stored as NaN. Missing targets, ids and weights cannot be kept.
+        kept. Numbers keep them as NaN, and encoded columns get a category such as ``arm=missing``.
+        Missing targets, ids and weights cannot be kept.
     dtype : {"float32", "float64"}, optional
         The dtype of the features. Defaults to float32 if all numeric columns are float32, and to
         float64 otherwise.
@@ -234,6 +240,7 @@ def ingest(
         column_arguments,
         missing=missing,
         dtype=dtype,
+        na_values=sorted(csv_options.missing - {""}),
         label=label,
         write_options=write_options,
     )
@@ -276,6 +283,7 @@ def _ingest_frame(
     column_arguments: dict[str, Any],
     missing: Missing,
     dtype: str | None,
+    na_values: list[str],
     label: str,
     write_options: dict[str, Any],
 ) -> Dataset:
@@ -300,7 +308,12 @@ def _ingest_frame(
     summary = summarize_table(lazy_frame, SummaryOptions(counted), is_local=is_local)
     _check_types(summary.columns, roles, label)
     _check_missing(summary, roles, missing, label)
-    encoder, categories = _choose_encoder(summary.columns, roles, dtype, label)
+    raw_columns = replace(
+        _describe_columns(summary.columns, roles, missing=missing, dtype=dtype, label=label),
+        decimals=get_decimals(frame),
+        na_values=na_values,
+    )
+    encoder = make_encoder(raw_columns)
 
     # The second pass encodes and writes them.
     # Sparse numeric columns bypass the encoder, which would make them dense.
@@ -334,8 +347,7 @@ def _ingest_frame(
             columns=arrays,
             target_name=target,
             is_local=is_local,
-            categories={name: categories[name] for name in categories if name in roles.categorical},
-            one_hot={name: categories[name] for name in categories if name in roles.one_hot},
+            raw_columns=raw_columns,
         )
         return write_rows(rows, stored_target, location, **write_options)
     except DataError as error:
@@ -536,34 +548,39 @@ def _check_missing(summary: TableSummary, roles: ColumnRoles, missing: Missing, 
     logger.warning("%s: %s rows are left out, since values are missing: %s", label, dropped, listed)
 
 
-def _choose_encoder(
-    columns: Mapping[str, ColumnSummary], roles: ColumnRoles, dtype: str | None, label: str
-) -> tuple[TableEncoder, dict[str, list[Any]]]:
-    """Return the feature encoder, and the categories of each column in ``roles.encoded``."""
-    encoders: list[Encoder] = []
-    categories = {}
-    for column in roles.features:
-        if column not in roles.encoded:
-            encoders.append(NumberEncoder(column, center=0.0, scale=1.0, is_plain=True))
-            continue
-        values = _list_categories(columns[column], column)
-        observed_names = [category_name(value) for value in values]
-        categories[column] = values
-        if column in roles.one_hot:
-            encoders.append(CategoryEncoder(column, observed_names, is_dense=True))
-        elif (given := roles.categorical[column]) is None:
-            encoders.append(CategoryEncoder(column, observed_names))
-        else:
-            categories[column] = list(given)
-            given_names = [category_name(value) for value in categories[column]]
-            _check_categories(observed_names, set(given_names), f"column {column!r} of {label}")
-            encoders.append(CategoryEncoder(column, given_names))
+def _describe_columns(
+    columns: Mapping[str, ColumnSummary],
+    roles: ColumnRoles,
+    *,
+    missing: Missing,
+    dtype: str | None,
+    label: str,
+) -> RawColumns:
+    """Choose the categories of the encoded columns, and the dtype of the features."""
+
+    def list_categories(name: str) -> list[Category]:
+        observed = _list_categories(columns[name], name)
+        categories = [value for value in observed if str(value).strip()]
+        keeps_nulls = missing == "keep" and columns[name].n_missing > 0
+        has_blanks = keeps_nulls or len(categories) < len(observed)
+        if (given := roles.categorical.get(name)) is not None:
+            allowed = set(map(category_name, drop_blank(given)))
+            names = list(map(category_name, categories))
+            _check_categories(names, allowed, f"column {name!r} of {label}")
+            categories = list(given)
+        return [*categories, None] if has_blanks and None not in categories else categories
 
     if dtype is None:
         dtype = _choose_default_dtype(columns, roles)
     if dtype not in ("float32", "float64"):
         raise IngestError(f"dtype must be 'float32' or 'float64', found {dtype!r}")
-    return TableEncoder(encoders, np.dtype(dtype)), categories
+    described = RawColumns(
+        names=roles.features,
+        one_hot={name: list_categories(name) for name in roles.one_hot},
+        categorical={name: list_categories(name) for name in roles.categorical},
+        dtype=dtype,
+    )
+    return described.select(roles.features)  # This puts them in the order of their features.
 
 
 def _choose_default_dtype(columns: Mapping[str, ColumnSummary], roles: ColumnRoles) -> str:

@@ -1,0 +1,94 @@
+"""Lets whatever was fitted on a store take the raw columns that were ingested."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from sklearn.base import BaseEstimator
+
+from dask_dml._inputs.rows import open_rows
+from dask_dml._partitions.base_dataset import BaseDataset
+from dask_dml._partitions.conversion import is_any_frame
+from dask_dml._partitions.raw_columns import RawColumns, drop_blank
+from dask_dml._partitions.values.names import default_names
+from dask_dml._tables.encoding.encoders import TableEncoder
+from dask_dml._tables.encoding.stored_encoding import encode_new_rows
+from dask_dml._tables.readers.read_frame import are_table_files, open_for_model
+from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.objects import shorten_reprs
+from dask_dml._utils.pipelines import list_first_steps
+from dask_dml.errors import DataError, DataWarning
+
+
+def remember_raw_columns(step: BaseEstimator, dataset: BaseDataset | None) -> None:
+    """Record the columns of the training data if it is a dataset that names them."""
+    if dataset is None or dataset.feature_names == default_names(dataset.n_columns):
+        vars(step).pop("_raw_columns", None)
+    else:
+        step._raw_columns = dataset._raw_columns
+
+
+def get_raw_columns(step: object) -> RawColumns | None:
+    """Return the columns of the store on which an estimator was fitted, if it was."""
+    columns: RawColumns | None = getattr(step, "__dict__", {}).get("_raw_columns")
+    return columns
+
+
+def read_like_training(step: BaseEstimator, X: Any, kind: type[TableEncoder] = TableEncoder) -> Any:
+    """Return the features of raw rows or of a dataset, and any other X as it is."""
+    columns = get_raw_columns(step)
+    if columns is None:
+        return match_dataset(step, X)
+    table = open_for_model(step, X).frame if are_table_files(X) else open_rows(X).X
+    if isinstance(table, BaseDataset):
+        return match_dataset(step, table)
+    if not is_any_frame(table) or table.ndim != 2:
+        return X
+    labels = list(table.columns)
+    is_unnamed = not any(isinstance(label, str) or str(label) in columns.names for label in labels)
+    has_features = labels == list(columns.feature_names) and all(
+        dtype.kind in "biuf" for dtype in table.dtypes
+    )
+    return table if is_unnamed or has_features else encode_new_rows(table, columns, kind)
+
+
+def match_dataset(model: BaseEstimator, X: Any) -> Any:
+    """Give a dataset the columns and categories of a model's training data, if it has them."""
+    if not isinstance(X, BaseDataset):
+        return X
+    step = list_first_steps(model)[0]
+    own = X._raw_columns
+    fitted = get_raw_columns(step)
+    if fitted is None:  # A model of version 0.1 knows blanks only as zeros.
+        fitted = own.without_blanks(own.categorical)
+        if fitted == own or list(getattr(step, "feature_names_in_", ())) != fitted.feature_names:
+            return X
+    # Numbers in another order are refused by the model, since their names may be arbitrary.
+    has_fewer_columns = set(fitted.names) < set(own.names)
+    if fitted == own or not (fitted.encoded or has_fewer_columns):
+        return X
+    if not own.encoded and X.n_columns == len(fitted.feature_names):  # It may hold the features.
+        return X
+    _compare_columns(own, fitted, X.url)
+    return X._with_columns(fitted)
+
+
+def _compare_columns(own: RawColumns, fitted: RawColumns, url: str) -> None:
+    if absent := sorted(set(fitted.names).difference(own.names)):
+        raise DataError(
+            f"{url} lacks columns that were used in fit: {shorten_reprs(absent)}. Ingest or select "
+            "them too"
+        )
+    if unlike := sorted(own.select(fitted.names).encoded.keys() ^ fitted.encoded.keys()):
+        raise DataError(
+            f"column {unlike[0]!r} holds categories in only one of {url} and the training data: "
+            "ingest both with the same categorical=[...] and one_hot=[...]"
+        )
+    for name, categories in fitted.encoded.items():
+        values = drop_blank(own.encoded[name])
+        if values and fitted.get_codes(name, values).max() < 0:
+            warn_at_call_site(
+                f"column {name!r} of {url} has only unseen categories, {shorten_reprs(values)}: "
+                f"write them as in the training data, {shorten_reprs(drop_blank(categories))}",
+                DataWarning,
+            )

@@ -1,0 +1,71 @@
+"""Encodes raw rows as a store holds them: for `ingest`, and for the models fitted on the store."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+
+from dask_dml._numerics.matrix.categorical import NO_CATEGORY
+from dask_dml._partitions.raw_columns import BOOLEAN_ALIASES, RawColumns, name_categories
+from dask_dml._partitions.values.notation import get_notations
+from dask_dml._partitions.values.parse_text import NumberFormat
+from dask_dml._tables.encoding.encoders import CategoryEncoder, Encoder, NumberEncoder, TableEncoder
+from dask_dml._tables.encoding.schema import BatchCheck, ColumnSchema, encode_table, reconcile
+
+
+@dataclass(frozen=True)
+class StoredCategoryEncoder(CategoryEncoder):
+    """Has no code for unseen values, even if one of the categories is named "other"."""
+
+    blank_code: int = NO_CATEGORY
+
+    @property
+    def _other_code(self) -> int:
+        return NO_CATEGORY
+
+    @property
+    def _missing_code(self) -> int:
+        return self.blank_code
+
+    @cached_property
+    def _codes_by_spelling(self) -> dict[str, int]:
+        codes = super()._codes_by_spelling
+        aliases = {alias: codes[name] for name, alias in BOOLEAN_ALIASES.items() if name in codes}
+        return aliases | codes
+
+
+def make_encoder(columns: RawColumns, kind: type[TableEncoder] = TableEncoder) -> TableEncoder:
+    """Return the encoder that makes the features of these columns."""
+    encoded = columns.encoded
+
+    def choose(name: str) -> Encoder:
+        if name not in encoded:
+            form = NumberFormat(columns.decimals.get(name, ""))
+            return NumberEncoder(name, center=0.0, scale=1.0, form=form, is_plain=True)
+        return StoredCategoryEncoder(
+            name,
+            name_categories(encoded[name]),
+            is_dense=name in columns.one_hot,
+            blank_code=columns.get_code(name, None),
+        )
+
+    return kind(list(map(choose, columns.names)), np.dtype(columns.dtype))
+
+
+def encode_new_rows(table: Any, columns: RawColumns, kind: type[TableEncoder]) -> Any:
+    """Encode a table, and warn of unreadable numbers and of a column without any known category."""
+    encoded = columns.encoded
+    # A table of numbers may also go to the model as it is, and must give the same result.
+    encoder = make_encoder(columns if encoded else replace(columns, dtype="float64"), kind)
+    # A store does not record how often its numbers are missing.
+    schema = {
+        name: ColumnSchema(missing=0.0 if name in encoded else 1.0, rare=0.0)
+        for name in columns.names
+    }
+    check = BatchCheck(schema, raises=False)
+    if notations := get_notations(table):
+        table, check = reconcile(table, notations, encoder, check)
+    return encode_table(encoder, table, check)
