@@ -35,6 +35,7 @@ from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.query import Block
 from dask_dml._inputs.rows import Rows, open_rows
 from dask_dml._jobs.placement import FitsNearWorkers
+from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.block_source import DaskSource, dask_source
 from dask_dml._partitions.compute import compute_tasks, sent_once_if_large
 from dask_dml._partitions.conversion import lazy_arrays
@@ -64,10 +65,13 @@ from dask_dml._runtime.interop import (
     to_memory,
 )
 from dask_dml._runtime.raw_input import (
-    match_dataset,
+    get_raw_columns,
+    read_like_training,
+    remember_raw_columns,
 )
 from dask_dml._runtime.runtime import default_runtime
 from dask_dml._runtime.supervision import supervised
+from dask_dml._tables.encoding.encoders import NamedBlock
 from dask_dml._tables.readers.read_frame import are_table_files, open_for_model
 from dask_dml._utils.param_validation import no_effect, with_parameters
 from dask_dml._utils.pipelines import check_can_predict, get_wrapped, list_first_steps
@@ -179,12 +183,17 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
     ) -> Any:
         """Load the data and the options, and call the estimator's `fit` or `fit_transform`."""
         rows = _open_rows(X, y)
+        dataset = _open_if_dataset(X)
+        if dataset is not None and takes_lazy_data(self.estimator):
+            remember_raw_columns(self, None)
+            return method(dataset, y, **options)  # It keeps the store's columns itself.
         names = _dataset_names(X)
         options = route_weights(self.estimator, rows.sample_weight, options)
         X, y, options = arguments_to_memory(rows.X, rows.y, options)
         X = as_standard(X, names)
         result = method(X, y, **options)
         remember_coordinates(self, rows.coordinates)
+        remember_raw_columns(self, dataset)
         return result
 
     @supervised
@@ -199,6 +208,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         X, y, sample_weight : see the estimator
         """
         model = self._model
+        X = self._read_like_training(X)
         rows = _open_rows(X, y, sample_weight)
         check_coordinates(self, X)
         scoring = _default_scoring(model) if self.scoring is None else self.scoring
@@ -253,13 +263,22 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         """Return the feature names if X is a dataset and the estimator was fitted with names."""
         receivers = [self._model, *get_wrapped(self._model)]
         has_names = any(hasattr(receiver, "feature_names_in_") for receiver in receivers)
+        if has_names and (stored := get_raw_columns(self)) is not None:
+            return list(stored.feature_names)
         return _dataset_names(X) if has_names else None
+
+    def _read_like_training(self, X: Any) -> Any:
+        """Encode raw rows for an estimator of another package that was fitted on a store."""
+        X = read_like_training(self, X)
+        if isinstance(X, NamedBlock) and get_raw_columns(self) is not None:
+            return as_standard(X.plain, self._block_names(X))
+        return X
 
     def _map(self, method: str, X: Any) -> Any:
         """Apply a method of the estimator to all blocks."""
         model = self._model
         check_can_predict(model)
-        X = match_dataset(model, X)
+        X = self._read_like_training(X)
         rows = _open_rows(open_for_model(model, X).frame if _are_files(X) else X)
         check_coordinates(self, X)
         if not rows.is_lazy:
@@ -407,6 +426,7 @@ class Incremental(FitsNearWorkers, ParallelPostFit):
         """
         self._learn(clone(self.estimator), X, y, options)
         remember_coordinates(self, read_coordinates(X))
+        remember_raw_columns(self, _open_if_dataset(X))
         return self
 
     def partial_fit(self, X: Any, y: Any = None, **options: Any) -> Self:
@@ -414,7 +434,7 @@ class Incremental(FitsNearWorkers, ParallelPostFit):
         if "estimator_" not in vars(self):
             return self.fit(X, y, **options)
         check_coordinates(self, X)
-        self._learn(self._model, X, y, options)
+        self._learn(self._model, self._read_like_training(X), y, options)
         remember_coordinates(self, self._coordinates or read_coordinates(X))
         return self
 
@@ -526,12 +546,14 @@ def _open_rows(X: Any, y: Any = None, sample_weight: Any = None) -> Rows:
     return rows.collections("a wrapped estimator")
 
 
+def _open_if_dataset(X: Any) -> BaseDataset | None:
+    return None if _are_files(X) else open_rows(X).dataset
+
+
 def _dataset_names(X: Any) -> list[str] | None:
     """Return the feature names if X is a dataset, and otherwise None."""
-    if _are_files(X):
-        return None
-    rows = open_rows(X)
-    return None if rows.dataset is None else rows.names
+    dataset = _open_if_dataset(X)
+    return None if dataset is None else Rows(dataset).names
 
 
 def _default_scoring(model: BaseEstimator) -> Any:

@@ -121,6 +121,17 @@ def test_a_party_that_codes_a_column_differently_is_named(tmp_path, column, valu
         open_clinics(tmp_path, table=change_west(column, value))
 
 
+@pytest.mark.parametrize(
+    "codings", [[[0.0, 1.0], [1.0, 2.0]], [[0, 1], [0, 1, 2], [7, 8], [7, 8, 9]]]
+)
+def test_other_codings_of_the_classes_are_noticed(tmp_path, codings):
+    stores = [tmp_path / str(number) for number in range(len(codings))]
+    for store, classes in zip(stores, codings, strict=True):
+        dml.write_dataset(store, np.eye(6), np.resize(classes, 6))
+    with pytest.warns(DataWarning, match="coded in different ways"):
+        dml.open_dataset(stores, join="rows")
+
+
 def test_booleans_beside_zeros_and_ones_are_one_coding(tmp_path):
     rows = pd.DataFrame({"smoker": [0, 0, 1, 1, 1], "ill": [0, 1, 1, 1, 0]})
     stores = [tmp_path / "a", tmp_path / "b"]

@@ -42,6 +42,7 @@ from dask_dml._export.features import (
 )
 from dask_dml._export.spellings import list_spellings
 from dask_dml._numerics.matrix.categorical import NO_CATEGORY
+from dask_dml._partitions.raw_columns import NAN_CODE
 from dask_dml._partitions.values import dates
 from dask_dml._partitions.values.dtypes import R_MISSING_INTEGER, plain_name
 from dask_dml._partitions.values.parse_text import DURATION, ISO
@@ -154,9 +155,9 @@ def translate_vectorizer(vectorizer: TableVectorizer, features: StepFeatures) ->
 
 
 def translate_raw_columns(step: BaseEstimator, features: StepFeatures) -> StepFeatures:
-    """Encode the input of a step that was fitted on a store with categories, as `ingest` does."""
+    """Encode the input of a step that was fitted on a store, as `ingest` does."""
     raw = get_raw_columns(step)
-    if raw is None or not raw.encoded:
+    if raw is None or not (raw.encoded or raw.dtype == "float32"):
         return features
     table = make_encoder(raw, FrameEncoder if isinstance(step, TreeEstimator) else TableEncoder)
     is_float32 = raw.dtype == "float32"
@@ -167,7 +168,10 @@ def translate_raw_columns(step: BaseEstimator, features: StepFeatures) -> StepFe
             numbers.append(float32(as_number(column)) if is_float32 else as_number(column))
         elif encoder.is_dense:
             code = _encode_category(replace(encoder, is_dense=False), column)
-            numbers += [equals(code, k) for k in range(len(encoder.categories))]
+            one_hot = [equals(code, k) for k in range(len(encoder.categories))]
+            if raw.has_nan_blanks:
+                one_hot = [if_equal(code, NAN_CODE, np.nan, each) for each in one_hot]
+            numbers += one_hot
         else:
             codes.append(_encode_category(encoder, column))
     return StepFeatures(features.table, [*numbers, *_expand_codes(table, codes)], is_float32)

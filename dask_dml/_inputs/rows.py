@@ -224,7 +224,8 @@ class Rows:
             raise IncompatibleError(
                 f"{operation} needs values of single rows, and those of {self.parties} must stay "
                 "with their parties: see the guide to federated learning for the calls that work "
-                "from sums, such as SimpleImputer, the scalers, searches and evaluate"
+                "from sums, such as SimpleImputer, the scalers, searches and evaluate if the "
+                "parties hold whole rows"
             )
 
     @property

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import numpy as np
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 Category: TypeAlias = str | float | None  # None is the category of blanks.
 # The second is for a column in which "missing" is also a value.
 _BLANK_NAMES = ("missing", "<blank>")
+NAN_CODE = -2  # that of a blank whose one-hot features are all NaN
 BOOLEAN_ALIASES = {"False": "0", "True": "1", "0": "False", "1": "True"}
 
 
@@ -37,6 +38,7 @@ class RawColumns:
     - ``names``: all columns, in the order of their features. Those in ``categorical`` come last.
     - ``one_hot``, ``categorical``: the categories of the columns that `ingest` has encoded.
     - ``fills``: for some of these, the category that an imputer gives to blanks.
+    - ``has_nan_blanks``: whether ``one_hot`` columns have NaN for blanks, as in version 0.1.
     - ``dtype``: that of the features.
     - ``decimals``, ``na_values``: how the CSV files were read.
     """
@@ -45,6 +47,7 @@ class RawColumns:
     one_hot: Mapping[str, list[Category]] = field(default_factory=dict)
     categorical: Mapping[str, list[Category]] = field(default_factory=dict)
     fills: Mapping[str, Category] = field(default_factory=dict)
+    has_nan_blanks: bool = False
     dtype: str = field(default="float64", compare=False)
     decimals: Mapping[str, str] = field(default_factory=dict, compare=False)
     na_values: Sequence[str] = field(default=(), compare=False)
@@ -72,11 +75,13 @@ class RawColumns:
             names=[name for part in parts for name in part.names],
             one_hot={name: each for part in parts for name, each in part.encoded.items()},
             fills={name: fill for part in parts for name, fill in part.fills.items()},
+            has_nan_blanks=any(part.has_nan_blanks for part in parts),
+            dtype=np.result_type(*(part.dtype for part in parts if part.names)).name,
             decimals={name: mark for part in parts for name, mark in part.decimals.items()},
             na_values=list_shared_na_values(parts),
         )
 
-    @property
+    @cached_property
     def encoded(self) -> dict[str, list[Category]]:
         """The categories of all columns that have some."""
         return {**self.one_hot, **self.categorical}
@@ -95,7 +100,7 @@ class RawColumns:
 
     def name_features(self, column: str) -> list[str]:
         """Return the names of one column's features."""
-        categories = self.one_hot.get(column, self.categorical.get(column))
+        categories = self.encoded.get(column)
         if categories is None:
             return [column]
         return [f"{column}={name}" for name in name_categories(categories)]
@@ -122,6 +127,8 @@ class RawColumns:
         codes = index_by_value(list(map(spell, self.encoded[column])))
         for name, alias in BOOLEAN_ALIASES.items():
             codes.setdefault(alias, codes.get(name, NO_CATEGORY))
+        if self.has_nan_blanks and column in self.one_hot:
+            codes.setdefault(None, NAN_CODE)
         if column in self.fills:
             codes[None] = codes[spell(self.fills[column])]
         return np.array([codes.get(spell(value), NO_CATEGORY) for value in values], np.int32)
@@ -201,13 +208,12 @@ class _Recoding(NamedTuple):
         is_hot = np.column_stack([block.numbers[:, self.source] == 1.0, has_none])
         return np.asarray(self.codes.take(is_hot.argmax(axis=1)))
 
-    def expand(self, block: CategoricalBlock) -> NDArray[np.floating[Any]]:
-        codes = self.apply(block)
-        one_hot = np.asarray(codes[:, None] == np.arange(self.size), block.dtype)
-        if isinstance(self.source, slice):  # Stores of version 0.1 have NaN for a blank.
-            is_blank = np.isnan(block.numbers[:, self.source]).all(axis=1)
-            one_hot[is_blank & (codes == NO_CATEGORY)] = np.nan
-        return one_hot
+
+def as_one_hot(codes: NDArray[np.int32], n_categories: int) -> NDArray[np.float32]:
+    """Return the one-hot features of one column."""
+    one_hot = np.asarray(codes[:, None] == np.arange(n_categories), np.float32)
+    one_hot[codes == NAN_CODE] = np.nan
+    return one_hot
 
 
 def rearrange(X: da.Array, source: RawColumns, target: RawColumns) -> da.Array:
@@ -249,7 +255,9 @@ def _rearrange_block(
     if not isinstance(block, CategoricalBlock):
         block = CategoricalBlock(block, codes=np.empty((n_rows, 0), np.int32), sizes=())
     columns = [
-        block.numbers[:, each] if isinstance(each, slice) else each.expand(block)
+        block.numbers[:, each]
+        if isinstance(each, slice)
+        else as_one_hot(each.apply(block), each.size)
         for each in numbers
     ]
     matrix = np.hstack([np.empty((n_rows, 0), block.dtype), *columns])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 from sklearn.base import BaseEstimator
@@ -10,6 +11,7 @@ from dask_dml._inputs.rows import open_rows
 from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.conversion import is_any_frame
 from dask_dml._partitions.raw_columns import RawColumns, drop_blank
+from dask_dml._partitions.values.dtypes import float_type
 from dask_dml._partitions.values.names import default_names
 from dask_dml._tables.encoding.encoders import TableEncoder
 from dask_dml._tables.encoding.stored_encoding import encode_new_rows
@@ -45,11 +47,14 @@ def read_like_training(step: BaseEstimator, X: Any, kind: type[TableEncoder] = T
     if not is_any_frame(table) or table.ndim != 2:
         return X
     labels = list(table.columns)
-    is_unnamed = not any(isinstance(label, str) or str(label) in columns.names for label in labels)
-    has_features = labels == list(columns.feature_names) and all(
-        dtype.kind in "biuf" for dtype in table.dtypes
-    )
-    return table if is_unnamed or has_features else encode_new_rows(table, columns, kind)
+    has_text_labels = any(isinstance(label, str) for label in labels)
+    if not has_text_labels and set(map(str, labels)).isdisjoint(columns.names):
+        return table
+    are_numbers = all(dtype.kind in "biuf" for dtype in table.dtypes)
+    if are_numbers and labels == list(columns.feature_names):
+        needs_rounding = columns.dtype == "float32" and float_type(table.dtypes) != columns.dtype
+        return table.astype(columns.dtype) if needs_rounding else table
+    return encode_new_rows(table, columns, kind)
 
 
 def match_dataset(model: BaseEstimator, X: Any) -> Any:
@@ -58,16 +63,14 @@ def match_dataset(model: BaseEstimator, X: Any) -> Any:
         return X
     step = list_first_steps(model)[0]
     own = X._raw_columns
-    fitted = get_raw_columns(step)
-    if fitted is None:  # A model of version 0.1 knows blanks only as zeros.
-        fitted = own.without_blanks(own.categorical)
+    fitted = get_raw_columns(model) or get_raw_columns(step)
+    if fitted is None:  # A model of version 0.1 has no features for blanks.
+        fitted = replace(own.without_blanks(own.encoded), has_nan_blanks=bool(own.one_hot))
         if fitted == own or list(getattr(step, "feature_names_in_", ())) != fitted.feature_names:
             return X
-    # Numbers in another order are refused by the model, since their names may be arbitrary.
-    has_fewer_columns = set(fitted.names) < set(own.names)
-    if fitted == own or not (fitted.encoded or has_fewer_columns):
-        return X
-    if not own.encoded and X.n_columns == len(fitted.feature_names):  # It may hold the features.
+    # A dataset without the raw columns may hold their features, which the model checks itself.
+    may_hold_features = not (own.encoded or set(own.names).issuperset(fitted.names))
+    if fitted == own or may_hold_features:
         return X
     _compare_columns(own, fitted, X.url)
     return X._with_columns(fitted)

@@ -22,6 +22,7 @@ from dask_dml._engine.query import Block
 from dask_dml._inputs.rows import Rows, check_offset, open_rows
 from dask_dml._numerics.loss.losses import Link, Loss
 from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense
+from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.block_source import ArraySource, Source
 from dask_dml._partitions.cache.loaders import tee_source
 from dask_dml._partitions.conversion import lazy_arrays, unwrap_array
@@ -358,6 +359,8 @@ class TreeEstimator(RunParameters, Estimator):
             return replace(rows, X=self._categories.encode(rows.X)).source(self)
 
         self._feature_schema.check_names(table)
+        if isinstance(table, BaseDataset):  # Its one-hot features may stand for other categories.
+            self._feature_schema.check_dataset(table)
         self._check_offset(rows.offset, "fit with warm_start=True")
         source = replace(rows, X=self._categories.encode(rows.X)).source(self)
         self._feature_schema.check_width(len(source.feature_names))

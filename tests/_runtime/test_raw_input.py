@@ -1,11 +1,14 @@
 """Whatever is fitted on a store takes the raw columns that were ingested."""
 
+from dataclasses import replace
+
 import dask.dataframe as dd
 import numpy as np
 import pandas as pd
 import pytest
 import statsmodels.api as sm
 from sklearn.exceptions import ConvergenceWarning
+from sklearn.naive_bayes import BernoulliNB
 from sklearn.pipeline import make_pipeline
 from support.commands import call
 from zarr.storage import MemoryStore
@@ -21,6 +24,7 @@ from dask_dml.metrics import evaluate
 from dask_dml.model_selection import GridSearchCV, train_test_split
 from dask_dml.naive_bayes import GaussianNB
 from dask_dml.preprocessing import StandardScaler
+from dask_dml.wrappers import Incremental, ParallelPostFit
 
 ENCODED = ["arm", "stage", "smoker"]
 BOTH_ENCODINGS = pytest.mark.parametrize("encoding", ["categorical", "one_hot"])
@@ -138,6 +142,38 @@ def test_a_store_without_a_category_for_its_blanks_warns_and_its_model_takes_new
         model.summary()
     del model._raw_columns
     np.testing.assert_array_equal(model.predict_proba(new), model.predict_proba(old))
+
+
+@pytest.mark.slow
+def test_a_store_with_nan_for_blanks_gives_raw_blanks_nan_too(tmp_path):
+    new = ingest(PATIENTS, "one_hot")
+    old = new._with_columns(replace(new._raw_columns.without_blanks(["arm"]), has_nan_blanks=True))
+    assert np.isnan(old.X[:30, :3].compute()).all()
+    model = make_pipeline(SimpleImputer(), LogisticRegression()).fit(old)
+    np.testing.assert_allclose(model.predict_proba(PATIENTS), model.predict_proba(old))
+    dml.export(model, tmp_path / "m.onnx", check=NEW)
+    del model[0]._raw_columns
+    np.testing.assert_array_equal(model.predict_proba(new), model.predict_proba(old))
+
+
+def test_numbers_are_matched_by_name_and_rounded_as_in_the_store():
+    stored = dml.ingest(PATIENTS[["age", "stage", "ill"]], MemoryStore(), "ill", dtype="float32")
+    imputer = SimpleImputer().fit(stored.select(["stage", "age"]))
+    for form in (stored, PATIENTS, PATIENTS[["stage", "age"]]):
+        np.testing.assert_array_equal(imputer.transform(form), stored.X[:, ::-1])
+
+
+@pytest.mark.slow
+@BOTH_ENCODINGS
+@pytest.mark.parametrize("wrap", [Incremental, ParallelPostFit])
+def test_wrappers_match_categories_by_name(wrap, encoding):
+    options = {"classes": [False, True]} if wrap is Incremental else {}
+    model = wrap(BernoulliNB()).fit(ingest(PATIENTS, encoding), **options)
+    is_kept = PATIENTS["arm"] != "drug"
+    expected = model.predict_proba(ingest(PATIENTS, encoding)).compute()[is_kept]
+    kept = PATIENTS[is_kept]
+    for form in (kept, dd.from_pandas(kept, 2), ingest(kept, encoding)):
+        np.testing.assert_allclose(model.predict_proba(form), expected)
 
 
 def test_blanks_that_training_lacks_are_unseen():

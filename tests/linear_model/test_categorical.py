@@ -178,17 +178,16 @@ def test_a_missing_value_is_in_no_category(frame, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_test_set_needs_the_categories_of_the_training_set(frame, tmp_path):
+def test_a_test_set_is_given_the_categories_of_the_training_set(frame, tmp_path):
     train = ingested(frame, tmp_path / "a.zarr", "late", frame)
     assert train.categories == {"carrier": ["AA", "UA", "WN"], "month": list(range(1, 8))}
     model = LogisticRegression().fit(train)
     fewer = frame[frame["carrier"] != "UA"]
     other = ingested(fewer, tmp_path / "other.zarr", "late", fewer)
-    with pytest.raises(DataError, match="is expecting 12 features"):
-        model.predict(other)
     test = ingested(fewer, tmp_path / "b.zarr", "late", fewer, categorical=train.categories)
     expected = model.predict(train).compute()[frame["carrier"] != "UA"]
     np.testing.assert_array_equal(model.predict(test).compute(), expected)
+    np.testing.assert_array_equal(model.predict(other).compute(), expected)
     unseen = frame.assign(carrier=frame["carrier"].replace("UA", "ZZ"))
     with pytest.raises(IngestError, match=r"'carrier' .* not among its categories: ZZ"):
         ingested(unseen, tmp_path / "c.zarr", "late", unseen, categorical=train.categories)

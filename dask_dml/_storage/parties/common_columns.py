@@ -33,7 +33,11 @@ def unite_columns(by_party: Mapping[str, RawColumns]) -> RawColumns:
         categories = {party: own.encoded[column] for party, own in by_party.items()}
         _compare_codings(f"the categories of column {column!r}", categories)
         united[column] = _unite(list(categories.values()))
-    return replace(first.with_categories(united), na_values=list_shared_na_values([first, *others]))
+    return replace(
+        first.with_categories(united),
+        has_nan_blanks=any(own.has_nan_blanks for own in by_party.values()),
+        na_values=list_shared_na_values([first, *others]),
+    )
 
 
 def check_same_columns(by_party: Mapping[str, RawColumns]) -> None:
@@ -101,7 +105,7 @@ def _compare_codings(subject: str, by_party: Mapping[str, Sequence[Category]]) -
     if doubtful := {name for alike in spellings.values() if len(alike) > 1 for name in alike}:
         known = {party: sorted(doubtful.intersection(values)) for party, values in known.items()}
         finding = "differ only in case or spacing, but count as different"
-    elif any(_is_recoded(own, frozenset().union(*codings - {own})) for own in codings):
+    elif any(_is_recoded(own, codings - {own}) for own in codings):
         finding = "seem to be coded in different ways"
     else:
         return
@@ -113,11 +117,15 @@ def _compare_codings(subject: str, by_party: Mapping[str, Sequence[Category]]) -
     )
 
 
-def _is_recoded(own: frozenset[str], others: frozenset[str]) -> bool:
+def _is_recoded(own: frozenset[str], codings: set[frozenset[str]]) -> bool:
     """Whether a party has values of its own in place of the others': as many, or half of all."""
+    others = frozenset[str]().union(*codings)
     n_added = len(own - others)
     n_lacking = len(others - own)
     is_constant = len(own) == 1  # such as the name of the site
-    if is_constant or not (n_added and n_lacking):
+    if is_constant or not n_lacking:
         return False
-    return n_added == n_lacking or 2 * n_added >= len(own)
+    # Several parties may share each coding, and then none has values of its own.
+    related = own.union(*(other for other in codings if other & own))
+    is_apart = any(related.isdisjoint(other) for other in codings)
+    return is_apart or n_added == n_lacking or 2 * n_added >= len(own)

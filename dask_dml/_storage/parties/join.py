@@ -42,7 +42,12 @@ from dask_dml._storage.parties.federated_dataset import (
     merge_tiny_chunks,
     require_features,
 )
-from dask_dml._storage.zarr.dataset import Dataset, open_party_dataset, open_single_dataset
+from dask_dml._storage.zarr.dataset import (
+    Dataset,
+    list_classes,
+    open_party_dataset,
+    open_single_dataset,
+)
 from dask_dml._storage.zarr.feature_formats import working_type
 from dask_dml._storage.zarr.locations import options_of, resolve_location
 from dask_dml._utils.batches import chunk_edges, split_by_lengths
@@ -482,7 +487,7 @@ def join_rows(
         feature_names=columns.feature_names,
         sample_shape=sample_shape if len(sample_shape) > 1 else (n_columns,),
         target=first.dataset.target,
-        classes=unite_classes({name: dataset.classes for name, dataset in opened.items()}),
+        classes=join_classes(opened, reader),
         url=", ".join(dataset.url for dataset in datasets),
         owners=tuple(parties),
         _chunk_owners=tuple(name for name in opened for _ in opened[name].grid.row_chunks),
@@ -497,6 +502,16 @@ def join_column(name: str, datasets: Sequence[BaseDataset]) -> da.Array | None:
     """Concatenate "y", "sample_weight" or "ids", or return None if any dataset lacks it."""
     columns = [getattr(dataset, name) for dataset in datasets]
     return None if any(column is None for column in columns) else da.concatenate(columns)
+
+
+def join_classes(datasets: Mapping[str, Dataset], reader: PartyReader) -> NDArray[Any] | None:
+    """Compare how the parties code the target, and return its classes if all stores list them."""
+    listed = {party: dataset.classes for party, dataset in datasets.items()}
+    unlisted = [party for party, classes in listed.items() if classes is None]
+    if not any(dataset._has_amounts or dataset.y is None for dataset in datasets.values()):
+        listed |= {party: reader.run(party, list_classes, datasets[party]) for party in unlisted}
+    united = unite_classes(listed)
+    return None if unlisted else united
 
 
 def check_distinct_stores(datasets: Mapping[str, Dataset], has_owners: bool) -> None:

@@ -14,7 +14,6 @@ from dask_dml._partitions.parties.results import PartyArray, Placement
 from dask_dml._partitions.raw_columns import rearrange
 from dask_dml._storage.parties.common_columns import (
     check_same_columns,
-    unite_classes,
     unite_columns,
 )
 from dask_dml._storage.parties.federated_dataset import OwnedDataset, Party
@@ -24,6 +23,7 @@ from dask_dml._storage.parties.join import (
     check_formats,
     check_party_names,
     describe_formats,
+    join_classes,
     join_column,
     number_duplicates,
 )
@@ -61,7 +61,7 @@ def join_regions(regions: Sequence[OwnedDataset], reader: PartyReader) -> OwnedD
         ids=join_column("ids", regions),
         grid=BlockGrid(row_chunks, first.grid.column_chunks),
         block_nbytes=tuple(chain.from_iterable(region.block_nbytes for region in regions)),
-        classes=unite_classes({name: store.classes for name, store in target_stores.items()}),
+        classes=join_classes(target_stores, reader),
         url=", ".join(region.url for region in regions),
         alignment=pd.concat([region.alignment for region in regions]),
     )._with_parts(parts, part_columns)
@@ -89,7 +89,8 @@ def _name_apart(regions: Sequence[OwnedDataset]) -> list[OwnedDataset]:
     renamed = []
     for region in regions:
         owners = tuple(replace(party, name=next(numbered)) for party in region.owners)
-        alignment = region.alignment.set_axis(pd.Index([p.name for p in owners], name="owner"))
+        listed = region.alignment.loc[[party.name for party in region.owners]]
+        alignment = listed.set_axis(pd.Index([p.name for p in owners], name="owner"))
         renamed.append(replace(region, regions=(owners,), alignment=alignment))
     return renamed
 

@@ -150,6 +150,7 @@ class Dataset(BaseDataset):
                 one_hot=manifest.get("one_hot", {}),
                 categorical=manifest["features"].get("categories", {}),
             ),
+            has_nan_blanks=manifest.get("has_nan_blanks", "one_hot" in manifest),
             dtype=working_type(self._features.dtype).name,
             decimals=manifest.get("decimals", {}),
             na_values=manifest.get("na_values", []),
@@ -405,6 +406,18 @@ def _holds_amounts(y: da.Array, classes: NDArray[Any] | None) -> bool:
         if len(sizes) > MAX_STORED_CLASSES:
             return True
     return are_amounts(np.array(list(sizes)), np.array(list(sizes.values())))
+
+
+def list_classes(dataset: Dataset) -> NDArray[Any] | None:
+    """Return the classes of a store, also if they are a few whole numbers stored as floats."""
+    if dataset.y is None or dataset.y.dtype.kind != "f":
+        return dataset.classes
+    values = np.empty(0)
+    for chunk in dataset.y.to_delayed():
+        values = np.union1d(values, chunk.compute(scheduler="synchronous"))
+        if are_amounts(values, np.ones(len(values), np.intp)):
+            return None
+    return values
 
 
 def count_target_numbers(dataset: Dataset) -> int:

@@ -625,6 +625,8 @@ def write_rows(
             "classes": None if target is None else _list_classes(target, written),
             "sample": {"rows": n_sampled, "seed": seed},
         }
+        if rows.raw_columns.one_hot:
+            manifest["has_nan_blanks"] = False
         for entry in ("one_hot", "decimals", "na_values"):
             if value := getattr(rows.raw_columns, entry):
                 manifest[entry] = value

@@ -28,6 +28,7 @@ from numpy.typing import DTypeLike, NDArray
 
 from dask_dml._compat.pandas import column_arrays
 from dask_dml._numerics.matrix.categorical import NO_CATEGORY, CategoricalBlock
+from dask_dml._partitions.raw_columns import as_one_hot
 from dask_dml._partitions.values import dates
 from dask_dml._partitions.values.category_keys import locate_keys
 from dask_dml._partitions.values.dates import (
@@ -306,7 +307,7 @@ class CategoryEncoder:
             values, self._codes_by_spelling, self._other_code, self._missing_code
         )
         if self.is_dense:
-            numbers[:] = row_codes[:, None] == np.arange(len(self.categories))
+            numbers[:] = as_one_hot(row_codes, len(self.categories))
         else:
             codes[:, 0] = row_codes
         return self.is_unnamed(row_codes)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
@@ -58,8 +58,7 @@ def make_encoder(columns: RawColumns, kind: type[TableEncoder] = TableEncoder) -
 def encode_new_rows(table: Any, columns: RawColumns, kind: type[TableEncoder]) -> Any:
     """Encode a table, and warn of unreadable numbers and of a column without any known category."""
     encoded = columns.encoded
-    # A table of numbers may also go to the model as it is, and must give the same result.
-    encoder = make_encoder(columns if encoded else replace(columns, dtype="float64"), kind)
+    encoder = make_encoder(columns, kind)
     # A store does not record how often its numbers are missing.
     schema = {
         name: ColumnSchema(missing=0.0 if name in encoded else 1.0, rare=0.0)

@@ -175,7 +175,8 @@ def test_missing_values_are_refused_dropped_or_kept(tmp_path, kind):
     kept = ingest(source, MemoryStore(), missing="keep", **use).X.compute()
     holes = EXPECTED.copy()
     holes[frame["distance"].isna(), 0] = np.nan
-    holes[frame["carrier"].isna(), 1:5] = np.nan
+    holes[frame["carrier"].isna(), 1:5] = 0.0
+    holes = np.insert(holes, 5, frame["carrier"].isna(), axis=1)
     np.testing.assert_array_equal(kept, holes)
 
 
