@@ -8,6 +8,7 @@ import logging
 import secrets
 import ssl
 from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import TYPE_CHECKING
 
@@ -41,19 +42,20 @@ _LOST_S = 2.0
 _THREADS = 32
 
 
-class MQTransport(Transport):
-    """Sends messages through a NATS server, so that processes only need outbound connections.
+class BrokerConnection:
+    """An outbound connection to a NATS server, which is restored whenever it is lost.
 
-    Each process subscribes to its own NATS subject, and receives replies on "<subject>.<call ID>".
-    Messages that exceed the broker's payload limit are sent in fragments. The broker may be shared
-    with other users, so every fragment is signed with a MAC.
-
-    - ``tls``: the TLS context to use if the broker requires TLS.
-    - ``dropped``: an attribute that counts the dropped messages by reason.
+    ``receive`` is called in a thread of its own. ``setting`` says where users have given the URL.
     """
 
     def __init__(
-        self, url: str, handler: Handler, key: bytes = b"", tls: ssl.SSLContext | None = None
+        self,
+        url: str,
+        subjects: Sequence[str],
+        receive: Callable[[Msg], None],
+        *,
+        tls: ssl.SSLContext | None,
+        setting: str,
     ) -> None:
         try:
             from nats.aio.client import Client
@@ -61,57 +63,67 @@ class MQTransport(Transport):
             raise TransportError(
                 "transport='mq' needs the package nats-py: `pip install nats-py`"
             ) from error
-        self.address = f"dml.{secrets.token_hex(16)}"
-        self.dropped: Counter[str] = Counter()
-        self._handler = handler
-        self._authenticator = MessageAuthenticator(key)
-        self._calls = itertools.count()
-        # The futures of unanswered requests, keyed by the subject on which the reply will arrive.
-        self._pending_replies: dict[str, Future[Message | None]] = {}
-        self._incomplete: dict[str, bytearray] = {}  # partially received messages
-        self._pool = ThreadPoolExecutor(_THREADS, thread_name_prefix="dml-mq-answer")
         self._client = Client()
+        self._handle = receive
         self._last_error: Exception | None = None
         self._redacted_url = without_secrets(url)
         self._runner = LoopRunner()
         self._runner.start()
+        logging.getLogger("asyncio").addFilter(self._is_worth_logging)
         try:
-            self._runner.run_sync(self._connect, url, tls)
+            self._runner.run_sync(self._connect, url, subjects, tls)
         except Exception as error:
             self.close()
             raise TransportError(
                 f"the message broker at {self._redacted_url} cannot be used: "
                 f"{self._last_error or error!r}. Check that it runs on a port that is open to all "
-                "workers, and check `dml.mq.url` in Dask's configuration"
+                f"machines, and check {setting}"
             ) from error
 
-    def call(self, to: str, message: Message, timeout_s: float) -> Message | None:
-        reply_subject = f"{self.address}.{next(self._calls)}"
-        future: Future[Message | None] = Future()
-        self._pending_replies[reply_subject] = future
-        self._publish(to, message, reply_subject)
-        if not self._client.is_connected:
-            timeout_s = min(timeout_s, _LOST_S)
-        try:
-            return future.result(timeout_s)
-        except TimeoutError:
-            return None
-        finally:
-            del self._pending_replies[reply_subject]
+    @property
+    def max_payload_bytes(self) -> int:
+        return self._client.max_payload
 
-    def get_connection_error(self, to: str) -> str:
+    @property
+    def problem(self) -> str:
+        """Why the connection is down, or "" if it is up."""
         if self._client.is_connected:
             return ""
         reason = str(self._last_error or "") or "it does not answer"
         return f"the message broker at {self._redacted_url}: {reason}"
 
+    def publish(self, subject: str, payload: bytes) -> None:
+        """Start to send a payload, which may be lost."""
+        self.publish_all(subject, [payload])
+
+    def publish_all(self, subject: str, payloads: Iterable[bytes], reply_subject: str = "") -> None:
+        """Like `publish`. The payloads are taken one by one, in the connection's thread."""
+
+        async def publish() -> None:
+            for payload in payloads:
+                await self._client.publish(subject, payload, reply_subject)
+
+        publishing = publish()
+        try:
+            asyncio.run_coroutine_threadsafe(publishing, self._runner.loop.asyncio_loop)
+        except RuntimeError:  # the connection was closed
+            publishing.close()
+
     def close(self) -> None:
+        """Send what is buffered, and disconnect."""
         if self._runner.is_started():
             self._runner.run_sync(self._disconnect)
             self._runner.stop()
-        self._pool.shutdown(wait=False, cancel_futures=True)
+        logging.getLogger("asyncio").removeFilter(self._is_worth_logging)
 
-    async def _connect(self, url: str, tls: ssl.SSLContext | None) -> None:
+    def _is_worth_logging(self, record: logging.LogRecord) -> bool:
+        """Hide a warning that nats-py causes whenever a connection with TLS ends."""
+        return "eof_received() has no effect" not in str(record.msg)
+
+    async def _receive(self, message: Msg) -> None:
+        self._handle(message)
+
+    async def _connect(self, url: str, subjects: Sequence[str], tls: ssl.SSLContext | None) -> None:
         async with asyncio.timeout(CONNECT_S):
             await self._client.connect(
                 url,
@@ -121,7 +133,7 @@ class MQTransport(Transport):
                 ping_interval=_PING_S,
                 error_cb=self._note_error,
             )
-            for subject in (self.address, f"{self.address}.*"):  # for requests, and for replies
+            for subject in subjects:
                 await self._client.subscribe(subject, cb=self._receive)
             # `flush` pings the server and waits for its reply. The first ping may be sent before
             # the subscriptions, so only a second one guarantees that they are active.
@@ -140,23 +152,71 @@ class MQTransport(Transport):
         self._last_error = error
         logger.debug("message broker: %r", error)
 
+
+class MQTransport(Transport):
+    """Sends messages through a NATS server, so that processes only need outbound connections.
+
+    Each process subscribes to its own NATS subject, and receives replies on "<subject>.<call ID>".
+    Messages that exceed the broker's payload limit are sent in fragments. The broker may be shared
+    with other users, so every fragment is signed with a MAC.
+
+    - ``tls``: the TLS context to use if the broker requires TLS.
+    - ``dropped``: an attribute that counts the dropped messages by reason.
+    """
+
+    def __init__(
+        self, url: str, handler: Handler, key: bytes = b"", tls: ssl.SSLContext | None = None
+    ) -> None:
+        self.address = f"dml.{secrets.token_hex(16)}"
+        self.dropped: Counter[str] = Counter()
+        self._handler = handler
+        self._authenticator = MessageAuthenticator(key)
+        self._calls = itertools.count()
+        # The futures of unanswered requests, keyed by the subject on which the reply will arrive.
+        self._pending_replies: dict[str, Future[Message | None]] = {}
+        self._incomplete: dict[str, bytearray] = {}  # partially received messages
+        self._pool = ThreadPoolExecutor(_THREADS, thread_name_prefix="dml-mq-answer")
+        self._connection = BrokerConnection(
+            url,
+            [self.address, f"{self.address}.*"],  # for requests, and for replies
+            self._receive,
+            tls=tls,
+            setting="`dml.mq.url` in Dask's configuration",
+        )
+
+    def call(self, to: str, message: Message, timeout_s: float) -> Message | None:
+        reply_subject = f"{self.address}.{next(self._calls)}"
+        future: Future[Message | None] = Future()
+        self._pending_replies[reply_subject] = future
+        self._publish(to, message, reply_subject)
+        if self._connection.problem:
+            timeout_s = min(timeout_s, _LOST_S)
+        try:
+            return future.result(timeout_s)
+        except TimeoutError:
+            return None
+        finally:
+            del self._pending_replies[reply_subject]
+
+    def get_connection_error(self, to: str) -> str:
+        return self._connection.problem
+
+    def close(self) -> None:
+        self._connection.close()
+        self._pool.shutdown(wait=False, cancel_futures=True)
+
     def _publish(self, to: str, message: Message, reply_subject: str = "") -> None:
         """Start sending a message in the transport's event loop, without waiting for it."""
-        publishing = self._publish_fragments(to, encode_message(message), reply_subject)
-        try:
-            asyncio.run_coroutine_threadsafe(publishing, self._runner.loop.asyncio_loop)
-        except RuntimeError:  # the transport was closed
-            publishing.close()
+        fragments = self._sign_fragments(to + reply_subject, encode_message(message))
+        self._connection.publish_all(to, fragments, reply_subject)
 
-    async def _publish_fragments(self, to: str, frame: bytes, reply_subject: str) -> None:
-        """Publish a message in fragments, each prefixed with the length of the whole message."""
-        fragment_bytes = self._client.max_payload - MAC_HEADER_BYTES - LENGTH.size
+    def _sign_fragments(self, subjects: str, frame: bytes) -> Iterator[bytes]:
+        """Cut a message into fragments, each prefixed with the length of the whole message."""
+        fragment_bytes = self._connection.max_payload_bytes - MAC_HEADER_BYTES - LENGTH.size
         for piece in iter_batches(frame, fragment_bytes):
-            fragment = LENGTH.pack(len(frame)) + piece
-            signed = self._authenticator.sign(to + reply_subject, fragment)
-            await self._client.publish(to, signed, reply_subject)
+            yield self._authenticator.sign(subjects, LENGTH.pack(len(frame)) + piece)
 
-    async def _receive(self, fragment: Msg) -> None:
+    def _receive(self, fragment: Msg) -> None:
         """Process a fragment, and pass a complete message to the waiting caller or the handler."""
         # An empty fragment is the broker's notice that nobody listens, so the reply is None.
         message: Message | None = None

@@ -70,9 +70,9 @@ class LocalBroker:
         self._program = shutil.which("nats-server", path=os.pathsep.join(directories))
         if self._program is None:
             raise TransportError(
-                "transport='mq' needs a message broker, and the program nats-server was not found. "
-                "Install it (`apt install nats-server`, `brew install nats-server`), or set "
-                "`dml.mq.url` in Dask's configuration to the address of a running broker"
+                "a message broker is needed, and the program nats-server was not found. Install it "
+                "(`apt install nats-server`, `brew install nats-server`). For transport='mq', you "
+                "can also set `dml.mq.url` in Dask's configuration to the address of a running one"
             )
         with closing(open_port(host)) as free:
             port = free.getsockname()[1]
