@@ -18,6 +18,7 @@ users would already catch for the same mistake::
     │   ├── WorkerPackageError
     │   ├── TransportError                a blocked port, or no message broker
     │   └── PreconditionerLostError       a worker died and its part of the Hessian was lost
+    ├── StudyError (RuntimeError)         the sites of a study cannot go on together
     ├── BudgetError (ValueError)          too little is left of a privacy budget
     ├── LedgerError (ValueError)          a privacy ledger that is damaged, or of another budget
     ├── StaleRunError (RuntimeError)      a message from another run
@@ -51,6 +52,7 @@ __all__ = [
     "StoreExistsError",
     "StoreFormatError",
     "StoreVersionError",
+    "StudyError",
     "TransportError",
     "WorkerPackageError",
 ]
@@ -277,6 +279,17 @@ class PreconditionerLostError(ClusterError):
     --------
     >>> from dask_dml.errors import ClusterError, PreconditionerLostError
     >>> issubclass(PreconditionerLostError, ClusterError)
+    True
+    """
+
+
+class StudyError(DaskDMLError, RuntimeError):
+    """The sites of a study disagree on its terms, or one has failed or is silent.
+
+    Examples
+    --------
+    >>> from dask_dml.errors import DaskDMLError, StudyError
+    >>> issubclass(StudyError, DaskDMLError)
     True
     """
 

@@ -107,6 +107,11 @@ _COMMANDS = (
         "faults_command",
         "Print the worker fault events that a cluster recorded during fits.",
     ),
+    LazyCommand(
+        "study",
+        "study_command",
+        "Train across organizations that share only masked sums (experimental).",
+    ),
 )
 
 

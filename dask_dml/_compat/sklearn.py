@@ -198,6 +198,15 @@ def with_scorers(scorer: Any, scorers: dict[str, Any]) -> Any:
     return scorer
 
 
+def with_errors_raised(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments that `fit_and_score` would have got with ``error_score="raise"``."""
+    scorer = options["scorer"]
+    if get_scorers(scorer) is not None:
+        scorer = copy(scorer)
+        scorer._raise_exc = True
+    return {**options, "scorer": scorer, "error_score": "raise"}
+
+
 class ScorerWrapper:
     """Base class for scorer wrappers, which accept sample weights if the wrapped scorer does."""
 

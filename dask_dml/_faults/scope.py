@@ -76,8 +76,7 @@ class Scope:
         self._outer = _current_scope()
         # Whether this call or an enclosing one has decided where the driver runs.
         self.has_driver: bool = self._outer is not None and self._outer.has_driver
-        # Dask's asyncio tasks hold on to their context, so a reference would keep a model alive.
-        self._owner_id = None if owner is None else id(owner)
+        self._owner = owner
         self._started_s = time.monotonic()
         self._monitors: list[MonitorClient] = []
         self._resources = ExitStack()
@@ -110,6 +109,8 @@ class Scope:
         finally:
             self._is_closed = True
             self._monitors = []
+            # Dask's asyncio tasks hold on to their context, which would keep a model alive.
+            self._owner = None
             # Nested scopes share one log. Later entries no longer belong to this one.
             self._own_log_slice = slice(self._own_log_slice.start, len(self._log))
             _scope.set(_current_scope())  # That is now the nearest scope that is still open.
@@ -161,7 +162,7 @@ class Scope:
 
         Outside such a call, this is the age of the scope itself.
         """
-        estimator_scopes = [scope for scope in self._outwards() if scope._owner_id is not None]
+        estimator_scopes = [scope for scope in self._outwards() if scope._owner is not None]
         return time.monotonic() - min(scope._started_s for scope in (self, *estimator_scopes))
 
     def list_faults(self) -> list[RecordedFault]:
@@ -170,7 +171,7 @@ class Scope:
 
     def list_owners_faults(self) -> list[RecordedFault]:
         """Return the fault events since the outermost call of this scope's owner began."""
-        owners_scopes = [scope for scope in self._outwards() if scope._owner_id == self._owner_id]
+        owners_scopes = [scope for scope in self._outwards() if scope._owner is self._owner]
         outermost = owners_scopes[-1]
         return outermost.list_faults()
 
@@ -281,6 +282,13 @@ def current_policy() -> FaultPolicy:
     """Return the policy of the enclosing scope, or the default one."""
     scope = _current_scope()
     return _DEFAULT_POLICY if scope is None else scope.policy
+
+
+def current_owner() -> object:
+    """Return the estimator of the innermost call that has one, or None."""
+    current = _current_scope()
+    scopes = () if current is None else current._outwards()
+    return next((scope._owner for scope in scopes if scope._owner is not None), None)
 
 
 def record_large_input(name: str, explanation: str) -> None:

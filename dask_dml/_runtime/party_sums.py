@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
-from functools import partial, reduce
+from functools import partial
 from operator import attrgetter
 from typing import Any, TypeVar
 
@@ -14,7 +14,6 @@ import numpy as np
 from dask_dml._distributed.tasks import new_run_id
 from dask_dml._engine.executor import Executor
 from dask_dml._engine.query import Block, Query, Step
-from dask_dml._engine.sums import add_results
 from dask_dml._numerics.matrix.grid_counts import GridCounts
 from dask_dml._numerics.matrix.operations import BlockMatrix, Csr
 from dask_dml._numerics.matrix.statistics import (
@@ -35,17 +34,32 @@ _CENTER_ROWS = 101  # A center need only be near the median.
 
 
 @dataclass(frozen=True)
-class _SumByParty(Query[Any]):
+class _Sum(Query[Any]):
     function: Callable[[Block], object]
     block_parties: Sequence[str]
 
     is_aggregate = True
     label = "party-sums"
 
+    def __call__(self, block: Block) -> object:
+        with naming_party(self.block_parties[block.number]):
+            return self.function(block)
+
+    @property
+    def class_name(self) -> str:
+        function: Any = self.function
+        while isinstance(function, partial):
+            function = function.func
+        return str(function.__name__).strip("_")
+
+
+class SumByParty(_Sum):
+    """Keeps the sums of the parties apart."""
+
+    is_aggregate = True
+
     def __call__(self, block: Block) -> dict[str, object]:
-        party = self.block_parties[block.number]
-        with naming_party(party):
-            return {party: self.function(block)}
+        return {self.block_parties[block.number]: super().__call__(block)}
 
 
 @dataclass(frozen=True)
@@ -75,16 +89,18 @@ class PartySums:
 
     def by_party(self, function: Callable[[Block], T]) -> dict[str, T]:
         """Return each party's sum."""
-        query = _SumByParty(function, self.executor.source.columns.block_parties)
+        query = SumByParty(function, self.executor.source.columns.block_parties)
         return dict(self.executor.run_round(query).total)
 
     def total(self, function: Callable[[Block], T]) -> T:
         """Return the sum of all parties."""
-        return reduce(add_results, self.by_party(function).values())
+        query = _Sum(function, self.executor.source.columns.block_parties)
+        total: T = self.executor.run_round(query).total
+        return total
 
-    def describe_columns(self, select: SelectMatrix = _FEATURES) -> dict[str, ColumnStatistics]:
-        """Return each party's statistics of the columns that ``select`` takes from a block."""
-        return self.by_party(partial(_describe_columns, select))
+    def describe_columns(self, select: SelectMatrix = _FEATURES) -> ColumnStatistics:
+        """Return the statistics of the columns that ``select`` takes from a block."""
+        return self.total(partial(describe_columns, select))
 
     def make_sample(
         self, statistics: ColumnStatistics, max_rows: int, select: SelectMatrix = _FEATURES
@@ -103,7 +119,8 @@ class PartySums:
         return count_around(np.where(np.isfinite(medians), medians, 0.0), max_rows)
 
 
-def _describe_columns(select: SelectMatrix, block: Block) -> ColumnStatistics:
+def describe_columns(select: SelectMatrix, block: Block) -> ColumnStatistics:
+    """Return the statistics of one block."""
     return column_statistics(select(block))
 
 

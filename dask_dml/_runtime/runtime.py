@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field, fields
 from enum import Enum, auto
+from functools import partial
 from typing import Any, Literal, Self
 
 import dask
@@ -25,6 +26,7 @@ from dask_dml._partitions.block_source import DaskSource, Source, merge_column_b
 from dask_dml._partitions.cache.fit_cache import FitCache
 from dask_dml._partitions.parties.results import Placement
 from dask_dml._partitions.shuffle.plan import ShufflePlan
+from dask_dml._runtime.study import get_site
 from dask_dml._topologies.topology import TrainingPlan, check_groups
 from dask_dml._utils.objects import join_reprs
 from dask_dml._utils.param_validation import wrong_argument
@@ -198,6 +200,12 @@ class Runtime:
         fit in memory go to ``cache``, if there is one. ``faulty`` lists the workers that have
         failed an audit in this fit; None turns audits off.
         """
+        if source.columns.is_owned and (site := get_site()) is not None:
+            # There are no audits, since one site cannot go back to an earlier round alone.
+            open_own = partial(
+                self.executor, run_id=run_id, expected_rounds=expected_rounds, cache=cache
+            )
+            return site.open_executor(source, open_own)
         client = self._cluster_client()
         self._secede_if_waiting(source)
         if self.groups is not None:
@@ -303,7 +311,7 @@ class Runtime:
         # Imported lazily: workers import this module, and the storage code is slow to import.
         from dask_dml._distributed.party_workers import pinned_site
 
-        reader = pinned_site(parties.names, self._cluster_client(), self.faults)
+        reader = get_site() or pinned_site(parties.names, self._cluster_client(), self.faults)
         return Placement(reader, parties.by_chunk)
 
     def _cluster_client(self) -> Client | None:

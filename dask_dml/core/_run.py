@@ -36,6 +36,7 @@ from dask_dml._runtime.runtime import (
     ColumnRequest,
     Runtime,
 )
+from dask_dml._runtime.study import get_site
 from dask_dml._topologies.topology import TrainingPlan
 from dask_dml.core._resumption import Resumption
 from dask_dml.errors import DataError
@@ -347,6 +348,8 @@ class _RunBuilder:
         if self._local_copy is not None:
             megabytes = sum(self.source.block_nbytes) / 1e6
             return f"in this process, faster than a cluster: {megabytes:.2g} MB"
+        if self.source.columns.is_owned and get_site() is not None:
+            return "at the sites of a study"
         return "in this process" if isinstance(executor, LocalExecutor) else "on a cluster"
 
     def start(self, executor: Executor, keeper: StateKeeper | None) -> Run:

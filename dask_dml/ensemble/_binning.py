@@ -6,8 +6,8 @@ import math
 from collections.abc import Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
-from functools import cached_property, partial, reduce
-from operator import add, call
+from functools import cached_property, partial
+from operator import call
 from typing import Any, Self
 
 import dask.array as da
@@ -155,7 +155,7 @@ class SampleRows(Query[BinningSample]):
 def count_binning_sample(sums: PartySums, query: SampleRows) -> BinningSample:
     """Have parties count the subsample on a grid, and make up one with the same distributions."""
     sums.keep(query)
-    statistics = reduce(add, sums.describe_columns(_get_sampled_rows).values())
+    statistics = sums.describe_columns(_get_sampled_rows)
     rows = sums.make_sample(statistics, sum(query.row_chunks), _get_sampled_rows)
     return replace(sums.total(_leave_out_rows), rows=rows)
 

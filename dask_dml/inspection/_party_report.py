@@ -19,6 +19,7 @@ from sklearn.base import BaseEstimator
 from dask_dml._engine.query import Block
 from dask_dml._inputs.rows import Rows
 from dask_dml._partitions.parties.access import MIN_GROUP_ROWS
+from dask_dml._runtime.study import refuse_in_study
 from dask_dml._utils.typing import Array
 from dask_dml.inspection._error_analysis import (
     METRIC_TEXTS,
@@ -68,6 +69,7 @@ def analyze_at_parties(
     model: BaseEstimator, rows: Rows, target: str, pos_label: Label | None
 ) -> dict[str, Any]:
     """Return what `analyze_predictions` does, and the metrics of each party."""
+    refuse_in_study("write_report", "use evaluate, or write it from the saved model and own rows")
     rows.warn_of_bins("write_report")
     steps = FittedSteps(model, pos_label)
     outputs = steps.outputs
@@ -78,7 +80,10 @@ def analyze_at_parties(
             raise no_targets_error(summary, outputs)
         sums.keep(tester.score)
         scores = PartyScores(sums)
-        totals, by_party = scores.sum_metrics(outputs)
+        totals = scores.sum_metrics(outputs)
+        if outputs.pos_label is not None:
+            totals = scores.add_areas(totals, outputs)
+        by_party = scores.sum_metrics_by_party(outputs, totals.get("grid"))
         totals = complete_totals(totals, outputs)
         constant = (
             None if outputs.classes is not None else _evaluate_constant(scores, totals, outputs)

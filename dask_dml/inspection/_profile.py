@@ -20,7 +20,7 @@ from dask_dml._numerics.matrix.statistics import (
     ColumnStatistics,
     indicator_statistics,
 )
-from dask_dml._runtime.party_sums import PartySums, SelectMatrix, open_party_sums
+from dask_dml._runtime.party_sums import PartySums, SelectMatrix, describe_columns, open_party_sums
 from dask_dml._storage.parties.federated_dataset import JoinedRows
 from dask_dml._storage.zarr.dataset import open_single_dataset
 from dask_dml._storage.zarr.write_dataset import read_rows
@@ -323,7 +323,7 @@ def _profile_at_parties(rows: Rows) -> Profile:
 
 
 def _summarize_at_parties(sums: PartySums, select: SelectMatrix, names: Sequence[str]) -> Columns:
-    by_party = sums.describe_columns(select).values()
+    by_party = sums.by_party(partial(describe_columns, select)).values()
     statistics = reduce(add, by_party)
     sample = sums.make_sample(statistics, count_sample_rows(len(names)), select)
     no_quantiles = np.full((len(SHOWN_RANKS), len(names)), np.nan)

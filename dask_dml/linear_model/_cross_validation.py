@@ -13,6 +13,7 @@ from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.solver import CONVERGED, MAX_ITER, SequentialSolver, SequentialState, Solver
 from dask_dml._partitions.block_source import Source
+from dask_dml._runtime.study import refuse_in_study
 from dask_dml._solvers.linear_sums.summary import LinearDataSummary
 from dask_dml._solvers.newton import Newton
 from dask_dml._solvers.protocol import OptimizerState
@@ -66,7 +67,10 @@ class CrossValidated(LinearEstimator):
     def _make_folds(
         self, source: Source, summary: DataSummary
     ) -> tuple[int, Sequence[folds.BlockFolds]]:
-        return folds.make_folds(type(self).__name__, self.cv, source, summary)
+        name = type(self).__name__
+        if source.columns.is_owned:  # Its folds are no selections, and would evade --min-rows.
+            refuse_in_study(name, "use GridSearchCV")
+        return folds.make_folds(name, self.cv, source, summary)
 
     def _search(
         self,

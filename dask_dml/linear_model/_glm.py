@@ -14,6 +14,7 @@ from dask_dml import metrics
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.solver import NO_OPTIMUM
 from dask_dml._numerics.loss import losses
+from dask_dml._runtime.study import get_site
 from dask_dml._solvers.lbfgs import LBFGS
 from dask_dml._solvers.protocol import Optimizer
 from dask_dml._utils.call_site import warn_at_call_site
@@ -412,6 +413,8 @@ class QuantileRegressor(SolverParameters, LinearRegressor):
 
     def _minimize(self, run: Run) -> list[Solution]:
         if run.source.columns.is_owned:
+            if (site := get_site()) is not None:
+                site.require_histograms("QuantileRegressor, whose last sums describe single rows,")
             warn_at_call_site(
                 "QuantileRegressor's last Hessians are sums over about as many rows as it has "
                 "coefficients, so those rows of the parties can be inferred in this client; see "

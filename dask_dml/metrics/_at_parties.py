@@ -14,7 +14,6 @@ from sklearn.base import BaseEstimator
 from sklearn.exceptions import UndefinedMetricWarning
 
 from dask_dml._engine.query import Block
-from dask_dml._engine.sums import add_all
 from dask_dml._inputs.rows import Rows
 from dask_dml._numerics.matrix.statistics import Moments
 from dask_dml._partitions.conversion import refuse_missing
@@ -45,31 +44,34 @@ class PartyScores:
 
     def by_party(self, function: Callable[[ScoredSamples], T]) -> dict[str, T]:
         """Return the sum of a function over the blocks of each party that has samples."""
-        totals = self.sums.by_party(partial(_summarize, function))
+        totals = self.sums.by_party(partial(_sum_predictions, function))
         return {party: total["sum"] for party, total in totals.items() if total}
 
     def total(self, function: Callable[[ScoredSamples], T]) -> T:
         """Return the sum of a function over all blocks."""
-        total: T = add_all(*self.by_party(function).values())
-        return total
+        return self.sums.total(partial(_sum_predictions, function))["sum"]
 
-    def sum_metrics(self, outputs: Outputs) -> tuple[Totals, dict[str, Totals]]:
-        """Return the totals for `finish_metrics`: of all rows, and of each party's.
+    def sum_metrics(self, outputs: Outputs) -> Totals:
+        """Return the totals for `finish_metrics`, without the areas under curves."""
+        return self.total(partial(_sum_block, outputs=outputs))
 
-        The first also has the "grid" on which the scores of a binary classifier were counted.
-        """
+    def add_areas(self, totals: Totals, outputs: Outputs) -> Totals:
+        """Add a binary classifier's areas, and the "grid" on which its scores were counted."""
+        grid = ScoreGrid.around(totals["scores"])
+        tables = self.total(partial(_count_scores, outputs=outputs, grid=grid))
+        return {**totals, **compute_areas(Plan(), [tables]), "grid": grid}
+
+    def sum_metrics_by_party(self, outputs: Outputs, grid: ScoreGrid | None) -> dict[str, Totals]:
+        """Return each party's totals, with the areas if there is a grid."""
         by_party = self.by_party(partial(_sum_block, outputs=outputs))
-        total = add_all(*by_party.values())
-        if outputs.pos_label is not None:
-            grid = ScoreGrid.around(total["scores"])
+        if grid is not None:
             tables = self.by_party(partial(_count_scores, outputs=outputs, grid=grid))
-            total = total | compute_areas(Plan(), list(tables.values())) | {"grid": grid}
             for party, table in tables.items():
                 by_party[party] |= compute_areas(Plan(), [table])
-        return total, by_party
+        return by_party
 
 
-def _summarize(function: Callable[[ScoredSamples], T], block: Block) -> dict[str, T]:
+def _sum_predictions(function: Callable[[ScoredSamples], T], block: Block) -> dict[str, T]:
     scored = block.kept[KEPT]
     return {} if scored is None else {"sum": function(scored)}
 

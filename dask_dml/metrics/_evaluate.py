@@ -20,8 +20,9 @@ from dask_dml._runtime.runtime import default_runtime, get_runtime
 from dask_dml._runtime.supervision import supervised
 from dask_dml._storage.parties.federated_dataset import OwnedDataset
 from dask_dml._tables.readers.read_frame import are_table_files, open_for_model
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.pipelines import iter_steps, list_first_steps
-from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.errors import DataError, DataWarning, IncompatibleError
 from dask_dml.metrics._at_parties import open_party_scores
 from dask_dml.metrics._blockwise import adapt_to_input
 from dask_dml.metrics._labels import Label, warn_of_guess
@@ -107,10 +108,17 @@ def evaluate(
 
 def _compute_all_metrics(model: BaseEstimator, rows: Rows, outputs: Outputs) -> dict[str, float]:
     if rows.has_party_rows:
-        if outputs.pos_label is not None:
+        has_areas = outputs.pos_label is not None
+        if has_areas and (refusal := rows.X._explain_refused_bins()):
+            message = f"evaluate omits the AUC and the average precision, since each {refusal}"
+            warn_at_call_site(message, DataWarning)
+            has_areas = False
+        if has_areas:
             rows.warn_of_bins("the AUC of evaluate")
         with open_party_scores(model, rows, _score_samples) as scores:
-            totals, _ = scores.sum_metrics(outputs)
+            totals = scores.sum_metrics(outputs)
+            if has_areas:
+                totals = scores.add_areas(totals, outputs)
         return finish_metrics(totals, outputs)
     columns = _open_scores(model, rows)
     if can_reduce(columns):

@@ -186,15 +186,15 @@ def _refuse_continuous(metric: Metric, rows: ScoredSamples, labels: NDArray[Any]
 # -- metrics of predicted labels, and curves ----------------------------------------------------
 
 
-class _Groups(NamedTuple):
+class RowGroups(NamedTuple):
     """Distinct rows with their total weights."""
 
     table: ScoredSamples
     is_weighted: bool  # whether the user gave weights
 
-    def __add__(self, other: _Groups) -> _Groups:  # type: ignore[override]
+    def __add__(self, other: RowGroups) -> RowGroups:  # type: ignore[override]
         rows = concatenate_samples(self.table, other.table)
-        return _Groups(_group_equal_rows(rows), self.is_weighted)
+        return RowGroups(_group_equal_rows(rows), self.is_weighted)
 
 
 def _group_equal_rows(rows: ScoredSamples) -> ScoredSamples:
@@ -218,11 +218,11 @@ def _group_equal_rows(rows: ScoredSamples) -> ScoredSamples:
 class Curve(Metric):
     """A function for which equal rows can be replaced by one row that has their total weight."""
 
-    def summarize(self, rows: ScoredSamples) -> _Groups:
+    def summarize(self, rows: ScoredSamples) -> RowGroups:
         _refuse_continuous(self, rows, rows.y)
-        return _Groups(_group_equal_rows(rows), is_weighted=rows.sample_weight is not None)
+        return RowGroups(_group_equal_rows(rows), is_weighted=rows.sample_weight is not None)
 
-    def finish(self, total: _Groups) -> Any:
+    def finish(self, total: RowGroups) -> Any:
         result = self.from_rows(total.table)
         if isinstance(result, str) and not total.is_weighted:
             # `classification_report` prints a sum of weights as "25.0", but a count as "25".
@@ -235,11 +235,11 @@ class LabelCounts(Curve):
 
     discloses = "sums"
 
-    def summarize(self, rows: ScoredSamples) -> _Groups:
+    def summarize(self, rows: ScoredSamples) -> RowGroups:
         _refuse_continuous(self, rows, rows.scores)
         return super().summarize(rows)
 
-    def summarize_at_party(self, rows: ScoredSamples, grid: ScoreGrid) -> _Groups:
+    def summarize_at_party(self, rows: ScoredSamples, grid: ScoreGrid) -> RowGroups:
         for labels in (rows.y, rows.scores):
             refuse_amounts(self.classes, labels.ravel())
         return self.summarize(rows)
@@ -248,12 +248,12 @@ class LabelCounts(Curve):
 class Accuracy(LabelCounts):
     """The accuracy, for which a party need not name any label."""
 
-    def summarize_at_party(self, rows: ScoredSamples, grid: ScoreGrid) -> _Groups:
+    def summarize_at_party(self, rows: ScoredSamples, grid: ScoreGrid) -> RowGroups:
         _refuse_continuous(self, rows, rows.scores)
         is_correct = (_as_columns(rows.y) == _as_columns(rows.scores)).all(axis=1)
         weight = np.bincount(is_correct, rows.weight, minlength=2)
         wrong_and_correct = ScoredSamples(np.array([0, 1]), np.array([1, 1]), weight)
-        return _Groups(wrong_and_correct, is_weighted=True)
+        return RowGroups(wrong_and_correct, is_weighted=True)
 
 
 # -- metrics of scores and probabilities --------------------------------------------------------
@@ -592,6 +592,17 @@ class R2(_ByOutput):
         return self._average(values, total.n_rows, variances=scatter if scatter.any() else None)
 
 
+@dataclass(frozen=True)
+class BlockDeviances:
+    """For each block, the weight and mean of its target, and half the deviance from that mean."""
+
+    loss: GeneralTweedieLoss
+    blocks: tuple[Moments, ...]
+
+    def __add__(self, other: Self) -> Self:
+        return replace(self, blocks=self.blocks + other.blocks)
+
+
 class ModelD2(_ByOutput):
     """The fraction of the Tweedie deviance that is explained. A constant target scores as in R2.
 
@@ -620,14 +631,15 @@ class ModelD2(_ByOutput):
         deviances = loss.half_deviance(np.append(y, mean), predicted)
         return Moments(weight.sum(), mean, (weight * (deviances[:-1] - deviances[-1])).sum())
 
-    def summarize(self, rows: ScoredSamples) -> tuple[int, Array, Collected[Moments]]:
+    def summarize(self, rows: ScoredSamples) -> tuple[int, Array, BlockDeviances]:
         y = column_or_1d(rows.y, dtype=np.float64)
         sklearn.metrics.mean_tweedie_deviance([y.min()], [1.0], **self.options)  # checks the domain
         error = (rows.weight * self._loss.half_deviance(y, column_or_1d(rows.scores))).sum()
-        return len(y), error, Collected([self._measure(y, rows.weight)])
+        return len(y), error, BlockDeviances(self._loss, (self._measure(y, rows.weight),))
 
-    def finish(self, total: tuple[int, Array, Collected[Moments]]) -> Any:
-        n_rows, error, blocks = total
+    def finish(self, total: tuple[int, Array, BlockDeviances]) -> Any:
+        n_rows, error, deviances = total
+        blocks = deviances.blocks
         means = np.array([block.mean for block in blocks])
         between = self._measure(means, np.array([block.weight for block in blocks]))
         check_weight(between.weight)
@@ -638,6 +650,6 @@ class ModelD2(_ByOutput):
 class D2(ModelD2):
     """Like `ModelD2`, but refuses invalid predictions, as scikit-learn's function does."""
 
-    def summarize(self, rows: ScoredSamples) -> tuple[int, Array, Collected[Moments]]:
+    def summarize(self, rows: ScoredSamples) -> tuple[int, Array, BlockDeviances]:
         sklearn.metrics.mean_tweedie_deviance(rows.y, rows.scores, **self.options)
         return super().summarize(rows)

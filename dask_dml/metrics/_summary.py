@@ -88,12 +88,16 @@ def _sum_batch(block: ScoredSamples, outputs: Outputs) -> Totals:
 def _sum_regression(rows: ScoredSamples, metrics: dict[str, Metric]) -> Totals:
     """Summarize a block for each metric, and always for R2, which has the targets' moments."""
     sums = {"r2": METRICS["r2_score"].summarize(rows)}  # This also refuses invalid values.
+    n_undefined = dict.fromkeys(metrics, 0)
     for key in sorted(metrics.keys() - {"r2"}):
         try:
             sums[key] = metrics[key].summarize(rows)
         except ValueError:  # The values are outside the metric's domain, such as a deviance's.
-            sums[key] = None  # This makes the total None too.
-    return sums
+            # The summary keeps its form, which in a study must be the same at all sites.
+            ones = np.ones(rows.y[:1].shape)
+            sums[key] = metrics[key].summarize(ScoredSamples(ones, ones))
+            n_undefined[key] = 1
+    return sums | {"n_undefined": n_undefined}
 
 
 def _sum_classification(
@@ -135,7 +139,8 @@ def finish_metrics(totals: Totals, outputs: Outputs) -> dict[str, float]:
             values["quantile"] = outputs.quantile
         total = totals["labels" if isinstance(metric, LabelCounts) else key]
         # The user has asked for no metric in particular, so an undefined one gives no warning.
-        values[key] = np.nan if total is None else float(record_warnings(metric.finish, total)[0])
+        is_undefined = totals.get("n_undefined", {}).get(key)
+        values[key] = np.nan if is_undefined else float(record_warnings(metric.finish, total)[0])
     if outputs.classes is not None and not outputs.has_probabilities:
         values |= {"log_loss": np.nan, "brier": np.nan}
     if areas := totals.get("areas"):

@@ -25,6 +25,7 @@ from dask_dml._compat.sklearn import (
     has_callbacks,
     is_passthrough_scorer,
     score_fitted,
+    with_errors_raised,
 )
 from dask_dml._engine.identity import FitIdentity
 from dask_dml._inputs.rows import open_rows
@@ -131,7 +132,7 @@ class CandidateFit:
 
     def raise_error(self) -> None:
         """Repeat a failed fit with ``error_score="raise"``, to raise its original error."""
-        replace(self, options=self.options | {"error_score": "raise"}).run()
+        replace(self, options=with_errors_raised(self.options)).run()
 
     @property
     def is_lazy(self) -> bool:

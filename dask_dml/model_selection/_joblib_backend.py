@@ -26,10 +26,12 @@ from joblib import ParallelBackendBase, parallel_config, register_parallel_backe
 from dask_dml._compat.joblib import active_backend
 from dask_dml._compat.sklearn import (
     is_fit_and_score,
+    with_errors_raised,
 )
 from dask_dml._engine.job_context import current_driver
 from dask_dml._faults.client import cluster_client, is_in_task
 from dask_dml._monitoring.stages import report_stage
+from dask_dml._runtime.study import get_site
 from dask_dml._utils.objects import without_none
 from dask_dml.model_selection._candidate_fits import (
     CandidateFit,
@@ -167,6 +169,11 @@ class SharedPasses(_CollectingBackend):
         stage skips the batches to which an earlier one has given results.
         """
         fits = {batch: fit for batch in batches if (fit := batch.fit) is not None}
+        if get_site() is not None:
+            # Sites must fit in the same order, and a refusal must not pass for a bad candidate.
+            self._n_jobs = 1
+            for fit in fits.values():
+                fit.options.update(with_errors_raised(fit.options))
         self._stored = self._read_stored(fits)
         self._n_fits += len(fits)
         self._count_finished(len(self._stored))

@@ -116,7 +116,7 @@ def stratify_at_parties(
         for party, span in dataset.party_rows.items()
     }
     counts = {
-        party: reader.run(party, _count_labels, party, own) for party, own in own_labels.items()
+        party: reader.run(party, count_labels, party, own) for party, own in own_labels.items()
     }
     # One class is dealt at all parties before the next, so that even a rare one reaches all sets.
     groups = sorted((label, party) for party in counts for label in counts[party])
@@ -127,11 +127,11 @@ def stratify_at_parties(
     for party, own in own_labels.items():
         own_turns = np.concatenate([stretches[label, party] for label in counts[party]])
         secret = cull_array(stores[party].X.blocks[0, 0])
-        dealt.append(reader.run(party, _deal, own, own_turns, seed, secret))
+        dealt.append(reader.run(party, deal_turns, own, own_turns, seed, secret))
     return np.concatenate(dealt)
 
 
-def _count_labels(party: str, labels: da.Array) -> dict[Any, int]:
+def count_labels(party: str, labels: da.Array) -> dict[Any, int]:
     """Return the size of each class, in ascending order of the classes."""
     values = labels.compute(scheduler="synchronous")
     if values.size != len(values):
@@ -145,7 +145,7 @@ def _count_labels(party: str, labels: da.Array) -> dict[Any, int]:
     return dict(zip(classes.tolist(), counts.tolist(), strict=True))
 
 
-def _deal(
+def deal_turns(
     labels: da.Array, turns: NDArray[np.intp], seed: int, secret: da.Array
 ) -> NDArray[np.intp]:
     """Give the rows their ``turns`` class by class, and at random within a class."""

@@ -49,8 +49,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from copy import copy
 from dataclasses import replace
-from functools import partial, reduce
-from operator import add
+from functools import partial
 from typing import TYPE_CHECKING, Any, Self
 
 import dask
@@ -492,7 +491,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         if needs_bins:
             rows.warn_of_bins(repr(self))
         with open_party_sums(rows.source()) as sums:
-            statistics = reduce(add, sums.describe_columns(_select_one_hot).values())
+            statistics = sums.describe_columns(_select_one_hot)
             sample = np.empty((0, len(columns)))
             if needs_bins:
                 sample = sums.make_sample(

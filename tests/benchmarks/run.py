@@ -45,6 +45,7 @@ import scaling
 import simulated_fleet
 import storage
 import streaming
+import study
 import texts
 import topologies
 import tree_defaults
@@ -84,6 +85,7 @@ def main() -> int:
         topologies,
         parquet,
         parties,
+        study,
         storage,
         lakes,
         texts,

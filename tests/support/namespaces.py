@@ -37,4 +37,6 @@ def network_namespace(number: int = 0) -> Iterator[tuple[str, str, str]]:
         ip("-n", name, "link", "set", "cable", "up")
         yield name, here, there
     finally:
+        # The kernel would remove the cable only later, when the next test may need its name.
+        subprocess.run(["ip", "link", "del", name], check=False, capture_output=True)
         ip("netns", "del", name)

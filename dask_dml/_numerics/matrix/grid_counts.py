@@ -27,7 +27,7 @@ from dask_dml._utils.typing import Array
 # A value moves by at most 2**-GRID_BITS, or 0.1 %, of its distance from the nearest origin.
 GRID_BITS = 10
 _FLOAT_BITS = 53
-_CELL_BITS = 64 - _FLOAT_BITS + GRID_BITS  # with the sign and the exponent
+CELL_BITS = 64 - _FLOAT_BITS + GRID_BITS  # with the sign and the exponent
 _BATCH_BYTES = 2**21  # Counting takes about ten times as much memory.
 
 
@@ -66,13 +66,14 @@ class GridCounts:
 
     keys: NDArray[np.int64]  # ascending; their bits are the column, the origin, and the cell
     counts: NDArray[np.int64]
+    n_columns: int
 
     @classmethod
     def of(cls, X: BlockMatrix, centers: Array) -> Self:
         """Count the values of a block."""
         n_rows = X.shape[0]
         batch_rows = max(n_rows * _BATCH_BYTES // max(matrix_nbytes(X), 1), 1)
-        total = cls(np.empty(0, np.int64), np.empty(0, np.int64))
+        total = cls(np.empty(0, np.int64), np.empty(0, np.int64), len(centers))
         for batch in batch_slices(n_rows, batch_rows):
             stored = scipy.sparse.coo_array(expand_codes(X[batch]))
             stored.sum_duplicates()
@@ -85,15 +86,15 @@ class GridCounts:
         is_centered = np.abs(distances) < np.abs(values)
         cells = _to_cells(np.where(is_centered, distances, values), GRID_BITS).astype(np.int64)
         origins = 2 * columns.astype(np.int64) + is_centered
-        keys = (origins << _CELL_BITS) + cells
-        return cls(*np.unique(keys[np.abs(values) > 0], return_counts=True))
+        keys = (origins << CELL_BITS) + cells
+        return cls(*np.unique(keys[np.abs(values) > 0], return_counts=True), len(centers))
 
     def __add__(self, other: Self) -> Self:
         keys = np.append(self.keys, other.keys)
         order = np.argsort(keys, kind="stable")  # This is quick on two sorted runs.
         starts = np.flatnonzero(np.diff(keys[order], prepend=-1))
         counts = np.add.reduceat(np.append(self.counts, other.counts)[order], starts)
-        return type(self)(keys[order[starts]], counts)
+        return type(self)(keys[order[starts]], counts, self.n_columns)
 
     @property
     def nbytes(self) -> int:
@@ -108,7 +109,7 @@ class GridCounts:
         n_columns = len(centers)
         n_rows = int(statistics.count[0] + statistics.missing[0])
         n_sampled = min(n_rows, max_rows)
-        origins, cells = np.divmod(self.keys, 1 << _CELL_BITS)
+        origins, cells = np.divmod(self.keys, 1 << CELL_BITS)
         columns, is_centered = np.divmod(origins, 2)
         values = is_centered * centers[columns] + _from_cells(cells.astype(np.uint64), GRID_BITS)
         in_range = np.clip(values, statistics.minimum[columns], statistics.maximum[columns])

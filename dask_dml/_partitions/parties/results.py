@@ -38,6 +38,9 @@ class PartyAccess(Protocol):
     def pin(self, array: da.Array, chunk_parties: Sequence[str]) -> da.Array:
         """Compute and keep each row chunk at the party that is given for it."""
 
+    def collect(self, sums: PartyArray, row_chunks: Sequence[int]) -> list[Any]:
+        """Fetch the sum that each chunk of rows has given, or fewer terms with the same total."""
+
 
 @dataclass(frozen=True)
 class Placement:
@@ -67,7 +70,8 @@ class Placement:
             concatenate=True,
             meta=np.empty(0, object),
         )
-        return list(np.asarray(PartyArray.wrap(results, self)))
+        first, *_ = (column for column in columns if column is not None)
+        return self.reader.collect(PartyArray.wrap(results, self), first.chunks[0])
 
 
 def _as_one_item(function: Callable[..., object], *chunks: object) -> NDArray[np.object_]:

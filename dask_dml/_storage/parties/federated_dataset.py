@@ -451,6 +451,10 @@ class JoinedRows(JoinedDataset):
             _chunk_owners=tuple(name for name in chunks for _ in chunks[name]),
         )
 
+    def _explain_refused_bins(self) -> str:
+        """Return why no counts in bins may leave the parties, or "" if they may."""
+        return ""
+
     def _warn_of_bins(self, operation: str) -> None:
         """Warn that counts in bins leave the parties, unless this dataset has done so before."""
         if not self._warning.is_given:

@@ -98,6 +98,10 @@ class PartyReader:
         """Return the array unchanged. Subclasses compute each row chunk at the party given."""
         return array
 
+    def collect(self, sums: PartyArray, row_chunks: Sequence[int]) -> list[Any]:
+        """Fetch the sum that each chunk of rows has given."""
+        return list(np.asarray(sums))
+
 
 def cull_array(array: da.Array) -> da.Array:
     """Drop the tasks that an array does not need. They may hold row positions of other parties."""

@@ -1,0 +1,245 @@
+"""The one way out of a site. Whatever passes is allowed by all sites' policies, and is logged.
+
+Data leaves either as a share of a masked sum (`Exit.add`), or as one of the few kinds of JSON in
+`Published` (`Exit.publish`). A message never describes its own layout: each site expects that of
+its own.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import IO, Any, Literal, TypedDict, TypeVar
+
+from numpy.typing import NDArray
+
+from dask_dml._study.link import Link, derive_key, malformed
+from dask_dml._study.masks import ShareFormat
+from dask_dml._study.policy import PERMISSIONS, Permission, Policy
+from dask_dml._utils.objects import join_reprs
+from dask_dml.errors import IncompatibleError, StudyError
+
+T = TypeVar("T")
+Published = Literal["terms", "description of the store", "class counts", "rounded ranges", "end"]
+
+_MAX_JSON_BYTES = 2**24
+_STEP_BYTES = 16
+_FAILED = b"failed"
+_LOCKSTEP_ADVICE = (
+    "All sites must make the same calls: give each split and search a random_state, and let "
+    "nothing depend on the site. In a fit, rounding can also cause this, if tol is very small"
+)
+
+
+@dataclass(frozen=True)
+class Topic:
+    """What is being computed, and how many rows each party gives to it.
+
+    Every message carries a hash of its topic, so sites that have parted ways notice it.
+    """
+
+    name: str
+    n_rows: Mapping[str, int]
+    parameters: str = ""  # those of the estimator
+
+
+class Summary(TypedDict):
+    """What a site has done in one run. ``sent`` counts its messages by kind."""
+
+    sent: dict[str, int]
+    n_exchanges: int
+    n_bytes: int
+    n_dropped: int
+    needs: list[Permission]
+
+
+def expect(condition: object) -> None:
+    """Reject a received value. Use this in a function that `Exit.publish` parses with."""
+    if not condition:
+        raise ValueError
+
+
+class Exit:
+    """Exchanges data with the other sites, once `agree` has been called."""
+
+    def __init__(self, link: Link, policy: Policy, log: IO[str]) -> None:
+        self.party = link.party
+        self.parties = link.parties
+        self.policy = policy
+        self.n_messages: Counter[str] = Counter()
+        self.needed: set[Permission] = set()  # including those that were refused
+        self._link = link
+        self._log = log
+        self._policies: dict[str, Policy] = {}
+        self._failure: Exception | None = None
+
+    def agree(self, terms: Mapping[str, str]) -> None:
+        """Check that all sites have the same terms, and learn their policies."""
+
+        def parse(theirs: Any) -> tuple[list[str], Policy]:
+            policy = Policy(frozenset(theirs["allows"]), theirs["min_rows"])
+            expect(policy.allows <= set(PERMISSIONS) and type(policy.min_rows) is int)
+            return [name for name in terms if theirs[name] != terms[name]], policy
+
+        own = {**terms, "allows": sorted(self.policy.allows), "min_rows": self.policy.min_rows}
+        replies = self.publish(self.make_topic("start"), "terms", own, parse)
+        for name in terms:
+            if others := [party for party, (unlike, _) in replies.items() if name in unlike]:
+                raise StudyError(
+                    f"party {join_reprs(others)} has another {name} than this site, whose is "
+                    f"{terms[name]}: give all sites the same, and start them again"
+                )
+        self._policies = {party: policy for party, (_, policy) in replies.items()}
+
+    def make_topic(self, name: str) -> Topic:
+        """Return a topic that concerns all parties, but no selection of rows."""
+        return Topic(name, dict.fromkeys(self.parties, 0))
+
+    def summarize(self) -> Summary:
+        """Return the summary, and end the log with it."""
+        summary = Summary(
+            sent=dict(self.n_messages),
+            n_exchanges=self._link.n_exchanges,
+            n_bytes=self._link.sent_bytes,
+            n_dropped=self._link.n_dropped,
+            needs=sorted(self.needed),
+        )
+        self._write_log(about="summary", **summary)
+        return summary
+
+    # -- the policies -----------------------------------------------------------------------
+
+    def explain_refusal(self, permission: Permission) -> str:
+        """Say who does not give a permission, or return "" if all do."""
+        refusing = [party for party, own in self._policies.items() if permission not in own.allows]
+        if not refusing:
+            return ""
+        return f"needs --allow {permission}, which party {join_reprs(refusing)} does not give"
+
+    def require(self, permission: Permission, purpose: str) -> None:
+        """Raise IncompatibleError unless all sites give a permission."""
+        self.needed.add(permission)
+        if refusal := self.explain_refusal(permission):
+            self._write_log(sent="nothing", about=purpose, refused=permission)
+            raise IncompatibleError(f"{purpose} {refusal}")
+
+    def require_rows(self, party: str, n_rows: int) -> None:
+        """Raise IncompatibleError if a selection has too few of a party's rows."""
+        min_rows = self._policies[party].min_rows
+        if n_rows < min_rows:
+            raise IncompatibleError(
+                f"the selection has only {n_rows} rows of party {party!r}, whose --min-rows is "
+                f"{min_rows}: use a larger test_size or fewer folds"
+            )
+
+    def check(self, topic: Topic) -> None:
+        """Raise IncompatibleError unless sums over these rows are allowed."""
+        if absent := [party for party in self.parties if party not in topic.n_rows]:
+            self.require("per-party", f"a total without the rows of {join_reprs(absent)}")
+        for party, n_rows in topic.n_rows.items():
+            self.require_rows(party, n_rows)
+
+    # -- exchanges --------------------------------------------------------------------------
+
+    def add(
+        self, topic: Topic, arrays: Sequence[NDArray[Any]], form: str = ""
+    ) -> list[NDArray[Any]]:
+        """Return the sums of arrays over the topic's parties. Other sites give only the shapes.
+
+        ``form`` says what the arrays mean. It is not sent, but masks cancel only if all agree.
+        """
+        self.check(topic)
+        share_format = ShareFormat(arrays)
+        share = b""
+        if self.party in topic.n_rows:
+            layout = [(array.shape, array.dtype.name) for array in arrays]
+            purpose = f"{self._link.n_exchanges + 1} {topic} {form} {layout}".encode()
+            seeds = {party: derive_key(key, purpose) for party, key in self._link.mask_keys.items()}
+            share = share_format.mask(
+                arrays,
+                added=[seeds[party] for party in topic.n_rows if party > self.party],
+                subtracted=[seeds[party] for party in topic.n_rows if party < self.party],
+            )
+        kind = "masked sums" if len(topic.n_rows) > 1 else "sums of one party"
+        n_values = sum(array.size for array in arrays)
+        shares = self._exchange(topic, kind, share, share_format.n_bytes, n_values=n_values)
+        for party, theirs in shares.items():
+            if len(theirs) != share_format.n_bytes:
+                raise self._fail(malformed(party, f"its share of {topic.name} has another size"))
+        totals = share_format.add(shares.values())
+        if totals is None:
+            raise self.reject_total(topic)
+        return totals
+
+    def reject_total(self, topic: Topic) -> Exception:
+        """End the study, and return the error for a total that no real rows could give."""
+        others = join_reprs(party for party in topic.n_rows if party != self.party)
+        return self._fail(
+            StudyError(
+                f"the total of {topic.name} is impossible: one of {others} has sent a false share, "
+                "an integer has overflowed, or the sites' answers differ in form. Masks hide which"
+            )
+        )
+
+    def publish(
+        self, topic: Topic, kind: Published, value: object, parse: Callable[[Any], T]
+    ) -> dict[str, T]:
+        """Send a value unmasked if this site is among the topic's parties; return all theirs."""
+        body = json.dumps(value).encode() if self.party in topic.n_rows else b""
+        parsed = {}
+        for party, text in self._exchange(topic, kind, body, _MAX_JSON_BYTES, value=value).items():
+            try:
+                parsed[party] = parse(json.loads(text))
+            except (ArithmeticError, LookupError, RecursionError, TypeError, ValueError):
+                raise self._fail(malformed(party, f"invalid {kind}")) from None
+        return parsed
+
+    @contextmanager
+    def failing_together(self) -> Iterator[None]:
+        """Tell the others if the enclosed code raises. A script can go on only if they all did."""
+        try:
+            yield
+        except Exception as error:
+            if self._failure is None and not isinstance(error, StudyError):
+                self._write_log(sent="a notice of failure")
+                self._failure = error
+                with suppress(StudyError):
+                    if set(self._link.exchange(_FAILED, len(_FAILED)).values()) == {_FAILED}:
+                        self._failure = None
+            raise
+
+    def _exchange(
+        self, topic: Topic, kind: str, body: bytes, max_bytes: int, **details: object
+    ) -> dict[str, bytes]:
+        if self._failure is not None:  # The script has caught it.
+            raise self._failure
+        if body:
+            self.n_messages[kind] += 1
+            rows = {party: n_rows for party, n_rows in topic.n_rows.items() if n_rows}
+            self._write_log(sent=kind, about=topic.name, rows=rows, n_bytes=len(body), **details)
+        # Rosters are compared in the terms, so those must get through even if they differ.
+        label = kind if kind == "terms" else f"{kind} {topic}"
+        step = hashlib.blake2b(label.encode(), digest_size=_STEP_BYTES).digest()
+        messages = self._link.exchange(step + body, _STEP_BYTES + max_bytes)
+        if failed := [party for party, message in messages.items() if message == _FAILED]:
+            problem = f"party {join_reprs(failed)} has failed or refused at {topic.name}"
+            raise self._fail(StudyError(f"{problem}, and only its own output says why"))
+        if astray := [party for party, message in messages.items() if not message.startswith(step)]:
+            problem = f"party {join_reprs(astray)} sent something else than {kind} for {topic.name}"
+            raise self._fail(StudyError(f"{problem}. {_LOCKSTEP_ADVICE}"))
+        return {party: messages[party][_STEP_BYTES:] for party in topic.n_rows}
+
+    def _fail(self, error: StudyError) -> StudyError:
+        self._failure = error
+        return error
+
+    def _write_log(self, **entry: object) -> None:
+        time = datetime.now(UTC).isoformat(timespec="seconds")
+        line = {"time": time, "exchange": self._link.n_exchanges + 1, **entry}
+        self._log.write(json.dumps(line) + "\n")
+        self._log.flush()

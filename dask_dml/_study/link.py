@@ -1,0 +1,308 @@
+"""Encrypted, reliable exchanges between all sites, through a broker that may lose or forge packets.
+
+In an *exchange*, each site sends one message to all others, and waits for theirs. No site can thus
+be more than one exchange ahead. A sender pushes only the first fragment of its message. Receivers
+ask for each further one, and ask again for what does not arrive.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import struct
+import threading
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from enum import IntEnum
+
+from nacl.exceptions import CryptoError
+from nacl.public import Box, PrivateKey, PublicKey
+from nacl.secret import SecretBox
+
+from dask_dml._utils.objects import join_reprs
+from dask_dml.errors import StudyError
+
+_FRAGMENT_BYTES = 2**18  # A broker takes 1 MB by default.
+_FIRST_RETRY_S = 0.25
+_MAX_RETRY_S = 4.0
+_GREETING = b"G"
+_SESSION = b"S"
+# The sender's key in the roster, its key for this run, and the recipient's if it has seen that.
+_GREETING_FIELDS = struct.Struct("32s32s32s")
+_NO_KEY = bytes(32)
+# A serial number, the `_Kind`, the exchange, an offset in its message, and that message's length.
+_HEADER = struct.Struct("!QBQQQ")
+
+
+class _Kind(IntEnum):
+    FRAGMENT = 0
+    REQUEST = 1
+    GOODBYE = 2  # Its exchange is the last in which the sender took part.
+
+
+def derive_key(secret: bytes, purpose: bytes) -> bytes:
+    """Return a key that says nothing of the secret, or of the keys for other purposes."""
+    return hashlib.blake2b(purpose, key=secret, digest_size=SecretBox.KEY_SIZE).digest()
+
+
+def malformed(party: str, problem: str) -> StudyError:
+    """Return the error for a message that a member has signed, but that makes no sense."""
+    return StudyError(f"party {party!r} sent a malformed message ({problem}): ask it why")
+
+
+@dataclass
+class _Incoming:
+    n_bytes: int
+    content: bytearray = field(default_factory=bytearray)
+
+    @property
+    def is_complete(self) -> bool:
+        return len(self.content) == self.n_bytes
+
+
+@dataclass
+class _Peer:
+    name: str
+    key: bytes
+    greetings: Box
+    secret: bytes = b""  # agreed from both sites' keys for this run
+    n_sent: int = 0
+    last_serial: int = 0
+    messages: dict[int, _Incoming] = field(default_factory=dict)
+    last_exchange: int | None = None  # known once it has said goodbye
+
+
+class Link:
+    """One site's end. Give it the packets for its `subjects` with `receive`, from any thread."""
+
+    def __init__(
+        self, party: str, key: PrivateKey, keys: Mapping[str, PublicKey], timeout_s: float
+    ) -> None:
+        self.party = party
+        self.parties = list(keys)
+        self.n_exchanges = 0
+        self.n_dropped = 0
+        self.sent_bytes = 0
+        self._key = bytes(key.public_key)
+        self._run_key = PrivateKey.generate()
+        self._timeout_s = timeout_s
+        self._peers = {
+            _name_subject(self._key, sender=bytes(other)): _Peer(
+                name, bytes(other), Box(key, other)
+            )
+            for name, other in keys.items()
+            if name != party
+        }
+        self._publish: Callable[[str, bytes], None] = lambda subject, packet: None
+        self._changed = threading.Condition()
+        self._progress_s = time.monotonic()
+        self._sent: dict[int, bytes] = {}  # the last two messages
+        self._is_waiting = False
+        self._max_bytes = 0  # of a message in the current exchange
+        self._failure: StudyError | None = None
+
+    @property
+    def subjects(self) -> list[str]:
+        """The subjects on which the other sites send to this one."""
+        return list(self._peers)
+
+    @property
+    def mask_keys(self) -> dict[str, bytes]:
+        """For each other party, a key that only the two know, and only in this run."""
+        return {peer.name: derive_key(peer.secret, b"masks") for peer in self._peers.values()}
+
+    def meet(self, publish: Callable[[str, bytes], None]) -> None:
+        """Wait until every other site has proved that it is present now."""
+        self._publish = publish
+        with self._changed:
+            for peer in self._peers.values():
+                self._greet(peer)
+            self._wait(lambda peer: bool(peer.secret), self._greet)
+
+    def exchange(self, message: bytes, max_bytes: int) -> dict[str, bytes]:
+        """Send a message to all, and return those of all parties in the order of the roster."""
+        with self._changed:
+            if self._failure is not None:
+                raise self._failure
+            self.n_exchanges += 1
+            number = self.n_exchanges
+            self._is_waiting = True
+            self._max_bytes = max_bytes
+            self._sent.pop(number - 2, None)
+            self._sent[number] = message
+            for peer in self._peers.values():
+                self._send_fragment(peer, number, offset=0)
+                if number in peer.messages:
+                    self._request_rest(peer)
+            self._wait(self._has_answered, self._request_rest)
+            received = {p.name: p.messages.pop(number).content for p in self._peers.values()}
+            self._is_waiting = False
+        return {party: bytes(received.get(party, message)) for party in self.parties}
+
+    def leave(self, patience_s: float) -> None:
+        """Say goodbye, and serve requests until the others have too."""
+        deadline_s = time.monotonic() + patience_s
+        with self._changed:
+            met = [peer for peer in self._peers.values() if peer.secret]
+            have_left = False
+            while not have_left and time.monotonic() < deadline_s:
+                for peer in met:
+                    self._send(peer, _Kind.GOODBYE, self.n_exchanges)
+                have_left = self._changed.wait_for(
+                    lambda: all(peer.last_exchange is not None for peer in met), _FIRST_RETRY_S
+                )
+
+    def _has_answered(self, peer: _Peer) -> bool:
+        message = peer.messages.get(self.n_exchanges)
+        return message is not None and message.is_complete
+
+    def _wait(self, is_done: Callable[[_Peer], bool], remind: Callable[[_Peer], None]) -> None:
+        self._progress_s = time.monotonic()
+        reminded_s = self._progress_s
+        while self._failure is None:
+            awaited = [peer for peer in self._peers.values() if not is_done(peer)]
+            if not awaited:
+                return
+            now_s = time.monotonic()
+            silent_s = now_s - self._progress_s
+            self._failure = self._explain_wait([peer.name for peer in awaited], silent_s)
+            # Reminders slow down, so that repeated fragments cannot fill a slow link.
+            retry_s = min(max(silent_s / 2, _FIRST_RETRY_S), _MAX_RETRY_S)
+            if min(now_s - reminded_s, silent_s) >= retry_s:
+                reminded_s = now_s
+                for peer in awaited:
+                    remind(peer)
+            self._changed.wait(_FIRST_RETRY_S)
+        raise self._failure
+
+    def _explain_wait(self, awaited: list[str], silent_s: float) -> StudyError | None:
+        """Return the reason to stop waiting, if there is one."""
+        if silent_s > self._timeout_s:
+            return StudyError(
+                f"party {join_reprs(awaited)} has been silent for {self._timeout_s:g} s: check "
+                "that it runs with the same roster, and that both sites reach the broker, or "
+                "raise --timeout. Then start all sites again"
+            )
+        stopped = [
+            peer.name
+            for peer in self._peers.values()
+            if peer.last_exchange is not None and peer.last_exchange < max(self.n_exchanges, 1)
+        ]
+        if not stopped:
+            return None
+        silent = join_reprs(name for name in awaited if name not in stopped)
+        return StudyError(
+            f"party {join_reprs(stopped)} has stopped, and only its own output says why"
+            + (f". Party {silent} has not answered either" if silent else "")
+        )
+
+    # -- sending ----------------------------------------------------------------------------
+
+    def _greet(self, peer: _Peer, echo: bytes = _NO_KEY) -> None:
+        greeting = _GREETING_FIELDS.pack(self._key, bytes(self._run_key.public_key), echo)
+        self._send_packet(peer, _GREETING + peer.greetings.encrypt(greeting))
+
+    def _request_rest(self, peer: _Peer) -> None:
+        message = peer.messages.get(self.n_exchanges)
+        if message is None:
+            self._send(peer, _Kind.REQUEST, self.n_exchanges)
+        elif message.n_bytes > max(self._max_bytes, _FRAGMENT_BYTES):
+            self._failure = malformed(peer.name, "too long, unless it is at another step")
+        elif not message.is_complete:
+            self._send(peer, _Kind.REQUEST, self.n_exchanges, offset=len(message.content))
+
+    def _send_fragment(self, peer: _Peer, exchange: int, offset: int) -> None:
+        if exchange in self._sent:
+            self._send(peer, _Kind.FRAGMENT, exchange, offset, self._sent[exchange])
+
+    def _send(
+        self, peer: _Peer, kind: _Kind, exchange: int, offset: int = 0, message: bytes = b""
+    ) -> None:
+        peer.n_sent += 1
+        header = _HEADER.pack(peer.n_sent, kind, exchange, offset, len(message))
+        self._send_sealed(peer, header + message[offset : offset + _FRAGMENT_BYTES])
+
+    def _send_sealed(self, peer: _Peer, plain: bytes) -> None:
+        # Each direction has its own key, and PyNaCl draws a random nonce.
+        box = SecretBox(derive_key(peer.secret, self._key))
+        self._send_packet(peer, _SESSION + box.encrypt(plain))
+
+    def _send_packet(self, peer: _Peer, packet: bytes) -> None:
+        self.sent_bytes += len(packet)
+        self._publish(_name_subject(peer.key, sender=self._key), packet)
+
+    # -- receiving --------------------------------------------------------------------------
+
+    def receive(self, subject: str, packet: bytes) -> None:
+        """Take in a packet from the broker. One that is not authentic and new is dropped."""
+        with self._changed:
+            peer = self._peers.get(subject)
+            try:
+                if peer is not None and packet.startswith(_GREETING):
+                    self._read_greeting(peer, peer.greetings.decrypt(packet[1:]))
+                elif peer is None or not packet.startswith(_SESSION):
+                    self.n_dropped += 1
+                elif peer.secret:  # Otherwise the packet is early, and will be requested again.
+                    box = SecretBox(derive_key(peer.secret, peer.key))
+                    self._read_packet(peer, box.decrypt(packet[1:]))
+            except CryptoError:
+                self.n_dropped += 1
+            except StudyError as error:
+                self._failure = self._failure or error
+            self._changed.notify_all()
+
+    def _read_greeting(self, peer: _Peer, greeting: bytes) -> None:
+        # A greeting may be from an earlier run, or our own. Only an echo of our new key is fresh.
+        if len(greeting) != _GREETING_FIELDS.size or not greeting.startswith(peer.key):
+            self.n_dropped += 1
+            return
+        _, run_key, echo = _GREETING_FIELDS.unpack(greeting)
+        if echo == _NO_KEY:
+            self._greet(peer, echo=run_key)
+        elif echo != bytes(self._run_key.public_key):
+            self.n_dropped += 1
+        elif not peer.secret:
+            peer.secret = Box(self._run_key, PublicKey(run_key)).shared_key()
+            self._greet(peer, echo=run_key)
+
+    def _read_packet(self, peer: _Peer, plain: bytes) -> None:
+        if len(plain) < _HEADER.size:
+            raise malformed(peer.name, "no header")
+        serial, kind, exchange, offset, n_bytes = _HEADER.unpack_from(plain)
+        if serial <= peer.last_serial:
+            self.n_dropped += 1
+            return
+        peer.last_serial = serial
+        if exchange > self.n_exchanges + 1:
+            raise malformed(peer.name, "it is for a later exchange")
+        if kind == _Kind.REQUEST:
+            self._send_fragment(peer, exchange, offset)
+        elif kind == _Kind.GOODBYE:
+            peer.last_exchange = exchange
+        elif kind == _Kind.FRAGMENT:
+            fragment = plain[_HEADER.size :]
+            if len(fragment) != min(n_bytes - offset, _FRAGMENT_BYTES):
+                raise malformed(peer.name, "a fragment has the wrong length")
+            self._add_fragment(peer, exchange, offset, n_bytes, fragment)
+        else:
+            raise malformed(peer.name, "unknown kind")
+
+    def _add_fragment(
+        self, peer: _Peer, exchange: int, offset: int, n_bytes: int, fragment: bytes
+    ) -> None:
+        is_awaited = exchange == self.n_exchanges and self._is_waiting
+        is_early_push = exchange > self.n_exchanges and offset == 0
+        if self._failure is not None or not (is_awaited or is_early_push):
+            return
+        message = peer.messages.setdefault(exchange, _Incoming(n_bytes))
+        if n_bytes != message.n_bytes:
+            raise malformed(peer.name, "its length has changed")
+        if fragment and offset == len(message.content):  # Otherwise it was requested twice.
+            message.content += fragment
+            if is_awaited:
+                self._progress_s = time.monotonic()
+                self._request_rest(peer)
+
+
+def _name_subject(recipient: bytes, sender: bytes) -> str:
+    return f"dml.study.{recipient.hex()[:16]}.{sender.hex()[:16]}"

@@ -1,0 +1,98 @@
+"""Messages arrive intact or not at all, whatever the broker, a stranger or a member sends."""
+
+import random
+from collections import Counter
+
+import pytest
+from nacl.public import PrivateKey
+from support.clinics import SITES
+from support.study import make_links, run_links
+
+from dask_dml._study.link import _FRAGMENT_BYTES, _HEADER, Link
+from dask_dml.errors import StudyError
+
+SIZES = [0, 10, _FRAGMENT_BYTES, 2 * _FRAGMENT_BYTES + 1]
+EXPECTED = [{party: party[0].encode() * size for party in SITES} for size in SIZES]
+
+
+def talk(link):
+    return [link.exchange(messages[link.party], max(SIZES)) for messages in EXPECTED]
+
+
+def test_a_broker_that_loses_alters_replays_and_invents_packets_changes_nothing():
+    keys = {party: PrivateKey.generate() for party in SITES}
+    seen = []
+    run_links(talk, make_links(keys=keys), forward=lambda _, each: seen.append(each) or [each])
+    assert not any(b"nnnnnnnnnn" in packet for packet in seen)
+    rng = random.Random(0)
+
+    def forward(subject, packet):
+        altered = bytearray(packet)
+        altered[rng.randrange(len(packet))] ^= 1
+        forged = [bytes(altered), packet[:-1], rng.randbytes(50), b"", *rng.sample(seen, 5)]
+        seen.append(packet)
+        return forged if rng.random() < 0.05 else [*forged, packet, packet]
+
+    links = make_links(keys=keys)
+    assert run_links(talk, links, forward=forward) == dict.fromkeys(SITES, EXPECTED)
+    assert all(link.n_dropped for link in links.values())
+
+
+def test_a_stranger_cannot_take_a_members_place():
+    keys = {party: PrivateKey.generate() for party in SITES}
+    links = make_links(keys=keys, timeout_s=0.5)
+    public = {party: key.public_key for party, key in keys.items()}
+    stranger = Link("west", PrivateKey.generate(), public, timeout_s=0.5)
+    stranger._key = bytes(public["west"])  # It sends on the member's subjects.
+    results = run_links(talk, links | {"west": stranger})
+    for party in ("north", "south"):
+        assert "'west' has" in str(results[party])
+        assert links[party].n_dropped
+        assert not links[party].n_exchanges
+
+
+def test_a_site_that_dies_is_named():
+    is_dead = []
+
+    def talk_or_die(link):
+        link.exchange(b"", 0)
+        if link.party != "west":
+            return talk(link)
+        link._publish = lambda subject, packet: is_dead.append(True)
+        return None
+
+    results = run_links(talk_or_die, make_links(timeout_s=1.0))
+    assert any("'west' has been silent for 1 s" in str(error) for error in results.values())
+    assert all("'west' has" in str(results[party]) for party in ("north", "south"))
+
+
+def test_each_run_has_new_keys_for_its_masks():
+    keys = {party: PrivateKey.generate() for party in SITES}
+    runs = [run_links(lambda link: link.mask_keys, make_links(keys=keys)) for _ in range(2)]
+    uses = Counter(key for run in runs for own in run.values() for key in own.values())
+    assert list(uses.values()) == [2] * 6
+
+
+@pytest.mark.slow(quick_cases=1)
+@pytest.mark.parametrize("n_packets", [300, 10_000])
+def test_fuzzed_packets_of_a_member_are_ignored_or_name_it(n_packets):
+    links = make_links(["north", "west"])
+    run_links(lambda link: None, links)
+    north, west = links.values()
+    (peer,) = west._peers.values()
+    west._publish = north.receive
+    rng = random.Random(0)
+    numbers = [0, 1, 2, 3, _FRAGMENT_BYTES, 2**32, 2**64 - 1]
+    failures = Counter()
+    for serial in range(100, 100 + n_packets):
+        fields = [rng.randrange(4), rng.randrange(4), *rng.choices(numbers, k=2)]
+        plain = _HEADER.pack(serial, *fields) + bytes(rng.choice(numbers[:5]))
+        west._send_sealed(peer, plain[: rng.randrange(40)] if rng.random() < 0.1 else plain)
+        if north._failure is not None:
+            assert isinstance(north._failure, StudyError)
+            failures[str(north._failure)] += 1
+            north._failure = None
+    assert len(failures) >= 4
+    assert all("party 'west' sent a malformed message" in text for text in failures)
+    (sender,) = north._peers.values()
+    assert sum(len(each.content) for each in sender.messages.values()) <= _FRAGMENT_BYTES
