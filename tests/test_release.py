@@ -38,7 +38,12 @@ def names_of(requirements):
 def test_every_imported_package_is_declared():
     """An import at the top of a module needs a dependency; one in a function may use an extra."""
     # s3fs needs a narrow range of botocore, which pip finds slowly if we ask for botocore too.
-    distributions = {"botocore": "s3fs", "nats": "nats_py", "sklearn": "scikit_learn"}
+    distributions = {
+        "botocore": "s3fs",
+        "nacl": "pynacl",
+        "nats": "nats_py",
+        "sklearn": "scikit_learn",
+    }
     required = names_of(PROJECT["dependencies"]) | sys.stdlib_module_names | {"dask_dml"}
     extras = PROJECT["optional-dependencies"]
     for_users = extras.keys() - {"dev", "docs", "lint", "test"}

@@ -28,7 +28,7 @@ from dask_dml._study.policy import LOG_NAME, PERMISSIONS, Permission, Policy
 from dask_dml._utils.objects import group_by
 from dask_dml.errors import StudyError
 
-if TYPE_CHECKING:  # These modules need the extra, which the help must do without.
+if TYPE_CHECKING:  # These modules import the models, which the help does without.
     from dask_dml._study.exit import Summary
     from dask_dml._study.rehearsal import SiteOutcome
 

@@ -12,15 +12,17 @@ import struct
 import threading
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import IntEnum
 
-from nacl.exceptions import CryptoError
-from nacl.public import Box, PrivateKey, PublicKey
-from nacl.secret import SecretBox
-
 from dask_dml._utils.objects import join_reprs
 from dask_dml.errors import StudyError
+
+with suppress(ModuleNotFoundError):  # Every module must load without extras.
+    from nacl.exceptions import CryptoError
+    from nacl.public import Box, PrivateKey, PublicKey
+    from nacl.secret import SecretBox
 
 _FRAGMENT_BYTES = 2**18  # A broker takes 1 MB by default.
 _FIRST_RETRY_S = 0.25

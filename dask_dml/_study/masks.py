@@ -11,14 +11,17 @@ section 4.0.1. There is no recovery of dropouts.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from io import BytesIO
 from typing import Any
 
 import numpy as np
-from nacl.utils import randombytes_deterministic
 from numpy.typing import NDArray
 
 from dask_dml.errors import DataError
+
+with suppress(ModuleNotFoundError):  # Every module must load without extras.
+    from nacl.utils import randombytes_deterministic
 
 # A float has 128 bits on each side of the point, so that no column needs a scale.
 _FLOAT_BYTES = 32

@@ -7,14 +7,16 @@ import re
 import ssl
 import stat
 import tomllib
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from nacl.encoding import HexEncoder
-from nacl.public import PrivateKey, PublicKey
-
 from dask_dml.errors import StudyError
+
+with suppress(ModuleNotFoundError):  # Every module must load without extras.
+    from nacl.encoding import HexEncoder
+    from nacl.public import PrivateKey, PublicKey
 
 _NAME = re.compile(r"\w[\w-]{0,63}")
 _KEY = re.compile(r"[0-9a-fA-F]{64}")

@@ -23,6 +23,7 @@ COMMANDS = (
     "evaluate", "doctor", "chaos", "faults", "attach", "export", "report", "jobs", "logs", "cancel",
     "compile",
 )  # fmt: skip
+STUDY_COMMANDS = ("keygen", "run", "rehearse")
 
 
 def run_dask(*arguments):
@@ -37,9 +38,9 @@ def run_dask(*arguments):
 
 
 def test_every_command_has_help():
-    assert set(main.list_commands(click.Context(main))) == set(COMMANDS)
-    for command in COMMANDS:
-        text = call(command, "-h").stdout
+    assert set(main.list_commands(click.Context(main))) == {*COMMANDS, "study"}
+    for command in (*COMMANDS, *(f"study {name}" for name in STUDY_COMMANDS)):
+        text = call(*command.split(), "-h").stdout
         assert text.startswith("Usage:")
         assert "--json" in text
 
@@ -50,7 +51,7 @@ def test_the_help_lists_every_command_with_the_first_sentence_of_its_docstring()
         member.name: member.get_short_help_str(limit=1_000)
         for module in modules
         for member in vars(module).values()
-        if isinstance(member, click.Command)
+        if isinstance(member, click.Command) and member.name not in STUDY_COMMANDS
     }
     assert {name: command.help for name, command in main.commands.items()} == summaries
 
