@@ -13,10 +13,7 @@ from numpy.typing import DTypeLike, NDArray
 from sklearn.utils.validation import validate_data
 
 from dask_dml._partitions.base_dataset import BaseDataset
-from dask_dml._partitions.raw_columns import (
-    Category,
-    drop_blank,
-)
+from dask_dml._partitions.raw_columns import Category, RawColumns, drop_blank
 from dask_dml._partitions.values.dtypes import as_pandas, check_numeric, float_type
 from dask_dml._tables.encoding.surrogate import SurrogateSample, reduce_known
 from dask_dml.errors import IncompatibleError
@@ -36,9 +33,9 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
     columns with up to 50,000 distinct values. If parties hold the rows, both come from counts on a
     grid; see the guide to federated learning.
 
-    As the first step on a dataset, "most_frequent" also fills blank categories, and so does
-    "constant" where ``fill_value`` is one of the categories. Otherwise, and with ``add_indicator``,
-    blanks stay a category of their own. If ``fill_value`` is text, missing numbers become 0.
+    As the first step on a dataset, "most_frequent" and "constant" also fill blank categories.
+    Otherwise, and with ``add_indicator``, blanks stay a category of their own. If ``fill_value`` is
+    text, missing numbers become 0.
 
     Examples
     --------
@@ -75,6 +72,8 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
             fills = _compute_frequent_categories(dataset)
         elif self.strategy == "constant":
             value = 0 if self.fill_value is None else self.fill_value
+            if self.fill_value is not None:
+                columns = columns.with_categories(_rename_blanks(columns, value))
             fills = {name: value for name in columns.encoded if columns.get_code(name, value) >= 0}
         else:
             return dataset
@@ -147,7 +146,7 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
             floats = matrix.astype(float_type(set(X.dtypes.tolist())), copy=False)
             return self._without_names(X)._validate_input(floats, in_fit)
         X = plain_text(X)
-        if expects_floats and hasattr(X, "iloc"):
+        if expects_floats and hasattr(X, "columns"):
             X = X.astype(float_type(X.dtypes))
         return super()._validate_input(X, in_fit)
 
@@ -163,6 +162,16 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
         if self.add_indicator:
             sources += self.indicator_.features_.tolist()
         return sources
+
+
+def _rename_blanks(columns: RawColumns, value: Category) -> dict[str, list[Category]]:
+    """Put a value in the place of the blanks, in each column that does not have it yet."""
+    known = columns.without_blanks(columns.encoded)
+    return {
+        name: [value if category is None else category for category in categories]
+        for name, categories in columns.encoded.items()
+        if known.get_code(name, value) < 0
+    }
 
 
 def _compute_frequent_categories(dataset: BaseDataset) -> dict[str, Category]:

@@ -64,11 +64,7 @@ from dask_dml._runtime.interop import (
     takes_lazy_data,
     to_memory,
 )
-from dask_dml._runtime.raw_input import (
-    get_raw_columns,
-    read_like_training,
-    remember_raw_columns,
-)
+from dask_dml._runtime.raw_input import get_raw_columns, read_like_training, remember_raw_columns
 from dask_dml._runtime.runtime import default_runtime
 from dask_dml._runtime.supervision import supervised
 from dask_dml._tables.encoding.encoders import NamedBlock

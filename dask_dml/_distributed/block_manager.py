@@ -43,10 +43,7 @@ from dask_dml._distributed.loading import (
 )
 from dask_dml._distributed.placement import BlockPlacement, Holders
 from dask_dml._distributed.rpc import pack_inputs
-from dask_dml._distributed.shards import (
-    ShardInputs,
-    evaluate_as_task,
-)
+from dask_dml._distributed.shards import ShardInputs, evaluate_as_task
 from dask_dml._distributed.tasks import Shard, TaskRecord, keep_value
 from dask_dml._engine.audit.receipts import ReceiptRequest
 from dask_dml._engine.audit.rerun import Computation

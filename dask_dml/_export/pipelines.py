@@ -20,10 +20,7 @@ from sklearn.model_selection import FixedThresholdClassifier, TunedThresholdClas
 from sklearn.preprocessing import FunctionTransformer
 
 from dask_dml import preprocessing
-from dask_dml._compat.sklearn import (
-    TARGET_NDIM_ATTRIBUTE,
-    calibrates_probabilities,
-)
+from dask_dml._compat.sklearn import TARGET_NDIM_ATTRIBUTE, calibrates_probabilities
 from dask_dml._export.expressions import (
     Expression,
     Graph,
@@ -44,9 +41,7 @@ from dask_dml._export.models import one_versus_rest, translate_model
 from dask_dml._export.transformers import blaming, is_identity, transform
 from dask_dml._export.vectorizer import translate_raw_columns
 from dask_dml._partitions.values.names import default_names
-from dask_dml._runtime.raw_input import (
-    get_raw_columns,
-)
+from dask_dml._runtime.raw_input import get_raw_columns
 from dask_dml._utils.pipelines import check_can_predict, flatten_pipeline, get_wrapped, iter_steps
 from dask_dml.metrics._outputs import get_threshold_and_label
 from dask_dml.wrappers import ParallelPostFit

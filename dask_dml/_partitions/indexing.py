@@ -32,10 +32,7 @@ from dask_dml._partitions.dask_frames import (
     is_dask_frame,
     unchanged,
 )
-from dask_dml._partitions.raw_columns import (
-    RawColumns,
-    rearrange,
-)
+from dask_dml._partitions.raw_columns import RawColumns, rearrange
 from dask_dml._partitions.selection import ChunkedColumn, RowSet, Selection
 from dask_dml._utils.batches import chunk_edges, split_by_lengths
 from dask_dml.errors import DataError

@@ -124,7 +124,10 @@ class RawColumns:
         def spell(value: Category) -> str | None:
             return None if value is None else category_name(value)
 
-        codes = index_by_value(list(map(spell, self.encoded[column])))
+        categories = self.encoded[column]
+        # As in raw rows, the name of the blanks' feature stands for them too.
+        codes = index_by_value(list(map(spell, categories)))
+        codes.update(index_by_value(name_categories(categories)))
         for name, alias in BOOLEAN_ALIASES.items():
             codes.setdefault(alias, codes.get(name, NO_CATEGORY))
         if self.has_nan_blanks and column in self.one_hot:

@@ -24,9 +24,7 @@ from sklearn.pipeline import Pipeline
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._engine.environment import describe_environment
-from dask_dml._partitions.raw_columns import (
-    RawColumns,
-)
+from dask_dml._partitions.raw_columns import RawColumns
 from dask_dml._partitions.values import dates, parse_text
 from dask_dml._runtime import saved_wrappers
 from dask_dml._runtime.saved_wrappers import is_fitted_name

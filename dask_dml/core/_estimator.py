@@ -27,9 +27,7 @@ from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._compat.sklearn import is_called_by_calibration
 from dask_dml._distributed.load_balancer import USUAL_ROUNDS
-from dask_dml._engine.checkpoint import (
-    Checkpoint,
-)
+from dask_dml._engine.checkpoint import Checkpoint
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.loop import Callback
 from dask_dml._engine.query import A, Query, Step
@@ -52,9 +50,7 @@ from dask_dml._partitions.shuffle.plan import ShufflePlan
 from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.coordinates import check_coordinates
 from dask_dml._runtime.persistence import Storable
-from dask_dml._runtime.raw_input import (
-    read_like_training,
-)
+from dask_dml._runtime.raw_input import read_like_training
 from dask_dml._runtime.rollback import get_rollback
 from dask_dml._runtime.runtime import (
     Arrange,

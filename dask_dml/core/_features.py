@@ -14,9 +14,7 @@ from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.values.names import default_names
 from dask_dml._runtime.coordinates import remember_coordinates
 from dask_dml._runtime.persistence import Storable
-from dask_dml._runtime.raw_input import (
-    remember_raw_columns,
-)
+from dask_dml._runtime.raw_input import remember_raw_columns
 from dask_dml._storage.parties.federated_dataset import OwnedDataset
 from dask_dml.errors import DataError
 

@@ -11,10 +11,7 @@ from typing import Any
 from dask_dml._distributed.locality import load_into_this_process
 from dask_dml._distributed.tasks import new_run_id
 from dask_dml._engine.audit.auditor import AuditError
-from dask_dml._engine.checkpoint import (
-    CheckpointManager,
-    StateKeeper,
-)
+from dask_dml._engine.checkpoint import CheckpointManager, StateKeeper
 from dask_dml._engine.compile_ahead import describe_blocks
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
 from dask_dml._engine.executor import Executor, RoundResult
@@ -32,10 +29,7 @@ from dask_dml._partitions.shuffle.in_memory import shuffle_in_memory
 from dask_dml._partitions.shuffle.plan import ShufflePlan
 from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.rollback import Rollback
-from dask_dml._runtime.runtime import (
-    ColumnRequest,
-    Runtime,
-)
+from dask_dml._runtime.runtime import ColumnRequest, Runtime
 from dask_dml._runtime.study import get_site
 from dask_dml._topologies.topology import TrainingPlan
 from dask_dml.core._resumption import Resumption

@@ -37,10 +37,7 @@ from dask_dml._partitions.parties.access import MIN_GROUP_ROWS
 from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.coordinates import check_coordinates
 from dask_dml._runtime.party_sums import PartySums
-from dask_dml._runtime.raw_input import (
-    read_like_training,
-    remember_raw_columns,
-)
+from dask_dml._runtime.raw_input import read_like_training, remember_raw_columns
 from dask_dml._runtime.supervision import supervised
 from dask_dml._tables.encoding.category_codes import (
     FrameCategories,

@@ -20,9 +20,7 @@ from dask_dml._monitoring.stages import track_call
 from dask_dml._numerics.matrix.operations import as_dense
 from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.values.names import default_names
-from dask_dml._runtime.raw_input import (
-    match_dataset,
-)
+from dask_dml._runtime.raw_input import match_dataset
 from dask_dml._utils.atomic_files import atomic_path
 from dask_dml._utils.display import plain_json
 from dask_dml._utils.version import __version__

@@ -17,9 +17,6 @@ from numpy.typing import NDArray
 from scipy import linalg
 from scipy.special import chdtrc, gammaln, ndtr, ndtri, stdtr, stdtrit
 
-from dask_dml._partitions.raw_columns import (
-    is_blank_feature,
-)
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.display import Printed
 from dask_dml._utils.objects import join_reprs
@@ -204,7 +201,7 @@ def compute_inference_summary(
         raise ValueError(f"summary(level=...) must be between 0 and 1, got {level!r}")
     if caveat := _describe_target_means(columns):
         warn_at_call_site(caveat, DataWarning)
-    estimate, unscaled_covariance = _compute_estimates(likelihood, columns)
+    estimate, unscaled_covariance = _compute_estimates(likelihood)
     _check_precision(likelihood, estimate, columns)
 
     loss = likelihood.loss
@@ -320,21 +317,7 @@ def likelihood_ratio(smaller: Any, larger: Any) -> LikelihoodRatio:
     return LikelihoodRatio(statistic, df, float(chdtrc(df, statistic)))
 
 
-def _rank_features(columns: Sequence[str]) -> list[float]:
-    """Return the order of precedence among collinear features, of which the last is dropped.
-
-    That one becomes the reference group, so blanks go before the other categories of their column.
-    """
-    starts: dict[str, int] = {}
-    ranks = []
-    for j, name in enumerate(columns):
-        column, _, _ = name.partition("=")
-        start = starts.setdefault(column, j)
-        ranks.append(start - 0.5 if is_blank_feature(name) else j)
-    return ranks
-
-
-def _compute_estimates(likelihood: Likelihood, columns: Sequence[str]) -> tuple[Array, Array]:
+def _compute_estimates(likelihood: Likelihood) -> tuple[Array, Array]:
     """Return the estimates and their covariance in terms of the original, uncentered features.
 
     The intercept comes first, and collinear features get NaN. For a multiclass model, the
@@ -363,12 +346,7 @@ def _compute_estimates(likelihood: Likelihood, columns: Sequence[str]) -> tuple[
     # For each coefficient, this is the fraction of the null deviance that its feature would explain
     # if it were uncorrelated with the other features.
     explained = coef**2 * np.diagonal(information) / (likelihood.null_loss_sum or 1.0)
-    ranks = [-np.inf] * has_intercept + _rank_features(columns)
-    tried = np.arange(theta.size).reshape(theta.shape)[:, np.argsort(ranks, kind="stable")].ravel()
-    independent = _select_independent(
-        information[np.ix_(tried, tried)], squared_norms[flat_order][tried], explained[tried]
-    )
-    kept = np.sort(tried[independent])
+    kept = _select_independent(information, squared_norms[flat_order], explained)
     estimate, covariance = _drop_collinear(coef, information, kept)
     if has_intercept:
         _uncenter_intercepts(estimate, covariance, kept, likelihood.center)

@@ -15,9 +15,7 @@ from dask_dml._numerics.matrix.categorical import CategoricalBlock
 from dask_dml._partitions.dask_arrays import map_row_blocks
 from dask_dml._partitions.dask_frames import is_of_frame, map_frame, open_blocks
 from dask_dml._runtime.interop import as_standard, takes_lazy_data
-from dask_dml._runtime.raw_input import (
-    match_dataset,
-)
+from dask_dml._runtime.raw_input import match_dataset
 from dask_dml._tables.encoding.encoders import NamedBlock
 from dask_dml._utils.pipelines import is_wrapper, iter_steps, list_first_steps
 from dask_dml.metrics._nested_models import check_whole_frame, copy_for_blocks, is_vectorizer

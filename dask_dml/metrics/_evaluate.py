@@ -13,9 +13,7 @@ from sklearn.base import BaseEstimator, is_classifier, is_clusterer
 from dask_dml._inputs.rows import Rows, open_rows, open_with_target
 from dask_dml._partitions.conversion import compute_known_columns
 from dask_dml._runtime.coordinates import check_coordinates
-from dask_dml._runtime.raw_input import (
-    match_dataset,
-)
+from dask_dml._runtime.raw_input import match_dataset
 from dask_dml._runtime.runtime import default_runtime, get_runtime
 from dask_dml._runtime.supervision import supervised
 from dask_dml._storage.parties.federated_dataset import OwnedDataset

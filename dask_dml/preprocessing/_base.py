@@ -112,10 +112,7 @@ from dask_dml._partitions.values.parse_warnings import warn_of_columns
 from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
 from dask_dml._runtime.party_sums import open_party_sums
 from dask_dml._runtime.persistence import SavedWhole
-from dask_dml._runtime.raw_input import (
-    read_like_training,
-    remember_raw_columns,
-)
+from dask_dml._runtime.raw_input import read_like_training, remember_raw_columns
 from dask_dml._runtime.runtime import default_runtime
 from dask_dml._runtime.set_output import in_container, like_rows, names_out
 from dask_dml._storage.parties.federated_dataset import JoinedRows, TransformedRows

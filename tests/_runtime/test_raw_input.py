@@ -120,6 +120,19 @@ def test_crude_and_adjusted_models_match_statsmodels(tmp_path, columns, encoding
     np.testing.assert_allclose(ours["std_error"], theirs.bse[ours.index], atol=1e-6)
 
 
+def test_blanks_are_not_the_reference_even_without_names():
+    dataset = ingest(PATIENTS).select(["arm"])
+    estimates = LogisticRegression(C=np.inf).fit(dataset.X, dataset.y).summary().coefficients
+    (reference,) = np.flatnonzero(estimates["estimate"][1:].isna())
+    assert dataset.feature_names[reference] == "arm=placebo"
+
+
+def test_the_name_of_the_blanks_means_the_same_in_raw_and_ingested_rows():
+    model = LogisticRegression().fit(ingest(PATIENTS))
+    new = PATIENTS[28:60].fillna({"arm": "missing"})
+    np.testing.assert_allclose(model.predict_proba(new), model.predict_proba(ingest(new)))
+
+
 def test_blanks_with_one_outcome_are_warned_of():
     table = PATIENTS[28:].copy()
     table.loc[:29, "ill"] = True
@@ -191,6 +204,8 @@ def test_blanks_that_training_lacks_are_unseen():
     [
         ({"strategy": "most_frequent"}, "placebo"),
         ({"strategy": "constant", "fill_value": "drug"}, "drug"),
+        ({"strategy": "constant", "fill_value": "unknown"}, "unknown"),
+        ({"strategy": "constant", "fill_value": "missing"}, "missing"),
     ],
 )
 def test_the_imputer_fills_blanks(options, fill, encoding):

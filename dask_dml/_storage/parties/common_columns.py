@@ -72,11 +72,11 @@ def _unite(lists: Sequence[list[Category]]) -> list[Category]:
     blank = [None] if any(None in categories for categories in lists) else []
     first, *others = map(drop_blank, lists)
     if all(other == first for other in others):
-        return [*first, *blank]
+        return [*blank, *first]
     values = list(chain(first, *others))
     by_name = {_spell(value): value for value in values}
     mixes_text_and_numbers = len({isinstance(value, str) for value in values}) > 1
-    return [*sorted(by_name if mixes_text_and_numbers else by_name.values()), *blank]
+    return [*blank, *sorted(by_name if mixes_text_and_numbers else by_name.values())]
 
 
 def unite_classes(by_party: Mapping[str, NDArray[Any] | None]) -> NDArray[Any] | None:

@@ -26,10 +26,7 @@ from dask_dml._partitions.indexing import (
 )
 from dask_dml._partitions.parties.access import MIN_GROUP_ROWS, amounts_error, are_amounts
 from dask_dml._partitions.parties.results import PartyArray, Placement
-from dask_dml._partitions.raw_columns import (
-    RawColumns,
-    rearrange,
-)
+from dask_dml._partitions.raw_columns import RawColumns, rearrange
 from dask_dml._partitions.values.names import NumberedNames, default_names
 from dask_dml._utils.batches import chunk_edges
 from dask_dml._utils.call_site import warn_at_call_site

@@ -8,9 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from dask_dml._partitions.raw_columns import (
-    RawColumns,
-)
+from dask_dml._partitions.raw_columns import RawColumns
 from dask_dml._utils.objects import join_reprs
 from dask_dml._utils.serialization import Encoded, decode
 from dask_dml.errors import DataError, IncompatibleError, StoreFormatError

@@ -42,9 +42,7 @@ from dask_dml._partitions.dask_arrays import (
 from dask_dml._partitions.dask_frames import is_dask_frame, open_blocks
 from dask_dml._partitions.indexing import DatasetRows
 from dask_dml._partitions.integer_features import IntegerType, choose_integer_type, integer_block
-from dask_dml._partitions.raw_columns import (
-    RawColumns,
-)
+from dask_dml._partitions.raw_columns import RawColumns
 from dask_dml._partitions.values.dtypes import (
     check_numeric,
     float_type,

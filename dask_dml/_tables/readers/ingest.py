@@ -25,11 +25,7 @@ from dask_dml._partitions.conversion import lazy_arrays
 from dask_dml._partitions.dask_arrays import with_known_chunks
 from dask_dml._partitions.dask_frames import is_dask_frame
 from dask_dml._partitions.file_parts import File
-from dask_dml._partitions.raw_columns import (
-    Category,
-    RawColumns,
-    drop_blank,
-)
+from dask_dml._partitions.raw_columns import Category, RawColumns, drop_blank
 from dask_dml._partitions.values.dtypes import (
     NUMERIC,
     as_pandas,
@@ -52,11 +48,7 @@ from dask_dml._storage.zarr.write_dataset import (
 )
 from dask_dml._tables.encoding.schema import encode_table
 from dask_dml._tables.encoding.stored_encoding import make_encoder
-from dask_dml._tables.encoding.summaries import (
-    ColumnSummary,
-    SummaryOptions,
-    TableSummary,
-)
+from dask_dml._tables.encoding.summaries import ColumnSummary, SummaryOptions, TableSummary
 from dask_dml._tables.encoding.summarize import drop_incomplete, summarize_table
 from dask_dml._tables.readers.file_schema import CsvOptions, unique_names
 from dask_dml._tables.readers.filters import Filters, parse_filters
@@ -567,8 +559,10 @@ def _describe_columns(
             allowed = set(map(category_name, drop_blank(given)))
             names = list(map(category_name, categories))
             _check_categories(names, allowed, f"column {name!r} of {label}")
-            categories = list(given)
-        return [*categories, None] if has_blanks and None not in categories else categories
+            categories = drop_blank(given)
+            has_blanks = has_blanks or None in given
+        # Blanks come first, since `summary()` takes the last category as the reference group.
+        return [None, *categories] if has_blanks else categories
 
     if dtype is None:
         dtype = _choose_default_dtype(columns, roles)

@@ -176,7 +176,7 @@ def test_missing_values_are_refused_dropped_or_kept(tmp_path, kind):
     holes = EXPECTED.copy()
     holes[frame["distance"].isna(), 0] = np.nan
     holes[frame["carrier"].isna(), 1:5] = 0.0
-    holes = np.insert(holes, 5, frame["carrier"].isna(), axis=1)
+    holes = np.insert(holes, 1, frame["carrier"].isna(), axis=1)
     np.testing.assert_array_equal(kept, holes)
 
 
