@@ -194,9 +194,10 @@ def rehearse_command(
         print_status(f"trying {_as_flags(policy.allows)}, without keeping the results")
         with TemporaryDirectory(prefix="dml-rehearsal-") as scratch:
             latest = run(policy=policy, out=Path(scratch))
-    extent = " up to its error" if _list_failed(latest) else ""
-    needs = f"{script.name} needs {_as_flags(needed) or 'no --allow'}{extent}"
+    needs = f"{script.name} needs {_as_flags(needed) or 'no --allow'}"
     if failed := _list_failed(outcomes):
+        if _list_failed(latest):
+            needs = f"No flag cures the error. Up to that point, {needs}"
         raise StudyError(f"the rehearsal has failed at {', '.join(failed)}. {needs}")
     print_result({"needs": sorted(needed), "out": str(out)}, needs)
 

@@ -37,6 +37,15 @@ def get_site() -> StudySite | None:
     return _current.get()
 
 
+def require_seed(operation: str, random_state: object) -> None:
+    """Raise IncompatibleError at a site if it would draw other numbers than the other sites."""
+    if random_state is None and get_site() is not None:
+        raise IncompatibleError(
+            f"{operation} needs a random_state in a study, since all sites must draw the same: "
+            "pass one, such as random_state=0"
+        )
+
+
 def refuse_in_study(operation: str, advice: str) -> None:
     """Raise IncompatibleError at a site. This comes earlier than the exit, and can give advice."""
     if get_site() is not None:

@@ -95,18 +95,19 @@ class Pool:
         self._exit.check(self._topic)
 
         def parse(theirs: Any) -> Array:
-            expect(type(theirs) is list and all(type(value) is str for value in theirs))
-            bounds = np.array(list(map(float, theirs))).reshape(own.shape)
+            texts = [*theirs["lowest"], *theirs["highest"]]
+            expect(all(type(text) is str for text in texts))
+            bounds = np.array(list(map(float, texts))).reshape(own.shape)
             is_empty = (bounds[0] == math.inf) & (bounds[1] == -math.inf)
             expect(
                 np.all(is_empty | (bounds[0] <= bounds[1])) and is_in_range(bounds[:, ~is_empty])
             )
             return bounds
 
-        as_text = list(map(repr, own.ravel().tolist()))  # JSON has no infinity.
-        ranges = np.array(
-            [*self._exit.publish(self._topic, "rounded ranges", as_text, parse).values()]
-        )
+        lowest, highest = own.reshape(2, -1).astype(str).tolist()  # JSON has no infinity.
+        message = {"lowest": lowest, "highest": highest}
+        by_party = self._exit.publish(self._topic, "rounded ranges", message, parse)
+        ranges = np.array(list(by_party.values()))
         return ranges[:, 0].min(axis=0), ranges[:, 1].max(axis=0)
 
     def add_by_key(
@@ -234,6 +235,14 @@ def _moments(pool: Pool, own: Moments, *_: object) -> Sequence[Any]:
     return weight, center + correction, np.where(is_noise, 0.0, scatter)[()]
 
 
+def _moments_and_range(pool: Pool, own: ColumnStatistics, *_: object) -> Sequence[Any]:
+    """Narrow the range by what the moments tell, so that a constant column has a single value."""
+    weight, mean, scatter = _moments(pool, own)
+    minimum, maximum = pool.bound(own.minimum, own.maximum)
+    reach = np.where(weight > 0, np.sqrt(np.abs(scatter)), math.inf)
+    return weight, mean, scatter, np.fmax(minimum, mean - reach), np.fmin(maximum, mean + reach)
+
+
 def _derivatives(pool: Pool, record: object, *values: Any) -> Sequence[Any]:
     """A trial step may overflow. The solver then gets an infinite loss, and takes a shorter one."""
     *plain, coded = values
@@ -349,7 +358,10 @@ _SUMMARY: dict[str, Rule] = {
 DECLARATIONS: Mapping[type, Mapping[str, Rule]] = {
     Moments: _MOMENTS,
     JointMoments: _MOMENTS | {"n_rows": _counts, "n_targets": _same_everywhere},
-    ColumnStatistics: _MOMENTS | {"missing infinite": _counts, "minimum maximum": _rounded_range},
+    ColumnStatistics: {
+        "weight mean scatter minimum maximum": _moments_and_range,
+        "missing infinite": _counts,
+    },
     DataSummary: _SUMMARY,
     LinearDataSummary: _SUMMARY
     | {

@@ -9,6 +9,8 @@ from functools import cached_property
 from numbers import Real
 from typing import Any, NoReturn
 
+import dask.array as da
+import numpy as np
 from sklearn.base import BaseEstimator
 
 from dask_dml._engine.data_summary import DataSummary
@@ -17,12 +19,15 @@ from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.query import A, Block, Query, ShardResult, Step
 from dask_dml._faults.scope import current_owner
 from dask_dml._partitions.block_source import DaskSource, Source
+from dask_dml._partitions.compute import compute
 from dask_dml._runtime.party_sums import SumByParty
 from dask_dml._study.answers import Pool
 from dask_dml._study.exit import Exit, Topic
 from dask_dml._study.stores import pretending
+from dask_dml._utils.objects import without_keys
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml.ensemble._block_state import HistogramQuery
+from dask_dml.errors import IncompatibleError
 
 
 def count_by_party(parties: Iterable[str], row_chunks: Iterable[int]) -> dict[str, int]:
@@ -38,12 +43,32 @@ def make_topic(step: str, n_rows: Mapping[str, int]) -> Topic:
     estimator = current_owner()
     if not isinstance(estimator, BaseEstimator):
         return Topic(step, n_rows)
-    parameters = {
-        name: f"{value:.6g}" if isinstance(value, Real) else value  # CPUs differ in the last bits.
-        for name, value in estimator.get_params(deep=False).items()
-        if isinstance(value, Real | str) and name != "n_jobs"
-    }
-    return Topic(f"{type(estimator).__name__} ({step})", n_rows, repr(parameters))
+    # Each site knows only its own folds.
+    parameters = without_keys(estimator.get_params(deep=False), ["cv", "n_jobs"])
+    return Topic(f"{type(estimator).__name__} ({step})", n_rows, _spell(parameters))
+
+
+def _spell(value: object) -> str:
+    """Write a parameter in the same way at all sites, whose CPUs differ in the last bits."""
+    if isinstance(value, Real):
+        return f"{value:.6g}"
+    if isinstance(value, dict):
+        return _spell(sorted(map(_spell, value.items())))
+    if isinstance(value, np.ndarray | np.bool):
+        return _spell(value.tolist())
+    if isinstance(value, list | tuple):
+        return f"[{' '.join(map(_spell, value))}]"
+    return value if isinstance(value, str) else type(value).__name__
+
+
+def require_weighted_rows(exit: Exit, sample_weight: da.Array) -> None:
+    """Apply ``--min-rows`` to this site's weights, since zeros select rows too."""
+    (n_rows,) = compute((sample_weight != 0).sum())
+    if n_rows < exit.policy.min_rows:
+        raise IncompatibleError(
+            f"sample_weight is 0 for all but {n_rows} of the rows of this site, whose --min-rows "
+            f"is {exit.policy.min_rows}: give more rows a weight, or select none of this site's"
+        )
 
 
 class StudyExecutor(Executor):
@@ -71,6 +96,9 @@ class StudyExecutor(Executor):
         self._first_block = block_parties.index(self._party)
         self._reading = nullcontext if has_rows else pretending
         blocks = _PartyBlocks.of(source, self._party)
+        if has_rows and blocks.sample_weight is not None:
+            with exit.failing_together():
+                require_weighted_rows(exit, blocks.sample_weight)
         self.inner = open_own(blocks) if has_rows else LocalExecutor(blocks)
 
     def run_round(self, query: Query[A], round: int = -1) -> RoundResult[A]:

@@ -217,7 +217,9 @@ class Exit:
         self, topic: Topic, kind: str, body: bytes, max_bytes: int, **details: object
     ) -> dict[str, bytes]:
         if self._failure is not None:  # The script has caught it.
-            raise self._failure
+            raise StudyError(
+                f"the study cannot go on after an error that not all sites had: {self._failure}"
+            )
         if body:
             self.n_messages[kind] += 1
             rows = {party: n_rows for party, n_rows in topic.n_rows.items() if n_rows}

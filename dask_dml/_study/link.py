@@ -27,6 +27,7 @@ with suppress(ModuleNotFoundError):  # Every module must load without extras.
 _FRAGMENT_BYTES = 2**18  # A broker takes 1 MB by default.
 _FIRST_RETRY_S = 0.25
 _MAX_RETRY_S = 4.0
+WRONG_THREAD = "a study's dataset works only in the thread that runs main(ds): make the call there"
 _GREETING = b"G"
 _SESSION = b"S"
 # The sender's key in the roster, its key for this run, and the recipient's if it has seen that.
@@ -96,6 +97,7 @@ class Link:
             if name != party
         }
         self._publish: Callable[[str, bytes], None] = lambda subject, packet: None
+        self._thread: threading.Thread | None = None  # the one that takes part in exchanges
         self._changed = threading.Condition()
         self._progress_s = time.monotonic()
         self._sent: dict[int, bytes] = {}  # the last two messages
@@ -116,6 +118,7 @@ class Link:
     def meet(self, publish: Callable[[str, bytes], None]) -> None:
         """Wait until every other site has proved that it is present now."""
         self._publish = publish
+        self._thread = threading.current_thread()
         with self._changed:
             for peer in self._peers.values():
                 self._greet(peer)
@@ -123,6 +126,9 @@ class Link:
 
     def exchange(self, message: bytes, max_bytes: int) -> dict[str, bytes]:
         """Send a message to all, and return those of all parties in the order of the roster."""
+        # Two threads could otherwise derive the same masks from the number of the next exchange.
+        if threading.current_thread() is not self._thread:
+            raise StudyError(WRONG_THREAD)
         with self._changed:
             if self._failure is not None:
                 raise self._failure

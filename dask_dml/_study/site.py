@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Callable, Iterator, Sequence
+import sys
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
+from types import ModuleType
 from typing import Any, cast
 
 import dask.array as da
@@ -18,15 +20,20 @@ from dask_dml._engine.sums import add_all
 from dask_dml._partitions.block_source import DaskSource, Source
 from dask_dml._partitions.chunking import split_evenly
 from dask_dml._partitions.compute import compute
-from dask_dml._partitions.parties.results import PartyArray
+from dask_dml._partitions.parties.results import PartyArray, SummedRows
 from dask_dml._runtime.study import get_site, running_at
 from dask_dml._storage.parties.federated_dataset import JoinedRows
 from dask_dml._storage.parties.join import PartyReader, join_rows
 from dask_dml._storage.zarr.dataset import Dataset, list_classes, open_party_dataset
 from dask_dml._study.answers import Pool
-from dask_dml._study.executor import StudyExecutor, count_by_party, make_topic
+from dask_dml._study.executor import (
+    StudyExecutor,
+    count_by_party,
+    make_topic,
+    require_weighted_rows,
+)
 from dask_dml._study.exit import Exit, Topic, expect
-from dask_dml._study.link import Link
+from dask_dml._study.link import WRONG_THREAD, Link
 from dask_dml._study.roster import Roster
 from dask_dml._study.stores import exchange_stores, pretending, require_rare
 from dask_dml._transport.nats import BrokerConnection
@@ -75,12 +82,23 @@ def run_script(script: Path, roster: Roster, exit: Exit, store: str) -> None:
     with running_at(site):
         dataset = site.join()
         # The bytes that were compared are those that run. The file may have changed since.
-        namespace: dict[str, Any] = {"__name__": "__study__", "__file__": str(script)}
-        exec(compile(source, script, "exec", dont_inherit=True), namespace)
-        if not callable(namespace.get("main")):
-            raise StudyError(f"{script} must define a function main(ds)")
-        namespace["main"](dataset)
+        main = _load_main(source, script)
+        main(dataset)
     exit.publish(exit.make_topic("the end of the script"), "end", None, parse=lambda _: None)
+
+
+def _load_main(source: bytes, script: Path) -> Callable[[JoinedRows], object]:
+    module = ModuleType("__study__")
+    module.__file__ = str(script)
+    # Dataclasses look their module up. Later it must be gone, or workers would try to import it.
+    sys.modules[module.__name__] = module
+    try:
+        exec(compile(source, script, "exec", dont_inherit=True), vars(module))
+    finally:
+        del sys.modules[module.__name__]
+    if not callable(main := getattr(module, "main", None)):
+        raise StudyError(f"{script} must define a function main(ds)")
+    return cast(Callable[[JoinedRows], object], main)
 
 
 class Site(PartyReader):
@@ -122,18 +140,18 @@ class Site(PartyReader):
             return function(*arguments) if party == self.exit.party else turns
         raise self._make_pool(Topic("this call", {})).refuse(f"single rows of {party!r}")
 
-    def collect(self, sums: PartyArray, row_chunks: Sequence[int]) -> list[Any]:
+    def collect(self, sums: PartyArray, rows: SummedRows) -> list[Any]:
         """Return the total of all sites, in place of the sums of each chunk."""
         parties = sums.placement.chunk_parties
-        topic = make_topic("a score", count_by_party(parties, row_chunks))
+        topic = make_topic("a score", count_by_party(parties, rows.chunks))
         self.exit.check(topic)
         chunks = sums.to_delayed()
-        own = [
-            chunk for chunk, party in zip(chunks, parties, strict=True) if party == self.exit.party
-        ]
+        own = [number for number, party in enumerate(parties) if party == self.exit.party]
         with self.exit.failing_together():
             if own:
-                results = compute(*own)
+                if rows.sample_weight is not None:
+                    require_weighted_rows(self.exit, rows.sample_weight.blocks[own])
+                results = compute(*chunks[own])
             else:
                 with pretending():
                     results = (chunks[0].compute(scheduler="synchronous"),)
@@ -164,8 +182,6 @@ class Site(PartyReader):
 
         with self.exit.failing_together():
             own = count_labels(party, labels) if party == self.exit.party else {}
-            if not own.keys() <= set(classes):
-                raise self._make_pool(topic).refuse("other labels than the target's classes")
             counts = [own.get(label, 0) for label in classes]
             return self.exit.publish(topic, "class counts", counts, parse)[party]
 
@@ -173,7 +189,7 @@ class Site(PartyReader):
 def _get_exit() -> Exit:
     site = get_site()
     if not isinstance(site, Site):
-        raise IncompatibleError("a study's dataset works only in the thread that runs main(ds)")
+        raise StudyError(WRONG_THREAD)
     return site.exit
 
 

@@ -65,10 +65,10 @@ def exchange_stores(exit: Exit, store: Dataset) -> tuple[dict[str, SiteStore], l
     class_counts = Counter() if list_classes(store) is None else _count_classes(store.y)
     min_rows = exit.policy.min_rows
     rare_categories = [
-        f"{column}={value}"
+        feature
         for column, counts in category_counts.items()
-        for value, count in counts.items()
-        if value is not None and count < min_rows
+        for feature, count in zip(columns.name_features(column), counts.values(), strict=True)
+        if count < min_rows
     ]
     rare_classes = [f"the class {label}" for label, n in class_counts.items() if n < min_rows]
     target_dtype = _TARGET_DTYPES.get(store.y.dtype.kind, "object")

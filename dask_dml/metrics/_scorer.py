@@ -88,7 +88,7 @@ def make_function(name: str) -> Callable[..., Any]:
 
 def _compute_metric(metric: Metric, columns: dict[str, Any]) -> Any:
     """Compute a metric where the rows are, given `open_columns` of y, predictions and weights."""
-    y, scores, _ = columns.values()
+    y, scores, weight = columns.values()
     metric = metric.for_shapes(y, scores)
     if can_reduce(columns):
         finish = partial(record_warnings, _finish)
@@ -100,7 +100,8 @@ def _compute_metric(metric: Metric, columns: dict[str, Any]) -> Any:
     has_sums = metric.discloses == "sums" and not metric.needs_classes
     if has_sums and _are_at_parties(*columns.values()):
         summarize = partial(_summarize_at_party, metric, list(columns))
-        return metric.from_summaries(*scores.placement.summarize(summarize, *columns.values()))
+        sums = scores.placement.summarize(summarize, y, scores, weight, sample_weight=weight)
+        return metric.from_summaries(*sums)
     return metric.from_rows(ScoredSamples(*compute_known_columns(**columns).values()))
 
 

@@ -33,9 +33,7 @@ from dask_dml._partitions.indexing import count_samples, take
 from dask_dml._partitions.selection import RowSet, Selection, Split, identify_split
 from dask_dml._runtime.fit_identity import identify_fit
 from dask_dml._runtime.interop import takes_lazy_data
-from dask_dml.linear_model._penalty_search import (
-    get_penalty_parameters,
-)
+from dask_dml.linear_model._penalty_search import get_penalty_parameters
 from dask_dml.metrics._scorer import adapt_to_lazy_data, is_standard_scorer
 
 

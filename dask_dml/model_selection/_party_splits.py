@@ -20,6 +20,7 @@ from dask_dml._partitions.indexing import select_indices, take_chunked
 from dask_dml._partitions.parties.access import amounts_error, are_amounts
 from dask_dml._partitions.selection import Split
 from dask_dml._runtime.runtime import default_runtime
+from dask_dml._runtime.study import refuse_in_study
 from dask_dml._storage.parties.federated_dataset import JoinedDataset, JoinedRows
 from dask_dml._storage.parties.join import cull_array
 from dask_dml._utils.hashing import hash_value
@@ -104,6 +105,9 @@ def stratify_at_parties(
 ) -> NDArray[np.intp]:
     """Deal the rows to sets of given sizes, evenly by party and class; return each row's set."""
     assert dataset.parties is not None
+    if dataset.y is None or getattr(labels, "name", None) != dataset.y.name:
+        # The counts of these values leave each site unmasked.
+        refuse_in_study("stratifying by other values than the target", "use its name, or KFold")
     reader = default_runtime().place(dataset.parties).reader
     seed = draw_seed(check_random_state(random_state))
     # In this order, any stretch has its share of each set.

@@ -44,6 +44,7 @@ from dask_dml._partitions.values.masks import widen_and_fill
 from dask_dml._partitions.values.parse_warnings import warned_once
 from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
 from dask_dml._runtime.interop import arguments_to_memory, route_weights, takes_lazy_data, to_memory
+from dask_dml._runtime.study import require_seed
 from dask_dml._runtime.supervision import supervised
 from dask_dml._utils.arrays import locate_largest
 from dask_dml._utils.batches import chunk_edges
@@ -224,6 +225,7 @@ class _SearchMixin(FitsNearWorkers):
     def _search(self, X: Any, y: Any, params: dict[str, Any]) -> None:
         """Run scikit-learn's `fit` with our joblib backend, which shares work between the fits."""
         check_party_scoring(self.estimator, self.scoring, X)
+        require_seed(type(self).__name__, getattr(self, "random_state", 0))
         given_cv = self.cv
         given_scoring = self.scoring
         cv = resolve_cv(self._get_cv(), self.estimator, X, y, params.get("groups"))

@@ -48,7 +48,7 @@ from dask_dml._partitions.indexing import (
 )
 from dask_dml._partitions.selection import RowSet
 from dask_dml._partitions.values.dtypes import SortKey
-from dask_dml._runtime.study import get_site
+from dask_dml._runtime.study import require_seed
 from dask_dml._utils.dask_ml_names import accepts_dask_ml_arguments
 from dask_dml._utils.objects import get_library, join_reprs, without_none
 from dask_dml.core._estimator import draw_seed
@@ -179,11 +179,8 @@ def _split_exactly(
     n_rows = _count_common_rows(opened, chunks_by_input)
     joined = next(filter(get_parties, opened), None)
     if joined is not None:
-        if random_state is None and rule != "position" and get_site() is not None:
-            raise IncompatibleError(
-                "train_test_split needs a random_state in a study, since all sites must draw the "
-                "same split: pass one, such as random_state=0"
-            )
+        if rule != "position":
+            require_seed("train_test_split", random_state)
         opened = [PartyColumn.wrap(array, joined) for array in opened]
 
     sets: Sequence[RowSet]

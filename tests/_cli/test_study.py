@@ -17,12 +17,18 @@ import dask_dml as dml
 from dask_dml.linear_model import LogisticRegression
 
 SCRIPT = """
+from __future__ import annotations
+from dataclasses import dataclass
 import dask_dml as dml
 from dask_dml.linear_model import LogisticRegression
 from dask_dml.preprocessing import RobustScaler
 
+@dataclass
+class Files:
+    model: str = "model.zarr"
+
 def main(ds):
-    dml.save(LogisticRegression().fit(ds.select(["age", "diabetes"])), "model.zarr")
+    dml.save(LogisticRegression().fit(ds.select(["age", "diabetes"])), Files().model)
     print("rows:", ds.n_rows)
 """
 REHEARSE = ["study", "rehearse", "analysis.py", *(f"{site}={site}" for site in SITES), "--out=o"]
@@ -105,7 +111,7 @@ def test_a_rehearsal_finds_all_flags_that_a_script_needs(folder):
     lines = ["RobustScaler().fit(ds)", "RobustScaler().fit(ds.party('west'))"]
     (folder / "analysis.py").write_text(SCRIPT + "".join(f"    {line}\n" for line in lines))
     result = call(*REHEARSE, status=1)
-    assert f"analysis.py, line 9: {lines[0]}" in result.stderr
+    assert f"analysis.py, line 15: {lines[0]}" in result.stderr
     assert result.stderr.endswith("analysis.py needs --allow histograms --allow per-party\n")
 
 

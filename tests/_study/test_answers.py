@@ -23,7 +23,12 @@ from dask_dml.ensemble import (
 from dask_dml.impute import SimpleImputer
 from dask_dml.linear_model import LogisticRegression, Ridge
 from dask_dml.metrics import evaluate
-from dask_dml.model_selection import GridSearchCV, cross_val_score, train_test_split
+from dask_dml.model_selection import (
+    GridSearchCV,
+    RandomizedSearchCV,
+    cross_val_score,
+    train_test_split,
+)
 from dask_dml.naive_bayes import GaussianNB
 from dask_dml.preprocessing import MinMaxScaler, RobustScaler, StandardScaler
 
@@ -121,6 +126,15 @@ def test_trees_quantiles_and_the_auc_need_histograms(tmp_path, model, target):
         assert "needs --allow histograms" in error
 
 
+def test_a_column_with_one_value_is_filled_with_it_and_is_not_scaled(tmp_path):
+    def main(ds):
+        imputer, scaler = make_pipeline(SimpleImputer(), StandardScaler()).fit(ds)
+        return [*imputer.statistics_, *scaler.mean_, *scaler.scale_]
+
+    table = PATIENTS.assign(age=2013, dose=PATIENTS["dose"] * 0 + 37.1)
+    assert_like_owners(main, tmp_path, "ill", table=table)
+
+
 @pytest.mark.slow
 def test_pca_is_exact_and_the_range_of_a_scaler_is_rounded_outwards(tmp_path):
     assert_like_owners(lambda ds: prepare(PCA(2)).fit(ds)[-1].singular_values_, tmp_path, "ill")
@@ -153,7 +167,11 @@ REFUSED = {
     "Ridge.* not supported": lambda ds: prepare(
         Ridge(runtime=dml.Runtime(consistency="async"))
     ).fit(ds),
-    "random_state": train_test_split,
+    "train_test_split needs a random_state": train_test_split,
+    "RandomizedSearchCV needs a random_state": RandomizedSearchCV(Ridge(), {"alpha": [1, 2]}).fit,
+    "stratifying by other values": lambda ds: train_test_split(
+        ds, stratify=ds.X[:, 3].astype(int), random_state=0
+    ),
     "--allow histograms": partial(
         cross_val_score, prepare(Ridge()), cv=2, scoring="neg_median_absolute_error"
     ),

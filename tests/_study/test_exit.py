@@ -4,6 +4,8 @@ import hashlib
 import json
 import random
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
 
 import numpy as np
 import pytest
@@ -84,9 +86,11 @@ def test_by_default_a_site_receives_only_the_documented_list_and_random_shares(c
         "hides_classes": False,
         "is_weighted": False,
     }
-    class_counts = [values for values in others if isinstance(values[0], int)]
+    class_counts = [values for values in others if isinstance(values, list)]
     assert [sum(counts) for counts in class_counts] == [160, 120]
-    bounds = [float(text) for values in others if values not in class_counts for text in values]
+    ranges = [values for values in others if values not in class_counts]
+    assert all(each.keys() == {"lowest", "highest"} for each in ranges)
+    bounds = [float(text) for each in ranges for text in (*each["lowest"], *each["highest"])]
     fractions, _ = np.frexp(bounds)
     assert np.array_equal(fractions * 16, np.round(fractions * 16))
 
@@ -156,6 +160,11 @@ def test_a_rare_name_leaves_only_with_permission(tmp_path, column, common, rare)
     run_study(main, tmp_path, allow=["rare-categories"]).list_results()
 
 
+def test_a_few_blanks_are_a_rare_category(tmp_path):
+    open_clinics(tmp_path, table=PATIENTS.assign(diabetes=PATIENTS["diabetes"][:-1]))
+    assert "diabetes=missing" in run_study(scale, tmp_path, allow=[]).list_errors()[-1]
+
+
 def test_the_categories_and_classes_of_dropped_rows_are_not_named(tmp_path):
     table = PATIENTS[["age", "diabetes"]].assign(ill=PATIENTS["ill"].map({0: "no", 1: "yes"}))
     table.loc[959] = [np.nan, "secret", "secret"]
@@ -182,6 +191,28 @@ def test_a_bad_value_stops_all_sites_but_only_its_own_learns_why(tmp_path, value
     assert [line["sent"] for line in study.logs["west"]][-1] == "a notice of failure"
 
 
+@pytest.mark.parametrize("method", ["fit", "score"])
+def test_weights_of_zero_do_not_evade_the_policy(clinics, method):
+    def main(ds):
+        ages = ds.select(["age"])
+        weights = (np.arange(ds.n_rows) < 803).astype(float)
+        return getattr(Ridge().fit(ages), method)(ages, sample_weight=weights)
+
+    *others, own = run_study(main, clinics).list_errors()
+    assert "0 for all but 3 of the rows of this site" in own
+    assert all("'west' has failed or refused" in error for error in others)
+
+
+def test_another_thread_sends_nothing(clinics):
+    def main(ds):
+        with ThreadPoolExecutor(1) as pool:
+            return pool.submit(copy_context().run, scale, ds).result()
+
+    study = run_study(main, clinics)
+    assert all("only in the thread that runs main" in error for error in study.list_errors())
+    assert len(study.received) == 2  # the terms, and the descriptions
+
+
 def test_an_exception_in_one_script_stops_all_without_its_text(clinics):
     def main(ds):
         if get_party() == "west":
@@ -198,9 +229,10 @@ def test_an_exception_in_one_script_stops_all_without_its_text(clinics):
     "call",
     [
         lambda ds, number: Ridge(alpha=1.0 + number).fit(ds.select(["age"])),
+        lambda ds, number: LogisticRegression(class_weight={0: 1 + number}).fit(ds.select(["age"])),
         lambda ds, number: scale(ds[number:]),
     ],
-    ids=["parameters", "rows"],
+    ids=["parameters", "dicts", "rows"],
 )
 def test_sites_that_make_different_calls_get_no_result(clinics, call):
     study = run_study(lambda ds: call(ds, SITES.index(get_party())), clinics)

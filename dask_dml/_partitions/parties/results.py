@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Protocol, Self, TypeVar
+from typing import Any, NamedTuple, Protocol, Self, TypeVar
 
 import dask
 import dask.array as da
@@ -26,6 +26,13 @@ Result = TypeVar("Result")
 _MARK = "dml-federated"
 
 
+class SummedRows(NamedTuple):
+    """The lengths of the chunks that were summed, and the weights of their rows."""
+
+    chunks: tuple[int, ...]
+    sample_weight: da.Array | None
+
+
 class PartyAccess(Protocol):
     """Computes things where a party's data may be read, as a `PartyReader` does."""
 
@@ -38,7 +45,7 @@ class PartyAccess(Protocol):
     def pin(self, array: da.Array, chunk_parties: Sequence[str]) -> da.Array:
         """Compute and keep each row chunk at the party that is given for it."""
 
-    def collect(self, sums: PartyArray, row_chunks: Sequence[int]) -> list[Any]:
+    def collect(self, sums: PartyArray, rows: SummedRows) -> list[Any]:
         """Fetch the sum that each chunk of rows has given, or fewer terms with the same total."""
 
 
@@ -53,10 +60,16 @@ class Placement:
         """Compute and keep each chunk on its party's workers. Dask may copy it from there."""
         return PartyArray.wrap(self.reader.pin(array, self.chunk_parties), self)
 
-    def summarize(self, function: Callable[..., Result], *columns: da.Array | None) -> list[Result]:
+    def summarize(
+        self,
+        function: Callable[..., Result],
+        *columns: da.Array | None,
+        sample_weight: da.Array | None = None,
+    ) -> list[Result]:
         """Call a function on each row chunk of the columns at its party, and fetch the results.
 
-        These must be sums, since Dask may copy them to other parties.
+        These must be sums, since Dask may copy them to other parties. ``sample_weight`` says which
+        of the columns, if any, holds the weights.
         """
         arguments: list[object] = []
         for number, column in enumerate(columns):
@@ -71,7 +84,8 @@ class Placement:
             meta=np.empty(0, object),
         )
         first, *_ = (column for column in columns if column is not None)
-        return self.reader.collect(PartyArray.wrap(results, self), first.chunks[0])
+        rows = SummedRows(first.chunks[0], sample_weight)
+        return self.reader.collect(PartyArray.wrap(results, self), rows)
 
 
 def _as_one_item(function: Callable[..., object], *chunks: object) -> NDArray[np.object_]:

@@ -27,11 +27,8 @@ from dask_dml._partitions.dask_arrays import concatenate_columns
 from dask_dml._partitions.indexing import choose_row_chunks, select_rows
 from dask_dml._partitions.integer_features import widen_integers
 from dask_dml._partitions.parties.access import MIN_GROUP_ROWS, require_enough_rows
-from dask_dml._partitions.parties.results import PartyArray, Placement
-from dask_dml._partitions.raw_columns import (
-    RawColumns,
-    rearrange,
-)
+from dask_dml._partitions.parties.results import PartyArray, Placement, SummedRows
+from dask_dml._partitions.raw_columns import RawColumns, rearrange
 from dask_dml._partitions.values.names import NumberedNames, default_names
 from dask_dml._storage.parties.common_columns import unite_classes, unite_columns
 from dask_dml._storage.parties.federated_dataset import (
@@ -98,7 +95,7 @@ class PartyReader:
         """Return the array unchanged. Subclasses compute each row chunk at the party given."""
         return array
 
-    def collect(self, sums: PartyArray, row_chunks: Sequence[int]) -> list[Any]:
+    def collect(self, sums: PartyArray, rows: SummedRows) -> list[Any]:
         """Fetch the sum that each chunk of rows has given."""
         return list(np.asarray(sums))
 
