@@ -213,7 +213,7 @@ dist: $(VENV)/.stamp-dev
 	$(BIN)/python -m build --outdir dist .
 	$(PYTHON) -m venv $(TRIAL)
 	$(TRIAL)/bin/python -m pip --disable-pip-version-check install --quiet --no-compile --only-binary=:all: dist/*.whl
-	$(TRIAL)/bin/python tests/installed.py
+	$(TRIAL)/bin/python tests/package/installed.py
 	rm -rf $(TRIAL)
 
 # The versions are those of the active environment if it has this package, and otherwise those of .venv.

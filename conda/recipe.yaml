@@ -4,7 +4,7 @@
 schema_version: 1
 
 context:
-  version: "0.1.0"
+  version: "0.2.0"
 
 package:
   name: dask-dml
@@ -52,8 +52,8 @@ tests:
       imports: dask_dml
       pip_check: true
   - files:
-      source: [tests/installed.py]
-    script: python tests/installed.py
+      source: [tests/package/installed.py]
+    script: python tests/package/installed.py
 
 about:
   summary: Fault-tolerant, deterministic distributed machine learning on Dask, with scikit-learn's API

@@ -1,7 +1,7 @@
 """Every public estimator, transformer, splitter and metric, with arguments that suit the tables.
 
 An entry builds its object from a library: `OURS`, or `ORACLE`, which has scikit-learn's class where
-there is one. tests/test_fuzzing.py fails if a public name is used by no entry.
+there is one. tests/package/test_fuzzing.py fails if a public name is used by no entry.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Redraws the pictures in docs/images by running the pages that show them.
 
-    python tests/pictures.py
+    PYTHONPATH=tests python tests/documentation/pictures.py
 
 `tests/benchmarks/private_models.py` draws the one of privacy, and architecture.svg is made by hand.
 """

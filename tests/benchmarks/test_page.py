@@ -10,7 +10,7 @@ import pytest
 
 @pytest.fixture
 def page(monkeypatch):
-    monkeypatch.syspath_prepend(Path(__file__).with_name("benchmarks"))
+    monkeypatch.syspath_prepend(Path(__file__).parent)
     return import_module("page")
 
 

@@ -16,7 +16,7 @@ import pytest
 import dask_dml
 from dask_dml import errors
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 
 PUBLIC = {
     "Checkpoint",

@@ -22,7 +22,7 @@ import dask_dml as dml
 from dask_dml.linear_model import LogisticRegression
 from dask_dml.preprocessing import TableVectorizer
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 INSTALLED = Path(dml.__file__).parent
 
 

@@ -17,7 +17,7 @@ from support.tiers import soak
 
 import dask_dml
 
-FOLDER = Path(__file__).with_name("fuzzing")
+FOLDER = Path(__file__).parents[1] / "fuzzing"
 NAMES = [module.name for module in iter_modules([str(FOLDER)]) if module.name != "run"]
 # Each takes a few seconds. A limit on the time would give a faster machine other inputs.
 N_ATTEMPTS = {"arguments": 60, "csv_files": 40, "exports": 2, "programs": 1, "saved_files": 10}

@@ -16,7 +16,7 @@ def test_no_module_imports_itself_through_others():
     assert set(TopologicalSorter(imports).static_order()) == graph.modules
 
 
-PACKAGE = Path(__file__).parents[1] / "dask_dml"
+PACKAGE = Path(__file__).parents[2] / "dask_dml"
 # The functions and methods of Dask that compute a graph and wait for it.
 BLOCKING = {"compute", "compute_chunk_sizes", "categorize", "to_parquet", "to_zarr"}
 SCOPES = {"using_cluster", "Scope"}

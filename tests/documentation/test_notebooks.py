@@ -9,7 +9,7 @@ import pytest
 from support.networks import require_torch
 from support.tiers import soak
 
-FOLDER = Path(__file__).resolve().parent.parent / "notebooks"
+FOLDER = Path(__file__).resolve().parents[2] / "notebooks"
 NOTEBOOKS = sorted(path.name for path in FOLDER.glob("*.ipynb"))
 PATHS = re.compile(r"/(?:home|root|Users|private|var|work|opt)/[\w.-]+")
 FORK_WORKERS = """

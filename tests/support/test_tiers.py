@@ -3,6 +3,7 @@
 import itertools
 
 import pytest
+
 from support import tiers
 
 pytest_plugins = ["pytester"]

@@ -17,7 +17,7 @@ import dask_dml
 from dask_dml._cli import main
 from dask_dml.datasets import flights
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 # Blocks that need somebody else's cluster or bucket are fenced as ```py, and do not run.
 EXAMPLE = re.compile(r"^```python\n(.*?)^```", re.DOTALL | re.MULTILINE)
 # The commands in blocks that are fenced as ```bash run between the examples.

@@ -12,7 +12,7 @@ import yaml
 
 import dask_dml
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
 RECIPE = yaml.safe_load((ROOT / "conda" / "recipe.yaml").read_text("utf-8"))
 IMPORT = re.compile(r"^( *)(?:from|import) (\w+)[\w.]*(?: import | as \w+|  #|$)", re.MULTILINE)

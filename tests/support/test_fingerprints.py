@@ -9,6 +9,7 @@ import fingerprints
 import numpy as np
 import pytest
 from fingerprints import CLUSTER_CASES, LOCAL_CASES, fingerprint
+
 from support.networks import require_torch
 from support.tiers import soak
 
