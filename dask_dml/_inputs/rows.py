@@ -209,10 +209,13 @@ class Rows:
         """Whether parties hold different rows, which must stay with them."""
         return isinstance(self.X, JoinedRows) and self.is_pinned
 
-    def warn_of_bins(self, operation: str) -> None:
-        """Say once for each dataset of parties that ``operation`` can reveal single values."""
+    def disclose_bins(self, operation: str) -> None:
+        """Declare that ``operation`` can reveal single values of parties.
+
+        This warns once for each dataset. In a study, it needs the permission of all sites instead.
+        """
         if self.has_party_rows:
-            self.X._warn_of_bins(operation)
+            self.X._disclose_bins(operation)
 
     def require_poolable(self, operation: str) -> None:
         """Raise IncompatibleError, which names ``operation``, if the data must stay with parties.

@@ -203,7 +203,7 @@ class _StudyRows(JoinedRows):
         n_chunks = math.ceil(len(rows) / max(store.grid.row_chunks))
         return tuple(split_evenly(len(rows), n_chunks))
 
-    def _warn_of_bins(self, operation: str) -> None:
+    def _disclose_bins(self, operation: str) -> None:
         _get_exit().require("histograms", operation)
 
     def _explain_refused_bins(self) -> str:

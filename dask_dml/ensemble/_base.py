@@ -263,7 +263,7 @@ class TreeEstimator(RunParameters, Estimator):
             )
         if rows.offset is not None:
             rows.require_poolable("offset")
-        rows.warn_of_bins(type(self).__name__)
+        rows.disclose_bins(type(self).__name__)
         if rows.origin is None:  # The categories of a dataset reach the trees whole.
             check_features_for_trees(rows.names or ())
         with self._track_call() as call, ExitStack() as resources:

@@ -520,7 +520,7 @@ class BaseHistGradientBoosting(TreeEstimator):
         """Check the validation set, and return an executor for its binned blocks."""
         if not rows.has_party_rows:
             rows.require_poolable("X_val")
-        rows.warn_of_bins("X_val")
+        rows.disclose_bins("X_val")
         binner = setup.initial.binner
         source = bin_source(self._open_validation_source(rows), binner, self._get_loss().n_outputs)
         executor = setup.run.open_validation(source)

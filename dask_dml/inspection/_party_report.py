@@ -70,7 +70,7 @@ def analyze_at_parties(
 ) -> dict[str, Any]:
     """Return what `analyze_predictions` does, and the metrics of each party."""
     refuse_in_study("write_report", "use evaluate, or write it from the saved model and own rows")
-    rows.warn_of_bins("write_report")
+    rows.disclose_bins("write_report")
     steps = FittedSteps(model, pos_label)
     outputs = steps.outputs
     tester = _BlockTester(steps, get_column_names(rows), get_expected_names(model, rows))

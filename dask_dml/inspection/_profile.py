@@ -303,7 +303,7 @@ def _tabulate_classes(counts: Sequence[Sequence[int]], classes: NDArray[Any]) ->
 
 
 def _profile_at_parties(rows: Rows) -> Profile:
-    rows.warn_of_bins("profile")
+    rows.disclose_bins("profile")
     dataset: JoinedRows = rows.X
     parties = list(dataset.party_rows)
     response = None

@@ -117,7 +117,7 @@ def score_at_parties(metric: Metric, model: BaseEstimator, rows: Rows, score: Sc
     """Compute a metric that discloses no rows, of the outputs that ``score`` takes from a model."""
     has_bins = metric.discloses == "bins"
     if has_bins:
-        rows.warn_of_bins(metric.__name__)
+        rows.disclose_bins(metric.__name__)
     with open_party_scores(model, rows, score) as scores:
         grid = ScoreGrid.around(scores.total(_average_scores)) if has_bins else ScoreGrid()
         total = scores.total(partial(metric.summarize_at_party, grid=grid))

@@ -112,7 +112,7 @@ def _compute_all_metrics(model: BaseEstimator, rows: Rows, outputs: Outputs) -> 
             warn_at_call_site(message, DataWarning)
             has_areas = False
         if has_areas:
-            rows.warn_of_bins("the AUC of evaluate")
+            rows.disclose_bins("the AUC of evaluate")
         with open_party_scores(model, rows, _score_samples) as scores:
             totals = scores.sum_metrics(outputs)
             if has_areas:

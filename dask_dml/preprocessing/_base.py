@@ -486,7 +486,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         columns = pd.Index(rows.names or range(rows.X.n_columns))
         needs_bins = self._needs_quantiles or self._needs_counts
         if needs_bins:
-            rows.warn_of_bins(repr(self))
+            rows.disclose_bins(repr(self))
         with open_party_sums(rows.source()) as sums:
             statistics = sums.describe_columns(_select_one_hot)
             sample = np.empty((0, len(columns)))

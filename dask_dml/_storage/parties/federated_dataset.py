@@ -452,7 +452,7 @@ class JoinedRows(JoinedDataset):
         """Return why no counts in bins may leave the parties, or "" if they may."""
         return ""
 
-    def _warn_of_bins(self, operation: str) -> None:
+    def _disclose_bins(self, operation: str) -> None:
         """Warn that counts in bins leave the parties, unless this dataset has done so before."""
         if not self._warning.is_given:
             warn_at_call_site(
