@@ -287,12 +287,12 @@ class TestPredict:
         failed = call(*arguments, "--proba", "--out", tmp_path / "p.csv", status=2)
         assert "the LinearSVC in" in failed.stderr
 
-    def test_columns_in_another_order_are_refused(self, stores, data, tmp_path):
+    def test_columns_in_another_order_are_matched_by_name(self, stores, data, tmp_path):
         dml.write_dataset(tmp_path / "a.zarr", data[0][list("abdc")], data[1])
         arguments = [stores / "two-model.zarr", tmp_path / "a.zarr", "--out", tmp_path / "p.csv"]
-        failed = call("predict", *arguments, status=1)
-        assert "column 2 of" in failed.stderr
-        assert "is 'd', and that of the fit was 'c'" in failed.stderr
+        call("predict", *arguments)
+        expected = dml.load_model(stores / "two-model.zarr").predict(data[0].to_numpy())
+        np.testing.assert_array_equal(pd.read_csv(tmp_path / "p.csv").squeeze(), expected)
 
 
 class TestEvaluate:

@@ -188,7 +188,6 @@ def test_coordinates_survive_splits_searches_and_stores(is_lazy, tmp_path):
     for model in (
         Ridge().fit(train, first_column),
         Ridge().fit(X.to_pandas(), Y),
-        Ridge().fit(dml.write_dataset(tmp_path / "rain", X, Y)),
         GridSearchCV(MODELS["pipeline"](), {"ridge__alpha": [1]}, cv=2).fit(X, Y).best_estimator_,
         cross_validate(Ridge(), X, Y, cv=2, return_estimator=True)["estimator"][0],
         dml.wrappers.ParallelPostFit(Ridge().fit(X, Y)),
@@ -197,6 +196,13 @@ def test_coordinates_survive_splits_searches_and_stores(is_lazy, tmp_path):
         for other in (swapped, swapped.to_pandas(), stored, tmp_path / "swapped"):
             with pytest.raises(DataError, match="order"):
                 model.predict(other)
+
+    # A store's model takes raw columns, and so matches those of tables by name.
+    model = Ridge().fit(dml.write_dataset(tmp_path / "rain", X, Y))
+    for other in (X, swapped.to_pandas(), stored, tmp_path / "swapped"):
+        assert_allclose(model.predict(other), model.predict(VALUES))
+    with pytest.raises(DataError, match="order"):
+        model.predict(swapped)
 
 
 @pytest.mark.slow

@@ -152,13 +152,14 @@ def test_mq_goes_on_when_the_broker_was_killed_and_started_again(broker):
 def test_mq_closes_although_the_broker_never_takes_its_last_messages(broker, monkeypatch):
     before = set(threading.enumerate())
     wire = open_transport("mq", HOST, echo, url=broker.url)
-    close = wire._client.close
+    client = wire._connection._client
+    close = client.close
 
     async def close_and_hang():
         await asyncio.shield(close())
         await asyncio.Event().wait()
 
-    monkeypatch.setattr(wire._client, "close", close_and_hang)
+    monkeypatch.setattr(client, "close", close_and_hang)
     monkeypatch.setattr("dask_dml._transport.nats._LOST_S", 0.2)
     wire.close()
     assert set(threading.enumerate()) <= before
