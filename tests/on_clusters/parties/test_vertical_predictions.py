@@ -239,7 +239,12 @@ def test_tasks_run_with_the_parties_whose_data_they_have(client, owned_cluster, 
     assert read["bank"] == {"bank"}
     assert all(found <= {owner} for owner, found in read.items())
     parts = {key for part in dataset.parts for key in part.__dask_graph__().to_dict()}
-    others = {o for key, o in ran if key not in parts and "compute_contribution" not in str(key)}
+    # Each party masks its own scores, and the shop unmasks and adds them.
+    masking = {(key[0], owner) for key, owner in ran if key[0].startswith("in-region")}
+    assert sorted(owner for _, owner in masking) == sorted([*OWNERS, "shop"])
+    own_names = {name for name, _ in scoring | masking}
+    assert len(own_names) == len(scoring | masking)
+    others = {owner for key, owner in ran if key not in parts and key[0] not in own_names}
     assert others == {"shop"}
 
 
