@@ -158,9 +158,10 @@ def _shift_to_origin(points: Any) -> Any:
     is_full = np.bincount(points.indices, minlength=points.shape[1]) == points.shape[0]
     (first_point,) = dense(points[[0]])
     shift = np.where(is_full, first_point, 0.0)
-    moved = points.copy()
-    moved.data -= shift[points.indices]
-    return moved
+    moved = points.data - shift[points.indices].astype(points.dtype)
+    # Newer versions of scikit-learn refuse 64-bit indices.
+    structure = (points.indices.astype(np.int32), points.indptr.astype(np.int32))
+    return scipy.sparse.csr_array((moved, *structure), points.shape)
 
 
 def _local_search(
