@@ -52,23 +52,26 @@ def test_a_stranger_cannot_take_a_members_place():
 
 
 def test_a_site_that_dies_is_named():
-    is_dead = []
-
     def talk_or_die(link):
         link.exchange(b"", 0)
         if link.party != "west":
             return talk(link)
-        link._publish = lambda subject, packet: is_dead.append(True)
+        link._publish = lambda subject, packet: None
         return None
 
-    results = run_links(talk_or_die, make_links(timeout_s=1.0))
-    assert any("'west' has been silent for 1 s" in str(error) for error in results.values())
+    results = run_links(talk_or_die, make_links(timeout_s=2.0))
+    assert any("'west' has been silent for 2 s" in str(error) for error in results.values())
     assert all("'west' has" in str(results[party]) for party in ("north", "south"))
 
 
 def test_each_run_has_new_keys_for_its_masks():
     keys = {party: PrivateKey.generate() for party in SITES}
-    runs = [run_links(lambda link: link.mask_keys, make_links(keys=keys)) for _ in range(2)]
+
+    def get_mask_keys(link):
+        link.exchange(b"", 0)  # A site that leaves before any exchange counts as failed.
+        return link.mask_keys
+
+    runs = [run_links(get_mask_keys, make_links(keys=keys)) for _ in range(2)]
     uses = Counter(key for run in runs for own in run.values() for key in own.values())
     assert list(uses.values()) == [2] * 6
 
