@@ -97,6 +97,7 @@ __all__ = [
     "get_task_key",
     "get_versions",
     "heartbeat_interval",
+    "hiding_leak_warnings",
     "holding_cancelled_tasks",
     "in_loop",
     "intercept_waits",
@@ -545,6 +546,22 @@ def admitting_tasks(worker: Worker, admit: Callable[[Key | None], bool]) -> Iter
         if is_latest:
             worker.state.__class__ = worker_state_machine.WorkerState
         start_ready_tasks(worker)
+
+
+@contextmanager
+def hiding_leak_warnings(is_expected: Callable[[], bool]) -> Iterator[None]:
+    """Keep workers from logging that their memory may be leaking, while its use is expected."""
+
+    def should_log(record: logging.LogRecord) -> bool:
+        return not (record.getMessage().startswith("Unmanaged memory use") and is_expected())
+
+    logger = logging.getLogger("distributed.worker.memory")
+    # Dask's own filter comes second, or a hidden warning would silence real ones for minutes.
+    logger.filters.insert(0, should_log)
+    try:
+        yield
+    finally:
+        logger.removeFilter(should_log)
 
 
 def start_ready_tasks(worker: Worker) -> None:

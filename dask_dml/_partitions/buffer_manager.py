@@ -232,6 +232,10 @@ class BufferManager:
         gauge = self.gauge
         return gauge.used_bytes > min(gauge.watermark_bytes, gauge.ceiling_bytes - needed_bytes)
 
+    def is_in_control(self) -> bool:
+        """Whether the manager is at work, and the process is below the ceiling that it allows."""
+        return self._n_users > 0 and self.gauge.used_bytes <= self.gauge.ceiling_bytes
+
     def make_room(self, needed_bytes: int = 0) -> None:
         """Evict entries while the process `is_full`."""
         if not self.is_full(needed_bytes):

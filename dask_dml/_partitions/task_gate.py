@@ -19,7 +19,12 @@ from dask.utils import key_split
 from distributed import Worker, WorkerPlugin
 from tornado.ioloop import PeriodicCallback
 
-from dask_dml._compat.distributed import admitting_tasks, get_executing_keys, start_ready_tasks
+from dask_dml._compat.distributed import (
+    admitting_tasks,
+    get_executing_keys,
+    hiding_leak_warnings,
+    start_ready_tasks,
+)
 from dask_dml._faults.task_keys import is_fit_task
 from dask_dml._partitions.buffer_manager import BufferManager, Turn, get_buffer_manager
 from dask_dml._utils.resources import n_cores
@@ -77,11 +82,13 @@ class WorkerGate(WorkerPlugin):
     def setup(self, worker: Worker) -> None:
         """Have the worker ask before it starts a task."""
         self._worker = worker
-        self._turns = _TaskTurns(get_buffer_manager(worker))
+        manager = get_buffer_manager(worker)
+        self._turns = _TaskTurns(manager)
         self._was_asked = False
         self._resources = ExitStack()
         self._resources.callback(self._turns.close)
         self._resources.enter_context(admitting_tasks(worker, self._admit))
+        self._resources.enter_context(hiding_leak_warnings(manager.is_in_control))
         retries = PeriodicCallback(self._retry, _RETRY_MS)
         retries.start()
         self._resources.callback(retries.stop)

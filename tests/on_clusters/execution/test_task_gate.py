@@ -1,7 +1,9 @@
 """A worker that is short of memory runs one task at a time, and still finishes every graph."""
 
+import logging
 import pickle
 import sys
+from contextlib import nullcontext
 
 import dask.dataframe as dd
 import pandas as pd
@@ -11,7 +13,7 @@ from support.clusters import DEADLINE_S, wait_until
 
 import dask_dml as dml
 from dask_dml._faults.worker_plugins import _pickle_gate
-from dask_dml._partitions.buffer_manager import Gate
+from dask_dml._partitions.buffer_manager import Gate, ProcessGauge, get_buffer_manager
 
 pytestmark = pytest.mark.slow
 
@@ -45,6 +47,27 @@ def test_tasks_that_wait_for_others_finish(client):
 
     client.cluster.scale(1)
     assert client.submit(shuffle).result(DEADLINE_S) == list(range(20))
+
+
+@pytest.mark.parametrize(
+    ("used_fraction", "is_in_call", "warns"),
+    [(0.75, True, False), (0.9, True, True), (0.75, False, True)],
+)
+def test_a_leak_is_reported_unless_a_call_is_within_its_memory(
+    used_fraction, is_in_call, warns, monkeypatch, caplog
+):
+    logger = logging.getLogger("distributed.worker.memory")
+    monkeypatch.setattr(logger, "filters", [])  # Dask's own filter passes one warning in minutes.
+    monkeypatch.setattr(logger, "handlers", [caplog.handler])
+    options = {"n_workers": 1, "memory_limit": "4 GB", "dashboard_address": ":0"}
+    with Client(processes=False, **options) as client, dml.supervise():
+        (worker,) = client.cluster.workers.values()
+        wait_until(lambda: logger.filters, "the gate is installed")
+        used_bytes = int(used_fraction * worker.memory_manager.memory_limit)
+        monkeypatch.setattr(ProcessGauge, "used_bytes", used_bytes)
+        with get_buffer_manager(worker).watching() if is_in_call else nullcontext():
+            client.sync(worker.memory_manager._maybe_spill, worker, used_bytes)
+    assert ("Unmanaged memory use is high" in caplog.text) == warns
 
 
 def test_a_worker_without_the_package_can_load_the_plugin(monkeypatch):
