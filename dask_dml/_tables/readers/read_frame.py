@@ -303,15 +303,25 @@ def _select_files(
 
 
 def _list_coarse_folders(
-    kind: Format, file: File, stored: Sequence[str], options: CsvOptions, row_filter: RowFilter
+    kind: Format,
+    stored: Iterable[tuple[File, Sequence[str]]],
+    options: CsvOptions,
+    row_filter: RowFilter,
 ) -> list[str]:
-    """Return the filter's columns of which a file stores other values than its directories name.
+    """Return the filter's columns of which files store other values than their directories name.
 
     A folder "time=2027-01-01" may hold the times of a whole day, and so cannot rule out a match.
+    ``stored`` has the columns of each file. Of those that store such a column, the largest is read.
     """
-    names = [name for name in row_filter.columns if name in file.folders and name in stored]
-    if not names or file.table_schema is not None:
+    candidates = [
+        (file, repeated)
+        for file, columns in stored
+        if file.table_schema is None
+        and (repeated := sorted(set(row_filter.columns).intersection(file.folders, columns)))
+    ]
+    if not candidates:
         return []
+    file, names = max(candidates, key=lambda candidate: candidate[0].size_bytes)
     frame = open_tables(kind, [file], replace(options, warns=False)).frame
     (rows,) = compute(
         frame.reset_index()[names].drop_duplicates(split_out=1).head(2, compute=False)
@@ -358,8 +368,8 @@ def _open_csv(
     # If no file can match, one must still tell the columns.
     scan = _scan_csv(selected or files[-1:], filter_options, dtype)
     if len(selected) < len(files):
-        last = scan.heads[-1]
-        if coarse := _list_coarse_folders("csv", last.file, last.names, filter_options, row_filter):
+        stored = ((head.file, head.names) for head in scan.heads)
+        if coarse := _list_coarse_folders("csv", stored, filter_options, row_filter):
             selected = _select_files(files, row_filter.without(coarse), folder_types)
             scan = _scan_csv(selected or files[-1:], filter_options, dtype)
     heads = scan.heads
@@ -572,9 +582,8 @@ def _read_selected_footers(
     if stored_as_text and _select_files(files, row_filter, corrected) != selected:
         return _read_selected_footers(files, row_filter, corrected)
     if len(selected) < len(files):
-        last = footers[-1]
-        coarse = _list_coarse_folders("parquet", last.file, last.columns, CsvOptions(), row_filter)
-        if coarse:
+        stored = ((footer.file, footer.columns) for footer in footers)
+        if coarse := _list_coarse_folders("parquet", stored, CsvOptions(), row_filter):
             selected = _select_files(files, row_filter.without(coarse), folder_types)
             footers = read_footers(selected or files[-1:], row_filter)
     return footers if selected else [replace(footers[0], parts=[])]

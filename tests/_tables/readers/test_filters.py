@@ -152,6 +152,15 @@ def test_a_folder_that_is_coarser_than_its_stored_column_hides_no_rows(tmp_path,
 
 
 @pytest.mark.parametrize("kind", ["csv", "parquet"])
+def test_a_day_that_has_only_begun_does_not_vouch_for_the_other_folders(tmp_path, kind):
+    rows = pd.DataFrame({"row": range(49), "time": pd.date_range("2027-01-30", None, 49, "1h")})
+    for day, part in rows.groupby(rows["time"].dt.date):
+        (tmp_path / f"time={day}").mkdir()
+        getattr(part, f"to_{kind}")(tmp_path / f"time={day}" / f"a.{kind}", index=False)
+    assert read(tmp_path, ("time", ">=", "2027-01-30 06:00")) == list(range(6, 49))
+
+
+@pytest.mark.parametrize("kind", ["csv", "parquet"])
 def test_a_folder_that_repeats_its_stored_column_is_still_skipped(tmp_path, kind):
     other, wanted = (tmp_path / f"day=2027-01-0{day}" / f"a.{kind}" for day in (1, 2))
     for file in (other, wanted):
