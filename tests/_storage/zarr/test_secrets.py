@@ -150,3 +150,18 @@ def test_a_failed_upload_hides_the_secret_in_its_url(monkeypatch):
     with pytest.raises(dml.errors.StoreError, match="cannot be written") as raised:
         Ridge().fit(X, X[:, 0]).report(f"memory://{URLS[1].partition('://')[2]}")
     assert_hidden(everything(raised.value))
+
+
+@pytest.mark.parametrize("url", [f"s3://ann:{SECRET}@lab/rent", "ftp://ann:7e90ab/x@lab/rent"])
+def test_a_password_that_a_library_would_quote_is_refused_first(url, tmp_path):
+    calls = (
+        lambda: dml.read_frame(f"{url}.csv"),
+        lambda: dml.ingest(f"{url}/*.csv", tmp_path / "rent.zarr", "rent"),
+        lambda: dml.open_dataset(f"{url}.zarr"),
+        lambda: Ridge().fit(url),
+        lambda: Ridge().fit(X, X[:, 0]).report(f"{url}.html"),
+    )
+    for call in calls:
+        with pytest.raises(dml.errors.DaskDMLError, match="has a password") as raised:
+            call()
+        assert_hidden(everything(raised.value))
