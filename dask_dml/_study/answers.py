@@ -32,7 +32,7 @@ from dask_dml.errors import IncompatibleError
 from dask_dml.metrics._plan import ScoredSamples
 from dask_dml.metrics._r2 import SquaredErrors
 from dask_dml.metrics._ranking import Table, tabulate
-from dask_dml.metrics._reductions import BlockDeviances, RowGroups
+from dask_dml.metrics._reductions import BlockDeviances, RowGroups, sum_half_deviances
 
 # An extreme is one row's value, so it is rounded outwards to this many significant bits.
 RANGE_BITS = 4
@@ -285,8 +285,7 @@ def _deviances(pool: Pool, own: BlockDeviances, blocks: Sequence[Moments]) -> Se
     weights, means, within = np.array([(b.weight, b.mean, b.scatter) for b in blocks]).T
     weight, total = pool.add(weights.sum(), weights @ means)
     mean = total / (weight or 1.0)
-    is_in_domain = mean > 0.0 or own.loss.power == 0.0
-    between = weights @ own.loss.half_deviance(means, mean) if is_in_domain else 0.0
+    between = sum_half_deviances(own.loss, means, weights, mean)
     return [(Moments(weight, mean, *pool.add(within.sum() + between)),)]
 
 

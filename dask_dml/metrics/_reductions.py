@@ -603,6 +603,14 @@ class BlockDeviances:
         return replace(self, blocks=self.blocks + other.blocks)
 
 
+def sum_half_deviances(loss: GeneralTweedieLoss, y: Array, weight: Array, mean: float) -> float:
+    """Return some values' part of half the deviance from the ``mean`` of all values."""
+    # The total is the same for any valid prediction, and is most precise for the mean.
+    predicted = mean if mean > 0.0 or loss.power == 0.0 else 1.0
+    deviances = loss.half_deviance(np.append(y, mean), predicted)
+    return float((weight * (deviances[:-1] - deviances[-1])).sum())
+
+
 class ModelD2(_ByOutput):
     """The fraction of the Tweedie deviance that is explained. A constant target scores as in R2.
 
@@ -624,12 +632,8 @@ class ModelD2(_ByOutput):
         """Return the moments of a vector, with half its deviance from the mean as their scatter."""
         if not weight.any():
             return Moments(mean=1.0)  # Any mean will do if it is in the domain.
-        loss = self._loss
         (mean,) = measure_targets(y[:, None], weight).mean
-        # The sum is the same for any valid prediction, and is most precise for the mean.
-        predicted = mean if mean > 0.0 or loss.power == 0.0 else 1.0
-        deviances = loss.half_deviance(np.append(y, mean), predicted)
-        return Moments(weight.sum(), mean, (weight * (deviances[:-1] - deviances[-1])).sum())
+        return Moments(weight.sum(), mean, sum_half_deviances(self._loss, y, weight, mean))
 
     def summarize(self, rows: ScoredSamples) -> tuple[int, Array, BlockDeviances]:
         y = column_or_1d(rows.y, dtype=np.float64)
