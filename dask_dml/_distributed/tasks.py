@@ -6,13 +6,12 @@ import itertools
 import math
 import uuid
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import dask
 from dask.task_spec import GraphNode
 from dask.typing import Key as DaskKey
-from dask.utils import parse_bytes
 from distributed import Client, Future
 
 from dask_dml._faults.policy import Restriction
@@ -22,7 +21,9 @@ from dask_dml._partitions.parties.sealed import CALL_AND_REVEAL, CALL_AND_SEAL, 
 from dask_dml._utils.batches import iter_batches
 from dask_dml._utils.packing import (
     CALL_PACKED,
+    allow_sending,
     as_layered,
+    count_packed_bytes,
     map_to_outputs,
     pack_call,
     pack_node,
@@ -111,7 +112,7 @@ class TaskSubmitter:
         caller = CALL_AND_REVEAL if is_owned else CALL_PACKED
         packed_call = pack_call(function, arguments, Future, caller)
         _, _, pickled_call, _ = packed_call
-        with self._restrict(worker, is_owned), _allow_large_task(len(pickled_call)):
+        with self._restrict(worker, is_owned), allow_sending(len(pickled_call)):
             future: Future[T] = self._client.submit(*packed_call, key=key, pure=False)
         return future
 
@@ -152,8 +153,13 @@ class TaskSubmitter:
         """Run a graph, given the worker of each output. What they share is uploaded once."""
         # Each task runs on the first worker that needs it.
         workers = {key: [outputs[user]] for key, user in map_to_outputs(graph, outputs).items()}
-        with self._restrict(worker="", is_owned=False), dask.annotate(workers=workers.get):
-            return list(self._client.get(as_layered(pack_tasks(graph)), list(outputs), sync=False))
+        tasks = pack_tasks(graph)
+        with (
+            self._restrict(worker="", is_owned=False),
+            dask.annotate(workers=workers.get),
+            allow_sending(count_packed_bytes(tasks)),
+        ):
+            return list(self._client.get(as_layered(tasks), list(outputs), sync=False))
 
     def persist_sealed(
         self, graph: Mapping[DaskKey, GraphNode], outputs: Mapping[DaskKey, int], worker: str
@@ -173,7 +179,7 @@ class TaskSubmitter:
             )
             for key, new in renamed.items()
         }
-        with self._restrict(worker, is_owned=True):
+        with self._restrict(worker, is_owned=True), allow_sending(count_packed_bytes(tasks)):
             keys = [renamed[key] for key in outputs]
             return list(self._client.get(as_layered(tasks), keys, sync=False))
 
@@ -184,12 +190,3 @@ class TaskSubmitter:
             allow_other_workers=not (is_owned or self.is_restricted),
             resources=self._resources,
         )
-
-
-def _allow_large_task(nbytes: int) -> AbstractContextManager[object]:
-    """Silence Dask's advice on large graphs, since blocks and weights are sent on purpose."""
-    setting = "distributed.admin.large-graph-warning-threshold"
-    threshold_bytes = 2 * nbytes  # with a margin for the rest of the graph
-    if threshold_bytes < parse_bytes(dask.config.get(setting)):
-        return nullcontext()
-    return dask.config.set({setting: threshold_bytes})

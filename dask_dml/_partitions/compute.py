@@ -32,7 +32,13 @@ from dask_dml._faults.scope import using_cluster
 from dask_dml._partitions.task_gate import GATE_CALLBACK, gating_local_tasks
 from dask_dml._utils.batches import iter_batches
 from dask_dml._utils.block_progress import OnProgress
-from dask_dml._utils.packing import as_layered, collect_tasks, pack_graph
+from dask_dml._utils.packing import (
+    allow_sending,
+    as_layered,
+    collect_tasks,
+    count_packed_bytes,
+    pack_graph,
+)
 from dask_dml._utils.resources import n_cores
 from dask_dml._utils.worker_memory import MemoryBudget
 
@@ -114,12 +120,7 @@ def _run_graph(
     if not is_local:
         with using_cluster() as client:
             if client is not None:
-                graph = as_layered(pack_graph(collections))
-                if on_progress is None or is_in_task():  # Only `get` frees a task's thread.
-                    return client.get(graph, keys)
-                return _gather_with_progress(
-                    client, client.get(graph, keys, sync=False), on_progress
-                )
+                return _run_on_cluster(client, pack_graph(collections), keys, on_progress)
             get = get_scheduler()
             if get is not None and client_of(get) is None:  # The user has chosen a local scheduler.
                 with gating_local_tasks():
@@ -129,6 +130,17 @@ def _run_graph(
         if on_progress is not None:
             callbacks.append(_make_callback(keys, on_progress))
         return dask.threaded.get(collect_tasks(collections), keys, pool=pool, callbacks=callbacks)
+
+
+def _run_on_cluster(
+    client: Client, tasks: dict[Key, Any], keys: list[Any], on_progress: OnProgress | None
+) -> Any:
+    graph = as_layered(tasks)
+    with allow_sending(count_packed_bytes(tasks)):
+        if on_progress is None or is_in_task():  # Only `get` frees a task's thread.
+            return client.get(graph, keys)
+        futures = client.get(graph, keys, sync=False)
+    return _gather_with_progress(client, futures, on_progress)
 
 
 def _gather_with_progress(client: Client, nested: list[Any], on_progress: OnProgress) -> Any:

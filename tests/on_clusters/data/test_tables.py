@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from uuid import uuid4
 
+import dask
 import dask.dataframe as dd
 import numpy as np
 import pandas as pd
@@ -50,6 +51,14 @@ def test_one_warning_counts_what_all_workers_cannot_read(client):
     assert "'x': 2 values such as 'high'" in str(warning.message)
     assert "11 of 900 rows" in str(warning.message)
     assert warning.filename == __file__
+
+
+def test_many_partitions_are_not_mistaken_for_data_in_the_graph(client, tmp_path):
+    table = dd.from_map(make_reader(tmp_path), range(40))
+    model = make_pipeline(TableVectorizer(), LogisticRegression())
+    # Thousands of partitions would reach Dask's default. A warning is an error here.
+    with dask.config.set({"distributed.admin.large-graph-warning-threshold": "50 kB"}):
+        model.fit(table[["x", "c"]], table["late"])
 
 
 def test_a_column_is_empty_only_if_it_is_on_all_workers(client):
