@@ -504,7 +504,7 @@ class FeatureSummaryPhase(Phase):
         matrix: Any = expand_codes(X)
         if not scipy.sparse.issparse(matrix):
             # Zero out the finite values, so that the COO matrix below stays small.
-            matrix = np.where(np.isfinite(matrix), 0.0, matrix)
+            matrix = np.where(np.isfinite(matrix), 0.0, matrix.astype(np.float64, copy=False))
         entries = scipy.sparse.coo_array(matrix)
         is_bad = ~np.isfinite(entries.data)
         values = entries.data[is_bad]

@@ -119,6 +119,14 @@ def test_a_negative_or_infinite_weight_is_reported(bad):
         survey(X, y, weight, block=2)
 
 
+def test_a_missing_value_is_located_among_half_precision_numbers():
+    X, y = rows()
+    X = X.astype(np.float16)
+    X[42, 1] = np.nan
+    with pytest.raises(DataError, match=r"NaN in block 0, column 1.* first at row 42"):
+        survey(X, y)
+
+
 @pytest.mark.parametrize("kind", TargetKind)
 @pytest.mark.parametrize("value", [np.nan, np.inf])
 def test_a_target_that_is_not_finite_is_reported(value, kind):

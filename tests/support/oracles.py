@@ -34,6 +34,7 @@ def get_c(model):
     """Return the C of a fitted logistic regression of either package."""
     if hasattr(model, "scores_"):
         return get_fitted(model, "C_")
-    if model.C != "deprecated":
+    may_have_alpha = model.C == 1.0 and getattr(model, "alpha", None) is not None
+    if model.C != "deprecated" and not may_have_alpha:
         return model.C
     return 1.0 / model.alpha if model.alpha else np.inf

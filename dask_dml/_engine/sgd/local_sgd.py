@@ -174,7 +174,7 @@ class DescentProgress:
             raise NotFiniteError(
                 f"Floating-point under-/overflow occurred at epoch #{len(self.objectives)}. "
                 "Scaling input data with StandardScaler or MinMaxScaler might help, or a smaller "
-                "learning rate"
+                "learning rate: see learning_rate and eta0"
             )
 
 
