@@ -81,6 +81,13 @@ class SplineTransformer(NumberTransformer, sklearn.preprocessing.SplineTransform
     def _fit_surrogate(self, X: SurrogateSample) -> None:
         self._fit_matrix(X.sampled_rows if self._needs_quantiles else X)
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__(state)
+        # Arrays that Dask has sent may be unaligned, and SciPy's splines refuse those.
+        for spline in getattr(self, "bsplines_", ()):
+            spline.t = np.require(spline.t, requirements="A")
+            spline.c = np.require(spline.c, requirements="A")
+
     def _empty_output(self, dtype: DTypeLike) -> Any:
         empty = super()._empty_output(dtype)
         return empty_csr(empty.shape[1], empty.dtype) if self.sparse_output else empty

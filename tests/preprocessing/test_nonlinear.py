@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pickle
+
 import dask.array as da
 import dask.dataframe as dd
 import numpy as np
@@ -123,6 +125,16 @@ def test_odd_input_is_refused():
 
 @pytest.mark.slow(quick_cases=39)
 @pytest.mark.filterwarnings("ignore:Can't check dok")
+def test_splines_work_at_any_offset_in_a_message_of_dask():
+    X = np.linspace(0.0, 1.0, 20)[:, None]
+    fitted = SplineTransformer().fit(X)
+    buffers = []
+    pickled = pickle.dumps(fitted, protocol=5, buffer_callback=buffers.append)
+    unaligned = [memoryview(b"x" + bytes(buffer))[1:] for buffer in buffers]
+    received = pickle.loads(pickled, buffers=unaligned)  # noqa: S301
+    np.testing.assert_array_equal(received.transform(X), fitted.transform(X))
+
+
 @parametrize_with_checks([PolynomialFeatures(), SplineTransformer()])
 def test_a_transformer_passes_scikit_learns_checks(estimator, check):
     check(estimator)
