@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 import numpy as np
@@ -188,6 +188,14 @@ class ServerState(RangeState):
         """Return a message with a peer's next block and the inputs needed to evaluate it."""
 
 
+@dataclass(eq=False)
+class _Waiter:
+    """A push that has arrived before its turn."""
+
+    order: tuple[tuple[int, ...], bool]  # its ticket, and whether it only asks for the snapshot
+    is_overdue: bool = False
+
+
 class ServerHost:
     """Hosts one shard (``key_range``) of the parameter server, as its primary or its replica.
 
@@ -216,6 +224,7 @@ class ServerHost:
         self._is_claiming = False
         self._last_copied = -1, -1  # the generation and the number of the last piece
         self._unsaved: Message | None = None
+        self._waiters: set[_Waiter] = set()
 
     def handle(self, message: Message) -> Program[Message]:
         """Handle a message from another peer and return the reply.
@@ -236,8 +245,7 @@ class ServerHost:
             yield from self._claim()
         era = message.values.get("era", self._era)
         if self._is_serving and era == self._era and not self.state.is_in_turn(message):
-            # The wait is limited, as the sender of an earlier update may have died.
-            yield Until(lambda: self.state.is_in_turn(message), registration.view.reply_s)
+            yield from self._wait_for_turn(message)
         if not self._is_serving:
             return _MOVED
         self._apply_stored()
@@ -246,6 +254,26 @@ class ServerHost:
         if era != self._era:
             return Message("rolled back")
         return (yield from self._serve(message))
+
+    def _wait_for_turn(self, push: Message) -> Program[None]:
+        """Wait for the earlier updates, but not for long, since one's sender may have died.
+
+        Those that are waiting here too still go first, or a snapshot could lack them all.
+        """
+        waiter = _Waiter(order=(tuple(push.values["ticket"]), not push.arrays))
+
+        def may_go() -> bool:
+            is_first = waiter.order == min(other.order for other in self._waiters)
+            has_run_out = any(other.is_overdue for other in self._waiters)
+            return self.state.is_in_turn(push) or (is_first and has_run_out)
+
+        self._waiters.add(waiter)
+        try:
+            if not (yield Until(may_go, self._registration.view.reply_s)):
+                waiter.is_overdue = True
+                yield Until(may_go, HOLD_S)
+        finally:
+            self._waiters.remove(waiter)
 
     def _serve(self, message: Message) -> Program[Message]:
         """Apply a message if it is an update, make the state safe, and reply."""

@@ -83,7 +83,8 @@ def test_the_model_returns_to_a_snapshot_if_both_hosts_of_a_range_die(key_range,
 @pytest.mark.slow
 @pytest.mark.parametrize("n_schedules", [30, soak(1000)])
 def test_no_schedule_of_faults_hangs_the_fit_or_resets_a_range(n_schedules):
-    for seed in range(n_schedules):
+    # With the seed 975, the last update is the first to tire of waiting for a stopped worker's.
+    for seed in {*range(n_schedules), 975}:
         run = Counting(seed, has_datagrams=seed % 3 == 0)
         n_strikes = 1 + seed % 7
         run.strike(seed, n_strikes, within_s=3.0)
