@@ -17,7 +17,7 @@ from __future__ import annotations
 import threading
 import time
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from contextvars import ContextVar
@@ -69,10 +69,17 @@ class Scope:
 
     - ``policy``: by default, that of the enclosing scope.
     - ``owner``: the estimator whose method is running, if any.
+    - ``while_waiting``: is called about once a second while a call of the client blocks.
     """
 
-    def __init__(self, policy: FaultPolicy | None = None, owner: object = None) -> None:
+    def __init__(
+        self,
+        policy: FaultPolicy | None = None,
+        owner: object = None,
+        while_waiting: Callable[[], None] | None = None,
+    ) -> None:
         self.policy = policy or current_policy()
+        self._while_waiting = while_waiting
         self._outer = _current_scope()
         # Whether this call or an enclosing one has decided where the driver runs.
         self.has_driver: bool = self._outer is not None and self._outer.has_driver
@@ -111,6 +118,7 @@ class Scope:
             self._monitors = []
             # Dask's asyncio tasks hold on to their context, which would keep a model alive.
             self._owner = None
+            self._while_waiting = None
             # Nested scopes share one log. Later entries no longer belong to this one.
             self._own_log_slice = slice(self._own_log_slice.start, len(self._log))
             _scope.set(_current_scope())  # That is now the nearest scope that is still open.
@@ -245,6 +253,8 @@ class Scope:
             # A check makes blocking calls itself, and those must not start another check.
             if _is_checking.get() or not is_connected(client):
                 return
+            if self._while_waiting is not None:
+                self._while_waiting()
             # If the connection breaks just now, the call that is waiting will report it.
             with _checking(), suppress(OSError):
                 monitor = self.watch(client)

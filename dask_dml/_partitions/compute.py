@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import operator
 import uuid
-from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -27,8 +26,8 @@ from distributed import Client
 from numpy.typing import NDArray
 
 from dask_dml._compat.distributed import client_of, fetch_workers
-from dask_dml._faults.client import cluster_client, is_in_task, wait_for_futures
-from dask_dml._faults.scope import using_cluster
+from dask_dml._faults.client import cluster_client, is_in_task
+from dask_dml._faults.scope import Scope, using_cluster
 from dask_dml._partitions.task_gate import GATE_CALLBACK, gating_local_tasks
 from dask_dml._utils.batches import iter_batches
 from dask_dml._utils.block_progress import OnProgress
@@ -51,7 +50,6 @@ _ADDITIONS_PER_TASK = 3
 # A value that pickles to at most this many bytes is copied into every task that needs it. A
 # larger one is sent once, as a task of its own.
 INLINE_BYTES = 2**16
-_PROGRESS_INTERVAL_S = 0.5
 
 
 def sent_once_if_large(function: Callable[..., Any]) -> Any:
@@ -145,13 +143,15 @@ def _run_on_cluster(
 
 def _gather_with_progress(client: Client, nested: list[Any], on_progress: OnProgress) -> Any:
     futures = list(flatten(nested))
+
+    def report() -> None:
+        on_progress(sum(future.status == "finished" for future in futures) / len(futures))
+
     try:
-        while True:
-            wait_for_futures(client, futures, _PROGRESS_INTERVAL_S)
-            counts = Counter(future.status for future in futures)
-            on_progress(counts["finished"] / len(futures))
-            if counts["error"] or counts["cancelled"] or not counts["pending"]:
-                return client.gather(nested)
+        with Scope(while_waiting=report):
+            results = client.gather(nested)
+        report()
+        return results
     finally:
         for future in futures:
             future.release()

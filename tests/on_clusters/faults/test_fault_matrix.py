@@ -206,6 +206,14 @@ def test_a_route_gives_up_if_its_workers_never_return(own_client, tmp_path, capl
     assert_nothing_is_left(own_client.cluster.scheduler)
 
 
+@pytest.mark.usefixtures("unaudited")
+@pytest.mark.slow
+def test_a_pass_that_shows_its_progress_gives_up_too(own_client, tmp_path, caplog):
+    test_a_route_gives_up_if_its_workers_never_return(
+        own_client, tmp_path, caplog, name="write_dataset", read="last"
+    )
+
+
 @pytest.mark.slow
 def test_a_finished_fit_does_not_wait_for_workers_to_audit_it(own_client, tmp_path):
     def fit(source):
