@@ -123,8 +123,6 @@ def test_odd_input_is_refused():
     assert SplineTransformer().fit_transform(constant).compute().shape == (6, 14)
 
 
-@pytest.mark.slow(quick_cases=39)
-@pytest.mark.filterwarnings("ignore:Can't check dok")
 def test_splines_work_at_any_offset_in_a_message_of_dask():
     X = np.linspace(0.0, 1.0, 20)[:, None]
     fitted = SplineTransformer().fit(X)
@@ -135,6 +133,8 @@ def test_splines_work_at_any_offset_in_a_message_of_dask():
     np.testing.assert_array_equal(received.transform(X), fitted.transform(X))
 
 
+@pytest.mark.slow(quick_cases=39)
+@pytest.mark.filterwarnings("ignore:Can't check dok")
 @parametrize_with_checks([PolynomialFeatures(), SplineTransformer()])
 def test_a_transformer_passes_scikit_learns_checks(estimator, check):
     check(estimator)
