@@ -60,6 +60,7 @@ with internals_of("distributed"):
 
     require_attributes(Client, "sync", "_graph_to_futures", "_release_key", "_send_to_scheduler")
     require_attributes(worker_state_machine.WorkerState, "_next_ready_task")
+    require_attributes(SpecCluster, "_correct_state_internal")
     require_attributes(Worker, "_instances")
 
 
@@ -106,6 +107,7 @@ __all__ = [
     "is_loop_closed",
     "is_reconnecting",
     "is_task_cancelled",
+    "keep_dropping_failed_workers",
     "list_self_named_machines",
     "loads",
     "monotonic",
@@ -681,6 +683,18 @@ def drop_failed_workers(cluster: Any) -> None:
         if getattr(worker, "status", None) in (Status.created, Status.failed):
             worker.status = Status.failed
             del cluster.workers[key]
+
+
+def keep_dropping_failed_workers(cluster: Any) -> None:
+    """Call `drop_failed_workers` after each launch from now on, before `close` can go on."""
+
+    async def correct_state() -> None:
+        try:
+            await type(cluster)._correct_state_internal(cluster)
+        finally:
+            drop_failed_workers(cluster)
+
+    vars(cluster).setdefault("_correct_state_internal", correct_state)
 
 
 async def refresh_cluster_workers(cluster: Any, limit_s: float) -> None:

@@ -26,6 +26,7 @@ from tornado.ioloop import PeriodicCallback
 
 from dask_dml._compat.distributed import (
     drop_failed_workers,
+    keep_dropping_failed_workers,
     list_self_named_machines,
     refresh_cluster_workers,
     run_on_cluster_scheduler,
@@ -62,6 +63,7 @@ def keep_planned_workers(client: Client, patience_s: float = 0.0) -> Iterator[No
         return
     # It stays with the cluster, to know later which machines once had a worker.
     upkeep = vars(cluster).setdefault("_dml_upkeep", _Upkeep(cluster))
+    keep_dropping_failed_workers(cluster)
     # It gets an empty context, because the caller's would keep its data alive.
     Context().run(cluster.loop.add_callback, upkeep.acquire, patience_s)
     try:

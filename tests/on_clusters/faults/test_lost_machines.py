@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import socket
 import uuid
 from contextlib import ExitStack
 
 import dask
 import pytest
-from distributed import Client, Scheduler, SpecCluster, Worker
+from distributed import Client, Scheduler, SpecCluster, Status, Worker
 from distributed.deploy.spec import ProcessInterface
 
 import dask_dml as dml
@@ -214,6 +215,28 @@ def test_a_launch_that_fails_between_calls_does_not_break_closing(
     client.cluster.scale(1)
     wait_for_checks()
     client.cluster.close()
+    assert not provider.terminated
+
+
+def test_a_launch_that_fails_while_the_cluster_closes_does_not_break_closing(
+    client, provider, monkeypatch, until
+):
+    cluster = client.cluster
+
+    async def start(machine):
+        provider.launched.append(machine)
+        while cluster.status == Status.running:
+            await asyncio.sleep(0)
+        raise RuntimeError("no capacity")
+
+    monkeypatch.setattr(Machine, "start", start)
+    monkeypatch.setattr(cluster_upkeep, "_CHECK_S", 3600.0)
+    provider.termination_error = TypeError("there is no instance")
+    with keep_planned_workers(client):
+        cluster.scale(1)
+        until(lambda: provider.launched, "a launch has begun")
+    client.close()
+    cluster.close()
     assert not provider.terminated
 
 
