@@ -85,6 +85,8 @@ def cluster_client() -> Client | None:
     except RuntimeError as error:
         if is_in_task():  # A worker that started after the client has inherited its configuration.
             return get_client()
+        if current_client() is None:  # Dask's configuration asks for a client, as the error says.
+            raise
         # Dask raises this error inside the event loop of an asynchronous client. We replace it with
         # one that tells the user what to do.
         raise ClusterError(ASYNCHRONOUS) from error
