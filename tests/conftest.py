@@ -75,6 +75,16 @@ def closed_clusters() -> Iterator[None]:
     assert running <= earlier, "a test of this file has not closed its cluster"
 
 
+@pytest.fixture(scope="module", autouse=True)
+def forgotten_clients() -> Iterator[None]:
+    """Let later files compute without a client.
+
+    Dask keeps asking for one after a client was closed inside its own `with` block.
+    """
+    yield
+    dask.config.config.pop("scheduler", None)
+
+
 @pytest.fixture
 def spawned_workers(forked_workers: None) -> Iterator[None]:
     """Start new workers with the present environment variables."""
