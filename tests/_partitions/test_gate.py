@@ -124,6 +124,8 @@ def test_a_full_process_uses_each_partition_before_it_reads_the_next(monkeypatch
     def note_start(key, _graph, state):
         started.append((key.partition("-")[0], len(state["running"])))
 
+    # Dask's set of callbacks is global, and threads of earlier tests may have left the gate in it.
+    monkeypatch.setattr(Callback, "active", set())
     limit_memory(monkeypatch, 1)
     started = []
     tasks = [dask.delayed(len)(dask.delayed(bytes)(n)) for n in range(6)]
