@@ -18,7 +18,7 @@ from typing import IO, Any, Literal, TypedDict, TypeVar
 
 from numpy.typing import NDArray
 
-from dask_dml._study.link import Link, derive_key, malformed
+from dask_dml._study.link import VIEW_BYTES, Link, derive_key, malformed
 from dask_dml._study.masks import ShareFormat
 from dask_dml._study.policy import PERMISSIONS, Permission, Policy
 from dask_dml._utils.objects import join_reprs
@@ -28,7 +28,9 @@ T = TypeVar("T")
 Published = Literal["terms", "description of the store", "class counts", "rounded ranges", "end"]
 
 _MAX_JSON_BYTES = 2**24
+# A message begins with its sender's view, and a hash of its kind and topic.
 _STEP_BYTES = 16
+_PREFIX_BYTES = VIEW_BYTES + _STEP_BYTES
 _FAILED = b"failed"
 _LOCKSTEP_ADVICE = (
     "All sites must make the same calls: give each split and search a random_state, and let "
@@ -227,14 +229,24 @@ class Exit:
         # Rosters are compared in the terms, so those must get through even if they differ.
         label = kind if kind == "terms" else f"{kind} {topic}"
         step = hashlib.blake2b(label.encode(), digest_size=_STEP_BYTES).digest()
-        messages = self._link.exchange(step + body, _STEP_BYTES + max_bytes)
+        view = self._link.view
+        prefix = view + step
+        messages = self._link.exchange(prefix + body, _PREFIX_BYTES + max_bytes)
         if failed := [party for party, message in messages.items() if message == _FAILED]:
             problem = f"party {join_reprs(failed)} has failed or refused at {topic.name}"
             raise self._fail(StudyError(f"{problem}, and only its own output says why"))
-        if astray := [party for party, message in messages.items() if not message.startswith(step)]:
+        if unlike := [party for party, message in messages.items() if not message.startswith(view)]:
+            raise self._fail(
+                StudyError(
+                    f"party {join_reprs(unlike)} reports other messages than this site has seen "
+                    f"before {topic.name}: some site has not sent the same to all. Discard the "
+                    "results of this run, and find out which site has changed its software"
+                )
+            )
+        if astray := [party for party, theirs in messages.items() if not theirs.startswith(prefix)]:
             problem = f"party {join_reprs(astray)} sent something else than {kind} for {topic.name}"
             raise self._fail(StudyError(f"{problem}. {_LOCKSTEP_ADVICE}"))
-        return {party: messages[party][_STEP_BYTES:] for party in topic.n_rows}
+        return {party: messages[party][_PREFIX_BYTES:] for party in topic.n_rows}
 
     def _fail(self, error: StudyError) -> StudyError:
         self._failure = error

@@ -3,6 +3,9 @@
 In an *exchange*, each site sends one message to all others, and waits for theirs. No site can thus
 be more than one exchange ahead. A sender pushes only the first fragment of its message. Receivers
 ask for each further one, and ask again for what does not arrive.
+
+Nothing forces a sender to give all sites the same message. Each site therefore keeps a hash of all
+that it has sent and received, its *view*, which is equal at all sites unless one has cheated.
 """
 
 from __future__ import annotations
@@ -28,6 +31,7 @@ _FRAGMENT_BYTES = 2**18  # A broker takes 1 MB by default.
 _FIRST_RETRY_S = 0.25
 _MAX_RETRY_S = 4.0
 WRONG_THREAD = "a study's dataset works only in the thread that runs main(ds): make the call there"
+VIEW_BYTES = 32
 _GREETING = b"G"
 _SESSION = b"S"
 # The sender's key in the roster, its key for this run, and the recipient's if it has seen that.
@@ -86,6 +90,7 @@ class Link:
         self.n_exchanges = 0
         self.n_dropped = 0
         self.sent_bytes = 0
+        self.view = bytes(VIEW_BYTES)
         self._key = bytes(key.public_key)
         self._run_key = PrivateKey.generate()
         self._timeout_s = timeout_s
@@ -112,8 +117,13 @@ class Link:
 
     @property
     def mask_keys(self) -> dict[str, bytes]:
-        """For each other party, a key that only the two know, and only in this run."""
-        return {peer.name: derive_key(peer.secret, b"masks") for peer in self._peers.values()}
+        """For each other party, a key that only the two know, and only if their views agree.
+
+        Sites that were told different things may go on to answer different questions. If their
+        masks still cancelled, the cheat could tell their answers apart.
+        """
+        purpose = b"masks" + self.view
+        return {peer.name: derive_key(peer.secret, purpose) for peer in self._peers.values()}
 
     def meet(self, publish: Callable[[str, bytes], None]) -> None:
         """Wait until every other site has proved that it is present now."""
@@ -145,7 +155,10 @@ class Link:
             self._wait(self._has_answered, self._request_rest)
             received = {p.name: p.messages.pop(number).content for p in self._peers.values()}
             self._is_waiting = False
-        return {party: bytes(received.get(party, message)) for party in self.parties}
+        messages = {party: bytes(received.get(party, message)) for party in self.parties}
+        for each in messages.values():
+            self.view = hashlib.blake2b(each, key=self.view, digest_size=VIEW_BYTES).digest()
+        return messages
 
     def leave(self, patience_s: float) -> None:
         """Say goodbye, and serve requests until the others have too."""

@@ -15,7 +15,8 @@ from support.clinics import PATIENTS, SITES, open_clinics
 from support.study import run_study
 
 import dask_dml as dml
-from dask_dml._study.exit import _STEP_BYTES, Exit
+from dask_dml._study.exit import _PREFIX_BYTES, Exit, Topic
+from dask_dml._study.link import Link
 from dask_dml._study.masks import ShareFormat
 from dask_dml._study.policy import Policy
 from dask_dml._study.stores import _check_description
@@ -57,7 +58,7 @@ def split_received(study, sender):
     texts = []
     shares = []
     for messages in study.received:
-        if body := messages[sender][_STEP_BYTES:]:
+        if body := messages[sender][_PREFIX_BYTES:]:
             try:
                 texts.append(json.loads(body))
             except ValueError:
@@ -244,6 +245,40 @@ def test_sites_that_make_different_calls_get_no_result(clinics, call):
 ODD_VALUES = [None, True, -1, 0, 2**70, 0.5, float("nan"), "", "x", "nan", "1e999", [], [[]], {}]
 
 
+def test_a_member_that_tells_sites_apart_is_noticed_and_gets_no_further_sums(clinics, monkeypatch):
+    send = Link._send
+    exchange = Link.exchange
+    seen_by_west = {}
+    third_exchange = 3  # the first after the terms and the descriptions
+
+    def send_two_faced(self, peer, kind, number, offset=0, message=b""):
+        if (self.party, peer.name, number) == ("west", "north", third_exchange) and message:
+            message = bytearray(message)
+            message[_PREFIX_BYTES] ^= 1
+        send(self, peer, kind, number, offset, bytes(message))
+
+    def record(self, message, max_bytes):
+        messages = exchange(self, message, max_bytes)
+        if self.party == "west":
+            seen_by_west.update(messages)
+        return messages
+
+    values = [np.ones(2)]
+
+    def main(ds):
+        site_exit = dml._runtime.study.get_site().exit
+        topic = Topic("a sum", dict.fromkeys(SITES, 100))
+        return [site_exit.add(topic, values) for _ in range(2)]
+
+    monkeypatch.setattr(Link, "_send", send_two_faced)
+    monkeypatch.setattr(Link, "exchange", record)
+    study = run_study(main, clinics)
+    assert all("has not sent the same to all" in error for error in study.list_errors())
+
+    # The member knows the masks that it shares with each site, but not those between the two.
+    assert ShareFormat(values).add(each[_PREFIX_BYTES:] for each in seen_by_west.values()) is None
+
+
 def mutate(value, rng):
     """Replace, repeat or remove one part of a JSON value."""
     if not (isinstance(value, dict | list) and value and rng.random() < 0.8):
@@ -266,9 +301,9 @@ def test_a_malformed_message_names_its_sender(clinics, seed):
     countdown = iter(range(seed % 10, -1000, -1))
 
     def alter(message):
-        if len(message) == _STEP_BYTES or next(countdown):  # It has nothing to say, or waits.
+        if len(message) == _PREFIX_BYTES or next(countdown):  # It has nothing to say, or waits.
             return message
-        step, body = message[:_STEP_BYTES], message[_STEP_BYTES:]
+        step, body = message[:_PREFIX_BYTES], message[_PREFIX_BYTES:]
         return step + rng.choice([body[:-1], body + b"0" * 9, b"[" * 10**5, b"{}", b"\xff"])
 
     study = run_study(analyze, clinics, alter=alter)
@@ -300,7 +335,7 @@ def test_a_fuzzed_description_is_rejected_or_is_joined_by_the_usual_rules(clinic
 
         def alter(message, text=text):
             is_description = b"row_chunks" in message
-            return message[:_STEP_BYTES] + text.encode() if is_description else message
+            return message[:_PREFIX_BYTES] + text.encode() if is_description else message
 
         results = run_study(repr, clinics, alter=alter).results
         for result in (results["north"], results["south"]):
