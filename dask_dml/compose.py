@@ -21,6 +21,7 @@ from sklearn.utils.validation import validate_data
 from dask_dml._monitoring.stages import track_call
 from dask_dml._numerics.matrix.categorical import CategoricalBlock, expand_codes
 from dask_dml._numerics.matrix.sampling import choose_rows, rank_rows
+from dask_dml._partitions.compute import snapshot_function
 from dask_dml._partitions.conversion import is_frame, open_single_target
 from dask_dml._partitions.dask_frames import (
     FrameEncoding,
@@ -514,7 +515,7 @@ class _Branch(NamedTuple):
         """Apply a transformer that does not support lazy data to each partition."""
         meta = np.empty((0, n_features))
         converter = partial(_transform_part, self.transformer, self.is_scalar, meta)
-        return BranchOutput(self.table.frame, converter, meta)
+        return BranchOutput(self.table.frame, snapshot_function(converter), meta)
 
 
 def _select_surrogate(table: FrameEncoding, positions: list[int]) -> SurrogateSample | None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import warnings
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing, suppress
 from copy import deepcopy
@@ -28,6 +27,7 @@ from sklearn.preprocessing import TargetEncoder
 from sklearn.utils import check_random_state, get_tags
 from sklearn.utils.metaestimators import available_if
 
+from dask_dml._compat.stdlib import filtering_warnings, ordering_catchers
 from dask_dml._distributed.locality import load_into_this_process
 from dask_dml._distributed.tasks import new_run_id
 from dask_dml._engine.executor import Executor
@@ -37,7 +37,7 @@ from dask_dml._inputs.rows import Rows, open_rows
 from dask_dml._jobs.placement import FitsNearWorkers
 from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.block_source import DaskSource, dask_source
-from dask_dml._partitions.compute import compute_tasks, sent_once_if_large
+from dask_dml._partitions.compute import compute_tasks, snapshot_function
 from dask_dml._partitions.conversion import lazy_arrays
 from dask_dml._partitions.coordinates import read_coordinates
 from dask_dml._partitions.dask_arrays import (
@@ -82,6 +82,7 @@ __all__ = ["Incremental", "ParallelPostFit"]
 def _by_blocks(name: str, result: str) -> Any:
     """Create a method that calls the wrapped estimator's method ``name`` on each block of rows."""
 
+    @ordering_catchers
     def method(self: ParallelPostFit, X: Any) -> Any:
         return self._map(name, X)
 
@@ -279,12 +280,10 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         check_coordinates(self, X)
         if not rows.is_lazy:
             return getattr(model, method)(widen_and_fill(X))
-        with suppress(TypeError):  # a model that holds a lock or a session cannot be copied
-            model = deepcopy(model)  # so that refitting does not change lazy results
         # A column may look unusable in one partition, so a leading `TableVectorizer` checks the
         # whole frame instead. We may turn off its checks of partitions only in a copy.
-        is_copy = model is not self._model
-        if is_copy and is_dask_frame(rows.X):
+        if is_dask_frame(rows.X):
+            model = deepcopy(model)
             rows = replace(rows, X=check_whole_frame(self._model, rows.X))
             for step in list_first_steps(model):
                 skip_batch_checks(step)
@@ -316,7 +315,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
             import dask.dataframe as dd
 
             input_frame = dd.from_dask_array(blocks) if input_frame is None else input_frame
-            shared_apply = as_partition_argument(sent_once_if_large(apply))
+            shared_apply = as_partition_argument(snapshot_function(apply))
             # Each partition calls `partition.pipe(apply)`. As an argument, `apply` can be lazy.
             return input_frame.map_partitions(M.pipe, shared_apply, meta=meta)
         if keeps_index and isinstance(meta, np.ndarray) and meta.ndim <= 2:
@@ -348,7 +347,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         apply = partial(_apply, model, method, names=names, empty=None)
         meta = None
         # A model may raise any exception on a dummy row, and its warnings would be misleading.
-        with suppress(Exception), warnings.catch_warnings(action="ignore"):
+        with suppress(Exception), filtering_warnings("ignore"):
             meta = _without_rows(apply, row)
         if meta is None:
             parts = blocks.to_delayed().ravel() if frame is None else frame.to_delayed()

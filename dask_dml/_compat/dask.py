@@ -13,8 +13,9 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from copy import copy
+from functools import cache, cached_property, wraps
 from typing import Any
 
 import dask.dataframe as dd
@@ -28,11 +29,14 @@ from dask.utils import get_default_shuffle_method
 
 from dask_dml._compat.versions import internals_of, require_attributes
 from dask_dml._utils.packing import in_one_layer
+from dask_dml.errors import DataError
 
 with internals_of("dask"):
     from dask._collections import new_collection
+    from dask._expr import Expr as BaseExpr
     from dask._task_spec import convert_legacy_graph, fuse_linear_task_spec
     from dask.dataframe.dask_expr._categorical import Categorize
+    from dask.dataframe.dask_expr._collection import FrameBase
     from dask.dataframe.dask_expr._expr import (
         ArrowStringConversion,
         Assign,
@@ -40,7 +44,13 @@ with internals_of("dask"):
         Blockwise,
         Elemwise,
         Expr,
+        FilterAlign,
+        MaskAlign,
+        MaybeAlignPartitions,
         Projection,
+        RenameSeries,
+        UFuncElemwise,
+        WhereAlign,
         are_co_aligned,
     )
     from dask.dataframe.dask_expr._merge import Merge
@@ -53,6 +63,21 @@ with internals_of("dask"):
         require_attributes(_reader, "_filter_passthrough", "_fusion_compression_factor")
     require_attributes(Expr, "_simplify_up")
 
+
+def _unlock_cached_properties(cls: type) -> None:
+    """Remove the locks that Python 3.11 takes to compute a property, as Python 3.12 has done.
+
+    All expressions of a class share such a lock, so threads that plan frames can deadlock.
+    """
+    for attribute in vars(cls).values():
+        if isinstance(attribute, cached_property):
+            vars(attribute)["lock"] = nullcontext()
+    subclasses: list[type] = cls.__subclasses__()
+    for subclass in subclasses:
+        _unlock_cached_properties(subclass)
+
+
+_unlock_cached_properties(BaseExpr)
 
 # The ``meta`` of a result that is never used as a frame. Dask copies a real one many times, which
 # takes seconds if it has thousands of columns.
@@ -177,9 +202,7 @@ def _shuffle_parameter(node: Expr) -> str | None:
 def count_partitions(frame: Any) -> int:
     """Return the actual number of partitions of a frame returned by `freeze_partitions`.
 
-    ``frame.npartitions`` is unsuitable for two reasons. After `repartition`, it can be too high.
-    After a sort, it starts a computation while holding a lock that a LocalCluster's scheduler
-    needs, and so deadlocks in Python 3.11.
+    ``frame.npartitions`` can be too high after `repartition`.
     """
     return int(frame.optimize(fuse=False).npartitions)
 
@@ -286,12 +309,15 @@ class _PerPartition(Expr):
 def join_partitions(
     parts: Sequence[Delayed], meta: object, divisions: tuple[object, ...] | None = None
 ) -> Any:
-    """Join Delayed partitions into a frame like ``meta``, whose columns of objects stay so.
+    """Join Delayed partitions into a frame like ``meta``, whose columns of objects stay so."""
+    return keep_objects(dd.from_delayed(in_one_layer(parts), meta, divisions, verify_meta=False))
 
-    Dask would turn them into strings. Its setting for that is shared by all threads, so we remove
-    the conversion instead.
+
+def keep_objects(frame: Any) -> Any:
+    """Return a frame that Dask has just made, without its conversion of objects to strings.
+
+    Dask has a setting for that, but all threads share it.
     """
-    frame = dd.from_delayed(in_one_layer(parts), meta, divisions, verify_meta=False)
     converts_objects = isinstance(frame.expr, ArrowStringConversion)
     return new_collection(frame.expr.frame) if converts_objects else frame
 
@@ -362,8 +388,33 @@ class _AssignToRows(Assign):
         return assigned.iloc[:0].astype(part.dtypes.drop([*names_and_values[::2]], errors="ignore"))
 
 
-class _AlignAndAssignToRows(AssignAlign):
-    _expr_cls = _AssignToRows
+class _UniqueLabels(Elemwise):
+    _parameters = ["frame"]  # noqa: RUF012 - as in Dask
+
+    @staticmethod
+    def operation(part: pd.DataFrame) -> pd.DataFrame:
+        if part.index.has_duplicates:
+            raise DataError(
+                "a result of dask_dml cannot be matched with these rows by the index, which "
+                "repeats, as after a merge or dd.read_parquet. Compute it from this very frame, "
+                "and persist afterwards: table.assign(risk=model.predict(table)).persist()"
+            )
+        return part
+
+
+@cache
+def _guard_alignment(align_class: Any) -> Any:
+    """Return a subclass of an operation on frames that Dask first brings together by the index.
+
+    Rows with the same label then meet in any order, and pandas would pair them by position.
+    """
+    combine = _AssignToRows if align_class is AssignAlign else align_class._expr_cls
+
+    def combine_unique(*operands: Any) -> Any:
+        return combine(*(_UniqueLabels(x) if getattr(x, "ndim", 0) else x for x in operands))
+
+    overrides = {"_expr_cls": staticmethod(combine_unique)}
+    return type(f"Guarded{align_class.__name__}", (align_class,), overrides)
 
 
 class _AssignmentGuard(Elemwise):
@@ -372,19 +423,63 @@ class _AssignmentGuard(Elemwise):
     operation = staticmethod(_first)
 
     def _simplify_up(self, parent: Expr, dependents: Any) -> object:
-        replacement = {Assign: _AssignToRows, AssignAlign: _AlignAndAssignToRows}.get(type(parent))
-        if replacement is not None:
-            return _AssignmentGuard(replacement(*parent.operands))
+        kind: type = type(parent)
+        if kind is Assign:
+            return _AssignmentGuard(_AssignToRows(*parent.operands))
+        if kind in (AssignAlign, FilterAlign, MaskAlign, WhereAlign):
+            frame, *others = parent.operands
+            # Dask's peer-to-peer shuffle fails on a Series without a name.
+            named = [RenameSeries(x, "value") if getattr(x, "ndim", 0) == 1 else x for x in others]
+            return _AssignmentGuard(_guard_alignment(kind)(frame, *named))
+        if isinstance(parent, Elemwise | UFuncElemwise | MaybeAlignPartitions) and self.ndim == 1:
+            return _AssignmentGuard(parent.substitute(self, self.frame))
         return super()._simplify_up(parent, dependents)
+
+    def _lower(self) -> object:
+        return self.frame
 
 
 def guard_assignments(frame: Any) -> Any:
-    """Return an equal frame or Series, such that an ``assign`` of it or to it adds no rows.
+    """Return an equal frame or Series, such that an ``assign`` of it or to it is right or refused.
 
-    pandas gives a partition without rows all those of a Series that is assigned to it. The guard
-    outlasts selections of columns and further assignments, but no other steps.
+    pandas gives a partition without rows all those of a Series that is assigned to it, and Dask
+    mixes up rows whose labels repeat. The guard outlasts selections of columns, arithmetic on a
+    Series and further assignments. ``persist`` renews it after any steps within partitions.
     """
     return new_collection(_AssignmentGuard(frame.expr))
+
+
+def _has_guard(frame: FrameBase) -> bool:
+    node: object = frame.expr
+    while isinstance(node, Blockwise) and not isinstance(node, _AssignmentGuard):
+        node = next(iter(node.dependencies()), None)
+    return isinstance(node, _AssignmentGuard)
+
+
+def _keep_guards_when_persisting(frame_class: Any) -> None:
+    """Wrap ``persist``, whose result Dask builds anew. Frames without a guard are not affected.
+
+    A subclass would not do, since Dask returns its own classes from every step.
+    """
+    persist = frame_class.persist
+    postpersist = frame_class.__dask_postpersist__
+
+    @wraps(persist)
+    def persist_guarded(self: FrameBase, *args: object, **kwargs: object) -> Any:
+        persisted = persist(self, *args, **kwargs)
+        return guard_assignments(persisted) if _has_guard(self) else persisted
+
+    def postpersist_guarded(self: FrameBase) -> tuple[Callable[..., object], object]:
+        rebuild, arguments = postpersist(self)
+        if not _has_guard(self):
+            return rebuild, arguments
+        return lambda *given: guard_assignments(rebuild(*given)), arguments
+
+    frame_class.persist = persist_guarded
+    frame_class.__dask_postpersist__ = postpersist_guarded  # for `dask.persist`, `Client.persist`
+
+
+_keep_guards_when_persisting(FrameBase)
 
 
 class _WithPosition(Blockwise):

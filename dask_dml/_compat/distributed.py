@@ -9,14 +9,27 @@ import asyncio
 import logging
 import threading
 import time
-from collections.abc import Callable, Collection, Coroutine, Hashable, Iterable, Iterator, Mapping
+from collections.abc import (
+    Callable,
+    Collection,
+    Coroutine,
+    Hashable,
+    Iterable,
+    Iterator,
+    Mapping,
+    MutableSet,
+)
 from concurrent.futures import Executor
 from concurrent.futures import Future as ThreadFuture
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
+from itertools import chain, filterfalse
+from operator import attrgetter
 from typing import Any, NamedTuple, TypeVar
 
+import dask
 from dask.typing import Key
+from dask.utils import parse_bytes
 from distributed import (
     Client,
     Future,
@@ -29,6 +42,7 @@ from distributed import (
     get_worker,
 )
 
+from dask_dml._compat.stdlib import filtering_warnings
 from dask_dml._compat.versions import internals_of, require_attributes
 from dask_dml._utils.context import set_within
 
@@ -59,7 +73,9 @@ with internals_of("distributed"):
     from distributed.worker import _worker_cvar
 
     require_attributes(Client, "sync", "_graph_to_futures", "_release_key", "_send_to_scheduler")
-    require_attributes(worker_state_machine.WorkerState, "_next_ready_task")
+    require_attributes(
+        worker_state_machine.WorkerState, "_next_ready_task", "_resource_restrictions_satisfied"
+    )
     require_attributes(SpecCluster, "_correct_state_internal")
     require_attributes(Worker, "_instances")
 
@@ -74,6 +90,7 @@ __all__ = [
     "address_of",
     "admitting_tasks",
     "adopt_keys",
+    "allow_sending",
     "call_handler",
     "call_scheduler",
     "cancel_keys",
@@ -325,17 +342,25 @@ def _run_and_wait(client: Client, request: Callable[[], Any], wait: Wait) -> Any
     return reply.result()
 
 
-def intercept_graphs(client: Client, check: Callable[[Client], None]) -> None:
-    """Call ``check`` whenever a client is about to send tasks, from now on.
+def intercept_graphs(client: Client, prepare: Callable[[Client], Mapping[str, bool]]) -> None:
+    """Call ``prepare`` whenever a client is about to send tasks. It returns their annotations.
 
     This includes the graphs that other libraries compute, as in ``numpy.asarray(lazy)``.
     """
 
     def graph_to_futures(*args: Any, **kwargs: Any) -> object:
-        check(client)
-        return type(client)._graph_to_futures(client, *args, **kwargs)
+        with dask.annotate(**prepare(client)):
+            return type(client)._graph_to_futures(client, *args, **kwargs)
 
     vars(client).setdefault("_graph_to_futures", graph_to_futures)
+
+
+def allow_sending(nbytes: float) -> AbstractContextManager[None]:
+    """Silence Dask's advice to keep data out of a graph, for bytes that are sent on purpose."""
+    threshold = dask.config.get("distributed.admin.large-graph-warning-threshold")
+    if 2 * nbytes < parse_bytes(threshold):  # with a margin for the rest of the graph
+        return nullcontext()
+    return filtering_warnings("ignore", "Sending large graph")
 
 
 def disconnect_from(client: Client, worker: str) -> None:
@@ -523,10 +548,15 @@ def task_pool(worker: Worker) -> tuple[Executor, int]:
 
 
 @contextmanager
-def admitting_tasks(worker: Worker, admit: Callable[[Key | None], bool]) -> Iterator[None]:
-    """Make a worker start its next task only if ``admit`` agrees. Use this in its event loop.
+def admitting_tasks(
+    worker: Worker,
+    admit: Callable[[Key | None], bool],
+    is_gated: Callable[[worker_state_machine.TaskState], bool],
+) -> Iterator[None]:
+    """Make a worker start a gated task only if ``admit`` agrees. Use this in its event loop.
 
-    ``admit`` is called whenever a thread is free, with None if no task is ready.
+    ``admit`` is called whenever a thread is free, with None if no gated task is next. If it
+    refuses, the tasks that are not gated overtake those that are.
     """
 
     class AdmittingState(worker_state_machine.WorkerState):
@@ -534,11 +564,21 @@ def admitting_tasks(worker: Worker, admit: Callable[[Key | None], bool]) -> Iter
 
         def _next_ready_task(self) -> worker_state_machine.TaskState | None:
             task = super()._next_ready_task()
-            if admit(None if task is None else task.key) or task is None:
+            if task is None or not is_gated(task):
+                admit(None)
                 return task
-            queue = self.constrained if task.state == "constrained" else self.ready
-            queue.add(task)
-            return None
+            if admit(task.key):
+                return task
+            self._get_queue(task).add(task)
+            startable = filter(self._resource_restrictions_satisfied, self.constrained)
+            ungated = filterfalse(is_gated, chain(self.ready, startable))
+            task = min(ungated, key=attrgetter("priority"), default=None)
+            if task is not None:
+                self._get_queue(task).remove(task)
+            return task
+
+        def _get_queue(self, task: worker_state_machine.TaskState) -> MutableSet[Any]:
+            return self.constrained if task.state == "constrained" else self.ready
 
     worker.state.__class__ = AdmittingState  # Its slots leave no room to replace just the method.
     try:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pickle
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -21,6 +21,7 @@ with internals_of("distributed"):
         "client_desires_keys",
         "handle_worker_status_change",
         "remove_client",
+        "remove_replica",
         "stimulus_retry",
         "transition",
         "transitions",
@@ -81,8 +82,35 @@ def schedule_on(scheduler: Scheduler, task: TaskState, worker: WorkerState) -> N
 
 
 def reschedule_tasks(scheduler: Scheduler, keys: Iterable[Key]) -> None:
-    """Take tasks away from their workers, so that Dask assigns them anew."""
+    """Take tasks or their results away from their workers, so that Dask assigns them anew."""
     scheduler.transitions(dict.fromkeys(keys, "released"), _STIMULUS)
+
+
+@contextmanager
+def abandoning_results(
+    scheduler: Scheduler, worker: WorkerState, tasks: Sequence[TaskState]
+) -> Iterator[set[TaskState]]:
+    """Do for some results of a worker what Dask does for all when it removes one.
+
+    This yields those that have no other copy. Reschedule them, and the worker's tasks that use any.
+    """
+    for task in tasks:
+        scheduler.remove_replica(task, worker)
+    yield {task for task in tasks if not task.who_has}
+    keys = [task.key for task in tasks]
+    scheduler.worker_send(
+        worker.address, {"op": "free-keys", "keys": keys, "stimulus_id": _STIMULUS}
+    )
+    # Whoever is waiting for its data gives up, and asks the scheduler again.
+    scheduler.rpc.remove(worker.address)
+    message = {"op": "remove-worker", "worker": worker.address, "stimulus_id": _STIMULUS}
+    for other in scheduler.workers.keys() - {worker.address}:
+        scheduler.worker_send(other, message)
+
+
+def is_shuffling(scheduler: Scheduler) -> bool:
+    """Whether a peer-to-peer shuffle is under way."""
+    return bool(getattr(scheduler.plugins.get("shuffle"), "active_shuffles", None))
 
 
 def fail_task(scheduler: Scheduler, key: Key, error: Exception) -> None:

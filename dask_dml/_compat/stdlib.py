@@ -1,56 +1,146 @@
 """What the standard library lacks for programs with several threads.
 
-A worker redirects the warnings and output of some threads, to pass them to a client.
-`warnings.catch_warnings` and `contextlib.redirect_stdout` would capture those of all threads.
+`warnings.catch_warnings` and `contextlib.redirect_stdout` affect all threads. Worse, if two threads
+use them at once, the one that ends last restores the other's changes, for good.
 """
 
 from __future__ import annotations
 
 import concurrent.futures
 import ctypes
+import re
 import sys
+import threading
 import traceback
 import warnings
 from collections.abc import Callable, Collection, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import ContextDecorator, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, TextIO
+from functools import partial
+from types import ModuleType
+from typing import Any, ClassVar, TextIO
 
 from dask_dml._utils.context import set_within
 
 Receiver = Callable[[str, type[Warning]], object]
 
 _receiver: ContextVar[Receiver | None] = ContextVar("warning_receiver", default=None)
+_printer: ContextVar[Callable[[str], None] | None] = ContextVar("printer", default=None)
+# Python shows each warning only once, until it is told that the filters have changed.
+_forget_shown_warnings: Callable[[], None] = vars(warnings)["_filters_mutated"]
 
 
-@dataclass(frozen=True)
-class _Dispatcher:
-    """Replaces `warnings.showwarning`, which it calls for warnings that are not redirected."""
+class Replacement(ContextDecorator):
+    """Replaces a module's attribute by ``make(attribute)``, while any thread has entered."""
 
-    show: Callable[..., None]
+    def __init__(self, module: ModuleType, name: str, make: Callable[[Any], object]) -> None:
+        self._names = vars(module)
+        self._name = name
+        self._make = make
+        self._lock = threading.Lock()
+        self._n_inside = 0
+        self._replacement: object = None
 
-    def __call__(
-        self, message: Warning | str, category: type[Warning], *args: object, **kwargs: object
-    ) -> None:
-        if (receive := _receiver.get()) is None:
-            self.show(message, category, *args, **kwargs)
-            return
-        try:
-            category(str(message))  # The receiver will issue the warning in this way.
-        except TypeError:
-            category = UserWarning
-        receive(str(message), category)
+    def __enter__(self) -> None:
+        with self._lock:
+            self._n_inside += 1
+            # Others may also change the attribute at any time.
+            if self._names[self._name] is not self._replacement:
+                self._original = self._names[self._name]
+                self._replacement = self._make(self._original)
+                self._names[self._name] = self._replacement
+
+    def __exit__(self, *_: object) -> None:
+        with self._lock:
+            self._n_inside -= 1
+            if not self._n_inside and self._names[self._name] is self._replacement:
+                self._names[self._name] = self._original
 
 
-def redirect_warnings(receive: Receiver) -> AbstractContextManager[None]:
+class _OrderedCatcher(warnings.catch_warnings):
+    """Restores the filters only after all blocks that began later have done so."""
+
+    _lock = threading.RLock()
+    _open: ClassVar[list[_OrderedCatcher]] = []
+    _has_ended = False
+
+    def __enter__(self) -> Any:
+        with self._lock:
+            caught = super().__enter__()
+            self._open.append(self)
+            return caught
+
+    def __exit__(self, *_: object) -> None:
+        with self._lock:
+            self._has_ended = True
+            while self._open and self._open[-1]._has_ended:
+                super(_OrderedCatcher, self._open.pop()).__exit__(None, None, None)
+
+
+# pandas, scikit-learn and Dask catch warnings all the time. Our calls enter this, so that those
+# of several threads leave no filter behind.
+ordering_catchers = Replacement(warnings, "catch_warnings", lambda _: _OrderedCatcher)
+
+
+class _ThreadPattern(threading.local):
+    """The message of a warning filter, which other threads see as one that matches nothing."""
+
+    pattern = "(?!)"
+    match: Callable[[str], object] = re.compile(pattern).match
+
+    def __reduce__(self) -> tuple[object, ...]:  # scikit-learn sends the filters to its workers.
+        return re.compile, (self.pattern,)
+
+
+@contextmanager
+def filtering_warnings(
+    action: str, message: str = "", category: type[Warning] = Warning
+) -> Iterator[None]:
+    """Like `warnings.filterwarnings`, but only for this thread and this block."""
+    pattern = _ThreadPattern()
+    pattern.pattern = message  # scikit-learn's `Parallel` builds the filters anew from this.
+    pattern.match = re.compile(message).match
+    entry = (action, pattern, category, None, 0)
+    filters: Any = warnings.filters  # Another thread may put a copy in its place.
+    filters.insert(0, entry)
+    _forget_shown_warnings()
+    try:
+        yield
+    finally:
+        del pattern.pattern, pattern.match
+        with suppress(ValueError):  # The filters have been reset.
+            filters.remove(entry)
+
+
+def _dispatch_warning(
+    show: Callable[..., None],
+    message: Warning | str,
+    category: type[Warning],
+    *args: object,
+    **kwargs: object,
+) -> None:
+    if (receive := _receiver.get()) is None:
+        show(message, category, *args, **kwargs)
+        return
+    try:
+        category(str(message))  # The receiver will issue the warning in this way.
+    except TypeError:
+        category = UserWarning
+    receive(str(message), category)
+
+
+_dispatching_warnings = Replacement(
+    warnings, "showwarning", lambda show: partial(_dispatch_warning, show)
+)
+
+
+@contextmanager
+def redirect_warnings(receive: Receiver) -> Iterator[None]:
     """Pass the text and category of this thread's warnings to a function, and do not show them."""
-    if not isinstance(warnings.showwarning, _Dispatcher):
-        warnings.showwarning = _Dispatcher(warnings.showwarning)
-    # Python shows each warning only once in a process, but every client should see it. Any change
-    # to the filters makes Python forget which warnings it has shown.
-    warnings.filterwarnings("default", category=UserWarning, append=True)
-    return set_within(_receiver, receive)
+    _forget_shown_warnings()
+    with _dispatching_warnings, set_within(_receiver, receive):
+        yield
 
 
 @contextmanager
@@ -66,12 +156,9 @@ class _DivertedStdout:
     """Stands in for `sys.stdout`; see `redirect_stdout`."""
 
     stream: TextIO
-    receive: Callable[[str], None] | None  # None once the redirection has ended
-    applies: Callable[[], bool]
 
     def write(self, text: str) -> int:
-        receive = self.receive
-        if receive is None or not self.applies():
+        if (receive := _printer.get()) is None:
             return self.stream.write(text)
         receive(text)
         return len(text)
@@ -80,18 +167,14 @@ class _DivertedStdout:
         return getattr(self.stream, name)
 
 
+_diverting_stdout = Replacement(sys, "stdout", _DivertedStdout)
+
+
 @contextmanager
-def redirect_stdout(receive: Callable[[str], None], applies: Callable[[], bool]) -> Iterator[None]:
-    """Pass printed text to a function, if ``applies()`` holds in the thread that prints it."""
-    diverted = _DivertedStdout(sys.stdout, receive, applies)
-    sys.stdout = diverted
-    try:
+def redirect_stdout(receive: Callable[[str], None]) -> Iterator[None]:
+    """Pass the text that this thread prints to a function."""
+    with _diverting_stdout, set_within(_printer, receive):
         yield
-    finally:
-        diverted.receive = None
-        # Redirections may end in any order, so only those above the last active one are removed.
-        while isinstance(sys.stdout, _DivertedStdout) and sys.stdout.receive is None:
-            sys.stdout = sys.stdout.stream
 
 
 def wait(

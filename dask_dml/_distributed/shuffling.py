@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 import dask
+from dask.utils import format_bytes
 from distributed import Client, futures_of, wait
 from distributed.comm import get_address_host
 
@@ -19,7 +20,7 @@ from dask_dml._partitions.dask_arrays import as_chunked_array
 from dask_dml._partitions.shuffle.by_tasks import shuffle_by_tasks
 from dask_dml._partitions.shuffle.in_memory import shuffle_in_memory
 from dask_dml._partitions.shuffle.plan import ShufflePlan
-from dask_dml._partitions.shuffle.through_cache import shuffle_through_cache
+from dask_dml._partitions.shuffle.through_cache import count_piece_bytes, shuffle_through_cache
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.packing import packed_tasks
 from dask_dml._utils.worker_memory import MemoryBudget
@@ -49,7 +50,7 @@ def open_shuffled(
         return _persist(shuffle_by_tasks(source, plan), data_client, faulty)
     if client is None:
         if exceeds_local_memory:
-            _warn_if_no_disk(cache, plan)
+            _warn_if_no_disk(cache, source, plan)
         return nullcontext(shuffle_through_cache(source, plan, cache.open(), n_machines=1))
     return _shuffle_on_workers(source, plan, cache, faulty)
 
@@ -66,17 +67,17 @@ def _shuffle_on_workers(
         # Annotated data is not persisted, since the executor would no longer see its annotations.
         if not annotations and _has_room_to_exchange(source, workers):
             return _persist(shuffle_by_tasks(source, plan), client, faulty)
-        _warn_if_no_disk(cache, plan)
+        _warn_if_no_disk(cache, source, plan)
         n_machines = len(set(map(get_address_host, workers.threads)))
         return nullcontext(shuffle_through_cache(source, plan, cache.open(), n_machines))
 
 
-def _warn_if_no_disk(cache: FitCache, plan: ShufflePlan) -> None:
+def _warn_if_no_disk(cache: FitCache, source: Source, plan: ShufflePlan) -> None:
     if not cache.uses_disk:
         warn_at_call_site(
             f"dml.cache.limit is 0, so shuffling reads all of X for each of {plan.n_blocks} "
-            "blocks: allow the cache some disk space, or store the rows in random order and pass "
-            "shuffle=False",
+            f"blocks: allow the cache {format_bytes(count_piece_bytes(source))} in all, or store "
+            "the rows in random order and pass shuffle=False",
             PerformanceWarning,
         )
 

@@ -14,6 +14,7 @@ from dask.task_spec import GraphNode
 from dask.typing import Key as DaskKey
 from distributed import Client, Future
 
+from dask_dml._compat.distributed import allow_sending
 from dask_dml._faults.policy import Restriction
 from dask_dml._faults.task_keys import KEY_PREFIX
 from dask_dml._partitions.cache.store import CacheReport
@@ -21,7 +22,6 @@ from dask_dml._partitions.parties.sealed import CALL_AND_REVEAL, CALL_AND_SEAL, 
 from dask_dml._utils.batches import iter_batches
 from dask_dml._utils.packing import (
     CALL_PACKED,
-    allow_sending,
     as_layered,
     count_packed_bytes,
     map_to_outputs,

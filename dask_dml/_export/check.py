@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable
 from importlib.util import find_spec
 from typing import Any
@@ -12,6 +11,7 @@ import pandas as pd
 from numpy.typing import NDArray
 from sklearn.base import BaseEstimator
 
+from dask_dml._compat.stdlib import filtering_warnings
 from dask_dml._export.expressions import Graph
 from dask_dml._export.pipelines import list_columns
 from dask_dml._export.runtimes import Results, reread_with_duckdb
@@ -105,9 +105,8 @@ def _predict(pipeline: BaseEstimator, graph: Graph, rows: pd.DataFrame) -> dict[
     methods = ["predict" if hasattr(pipeline, "predict") else "transform"]
     if graph.outputs.probabilities:
         methods.append("predict_proba")
-    with warnings.catch_warnings():
-        # A model that was fitted on an array is exported with the names x0, x1 and so on.
-        warnings.filterwarnings("ignore", "X has feature names")
+    # A model that was fitted on an array is exported with the names x0, x1 and so on.
+    with filtering_warnings("ignore", "X has feature names"):
         try:
             return {method: np.asarray(getattr(pipeline, method)(rows)) for method in methods}
         except (TypeError, ValueError) as error:

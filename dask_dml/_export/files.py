@@ -9,6 +9,7 @@ from pathlib import PurePath
 
 from sklearn.base import BaseEstimator
 
+from dask_dml._compat.stdlib import ordering_catchers
 from dask_dml._export.check import check_export
 from dask_dml._export.dialects import DIALECTS
 from dask_dml._export.expressions import Graph
@@ -23,6 +24,7 @@ from dask_dml._utils.pipelines import iter_steps
 from dask_dml.errors import IncompatibleError
 
 
+@ordering_catchers
 def export(
     pipeline: BaseEstimator,
     path: str | os.PathLike[str],

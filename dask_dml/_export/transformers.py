@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from copy import copy
@@ -21,6 +20,7 @@ from sklearn.preprocessing import FunctionTransformer
 
 from dask_dml import decomposition, preprocessing
 from dask_dml._compat.sklearn import with_default_output
+from dask_dml._compat.stdlib import filtering_warnings
 from dask_dml._export.expressions import (
     Expression,
     Operand,
@@ -395,7 +395,7 @@ def _encode_all_categories(step: BaseEstimator, accepts_unseen: bool) -> NDArray
     table.columns = getattr(step, "feature_names_in_", table.columns)
     encoder = with_default_output(step)
     encoder.sparse_output = True  # Only `OneHotEncoder` reads this.
-    with warnings.catch_warnings(action="ignore", category=UserWarning):  # of the unseen category
+    with filtering_warnings("ignore", category=UserWarning):  # of the unseen category
         encoded = encoder._transform_rows(table)
     return encoded.to_csr() if isinstance(encoded, CategoricalBlock) else encoded
 

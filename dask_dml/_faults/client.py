@@ -93,25 +93,6 @@ def cluster_client() -> Client | None:
     return client_of(scheduler)
 
 
-def make_interrupt_guard() -> Callable[[Any], None]:
-    """Return a function that makes a worker ignore Ctrl-C.
-
-    Ctrl-C reaches every process of a terminal or notebook, but it should stop only the job, not the
-    workers. The workers still exit with the cluster, because their nannies stop them. The function
-    is nested so that it is pickled by value, and so also runs on workers without this package.
-    """
-
-    def ignore_interrupts(dask_worker: Any) -> None:
-        import signal
-        import threading
-
-        has_nanny = getattr(dask_worker, "nanny", None) is not None
-        if has_nanny and threading.current_thread() is threading.main_thread():
-            signal.signal(signal.SIGINT, signal.SIG_IGN)
-
-    return ignore_interrupts
-
-
 def is_in_task() -> bool:
     """Whether this code runs in a task of a Dask cluster."""
     try:

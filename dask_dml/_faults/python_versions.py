@@ -69,7 +69,7 @@ def check_cluster_python(client: Client) -> None:
 
 
 async def tell_workers(
-    client: Client, function: Callable[..., object], limit_s: float | None = None
+    client: Client, function: Callable[..., object], limit_s: float
 ) -> list[object]:
     """Run a function on all workers that have this Python, and return their replies.
 

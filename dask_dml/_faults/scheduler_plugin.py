@@ -11,6 +11,9 @@ it was assigned to them, whether or not the task was to blame. Fits manage their
 a result, Dask retries an original task once, and never retries a task that is itself a retry.
 Workers that the monitor removes from the cluster do not count as deaths. The tasks of plain Dask
 graphs are looked after by `GraphRecovery`.
+
+A worker is *shared* while it has a task of a client that has no fit. The monitor never ends such a
+worker, and moves our own work away from it instead.
 """
 
 from __future__ import annotations
@@ -61,6 +64,7 @@ from dask_dml._faults.detection.failure_detector import (
     MemoryGauge,
     Recover,
     Suspect,
+    Vacate,
     packaged_predictor,
 )
 from dask_dml._faults.fault_events import (
@@ -74,7 +78,7 @@ from dask_dml._faults.policy import FaultPolicy, Restriction
 from dask_dml._faults.python_versions import PYTHON, SET_ASIDE
 from dask_dml._faults.recovery.graphs import GraphRecovery, can_recompute_data
 from dask_dml._faults.shortage import detect_shortage
-from dask_dml._faults.task_keys import attempt_of, is_dml_key, task_kind_of
+from dask_dml._faults.task_keys import attempt_of, is_dml_key, is_supervised, task_kind_of
 from dask_dml._faults.worker_plugins import FAILURES_TOPIC, Helpers, run_in_background
 from dask_dml._transport.message import decode_message, encode_message
 from dask_dml._transport.rendezvous import Rendezvous
@@ -136,6 +140,7 @@ class _WatchedWorker:
     known_kinds: set[str] = field(default_factory=set)
     # Whether it has finished a task that no worker had finished before, and not just lost work.
     has_progressed: bool = False
+    has_served_others: bool = False  # whether it has finished a task that is not ours
     has_notice: bool = False  # whether the cloud has announced that the machine will be preempted
     # Whether the monitor has paused the worker. This is False if the worker has paused itself
     # because its memory is full.
@@ -187,11 +192,14 @@ class FaultMonitor(SchedulerPlugin):
         # Hashes of the tasks that have finished since the first such restart; None before it.
         self._finished: set[int] | None = None
         self._policy = FaultPolicy()
+        self._graphs = GraphRecovery(scheduler, self.publish, self._list_callers)
         self._detector = FailureDetector(
-            self._policy, is_starting=self._is_starting, is_replaceable=self._is_replaceable
+            self._policy,
+            is_starting=self._is_starting,
+            is_replaceable=self._is_replaceable,
+            is_shared=self._graphs.is_shared,
         )
         self._helpers = Helpers(scheduler, self._report_task_failure)
-        self._graphs = GraphRecovery(scheduler, self.publish)
         self._connections = ConnectionWatch(scheduler, self._helpers)
         self._probe_loop = self._helpers.spawn(self._connections.run())
         self._replicas = KeepReplicas(scheduler)
@@ -249,7 +257,8 @@ class FaultMonitor(SchedulerPlugin):
         if client not in self._scheduler.clients:
             raise ClusterError(f"run {run} comes from {client}, which has left this scheduler")
 
-        if not self._runs:
+        is_first = not self._runs
+        if is_first:
             # Workers may have resumed and paused again while nobody was watching.
             for watched in self._workers.values():
                 watched.mark_running(time.monotonic())
@@ -260,6 +269,8 @@ class FaultMonitor(SchedulerPlugin):
         for worker in self._scheduler.workers:
             if worker not in self._workers and worker not in self._set_aside:
                 self._watch_worker(worker)
+        if is_first:
+            self._guard_interrupts(self._scheduler.workers.keys())
 
         # The client is subscribed here, before we reply, so that it cannot miss any later event.
         self._scheduler.subscribe_topic(FEED, client)
@@ -352,8 +363,8 @@ class FaultMonitor(SchedulerPlugin):
         """The workers that fits must not use."""
         return sorted(self._detector.suspects | self._detector.draining)
 
-    @property
-    def _clients(self) -> set[str]:
+    def _list_callers(self) -> set[str]:
+        """Return the clients that have a run."""
         return {run.client for run in self._runs.values()}
 
     @property
@@ -368,7 +379,7 @@ class FaultMonitor(SchedulerPlugin):
             run = self._runs.pop(run_id)
             affected_clients.add(run.client)
             self._replicas.drop(run_id)
-        clients_without_runs = affected_clients - self._clients
+        clients_without_runs = affected_clients - self._list_callers()
         for client in clients_without_runs:
             self._scheduler.unsubscribe_topic(FEED, client)
         if self._runs:
@@ -377,8 +388,13 @@ class FaultMonitor(SchedulerPlugin):
             for worker in self._workers:
                 self._resume(worker)
             self._graphs.release_all()
+            self._guard_interrupts(self._scheduler.workers.keys())
             self._finished = None
             self._schedule_uninstall()
+
+    def _guard_interrupts(self, workers: Set[str]) -> None:
+        """Make workers ignore Ctrl-C if a fit is running, and heed it otherwise."""
+        self._helpers.guard_interrupts(workers - self._set_aside.keys(), is_on=bool(self._runs))
 
     def _update_thresholds(self) -> None:
         """Update the failure detector with the most lenient thresholds of all running fits.
@@ -402,6 +418,8 @@ class FaultMonitor(SchedulerPlugin):
         """Watch a new worker."""
         self._watch_worker(worker)
         self._update_thresholds()
+        if self._runs:
+            self._guard_interrupts({worker})
         if worker in self._workers:
             self.publish(
                 "worker-joined", worker, "registered with the scheduler", "watched from now on"
@@ -529,6 +547,8 @@ class FaultMonitor(SchedulerPlugin):
             self._record_success(key, self._workers[kwargs["worker"]])
 
     def _record_success(self, key: Key, watched: _WatchedWorker) -> None:
+        if not is_supervised(self._scheduler.tasks[key]):
+            watched.has_served_others = True
         if is_dml_key(key):
             watched.known_kinds.add(task_kind_of(key))
             if attempt_of(key) is None:
@@ -584,7 +604,7 @@ class FaultMonitor(SchedulerPlugin):
         watched = self._workers.get(worker)
         if watched is None or not self._is_detecting:
             return
-        tasks = self._graphs.take_over_retries(keys, self._clients)
+        tasks = self._graphs.take_over_retries(keys)
         # A worker that closes by itself counts too, since a task can make it do so.
         if not self.is_departure_planned(worker, is_expected=is_expected):
             self._graphs.record_death(watched.state, tasks)
@@ -685,6 +705,10 @@ class FaultMonitor(SchedulerPlugin):
         if halted_s >= self._policy.confirm_s:
             self._graphs.move_queued(worker_state, evidence)
 
+        # What fills its memory may belong to someone else.
+        address = worker_state.address
+        if self._workers[address].has_served_others or self._graphs.is_shared(address):
+            return
         if idle_s >= self._policy.confirm_s and self._may_restart_for_leak(worker_state):
             self._leaking.add(worker_state.address)
             self._helpers.spawn(self._restart_for_leak(worker_state, evidence))
@@ -692,7 +716,7 @@ class FaultMonitor(SchedulerPlugin):
         if not self._scheduler.running:
             return  # If all workers are paused, they are too small, and so would new ones be.
         is_stuck = worker_state.status == Status.paused and idle_s >= self._policy.unreachable_s
-        if is_stuck and self._graphs.is_blocking_shuffle(worker_state, self._clients):
+        if is_stuck and self._graphs.is_blocking_shuffle(worker_state):
             eviction = Evict(worker_state.address, f"{evidence}, and a shuffle is waiting for it")
             self._execute([eviction])
 
@@ -702,7 +726,7 @@ class FaultMonitor(SchedulerPlugin):
         has_leaked = (
             worker.status == Status.paused and worker.memory.unmanaged > budget.resident_bytes
         )
-        can_restart = self._policy.restart and worker.nanny and not worker.actors
+        can_restart = self._policy.restart and worker.nanny
         if not (has_leaked and can_restart and self._workers[worker.address].has_progressed):
             return False
         if self._scheduler.running:
@@ -714,7 +738,7 @@ class FaultMonitor(SchedulerPlugin):
         evidence += f", with {worker.memory.unmanaged / 1e6:.0f} MB that Dask cannot spill"
         self._finished = self._finished or set()
         try:
-            if self._scheduler.running or can_recompute_data(worker):
+            if self._scheduler.running or can_recompute_data(worker.has_what, worker):
                 await self._drain(worker.address, evidence, left_s=math.inf)
         finally:
             self._leaking.discard(worker.address)
@@ -825,6 +849,8 @@ class FaultMonitor(SchedulerPlugin):
                     self.publish("worker-recovered", worker, evidence, "given work again")
                 case Evict(evidence=evidence):
                     spawn(self._evict(worker, evidence))
+                case Vacate(evidence=evidence):
+                    self._graphs.vacate(self._scheduler.workers[worker], evidence)
                 case Drain(evidence=evidence, left_s=left_s):
                     spawn(self._drain(worker, evidence, left_s))
 
@@ -899,6 +925,11 @@ class FaultMonitor(SchedulerPlugin):
         previous_reason = watched.reason
         watched.reason = ("worker-left", f"drained: {evidence}")
         has_notice = watched.has_notice
+        if self._graphs.is_shared(worker):  # Their tasks may end before the machine does.
+            await scheduler.retire_workers(workers=[worker], remove=False)
+            await asyncio.sleep(self._policy.pause_s)  # A heartbeat tells which tasks have begun.
+            while self._graphs.is_shared(worker) and worker_state.executing:
+                await asyncio.sleep(TICK_S)
         # Dask itself closes a worker that has a notice.
         with nullcontext() if has_notice else disconnecting_worker(scheduler, worker):
             if drops_data:

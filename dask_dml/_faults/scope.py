@@ -1,7 +1,8 @@
 """The supervised scope, which surrounds everything that this package computes on a cluster.
 
-A scope gives three things to the code inside it:
+A scope gives four things to the code inside it:
 
+- Its tasks are marked as supervised, so that a worker holds them back while its memory is short.
 - The scheduler's fault monitor watches the workers, and has the work of lost ones redone.
 - No tasks are sent to a cluster with another version of Python; see `python_versions`.
 - Every blocking call of the Dask client has a deadline. It ends with an error if no worker can
@@ -27,25 +28,26 @@ from typing import Any, NamedTuple, Self
 
 from distributed import Client
 
+from dask_dml._compat.dask_callbacks import choosing_callbacks
 from dask_dml._compat.distributed import (
     Wait,
-    in_loop,
     intercept_graphs,
     intercept_waits,
     is_connected,
 )
+from dask_dml._compat.stdlib import ordering_catchers
 from dask_dml._faults.client import (
     cluster_client,
     current_client,
-    make_interrupt_guard,
     wait_for_reply,
 )
 from dask_dml._faults.cluster_upkeep import keep_planned_workers
 from dask_dml._faults.fault_events import REPLACEMENT_FAILED, FaultEvent
 from dask_dml._faults.monitor_client import MonitorClient
 from dask_dml._faults.policy import FaultPolicy, Restriction
-from dask_dml._faults.python_versions import check_cluster_python, tell_workers
+from dask_dml._faults.python_versions import check_cluster_python
 from dask_dml._faults.shortage import ShortageTimer, fetch_shortage, wait_for_workers
+from dask_dml._faults.task_keys import SUPERVISED
 from dask_dml._faults.worker_demand import submit_keepalive
 from dask_dml._utils.context import set_within
 from dask_dml.errors import ClusterError, IncompatibleError, NoWorkersError
@@ -106,6 +108,9 @@ class Scope:
             raise NoWorkersError(self._outer._no_workers_message)
         if (client := current_client()) is not None:
             _intercept(client)
+        # Threads would otherwise undo each other's changes to these, or keep them for good.
+        self._resources.enter_context(ordering_catchers)
+        self._resources.enter_context(choosing_callbacks)
         _scope.set(self)
         return self
 
@@ -213,11 +218,10 @@ class Scope:
                     return monitor
             _intercept(client)
             _check_python(client)
-            # Keep the cluster from going idle, restart closed workers, and shield them from Ctrl-C.
+            # Keep the cluster from going idle, and restart closed workers.
             outermost._resources.callback(submit_keepalive(client).release)
             upkeep = keep_planned_workers(client, self.policy.wait_for_workers_s)
             outermost._resources.enter_context(upkeep)
-            in_loop(client, tell_workers(client, make_interrupt_guard()))
             return outermost.open_monitor(client, uuid.uuid4().hex[:12], restriction)
 
     def open_monitor(self, client: Client, run_id: str, restriction: Restriction) -> MonitorClient:
@@ -309,8 +313,17 @@ def record_large_input(name: str, explanation: str) -> None:
 
 def _intercept(client: Client) -> None:
     """Route a client's graphs and blocking calls through whichever scope is current."""
-    intercept_graphs(client, _check_python)
+    intercept_graphs(client, _prepare_graph)
     intercept_waits(client, _choose_wait)
+
+
+def _prepare_graph(client: Client) -> dict[str, bool]:
+    """Return the annotations that mark a graph as ours, if it belongs to the current scope."""
+    scope = _current_scope()
+    if scope is None or not (client is current_client() or scope._list_runs(client)):
+        return {}
+    _check_python(client)
+    return {SUPERVISED: True}
 
 
 def _check_python(client: Client) -> None:

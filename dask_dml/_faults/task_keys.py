@@ -1,4 +1,4 @@
-"""What the key of a task says about it.
+"""What the key and the annotations of a task say about it.
 
 Task keys have the form ("dml-NAME-RUN", numbers ...). For a task that evaluates blocks, the numbers
 are its round, shard and attempt. With vertical partitioning, an attempt consists of several tasks,
@@ -9,15 +9,26 @@ from __future__ import annotations
 
 import re
 from collections.abc import Hashable, Sequence
-from typing import Any
+from typing import Any, Protocol
+
+from dask.typing import Key
 
 KEY_PREFIX = "dml-"
+# The annotation that a supervised scope gives to its tasks.
+SUPERVISED = "dml-supervised"
 # Kinds of tasks that load, upload or move a block. One for several blocks is named for the first.
 _BLOCK_TASKS = ("dml-load", "dml-send", "dml-cut", "dml-move")
 # The name of a task that fits one candidate of a search.
 SEARCH_FIT = "search-fit"
 # A run's identifier has 12 digits, unlike the tokens in the names of our data chunks.
 _FIT_TASK = re.compile(rf"{KEY_PREFIX}.+-[0-9a-f]{{12}}\b|{SEARCH_FIT}-")
+
+
+class AnnotatedTask(Protocol):
+    """The record of a task on the scheduler, or on a worker."""
+
+    key: Key
+    annotations: dict[str, Any] | None
 
 
 def is_dml_key(key: Hashable) -> bool:
@@ -28,6 +39,11 @@ def is_dml_key(key: Hashable) -> bool:
 def is_fit_task(key: Hashable) -> bool:
     """Whether a task is a part of a fit's run, or a whole fit of a search."""
     return isinstance(key, tuple) and _FIT_TASK.match(str(key[0])) is not None
+
+
+def is_supervised(task: AnnotatedTask) -> bool:
+    """Whether a task was sent from inside a supervised scope."""
+    return SUPERVISED in (task.annotations or ()) or is_fit_task(task.key)
 
 
 def task_kind_of(key: Any) -> str:

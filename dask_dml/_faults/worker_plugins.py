@@ -7,8 +7,10 @@ import logging
 import operator
 import pickle
 import secrets
+import signal
 import time
-from collections.abc import Callable, Coroutine
+from collections import defaultdict
+from collections.abc import Callable, Coroutine, Iterable
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import asdict
@@ -21,8 +23,13 @@ import psutil
 from distributed import Nanny, NannyPlugin, Scheduler, Status, Worker, WorkerPlugin
 from distributed.comm import get_address_host_port
 
-from dask_dml._compat.distributed import call_handler, dumps, in_loop, keep_nanny_running
-from dask_dml._faults.client import make_interrupt_guard
+from dask_dml._compat.distributed import (
+    call_handler,
+    dumps,
+    in_loop,
+    keep_nanny_running,
+    run_on_worker,
+)
 from dask_dml._faults.detection.preemption import PreemptionWatch
 from dask_dml._utils.functions import CallOnLoad
 from dask_dml._utils.packing import FIRST_IMPORTED
@@ -116,6 +123,8 @@ class Helpers:
         self._install_slots = asyncio.Semaphore(_MAX_CONCURRENT_INSTALLS)
         self._tasks: set[asyncio.Task[object]] = set()
         self._is_leaving = False
+        # For each worker, a lock keeps the requests of `guard_interrupts` in order.
+        self._guard_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self.equipped: set[str] = set()  # the workers and nannies that have our plugin
         self._importing: set[str] = set()  # those that have just been sent it for the first time
         self._gate_name = f"dml-gate-{suffix}"
@@ -148,6 +157,32 @@ class Helpers:
         self.spawn(self._install(worker, worker, "plugin-add", self._worker_helper))
         if nanny:
             self.spawn(self._install(worker, nanny, "plugin_add", self._nanny_helper))
+
+    def guard_interrupts(self, workers: Iterable[str], *, is_on: bool) -> None:
+        """Make workers with a nanny ignore Ctrl-C, or heed it again, in the background.
+
+        Ctrl-C reaches every process of a terminal or notebook, but it should stop only the call.
+        """
+
+        # This is a local function, so that it is pickled by value and need not wait for imports.
+        def set_handler() -> None:
+            handler = signal.getsignal(signal.SIGINT)
+            original = getattr(handler, "dml_original", handler)
+
+            # Unlike SIG_IGN, a function is not inherited by the processes that tasks start.
+            def ignore(*_: object) -> None:
+                pass
+
+            vars(ignore)["dml_original"] = original
+            signal.signal(signal.SIGINT, ignore if is_on else original)
+
+        async def tell(worker: str) -> None:
+            async with self._guard_locks[worker]:
+                await run_on_worker(self._scheduler.rpc, worker, _INSTALL_S, set_handler)
+
+        for worker in workers:
+            if self._scheduler.workers[worker].nanny:
+                self.spawn(tell(worker))
 
     async def is_importing(self, server: str, limit_s: float) -> bool:
         """Whether a server is alive, but cannot answer while it imports this package.
@@ -345,7 +380,7 @@ class WorkerHelper(WorkerPlugin):
     def setup(self, worker: Worker) -> None:
         """Register the handlers and start polling for preemption notices.
 
-        The worker then also ignores Ctrl-C, and forwards messages about compiling to the client.
+        The worker then also forwards messages about compiling to the client.
         """
         self._worker = worker
         self._handlers: dict[str, Callable[..., Any]] = {
@@ -353,8 +388,6 @@ class WorkerHelper(WorkerPlugin):
             "dml_state": self.read_status,
         }
         worker.handlers.update(self._handlers)
-        ignore_interrupts = make_interrupt_guard()
-        ignore_interrupts(worker)
         # A worker without a nanny may be running inside the client's process.
         if getattr(worker, "nanny", None) is not None:
             logging.getLogger(COMPILING_LOGGER).addFilter(self._forward_to_client)
@@ -434,14 +467,13 @@ def importer(
 ) -> Callable[..., Coroutine[Any, Any, str]]:
     """Create a function that imports this package on a worker and prepares the worker for fits.
 
-    The worker then ignores Ctrl-C. If it has this version of the package, it calls ``prepare``.
+    If the worker has this version of the package, it then calls ``prepare``.
 
     The function is defined locally so that it is pickled by value, and can therefore be sent to
     workers that lack the package.
 
     Returns a coroutine function that needs no arguments and returns the package version.
     """
-    ignore_interrupts = make_interrupt_guard()
     module_names = FIRST_IMPORTED
     driver_version = __version__
     pickled_prepare = None if prepare is None else pickle.dumps(prepare)
@@ -458,7 +490,6 @@ def importer(
             imported.set_result(None)
 
     async def import_package(dask_worker: Worker) -> str:
-        ignore_interrupts(dask_worker)
         # The event loop imports `dask.array` when it unpickles tasks. If our thread did so at the
         # same time, one of them could see a half-initialized module, so we do it first.
         with suppress(ImportError):

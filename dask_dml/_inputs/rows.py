@@ -28,7 +28,7 @@ from dask_dml._partitions.conversion import (
     refuse_missing,
     unwrap_array,
 )
-from dask_dml._partitions.coordinates import read_coordinates
+from dask_dml._partitions.coordinates import check_same_rows, read_coordinates
 from dask_dml._partitions.dask_arrays import (
     align_row_chunks,
     as_chunked_array,
@@ -115,6 +115,7 @@ def open_rows(
     StoreError
         If X names a store that cannot be opened.
     """
+    check_same_rows(X, y, sample_weight)
     coordinates = read_coordinates(X, argument)
     X = _resolve_input(X, argument, reads_files=reads_files)
     if y is not None and isinstance(X, np.memmap) and X.dtype not in _FLOATS:

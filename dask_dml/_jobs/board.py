@@ -38,7 +38,7 @@ from dask_dml._compat.distributed import (
 from dask_dml._compat.scheduler import disconnect_client
 from dask_dml._faults.policy import Restriction
 from dask_dml._faults.python_versions import PYTHON, make_python_error
-from dask_dml._faults.recovery.graphs import list_unfinished
+from dask_dml._faults.recovery.graphs import is_shared, list_unfinished
 from dask_dml._faults.scheduler_plugin import FaultMonitor
 from dask_dml._faults.task_keys import is_dml_key
 from dask_dml._faults.worker_plugins import importer, run_in_background
@@ -843,6 +843,8 @@ class JobBoard(SchedulerPlugin):
             return "it has no nanny"
         if others := self._list_driven_by(worker):
             return f"it drives job {others[0].name!r}"
+        if is_shared(scheduler, ws):
+            return "it has tasks of others"
         # This moves its data to the other workers, if there are any.
         retiring = scheduler.retire_workers([worker], close_workers=False, remove=False)
         await asyncio.wait([self._spawn(retiring, job)], timeout=_STOP_S)

@@ -87,12 +87,11 @@ class Outbox:
         """Collect what the current job prints, logs and warns of, and nothing of other threads."""
         package_logger = logging.getLogger("dask_dml")
         handler = _JobLogHandler(self._add_record)
-        driver = current_driver()
         package_logger.addHandler(handler)
         try:
             with (
                 redirect_warnings(self._add_warning),
-                redirect_stdout(self._add_printed, applies=lambda: current_driver() is driver),
+                redirect_stdout(self._add_printed),
             ):
                 yield
         finally:

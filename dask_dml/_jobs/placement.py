@@ -33,6 +33,7 @@ from dask_dml._jobs.handle import DisconnectedError
 from dask_dml._jobs.messages import CannotDriveError
 from dask_dml._jobs.submission import refuse_parties, start_job
 from dask_dml._partitions.base_dataset import BaseDataset
+from dask_dml._partitions.coordinates import check_same_rows
 from dask_dml._runtime.rollback import call_with_rollback
 from dask_dml._runtime.runtime import Runtime, get_runtime
 from dask_dml._runtime.supervision import open_scope
@@ -53,6 +54,7 @@ def near_workers(function: Callable[P, T]) -> Callable[P, T]:
     @wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
         with open_scope(args[0] if args else None) as scope:
+            check_same_rows(*args, *kwargs.values())
             # We send this wrapper, since pickle finds it under the function's name. Inside a job,
             # it just calls `function`.
             remote_result = _try_as_job(scope, partial(_call_function, call), args, kwargs)
@@ -82,6 +84,9 @@ def _wrap_fit(cls: type, name: str, method: Callable[..., object]) -> Callable[.
     def fit(self: BaseEstimator, *args: object, **kwargs: object) -> object:
         # 1. Have the workers watched for as long as the call lasts.
         with open_scope(self) as scope:
+            # Transformers and searches pass on plain arrays, whose rows no later step can compare.
+            check_same_rows(*args, *(kwargs[key] for key in kwargs if not key.endswith("_val")))
+
             # 2. If the client is far away, fit a copy on a worker.
             on_worker = partial(_call_method, cls, name)
             remote_result = _try_as_job(scope, on_worker, (self, *args), kwargs)

@@ -282,7 +282,7 @@ class GraphLoader:
         """Run the graph in this thread, and return the result of each task in ``keys``."""
         pairs = zip(self.input_keys, self.inputs, strict=True)
         input_nodes = {key: DataNode(key, value) for key, value in pairs}
-        # Dask loses its global callbacks, such as the gate, if several threads take them at once.
+        # A block's tasks are a part of its turn at the gate, and no user's callback expects them.
         return tuple(dask.get({**self.graph, **input_nodes}, list(self.keys), callbacks=()))
 
     def __call__(self) -> RawBlock:

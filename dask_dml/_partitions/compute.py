@@ -7,6 +7,8 @@ import operator
 import uuid
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, nullcontext
+from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial, reduce
 from typing import Any, TypeVar
@@ -16,7 +18,6 @@ import dask
 import dask.threaded
 import numpy as np
 from dask.base import get_scheduler, is_dask_collection, unpack_collections
-from dask.callbacks import local_callbacks
 from dask.core import flatten
 from dask.delayed import Delayed, delayed
 from dask.highlevelgraph import HighLevelGraph
@@ -25,14 +26,14 @@ from dask.typing import Key
 from distributed import Client
 from numpy.typing import NDArray
 
-from dask_dml._compat.distributed import client_of, fetch_workers
+from dask_dml._compat.dask_callbacks import passing_callback
+from dask_dml._compat.distributed import allow_sending, client_of, fetch_workers
 from dask_dml._faults.client import cluster_client, is_in_task
 from dask_dml._faults.scope import Scope, using_cluster
-from dask_dml._partitions.task_gate import GATE_CALLBACK, gating_local_tasks
+from dask_dml._partitions.task_gate import gating_local_tasks
 from dask_dml._utils.batches import iter_batches
 from dask_dml._utils.block_progress import OnProgress
 from dask_dml._utils.packing import (
-    allow_sending,
     as_layered,
     collect_tasks,
     count_packed_bytes,
@@ -52,12 +53,13 @@ _ADDITIONS_PER_TASK = 3
 INLINE_BYTES = 2**16
 
 
-def sent_once_if_large(function: Callable[..., Any]) -> Any:
-    """Wrap a function in its own task if it holds a large model, so that it is sent only once.
+def snapshot_function(function: Callable[..., Any]) -> Any:
+    """Copy a function for a lazy result, which must not follow later changes to its model.
 
-    Small functions are returned unchanged. A separate task would be a dependency of every task
-    that calls the function, and would stop Dask from fusing those tasks with the reads of data.
+    If the model is large, the copy is wrapped in its own task, so that it is sent only once. For a
+    small one, such a task would stop Dask from fusing its callers with the reads of data.
     """
+    function = deepcopy(function)
     if len(cloudpickle.dumps(function)) <= INLINE_BYTES:
         return function
     # Without arguments, `partial` gives an equivalent function, which is the task's result.
@@ -123,11 +125,9 @@ def _run_graph(
             if get is not None and client_of(get) is None:  # The user has chosen a local scheduler.
                 with gating_local_tasks():
                     return get(collect_tasks(collections), keys)
-    with local_callbacks() as user_callbacks, ThreadPoolExecutor(n_cores()) as pool:
-        callbacks = list({*user_callbacks, GATE_CALLBACK})
-        if on_progress is not None:
-            callbacks.append(_make_callback(keys, on_progress))
-        return dask.threaded.get(collect_tasks(collections), keys, pool=pool, callbacks=callbacks)
+    reporting = nullcontext() if on_progress is None else _reporting_progress(keys, on_progress)
+    with gating_local_tasks(), reporting, ThreadPoolExecutor(n_cores()) as pool:
+        return dask.threaded.get(collect_tasks(collections), keys, pool=pool)
 
 
 def _run_on_cluster(
@@ -157,8 +157,8 @@ def _gather_with_progress(client: Client, nested: list[Any], on_progress: OnProg
             future.release()
 
 
-def _make_callback(keys: list[Any], on_progress: OnProgress) -> tuple[object, ...]:
-    """Return a callback of Dask's local scheduler, whose fourth entry runs after each task."""
+def _reporting_progress(keys: list[Any], on_progress: OnProgress) -> AbstractContextManager[None]:
+    """Pass Dask's local scheduler a callback, whose fourth entry runs after each task."""
     pending = set(flatten(keys))
     n_keys = len(pending)
     one_percent = max(n_keys // 100, 1)
@@ -169,7 +169,7 @@ def _make_callback(keys: list[Any], on_progress: OnProgress) -> tuple[object, ..
             if len(pending) % one_percent == 0:
                 on_progress(1.0 - len(pending) / n_keys)
 
-    return None, None, None, after_task, None
+    return passing_callback((None, None, None, after_task, None))
 
 
 def compute(*values: Any) -> tuple[Any, ...]:

@@ -87,9 +87,9 @@ def unwrap_array(values: Any, argument: str) -> Any:
         return fill_masked_chunks(values, argument)
     if is_dask_frame(values):
         # A frame made by `EncodedRows.to_frame` remembers its source array. That array is valid
-        # only if the frame has not been modified in place since, which would change its token.
+        # only if neither has been modified in place since, which changes a frame's token.
         token, source_array = vars(values).get("_transformed", ("", None))
-        return source_array if token == tokenize(values) else values
+        return source_array if token == tokenize(values) and source_array.is_rebuildable else values
     if isinstance(values, EncodedRows) and values.name != values.encoded_name:
         # The array was modified in place, so it can no longer be rebuilt from its source DataFrame.
         modified = LazyRows(values.dask, values.name, values.chunks, meta=values._meta)

@@ -1,6 +1,6 @@
-"""Read and compare the coordinates of the columns of an xarray DataArray.
+"""Read and compare the coordinates of the rows and columns of an xarray DataArray.
 
-Coordinates become one string for each column, so that they can be saved as JSON and compared with
+Each column's coordinates become one string, so that they can be saved as JSON and compared with
 column names.
 """
 
@@ -94,6 +94,26 @@ def format_label(value: object) -> str:
     if isinstance(value, bytes):
         return value.decode(errors="backslashreplace")
     return str(value)
+
+
+def check_same_rows(*values: Any) -> None:
+    """Raise DataError if DataArrays, whose rows will be paired, label them differently."""
+    import pandas as pd
+
+    first_labels: dict[Hashable, pd.Index[Any]] = {}
+    for array in filter(is_data_array, values):
+        rows = array.dims[:1]
+        along_rows = {name for name in array.coords if array[name].dims == rows}
+        # Other coordinates count only without an index. A stacked one is compared by its levels.
+        names = along_rows.intersection(array.indexes) or along_rows
+        for name in names.difference(rows) or names:
+            labels = pd.Index(np.ravel(*compute(array[name].data)))
+            if not labels.equals(first_labels.setdefault(name, labels)):
+                raise DataError(
+                    f"the rows of two DataArrays have different coordinates {name!r}: align them, "
+                    "as with y.sel(...) or xarray.align(X, y), or pass y.data to pair rows by "
+                    "position"
+                )
 
 
 def check_same_coordinates(**arrays: object) -> None:

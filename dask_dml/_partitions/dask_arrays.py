@@ -24,7 +24,7 @@ from dask_dml._faults.scope import using_cluster
 from dask_dml._numerics.matrix.categorical import CodedMatrix, codes_of
 from dask_dml._numerics.matrix.operations import stack_rows
 from dask_dml._partitions.chunking import BLOCK_BYTES
-from dask_dml._partitions.compute import compute_tasks, current_workers, sent_once_if_large
+from dask_dml._partitions.compute import compute_tasks, current_workers, snapshot_function
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml.errors import DataError, IncompatibleError
 
@@ -287,7 +287,7 @@ def map_row_blocks(
     input_axes = "ijabcdefgh"[: X.ndim]
     new_axes = dict(zip("klm", width, strict=False))
     output_axes = "i" + "".join(new_axes)
-    arguments = [sent_once_if_large(function), None, X, input_axes]
+    arguments = [snapshot_function(function), None, X, input_axes]
     if column is not None:
         arguments += [column, "i"]
     mapped: da.Array = da.blockwise(

@@ -25,7 +25,7 @@ from numpy.typing import DTypeLike, NDArray
 from dask_dml._numerics.matrix.categorical import CodedMatrix
 from dask_dml._numerics.matrix.operations import as_dense, empty_csr, is_csr
 from dask_dml._partitions.base_dataset import BaseDataset
-from dask_dml._partitions.compute import compute, compute_tasks, sent_once_if_large
+from dask_dml._partitions.compute import compute, compute_tasks, snapshot_function
 from dask_dml._partitions.dask_arrays import LazyRows, known_lengths, with_whole_samples
 from dask_dml._partitions.values.dtypes import (
     check_numeric,
@@ -93,9 +93,11 @@ def map_partitions(
     The lengths are stored on the result, so that `lazy_arrays` can later build arrays with known
     chunk sizes. ``lengths`` defaults to any lengths that were stored on ``frame`` in the same way.
     """
+    from dask_dml._compat.dask import guard_assignments
+
     check_partition_sizes(frame)
     meta = function(frame._meta)
-    sendable = sent_once_if_large(function)
+    sendable = snapshot_function(function)
     if isinstance(sendable, Delayed):
         # To enforce `meta`, Dask would copy it into every task, with all its categories.
         argument = as_partition_argument(sendable)
@@ -103,7 +105,8 @@ def map_partitions(
             convert_partition, argument, meta=meta, enforce_metadata=False
         )
     else:
-        mapped = frame.map_partitions(function, meta=meta)
+        mapped = frame.map_partitions(sendable, meta=meta)
+    mapped = guard_assignments(mapped)
     # The token reveals later whether the frame was modified in place.
     mapped._lengths = (tokenize(mapped), lengths or _get_stored_lengths(frame))
     return mapped
@@ -168,6 +171,12 @@ class FrameEncoding:
     has_codes: bool = False
     meta: Any = None
     is_of_frame: bool = True
+
+    def __post_init__(self) -> None:
+        # The user's frame may later be changed in place, as by `frame["a"] = ...`.
+        own = self.frame.copy()
+        vars(own).update(vars(self.frame))
+        object.__setattr__(self, "frame", own)
 
     @property
     def is_raw(self) -> bool:
@@ -263,10 +272,12 @@ class EncodedRows(LazyRows):
         columns : sequence, optional
             Column names. The default is the feature names, or 0, 1, ... for probabilities.
         """
+        from dask_dml._compat.dask import guard_assignments
+
         if not self.is_rebuildable:
             raise DataError(
                 "to_frame() cannot align rows that were persisted or changed in place: call it "
-                "first, and persist or change the DataFrame"
+                "first, assign its columns to your table, and persist or change that"
             )
         frame = self.encoding.frame
         columns = list(self.columns if columns is None else columns)
@@ -277,6 +288,7 @@ class EncodedRows(LazyRows):
         else:  # The rows already exist as a DataFrame, which keeps their integer dtypes.
             result = self.typed_frame.copy()
             result.columns = columns
+        result = guard_assignments(result)
         if self.ndim == 2:
             # Remember this array, so that `unwrap_array` can recover it from the DataFrame.
             result._transformed = (tokenize(result), self)
@@ -362,7 +374,7 @@ def map_frame(
     names = [0] if columns is None else columns
     encoding = FrameEncoding(
         frame=parts.frame,
-        converter=compose_converters(parts.converter, sent_once_if_large(function)),
+        converter=compose_converters(parts.converter, snapshot_function(function)),
         columns=names,
         dtype=np.dtype(dtype),
         row_nbytes=np.dtype(dtype).itemsize * len(names),

@@ -27,15 +27,6 @@ class PredictedSeries(dd.Series):
         super().__init__(guard_assignments(series).expr)
         self._rows = rows
 
-    def persist(self, fuse: bool = True, **options: Any) -> Any:
-        """Persist the predictions, so that they can still be assigned to some rows of the table."""
-        return guard_assignments(super().persist(fuse=fuse, **options))
-
-    def __dask_postpersist__(self) -> tuple[Callable[..., object], tuple[object, ...]]:
-        """Do the same for `dask.persist` and `Client.persist`."""
-        rebuild, arguments = super().__dask_postpersist__()
-        return lambda *given: guard_assignments(rebuild(*given)), arguments
-
     def __getattr__(self, name: str) -> Any:
         if name == "reshape":  # `TransformedTargetRegressor.predict` expects an array.
             raise AttributeError(f"a lazy Series of predictions has no reshape. {WRAPPER_ADVICE}")

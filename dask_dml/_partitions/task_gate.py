@@ -4,28 +4,31 @@ By itself, Dask starts a task on every thread, and pauses a worker only once its
 
 A task that has to wait stays in Dask's queue rather than in a thread, so its inputs can be spilled,
 and the tasks that consume a partition overtake those that would read another. No graph is changed.
+
+Only our own tasks are gated. Those of others may need no memory, or may wait for each other.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 
 import dask
-from dask.callbacks import Callback, add_callbacks
 from dask.typing import Key
 from dask.utils import key_split
 from distributed import Worker, WorkerPlugin
 from tornado.ioloop import PeriodicCallback
 
+from dask_dml._compat.dask_callbacks import passing_callback
 from dask_dml._compat.distributed import (
     admitting_tasks,
     get_executing_keys,
     hiding_leak_warnings,
     start_ready_tasks,
 )
-from dask_dml._faults.task_keys import is_fit_task
+from dask_dml._compat.stdlib import ordering_catchers
+from dask_dml._faults.task_keys import AnnotatedTask, is_fit_task, is_supervised
 from dask_dml._partitions.buffer_manager import BufferManager, Turn, get_buffer_manager
 from dask_dml._utils.resources import n_cores
 
@@ -42,6 +45,10 @@ class _TaskTurns:
         self._manager = manager
         self._turns: dict[Key, Turn] = {}
         self._watching: ExitStack | None = None
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._turns
 
     def count_admitted(self, keys: Sequence[Key]) -> int:
         """Return how many of some tasks may start, from the first on."""
@@ -73,8 +80,12 @@ def _kind_of(key: Key) -> str:
     return str(key_split(key))
 
 
+def _is_gated(task: AnnotatedTask) -> bool:
+    return is_supervised(task) and not is_fit_task(task.key)
+
+
 class WorkerGate(WorkerPlugin):
-    """Gates a worker's tasks, except those of fits, which take a turn for each block.
+    """Gates a worker's supervised tasks, except those of fits, which take a turn for each block.
 
     The fault monitor installs it. A task gives up its turn when it secedes to wait for others.
     """
@@ -87,8 +98,9 @@ class WorkerGate(WorkerPlugin):
         self._was_asked = False
         self._resources = ExitStack()
         self._resources.callback(self._turns.close)
-        self._resources.enter_context(admitting_tasks(worker, self._admit))
+        self._resources.enter_context(admitting_tasks(worker, self._admit, _is_gated))
         self._resources.enter_context(hiding_leak_warnings(manager.is_in_control))
+        self._resources.enter_context(ordering_catchers)
         retries = PeriodicCallback(self._retry, _RETRY_MS)
         retries.start()
         self._resources.callback(retries.stop)
@@ -99,7 +111,7 @@ class WorkerGate(WorkerPlugin):
 
     def _admit(self, key: Key | None) -> bool:
         self._turns.end_all_but(get_executing_keys(self._worker))
-        if key is None or is_fit_task(key):
+        if key is None:
             return True
         self._was_asked = True
         if not self._turns.count_admitted([key]):
@@ -109,7 +121,7 @@ class WorkerGate(WorkerPlugin):
 
     def _retry(self) -> None:
         start_ready_tasks(self._worker)
-        if not self._was_asked and not get_executing_keys(self._worker):
+        if not self._was_asked and self._turns.is_idle:
             self._turns.close()
         self._was_asked = False
 
@@ -160,9 +172,6 @@ def _after_graph(_graph: object, state: dict[str, Any], _has_failed: bool) -> No
         state.pop(_STATE_ENTRY).turns.close()
 
 
-GATE_CALLBACK = (None, _before_graph, _before_task, _after_task, _after_graph)
-
-
 def gating_local_tasks() -> AbstractContextManager[None]:
-    """Gate the graphs that Dask computes in this process."""
-    return nullcontext() if GATE_CALLBACK in Callback.active else add_callbacks(GATE_CALLBACK)
+    """Gate the graphs that this context computes with one of Dask's local schedulers."""
+    return passing_callback((None, _before_graph, _before_task, _after_task, _after_graph))

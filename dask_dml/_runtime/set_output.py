@@ -18,6 +18,7 @@ from scipy.sparse import issparse
 from sklearn.base import TransformerMixin
 
 from dask_dml._compat.sklearn import enable_set_output, get_frame_adapters, get_output_library
+from dask_dml._compat.stdlib import ordering_catchers
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
 from dask_dml._numerics.matrix.operations import as_dense
 from dask_dml._partitions.conversion import is_any_frame, is_frame
@@ -56,6 +57,7 @@ def _wrap_output(method: Callable[..., Any]) -> Callable[..., Any]:
     """Decorate `transform` or `fit_transform` to pass its result through `in_container`."""
 
     @wraps(method)
+    @ordering_catchers
     def call(self: RowTransformer, X: object, *args: object, **options: object) -> Any:
         return in_container(method(self, X, *args, **options), X, self)
 

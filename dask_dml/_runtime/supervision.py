@@ -15,6 +15,7 @@ from dask_dml._faults.client import cluster_client
 from dask_dml._faults.policy import FaultPolicy
 from dask_dml._faults.scope import Scope
 from dask_dml._monitoring.history import describe_fault, tabulate_faults
+from dask_dml._partitions.coordinates import check_same_rows
 from dask_dml._partitions.task_gate import gating_local_tasks
 from dask_dml._runtime.runtime import get_runtime
 from dask_dml.errors import ClusterError
@@ -128,6 +129,7 @@ def supervised(function: Callable[P, T]) -> Callable[P, T]:
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
         estimator = args[0] if args else kwargs.get("model")
         with open_scope(estimator):
+            check_same_rows(*args, *kwargs.values())
             return function(*args, **kwargs)
 
     return call

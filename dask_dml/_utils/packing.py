@@ -12,7 +12,6 @@ import operator
 import pickle
 import uuid
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
@@ -20,14 +19,12 @@ from types import FunctionType
 from typing import Any, TypeAlias, TypeVar
 
 import cloudpickle
-import dask
 from dask.core import flatten
 from dask.delayed import Delayed
 from dask.highlevelgraph import HighLevelGraph
 from dask.optimization import cull
 from dask.task_spec import GraphNode, List, Task, TaskRef
 from dask.typing import Key
-from dask.utils import parse_bytes
 
 from dask_dml._utils.functions import CallOnLoad
 
@@ -191,15 +188,6 @@ def count_packed_bytes(tasks: Mapping[Key, Any]) -> int:
     """Return the size of this package's tasks in a packed graph. The user's data is not packed."""
     arguments = (each for task in tasks.values() if type(task) is Task for each in task.args)
     return sum(len(argument) for argument in arguments if type(argument) is bytes)
-
-
-def allow_sending(nbytes: int) -> AbstractContextManager[object]:
-    """Silence Dask's advice to keep data out of a graph, for bytes that are sent on purpose."""
-    setting = "distributed.admin.large-graph-warning-threshold"
-    threshold_bytes = 2 * nbytes  # with a margin for the rest of the graph
-    if threshold_bytes < parse_bytes(dask.config.get(setting)):
-        return nullcontext()
-    return dask.config.set({setting: threshold_bytes})
 
 
 def packed_tasks(collections: Sequence[C]) -> list[C]:

@@ -26,6 +26,7 @@ from sklearn.utils import Tags, check_random_state
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._compat.sklearn import is_called_by_calibration
+from dask_dml._compat.stdlib import ordering_catchers
 from dask_dml._distributed.load_balancer import USUAL_ROUNDS
 from dask_dml._engine.checkpoint import Checkpoint
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
@@ -423,6 +424,7 @@ class Estimator(FitsNearWorkers, Storable):
     def _feature_schema(self) -> FeatureSchema:
         return FeatureSchema(self)
 
+    @ordering_catchers
     def _map_rows(
         self,
         function: Callable[[Any], Any],

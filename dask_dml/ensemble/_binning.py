@@ -35,7 +35,7 @@ from dask_dml._numerics.matrix.operations import (
 from dask_dml._numerics.matrix.sampling import is_sampled
 from dask_dml._partitions.block_source import ArraySource, DaskSource, Source, merge_column_blocks
 from dask_dml._partitions.chunking import MIN_PARTS, choose_part_bytes
-from dask_dml._partitions.compute import sent_once_if_large
+from dask_dml._partitions.compute import snapshot_function
 from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.party_sums import KEPT, PartySums
 from dask_dml._utils.arrays import mark_run_starts, weights_or_ones
@@ -515,7 +515,7 @@ def _bin_lazily(
     fair_rows = choose_part_bytes(sum(row_chunks) * row_cost_bytes, min_parts) / row_cost_bytes
     # `partial` hides the binner's fields from Dask, which would take a dataclass apart. The result
     # may be a task, and so is an argument of `call` instead of the function that is mapped.
-    to_bins = sent_once_if_large(partial(binner))
+    to_bins = snapshot_function(partial(binner))
     chunks = (row_chunks, (binner.width,))
     bins = da.map_blocks(call, to_bins, X, token="bin", dtype=np.uint8, chunks=chunks, meta=meta)
     lazy_weight = _join_offset_lazily(source, row_chunks)

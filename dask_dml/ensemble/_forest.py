@@ -19,7 +19,7 @@ from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._numerics.loss.losses import BrierLoss, Loss, SquaredLoss
 from dask_dml._numerics.matrix.operations import BlockMatrix
 from dask_dml._partitions.block_source import ArraySource, DaskSource
-from dask_dml._partitions.compute import compute, sent_once_if_large
+from dask_dml._partitions.compute import compute, snapshot_function
 from dask_dml._partitions.dask_arrays import map_row_blocks
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.param_validation import (
@@ -453,7 +453,7 @@ def _predict_raw_out_of_bag(training: TrainedEnsemble) -> Any:
     (bins,) = source.parts
     chunks = source.y.chunks[0]
     step = replace(solver.init_step, row_chunks=chunks)
-    predict = sent_once_if_large(partial(predict_out_of_bag, step, query))
+    predict = snapshot_function(partial(predict_out_of_bag, step, query))
     block_numbers = da.arange(len(chunks), chunks=1)
     weight_axes = None if source.sample_weight is None else "i"
     # Each argument is followed by its axes: i for samples, j for features and k for outputs.

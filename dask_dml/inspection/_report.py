@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import time
-import warnings
 from dataclasses import dataclass
 from importlib.resources import files
 from typing import Any
@@ -13,6 +12,7 @@ import numpy as np
 from sklearn.base import BaseEstimator
 from sklearn.utils.validation import check_is_fitted
 
+from dask_dml._compat.stdlib import filtering_warnings
 from dask_dml._inputs.rows import get_parties, open_rows
 from dask_dml._jobs.placement import near_workers
 from dask_dml._monitoring.dashboard import Board, fill_page
@@ -201,7 +201,7 @@ def _analyze_test_set(subject: _Subject, X: Any, y: Any, sample_weight: Any) -> 
         return results
     # `run_test_pass` has already warned about the data, and warnings from the bootstrap refits
     # behind the error bands say nothing about the user's model.
-    with warnings.catch_warnings(action="ignore"):
+    with filtering_warnings("ignore"):
         importance = compute_feature_importance(
             FittedSteps(subject.model, subject.pos_label), sample, subject.n_fitted
         )

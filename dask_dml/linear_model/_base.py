@@ -40,7 +40,7 @@ from dask_dml.core._estimator import RunParameters, WeightedClasses
 from dask_dml.core._run import Run
 from dask_dml.errors import DataWarning, IncompatibleError
 from dask_dml.linear_model._fit import choose_sample_fraction, solve
-from dask_dml.linear_model._leakage import detect_leaky_features
+from dask_dml.linear_model._leakage import LeakageQuery
 from dask_dml.linear_model._objective.needed_kernels import ProblemKernels
 from dask_dml.linear_model._objective.problem import SMALL_HESSIAN_COORDINATES, Problem
 from dask_dml.linear_model._predict import Finish, FittedLinearModel
@@ -175,6 +175,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         # Only an automatic solver may copy a small dataset to this process to fit it faster.
         with self._open_run(rows, self._request_columns(), may_fetch=lambda _: is_auto) as run:
             solutions = self._minimize(run)
+            leaky = self._detect_leakage(run)
 
         self._set_solutions(solutions)
         if (used := solutions[0].problem.summary.columns) is not None:
@@ -192,9 +193,13 @@ class LinearEstimator(RunParameters, FittedLinearModel):
 
         better_solver = "newton" if source.columns.has_whole_rows else "block-newton"
         self._warn_unless_converged(worst_state, advice, better_solver)
-        may_inspect_rows = source.columns.has_whole_rows and not source.columns.is_owned
-        if self._target_kind is TargetKind.CLASSES and may_inspect_rows:
-            self._warn_about_leakage(source)
+        if leaky:
+            warn_at_call_site(
+                f"{join_reprs(leaky)} alone can separate the classes perfectly in "
+                "thousands of rows, which suggests target leakage. Drop features that are not "
+                "available at prediction time",
+                DataWarning,
+            )
         return self
 
     def _set_ownership(self, X: object, run_id: str) -> None:
@@ -227,20 +232,16 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         n_iter = [max(int(solution.state.n_iter), 1) for solution in solutions]
         self.n_iter_: Any = n_iter[0] if len(n_iter) == 1 else np.array(n_iter)
 
-    def _warn_about_leakage(self, source: Source) -> None:
-        """If the fit is suspiciously good, warn about any features that leak the target."""
-        objective = self.history_["objective"]
-        if objective.iloc[-1] > _LEAKAGE_THRESHOLD * objective.max():
-            return
-        load_first_block = source.loaders()[0]
-        block = load_first_block()
-        if leaky := detect_leaky_features(block.X, block.y, source.feature_names):
-            warn_at_call_site(
-                f"{join_reprs(leaky)} alone can separate the classes perfectly in "
-                "thousands of rows, which suggests target leakage. Drop features that are not "
-                "available at prediction time",
-                DataWarning,
-            )
+    def _detect_leakage(self, run: Run) -> list[str]:
+        """If a classifier is suspiciously good, return the features that leak the target."""
+        columns = run.source.columns
+        may_inspect_rows = columns.has_whole_rows and not columns.is_owned
+        if self._target_kind is not TargetKind.CLASSES or not may_inspect_rows:
+            return []
+        objectives = np.array([row["objective"] for row in run.history.rows], np.float64)
+        if objectives[-1] > _LEAKAGE_THRESHOLD * np.fmax.reduce(objectives):
+            return []
+        return list(run.run_query(LeakageQuery(run.source.feature_names)))
 
     def _warn_unless_converged(
         self, state: OptimizerState, rounding_advice: str, better_solver: str

@@ -106,7 +106,7 @@ class JointlySolved(CrossValidated):
         raise NotImplementedError
 
     def _set_scores(
-        self, source: Source, solvers: Sequence[JointNewton], states: Sequence[GridState]
+        self, run: Run, solvers: Sequence[JointNewton], states: Sequence[GridState]
     ) -> None:
         """Set the cross-validation attributes from each target's solver and final state."""
         raise NotImplementedError
@@ -149,7 +149,7 @@ class JointlySolved(CrossValidated):
         )
         grid_states = self._pool_scores(states[: len(grid_solvers)])
         refit_states = states[len(grid_solvers) :]
-        self._set_scores(run.source, grid_solvers, grid_states)
+        self._set_scores(run, grid_solvers, grid_states)
         return [
             self._make_solution(
                 run,

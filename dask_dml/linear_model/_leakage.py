@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 from scipy.sparse import issparse
 
+from dask_dml._engine.query import Block, Query
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
 from dask_dml._numerics.matrix.keyed import drop_empty_columns
 from dask_dml._numerics.matrix.operations import as_csr, as_dense
@@ -19,6 +21,19 @@ from dask_dml._partitions.values.names import select_names
 _MAX_ROWS = 4_096
 _MIN_ROWS = 1_000
 _MIN_CLASS_ROWS = 50
+
+
+@dataclass(frozen=True)
+class LeakageQuery(Query[Any]):
+    """Looks for leaky features in the first block. Their names are the keys of the answer."""
+
+    names: Sequence[str]
+
+    def __call__(self, block: Block) -> dict[str, int]:
+        return dict.fromkeys(detect_leaky_features(block.X, block.y, self.names), 1)
+
+    def needed_blocks(self) -> list[int]:
+        return [0]
 
 
 def detect_leaky_features(X: Any, y: NDArray[Any], names: Sequence[str]) -> list[str]:

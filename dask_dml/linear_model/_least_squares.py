@@ -12,7 +12,7 @@ import scipy.sparse
 
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
-from dask_dml._engine.query import Query, Step
+from dask_dml._engine.query import Block, Query, Step
 from dask_dml._engine.solver import SequentialSolver, Solver, State, check_convergence
 from dask_dml._numerics.loss.losses import SquaredLoss
 from dask_dml._partitions.block_source import Source
@@ -390,7 +390,7 @@ class RidgeCV(JointlySolved, LinearRegressor):
         )
 
     def _set_scores(
-        self, source: Source, solvers: Sequence[JointNewton], states: Sequence[GridState]
+        self, run: Run, solvers: Sequence[JointNewton], states: Sequence[GridState]
     ) -> None:
         alphas = np.array([self._read_alphas()[state.best] for state in states])
         scores = np.array([state.scores.mean(axis=0)[state.best] for state in states])
@@ -399,12 +399,12 @@ class RidgeCV(JointlySolved, LinearRegressor):
         self.best_score_ = float(scores[0]) if has_one_alpha else scores
         self.__dict__.pop("cv_results_", None)  # from an earlier fit
         if self.store_cv_results:
-            results = self._compute_cv_results(source, solvers, states)
+            results = self._compute_cv_results(run, solvers, states)
             is_y_2d = bool(solvers[0].problems[0].summary.targets)
             self.cv_results_ = results if is_y_2d else results[:, 0]
 
     def _compute_cv_results(
-        self, source: Source, solvers: Sequence[JointNewton], states: Sequence[GridState]
+        self, run: Run, solvers: Sequence[JointNewton], states: Sequence[GridState]
     ) -> Array:
         """Compute `cv_results_` block by block, shape (n_samples, n_targets, n_alphas)."""
         with single_threaded_blas():
@@ -412,21 +412,31 @@ class RidgeCV(JointlySolved, LinearRegressor):
                 solver.leave_one_out(state.joint)
                 for solver, state in zip(solvers, states, strict=True)
             ]
-        blocks = []
-        for loader in source.loaders():
-            X, y, sample_weight = loader()
-            block_results = np.empty((X.shape[0], len(queries), len(self._read_alphas())))
-            for column, query in enumerate(queries):
-                encoded = EncodeTarget(column=column).encode(y, sample_weight)
-                target = encoded.target.astype(np.float64, copy=False)
-                weight = weights_or_ones(encoded.weight, len(target))
-                for rows, predicted in query.predict_left_out(X, target, weight):
-                    squared_errors = weight[rows, None] * (target[rows, None] - predicted) ** 2
-                    block_results[rows, column] = (
-                        squared_errors if self.scoring is None else predicted
-                    )
-            blocks.append(block_results)
-        return np.concatenate(blocks)
+        query = _LeaveOneOutQuery(queries, len(self._read_alphas()), self.scoring is None)
+        blocks = run.run_query(query)
+        return np.concatenate([blocks[number] for number in sorted(blocks)])
+
+
+@dataclass(frozen=True)
+class _LeaveOneOutQuery(Query[Any]):
+    """Predicts each row from all others. The answer has an array for each block's number."""
+
+    targets: Sequence[folds.LeaveOneOutRequest]
+    n_alphas: int
+    gives_errors: bool  # whether to return squared errors instead of predictions
+
+    is_bulky = True
+
+    def __call__(self, block: Block) -> dict[int, Array]:
+        results = np.empty((block.X.shape[0], len(self.targets), self.n_alphas))
+        for column, query in enumerate(self.targets):
+            encoded = EncodeTarget(column=column).encode(block.y, block.sample_weight)
+            target = encoded.target.astype(np.float64, copy=False)
+            weight = weights_or_ones(encoded.weight, len(target))
+            for rows, predicted in query.predict_left_out(block.X, target, weight):
+                squared_errors = weight[rows, None] * (target[rows, None] - predicted) ** 2
+                results[rows, column] = squared_errors if self.gives_errors else predicted
+        return {block.number: results}
 
 
 @with_parameters

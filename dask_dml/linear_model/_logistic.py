@@ -14,7 +14,6 @@ from dask_dml import metrics
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.solver import NO_OPTIMUM, Solver
 from dask_dml._numerics.loss.losses import LogisticLoss, MultinomialLoss, make_log_loss
-from dask_dml._partitions.block_source import Source
 from dask_dml._runtime.supervision import supervised
 from dask_dml._solvers.protocol import OptimizerState
 from dask_dml._utils.call_site import warn_at_call_site
@@ -28,6 +27,7 @@ from dask_dml._utils.param_validation import (
     with_parameters,
 )
 from dask_dml._utils.typing import Array
+from dask_dml.core._run import Run
 from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._base import LinearClassifier, NewtonRequirement, SolverParameters
 from dask_dml.linear_model._cross_validation import (
@@ -363,7 +363,7 @@ class LogisticRegressionCV(JointlySolved, LogisticClassifier):
         return PenaltyGrid(problems, self._read_metric(), tol)
 
     def _set_scores(
-        self, source: Source, solvers: Sequence[JointNewton], states: Sequence[GridState]
+        self, run: Run, solvers: Sequence[JointNewton], states: Sequence[GridState]
     ) -> None:
         (solver,) = solvers
         (state,) = states

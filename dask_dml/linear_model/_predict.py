@@ -22,6 +22,7 @@ from dask.typing import DaskCollection
 from numpy.typing import DTypeLike, NDArray
 from sklearn.utils.validation import check_is_fitted
 
+from dask_dml._compat.stdlib import ordering_catchers
 from dask_dml._numerics.matrix.keyed import KeyedValues, drop_empty_columns
 from dask_dml._numerics.matrix.operations import BlockMatrix, check_structure, is_csr
 from dask_dml._partitions.column_sums import ColumnSum
@@ -82,6 +83,7 @@ class FittedLinearModel(Estimator):
             return squeeze_outputs, np.float64
         return np.asarray, np.float64
 
+    @ordering_catchers
     def _map_raw_predictions(self, X: Any, finish: Finish, dtype: DTypeLike) -> Any:
         """Compute ``finish(X coef + intercept)`` block by block, lazily if X is lazy."""
         self._check_whole("predict alone")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from dataclasses import dataclass
 from typing import Any
 
@@ -14,6 +13,7 @@ from sklearn.model_selection import TunedThresholdClassifierCV
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._compat.sklearn import get_tuned_pos_label
+from dask_dml._compat.stdlib import filtering_warnings
 from dask_dml._utils.pipelines import is_wrapper
 from dask_dml._utils.typing import Array
 from dask_dml.metrics._labels import Label, check_pos_label, get_positive_index, is_guess
@@ -208,6 +208,6 @@ def _get_first(parameters: dict[str, Any], names: tuple[str, ...], default: obje
 def _is_decreasing(transformer: BaseEstimator) -> bool:
     """Whether a transformation of the target, such as 1 / y, reverses the order of its values."""
     probes = np.tile([[0.25], [0.75]], getattr(transformer, "n_features_in_", 1))
-    with warnings.catch_warnings(action="ignore"):  # The probes may be outside its domain.
+    with filtering_warnings("ignore"):  # The probes may be outside its domain.
         low, high = np.asarray(transformer.inverse_transform(probes)).reshape(2, -1)[:, 0]
     return bool(high < low)

@@ -10,8 +10,6 @@ None stands for a block without rows, and for anything that is computed from suc
 from __future__ import annotations
 
 import math
-import threading
-import warnings
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial, reduce
 from itertools import pairwise
@@ -25,11 +23,12 @@ from dask.task_spec import TaskRef
 from dask.utils import funcname
 from numpy.typing import NDArray
 
+from dask_dml._compat.stdlib import filtering_warnings, redirect_warnings
 from dask_dml._engine.data_summary import aligned_weight
 from dask_dml._engine.sums import add_all
 from dask_dml._partitions.compute import TaskGraph, compute_tasks, reduce_in_tree
 from dask_dml._partitions.conversion import lazy_arrays, refuse_missing, unwrap_array, warn_of_order
-from dask_dml._partitions.coordinates import check_same_coordinates
+from dask_dml._partitions.coordinates import check_same_coordinates, check_same_rows
 from dask_dml._partitions.dask_arrays import delayed_chunks, known_lengths
 from dask_dml._partitions.parties.results import is_federated
 from dask_dml._partitions.shuffle.plan import group_neighbors
@@ -40,9 +39,6 @@ from dask_dml.errors import DataError
 T = TypeVar("T")
 _Split = Callable[[list[Any], list[int]], list[list[Any]]]  # see `Plan.shuffle`
 _Runs = dict[int, NDArray[Any]]  # consecutive values of a column, by the number of their first row
-
-# `warnings.catch_warnings` changes the state of the whole process, so threads must take turns.
-_WARNINGS_LOCK = threading.Lock()
 
 # About this many scores are summarized or sorted at a time.
 _BATCH_VALUES = 2**20
@@ -108,11 +104,10 @@ def record_warnings(
     function: Callable[..., T], *arguments: object
 ) -> tuple[T, list[tuple[str, type[Warning]]]]:
     """Call a function, and return its result together with the distinct warnings that it gave."""
-    with _WARNINGS_LOCK, warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
+    caught: list[tuple[str, type[Warning]]] = []
+    with filtering_warnings("always"), redirect_warnings(lambda *warning: caught.append(warning)):
         result = function(*arguments)
-    distinct = dict.fromkeys((str(warning.message), warning.category) for warning in caught)
-    return result, list(distinct)
+    return result, list(dict.fromkeys(caught))
 
 
 class Plan:
@@ -411,6 +406,7 @@ def open_columns(**given: Any) -> dict[str, Any]:
     Arguments that are None stay None.
     """
     check_same_coordinates(**given)
+    check_same_rows(*given.values())
     given = {name: unwrap_array(values, name) for name, values in given.items()}
     warn_of_order(*given.values())
     lazy = lazy_arrays(

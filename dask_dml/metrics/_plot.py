@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from sklearn.calibration import calibration_curve
 from sklearn.metrics import confusion_matrix, roc_auc_score, roc_curve
 
+from dask_dml._compat.stdlib import ordering_catchers
 from dask_dml._partitions.conversion import compute_known_columns
 from dask_dml.metrics._labels import Label, get_positive_index, is_guess, warn_of_guess
 
@@ -126,6 +127,7 @@ def _mark_faults(ax: Axes, faults: pd.DataFrame, last_round: int) -> None:
         )
 
 
+@ordering_catchers
 def plot_roc(
     y_true: Any, score: Any, ax: Axes | None = None, *, pos_label: Label | None = None
 ) -> Axes:
@@ -178,6 +180,7 @@ def plot_roc(
     return ax
 
 
+@ordering_catchers
 def plot_calibration(
     y_true: Any, probability: Any, ax: Axes | None = None, *, pos_label: Label | None = None
 ) -> Axes:
@@ -236,6 +239,7 @@ def _is_positive(y: NDArray[Any], pos_label: Label | None) -> NDArray[np.bool_]:
     return np.asarray(y == classes[index])
 
 
+@ordering_catchers
 def plot_confusion(y_true: Any, y_pred: Any, ax: Axes | None = None) -> Axes:
     """Plot the confusion matrix, with counts and with percentages of each true class.
 

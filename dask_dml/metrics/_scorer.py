@@ -27,8 +27,10 @@ from dask_dml._compat.sklearn import (
     with_metric,
     with_scorers,
 )
+from dask_dml._compat.stdlib import ordering_catchers
 from dask_dml._inputs.rows import get_parties, open_rows
 from dask_dml._partitions.conversion import compute_columns, compute_known_columns, refuse_missing
+from dask_dml._partitions.coordinates import check_same_rows
 from dask_dml._partitions.parties.results import PartyArray, refuse_party_results
 from dask_dml._runtime.interop import to_memory
 from dask_dml._utils.call_site import warn_at_call_site
@@ -60,6 +62,7 @@ def accept_lazy_inputs(function: Callable[..., Any]) -> Callable[..., Any]:
 
     @accepts_dask_ml_arguments
     @wraps(function)
+    @ordering_catchers
     def call(*args: Any, compute: bool = True, **kwargs: Any) -> Any:
         # Take the targets, predictions and weights out of the arguments; the rest are options.
         data = {
@@ -237,10 +240,12 @@ class _LazyScorer(get_scorer_base()):  # type: ignore[misc]
     def __init__(self, scorer: object) -> None:
         self.__dict__.update(vars(scorer))
 
+    @ordering_catchers
     def __call__(
         self, estimator: BaseEstimator, X: Any, y_true: Any = None, *args: Any, **kwargs: Any
     ) -> Any:
         """Return the score. A dataset brings its own target."""
+        check_same_rows(X, y_true)
         if y_true is None:
             y_true, _ = open_rows(X).target_and_weight(estimator)
         return super().__call__(estimator, X, y_true, *args, **kwargs)

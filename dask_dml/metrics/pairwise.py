@@ -17,11 +17,12 @@ from numpy.typing import NDArray
 from sklearn.metrics import pairwise
 from sklearn.utils import check_random_state
 
+from dask_dml._compat.stdlib import ordering_catchers
 from dask_dml._inputs.rows import Rows, open_rows
 from dask_dml._numerics.matrix.sampling import draw_sample
 from dask_dml._partitions.compute import compute_tasks
 from dask_dml._partitions.conversion import lazy_arrays
-from dask_dml._partitions.coordinates import check_same_coordinates
+from dask_dml._partitions.coordinates import check_same_coordinates, check_same_rows
 from dask_dml._partitions.dask_arrays import (
     align_row_chunks,
     map_row_blocks,
@@ -177,6 +178,7 @@ def _find_nearest(X: Any, points: Any, options: dict[str, Any]) -> NDArray[np.fl
     return np.column_stack(pairwise.pairwise_distances_argmin_min(X, points, **options))
 
 
+@ordering_catchers
 def silhouette_score(
     X: Any, labels: Any, *, sample_size: int | None = None, random_state: Any = None, **options: Any
 ) -> float:
@@ -208,6 +210,7 @@ def silhouette_score(
     >>> round(silhouette_score([[0.0], [1.0], [10.0], [11.0]], [0, 0, 1, 1]), 2)
     0.9
     """
+    check_same_rows(X, labels)
     rows = open_rows(X)
     X = rows.X
     labels = open_rows(labels, argument="labels").X

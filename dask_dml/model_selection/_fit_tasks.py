@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import logging
+import math
 import pickle
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError
 from contextlib import ExitStack
 from contextvars import copy_context
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Generic, TypeVar
 
-import dask
+import joblib
 from distributed import Client, Future, KilledWorker, as_completed
-from joblib import effective_n_jobs
 from sklearn import config_context, get_config
 from sklearn.utils.parallel import Parallel, delayed
 
+from dask_dml._compat.distributed import allow_sending
 from dask_dml._compat.joblib import active_backend
 from dask_dml._compat.stdlib import redirect_warnings
 from dask_dml._engine.job_context import current_driver
@@ -70,12 +72,13 @@ def run_with_joblib(
     return_as = "generator" if active_backend().supports_return_generator else "list"
     # Lazy data requires threads: other processes have no Dask client, and each would receive a
     # copy of the cached data. A driver on a worker is not allowed to start processes.
-    if is_lazy or current_driver() or effective_n_jobs(n_jobs) == 1:
+    if is_lazy or current_driver() or joblib.effective_n_jobs(n_jobs) == 1:
         # The context holds the current client, and joblib's threads do not inherit it.
-        tasks = [delayed(copy_context().run)(call) for call in calls]
-        yield from Parallel(n_jobs, return_as=return_as, prefer="threads", require="sharedmem")(
-            tasks
-        )
+        # scikit-learn's `Parallel` would have each thread reset the process's warning filters.
+        config = get_config()
+        tasks = [joblib.delayed(copy_context().run)(_call_with, config, call) for call in calls]
+        pool = joblib.Parallel(n_jobs, return_as=return_as, prefer="threads", require="sharedmem")
+        yield from pool(tasks)
     else:
         tasks = [delayed(_catch_warnings)(call) for call in calls]
         for outcome in Parallel(n_jobs, return_as=return_as)(tasks):
@@ -134,7 +137,7 @@ def _submit_fits(
 
     index_by_future = {}
     # Dask warns about large tasks, but the data is in this process and has to be sent somehow.
-    with dask.config.set({"distributed.admin.large-graph-warning-threshold": "1 PB"}):
+    with allow_sending(math.inf):
         for index, fit in enumerate(fits):
             large_options = {name: send_once(fit.options[name]) for name in _LARGE_OPTIONS}
             sent_fit = replace(
@@ -146,6 +149,10 @@ def _submit_fits(
 
 
 def _run_in_task(fit: CandidateFit, config: Mapping[str, Any]) -> _Outcome[dict[str, Any]]:
-    """Run a fit with the caller's scikit-learn configuration."""
+    return _catch_warnings(partial(_call_with, config, fit.run))
+
+
+def _call_with(config: Mapping[str, Any], call: Callable[[], T]) -> T:
+    """Make a call with the scikit-learn configuration of another thread."""
     with config_context(**config):
-        return _catch_warnings(fit.run)
+        return call()

@@ -11,6 +11,7 @@
 from __future__ import annotations
 
 import math
+from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -28,6 +29,7 @@ from numpy.typing import NDArray
 from sklearn.utils import check_consistent_length, check_random_state
 
 from dask_dml._compat.sklearn import resolve_split_sizes
+from dask_dml._compat.stdlib import ordering_catchers
 from dask_dml._faults.scope import Scope
 from dask_dml._inputs.rows import get_parties, open_rows
 from dask_dml._partitions.conversion import (
@@ -36,7 +38,7 @@ from dask_dml._partitions.conversion import (
     unwrap_array,
     warn_of_order,
 )
-from dask_dml._partitions.coordinates import read_coordinates
+from dask_dml._partitions.coordinates import check_same_rows, read_coordinates
 from dask_dml._partitions.dask_arrays import with_known_chunks
 from dask_dml._partitions.dask_frames import count_rows, freeze_frames, is_dask_frame
 from dask_dml._partitions.indexing import (
@@ -75,6 +77,7 @@ def compute_n_splits(cv: Any, X: Any, y: Any = None, groups: Any = None) -> int:
 
 
 @accepts_dask_ml_arguments
+@ordering_catchers
 def train_test_split(
     *arrays: Any,
     test_size: float | None = None,
@@ -138,6 +141,7 @@ def train_test_split(
     columns_by_rule = {"stratify": stratify, "groups": groups, "time": time}
     requested = without_none(columns_by_rule)
     _check_one_rule(requested, shuffle)
+    check_same_rows(*arrays, *requested.values())
     opened = [_open(data) for data in arrays]
 
     # The rule says how rows are assigned to the sets, and the key is the column that it needs.
@@ -188,7 +192,7 @@ def _split_exactly(
     if any(chunks_by_input) and not any(map(is_of_parties, [*opened, key])):
         row_chunks = _get_widest_chunks(opened, chunks_by_input)
         sets = select_train_and_test(row_chunks, rule, key, sizes=sizes, random_state=random_state)
-        if rule == "time":
+        if rule in ("position", "time"):
             n_empty = [int(np.flatnonzero(rows.positions.lengths)[0]) for rows in sets]
     elif joined is not None and rule == "stratify" and isinstance(key, da.Array):
         n_train, n_test = resolve_split_sizes(n_rows, sizes)
@@ -415,6 +419,7 @@ def _split_frames(
     if rule == "position":
         *starts, n_rows = accumulate(count_rows(key_or_last_frame), initial=0)
         split = _plan_by_position(n_rows, fractions, seed)
+        n_empty = [bisect_right(starts, first) - 1 for first in (0, split.thresholds[0])]
     elif rule == "time":
         split, n_empty = _plan_by_time(key_or_last_frame, key.name, fractions, seed)
     elif rule == "groups":

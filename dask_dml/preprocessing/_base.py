@@ -47,12 +47,11 @@ shares the output between candidates only for the classes in `model_selection/_s
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from copy import copy
+from copy import copy, deepcopy
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self
 
-import dask
 import dask.array as da
 import numpy as np
 import pandas as pd
@@ -64,6 +63,7 @@ from sklearn.utils.metaestimators import available_if
 from sklearn.utils.validation import check_is_fitted, validate_data
 
 from dask_dml._compat.sklearn import default_output, with_default_output
+from dask_dml._compat.stdlib import ordering_catchers
 from dask_dml._engine.query import Block
 from dask_dml._inputs.rows import Rows, get_parties, open_rows
 from dask_dml._jobs.placement import FitsNearWorkers
@@ -78,7 +78,7 @@ from dask_dml._numerics.matrix.operations import (
 )
 from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.chunking import BLOCK_BYTES
-from dask_dml._partitions.compute import sent_once_if_large
+from dask_dml._partitions.compute import snapshot_function
 from dask_dml._partitions.conversion import column_names, is_frame, unwrap_array, unwrap_if_array
 from dask_dml._partitions.coordinates import is_data_array, read_coordinates
 from dask_dml._partitions.dask_arrays import (
@@ -189,11 +189,12 @@ def _array_to_frame(X: da.Array, names: Sequence[str] | None) -> dd.DataFrame:
         )
     import dask.dataframe as dd
 
+    from dask_dml._compat.dask import keep_objects
+
     X = with_whole_samples(X)
     # Every task carries the labels, and a range takes no space.
     labels = pd.RangeIndex(X.shape[1]) if names is None else names
-    with dask.config.set({"dataframe.convert-string": False}):  # objects may not be strings
-        frame: dd.DataFrame = dd.from_dask_array(X, columns=labels)
+    frame: dd.DataFrame = keep_objects(dd.from_dask_array(X, columns=labels))
     return frame
 
 
@@ -253,10 +254,10 @@ def any_step(steps: Iterable[object], flag: str) -> bool:
 def bind_step(function: Callable[..., Any], before: FrameEncoding) -> Any:
     """Return the converter ``part -> function(before.columns, before.converter, part)``.
 
-    The result may be a Delayed, so that a large converter is sent to the workers only once.
+    The function is copied. A large converter becomes a Delayed, so that it is sent only once.
     """
-    converter = bind_converter(partial(function, before.columns), before.converter)
-    return converter if is_dask_collection(converter) else sent_once_if_large(converter)
+    converter = bind_converter(partial(deepcopy(function), before.columns), before.converter)
+    return converter if is_dask_collection(converter) else snapshot_function(converter)
 
 
 def _apply(
@@ -366,6 +367,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         remember_coordinates(self, read_coordinates(original))
         return in_container(result, original, self)
 
+    @ordering_catchers
     def transform(self, X: Any, **options: Any) -> Any:
         """Transform X.
 
@@ -435,7 +437,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
             The result is lazy if X is.
         """
         check_is_fitted(self)
-        input_names = getattr(self, "feature_names_in_", pd.RangeIndex(self.n_features_in_))
+        input_names = pd.Index(getattr(self, "feature_names_in_", range(self.n_features_in_)))
         if isinstance(self, OneToOneFeatureMixin) and is_data_array(X):
             check_coordinates(self, X)
         rows = open_rows(X).X
@@ -581,7 +583,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
 
         If possible, the surrogate sample is transformed too, which saves the next step a pass.
         """
-        step = with_default_output(self)  # A later refit does not affect this copy.
+        step = with_default_output(self)
         frame = self._select(before.frame) if before.is_raw else before.frame
         empty_output = self._empty_output(before.dtype)
         surrogate = None

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from copy import copy
 from functools import partial
 from operator import call
 from typing import Any, Self
@@ -19,7 +18,7 @@ from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._faults.scope import using_cluster
 from dask_dml._jobs.placement import FitsNearWorkers
-from dask_dml._partitions.compute import compute_sum, sent_once_if_large
+from dask_dml._partitions.compute import compute_sum, snapshot_function
 from dask_dml._partitions.conversion import (
     column_names,
     is_frame,
@@ -80,8 +79,7 @@ class _FrameTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
             raise DataError(
                 f"Columns of 'X' do not match the training columns: {absent[0]!r} is missing"
             )
-        # Use a copy, so that refitting this transformer does not change lazy results.
-        return self._map(copy(self)._convert, X)
+        return self._map(self._convert, X)
 
     def _open(self, X: Any) -> Any:
         """Return X as a pandas or Dask DataFrame with unique column names."""
@@ -242,7 +240,7 @@ class DummyEncoder(_FrameTransformer, TransformerMixin):
     def inverse_transform(self, X: Any) -> Any:
         """Convert the dummy columns back to the original categorical columns."""
         check_is_fitted(self)
-        return self._map(copy(self)._decode, X)
+        return self._map(self._decode, X)
 
     def _convert(self, part: pd.DataFrame) -> pd.DataFrame:
         part = _convert_columns(part[list(self.columns_)], self.dtypes_)
@@ -389,7 +387,7 @@ def _map(function: Callable[[Any], Any], y: Any) -> Any:
         return function(y)
     meta = function(np.empty(0, y.dtype))
     # The function is passed as an argument of `call`, because a large one becomes a Delayed.
-    return da.map_blocks(call, sent_once_if_large(function), y, dtype=meta.dtype, meta=meta)
+    return da.map_blocks(call, snapshot_function(function), y, dtype=meta.dtype, meta=meta)
 
 
 def _count_labels(y: NDArray[Any]) -> PartialCounts:

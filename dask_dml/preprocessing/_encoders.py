@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Sequence
 from copy import copy
 from functools import partial
@@ -15,6 +14,7 @@ from numpy.typing import DTypeLike, NDArray
 from sklearn.utils.validation import validate_data
 
 from dask_dml._compat.sklearn import with_default_output
+from dask_dml._compat.stdlib import filtering_warnings
 from dask_dml._numerics.matrix.categorical import NO_CATEGORY, CategoricalBlock
 from dask_dml._numerics.matrix.operations import as_dense
 from dask_dml._partitions.conversion import is_frame
@@ -102,8 +102,7 @@ class BaseEncoder(LazyTransformer):
         # An encoder that refuses unknown values gets its first category as a placeholder.
         unknown = 0 if self.handle_unknown == "error" else ABSENT
         every_category = np.where(row_numbers < sizes, row_numbers, unknown)
-        with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", "Found unknown categories")
+        with filtering_warnings("ignore", "Found unknown categories"):
             outputs = encode(numbered, every_category)
         return [outputs[: size + 1, j].copy() for j, size in enumerate(sizes)]
 
@@ -326,7 +325,7 @@ class CategoryLocator:
         self._checker = with_default_output(checker)
         first_categories = self._make_frame([categories[:1] for categories in encoder.categories_])
         # The real fit has already warned of dates.
-        with warnings.catch_warnings(action="ignore", category=DataWarning):
+        with filtering_warnings("ignore", category=DataWarning):
             sklearn.preprocessing.OneHotEncoder.fit(self._checker, first_categories)
 
     def locate(self, rows: Any) -> list[NDArray[np.int32]]:

@@ -23,7 +23,7 @@ from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import DataSummaryQuery
 from dask_dml._inputs.rows import Rows
 from dask_dml._numerics.matrix.operations import empty_csr
-from dask_dml._partitions.compute import compute, sent_once_if_large
+from dask_dml._partitions.compute import compute, snapshot_function
 from dask_dml._partitions.dask_arrays import join_chunks
 from dask_dml._partitions.dask_frames import as_partition_argument, is_dask_frame
 from dask_dml._runtime.supervision import supervised
@@ -207,7 +207,7 @@ class ALS(RunParameters, Estimator):
         frame = open_interactions(X, [self.user, self.item])
         if not is_dask_frame(frame):
             return score_pairs(frame).to_numpy()
-        lazy_score_pairs = as_partition_argument(sent_once_if_large(score_pairs))
+        lazy_score_pairs = as_partition_argument(snapshot_function(score_pairs))
         return frame.map_partitions(_call, lazy_score_pairs, meta=(None, "f8"))
 
     @supervised

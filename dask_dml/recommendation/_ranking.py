@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from pandas.api.types import is_numeric_dtype, is_object_dtype
 from scipy.sparse import csr_array
 
+from dask_dml._compat.stdlib import ordering_catchers
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._partitions.compute import compute
 from dask_dml._partitions.dask_frames import is_dask_frame
@@ -87,6 +88,7 @@ def _list_by_rank(scores: NDArray[np.float32], best: NDArray[np.int64]) -> pd.Da
     )
 
 
+@ordering_catchers
 def ranking_metrics(
     recommended: Any, test: Any, user: str = "user", item: str = "item", k: int | None = None
 ) -> dict[str, float]:
@@ -214,10 +216,9 @@ def _match_ids(best: Any, relevant: Any) -> list[Any]:
     tables = [table.astype(common_dtypes).rename(columns=names) for table in (best, relevant)]
     if not any(map(is_dask_frame, tables)):
         return tables
-    import dask.dataframe as dd
+    from dask_dml._compat.dask import join_partitions
 
-    with dask.config.set({"dataframe.convert-string": False}):
-        return [t if is_dask_frame(t) else dd.from_pandas(t, 1, sort=False) for t in tables]
+    return [t if is_dask_frame(t) else join_partitions([dask.delayed(t)], t[:0]) for t in tables]
 
 
 def _get_id_dtype(column: Any) -> Any:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import inspect
+from concurrent.futures import ThreadPoolExecutor
+from threading import Barrier
 
 import dask.dataframe as dd
 import pandas as pd
@@ -106,3 +108,18 @@ def test_frames_stay_aligned_without_their_first_partitions(frame):
     assert not compat.share_source([X, unrelated])
     assert X.divisions == frame.divisions[1:]
     pd.testing.assert_frame_equal(X.assign(b=y).compute(), frame.compute()[2:])
+
+
+def test_threads_that_plan_frames_share_no_lock():
+    """In Python 3.11, one thread could hold the lock of `Projection`, and another of its input."""
+    frame = dd.from_pandas(pd.DataFrame({"a": [1], "b": [2]}), npartitions=1)
+    barrier = Barrier(2)
+
+    def meet(part):
+        barrier.wait(timeout=10.0)
+        return part
+
+    meet.__dask_tokenize__ = lambda: "meet"
+    with ThreadPoolExecutor(2) as pool:
+        planned = pool.map(lambda name: frame[[name]].map_partitions(meet).columns, "ab")
+        assert list(map(list, planned)) == [["a"], ["b"]]

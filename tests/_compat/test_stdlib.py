@@ -1,11 +1,15 @@
-"""A signal that ends a wait must not block the event loop that completes the future."""
+"""Waits that a signal ends, and warnings in several threads."""
 
 import itertools
+import pickle
 import sys
 import threading
-from concurrent.futures import Future
+import warnings
+from concurrent.futures import Future, ThreadPoolExecutor
 
-from dask_dml._compat.stdlib import wait
+import pytest
+
+from dask_dml._compat.stdlib import filtering_warnings, ordering_catchers, redirect_warnings, wait
 
 
 def wait_until_interrupted(future, n_steps):
@@ -36,3 +40,36 @@ def test_a_future_can_be_completed_wherever_its_wait_was_interrupted():
         loop.join(5)
         assert not loop.is_alive(), n_steps
     assert n_steps > 10
+
+
+def get_state():
+    return [*warnings.filters], warnings.showwarning, warnings.catch_warnings
+
+
+def test_a_filter_holds_only_in_its_thread_and_its_block():
+    before = get_state()
+    with filtering_warnings("ignore", "un"), ThreadPoolExecutor(1) as pool:
+        warnings.warn("unimportant", stacklevel=1)
+        with pytest.raises(UserWarning):
+            warnings.warn("important", stacklevel=1)
+        assert isinstance(pool.submit(warnings.warn, "unimportant").exception(), UserWarning)
+        pickle.dumps(warnings.filters[0])
+    assert get_state() == before
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: warnings.catch_warnings(record=True, action="ignore"),
+        lambda: filtering_warnings("ignore"),
+        lambda: redirect_warnings(print),
+    ],
+)
+def test_blocks_that_end_out_of_order_leave_nothing_behind(make):
+    before = get_state()
+    with ordering_catchers, ThreadPoolExecutor(1) as pool:
+        second = make()
+        with make():
+            pool.submit(second.__enter__).result()
+        pool.submit(second.__exit__, None, None, None).result()
+    assert get_state() == before

@@ -278,3 +278,42 @@ def test_numeric_coordinates_are_compared_by_value_with_arrays_and_frames():
 def test_a_list_of_masked_rows_keeps_its_masks():
     rows = list(np.ma.masked_equal([[1.0], [-999.0]], -999.0))
     assert dml.impute.SimpleImputer().fit(rows).statistics_.tolist() == [1.0]
+
+
+PAIRING_CALLS = {
+    "fit": lambda X, y, _: Ridge().fit(X, y),
+    "weights": lambda X, y, _: Ridge().fit(X, Y, sample_weight=y),
+    "score": lambda X, y, _: Ridge().fit(X, Y).score(X, y),
+    "pipeline": lambda X, y, _: make_pipeline(StandardScaler(), Ridge()).fit(X, y),
+    "score of a pipeline": lambda X, y, _: dml.metrics.evaluate(
+        make_pipeline(StandardScaler(), Ridge()).fit(X, Y), X, y
+    ),
+    "search": lambda X, y, _: GridSearchCV(Ridge(), {"alpha": [1]}, cv=2).fit(X, y),
+    "score of a search": lambda X, y, _: (
+        GridSearchCV(Ridge(), {"alpha": [1]}, cv=2).fit(X, Y).score(X, y)
+    ),
+    "cross-validation": lambda X, y, _: cross_validate(Ridge(), X, y, cv=2),
+    "comparison": lambda X, y, _: dml.compare_models({"ridge": Ridge()}, X, y, cv=2),
+    "scorer": lambda X, y, _: dml.metrics.get_scorer("r2")(Ridge().fit(X, Y), X, y),
+    "silhouette": lambda X, y, _: pairwise.silhouette_score(X, y),
+    "split": lambda X, y, _: train_test_split(X, y),
+    "metric": lambda X, y, _: dml.metrics.r2_score(X[:, 0], y),
+    "store": lambda X, y, folder: dml.write_dataset(folder / "a.zarr", X, y, overwrite=True),
+}
+
+
+@pytest.mark.parametrize("name", PAIRING_CALLS)
+@pytest.mark.parametrize("fault", ["flipped", "transposed", "shifted"])
+def test_rows_with_other_coordinates_are_not_paired(tmp_path, name, fault):
+    grid = {"y": np.arange(6.0), "x": np.arange(10.0)}
+    cube = xr.DataArray(VALUES.reshape(6, 10, 4), grid, ("y", "x", "band"))
+    labels = xr.DataArray(Y.reshape(6, 10), grid, ("y", "x"))
+    X = cube.chunk(y=3).stack(pixel=("y", "x")).T
+    PAIRING_CALLS[name](X, labels.stack(pixel=("y", "x")), tmp_path)
+    wrong = {
+        "flipped": labels[::-1].stack(pixel=("y", "x")),
+        "transposed": labels.stack(pixel=("x", "y")),
+        "shifted": labels.assign_coords(x=grid["x"] + 1).stack(cell=("y", "x")).reset_index("cell"),
+    }
+    with pytest.raises(DataError, match="rows of two DataArrays have different coordinates"):
+        PAIRING_CALLS[name](X, wrong[fault], tmp_path)

@@ -124,8 +124,6 @@ def test_a_full_process_uses_each_partition_before_it_reads_the_next(monkeypatch
     def note_start(key, _graph, state):
         started.append((key.partition("-")[0], len(state["running"])))
 
-    # Dask's set of callbacks is global, and threads of earlier tests may have left the gate in it.
-    monkeypatch.setattr(Callback, "active", set())
     limit_memory(monkeypatch, 1)
     started = []
     tasks = [dask.delayed(len)(dask.delayed(bytes)(n)) for n in range(6)]
@@ -133,6 +131,15 @@ def test_a_full_process_uses_each_partition_before_it_reads_the_next(monkeypatch
         assert list(run(*tasks)) == list(range(6))
     assert started == [("bytes", 1), ("len", 1)] * 6
     assert not Callback.active
+
+
+def test_the_graphs_of_other_threads_are_not_gated(monkeypatch):
+    limit_memory(monkeypatch, 1)
+    meet = dask.delayed(Barrier(2).wait)
+    tasks = [meet(DEADLINE_S) for _ in range(2)]
+    with dml.supervise(), ThreadPoolExecutor(1) as pool:
+        assert not Callback.active
+        assert sorted(pool.submit(dask.compute, *tasks, num_workers=2).result()) == [0, 1]
 
 
 def test_a_process_with_ample_memory_uses_all_threads(monkeypatch):

@@ -12,6 +12,7 @@ import pytest
 import scipy.sparse
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from sklearn.base import clone
 
 import dask_dml as dml
 from dask_dml._numerics.matrix.operations import as_dense
@@ -21,7 +22,7 @@ from dask_dml._partitions.shuffle.by_tasks import shuffle_by_tasks
 from dask_dml._partitions.shuffle.in_memory import shuffle_in_memory
 from dask_dml._partitions.shuffle.plan import ShufflePlan, count_shuffled_blocks
 from dask_dml._partitions.shuffle.through_cache import shuffle_through_cache
-from dask_dml.errors import DataError
+from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.linear_model import SGDRegressor
 
 
@@ -105,7 +106,12 @@ def test_data_beyond_memory_is_read_once_and_gives_the_same_model(limit, fill_me
             model.fit(lazy, X[:, 0])
             assert set(reads.values()) == {1}
         else:
-            with pytest.warns(UserWarning, match="could not be cached"):
+            with pytest.raises(
+                IncompatibleError, match=r"needs about 109\.38 kiB.*dml\.cache\.limit"
+            ):
+                clone(model).fit(lazy, X[:, 0])
+            assert max(reads.values()) <= 4
+            with dask.config.set({"dml.cache.limit": "109.38 kiB"}):
                 model.fit(lazy, X[:, 0])
     np.testing.assert_array_equal(model.coef_, expected)
     assert not [*tmp_path.iterdir()]

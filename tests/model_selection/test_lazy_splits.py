@@ -212,3 +212,13 @@ def test_indices_are_listed_on_request():
     X = da.from_array(FEATURES, 110)
     found = cross_validate(LogisticRegression(), X, LABELS, cv=KFold(2), return_indices=True)
     assert found["indices"]["test"][1].tolist() == [*range(150, 300)]
+
+
+@pytest.mark.parametrize("test_size", [0.25, 0.5, 0.1, 30])
+def test_the_last_rows_begin_in_the_first_partition_of_their_frame(test_size):
+    rows = pd.DataFrame({"a": range(400)})
+    table = dd.from_pandas(rows, npartitions=4)
+    _, X_test, _, y_test = train_test_split(table, table["a"], test_size=test_size, shuffle=False)
+    _, expected = train_test_split(rows, test_size=test_size, shuffle=False)
+    pd.testing.assert_frame_equal(X_test.head(), expected.head())
+    pd.testing.assert_frame_equal(X_test.assign(a=y_test).compute(), expected)

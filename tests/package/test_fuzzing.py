@@ -49,7 +49,8 @@ def list_public_names():
         module = import_module(f"dask_dml.{name}")
         for each in getattr(module, "__all__", dir(module)):
             value = getattr(module, each)
-            is_metric = hasattr(value, "__wrapped__") or each.endswith("_score")
+            is_decorated = hasattr(value, "__wrapped__") and not each.startswith("plot_")
+            is_metric = is_decorated or each.endswith("_score")
             is_inference = each in ("LikelihoodRatio", "Summary", "likelihood_ratio")
             if is_metric or not (name.startswith("metrics") or is_inference):
                 yield each

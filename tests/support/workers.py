@@ -61,7 +61,13 @@ class World:
 
     def __init__(self, policy=POLICY, seed=0, telemetry=None):
         self.starting = set()
-        self.membership = FailureDetector(policy, seed=seed, is_starting=self.starting.__contains__)
+        self.shared = set()
+        self.membership = FailureDetector(
+            policy,
+            seed=seed,
+            is_starting=self.starting.__contains__,
+            is_shared=self.shared.__contains__,
+        )
         self.policy = policy
         self.random = random.Random(seed)
         self.machines = {}

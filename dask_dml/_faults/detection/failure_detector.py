@@ -13,6 +13,8 @@ observations and executes the actions that the methods return. With the default 
 - A suspect *recovers* as soon as it responds again.
 - A worker is *drained* when the cloud announces that its machine will be preempted, or when its
   loss is predicted twice in a row and other workers can do its work.
+- A worker that is *shared* with the tasks of others is neither drained on a prediction, nor
+  declared dead while its process may exist. If it stays silent, it is *vacated* instead.
 """
 
 from __future__ import annotations
@@ -106,6 +108,10 @@ class Evict(StateChange):
     """Remove the dead worker from the cluster. The detector has already stopped tracking it."""
 
 
+class Vacate(StateChange):
+    """Move our own work away from the worker, which stays in the cluster as a suspect."""
+
+
 @dataclass(frozen=True, slots=True)
 class Drain(StateChange):
     """Copy the worker's data to other workers and retire it, within `left_s` seconds."""
@@ -113,7 +119,7 @@ class Drain(StateChange):
     left_s: float
 
 
-Action = Inquire | Suspect | Recover | Evict | Drain
+Action = Inquire | Suspect | Recover | Evict | Vacate | Drain
 
 
 @dataclass(slots=True, eq=False)
@@ -139,6 +145,9 @@ class _WorkerHealth:
     is_draining: bool = False
     is_suspect: bool = False
     suspected_s: float = math.inf
+    # This is decided when it becomes suspect, since a task that is cancelled later keeps running.
+    is_shared: bool = False
+    vacated_s: float = -math.inf
 
 
 class FailureDetector:
@@ -146,8 +155,8 @@ class FailureDetector:
 
     Methods return the actions to execute, in order. Times are in seconds on a monotonic clock.
     Reports about unknown workers are ignored. ``is_starting`` returns whether a worker is still
-    importing modules and compiling kernels, and ``is_replaceable`` whether a set of other workers
-    may do all of its work.
+    importing modules and compiling kernels, ``is_replaceable`` whether a set of other workers
+    may do all of its work, and ``is_shared`` whether it has tasks that are not ours.
     """
 
     def __init__(
@@ -157,9 +166,11 @@ class FailureDetector:
         seed: int = 0,
         is_starting: Callable[[str], bool] = lambda worker: False,
         is_replaceable: Callable[[str, Set[str]], bool] = lambda worker, others: bool(others),
+        is_shared: Callable[[str], bool] = lambda worker: False,
     ) -> None:
         self._is_starting = is_starting
         self._is_replaceable = is_replaceable
+        self._is_shared = is_shared
         self._random = random.Random(seed)  # selects the workers for indirect probes
         self._clock = PauseAwareClock(TICK_S)
         self._workers: dict[str, _WorkerHealth] = {}
@@ -266,9 +277,12 @@ class FailureDetector:
         time_s = self._clock.time_s(now_s)
         health.nanny_reply_s = time_s
         evidence = f"its nanny sees the process stopped for {stopped_s:.1f} s"
-        if stopped_s >= self.policy.confirm_s:
-            return self._evict(health, evidence)
-        return self._suspect(health, time_s, evidence)
+        suspicion = self._suspect(health, time_s, evidence)
+        if stopped_s < self.policy.confirm_s:
+            return suspicion
+        if health.is_shared:
+            return suspicion + self._vacate(health, time_s, evidence)
+        return self._evict(health, evidence)
 
     def record_notice(self, worker: str, left_s: float, source: str) -> list[Action]:
         """Record a cloud's notice that the worker will be preempted in ``left_s`` seconds."""
@@ -366,24 +380,33 @@ class FailureDetector:
         """Whether importing modules or compiling, which takes seconds, may explain a silence."""
         if not self._is_starting(health.address):
             return False
+        is_brief = silence_s < self.policy.unreachable_s
         has_nanny_report = bool(health.process)
-        if has_nanny_report:
-            return health.process in ("running", "swapping")
-        return silence_s < self.policy.unreachable_s
+        if not has_nanny_report:
+            return is_brief
+        is_busy = health.process in ("running", "swapping")
+        # The task of someone else may keep it busy for hours.
+        return is_busy and (is_brief or not self._is_shared(health.address))
 
     def _suspect(self, health: _WorkerHealth, time_s: float, evidence: str) -> list[Action]:
         if health.is_suspect:
             return []
         health.is_suspect = True
         health.suspected_s = time_s
+        health.is_shared = self._is_shared(health.address)
         return [Suspect(health.address, evidence)]
 
     def _check_unreachable(self, health: _WorkerHealth, time_s: float) -> list[Action]:
         """Evict a suspect if both it and its nanny have been unreachable for too long."""
         # Silence counts only since all workers were last silent at once, because that suggests that
         # the scheduler itself was cut off.
-        unreached_s = time_s - max(health.last_sign_s, health.nanny_reply_s, self._all_silent_at_s)
-        if not (health.is_suspect and unreached_s >= self.policy.unreachable_s):
+        silence_s = time_s - max(health.last_sign_s, self._all_silent_at_s)
+        if not (health.is_suspect and silence_s >= self.policy.unreachable_s):
+            return []
+        if health.is_shared:
+            return self._vacate(health, time_s, f"it has been silent for {silence_s:.1f} s")
+        unreached_s = min(silence_s, time_s - health.nanny_reply_s)
+        if unreached_s < self.policy.unreachable_s:
             return []
         evidence = f"neither it nor a nanny could be reached for {unreached_s:.1f} s"
         return self._evict(health, evidence)
@@ -391,6 +414,13 @@ class FailureDetector:
     def _evict(self, health: _WorkerHealth, evidence: str) -> list[Action]:
         del self._workers[health.address]
         return [Evict(health.address, evidence)]
+
+    def _vacate(self, health: _WorkerHealth, time_s: float, evidence: str) -> list[Action]:
+        """Vacate a worker from time to time, since Dask gives it tasks again between our calls."""
+        if time_s < health.vacated_s + self.policy.unreachable_s:
+            return []
+        health.vacated_s = time_s
+        return [Vacate(health.address, f"{evidence}, but it has tasks of others")]
 
     def _inquire(self, health: _WorkerHealth, time_s: float) -> Action:
         """Have a late worker pinged, also by a few relays: other workers that are not suspect."""
@@ -427,7 +457,8 @@ class FailureDetector:
         for health in worst_first:
             if len(actions) >= n_allowed:
                 break
-            if not self._is_replaceable(health.address, staying - {health.address}):
+            is_replaceable = self._is_replaceable(health.address, staying - {health.address})
+            if not is_replaceable or self._is_shared(health.address):
                 continue
             staying.remove(health.address)
             health.is_draining = True

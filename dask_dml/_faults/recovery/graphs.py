@@ -8,7 +8,7 @@ forever, or would blame the wrong task.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Set
 from typing import NamedTuple
 
 from dask.typing import Key
@@ -17,7 +17,9 @@ from distributed import KilledWorker, Scheduler
 
 from dask_dml._compat.distributed import TaskState, WorkerState, monotonic
 from dask_dml._compat.scheduler import (
+    abandoning_results,
     fail_task,
+    is_shuffling,
     reschedule_tasks,
     schedule_on,
     schedule_tasks,
@@ -27,7 +29,7 @@ from dask_dml._compat.scheduler import (
 from dask_dml._faults.policy import FaultPolicy
 from dask_dml._faults.recovery.quarantine import Quarantine
 from dask_dml._faults.shortage import Shortage
-from dask_dml._faults.task_keys import attempt_of
+from dask_dml._faults.task_keys import attempt_of, is_fit_task, is_supervised
 from dask_dml._faults.worker_demand import UNAVAILABLE_RESOURCE
 from dask_dml._utils.worker_memory import explain_small_workers
 from dask_dml.errors import ClusterError
@@ -60,15 +62,27 @@ class GraphRecovery:
     """Moves, holds and fails tasks on the scheduler.
 
     ``publish`` receives the kind, worker, evidence and action of each `FaultEvent`.
+    ``list_callers`` returns the clients that have one of our calls open.
     """
 
-    def __init__(self, scheduler: Scheduler, publish: Callable[[str, str, str, str], None]) -> None:
+    def __init__(
+        self,
+        scheduler: Scheduler,
+        publish: Callable[[str, str, str, str], None],
+        list_callers: Callable[[], Iterable[str]],
+    ) -> None:
         self._scheduler = scheduler
+        self._list_callers = list_callers
         self._publish = publish
         self._held: dict[Key, _Held] = {}
         self.quarantine = Quarantine(FaultPolicy())
         # The memory limit of each worker that has died at it, in bytes.
         self.out_of_memory: dict[str, int] = {}
+
+    def is_shared(self, worker: str) -> bool:
+        """Whether a worker has actors, or tasks that no caller needs."""
+        state = self._scheduler.workers.get(worker)
+        return state is not None and is_shared(self._scheduler, state, self._list_callers())
 
     # -- tasks that cannot start ------------------------------------------------------------
 
@@ -85,21 +99,44 @@ class GraphRecovery:
             schedule_tasks(scheduler, stranded)
 
     def move_queued(self, worker: WorkerState, evidence: str) -> None:
-        """Give the tasks that a paused or retiring worker has not started to other workers."""
+        """Give our tasks that a paused or retiring worker has not started to other workers."""
         not_started = worker.processing - worker.executing.keys() - worker.long_running
-        movable = [
-            task.key
-            for task in not_started
-            # Tasks of a fit's round stay, since the round starts copies of them by itself.
-            if attempt_of(task.key) is None and self._list_candidates(task)
+        self._move(self._select_movable(not_started), worker, evidence)
+
+    def vacate(self, worker: WorkerState, evidence: str) -> None:
+        """Have other workers compute our tasks and results, in place of one that is silent."""
+        scheduler = self._scheduler
+        movable = self._select_movable(worker.processing)
+        staying = worker.processing - movable
+        wanted = _list_wanted(scheduler, self._list_callers())
+        needed = set(wanted).union(*(task.dependencies for task in list_unfinished(wanted)))
+        results = [
+            task
+            for task in needed & worker.has_what
+            # A fit replaces its own blocks.
+            if staying.isdisjoint(task.dependents) and not is_fit_task(task.key)
         ]
-        if movable:
-            reschedule_tasks(self._scheduler, movable)
-            action = f"{len(movable)} tasks given to other workers"
+        # A shuffle cannot repeat a part while all its workers remain.
+        if is_shuffling(scheduler) or not can_recompute_data(results, worker):
+            results = []
+        with abandoning_results(scheduler, worker, results) as lost:
+            self._move(movable | lost, worker, evidence)
+
+    def _select_movable(self, tasks: Set[TaskState]) -> set[TaskState]:
+        own = tasks - _select_others(self._scheduler, tasks, self._list_callers())
+        # Tasks of a fit's round stay, since the round starts copies of them by itself.
+        return {
+            task for task in own if attempt_of(task.key) is None and self._list_candidates(task)
+        }
+
+    def _move(self, tasks: Collection[TaskState], worker: WorkerState, evidence: str) -> None:
+        if tasks:
+            reschedule_tasks(self._scheduler, [task.key for task in tasks])
+            action = f"{len(tasks)} tasks given to other workers"
             self._publish("work-duplicated", worker.address, evidence, action)
 
-    def is_blocking_shuffle(self, worker: WorkerState, clients: Iterable[str]) -> bool:
-        """Whether a shuffle of these clients has tasks that only this worker may run.
+    def is_blocking_shuffle(self, worker: WorkerState) -> bool:
+        """Whether a shuffle of ours has tasks that only this worker may run.
 
         Dask restarts such a shuffle only when the worker is removed.
         """
@@ -109,17 +146,14 @@ class GraphRecovery:
             if task.worker_restrictions == {worker.address}
             and _SHUFFLE_ANNOTATION in (task.annotations or ())
         }
-        if not bound:
-            return False
-        needed = list_unfinished(self._list_wanted(clients))
-        return bool(bound & needed)
+        return bound != _select_others(self._scheduler, bound, self._list_callers())
 
     def detect_stall(self, client: str) -> Shortage | None:
         """Return a `Shortage` if a client's work is held up by tasks that no worker may run."""
         blocked = self._list_blocked()
         if not blocked:
             return None
-        needed = list_unfinished(self._list_wanted([client]))
+        needed = list_unfinished(_list_wanted(self._scheduler, [client]))
         needed_but_blocked = needed & blocked
         can_others_progress = any(
             task.state in ("processing", "queued") for task in needed - blocked
@@ -152,23 +186,17 @@ class GraphRecovery:
         valid = self._scheduler.valid_workers(task)  # None if the task has no restrictions
         return self._scheduler.running if valid is None or task.loose_restrictions else valid
 
-    def _list_wanted(self, clients: Iterable[str]) -> list[TaskState]:
-        """Return the tasks of which the clients hold futures."""
-        connected = self._scheduler.clients
-        states = [connected[client] for client in clients if client in connected]
-        return [task for state in states for task in state.wants_what]
-
     # -- tasks that may be killing workers --------------------------------------------------
 
-    def take_over_retries(self, keys: Collection[Key], clients: Iterable[str]) -> list[TaskState]:
+    def take_over_retries(self, keys: Collection[Key]) -> list[TaskState]:
         """Keep Dask from giving up on a lost worker's tasks ``keys``, so that we can judge them.
 
-        This applies to the tasks that ``clients`` need outside the rounds of a fit, since rounds
+        This applies to the tasks that the callers need outside the rounds of a fit, since rounds
         manage their own retries. Returns those tasks, and forgets the others.
         """
         if not keys:
             return []
-        wanted = self._list_wanted(clients)
+        wanted = _list_wanted(self._scheduler, self._list_callers())
         round_tasks = [task for task in wanted if attempt_of(task.key) is not None]
         plain_tasks = list_unfinished(wanted) - list_unfinished(round_tasks)
         taken_over = []
@@ -292,7 +320,7 @@ def _explain_poison(task_name: str, victims: list[str], out_of_memory: Mapping[s
         limits_bytes = [out_of_memory[worker] for worker in victims if worker in out_of_memory]
         return (
             f"{task_name} cannot be computed, since {explain_small_workers(limits_bytes)}, or use "
-            "smaller partitions"
+            "smaller partitions, as with read_frame(..., partition_size='16 MB')"
         )
     return (
         f"{task_name} is poison: {len(victims)} workers died or froze while computing it "
@@ -314,10 +342,32 @@ def list_unfinished(tasks: Iterable[TaskState]) -> set[TaskState]:
     return unfinished
 
 
-def can_recompute_data(worker: WorkerState) -> bool:
-    """Whether no scattered data would be needed in vain if a worker lost all that it holds."""
+def _list_wanted(scheduler: Scheduler, clients: Iterable[str]) -> list[TaskState]:
+    """Return the tasks of which the clients hold futures."""
+    states = filter(None, map(scheduler.clients.get, clients))
+    return [task for state in states for task in state.wants_what]
+
+
+def _select_others(
+    scheduler: Scheduler, tasks: Set[TaskState], callers: Iterable[str]
+) -> set[TaskState]:
+    """Return the tasks of other clients.
+
+    What the callers have begun before their calls is not among them, since a call may wait for it.
+    """
+    others = {task for task in tasks if not is_supervised(task)}
+    return others and others - list_unfinished(_list_wanted(scheduler, callers))
+
+
+def is_shared(scheduler: Scheduler, worker: WorkerState, callers: Iterable[str] = ()) -> bool:
+    """Whether a worker has actors, or tasks of other clients than the ``callers``."""
+    return bool(worker.actors or _select_others(scheduler, worker.processing, callers))
+
+
+def can_recompute_data(results: Iterable[TaskState], worker: WorkerState) -> bool:
+    """Whether no scattered data would be needed in vain if a worker lost some results."""
     seen: set[TaskState] = set()
-    pending = list(worker.has_what)
+    pending = list(results)
     while pending:
         task = pending.pop()
         if task in seen or (task.who_has or set()) - {worker}:

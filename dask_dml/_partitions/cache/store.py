@@ -45,7 +45,7 @@ _PAGE_FILE = "pages"
 _SMALL_PICKLE_BYTES = 2**16
 # A fit that cannot evict stops at this fraction of the ceiling, before Dask pauses it for good.
 _LAST_FRACTION = 0.95
-_DISK_REMEDY = (
+DISK_REMEDY = (
     "Free disk space, or set dml.cache.directory or dml.cache.limit in Dask's configuration"
 )
 
@@ -115,7 +115,7 @@ class BlockStore:
         self.has_evicted = False
         self.is_stuck = False  # whether something could be neither written nor dropped
         self.spilled: dict[int, object] = {}  # the results that Dask believes to have spilled
-        self._obstacle = "dml.cache.limit is 0"  # why the latest write failed
+        self.obstacle = "dml.cache.limit is 0"  # why the latest write failed
         self._evicted_bytes: dict[str, int] = {}
         self._max_evicted_bytes = 0
         self._needed_bytes = 0
@@ -195,7 +195,7 @@ class BlockStore:
             raise IncompatibleError(
                 f"a process on {socket.gethostname()} has filled its memory with "
                 f"{gauge.used_bytes / 1e6:,.0f} MB, and cannot move the fit's data or training "
-                f"state to disk, because {self._obstacle}. {_DISK_REMEDY}, or add workers or memory"
+                f"state to disk, because {self.obstacle}. {DISK_REMEDY}, or add workers or memory"
             )
 
     def read(self, name: str) -> Sequence[Any] | None:
@@ -352,8 +352,8 @@ class BlockStore:
         self._is_disk_failing = True
         self._report(f"writing to {self.parent} failed: {error}")
 
-    def _report(self, reason: str, remedy: str = _DISK_REMEDY) -> None:
-        self._obstacle = reason
+    def _report(self, reason: str, remedy: str = DISK_REMEDY) -> None:
+        self.obstacle = reason
         self.problem = (
             f"some blocks could not be cached on the local disk, because {reason}. They are read "
             f"from the source again, which is slower but gives the same model. {remedy}"

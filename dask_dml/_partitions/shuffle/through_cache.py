@@ -9,21 +9,39 @@ data. The price is that each machine reads all of the data once.
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 from uuid import uuid4
 
 from dask.task_spec import Task, TaskRef
 from dask.typing import Key
+from dask.utils import format_bytes
 
-from dask_dml._partitions.block_source import DaskSource, GraphLoader, RawBlock, make_graph_loaders
+from dask_dml._partitions.block_source import (
+    DaskSource,
+    GraphLoader,
+    RawBlock,
+    Source,
+    make_graph_loaders,
+)
 from dask_dml._partitions.cache.fit_cache import GetStore
-from dask_dml._partitions.cache.store import BlockStore
+from dask_dml._partitions.cache.store import DISK_REMEDY, BlockStore
 from dask_dml._partitions.dask_frames import unchanged
 from dask_dml._partitions.shared_tasks import select_shared_tasks
 from dask_dml._partitions.shuffle.by_tasks import make_shuffled_source
 from dask_dml._partitions.shuffle.plan import ChunkGroup, ShufflePlan, stack_blocks, take_block_rows
+from dask_dml.errors import IncompatibleError
+
+# With a full disk, a group is read no more often than this. It would be once for each block.
+_MAX_READS = 3
+_TARGET_AND_WEIGHT_BYTES = 16
+
+
+def count_piece_bytes(source: Source) -> int:
+    """Estimate how much of the cache a shuffle takes, on all machines together."""
+    return int(sum(source.block_nbytes)) + _TARGET_AND_WEIGHT_BYTES * sum(source.row_chunks)
 
 
 def shuffle_through_cache(
@@ -41,6 +59,7 @@ def shuffle_through_cache(
         groups=plan.group_chunks(source.parts[0].chunks[0]),
         loaders=[loader.without(shared) for loader in loaders],
         blocks_per_machine=math.ceil(plan.n_blocks / n_machines),
+        needed_bytes=math.ceil(count_piece_bytes(source) / n_machines),
     )
     token = uuid4().hex
     reader_key = f"shuffle-reader-{token}"
@@ -62,6 +81,8 @@ class _ShuffleReader:
     loaders: Sequence[GraphLoader]  # one for each chunk
     # Neighboring blocks are placed together, so a machine keeps the pieces of a range of blocks.
     blocks_per_machine: int
+    needed_bytes: int  # of each machine's disk
+    n_reads: Counter[int] = field(default_factory=Counter)  # of each group, with a full disk
 
     def load(self, block: int, get_store: GetStore, *inputs: object) -> RawBlock:
         """Return a shuffled block, given the results of the tasks that all chunks share.
@@ -88,9 +109,17 @@ class _ShuffleReader:
         """Return the rows of a group that go to ``block``, from the cache if they are there."""
         with store.get_lock(f"group-{group}"):
             cached = store.peek(_name_piece(group, block))
-            if cached is None:
-                return self._cut_group(group, block, store, inputs)
-            return RawBlock(*cached)
+            if cached is not None:
+                return RawBlock(*cached)
+            if store.problem:
+                self.n_reads[group] += 1
+            if self.n_reads[group] > _MAX_READS:
+                raise IncompatibleError(
+                    f"shuffling needs about {format_bytes(self.needed_bytes)} of each machine's "
+                    f"disk, or it reads all of X for each block, but {store.obstacle}. "
+                    f"{DISK_REMEDY}, or store the rows in random order and pass shuffle=False"
+                )
+            return self._cut_group(group, block, store, inputs)
 
     def _cut_group(
         self, group_index: int, block: int, store: BlockStore, inputs: Sequence[object]

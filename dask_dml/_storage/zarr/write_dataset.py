@@ -31,7 +31,7 @@ from dask_dml._numerics.matrix.sampling import draw_sample
 from dask_dml._partitions.chunking import BlockGrid, Layout, make_grid
 from dask_dml._partitions.compute import compute_tasks
 from dask_dml._partitions.conversion import is_frame, lazy_arrays, unwrap_array
-from dask_dml._partitions.coordinates import read_coordinates
+from dask_dml._partitions.coordinates import check_same_rows, read_coordinates
 from dask_dml._partitions.dask_arrays import (
     Sliced,
     delayed_chunks,
@@ -193,6 +193,7 @@ def write_dataset(
             "by ids to those of the party with the target. Pass ids=..., or y"
         )
 
+    check_same_rows(X, y, sample_weight, ids)
     if feature_names is None:
         feature_names = read_coordinates(X)
     matrix, sample_shape = _as_matrix(X)

@@ -22,7 +22,7 @@ from dask_dml._faults.scope import using_cluster
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
 from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.chunking import BlockGrid
-from dask_dml._partitions.compute import sent_once_if_large
+from dask_dml._partitions.compute import snapshot_function
 from dask_dml._partitions.conversion import is_any_frame, is_frame
 from dask_dml._partitions.dask_frames import get_meta, is_dask_frame, map_partitions
 from dask_dml._partitions.values.category_keys import ABSENT
@@ -304,7 +304,7 @@ class FrameCategories:
         X = dataset.X
         encoded = copy(dataset)
         dtypes = [dtype for dtype in table.dtypes if isinstance(dtype, pd.CategoricalDtype)]
-        encode = sent_once_if_large(partial(self._encode_block, names, dtypes))
+        encode = snapshot_function(partial(self._encode_block, names, dtypes))
         chunks = (X.chunks[0], (len(names),))
         meta = np.empty((0, 0))
         vars(encoded).update(

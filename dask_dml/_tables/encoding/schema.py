@@ -23,7 +23,7 @@ import pandas as pd
 from dask.delayed import delayed
 
 from dask_dml._numerics.matrix.categorical import coded_row_nbytes
-from dask_dml._partitions.compute import compute_tasks, sent_once_if_large
+from dask_dml._partitions.compute import compute_tasks, snapshot_function
 from dask_dml._partitions.dask_frames import (
     EncodedRows,
     FrameEncoding,
@@ -569,7 +569,7 @@ def _encode_lazily(
     table = table[[name for name in table.columns if str(name) in used]]
     encode = partial(_encode_partition, encoder)
     if check is not None and check.raises:
-        inspect = sent_once_if_large(partial(_inspect_partition, encoder, check))
+        inspect = snapshot_function(partial(_inspect_partition, encoder, check))
         # `inspect` may be Delayed itself, so it is passed as an argument.
         tasks = [delayed(call, pure=False)(inspect, part) for part in delayed_partitions(table)]
         warn_of_columns(check.judge(compute_tasks(tasks, is_local=False)))
@@ -581,7 +581,7 @@ def _encode_lazily(
         return map_partitions(encode, table, lengths)
     encoding = FrameEncoding(
         frame=table,
-        converter=sent_once_if_large(encode),
+        converter=snapshot_function(encode),
         columns=encoder.names,
         dtype=encoder.dtype,
         row_nbytes=coded_row_nbytes(encoder.dtype, encoder.n_numbers, len(encoder.sizes)),

@@ -25,7 +25,7 @@ from pyarrow import compute
 
 from dask_dml._compat.pandas import column_arrays
 from dask_dml._numerics.matrix.sampling import rank_rows
-from dask_dml._partitions.compute import add_in_tree, compute_tasks, sent_once_if_large
+from dask_dml._partitions.compute import add_in_tree, compute_tasks, snapshot_function
 from dask_dml._partitions.conversion import call_on_partitions
 from dask_dml._partitions.dask_frames import is_dask_frame
 from dask_dml._partitions.values import parse_text
@@ -105,7 +105,7 @@ def sum_partitions(
     sample_weight: Any = None,
 ) -> Any:
     """Call ``summarize(partition, index, y=...)`` on every partition, and `finish` their sum."""
-    summarize = sent_once_if_large(summarize)
+    summarize = snapshot_function(summarize)
     summaries = call_on_partitions(summarize, frame, y, sample_weight)
     # A worker holds all inputs of a task at once, and a summary can take tens of MB.
     total = add_in_tree(summaries, additions_per_task=1)

@@ -38,6 +38,7 @@ from dask_dml._faults.detection.failure_detector import (
     Inquire,
     Recover,
     Suspect,
+    Vacate,
 )
 
 
@@ -66,6 +67,19 @@ def test_a_silent_worker_is_suspect_within_2_5_s(n, has_nanny, change):
     assert suspicion.worker == "w0"
     assert suspected_s - since_s <= 2.5
     assert world.membership.suspects == {"w0"}
+
+
+@pytest.mark.parametrize("has_nanny", [True, False])
+@pytest.mark.parametrize("change", [{"process": BLOCKED}, {"process": STOPPED}, {"is_cut": True}])
+def test_a_silent_worker_with_tasks_of_others_is_vacated_now_and_then_but_stays(has_nanny, change):
+    world = make_world(3, has_nanny)
+    world.shared.add("w0")
+    strike(world, "w0", **change)
+    world.run(5.0)
+    world.shared.clear()  # A task that is cancelled goes on running.
+    world.run(60.0)
+    assert [action.worker for _, action in world.find(Vacate)] in (["w0"] * 4, ["w0"] * 5)
+    assert world.find(Evict) == []
 
 
 def test_a_process_that_is_gone_is_evicted_at_once():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from pathlib import Path
 from uuid import uuid4
 
@@ -135,3 +136,23 @@ def test_a_file_that_changes_is_named_and_no_worker_is_blamed(client, tmp_path):
     with dml.supervise() as scope, pytest.raises(IngestError, match=r"b\.parquet has changed"):
         LogisticRegression().fit(frame[["x"]], frame["y"])
     assert scope.faults.empty
+
+
+def test_persisted_predictions_are_matched_by_a_unique_index_or_refused(client):
+    rows = pd.DataFrame({"a": np.arange(60.0), "shop": np.arange(60) % 5})
+    model = dml.linear_model.LinearRegression(runtime=dml.Runtime("local"))
+    model.fit(rows[["a"]], rows["a"])
+
+    def score(table):
+        predicted = model.predict(table[["a"]]).persist()
+        try:
+            return table.assign(predicted=predicted).compute()
+        finally:
+            client.cancel(predicted)
+
+    table = dd.from_pandas(rows, npartitions=3).clear_divisions()
+    scored = score(table)
+    np.testing.assert_allclose(scored["predicted"], scored["a"], atol=1e-6)
+    with pytest.raises(dml.errors.DataError, match="persist afterwards"):
+        score(table.merge(pd.DataFrame({"shop": range(5)}), on="shop"))
+    gc.collect()

@@ -7,7 +7,8 @@ from collections import Counter
 import dask.array as da
 import numpy as np
 import pytest
-from distributed import futures_of, wait
+import sklearn.linear_model
+from distributed import futures_of, get_worker, wait
 from support.clusters import workers_of
 
 import dask_dml as dml
@@ -16,7 +17,8 @@ from dask_dml._engine.data_summary import DataSummaryQuery
 from dask_dml._engine.loop import FitStarted, RoundEnded
 from dask_dml._partitions.block_source import WHOLE, dask_source
 from dask_dml._partitions.values.targets import TargetKind
-from dask_dml.linear_model import LogisticRegression, Ridge
+from dask_dml.errors import DataWarning
+from dask_dml.linear_model import LogisticRegression, Ridge, RidgeCV
 
 pytestmark = pytest.mark.usefixtures("quiet", "no_stealing")
 
@@ -292,3 +294,19 @@ def test_lost_parts_of_a_chunk_are_made_again_together(client, few):
     assert len({blocks._data[block].held.key for block in again}) == 1
     assert blocks.recompute([10, 11], other, [suspect]) == set()
     executor.close()
+
+
+def test_the_client_reads_no_block_to_check_for_leakage_or_to_store_errors(client):
+    def read_on_worker(block):
+        get_worker()
+        return block
+
+    X = np.random.default_rng(0).normal(size=(4_000, 3))
+    lazy = da.from_array(X, (2_000, 3)).map_blocks(read_on_worker, meta=X[:0])
+    with pytest.warns(DataWarning, match="'x1' alone can separate"):
+        LogisticRegression(C=1e4).fit(lazy, X[:, 1] > 0)
+    y = X[:, 0] * X[:, 1]
+    expected = sklearn.linear_model.RidgeCV(store_cv_results=True).fit(X, y).cv_results_
+    np.testing.assert_allclose(
+        RidgeCV(store_cv_results=True).fit(lazy, y).cv_results_, expected, atol=1e-8
+    )

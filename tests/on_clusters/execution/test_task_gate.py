@@ -4,11 +4,13 @@ import logging
 import pickle
 import sys
 from contextlib import nullcontext
+from contextvars import Context
+from functools import partial
 
 import dask.dataframe as dd
 import pandas as pd
 import pytest
-from distributed import Client, WorkerPlugin, get_worker, worker_client
+from distributed import Client, Event, WorkerPlugin, get_worker, worker_client
 from support.clusters import DEADLINE_S, wait_until
 
 import dask_dml as dml
@@ -37,6 +39,26 @@ def test_a_worker_that_joins_is_gated_from_its_first_task(client, resources):
     wait_until(lambda: len(client.cluster.scheduler.tasks) >= 8, "the tasks have arrived")
     client.cluster.scale(1)
     assert client.gather(futures) == [1] * 8
+
+
+@pytest.mark.parametrize("resources", [None, {"GPU": 1}])
+@pytest.mark.parametrize("sender", ["another client", "another thread"])
+def test_tasks_of_others_overtake_those_that_are_held_back(client, sender, resources):
+    def hold(_):
+        return Event("end").wait(DEADLINE_S)
+
+    client.cluster.scale(1)
+    client.wait_for_workers(1)
+    (worker,) = client.cluster.workers.values()
+    ours = client.map(hold, range(3))
+    wait_until(lambda: len(worker.state.ready) == 2, "two of our tasks are held back")
+    with Client(client.cluster, set_as_default=False) as colleague:
+        submit = colleague.map if sender == "another client" else partial(Context().run, client.map)
+        theirs = submit(hold, range(3, 6), resources=resources)
+        wait_until(lambda: worker.state.executing_count == 4, "all of theirs run")
+        assert {task.key for task in worker.state.executing} > {future.key for future in theirs}
+        Event("end").set()
+        assert all(future.result() for future in [*ours, *theirs])
 
 
 def test_tasks_that_wait_for_others_finish(client):

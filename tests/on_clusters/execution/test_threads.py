@@ -26,7 +26,7 @@ from dask_dml._distributed.executor import ClusterExecutor
 from dask_dml._engine.held_chunks import HeldChunk
 from dask_dml._partitions.block_source import dask_source
 from dask_dml._partitions.buffer_manager import Gate
-from dask_dml._partitions.compute import sent_once_if_large
+from dask_dml._partitions.compute import snapshot_function
 from dask_dml.callbacks import RoundEnded
 from dask_dml.core import Query, Step
 from dask_dml.ensemble import HistGradientBoostingRegressor
@@ -172,7 +172,7 @@ def test_an_encoder_is_uploaded_once_for_the_blocks_and_once_for_the_audits(mixe
     send = mixed._send_to_scheduler
     monkeypatch.setattr(mixed, "_send_to_scheduler", count_and_send)
     table = np.linspace(-9.0, 9.0, 100_000)
-    encode = sent_once_if_large(partial(np.searchsorted, table))
+    encode = snapshot_function(partial(np.searchsorted, table))
     X, y = make_data((50,) * N_THREADS)
     X = da.map_blocks(lambda function, rows: function(rows) / 1e5, encode, X, meta=X._meta)
     model = Ridge(runtime=dml.Runtime(mixed)).fit(X, y)
