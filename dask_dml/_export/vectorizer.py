@@ -305,6 +305,8 @@ def _encode_number(encoder: NumberEncoder, x: Expression) -> _EncodedColumn:
     if encoder.is_plain:
         return _EncodedColumn(numbers=[x], codes=[])
     x = finite(x)
+    if encoder.bounds:
+        x = clip(x, *encoder.bounds)
     standardized = (x - encoder.center) / encoder.scale
     if encoder.logarithm or encoder.categories:
         standardized = clip(standardized, -encoders.CLIP_STDS, encoders.CLIP_STDS)

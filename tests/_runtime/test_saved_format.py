@@ -20,6 +20,8 @@ from dask_dml.errors import DataWarning
 OPTIONAL_KEYS = {
     "counterparts",
     "largest_id",
+    "bounds",
+    "bounds/tuple",
     "encoding",
     "encodings",
     "high_cardinality",
@@ -102,7 +104,8 @@ def test_a_model_is_saved_with_the_same_keys_as_earlier(fixtures, name, tmp_path
         # These transformers inherit their parameters and private attributes from scikit-learn.
         earlier = without_private_details(earlier)
         today = without_private_details(today)
-    today = {key for key in today if key in earlier or key.rpartition("/")[2] not in OPTIONAL_KEYS}
+    optional = tuple(f"/{key}" for key in OPTIONAL_KEYS)
+    today = {key for key in today if key in earlier or not key.endswith(optional)}
     added = sorted(today - earlier)
     removed = sorted(earlier - today)
     assert today == earlier, f"Added: {added}. Removed: {removed}. {ADVICE}"

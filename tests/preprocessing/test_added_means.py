@@ -144,6 +144,20 @@ def test_unsorted_numbered_days_are_warned_of_in_the_forecast():
         fit_ridge(X, y).predict(X.assign(c=X["c"] + 300))
 
 
+@pytest.mark.parametrize("new_id", [-(10**8), 10**8])
+def test_an_id_from_another_range_is_not_extrapolated(tmp_path, new_id):
+    X, y = make_ids()
+    y += X["c"] / 300
+    model = fit_ridge(X, y)
+    new = X[:50].assign(c=[new_id, *X["c"][1:50]])
+    assert y.quantile(0.25) < model.predict(new)[0] < y.quantile(0.75)
+    dml.save(model, tmp_path / "model.zip")
+    np.testing.assert_array_equal(
+        dml.load_model(tmp_path / "model.zip").predict(new), model.predict(new)
+    )
+    dml.export(model, tmp_path / "model.sql", dialect="sqlite", table="rows", check=new)
+
+
 def test_a_target_of_lists_is_not_used():
     X, y = make_ids()
     assert get_kind(X, pd.Series([[value] for value in y])) == "number"

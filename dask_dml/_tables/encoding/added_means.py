@@ -107,7 +107,11 @@ def _add_number_means(
         f"intervals of summary(); {means.folds}"
     )
     added = EncoderChoice(name, encoder, reason, table_names=names, target_means=means)
-    return replace(choice, encoding=NUMBERED_ID, added=added)
+    # New ids may come from any range, so a slope over the known ones must not be extrapolated.
+    assert isinstance(choice.encoder, NumberEncoder)
+    numbers = table.numbers(name, choice.encoder.form)
+    bounded = replace(choice.encoder, bounds=(float(numbers.minimum), float(numbers.maximum)))
+    return replace(choice, encoder=bounded, encoding=NUMBERED_ID, added=added)
 
 
 def _are_ids(counts: CategoryCounts, table: TableSummary) -> bool:

@@ -125,6 +125,7 @@ class NumberEncoder:
     - ``form``: the number format used to parse text.
     - ``is_plain``: whether to pass values through unscaled, with NaN for missing ones.
     - ``edges``: bin edges, used if there are no ``categories``. Each bin gets a one-hot feature.
+    - ``bounds``: if set, the lowest and the highest value, to which all others are clipped.
     """
 
     column: str
@@ -136,6 +137,7 @@ class NumberEncoder:
     form: NumberFormat = ANY_FORM
     is_plain: bool = False
     edges: Sequence[float] = ()
+    bounds: Sequence[float] = ()
 
     kind: ClassVar[str] = "number"
 
@@ -189,6 +191,8 @@ class NumberEncoder:
             return np.isnan(parsed)
         # Infinity is encoded like a missing value, but is not reported as unusable.
         is_missing = ~np.isfinite(parsed)
+        if self.bounds:
+            parsed = np.clip(parsed, self.bounds[0], self.bounds[1])
         self._write_codes(parsed, is_missing, codes)
         self._write_numbers(parsed, is_missing, numbers)
         return np.isnan(parsed)
