@@ -9,7 +9,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from io import BytesIO
+from itertools import islice
 from pathlib import Path
+from statistics import fmean
 from typing import IO, Any, Generic, TypeVar
 
 import fsspec
@@ -28,9 +30,13 @@ from dask_dml.errors import IngestError
 
 T = TypeVar("T")
 
-# Row groups are combined into parts of at most this many decoded bytes.
+# By default, row groups are combined into parts of at most this many decoded bytes.
 PART_BYTES = 64 * 2**20
 _OFFSET_BYTES = 8
+# Strings are measured on at most this many batches of rows, or about this much of a file.
+_MAX_SAMPLED_BATCHES = 256
+_SAMPLED_BYTES = 2**20
+_BATCH_ROWS = 1024
 # A Parquet file ends with its footer, and a trailer that gives the footer's length.
 _MAX_FOOTER_BYTES = 2**22
 _TRAILER_BYTES = 8
@@ -210,6 +216,7 @@ class CsvPart:
     - ``note``: the file's first line if it comes before the header, as a title does; otherwise "".
     - ``n_rows``, ``scanned_bytes``: the number of rows and the size of their text, after a scan.
     - ``first_label``: the first row's label in the table; see `plan_partitions`.
+    - ``part_bytes``: how much of the file's text a partition should have, if the user has chosen.
     """
 
     file: File
@@ -223,6 +230,7 @@ class CsvPart:
     n_rows: int | None = None
     scanned_bytes: int | None = None
     first_label: int = 0
+    part_bytes: int | None = None
 
     @property
     def max_rows(self) -> int:
@@ -275,16 +283,14 @@ class Partition(Generic[Part]):
 
 
 def split_file(
-    file: File, metadata: pq.FileMetaData, schema: pa.Schema, row_groups: Sequence[int]
+    file: File,
+    metadata: pq.FileMetaData,
+    row_groups: Sequence[int],
+    group_bytes: NDArray[np.int64],
+    part_bytes: int | None,
 ) -> list[ParquetPart]:
-    """Combine some row groups of a file into parts, of which there is at least one."""
-    is_dictionary = pa.types.is_dictionary
-    # Our reader decodes dictionaries, since they differ from one row group to the next.
-    types = {
-        field.name: field.type.value_type if is_dictionary(field.type) else field.type
-        for field in schema
-    }
-    sizes_bytes = estimate_decoded_bytes(metadata, types)[list(row_groups)].tolist()
+    """Combine some row groups into at least one part, given the decoded size of every group."""
+    sizes_bytes = group_bytes[list(row_groups)].tolist()
     return [
         ParquetPart(
             file,
@@ -292,16 +298,48 @@ def split_file(
             max_rows=sum(metadata.row_group(group).num_rows for group in row_groups[span]),
             decoded_bytes=sum(sizes_bytes[span]),
         )
-        for span in group_neighbors(sizes_bytes, max_size=PART_BYTES)
+        for span in group_neighbors(sizes_bytes, max_size=part_bytes or PART_BYTES)
     ]
 
 
+def sample_text(file: File) -> dict[str, float]:
+    """Measure how many bytes of strings a row of a Parquet file has, by their path.
+
+    A column is measured in the row group in which it takes the most room.
+    """
+    row_bytes = {}
+    with file.open() as stream:
+        reader = pq.ParquetFile(stream, buffer_size=_SAMPLED_BYTES, pre_buffer=False)
+        groups = list(map(reader.metadata.row_group, range(reader.num_row_groups)))
+        for j, column in enumerate(reader.schema):
+            if not groups or column.physical_type != "BYTE_ARRAY":
+                continue
+            stored_bytes = [group.column(j).total_uncompressed_size for group in groups]
+            number = int(np.argmax(stored_bytes))
+            n_rows = groups[number].num_rows
+            if not n_rows:
+                continue
+            n_affordable = math.ceil(_SAMPLED_BYTES / stored_bytes[number] * n_rows / _BATCH_ROWS)
+            batches = reader.iter_batches(_BATCH_ROWS, [number], [column.path], use_threads=False)
+            sampled = islice(batches, min(n_affordable, _MAX_SAMPLED_BATCHES))
+            row_bytes[column.path] = fmean(map(_measure_row_bytes, sampled))
+    return row_bytes
+
+
+def _measure_row_bytes(batch: pa.RecordBatch) -> float:
+    values = batch.column(0)
+    if pa.types.is_dictionary(values.type):
+        values = values.dictionary_decode()
+    return float(values.nbytes / len(values))
+
+
 def estimate_decoded_bytes(
-    metadata: pq.FileMetaData, types: Mapping[str, pa.DataType]
+    metadata: pq.FileMetaData, types: Mapping[str, pa.DataType], row_bytes: Mapping[str, float]
 ) -> NDArray[np.int64]:
     """Estimate for each row group how much memory the columns in ``types`` take.
 
     Parquet's own "uncompressed size" will not do: it counts a few bits for a repeated value.
+    ``row_bytes`` comes from `sample_text`.
     """
     sizes_bytes = np.zeros(metadata.num_row_groups, np.int64)
     for number in range(metadata.num_row_groups):
@@ -311,15 +349,18 @@ def estimate_decoded_bytes(
             # A nested column has a chunk for each of its leaves, with paths like "address.city".
             name = path if path in types else path.partition(".")[0]
             if name in types:
-                sizes_bytes[number] += _estimate_chunk_bytes(chunk, types[name])
+                sampled_bytes = int(group.num_rows * row_bytes.get(path, 0.0))
+                sizes_bytes[number] += _estimate_chunk_bytes(chunk, types[name], sampled_bytes)
     return sizes_bytes
 
 
-def _estimate_chunk_bytes(chunk: pq.ColumnChunkMetaData, dtype: pa.DataType) -> int:
+def _estimate_chunk_bytes(
+    chunk: pq.ColumnChunkMetaData, dtype: pa.DataType, sampled_bytes: int
+) -> int:
     """Estimate the decoded size of one column in one row group.
 
-    Values of a fixed width are counted. For strings, we take the larger of their stored size and an
-    estimate from their length.
+    Values of a fixed width are counted. For strings, we take the largest of their stored size, an
+    estimate from their length, and that from a sample, since each can be far too low.
     """
     from pyarrow import types
 
@@ -335,4 +376,4 @@ def _estimate_chunk_bytes(chunk: pq.ColumnChunkMetaData, dtype: pa.DataType) -> 
         # The first and the last string in sort order are the only ones that the footer shows.
         length_bytes = min(len(statistics.min_raw), len(statistics.max_raw))
         text_bytes = max(text_bytes, statistics.num_values * length_bytes)
-    return text_bytes + n_values * _OFFSET_BYTES
+    return max(text_bytes + n_values * _OFFSET_BYTES, sampled_bytes)

@@ -29,6 +29,7 @@ from dask_dml._partitions.file_parts import (
     ParquetPart,
     Partition,
     estimate_decoded_bytes,
+    sample_text,
 )
 from dask_dml._utils.paths import without_secrets
 from dask_dml.errors import ClusterError, IngestError
@@ -235,10 +236,11 @@ def _measure_row_groups(
 
     A piece lists the row groups that are read together, or is None for the whole file.
     """
+    row_bytes = sample_text(file)
     with file.open() as stream:
         reader = pq.ParquetFile(stream)
         types = {field.name: field.type for field in reader.schema_arrow if field.name in columns}
-        bytes_by_group = _PARQUET_COPIES * estimate_decoded_bytes(reader.metadata, types)
+        bytes_by_group = _PARQUET_COPIES * estimate_decoded_bytes(reader.metadata, types, row_bytes)
     all_groups = range(len(bytes_by_group))
     candidates = [list(piece or all_groups) for piece in pieces]
     largest_piece = max(candidates, key=lambda candidate: bytes_by_group[candidate].sum())

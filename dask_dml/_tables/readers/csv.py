@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import codecs
 import csv
+import math
 import re
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from io import SEEK_END, StringIO
-from itertools import groupby, islice, pairwise
+from itertools import count, groupby, islice, pairwise
 from types import MappingProxyType
 from typing import IO, Any, NamedTuple
 from zipfile import ZipFile
@@ -31,7 +32,6 @@ from dask_dml._tables.readers.file_schema import (
     ColumnType,
     CsvOptions,
     convert_column,
-    unique_names,
 )
 from dask_dml._tables.readers.filters import ALL_ROWS, RowFilter
 from dask_dml.errors import IngestError
@@ -39,13 +39,15 @@ from dask_dml.errors import IngestError
 # Text that is not valid UTF-8 is assumed to be in the western European Windows encoding, which
 # covers nearly all of latin-1.
 _FALLBACK_ENCODING = "cp1252"
-# Large files are split into parts of about this many bytes. Parsing one takes five times as much.
+# By default, a part has about this many bytes. Parsing one takes five times as much.
 PART_BYTES = 24 * 2**20
 # The column names and separator are detected from at most this many leading bytes and rows.
 _HEAD_BYTES = 2**20
 _HEAD_ROWS = 100
 # The end of a line is looked for in steps of this size.
 _LINE_BYTES = 2**16
+# In memory, a value takes at most this much more than its text.
+_VALUE_BYTES = 8
 _SEPARATORS = (",", ";", "\t", "|")
 # Patterns for the first bytes of a file, which identify encodings that are not ASCII-compatible.
 # The utf-16-le and utf-16-be patterns are for files without a byte order mark. They assume that the
@@ -102,6 +104,11 @@ def read_head(file: File, raw: IO[bytes], options: CsvOptions) -> CsvPart:
 
     row_ends = start + _locate_row_ends(head[start:], sep)
     header_end = int(row_ends[n_preamble_rows]) if n_preamble_rows < len(row_ends) else len(head)
+    part_bytes = None
+    if options.partition_bytes:
+        line_bytes = len(head) / max(len(row_ends), 1)
+        max_row_bytes = line_bytes + _VALUE_BYTES * (len(names) + 1)  # with the index
+        part_bytes = math.ceil(options.partition_bytes * line_bytes / max_row_bytes)
     return CsvPart(
         file,
         sep=sep,
@@ -110,6 +117,7 @@ def read_head(file: File, raw: IO[bytes], options: CsvOptions) -> CsvPart:
         start=header_end,
         is_seekable=is_seekable,
         note=text.splitlines()[0] if n_preamble_rows else "",
+        part_bytes=part_bytes,
     )
 
 
@@ -146,7 +154,19 @@ def _name_columns(rows: list[list[str]], sep: str, url: str) -> list[str]:
     for j in range(n_columns):
         if not names[j]:
             names[j] = f"Unnamed: {j}"  # as in pandas
-    return unique_names(names, url)
+    return _number_repeats(names)
+
+
+def _number_repeats(names: Sequence[str]) -> list[str]:
+    """Rename further columns named "a" to "a.1", "a.2" and so on, as pandas does."""
+    given = set(names)
+    unique: dict[str, None] = {}
+    for name in names:
+        if name in unique:
+            numbered = (f"{name}.{number}" for number in count(1))
+            name = next(each for each in numbered if each not in given and each not in unique)
+        unique[name] = None
+    return list(unique)
 
 
 def _check_archive(file: File, raw: IO[bytes]) -> None:
@@ -210,11 +230,12 @@ def _score_separator(n_skipped: int, rows: list[list[str]]) -> tuple[bool, bool,
 
 
 def split_file(whole: CsvPart) -> list[CsvPart]:
-    """Split a file into byte ranges of about `PART_BYTES`, without reading it."""
+    """Split a file into byte ranges of about the size of a part, without reading it."""
     n_bytes = whole.file.size_bytes
-    if n_bytes <= PART_BYTES or not whole.is_seekable:
+    part_bytes = whole.part_bytes or PART_BYTES
+    if n_bytes <= part_bytes or not whole.is_seekable:
         return [whole]
-    edges = [whole.start, *range(PART_BYTES, n_bytes, PART_BYTES), n_bytes]
+    edges = [*range(whole.start, n_bytes, part_bytes), n_bytes]
     return [replace(whole, start=start, end=end) for start, end in pairwise(edges)]
 
 
@@ -249,7 +270,8 @@ def _cut(whole: CsvPart, stream: IO[bytes]) -> Iterator[tuple[CsvPart, bytes]]:
         yield whole, _read_content(whole, stream)
         return
     start = whole.start
-    wanted_bytes = PART_BYTES
+    part_bytes = whole.part_bytes or PART_BYTES
+    wanted_bytes = part_bytes
     file_bytes = stream.seek(0, SEEK_END)
     while True:
         # Find the end of the part's last line first, so that a single read suffices. Appending the
@@ -267,7 +289,7 @@ def _cut(whole: CsvPart, stream: IO[bytes]) -> Iterator[tuple[CsvPart, bytes]]:
         content = content[: row_ends[-1]]
         yield replace(whole, start=start, end=start + len(content)), content
         start += len(content)
-        wanted_bytes = PART_BYTES
+        wanted_bytes = part_bytes
 
 
 def _next_line_start(stream: IO[bytes], offset: int) -> int:

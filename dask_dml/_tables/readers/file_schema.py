@@ -63,6 +63,7 @@ class CsvOptions:
     - ``known_decimals``: the decimal mark that each column had in the training data. It is used if
       the column's values are ambiguous.
     - ``warns``: whether to warn of columns that are mostly, but not entirely, numbers or dates.
+    - ``partition_bytes``: the size of a partition in memory. This also applies to Parquet files.
     """
 
     sep: str | None = None
@@ -74,6 +75,7 @@ class CsvOptions:
     as_text: Collection[str] = field(default=(), compare=False)
     known_decimals: Mapping[str, str] = field(default_factory=dict, compare=False)
     warns: bool = field(default=True, compare=False)
+    partition_bytes: int | None = field(default=None, compare=False)
 
     def __post_init__(self) -> None:
         if isinstance(self.na_values, str | Mapping):

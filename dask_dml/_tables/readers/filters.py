@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import reprlib
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -35,6 +36,11 @@ COMPARISONS = {
     ">": pc.greater,
 }
 _MEMBERSHIPS = ("in", "not in")
+_ORDERS = ("<", "<=", ">", ">=")
+_NUMBER_OR_TIME = re.compile(r"[-+]?\d[-+\d:.,/TZ APM]*")
+# Such times are not in order as text, even if all are spelled alike.
+_UNSORTABLE = re.compile(r"\d\d?[-./]\d\d?[-./]\d|.*[AP]M")
+_OFFSET = re.compile(r"(?<=:\d\d)(?=[-+]\d\d:?\d\d$)")  # where one from UTC begins
 _CONVERSION_ERRORS = (pa.ArrowException, ArithmeticError, TypeError, ValueError)
 
 
@@ -44,7 +50,8 @@ class Condition:
 
     column: str
     operator: str
-    values: pa.Array
+    values: pa.Array  # A NaN is stored as a null, since that is how pandas writes it.
+    lists_nan: bool = False
 
     def __str__(self) -> str:
         return f"{self.column} {self.operator} {reprlib.repr(self.operand)}"
@@ -54,6 +61,12 @@ class Condition:
         """The value, or the list of values, as Python objects."""
         values = self.values.to_pylist()
         return values if self.operator in _MEMBERSHIPS else values[0]
+
+    @property
+    def orders_digits(self) -> bool:
+        """Whether this orders by text that looks like a number or a time."""
+        is_ordering_text = self.operator in _ORDERS and isinstance(self.operand, str)
+        return is_ordering_text and bool(_NUMBER_OR_TIME.fullmatch(str(self.operand)))
 
     def bind(self, dtype: pa.DataType) -> Condition:
         """Convert the values for a column of this type, or raise IngestError."""
@@ -71,7 +84,26 @@ class Condition:
         if self.operator in COMPARISONS:
             return COMPARISONS[self.operator](column, self.values[0])
         is_listed = pc.is_in(column, value_set=self.values)
+        if self.lists_nan:
+            is_listed = pc.or_(is_listed, pc.is_null(column, nan_is_null=True))
         return is_listed if self.operator == "in" else pc.invert(is_listed)
+
+    def list_misordered(self, column: pa.Array) -> Sequence[pa.Scalar]:
+        """Return the values that may compare differently as text than as numbers or times.
+
+        The two agree if the digits are in the same places, and the largest unit comes first.
+        """
+        if not self.orders_digits:
+            return ()
+        text = str(self.operand)
+        digits, *offset = map(re.escape, _OFFSET.split(text.lstrip("-")))
+        pattern = re.sub(r"\d", r"\\d", digits) + "".join(offset)
+        if _UNSORTABLE.match(text):
+            pattern = ""
+        elif self.operator in ("<", ">="):
+            pattern += "([-T :.].*)?"  # Finer units cannot change the outcome.
+        is_alike = pc.match_substring_regex(column, f"^({pattern})?$")
+        return cast(Sequence[pa.Scalar], column.filter(pc.invert(is_alike)))
 
 
 @dataclass(frozen=True)
@@ -107,14 +139,26 @@ class RowFilter:
                 f"lack: choose one of {shorten_list(list(names))}"
             )
 
+    def can_compare(self, name: str, values: pa.Array) -> bool:
+        """Whether `match` accepts a column, as far as the spelling of its text goes."""
+        conditions = (test for each in self.alternatives for test in each if test.column == name)
+        return not any(test.bind(values.type).list_misordered(values) for test in conditions)
+
     def match(self, columns: Mapping[str, pa.Array], n_rows: int) -> NDArray[np.bool_]:
         """Return a mask of the rows that match. Conditions on other columns count as met."""
         masks = np.ones((len(self.alternatives), n_rows), bool)
         for mask, conditions in zip(masks, self.alternatives, strict=True):
             for condition in conditions:
                 if (values := columns.get(condition.column)) is not None:
-                    is_met = condition.bind(values.type).evaluate(values)
-                    mask &= np.asarray(is_met.fill_null(False))
+                    bound = condition.bind(values.type)
+                    if misordered := bound.list_misordered(values):
+                        raise IngestError(
+                            f"the filter {bound} would compare '{misordered[0]}' character by "
+                            f"character, since the column {bound.column!r} is text: store it as "
+                            "numbers or times, spell the value like all of the column's, or list "
+                            "the wanted values with 'in'"
+                        )
+                    mask &= np.asarray(bound.evaluate(values).fill_null(False))
         return np.asarray(masks.any(axis=0))
 
     def for_statistics(
@@ -179,13 +223,18 @@ def _parse_condition(given: object) -> Condition:
     except _CONVERSION_ERRORS as error:
         raise IngestError(f"{label}: give numbers, text or times of one type ({error})") from error
     if values.null_count and not is_list:
-        raise IngestError(f"{label}: to select missing values, use ({column!r}, 'in', [None])")
-    return Condition(column, operator, values)
+        raise IngestError(
+            f"{label}: to select missing values, use ({column!r}, 'in', [None, float('nan')])"
+        )
+    lists_nan = any(pd.api.types.is_float(value) for value in listed[listed.isna()])
+    return Condition(column, operator, values, lists_nan)
 
 
 def _is_refutable(condition: Condition, dtype: pa.DataType) -> bool:
     """Whether bounds can rule out a match. They omit null and NaN, and must not be rounded."""
     if condition.operator in ("!=", "not in") or condition.values.null_count:
+        return False
+    if condition.orders_digits:  # Only the values show whether the order of the text holds.
         return False
     if pa.types.is_floating(dtype):  # Parquet's lower bound for 0.0 is -0.0, which is not "in" [0].
         return condition.operator in COMPARISONS

@@ -6,6 +6,7 @@ import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -17,10 +18,18 @@ import pyarrow.parquet as pq
 from fsspec.implementations.local import LocalFileSystem
 from numpy.typing import NDArray
 
-from dask_dml._partitions.file_parts import File, ParquetPart, Partition, split_file
+from dask_dml._partitions.file_parts import (
+    File,
+    ParquetPart,
+    Partition,
+    estimate_decoded_bytes,
+    map_files,
+    sample_text,
+    split_file,
+)
 from dask_dml._partitions.values.notation import ATTRIBUTE
 from dask_dml._tables.readers.file_schema import ColumnType, convert_column, unique_names
-from dask_dml._tables.readers.filters import ALL_ROWS, RowFilter
+from dask_dml._tables.readers.filters import RowFilter
 from dask_dml.errors import IngestError
 
 # In nanoseconds, Spark's timestamps would wrap around after the year 2262. Without the extensions,
@@ -31,6 +40,7 @@ FOOTER_BYTES = 2**16  # as much as Arrow reads for a footer
 _UNNAMED_INDEX = re.compile(r"__index_level_\d+__|__null_dask_index__")
 # Arrow does not unify these types with the others for the same values.
 _PLAIN_TYPES = {pa.string_view(): pa.large_string(), pa.binary_view(): pa.large_binary()}
+_UTC_ALIASES = ("+00:00", "+0000", "-00:00", "Z", "utc", "Etc/UTC", "GMT", "Etc/GMT")
 
 
 @contextmanager
@@ -77,8 +87,22 @@ class Footer:
         return {field.name for field in self.types if _as_plain(field.type) in text_types}
 
 
-def read_footer(file: File, row_filter: RowFilter = ALL_ROWS) -> Footer:
-    """Describe a file, and make parts of the row groups that may have matching rows."""
+def read_footers(
+    files: Sequence[File], row_filter: RowFilter, part_bytes: int | None
+) -> list[Footer]:
+    """Describe files, and make parts of the row groups that may have matching rows.
+
+    The strings of the largest file are sampled, and stand for those of all.
+    """
+    largest = max(files, key=lambda file: file.size_bytes)
+    row_bytes = {} if largest.is_schema_only else sample_text(largest)
+    read = partial(_read_footer, row_filter=row_filter, row_bytes=row_bytes, part_bytes=part_bytes)
+    return map_files(read, files)
+
+
+def _read_footer(
+    file: File, row_filter: RowFilter, row_bytes: Mapping[str, float], part_bytes: int | None
+) -> Footer:
     if file.table_schema is not None and file.is_schema_only:
         n_nulls = dict.fromkeys(file.table_schema.names, 0)
         return Footer(
@@ -106,7 +130,11 @@ def read_footer(file: File, row_filter: RowFilter = ALL_ROWS) -> Footer:
             for field in stored
             if pa.types.is_decimal(field.type) and _fits_int64(field.type, statistics[field.name])
         ]
-        parts = split_file(file, metadata, stored, _select_row_groups(fragment, row_filter))
+        # Our reader decodes dictionaries.
+        plain_types = {field.name: _as_plain(field.type) for field in stored}
+        sizes_bytes = estimate_decoded_bytes(metadata, plain_types, row_bytes)
+        row_groups = _select_row_groups(fragment, plain_types, row_filter)
+        parts = split_file(file, metadata, row_groups, sizes_bytes, part_bytes)
 
     types = stored if file.table_schema is None else file.table_schema
     pandas_metadata = types.pandas_metadata or {}
@@ -130,11 +158,11 @@ def read_footer(file: File, row_filter: RowFilter = ALL_ROWS) -> Footer:
     )
 
 
-def _select_row_groups(fragment: ds.ParquetFileFragment, row_filter: RowFilter) -> Sequence[int]:
+def _select_row_groups(
+    fragment: ds.ParquetFileFragment, types: Mapping[str, pa.DataType], row_filter: RowFilter
+) -> Sequence[int]:
     if row_filter.columns:
-        schema = pa.schema(
-            {field.name: _as_plain(field.type) for field in fragment.physical_schema}
-        )
+        schema = pa.schema(types)
         bounded = row_filter.for_statistics(schema)
         if not bounded.keeps_all:
             with suppress(pa.ArrowNotImplementedError):  # Some types have no usable statistics.
@@ -232,6 +260,8 @@ def unify_footers(footers: Sequence[Footer], of_folders: Mapping[str, ColumnType
 def _as_plain(dtype: pa.DataType) -> pa.DataType:
     if pa.types.is_dictionary(dtype):  # Dictionaries differ from one row group to the next.
         return _as_plain(dtype.value_type)
+    if getattr(dtype, "tz", None) in _UTC_ALIASES:
+        return pa.timestamp(dtype.unit, "UTC")
     return _PLAIN_TYPES.get(dtype, dtype)
 
 

@@ -8,16 +8,22 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import accumulate
 
-from dask_dml._partitions.file_parts import Part, Partition
+from dask_dml._partitions.file_parts import CsvPart, Part, Partition
 from dask_dml._partitions.shuffle.plan import group_neighbors
+from dask_dml._partitions.values.parse_warnings import warn_of_data
 from dask_dml._utils.storage_requests import MAX_REQUESTS
 
 # Neighboring files are merged up to this decoded size, so that a medium table still has many tasks.
 MERGED_BYTES = 4 * 2**20
 
 
-def plan_partitions(parts: Sequence[Part]) -> tuple[list[Partition[Part]], tuple[int, ...]]:
-    """Merge tiny files, and return at least one partition, and Dask's divisions of the labels."""
+def plan_partitions(
+    parts: Sequence[Part], part_bytes: int | None
+) -> tuple[list[Partition[Part]], tuple[int, ...]]:
+    """Merge tiny files, and return at least one partition, and Dask's divisions of the labels.
+
+    ``part_bytes`` limits ``decoded_bytes`` in place of `MERGED_BYTES`, if the user has chosen it.
+    """
     with_rows = [part for part in parts if part.max_rows]
     if not with_rows:
         return [Partition(())], (0, 0)
@@ -27,12 +33,22 @@ def plan_partitions(parts: Sequence[Part]) -> tuple[list[Partition[Part]], tuple
         for part, label in zip(with_rows, first_labels, strict=True)
     ]
 
+    largest = max(labeled, key=lambda part: part.decoded_bytes)
+    is_split_by_bytes = isinstance(largest, CsvPart) and largest.is_seekable
+    if part_bytes and largest.decoded_bytes > 2 * part_bytes and not is_split_by_bytes:
+        warn_of_data(
+            f"{largest.file.url} has partitions that are {largest.decoded_bytes / part_bytes:.0f} "
+            "times as large as partition_size, since row groups and compressed CSV files cannot "
+            "be split: write smaller ones"
+        )
+
+    merged_bytes = part_bytes or MERGED_BYTES
     n_parts = Counter(part.file.url for part in labeled)
-    min_bytes = MERGED_BYTES / MAX_REQUESTS  # All files of a partition are requested at once.
+    min_bytes = merged_bytes / MAX_REQUESTS  # All files of a partition are requested at once.
     sizes_bytes = [
         max(part.decoded_bytes, min_bytes) if n_parts[part.file.url] == 1 else math.inf
         for part in labeled
     ]
-    spans: list[slice] = list(group_neighbors(sizes_bytes, max_size=MERGED_BYTES))
+    spans: list[slice] = list(group_neighbors(sizes_bytes, max_size=merged_bytes))
     divisions = (*(first_labels[span.start] for span in spans), n_labels - 1)
     return [Partition(tuple(labeled[span])) for span in spans], divisions

@@ -15,7 +15,9 @@ import pandas as pd
 import pyarrow as pa
 from dask.dataframe.utils import clear_known_categories
 from dask.delayed import delayed
+from dask.utils import parse_bytes
 
+from dask_dml._compat.stdlib import ordering_catchers
 from dask_dml._faults.scope import using_cluster
 from dask_dml._partitions.compute import compute, compute_sum, key_about
 from dask_dml._partitions.file_parts import CsvPart, File, Partition, map_files
@@ -63,6 +65,8 @@ Scan = TypeVar("Scan")
 _TABLES = tuple(suffix for suffix, kind in SUFFIXES.items() if kind != "svmlight")
 # One task scans as many files at once as hold this many bytes.
 _SCAN_BYTES = 2**24
+# A smaller partition_size was probably meant as megabytes.
+_MIN_PARTITION_BYTES = 1000
 
 
 class OpenedTable(NamedTuple):
@@ -102,11 +106,13 @@ def are_table_files(source: object) -> bool:
     return is_folder and any(name.lower().endswith(suffixes) for name in filesystem.find(path))
 
 
+@ordering_catchers
 def read_frame(
     source: Any,
     *,
     filters: Filters | None = None,
     version: int | None = None,
+    partition_size: int | str | None = None,
     dtype: Any = None,
     sep: str | None = None,
     decimal: str | None = None,
@@ -118,7 +124,8 @@ def read_frame(
     r"""Read CSV files, Parquet files or a Delta table as a Dask DataFrame.
 
     The files are listed now, large ones are split, and tiny neighbors are merged into partitions of
-    up to 4 MB. A column that some files lack is missing in their rows, with a warning.
+    up to 4 MB. A column that some files lack is missing in their rows, with a warning. As in
+    pandas, a second CSV column named ``a`` becomes ``a.1``.
 
     A named index that Parquet files store is kept. Otherwise the rows get unique, increasing
     labels, with known divisions. These may have gaps, and a call with other files or arguments may
@@ -150,6 +157,10 @@ def read_frame(
         as the column's type. Folders, files and row groups that cannot match are not fetched.
     version : int, optional
         The version of a Delta table. The default is the current one.
+    partition_size : int or str, optional
+        The memory that a partition should take at most, in bytes or as in ``"64 MB"``. It is
+        estimated from samples. Up to 64 small files are merged to reach it. A row group or a
+        compressed CSV file is never split, and one that is far larger causes a warning.
     dtype : type or dict of str to type, optional
         Types of some or all columns, as in `pandas.read_csv`. If every column has a type, CSV files
         are not scanned.
@@ -189,13 +200,26 @@ def read_frame(
     [1.5, 2.25]
     """
     row_filter = parse_filters(filters)
+    partition_bytes = None if partition_size is None else _parse_size(partition_size)
     kind, files = list_files(
         source, given=None, storage_options=storage_options, version=version, row_filter=row_filter
     )
     options = CsvOptions(
-        sep=sep, decimal=decimal, thousands=thousands, encoding=encoding, na_values=na_values
+        sep=sep,
+        decimal=decimal,
+        thousands=thousands,
+        encoding=encoding,
+        na_values=na_values,
+        partition_bytes=partition_bytes,
     )
     return open_tables(kind, files, options, dtype, row_filter).frame
+
+
+def _parse_size(size: int | str) -> int:
+    with suppress(ValueError, TypeError, AttributeError):
+        if (size_bytes := parse_bytes(size)) >= _MIN_PARTITION_BYTES:
+            return size_bytes
+    raise IngestError(f"partition_size must be at least 1 kB, such as '64 MB', found {size!r}")
 
 
 def open_for_model(model: object, source: object, row_filter: RowFilter = ALL_ROWS) -> OpenedTable:
@@ -241,7 +265,7 @@ def open_tables(
     if kind == "csv":
         return _open_csv(files, options, dtype, row_filter)
     options.require_defaults(kind)
-    opened = _open_parquet(files, row_filter)
+    opened = _open_parquet(files, row_filter, options.partition_bytes)
     return opened if dtype is None else opened._replace(frame=opened.frame.astype(dtype))
 
 
@@ -298,6 +322,8 @@ def _select_files(
     selected: set[str] = set()
     for names, alike in group_by(files, lambda file: tuple(file.folders)).items():
         tested = {name: parse(name, alike) for name in row_filter.columns if name in names}
+        # Such a folder rules nothing out. Its files may store the column in a better type.
+        tested = {name: each for name, each in tested.items() if row_filter.can_compare(name, each)}
         selected.update(file.url for file in compress(alike, row_filter.match(tested, len(alike))))
     return [file for file in files if file.url in selected]
 
@@ -330,7 +356,9 @@ def _list_coarse_folders(
     def is_exact(name: str) -> bool:
         as_folder = parse_filters([(name, "in", [file.folders[name] or None])])
         with suppress(IngestError):  # The folder's value may not even have the column's type.
-            return len(rows) == 1 and bool(as_folder.match({name: pa.array(rows[name])}, 1)[0])
+            return len(rows) == 1 and bool(
+                as_folder.match({name: pa.array(rows[name].astype(object))}, 1)[0]
+            )
         return False
 
     return [name for name in names if not is_exact(name)]
@@ -395,7 +423,7 @@ def _open_csv(
         "row_filter": row_filter,
         "filter_types": choose_filter_types(scan),
     }
-    partitions, divisions = plan_partitions(scan.parts if selected else [])
+    partitions, divisions = plan_partitions(scan.parts if selected else [], heads[0].part_bytes)
     meta = read(Partition(()), names, **arguments)
     frame = dd.from_map(
         read, partitions, columns=names, meta=meta, divisions=divisions, **arguments
@@ -535,13 +563,15 @@ def _choose_csv_types(
     return given_types | types
 
 
-def _open_parquet(files: Sequence[File], row_filter: RowFilter) -> OpenedTable:
+def _open_parquet(
+    files: Sequence[File], row_filter: RowFilter, part_bytes: int | None
+) -> OpenedTable:
     """Open Parquet files with one common schema."""
     import dask.dataframe as dd
 
     in_folders = dict.fromkeys(name for file in files for name in file.folders)
     folder_types = _infer_folder_types(files, list(in_folders))
-    footers = _read_selected_footers(files, row_filter, folder_types)
+    footers = _read_selected_footers(files, row_filter, folder_types, part_bytes)
     stored = [footer.columns for footer in footers]
     folder_types = without_keys(folder_types, set(chain.from_iterable(stored)))
     exact = parquet.unify_footers(footers, folder_types)
@@ -555,7 +585,8 @@ def _open_parquet(files: Sequence[File], row_filter: RowFilter) -> OpenedTable:
         "row_filter": row_filter,
         "filter_schema": parquet.make_filter_schema(schema, exact, row_filter.columns),
     }
-    partitions, divisions = plan_partitions([part for footer in footers for part in footer.parts])
+    parts = [part for footer in footers for part in footer.parts]
+    partitions, divisions = plan_partitions(parts, part_bytes)
     frame = dd.from_map(
         read,
         partitions,
@@ -571,21 +602,24 @@ def _open_parquet(files: Sequence[File], row_filter: RowFilter) -> OpenedTable:
 
 
 def _read_selected_footers(
-    files: Sequence[File], row_filter: RowFilter, folder_types: Mapping[str, ColumnType]
+    files: Sequence[File],
+    row_filter: RowFilter,
+    folder_types: Mapping[str, ColumnType],
+    part_bytes: int | None,
 ) -> list[parquet.Footer]:
     """Read the footers of the files that may match, or else of one that tells the columns."""
     selected = _select_files(files, row_filter, folder_types)
-    footers = read_footers(selected or files[-1:], row_filter)
+    footers = read_footers(selected or files[-1:], row_filter, part_bytes)
     # Some writers store a partition's column too, and "shop=7" may then turn out to be text.
     stored_as_text = footers[0].text_columns & folder_types.keys()
     corrected = {**folder_types, **dict.fromkeys(stored_as_text, VERBATIM)}
     if stored_as_text and _select_files(files, row_filter, corrected) != selected:
-        return _read_selected_footers(files, row_filter, corrected)
+        return _read_selected_footers(files, row_filter, corrected, part_bytes)
     if len(selected) < len(files):
         stored = ((footer.file, footer.columns) for footer in footers)
         if coarse := _list_coarse_folders("parquet", stored, CsvOptions(), row_filter):
             selected = _select_files(files, row_filter.without(coarse), folder_types)
-            footers = read_footers(selected or files[-1:], row_filter)
+            footers = read_footers(selected or files[-1:], row_filter, part_bytes)
     return footers if selected else [replace(footers[0], parts=[])]
 
 
@@ -603,10 +637,12 @@ def _infer_folder_types(files: Sequence[File], names: Sequence[str]) -> dict[str
     return types
 
 
-def read_footers(files: Iterable[File], row_filter: RowFilter = ALL_ROWS) -> list[parquet.Footer]:
+def read_footers(
+    files: Iterable[File], row_filter: RowFilter = ALL_ROWS, part_bytes: int | None = None
+) -> list[parquet.Footer]:
     """Read the footers of Parquet files, on the workers if there are any."""
-    read = partial(parquet.read_footer, row_filter=row_filter)
-    return scan_files(partial(map_files, read), files, count_bytes=lambda file: 0)
+    read = partial(parquet.read_footers, row_filter=row_filter, part_bytes=part_bytes)
+    return scan_files(read, files, count_bytes=lambda file: 0)
 
 
 def scan_files(

@@ -354,3 +354,10 @@ def test_a_file_may_begin_and_end_with_a_quote(tmp_path):
     path = tmp_path / "a.csv"
     path.write_text('"item\nname",size\nbolt,12" x\nnut,"small"')
     assert read_frame(path).compute().to_numpy().tolist() == pd.read_csv(path).to_numpy().tolist()
+
+
+@pytest.mark.parametrize("header", ["a,b,a,a", "a,a,a.1,b", "a.1,a,a,a"])
+def test_repeated_names_are_numbered_as_by_pandas(tmp_path, header):
+    path = tmp_path / "join.csv"
+    path.write_text(f"{header}\n1,2,3,4\n5,6,7,8\n")
+    assert read_frame(path).compute().to_dict() == pd.read_csv(path).to_dict()

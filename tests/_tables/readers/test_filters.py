@@ -33,7 +33,7 @@ IN_PARQUET = IN_CSV | {
     "single": pa.array([0.1, np.nan, 0.7], pa.float32()),
     "price": pa.array(map(Decimal, ["0.35", "19.99", "20.00"]), pa.decimal128(10, 2)),
     "utc": pa.array(TIMES, pa.timestamp("us", "UTC")),
-    "note": pa.array(["", "007", "7"]),
+    "note": pa.array(["", "007", "070"]),
 }
 OPERATORS = {
     "==": operator.eq,
@@ -137,7 +137,71 @@ def test_a_value_is_not_rounded_to_its_column(tmp_path, condition, expected):
 
 def test_a_folders_column_has_the_type_that_its_files_store(tmp_path):
     pl.DataFrame({"row": [0, 1], "shop": ["10", "9"]}).write_parquet(tmp_path, partition_by="shop")
-    assert read(tmp_path, ("shop", "<", "5")) == [0]
+    assert read(tmp_path, ("shop", "==", "10")) == [0]
+    with pytest.raises(IngestError, match="column 'shop' is text"):
+        read(tmp_path, ("shop", "<", "5"))
+
+
+@IN_ALL_FORMATS
+@pytest.mark.parametrize("by", ["text", "row"])
+@pytest.mark.parametrize(
+    ("values", "name", "operand"),
+    [
+        (["9", "10", "unknown"], ">=", "9"),
+        (["-3", "-7", "none"], "<", "-5"),
+        (["2027-1-9", "2027-10-1", "never"], ">=", "2027-1-9"),
+        (["2027-01-31T09", "2027-01-31T19", "never"], "<", "2027-01-31 18"),
+        (["01-05-2021", "05-06-2022", "07-01-2023"], ">=", "2020-01-01"),
+        (["9:00 AM", "8:00 PM", "7:00 AM"], ">", "8:30 AM"),
+        (["2027-01-05T10:00+05:00", "2027-01-05T09:00+00:00", "x"], ">", "2027-01-05T07:00+00:00"),
+        (["01.02.2027", "02.01.2027", "03.01.2027x"], ">", "01.02.2027"),
+    ],
+)
+@pytest.mark.filterwarnings("ignore:.*some columns stay text")
+def test_numbers_and_times_are_not_ordered_as_text(tmp_path, write, by, values, name, operand):
+    write(pa.table({"row": range(3), "text": values, "x": range(3)}), tmp_path, by)
+    with pytest.raises(IngestError, match="column 'text' is text"):
+        read(tmp_path, ("text", name, operand))
+
+
+def test_text_that_is_spelled_alike_is_ordered(tmp_path):
+    times = ["2027-01-30T23:00", "2027-01-31T00:00", None]
+    table = pa.table({"row": range(3), "time": times, "hour": ["09", "10", ""]})
+    pq.write_table(table, tmp_path / "a.parquet", row_group_size=1)
+    assert read(tmp_path, ("time", ">=", "2027-01-31")) == [1]
+    assert read(tmp_path, ("time", "<", "2027-02")) == [0, 1]
+    assert read(tmp_path, ("time", "<=", "2027-01-30T23:00")) == [0]
+    assert read(tmp_path, ("hour", ">", "09")) == [1]
+    with pytest.raises(IngestError, match="is text"):  # As text, midnight follows its date.
+        read(tmp_path, ("time", "<=", "2027-01-31"))
+
+
+@pytest.mark.parametrize(
+    ("name", "values", "expected"),
+    [("in", [np.nan], [1, 2]), ("not in", [np.float32("nan"), 0.5], [3]), ("in", [None], [2])],
+)
+def test_a_listed_nan_matches_every_missing_value(tmp_path, name, values, expected):
+    table = pa.table({"row": range(4), "ratio": [0.5, np.nan, None, 1.5]})
+    pq.write_table(table, tmp_path / "a.parquet", row_group_size=1)
+    assert read(tmp_path, ("ratio", name, values)) == expected
+
+
+@pytest.mark.parametrize("dtype", [pl.Categorical, pl.Enum(["north", "south"])])
+@pytest.mark.parametrize(("wanted", "expected"), [("south", [1]), (None, [2])])
+def test_folders_of_categories_are_selected(tmp_path, dtype, wanted, expected):
+    regions = pl.Series("region", ["north", "south", None], dtype)
+    pl.DataFrame([regions, pl.Series("row", range(3))]).write_parquet(
+        tmp_path, partition_by="region"
+    )
+    assert read(tmp_path, ("region", "in", [wanted])) == expected
+
+
+def test_the_names_of_utc_are_one_zone(tmp_path):
+    for row, zone in enumerate(["UTC", "+00:00", "Etc/UTC"]):
+        times = pa.array([TIMES[row]], pa.timestamp("us", zone))
+        pq.write_table(pa.table({"row": [row], "utc": times}), tmp_path / f"{row}.parquet")
+    assert str(dml.read_frame(tmp_path)["utc"].dtype) == "datetime64[us, UTC]"
+    assert read(tmp_path, ("utc", ">", "2027-01-01 12:00")) == [1, 2]
 
 
 @pytest.mark.parametrize("kind", ["csv", "parquet"])

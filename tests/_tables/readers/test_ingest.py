@@ -407,7 +407,6 @@ def test_files_with_different_columns_are_named(tmp_path):
     [
         ("a.csv", "", r"a\.csv cannot be read"),
         ("a.csv", "a,late\n", r"a\.csv has no rows"),
-        ("a.csv", "a,a,late\n1,2,3\n", r"a\.csv has more than one column named a"),
         ("a.parquet", "", r"a\.parquet cannot be read"),
         ("a.svm", "", r"a\.svm has no rows"),
         ("a.xyz", "1", r"a\.xyz: its format cannot be inferred .* format='csv'"),
