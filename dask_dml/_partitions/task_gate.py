@@ -17,7 +17,7 @@ from typing import Any
 import dask
 from dask.typing import Key
 from dask.utils import key_split
-from distributed import Worker, WorkerPlugin
+from distributed import Status, Worker, WorkerPlugin
 from tornado.ioloop import PeriodicCallback
 
 from dask_dml._compat.dask_callbacks import passing_callback
@@ -30,7 +30,7 @@ from dask_dml._compat.distributed import (
 from dask_dml._compat.stdlib import ordering_catchers
 from dask_dml._faults.task_keys import AnnotatedTask, is_fit_task, is_supervised
 from dask_dml._partitions.buffer_manager import BufferManager, Turn, get_buffer_manager
-from dask_dml._utils.resources import n_cores
+from dask_dml._utils.resources import n_cores, release_arrow_memory
 
 # A worker asks again at this interval, since memory can become free while no task ends.
 _RETRY_MS = 200
@@ -120,6 +120,8 @@ class WorkerGate(WorkerPlugin):
         return True
 
     def _retry(self) -> None:
+        if self._worker.status == Status.paused:  # Arrow frees memory only while it is being used.
+            release_arrow_memory()
         start_ready_tasks(self._worker)
         if not self._was_asked and self._turns.is_idle:
             self._turns.close()

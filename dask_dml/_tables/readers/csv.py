@@ -34,6 +34,7 @@ from dask_dml._tables.readers.file_schema import (
     convert_column,
 )
 from dask_dml._tables.readers.filters import ALL_ROWS, RowFilter
+from dask_dml._utils.resources import release_arrow_memory
 from dask_dml.errors import IngestError
 
 # Text that is not valid UTF-8 is assumed to be in the western European Windows encoding, which
@@ -367,6 +368,7 @@ def read_csv(
         arrays = {name: pa.array(tested[name]) for name in filter_types}
         frame = frame.loc[row_filter.match(arrays, len(frame))]
     frame.attrs.update(attrs)
+    release_arrow_memory()
     return frame
 
 

@@ -30,6 +30,7 @@ from dask_dml._partitions.file_parts import (
 from dask_dml._partitions.values.notation import ATTRIBUTE
 from dask_dml._tables.readers.file_schema import ColumnType, convert_column, unique_names
 from dask_dml._tables.readers.filters import RowFilter
+from dask_dml._utils.resources import release_arrow_memory
 from dask_dml.errors import IngestError
 
 # In nanoseconds, Spark's timestamps would wrap around after the year 2262. Without the extensions,
@@ -397,6 +398,7 @@ def read_parquet(
         matches = row_filter.match(tested, len(labels))
         arrays = {name: values.filter(matches) for name, values in arrays.items()}
         labels = labels[matches]
+    release_arrow_memory()  # Outside our calls, nothing else does it.
     return _build_frame(arrays, labels, schema)[list(columns)]
 
 
