@@ -450,10 +450,17 @@ def guard_assignments(frame: Any) -> Any:
 
 
 def _has_guard(frame: FrameBase) -> bool:
-    node: object = frame.expr
-    while isinstance(node, Blockwise) and not isinstance(node, _AssignmentGuard):
-        node = next(iter(node.dependencies()), None)
-    return isinstance(node, _AssignmentGuard)
+    pending = [frame.expr]
+    seen: set[str] = set()
+    while pending:
+        node = pending.pop()
+        if isinstance(node, _AssignmentGuard):
+            return True
+        if isinstance(node, Blockwise) and node._name not in seen:
+            seen.add(node._name)
+            # A Series is made of all its operands, but a table remains that of its first.
+            pending += node.dependencies() if node.ndim == 1 else node.dependencies()[:1]
+    return False
 
 
 def _keep_guards_when_persisting(frame_class: Any) -> None:
