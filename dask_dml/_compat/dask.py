@@ -53,6 +53,7 @@ with internals_of("dask"):
         WhereAlign,
         are_co_aligned,
     )
+    from dask.dataframe.dask_expr._indexing import LocAlign
     from dask.dataframe.dask_expr._merge import Merge
     from dask.dataframe.dask_expr._reductions import DropDuplicates
     from dask.dataframe.dask_expr._repartition import Repartition
@@ -426,7 +427,7 @@ class _AssignmentGuard(Elemwise):
         kind: type = type(parent)
         if kind is Assign:
             return _AssignmentGuard(_AssignToRows(*parent.operands))
-        if kind in (AssignAlign, FilterAlign, MaskAlign, WhereAlign):
+        if kind in (AssignAlign, FilterAlign, LocAlign, MaskAlign, WhereAlign):
             frame, *others = parent.operands
             # Dask's peer-to-peer shuffle fails on a Series without a name.
             named = [RenameSeries(x, "value") if getattr(x, "ndim", 0) == 1 else x for x in others]

@@ -213,6 +213,7 @@ def test_persisted_predictions_are_refused_only_where_the_index_repeats(folder):
         for wrong in (
             repeating.assign(p=price.persist()),
             repeating[price.persist() > 0],
+            repeating.loc[price.persist() > 0],
             repeating.assign(residual=(repeating["a"] - price).persist()),
             repeating.assign(p=predict_proba(repeating[FEATURES]).persist()),
             SCALER.transform(repeating[FEATURES]).persist().assign(id=repeating["id"]),
