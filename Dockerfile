@@ -14,11 +14,6 @@ RUN printf '%s\n' $PINS > /src/pins.txt \
     && PIP_BREAK_SYSTEM_PACKAGES=1 python -m pip install --no-cache-dir \
         --constraint /src/pins.txt '/src[s3,dashboard]' $PACKAGES
 
-# The kernels then run on any CPU with AVX2. For ARM, set CPU=generic.
-ARG CPU=x86-64-v3
-ENV NUMBA_CACHE_DIR=/opt/numba NUMBA_CPU_NAME=$CPU NUMBA_CPU_FEATURES=""
-RUN dask dml compile
-
 # dask-kubernetes, ECSCluster and FargateCluster call these commands, which Dask removed in 2026.6.
 RUN for name in scheduler worker; do \
       printf '#!/bin/sh\nexec dask %s "$@"\n' $name > /usr/local/bin/dask-$name; \

@@ -90,9 +90,6 @@ _COMMANDS = (
     ),
     LazyCommand("compare", "dataset_commands", "Measure how NEW data has drifted from OLD data."),
     LazyCommand(
-        "compile", "compile_command", "Compile all numerical kernels now, so that no fit has to."
-    ),
-    LazyCommand(
         "doctor",
         "doctor_command",
         "Check whether a cluster, and optionally a DATASET, are ready for training.",

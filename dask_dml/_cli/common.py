@@ -3,13 +3,9 @@
 from __future__ import annotations
 
 import json
-import logging
-import math
 import re
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from functools import partial
 from importlib.util import find_spec
 from itertools import islice
 from typing import Any, TypeVar
@@ -21,7 +17,6 @@ from distributed import Client, LocalCluster, Security
 from dask_dml._cli.gateway import connect_to_gateway
 from dask_dml._engine.blas import blas_environment
 from dask_dml._faults.scope import Scope
-from dask_dml._faults.worker_plugins import COMPILING_LOGGER
 from dask_dml._storage.zarr.locations import explain_access_errors
 from dask_dml._storage.zarr.overwrite import check_output_file
 from dask_dml._utils.display import plain_json
@@ -30,7 +25,6 @@ from dask_dml._utils.storage_requests import open_filesystem
 from dask_dml.errors import ClusterError, StoreExistsError
 
 Command = TypeVar("Command", bound=Callable[..., Any])
-_LINE_INTERVAL_S = 10.0
 
 _NAMES_SHOWN = 10
 
@@ -97,9 +91,6 @@ def output_options(command: Command) -> Command:
         ctx.meta["quiet"] = is_quiet
         if is_quiet:
             ctx.with_resource(dask.config.set({"dml.progress": False}))
-            logger = logging.getLogger(COMPILING_LOGGER)
-            ctx.call_on_close(partial(logger.setLevel, logger.level))
-            logger.setLevel(logging.ERROR)
 
     add_quiet = click.option(
         "--quiet", is_flag=True, expose_value=False, callback=set_quiet, help="Print no progress."
@@ -200,19 +191,6 @@ def print_status(line: str) -> None:
     context = click.get_current_context(silent=True)
     if context is None or not context.meta.get("quiet"):
         click.echo(line, err=True)
-
-
-class ProgressLines:
-    """Prints the first line that it is given, and then one in ten seconds at most."""
-
-    def __init__(self) -> None:
-        self._due_s = -math.inf
-
-    def offer(self, line: str) -> None:
-        """Print a line if one is due."""
-        if time.monotonic() >= self._due_s:
-            self._due_s = time.monotonic() + _LINE_INTERVAL_S
-            print_status(line)
 
 
 def wants_json() -> bool:

@@ -72,9 +72,9 @@ def run_demo(
         TemporaryDirectory(prefix="dask-dml-demo-") as scratch,
         open_cluster(scheduler=None, n_workers=2, local_directory=scratch, **options) as client,
     ):
-        # Warm up first, so that imports and JIT compilation are not timed as part of the first fit.
+        # Warm up first, so that imports are not timed as part of the first fit.
         client.run(import_module, "dask_dml")
-        log("compiling the kernels with a warm-up fit on the test set")
+        log("warming up the workers with a fit on the test set")
         _fit(client, test_X, test_y)
         log("fitting without faults")
         undisturbed, undisturbed_s = _fit(client, X, y)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import ast
+import math
+import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import product
@@ -16,7 +18,6 @@ from sklearn.pipeline import make_pipeline
 
 from dask_dml import ensemble, linear_model
 from dask_dml._cli.common import (
-    ProgressLines,
     get_option,
     print_result,
     print_status,
@@ -53,6 +54,9 @@ _PACKAGES = (linear_model, ensemble)
 # A classifier rejects a numeric target with more distinct values than this. For speed, the values
 # are counted only in a sample of a dataset, or in the first partition if the input is files.
 _MAX_CLASSES = 100
+
+# Without a progress bar, at most one round is printed in this many seconds.
+_LINE_INTERVAL_S = 10.0
 
 
 def _get_estimator_class(name: str) -> type[BaseEstimator]:
@@ -295,18 +299,24 @@ def summarize_fit(model: BaseEstimator) -> dict[str, object]:
     }
 
 
-class _RoundLines(ProgressLines):
+class _RoundLines:
     """A callback that prints a line now and then, unless a progress bar is shown."""
+
+    def __init__(self) -> None:
+        self._due_s = -math.inf
 
     def __call__(self, event: Event) -> None:
         if not isinstance(event, RoundEnded) or shows_progress_bars():
             return
+        if time.monotonic() < self._due_s:
+            return
+        self._due_s = time.monotonic() + _LINE_INTERVAL_S
         facts = [f"objective {event.objective:.10g}"]
         if not np.isnan(event.validation_loss):
             facts.append(f"validation {event.validation_loss:.4g}")
         if not np.isnan(event.gap):
             facts.append(f"gap {event.gap:.4g}")
-        self.offer(f"round {event.round}: {', '.join(facts)}, {event.result.seconds:.2f} s")
+        print_status(f"round {event.round}: {', '.join(facts)}, {event.result.seconds:.2f} s")
 
 
 def _check_classes(X: Any, y: Any) -> None:

@@ -36,7 +36,7 @@ _LATE_FACTOR = 3.0
 # A late worker for which there is no substitute gets this many seconds more.
 _PATIENCE_S = 10.0
 # Until some worker has finished, none is late before this many seconds, plus `_LATE_FACTOR` times
-# the duration of the fit so far. They may all have to compile a kernel.
+# the duration of the fit so far. They may all have to import a model's modules.
 _FIRST_RESULT_S = 60.0
 # Seconds to wait for lost workers to be replaced, if an audit needs them.
 _RETURN_S = 20.0

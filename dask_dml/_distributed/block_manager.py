@@ -851,7 +851,6 @@ class BlockManager:
             blas=result.blas,
             cache_report=result.cache_report,
             receipts=result.receipts,
-            was_compiling=result.was_compiling,
         )
         return result.nodes, [record], result.nbytes
 

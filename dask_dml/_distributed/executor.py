@@ -24,7 +24,6 @@ from dask_dml._distributed.timings import RoundTimings
 from dask_dml._distributed.vertical_partitions import VerticalBlockManager
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._engine.audit.receipts import ReceiptRequest
-from dask_dml._engine.compile_ahead import BackgroundCompiler, ListKernels, list_no_kernels
 from dask_dml._engine.executor import ChainQuery, Executor, RoundResult, check_aggregate
 from dask_dml._engine.query import Block, Query, Step, list_needed_blocks
 from dask_dml._engine.sums import Summable, count_bytes
@@ -87,8 +86,6 @@ class ClusterExecutor(Executor):
         self._are_blocks_moving = False
         self._timings = defaultdict[str, RoundTimings](RoundTimings)  # by `Query.label`
         with ExitStack() as opened:
-            self._compiler = BackgroundCompiler()
-            opened.callback(self._compiler.close)
             self._scope = opened.enter_context(Scope(policy))
             n_column_blocks = len(layout.column_block_nbytes)
             opened.enter_context(claim_cluster(client, n_column_blocks, self._scope.age_s))
@@ -135,12 +132,6 @@ class ClusterExecutor(Executor):
 
     def has_new_workers(self) -> bool:
         return self._rebalancer.has_new_workers()
-
-    def compile_ahead(
-        self, for_blocks: ListKernels, for_driver: ListKernels = list_no_kernels
-    ) -> None:
-        self.context.workers.compile_ahead(for_blocks)
-        self._compiler.submit(for_driver())
 
     def derive(self, step: Step) -> None:
         self.blocks.derive(step)
@@ -277,7 +268,7 @@ class ClusterExecutor(Executor):
     def _choose_shards(self, query: Query[A]) -> list[Shard]:
         """Return the shards of a round, without the blocks that its query does not need."""
         # Idle workers steal tasks that queue. Dask cannot see that the blocks would come from a
-        # disk, without their states, or that the thief has yet to compile the kernels.
+        # disk, without their states, or that the thief has yet to import our modules.
         must_not_queue = bool(self.blocks.cache.reports or self.context.workers.newcomers)
         # The shards of a collective query must all run at once, and each shard of a bulky one has a
         # large result of its own.

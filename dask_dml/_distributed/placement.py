@@ -283,8 +283,7 @@ class BlockPlacement:
             # worker that receives blocks look slow, so that they would never stop moving.
             is_takeover = any(self._evaluated_by.get(block, worker) != worker for block in blocks)
             self._evaluated_by |= dict.fromkeys(blocks, worker)
-            # Likewise, a worker that finishes compiling later than the others is not a slower one.
-            if not (is_takeover or record.was_compiling):
+            if not is_takeover:
                 timed_s[worker] += record.busy_s
                 timed_bytes[worker] += sum(map(block_nbytes.__getitem__, blocks))
         # A worker that has processed only target values has no speed.

@@ -19,7 +19,7 @@ from dask_dml._utils.version import __version__
 # Seconds for which the list of workers is cached, as long as the fault monitor reports no events.
 _REFRESH_S = 1.0
 # The fit waits for a new worker for at most this fraction of a round. If rounds are long, a worker
-# that has its kernels cached thus takes part in the very next one.
+# that starts quickly thus takes part in the very next one.
 _WAIT_FRACTION = 0.25
 
 

@@ -10,7 +10,6 @@ from distributed import get_worker
 
 from dask_dml._distributed.threads import map_on_threads, stop_if_abandoned
 from dask_dml._engine.audit.receipts import ReceiptRequest, evaluate_with_receipts
-from dask_dml._engine.compile_ahead import has_compiler_thread
 from dask_dml._engine.held_chunks import BlockRequest, get_store, stream_blocks
 from dask_dml._engine.query import A, Query, ShardResult, StaleBlockError
 from dask_dml._engine.sums import TreeSum
@@ -28,7 +27,6 @@ def evaluate_on_threads(
 ) -> ShardResult[A]:
     """Evaluate a query on a shard, and add up the answers as far as `TreeSum` allows."""
     address = get_worker().address
-    was_compiling = has_compiler_thread()
     total: TreeSum[A] = TreeSum(inputs.n_blocks)
 
     def evaluate(requests: Mapping[int, BlockRequest]) -> ShardResult[A]:
@@ -52,7 +50,6 @@ def evaluate_on_threads(
         blas=max(result.blas for result in results),
         cache_report=get_store(inputs.by_thread[0]).report,
         receipts=[receipt for result in results for receipt in result.receipts],
-        was_compiling=was_compiling,
     )
 
 

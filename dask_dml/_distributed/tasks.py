@@ -58,7 +58,6 @@ class TaskRecord(NamedTuple):
     blas: str
     cache_report: CacheReport | None = None
     receipts: Sequence[Receipt] = ()
-    was_compiling: bool = False  # see `ShardResult`
 
 
 def new_run_id() -> str:

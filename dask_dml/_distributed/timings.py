@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 _TYPICAL_ROUNDS = 3
 # The longest time is looked for among this many rounds.
 _RECENT_ROUNDS = 32
-# No round is expected to take longer, since the first of a kind includes loading and compilation.
+# No round is expected to take longer, since the first of a kind includes loading and imports.
 _MAX_USUAL_S = 2.0
 
 

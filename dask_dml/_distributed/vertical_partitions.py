@@ -30,7 +30,6 @@ from dask_dml._distributed.tasks import TaskRecord
 from dask_dml._distributed.threads import map_on_threads, stop_if_abandoned
 from dask_dml._engine.audit.receipts import ReceiptRequest
 from dask_dml._engine.audit.rerun import Computation
-from dask_dml._engine.compile_ahead import has_compiler_thread
 from dask_dml._engine.held_chunks import BlockRequest, get_store, stream_blocks
 from dask_dml._engine.phases import Phases
 from dask_dml._engine.query import Block, Query, Receipt
@@ -512,7 +511,6 @@ def evaluate_sums(
     the loss) are included in the return value. That holds for only one task per shard, so that
     those sums are counted once.
     """
-    was_compiling = has_compiler_thread()
     address = get_worker().address
     runner = PhaseRunner(task.n_blocks * task.n_parts, request)
     totals = {part: TreeSum[Any](task.n_blocks) for part in task.phases}
@@ -531,7 +529,6 @@ def evaluate_sums(
         busy_s=busy_s,
         blas="",
         cache_report=get_store(task.by_thread[0]).report,
-        was_compiling=was_compiling,
     )
     records = [record]
     moved_nbytes = 0

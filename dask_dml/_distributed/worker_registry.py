@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 import statistics
 import time
@@ -15,12 +14,6 @@ from dask.utils import parse_bytes
 from distributed import Client, Worker
 
 from dask_dml._compat.distributed import address_of, fetch_workers, in_loop
-from dask_dml._engine.compile_ahead import (
-    ListKernels,
-    compile_on_worker,
-    is_worker_compiling,
-    list_no_kernels,
-)
 from dask_dml._faults.client import require_synchronous
 from dask_dml._faults.policy import Restriction
 from dask_dml._faults.python_versions import check_cluster_python
@@ -33,9 +26,7 @@ from dask_dml._faults.shortage import (
 )
 from dask_dml._faults.worker_plugins import importer
 from dask_dml._utils.objects import without_keys
-from dask_dml._utils.packing import packed_function
 from dask_dml._utils.party_names import FEDERATIONS_KEY, party_worker_addresses
-from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.version import __version__
 from dask_dml._utils.worker_memory import MemoryBudget
 from dask_dml.errors import NoWorkersError, WorkerPackageError
@@ -43,11 +34,6 @@ from dask_dml.errors import NoWorkersError, WorkerPackageError
 # Seconds to wait for new workers to report their version of this package. Workers that take longer
 # join the job later, once they have replied.
 _ANSWER_S = 3.0
-# A new worker is asked this often whether it has finished compiling. One long call instead could
-# outlast the fit, and the scheduler would log an error if the cluster were closed.
-_POLL_S = 0.25
-# After this many seconds of compiling, a new worker is used anyway.
-_MAX_WARM_UP_S = 120.0
 
 
 class WorkerRegistry:
@@ -86,15 +72,10 @@ class WorkerRegistry:
         self._usable: dict[str, dict[str, Any]] = {}
         self._rejected: set[str] = set()
         self._refreshed_s = -math.inf
-        self._is_closed = False
         # Futures of the package versions of new workers, which get no work until they have replied.
         self.newcomers: dict[str, futures.Future[str]] = {}
-        self._first_checks: dict[str, futures.Future[str]] = {}  # of slow workers at the start
         self.contributors: set[str] = set()  # the workers that have answered a query
-        # The warm-up of each worker that has joined, and what it imports and compiles.
-        self._warm_ups: dict[str, futures.Future[None]] = {}
-        self.modules: set[str] = set()
-        self._list_kernels: ListKernels = list_no_kernels
+        self.modules: set[str] = set()  # those of the job's queries so far
         # The number of threads of each worker that the job currently uses.
         self.threads: dict[str, int] = self.refresh()
         if why := self._explain_exclusion():
@@ -127,7 +108,6 @@ class WorkerRegistry:
 
     def _require_same_version(self) -> None:
         incompatible = self._reject_incompatible(self.threads)
-        self._first_checks = self.newcomers
         self.newcomers = {}  # The first workers are used even if they have not replied yet.
         if incompatible:
             listed = "; ".join(
@@ -143,7 +123,7 @@ class WorkerRegistry:
         """Fetch the list of workers from the scheduler, unless ours is newer than ``max_age_s``.
 
         Returns the thread count of each worker, sorted by address. New workers are omitted until
-        they have reported their version and warmed up, so that the fit does not wait for them.
+        they have reported their version, so that the fit does not wait for them.
         """
         now_s = time.monotonic()
         if now_s - self._refreshed_s >= max_age_s:
@@ -163,7 +143,7 @@ class WorkerRegistry:
         unchecked = {
             worker for worker, check in self.newcomers.items() if not _reported_version(check)
         }
-        left_out = self._rejected | unchecked | set(filter(self._is_held_back, self.newcomers))
+        left_out = self._rejected | unchecked
         return {
             address: max(self.restriction.threads(address, info), 1)
             for address, info in self._usable.items()
@@ -211,36 +191,22 @@ class WorkerRegistry:
             bandwidths.append(default if measured is None else float(measured["total"]))
         return statistics.median(bandwidths) if bandwidths else default
 
-    def compile_ahead(self, list_kernels: ListKernels) -> None:
-        """Have the workers compile kernels in the background, and those that join do so first."""
-        if list_kernels == self._list_kernels:
-            return
-        self._list_kernels = list_kernels
-        # A worker that is still importing would block its event loop to unpickle the call.
-        importing = {
-            worker: check for worker, check in self._first_checks.items() if not check.done()
-        }
-        for worker, check in importing.items():
-            in_loop(self._client, self._compile_after(check, worker))
-        if ready := self.threads.keys() - importing.keys():
-            in_loop(self._client, self._start_compiling(list(ready)))
-
     def warm_up(self, workers: Collection[str], max_wait_s: float) -> None:
-        """Have the new ones among ``workers`` import and compile what the job needs.
+        """Have the new ones among ``workers`` import what the job needs, and report their version.
 
-        So that they do not hold up a round, they are left out until they finish or are needed.
+        So that they do not hold up a round, they are left out until they have. Those that the job
+        needs at once are left to `admit`.
         """
         new = set(workers).difference(self.threads, self.newcomers)
-        spare = [worker for worker in new if not self._is_needed(worker)]
-        for worker in spare:
-            check = in_loop(self._client, self._fetch_version(worker))
-            self.newcomers[worker] = check
-            self._warm_ups[worker] = in_loop(self._client, self._compile_after(check, worker))
-        futures.wait([self._warm_ups[worker] for worker in spare], min(max_wait_s, _ANSWER_S))
-
-    def _is_held_back(self, worker: str) -> bool:
-        is_warming_up = worker in self._warm_ups and not self._warm_ups[worker].done()
-        return is_warming_up and not self._is_needed(worker)
+        # A user's own module may exist only in the client.
+        modules = [name for name in sorted(self.modules) if name.startswith("dask_dml.")]
+        checks = {
+            worker: in_loop(self._client, self._fetch_version(worker, modules))
+            for worker in new
+            if not self._is_needed(worker)
+        }
+        self.newcomers |= checks
+        futures.wait(checks.values(), min(max_wait_s, _ANSWER_S))
 
     def _is_needed(self, newcomer: str) -> bool:
         """Whether a new worker has stood in for a lost one, or no other could do its work."""
@@ -256,24 +222,15 @@ class WorkerRegistry:
         A new worker that does not report its version in time is added by a later call. Returns the
         package version of each rejected worker.
         """
-        incompatible = self._reject_incompatible(
-            [
-                worker
-                for worker in current
-                if worker not in self.threads and not self._is_held_back(worker)
-            ]
-        )
+        new = [worker for worker in current if worker not in self.threads]
+        incompatible = self._reject_incompatible(new)
         left_out = self._rejected | self.newcomers.keys()
         self.threads = without_keys(current, left_out)
         return incompatible
 
     def close(self) -> None:
-        """Stop following new workers, and let the calls to them end."""
-        self._is_closed = True
-        futures.wait(
-            [self._warm_ups[worker] for worker in self._warm_ups.keys() & self.newcomers],
-            timeout=_ANSWER_S,
-        )
+        """Let the calls to new workers end. Closing the cluster during one would log an error."""
+        futures.wait(self.newcomers.values(), timeout=_ANSWER_S)
 
     def memory_limits(self) -> dict[str, int]:
         """Return each worker's memory limit in bytes, or 0 if it has no limit."""
@@ -354,43 +311,14 @@ class WorkerRegistry:
         self._rejected |= incompatible.keys()
         return incompatible
 
-    async def _start_compiling(self, workers: list[str], modules: Sequence[str] = ()) -> None:
-        packed = packed_function(self._list_kernels)
-        await self._client.run(
-            compile_on_worker, packed, modules, workers=workers, wait=False, on_error="return"
-        )
-
-    async def _is_compiling(self, worker: str) -> bool:
-        replies = await self._client.run(is_worker_compiling, workers=[worker], on_error="return")
-        return replies.get(worker) is True
-
-    async def _compile_after(self, check: futures.Future[str], worker: str) -> None:
-        """Wait for a worker to report our version, and then for it to compile the job's kernels.
-
-        If that fails, the worker is used all the same, and its first task reports the error.
-        """
-        if await asyncio.wrap_future(check) != __version__:
-            return
-        watch = Stopwatch()
-        sent_list = None
-        while not self._is_closed and watch.seconds < _MAX_WARM_UP_S:
-            if sent_list is not self._list_kernels:  # The job may name other kernels meanwhile.
-                sent_list = self._list_kernels
-                # A user's own module may exist only in the client.
-                modules = [name for name in sorted(self.modules) if name.startswith("dask_dml.")]
-                await self._start_compiling([worker], modules)
-            elif await self._is_compiling(worker):
-                await asyncio.sleep(_POLL_S)
-            else:
-                return
-
-    async def _fetch_version(self, worker: str) -> str:
+    async def _fetch_version(self, worker: str, modules: Sequence[str] = ()) -> str:
         """Return a worker's package version, or "" if the worker is starting or leaving.
 
-        If the package cannot be imported there, the version is "missing", followed by the error.
+        If the package or its ``modules`` cannot be imported there, the version is "missing",
+        followed by the error.
         """
         replies = await self._client.run(
-            importer(self._prepare), workers=[worker], on_error="return"
+            importer(self._prepare, modules), workers=[worker], on_error="return"
         )
         reply = replies.get(worker)
         if isinstance(reply, ImportError):

@@ -15,11 +15,11 @@ from dask_dml._engine.blas import blas_name, blas_version
 from dask_dml._utils.resources import n_cores
 from dask_dml._utils.version import __version__
 
-_LIBRARIES = ("numpy", "scipy", "numba", "scikit-learn", "pandas", "dask")
+_LIBRARIES = ("numpy", "scipy", "scikit-learn", "pandas", "dask")
 # Environment variables with these prefixes choose the instruction sets or threads of libraries.
 _KERNEL_SETTINGS = (
-    "ATEN_CPU", "BLIS_", "DNNL_", "GLIBC_TUNABLES", "MKL_", "NPY_", "NUMBA_CPU", "NUMBA_DISABLE",
-    "NUMBA_ENABLE", "OMP_NUM", "ONEDNN_", "OPENBLAS_NUM", "VECLIB_", "XLA_FLAGS",
+    "ATEN_CPU", "BLIS_", "DNNL_", "GLIBC_TUNABLES", "MKL_", "NPY_", "OMP_NUM", "ONEDNN_",
+    "OPENBLAS_NUM", "VECLIB_", "XLA_FLAGS",
 )  # fmt: skip
 
 
@@ -33,7 +33,6 @@ def _describe_once() -> dict[str, str]:
     return {
         "dask_dml": __version__,
         "python": platform.python_version(),
-        # Reading the package metadata avoids importing numba, which is slow to load.
         **{name: version(name) for name in _LIBRARIES},
         "platform": f"{platform.system()} {platform.machine()}",
         "blas": blas_name(),

@@ -11,7 +11,6 @@ from copy import deepcopy
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
-from dask_dml._engine.compile_ahead import ListKernels, list_no_kernels
 from dask_dml._engine.query import A, Block, Query, Step
 from dask_dml._faults.fault_events import FaultEvent
 from dask_dml._partitions.block_source import Source
@@ -67,15 +66,6 @@ class Executor:
     def has_new_workers(self) -> bool:
         """Whether workers have joined that are ready to be given blocks after the current round."""
         return self.inner.has_new_workers()
-
-    def compile_ahead(
-        self, for_blocks: ListKernels, for_driver: ListKernels = list_no_kernels
-    ) -> None:
-        """Start to compile the kernels of later queries and of the solver, in the background.
-
-        A worker that joins later compiles the latest ``for_blocks`` before it is given blocks.
-        """
-        self.inner.compile_ahead(for_blocks, for_driver)
 
     def derive(self, step: Step) -> None:
         """Run a step on every block and cache its result with the block."""

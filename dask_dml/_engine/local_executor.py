@@ -13,7 +13,6 @@ from operator import call
 from typing import TypeVar
 from uuid import uuid4
 
-from dask_dml._engine.compile_ahead import BackgroundCompiler, ListKernels, list_no_kernels
 from dask_dml._engine.executor import ChainQuery, Executor, RoundResult, check_aggregate
 from dask_dml._engine.held_chunks import BlockRequest, ChunkSpec, HeldChunk, stream_blocks
 from dask_dml._engine.query import Block, Query, Step, list_needed_blocks
@@ -59,7 +58,6 @@ class LocalExecutor(Executor):
         self._n_blocks = len(source.row_chunks)
         self._n_threads = min(n_threads or n_cores(), self._n_blocks)
         self._pool = ThreadPoolExecutor(self._n_threads, thread_name_prefix="dml-block")
-        self._compiler = BackgroundCompiler()
         self._own_cache = FitCache(client=None, is_shared=False, is_single_pass=True)
         self._cache = cache or self._own_cache
         self._requests: list[BlockRequest] = []  # for each block, once they are loaded
@@ -124,13 +122,6 @@ class LocalExecutor(Executor):
         edges = even_edges(len(blocks), n_shards)
         return [blocks[start:stop] for start, stop in pairwise(edges)]
 
-    def compile_ahead(
-        self, for_blocks: ListKernels, for_driver: ListKernels = list_no_kernels
-    ) -> None:
-        # With data in memory, there is nothing to do meanwhile, and first use is soon enough.
-        if isinstance(self.source, DaskSource):
-            self._compiler.submit([*for_blocks(), *for_driver()])
-
     def derive(self, step: Step) -> None:
         self._load()
         self._requests = [
@@ -157,7 +148,6 @@ class LocalExecutor(Executor):
         return "none, since the fit ran in one process", ()
 
     def close(self) -> None:
-        self._compiler.close()
         self._pool.shutdown(cancel_futures=True)
         self._requests = []
         self._own_cache.close()

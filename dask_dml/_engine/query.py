@@ -138,7 +138,6 @@ class ShardResult(Payload, Generic[A]):
     blas: str = ""  # name of the BLAS library; empty if the query did not use BLAS
     cache_report: CacheReport | None = None
     receipts: Sequence[Receipt] = ()
-    was_compiling: bool = False  # whether the worker was compiling kernels when the task began
 
     def __sizeof__(self) -> int:
         """Report the size to Dask's memory accounting."""

@@ -386,8 +386,8 @@ class FaultLog:
         the first event that reports a lost worker. If no worker was lost, it is stored in the first
         event of any kind that delays a round.
 
-        ``newcomers`` are new workers that are still importing and compiling. Events about
-        them are held back until they have been admitted or rejected.
+        ``newcomers`` are new workers that are still importing modules. Events about them are held
+        back until they have been admitted or rejected.
         """
         events = [event for event in self._events if event.worker not in newcomers]
         self._events = [event for event in self._events if event.worker in newcomers]

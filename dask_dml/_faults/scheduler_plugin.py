@@ -135,8 +135,8 @@ class _WatchedWorker:
     gauge: MemoryGauge = field(default_factory=MemoryGauge)
     heard_s: float = 0.0  # time of the last heartbeat by the scheduler's clock
     memory_fraction: float = 0.0  # how much of its memory limit was in use at that time
-    # The kinds of task (`task_kind_of`) that this worker has completed. It has already imported and
-    # compiled the code for these.
+    # The kinds of task (`task_kind_of`) that this worker has completed. It has already imported
+    # the code for these.
     known_kinds: set[str] = field(default_factory=set)
     # Whether it has finished a task that no worker had finished before, and not just lost work.
     has_progressed: bool = False
@@ -744,7 +744,7 @@ class FaultMonitor(SchedulerPlugin):
             self._leaking.discard(worker.address)
 
     def _is_starting(self, worker: str) -> bool:
-        """Whether a worker may be busy importing modules and compiling kernels.
+        """Whether a worker may be busy importing modules.
 
         We assume so if the worker has not yet finished any task of a fit, or if it is assigned a
         kind of task that it has not finished before.

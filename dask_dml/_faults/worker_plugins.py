@@ -10,7 +10,7 @@ import secrets
 import signal
 import time
 from collections import defaultdict
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import asdict
@@ -52,10 +52,6 @@ _RETRY_S = 3.0
 _POLL_S = 0.05
 # Maximum number of workers and nannies on which plugins are installed concurrently.
 _MAX_CONCURRENT_INSTALLS = 32
-# The Dask event topic on which workers report JIT compilation, and the name of the logger whose
-# messages are forwarded to that topic.
-COMPILING = "dml-compiling"
-COMPILING_LOGGER = "dask_dml._numerics.matrix.kernels.jit"
 # The topic on which workers and nannies tell the fault monitor that a background loop has failed.
 FAILURES_TOPIC = "dml-plugin-failures"
 # This is source code, since a pickled function could crash a worker with another Python.
@@ -378,19 +374,13 @@ class WorkerHelper(WorkerPlugin):
         self.name = name
 
     def setup(self, worker: Worker) -> None:
-        """Register the handlers and start polling for preemption notices.
-
-        The worker then also forwards messages about compiling to the client.
-        """
+        """Register the handlers and start polling for preemption notices."""
         self._worker = worker
         self._handlers: dict[str, Callable[..., Any]] = {
             "dml_probe": self.probe,
             "dml_state": self.read_status,
         }
         worker.handlers.update(self._handlers)
-        # A worker without a nanny may be running inside the client's process.
-        if getattr(worker, "nanny", None) is not None:
-            logging.getLogger(COMPILING_LOGGER).addFilter(self._forward_to_client)
         watch = PreemptionWatch(
             # Dask parses the value "none" of an environment variable as None.
             dask.config.get("dml.preemption.provider", "auto") or "none",
@@ -402,16 +392,7 @@ class WorkerHelper(WorkerPlugin):
     def teardown(self, worker: Worker) -> None:
         """Stop polling and remove the handlers."""
         self._reporting.cancel()
-        logging.getLogger(COMPILING_LOGGER).removeFilter(self._forward_to_client)
         _remove_handlers(worker, self._handlers)
-
-    def _forward_to_client(self, record: logging.LogRecord) -> bool:
-        """Redirect a log record to the client, since every worker would log the same message.
-
-        As a logging filter, it returns False to keep the record out of the local log.
-        """
-        self._worker.log_event(COMPILING, record.getMessage())
-        return False
 
     async def probe(self, address: str, timeout_s: float) -> bool:
         """Ping another worker on behalf of the scheduler."""
@@ -463,11 +444,12 @@ def ensure_plugin(worker: Worker, name: str, make: Callable[[], Plugin]) -> Plug
 
 
 def importer(
-    prepare: Callable[[Worker], None] | None = None,
+    prepare: Callable[[Worker], None] | None = None, modules: Sequence[str] = ()
 ) -> Callable[..., Coroutine[Any, Any, str]]:
     """Create a function that imports this package on a worker and prepares the worker for fits.
 
-    If the worker has this version of the package, it then calls ``prepare``.
+    If the worker has this version of the package, it then imports ``modules`` and calls
+    ``prepare``.
 
     The function is defined locally so that it is pickled by value, and can therefore be sent to
     workers that lack the package.
@@ -484,6 +466,9 @@ def importer(
         try:
             for name in module_names:
                 import_module(name)
+            if import_module("dask_dml").__version__ == driver_version:
+                for name in modules:
+                    import_module(name)
         except Exception as error:  # noqa: BLE001 - it is raised on the event loop
             imported.set_exception(error)
         else:

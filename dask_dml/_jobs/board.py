@@ -82,7 +82,7 @@ _START_S = 120.0
 _INPUT_S = 30.0
 # The scheduler notices a worker's death within this many seconds of a broken request to it.
 _DEATH_NOTICE_S = 5.0
-# Timeout for each step of stopping a cancelled job, in seconds. A driver that is compiling kernels
+# Timeout for each step of stopping a cancelled job, in seconds. A driver that is importing modules
 # is not interrupted, and can take that long.
 _STOP_S = 60.0
 # Seconds that a worker gets to close before its nanny kills it.

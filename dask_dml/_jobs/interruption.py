@@ -27,9 +27,9 @@ _CLEAN_UP_S = 2.0
 # A thread is stuck if it has outlasted this many interruptions.
 _MAX_INTERRUPTIONS = 3
 _POLL_S = 0.05
-# A thread is left alone while it is inside these modules. A half-done import or compilation would
-# break later jobs on the worker, and a last checkpoint is worth the wait.
-_PROTECTED_MODULES = ("importlib", "numba", "llvmlite", "logging", "dask_dml._engine.checkpoint")
+# A thread is left alone while it is inside these modules. A half-done import would break later jobs
+# on the worker, and a last checkpoint is worth the wait.
+_PROTECTED_MODULES = ("importlib", "logging", "dask_dml._engine.checkpoint")
 
 
 class Interrupted(BaseException):

@@ -33,7 +33,7 @@ from dask_dml.errors import ClusterError, StoreError, WorkerPackageError
 
 PROBLEM = "problem"
 
-_PACKAGES = ("dask-dml", "dask", "distributed", "numpy", "numba", "scikit-learn", "zarr")
+_PACKAGES = ("dask-dml", "dask", "distributed", "numpy", "scikit-learn", "zarr")
 _CONNECT_S = 5.0
 # Each worker tests its connection to this many other workers.
 _NEIGHBORS = 3

@@ -208,8 +208,6 @@ class History:
             self._add_round(event)
 
     def _add_round(self, event: RoundEnded) -> None:
-        if self.stage != _ROUNDS:  # a compilation stage interrupted this round
-            self._begin(_ROUNDS)
         busy_s = self.workers.add(event.result)
         busiest_index = int(busy_s.argmax())
         mean_s = float(busy_s.mean())

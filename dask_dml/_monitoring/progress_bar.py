@@ -97,8 +97,6 @@ class ProgressBar:
         self._is_in_rounds = True
 
     def _show_stage(self, bar: tqdm[Any], event: StageStarted) -> None:
-        # Restart the time estimate, because this stage would distort the time per round.
-        self._baseline = None
         if self._is_in_rounds:
             bar.set_postfix_str(event.what, refresh=False)
         else:
@@ -128,7 +126,7 @@ class ProgressBar:
         """Extrapolate the remaining time once ``fraction`` is done, or return 0 if we cannot."""
         now_s = time.monotonic()
         # Measure the speed from the end of the first round that this bar sees. That round is
-        # slowed by compilation, and any rounds before it were restored from a checkpoint.
+        # slowed by imports, and any rounds before it were restored from a checkpoint.
         if self._baseline is None:
             self._baseline = (fraction, now_s)
         first_fraction, first_s = self._baseline

@@ -1,20 +1,19 @@
 """Reports the progress of a call such as `fit` from the moment it starts.
 
-A call goes through stages, such as reading data, inferring column types, compiling and running the
-training rounds. Progress bars, the dashboard and user callbacks all receive the same events.
+A call goes through stages, such as reading data, inferring column types and running the training
+rounds. Progress bars, the dashboard and user callbacks all receive the same events.
 """
 
 from __future__ import annotations
 
 import functools
-import logging
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Literal, ParamSpec, TypeVar
-from weakref import WeakSet, ref
+from weakref import ref
 
 from distributed import Client
 
@@ -23,7 +22,6 @@ from dask_dml._engine.job_context import EventForwarder, current_driver
 from dask_dml._engine.loop import Callback, Event, FitEnded, RunSpec, StageStarted
 from dask_dml._faults.client import current_client, is_in_task
 from dask_dml._faults.scope import Scope
-from dask_dml._faults.worker_plugins import COMPILING, COMPILING_LOGGER
 from dask_dml._monitoring.dashboard_client import shown_on_dashboard
 from dask_dml._monitoring.history import DONE, History
 from dask_dml._monitoring.progress_bar import DefaultBar, ProgressBar
@@ -34,9 +32,6 @@ from dask_dml._utils.context import set_within
 
 P = ParamSpec("P")
 T = TypeVar("T")
-
-# These clients have already subscribed to their workers' compilation messages.
-_subscribed: WeakSet[Client] = WeakSet()
 
 
 @dataclass(eq=False)
@@ -105,11 +100,7 @@ def track_call(
     call = _start_call(owner, callbacks, outer)
     client = _get_dashboard_client(client)
     try:
-        with (
-            set_within(_current_call, ref(call)),
-            _report_compilation(client, call),
-            shown_on_dashboard(client, call.history),
-        ):
+        with set_within(_current_call, ref(call)), shown_on_dashboard(client, call.history):
             yield call
             if not call.history.ending:
                 call.end_without_rounds()
@@ -196,39 +187,3 @@ def _get_dashboard_client(client: Client | Literal["local"] | None) -> Client | 
         return None
     client = current_client() if client is None else client
     return client if isinstance(client, Client) and not client.asynchronous else None
-
-
-@contextmanager
-def _report_compilation(client: Client | None, call: TrackedCall) -> Iterator[None]:
-    """Tell the user, once, when this process or a worker spends seconds on JIT compilation."""
-    logger = logging.getLogger(COMPILING_LOGGER)
-    # A progress bar shows compilation as a stage. Without one, a single message is logged on behalf
-    # of this process and all its workers.
-    is_reported = any(map(_is_bar, call.callbacks))
-
-    def log_filter(record: logging.LogRecord) -> bool:
-        """Turn a message about compilation into a stage, and say whether to log it too."""
-        nonlocal is_reported
-        stage = StageStarted(call.history.estimator, "compiling, once for this kind of fit")
-        call.emit(stage, internal_only=True)
-        should_log = not is_reported
-        is_reported = True
-        return should_log
-
-    # Repeat the workers' messages on this logger, so that they pass through the filter too.
-    if client is not None:
-        _relay_compilation_messages(client, logger)
-    logger.addFilter(log_filter)
-    try:
-        yield
-    finally:
-        logger.removeFilter(log_filter)
-
-
-def _relay_compilation_messages(client: Client, logger: logging.Logger) -> None:
-    """Log what the workers say about compiling, from now on and each message only once."""
-    if client in _subscribed:
-        return
-    _subscribed.add(client)
-    warn_once = functools.cache(logger.warning)  # all workers compile at the same time
-    client.subscribe_topic(COMPILING, lambda event: warn_once(event[1]))  # (time, message)

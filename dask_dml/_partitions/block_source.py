@@ -482,6 +482,14 @@ class DaskSource:
         return list(make_graph_loaders(self.chunks()))
 
 
+def has_csr_blocks(source: Source) -> bool:
+    """Whether the blocks of a source are CSR matrices. No block is read to find out."""
+    if isinstance(source, DaskSource):
+        return is_csr(source.parts[0]._meta)
+    view_first_block = source.loaders()[0]
+    return is_csr(view_first_block().X)
+
+
 def needs_scheduler(task: object) -> bool:
     """Whether a task is a future or the barrier of a P2P shuffle, which `dask.get` cannot run."""
     return type(task).__module__.startswith("distributed")

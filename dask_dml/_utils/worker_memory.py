@@ -10,7 +10,7 @@ import dask
 
 from dask_dml._utils.resources import free_memory_bytes
 
-# Libraries and compiled kernels alone fill about half of a worker of this size.
+# Libraries alone can fill half of a worker of this size.
 MIN_WORKER_BYTES = 1_000_000_000
 # Libraries alone can fill such a worker, so it is too small even if it finishes some blocks.
 TINY_WORKER_BYTES = MIN_WORKER_BYTES // 2

@@ -16,7 +16,6 @@ from sklearn.exceptions import ConvergenceWarning
 from sklearn.utils import check_random_state, check_scalar
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._engine.compile_ahead import describe_blocks
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
 from dask_dml._engine.solver import SequentialSolver, Solver
 from dask_dml._inputs.rows import open_rows
@@ -41,7 +40,6 @@ from dask_dml.cluster._lloyd import (
     Nearest,
     PartyLloyd,
     compute_squared_distances,
-    list_kmeans_kernels,
 )
 from dask_dml.cluster._seeding import Seeding, Splitting, Starts, check_centers
 from dask_dml.core._estimator import Estimator, RunParameters
@@ -157,7 +155,6 @@ class KMeans(
         self._check_arguments()
         rows = open_rows(X, sample_weight=sample_weight)
         with self._open_run(rows) as run:
-            run.executor.compile_ahead(partial(list_kmeans_kernels, describe_blocks(run.source)))
             summary = run.summarize(DataSummaryQuery(self._target_kind, run.source.feature_names))
             solver = self._make_solver(rows.is_pinned, summary.total)
             state, passes = run.train(solver, run.describe(type(self).__name__), summary)

@@ -8,7 +8,7 @@ with a large offset, such as timestamps, lose no precision.
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -18,7 +18,6 @@ from dask_dml._engine.malformed import check_sampled_rows, is_malformed
 from dask_dml._engine.query import Block, Query
 from dask_dml._engine.solver import Solver, State, check_convergence
 from dask_dml._engine.sums import SumRecord
-from dask_dml._numerics.matrix.block_format import BlockFormat
 from dask_dml._numerics.matrix.operations import (
     BlockMatrix,
     as_csr,
@@ -32,9 +31,6 @@ from dask_dml._partitions.parties.access import MIN_GROUP_ROWS
 from dask_dml._utils.arrays import locate_largest, weights_or_ones
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
-
-if TYPE_CHECKING:
-    from dask_dml._numerics.matrix.kernels.jit import AnyKernel
 
 _ROWS = frozenset({"X", "sample_weight"})
 
@@ -109,19 +105,6 @@ class Nearest:
         )
         inertia = self.distance2 if weight is None else weight * self.distance2
         self.sums = ClusterSums(cluster_weights, sums, float(inertia.sum()))
-
-
-def list_kmeans_kernels(blocks: BlockFormat) -> list[AnyKernel]:
-    """Return the kernels of a data summary and of `Nearest`."""
-    from dask_dml._numerics.matrix.kernels.sparse import count_rows
-    from dask_dml.cluster._kernel import assign_csr, assign_dense
-
-    summary = blocks.list_summary_kernels()
-    if blocks.storage == "dense":
-        for_seeding = assign_dense.variant(np.dtype(np.float64))  # assigns candidates to centers
-        return [*summary, assign_dense.variant(blocks.dtype), for_seeding]
-    dtypes = blocks.dtype, blocks.index_dtype
-    return [*summary, count_rows.variant(*dtypes), assign_csr.variant(*dtypes)]
 
 
 def compute_squared_distances(X: BlockMatrix, centers: Array) -> Array:

@@ -12,7 +12,6 @@ from dask_dml._distributed.locality import load_into_this_process
 from dask_dml._distributed.tasks import new_run_id
 from dask_dml._engine.audit.auditor import AuditError
 from dask_dml._engine.checkpoint import CheckpointManager, StateKeeper
-from dask_dml._engine.compile_ahead import describe_blocks
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
 from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.local_executor import LocalExecutor
@@ -23,7 +22,7 @@ from dask_dml._engine.solver import S, Solver
 from dask_dml._faults.scope import Scope
 from dask_dml._monitoring.history import History
 from dask_dml._monitoring.stages import TrackedCall
-from dask_dml._partitions.block_source import DaskSource, Source
+from dask_dml._partitions.block_source import DaskSource, Source, has_csr_blocks
 from dask_dml._partitions.cache.fit_cache import FitCache
 from dask_dml._partitions.shuffle.in_memory import shuffle_in_memory
 from dask_dml._partitions.shuffle.plan import ShufflePlan
@@ -293,7 +292,7 @@ class _RunBuilder:
             query = DataSummaryQuery(
                 self._settings.target_kind,
                 sample.feature_names,
-                is_narrowed=describe_blocks(sample).storage == "csr",
+                is_narrowed=has_csr_blocks(sample),
             )
             executor.run_round(query)
 

@@ -20,7 +20,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
 import numpy as np
 import scipy.linalg
@@ -32,17 +31,12 @@ from dask_dml._engine.query import Block, Query, evaluate_in_phases
 from dask_dml._engine.solver import Solver, State, check_convergence
 from dask_dml._engine.sums import SumRecord
 from dask_dml._numerics.loss.losses import SquaredLoss
-from dask_dml._numerics.matrix.block_format import BlockFormat
 from dask_dml._numerics.matrix.operations import ColumnBlocks, take_columns
 from dask_dml._partitions.block_source import RawBlock, RowRange, slice_block
-from dask_dml._solvers.linear_sums.block_sums import list_sum_kernels
 from dask_dml._solvers.linear_sums.column_blocks import StatisticsPhases
 from dask_dml._solvers.linear_sums.request import Request
 from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.typing import Array
-
-if TYPE_CHECKING:
-    from dask_dml._numerics.matrix.kernels.jit import AnyKernel
 
 MAX_GRAM_FEATURES = 2000
 # Eigenvalues below this fraction of the largest one have fewer than eight correct digits.
@@ -91,13 +85,6 @@ class Projection(Query[ProjectedSums]):
     def phases(self, edges: tuple[int, ...]) -> ProjectionPhases:
         """Treat the vectors as coefficients of linear models, whose scores are the projections."""
         return ProjectionPhases(Request(SquaredLoss(), self.vectors, self.mean, order=1), edges)
-
-
-def list_projection_kernels(blocks: BlockFormat) -> list[AnyKernel]:
-    """Return the kernels of a data summary and of `Projection`."""
-    from dask_dml._numerics.matrix.kernels.products import add_product
-
-    return [*list_sum_kernels(replace(blocks, has_whole_rows=False)), add_product]
 
 
 class ProjectionPhases(StatisticsPhases):

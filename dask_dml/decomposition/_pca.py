@@ -19,11 +19,9 @@ from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._compat.sklearn import infer_dimension
 from dask_dml._engine.blas import single_threaded_blas
-from dask_dml._engine.compile_ahead import describe_blocks
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.executor import PrecomputedSums
 from dask_dml._inputs.rows import Rows, open_rows
-from dask_dml._numerics.loss.losses import SquaredLoss
 from dask_dml._numerics.matrix.operations import (
     BlockMatrix,
     as_csr,
@@ -42,7 +40,6 @@ from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.runtime import Arrange, ColumnRequest
 from dask_dml._runtime.set_output import RowTransformer, like_rows
 from dask_dml._runtime.supervision import supervised
-from dask_dml._solvers.linear_sums.block_sums import list_sum_kernels
 from dask_dml._solvers.linear_sums.summary import LinearDataSummary, LinearDataSummaryQuery
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
@@ -60,7 +57,6 @@ from dask_dml.decomposition._eigensolver import (
     Eigensolver,
     ProjectedSums,
     Projection,
-    list_projection_kernels,
 )
 from dask_dml.errors import DataError, DataWarning, IncompatibleError
 
@@ -253,11 +249,6 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
             if n_known:
                 self._feature_schema.check_width(len(feature_names))
             has_scatter_matrix = len(feature_names) <= MAX_GRAM_FEATURES
-            blocks = describe_blocks(run.source)
-            if has_scatter_matrix and blocks.has_whole_rows:
-                run.executor.compile_ahead(partial(list_sum_kernels, blocks, SquaredLoss))
-            else:
-                run.executor.compile_ahead(partial(list_projection_kernels, blocks))
             first_pass = run.summarize(
                 LinearDataSummaryQuery(
                     TargetKind.NONE, feature_names, with_moments=has_scatter_matrix

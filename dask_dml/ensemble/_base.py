@@ -16,7 +16,6 @@ from sklearn.utils import check_random_state
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._compat.sklearn import check_monotonic_cst
-from dask_dml._engine.compile_ahead import describe_blocks
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.query import Block
 from dask_dml._inputs.rows import Rows, check_offset, open_rows
@@ -59,7 +58,6 @@ from dask_dml._utils.threads import HelperThreads
 from dask_dml._utils.typing import Array
 from dask_dml.core._encoded_features import check_features_for_trees
 from dask_dml.core._estimator import Estimator, RunParameters, WeightedClasses
-from dask_dml.core._run import Run
 from dask_dml.core._scoring import score_predictions
 from dask_dml.ensemble._binning import (
     BinnedSummaryQuery,
@@ -71,7 +69,6 @@ from dask_dml.ensemble._binning import (
     is_small_enough_to_fetch,
 )
 from dask_dml.ensemble._grower import TreeParameters
-from dask_dml.ensemble._needed_kernels import TreeKernels
 from dask_dml.ensemble._predictor import Ensemble, Trees
 from dask_dml.ensemble._shap import (
     compute_expected_value,
@@ -158,7 +155,6 @@ class TreeEstimator(RunParameters, Estimator):
     # The name of the constructor parameter that sets the number of iterations.
     _max_iter_name: ClassVar[str] = "max_iter"
     _equal_width_fraction: ClassVar[float] = 0.0  # see `Binner.learn`
-    _kernels_type: ClassVar[type[TreeKernels]]
     _has_offset = False  # whether the model was fitted with an offset
 
     def _get_loss(self) -> Loss:
@@ -304,7 +300,6 @@ class TreeEstimator(RunParameters, Estimator):
                 ) as run,
                 closing(HelperThreads()) as helpers,
             ):
-                self._compile_ahead(run)
                 summary = run.summarize(BinnedSummaryQuery(self._target_kind, binned.feature_names))
                 setup = TrainingSetup(
                     summary=summary.total,
@@ -314,7 +309,6 @@ class TreeEstimator(RunParameters, Estimator):
                     run=run,
                 )
                 solver = make_solver(setup)
-                self._compile_ahead(run, type(self._get_loss()))
                 spec = run.describe("trees", type(self._get_loss()).__name__)
                 # With `tol=0`, reaching `max_iter` counts as a normal end, not as a failure to
                 # converge. The estimator's own `tol` only controls early stopping.
@@ -331,16 +325,6 @@ class TreeEstimator(RunParameters, Estimator):
             # The cache is closed now, so lazy out-of-bag predictions must read the input again.
             binned = bin_source(encoded, initial.binner, n_outputs)
         return TrainedEnsemble(solver, state, binned)
-
-    def _compile_ahead(self, run: Run, loss_type: type[Loss] | None = None) -> None:
-        """Start to compile the kernels of the whole fit, and those of its loss once it is known."""
-        kernels = self._kernels_type(
-            blocks=describe_blocks(run.source),
-            n_rows=sum(run.source.row_chunks),
-            has_categories=self.is_categorical_ is not None,
-            loss_type=loss_type,
-        )
-        run.executor.compile_ahead(kernels.list_for_blocks, kernels.list_for_driver)
 
     def _encode_categories(self, rows: Rows, table: Any, previous: Ensemble | None) -> Source:
         """Return the data with integer codes in place of its categories.
@@ -441,7 +425,6 @@ class TreeEstimator(RunParameters, Estimator):
             sample = query(Block(0, source.X, source.y, source.sample_weight))
         else:
             with self._open_pass(source) as run:
-                self._compile_ahead(run)
                 query = replace(query, row_chunks=run.source.row_chunks)
                 if source.columns.is_owned:
                     sample = count_binning_sample(PartySums(run.executor), query)

@@ -54,7 +54,6 @@ from dask_dml.ensemble._booster import round_mantissa
 from dask_dml.ensemble._grower import TreeParameters
 from dask_dml.ensemble._kernels.impurity import ImpuritySettings
 from dask_dml.ensemble._kernels.sparse_histograms import CellFormat
-from dask_dml.ensemble._needed_kernels import ForestKernels
 from dask_dml.ensemble._solver import TrainingSetup
 from dask_dml.errors import DataError, DataWarning, IncompatibleError
 
@@ -136,7 +135,6 @@ class BaseForest(TreeEstimator):
     _oob_name: ClassVar[str]  # the attribute that holds the out-of-bag predictions
     _oob_loss = math.nan  # the out-of-bag loss of the last fit
     _target_range = TargetRange(-math.inf, math.inf)
-    _kernels_type = ForestKernels
 
     @rollback_on_error
     def fit(self, X: Any, y: Any = None, sample_weight: Any = None) -> Self:

@@ -68,7 +68,6 @@ from dask_dml.ensemble._foreign_names import (
 )
 from dask_dml.ensemble._gradients import BoostingBlockState, BoostingObjective
 from dask_dml.ensemble._kernels.splits import SplitSettings
-from dask_dml.ensemble._needed_kernels import BoostingKernels
 from dask_dml.ensemble._predictor import Ensemble, Trees
 from dask_dml.ensemble._solver import TrainingSetup
 from dask_dml.errors import DataError, DataWarning, IncompatibleError
@@ -175,7 +174,6 @@ class BaseHistGradientBoosting(TreeEstimator):
     _loss_names: ClassVar[tuple[str, ...]]
     _fitted = ("train_score", "validation_score")
     _fitted_numbers = ("n_iter", "n_passes", "n_trees_per_iteration", "do_early_stopping")
-    _kernels_type = BoostingKernels
 
     @property
     def best_iteration_(self) -> int:

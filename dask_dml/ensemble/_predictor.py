@@ -227,7 +227,7 @@ class Trees:
 
     @cached_property
     def kernel_arrays(self) -> TreeArrays:
-        """The trees as a `TreeArrays` named tuple, which can be passed to numba kernels."""
+        """The trees as a `TreeArrays` named tuple, which can be passed to kernels."""
         from dask_dml.ensemble._kernels.predictions import TreeArrays
 
         roots, outputs = self.roots.T.copy()

@@ -12,20 +12,17 @@ from numpy.typing import DTypeLike, NDArray
 from sklearn.base import ClassifierMixin, RegressorMixin
 from sklearn.exceptions import ConvergenceWarning
 
-from dask_dml._engine.compile_ahead import ListKernels, describe_blocks, list_no_kernels
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.solver import BIASED, CONVERGED, NO_OPTIMUM, STALLED, VANISHED
 from dask_dml._engine.working_set import RenumberColumns
 from dask_dml._inputs.rows import open_rows
-from dask_dml._numerics.matrix.block_format import BlockFormat
 from dask_dml._numerics.matrix.keyed import pack_keys, spread
-from dask_dml._partitions.block_source import Source
+from dask_dml._partitions.block_source import Source, has_csr_blocks
 from dask_dml._partitions.buffer_manager import reclaim_memory
 from dask_dml._partitions.raw_columns import is_blank_feature
 from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.runtime import Arrange, ColumnRequest
-from dask_dml._solvers.linear_sums.block_sums import list_sum_kernels
 from dask_dml._solvers.linear_sums.summary import LinearDataSummary, LinearDataSummaryQuery
 from dask_dml._solvers.protocol import Optimizer, OptimizerState
 from dask_dml._storage.parties.federated_dataset import OwnedDataset
@@ -41,7 +38,6 @@ from dask_dml.core._run import Run
 from dask_dml.errors import DataWarning, IncompatibleError
 from dask_dml.linear_model._fit import choose_sample_fraction, solve
 from dask_dml.linear_model._leakage import LeakageQuery
-from dask_dml.linear_model._objective.needed_kernels import ProblemKernels
 from dask_dml.linear_model._objective.problem import SMALL_HESSIAN_COORDINATES, Problem
 from dask_dml.linear_model._predict import Finish, FittedLinearModel
 from dask_dml.linear_model._solvers.auto import PRECONDITIONED_FEATURES
@@ -311,7 +307,6 @@ class LinearEstimator(RunParameters, FittedLinearModel):
             problem = self._formulate(weighted_summary)
             n_outputs = max(problem.loss.n_outputs, len(target_summary.targets))
             self._check_model_fits(run, n_outputs, problem.n_coordinates, _EXACT_SOLVER_COPIES)
-            self._compile_ahead(run, problem)
             # Ask the cluster for its memory limits only if the Hessian might exceed them.
             if problem.n_coordinates > SMALL_HESSIAN_COORDINATES:
                 problem = replace(problem, memory_bytes=self._runtime()._fetch_memory_bytes())
@@ -339,7 +334,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         suits_moments = n_features <= self._max_moment_features()
         may_precondition = n_features > PRECONDITIONED_FEATURES and not self._newton_requirement
         # Narrower data is cheap anyway, and may get a subsample, moments and standard errors.
-        is_narrowed = self._is_sparse(run) and n_features > SMALL_HESSIAN_COORDINATES
+        is_narrowed = has_csr_blocks(run.source) and n_features > SMALL_HESSIAN_COORDINATES
         return self._summarize_data(
             run,
             sample_fraction,
@@ -364,9 +359,6 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         """
         n_summarized = 0 if is_narrowed else int(np.diff(run.source.columns.edges).max())
         self._check_model_fits(run, n_outputs=1, n_trained=n_summarized)
-        kernels = self._list_kernels(self._describe_blocks(run))
-        fits_sample_in_driver = fraction > 0.0
-        run.executor.compile_ahead(kernels, kernels if fits_sample_in_driver else list_no_kernels)
         query = LinearDataSummaryQuery(
             self._target_kind,
             run.source.feature_names,
@@ -376,9 +368,6 @@ class LinearEstimator(RunParameters, FittedLinearModel):
             is_narrowed=is_narrowed,
         )
         return run.summarize(query)
-
-    def _is_sparse(self, run: Run) -> bool:
-        return describe_blocks(run.source).storage == "csr"
 
     def _check_model_fits(
         self, run: Run, n_outputs: int, n_trained: int = 0, n_driver_copies: int = 0
@@ -401,27 +390,6 @@ class LinearEstimator(RunParameters, FittedLinearModel):
                     f"{nbytes / 1e9:,.1f} GB of memory in {process}, which has "
                     f"{limit_bytes / 1e9:,.1f} GB: use fewer features or classes, or more memory"
                 )
-
-    def _compile_ahead(self, run: Run, problem: Problem, scores_folds: bool = False) -> None:
-        """Name the kernels of the fit again, now that its loss and its penalty are known."""
-        kernels = ProblemKernels(
-            blocks=self._describe_blocks(run),
-            loss_type=type(problem.loss),
-            n_outputs=problem.loss.n_outputs,
-            copies_wide_rows=problem.loss.has_width or not problem.penalty.is_smooth,
-            scores_folds=scores_folds,
-            is_narrowed=problem.summary.columns is not None,
-        )
-        run.executor.compile_ahead(kernels)
-
-    def _describe_blocks(self, run: Run) -> BlockFormat:
-        blocks = describe_blocks(run.source)
-        has_class_weights = getattr(self, "class_weight", None) is not None
-        return replace(blocks, is_weighted=blocks.is_weighted or has_class_weights)
-
-    def _list_kernels(self, blocks: BlockFormat) -> ListKernels:
-        """Name the kernels of the fit, as far as they are known before the data summary."""
-        return partial(list_sum_kernels, blocks)
 
     def _choose_sample_fraction(self, source: Source) -> float:
         """Return the fraction of rows to subsample for an initial fit in this process.

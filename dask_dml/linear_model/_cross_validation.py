@@ -121,7 +121,6 @@ class JointlySolved(CrossValidated):
         grid_solvers: list[JointNewton] = []
         for weighted_summary, encoder in encoded:
             grid = self._formulate_grid(weighted_summary)
-            self._compile_ahead(run, grid.problems[0], scores_folds=True)
             self._check_size(grid.problems)
             initial_theta, passes = compute_grid_start(grid.problems, encoder, summary, fraction)
             solver = JointNewton(

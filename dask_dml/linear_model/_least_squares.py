@@ -511,7 +511,6 @@ class LassoCV(CrossValidated, LinearRegressor):
             summary=summary.total,
             fit_intercept=self.fit_intercept,
         )
-        self._compile_ahead(run, problem)
         path_solver = PathSolver(
             problem=problem,
             encoder=folds.FoldEncoder(EncodeTarget(), block_folds),

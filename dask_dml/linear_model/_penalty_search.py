@@ -305,7 +305,6 @@ class _JointSearch:
         """Train, given the summary of each training set. Return the solver and its final state."""
         weighted_summaries, encoder = self._apply_class_weights(set_summaries)
         problems = self._formulate_common(weighted_summaries[0])
-        self._first._compile_ahead(self._run, problems[0], scores_folds=True)
         fold_encoder = folds.FoldEncoder(encoder, self._block_folds)
         scales = self._measure_scales(fold_encoder, problems[0])
         training_sets = [

@@ -17,7 +17,6 @@ from sklearn.exceptions import ConvergenceWarning
 from sklearn.utils.metaestimators import available_if
 
 from dask_dml._compat.sklearn import Interval, check_partial_fit_first_call, validate_params_like
-from dask_dml._engine.compile_ahead import ListKernels
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.sgd.local_sgd import DescentProgress, LocalSGD
@@ -26,9 +25,8 @@ from dask_dml._engine.sgd.shortfall import ObjectiveCheck, measure_change, measu
 from dask_dml._engine.solver import MAX_ITER, NotFiniteError
 from dask_dml._faults.fault_events import TOO_FAR, FaultEvent
 from dask_dml._inputs.rows import open_rows
-from dask_dml._numerics.matrix.block_format import BlockFormat
 from dask_dml._numerics.matrix.keyed import KeyedValues, Keys, spread
-from dask_dml._partitions.block_source import Source
+from dask_dml._partitions.block_source import Source, has_csr_blocks
 from dask_dml._partitions.shuffle.plan import ShufflePlan
 from dask_dml._topologies.topology import TrainingPlan
 from dask_dml._utils.call_site import warn_at_call_site
@@ -42,7 +40,6 @@ from dask_dml.linear_model._base import LinearClassifier, LinearEstimator, Linea
 from dask_dml.linear_model._objective.local_steps import (
     LinearObjective,
     LinearSteps,
-    list_step_kernels,
 )
 from dask_dml.linear_model._objective.sparse_steps import SparseSteps, prepare_blocks
 from dask_dml.linear_model._objective.step_rule import (
@@ -247,9 +244,6 @@ class _StochasticDescent(LinearEstimator):
         self._set_result(descent)
         return self
 
-    def _list_kernels(self, blocks: BlockFormat) -> ListKernels:
-        return partial(list_step_kernels, blocks)
-
     def _descend(
         self,
         run: Run,
@@ -262,7 +256,7 @@ class _StochasticDescent(LinearEstimator):
 
         For `partial_fit`, this runs one epoch, and continues from the last call's step and state.
         """
-        is_sparse = self._is_sparse(run)
+        is_sparse = has_csr_blocks(run.source)
         summary_round = self._summarize_data(run, is_narrowed=is_sparse)
         summary: DataSummary = summary_round.total
         class_weight, encoder = self._encode(summary, is_partial)

@@ -48,7 +48,6 @@ from dask_dml.recommendation._solver import (
     ALSSolver,
     FixedSide,
     RowMoments,
-    list_als_kernels,
 )
 
 # The default regularization. For ratings, its unit is their standard deviation.
@@ -161,7 +160,6 @@ class ALS(RunParameters, Estimator):
         n_factors = int(self.n_factors)
 
         with self._open_run(self._stack_sides(frame, ids)) as run:
-            run.executor.compile_ahead(list_als_kernels)
             summary = run.summarize(DataSummaryQuery(self._target_kind, run.source.feature_names))
             counts, sums, squares = run.executor.run_round(RowMoments(range(n_users))).total
             objective = self._choose_objective(counts, sums, squares)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple, Self
+from typing import Any, NamedTuple, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,9 +22,6 @@ from dask_dml._engine.query import Block, Query
 from dask_dml._engine.solver import ALL_ROUNDS, Solver, State
 from dask_dml._utils.typing import Array
 from dask_dml.errors import FitError
-
-if TYPE_CHECKING:
-    from dask_dml._numerics.matrix.kernels.jit import AnyKernel
 
 # The L2 penalty on a bias shrinks it as much as this many extra ratings equal to the mean would.
 _BIAS_PENALTY = 5.0
@@ -262,10 +259,3 @@ class ALSSolver(Solver[ALSState]):
             value=value,
             reason=ALL_ROUNDS if is_last else "",
         )
-
-
-def list_als_kernels() -> list[AnyKernel]:
-    """Return the kernels of the rounds."""
-    from dask_dml.recommendation._kernels import solve_rows
-
-    return [solve_rows]

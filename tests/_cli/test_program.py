@@ -21,7 +21,6 @@ from dask_dml._cli import main
 COMMANDS = (
     "demo", "split", "ingest", "info", "repartition", "profile", "compare", "fit", "predict",
     "evaluate", "doctor", "chaos", "faults", "attach", "export", "report", "jobs", "logs", "cancel",
-    "compile",
 )  # fmt: skip
 STUDY_COMMANDS = ("keygen", "run", "rehearse")
 

@@ -58,25 +58,25 @@ def test_a_newcomer_that_was_starting_is_asked_again(fleet):
     assert set(registry.threads) == {"tcp://a:1", "tcp://b:1"}
 
 
-@pytest.mark.parametrize("change", ["is warm", "has stood in", "is the last"])
-def test_a_compiling_newcomer_is_held_back_until_it_is_warm_or_needed(fleet, monkeypatch, change):
+@pytest.mark.parametrize("role", ["is spare", "has stood in", "is the last"])
+def test_only_a_spare_newcomer_imports_the_jobs_modules_before_it_is_used(fleet, monkeypatch, role):
     scheduler = SimpleNamespace(address="tcp://scheduler:1")
     registry = WorkerRegistry(SimpleNamespace(asynchronous=False, scheduler=scheduler))
+    registry.modules |= {"dask_dml.cluster._lloyd", "module_of_a_user"}
+    imported = []
+
+    def fetch_version(_, worker, modules=()):
+        imported.extend(modules)
+        return worker
+
+    monkeypatch.setattr(WorkerRegistry, "_fetch_version", fetch_version)
     fleet["b"].set_result(__version__)
-    warm_up = Future()
-    monkeypatch.setattr(worker_registry, "in_loop", lambda _, future: future)
-    monkeypatch.setattr(WorkerRegistry, "_fetch_version", lambda *_: fleet["b"])
-    monkeypatch.setattr(WorkerRegistry, "_compile_after", lambda *_: warm_up)
+    if role == "has stood in":
+        registry.contributors.add("tcp://b:1")
+    elif role == "is the last":
+        del fleet["a"]
     current = registry.refresh()
     registry.warm_up(current, max_wait_s=0.0)
     registry.admit(current)
-    assert set(registry.threads) == set(registry.refresh()) == {"tcp://a:1"}
-
-    if change == "is warm":
-        warm_up.set_result(None)
-    elif change == "has stood in":
-        registry.contributors.add("tcp://b:1")
-    else:
-        del fleet["a"]
-    registry.admit(registry.refresh())
     assert "tcp://b:1" in registry.threads
+    assert imported == (["dask_dml.cluster._lloyd"] if role == "is spare" else [])

@@ -16,7 +16,7 @@ from sklearn.pipeline import make_pipeline
 from tqdm import tqdm
 
 from dask_dml._engine.executor import RoundResult
-from dask_dml._engine.loop import FitEnded, FitStarted, RoundEnded, RunSpec, StageStarted
+from dask_dml._engine.loop import FitEnded, FitStarted, RoundEnded, RunSpec
 from dask_dml._monitoring.progress_bar import ProgressBar
 from dask_dml.ensemble import HistGradientBoostingClassifier
 from dask_dml.errors import DataError
@@ -112,21 +112,6 @@ def test_a_fit_that_fails_ends_its_line_and_its_thread(shown, rows):
         if thread.name == "dml-progress":
             thread.join(10.0)
             assert not thread.is_alive()
-
-
-def test_the_time_left_counts_no_compilation(shown, monkeypatch):
-    clock = SimpleNamespace(monotonic=partial(next, iter([0.0, 1000.0, 1010.0])))
-    monkeypatch.setattr("dask_dml._monitoring.progress_bar.time", clock)
-    run = RunSpec("run", "trees", "", 100, 5, 1, max_iter=100, tol=0.0)
-    result = RoundResult(None, 10.0, {"local": 10.0}, 0)
-    bar = ProgressBar()
-    bar(FitStarted(run, result))
-    for number in range(3):
-        if number == 1:
-            bar(StageStarted("Trees", "compiling"))
-        bar(RoundEnded(run, number, 0, "", 0.5, np.nan, 81 + number, 1.0, result))
-    bar.close()
-    assert "about 170 s left" in shown()
 
 
 def test_the_time_left_counts_from_where_the_fit_has_started(shown, monkeypatch):

@@ -337,12 +337,12 @@ def on_round() -> type[OnRound]:
 @pytest.fixture
 def await_newcomers(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
     """Wait until the workers that a fit has seen join are ready. The fit itself does not."""
-    checks: list[futures.Future[None]] = []
+    checks: list[futures.Future[str]] = []
     warm_up = WorkerRegistry.warm_up
 
     def warm_up_and_note(registry: WorkerRegistry, *args: Any, **kwargs: Any) -> None:
         warm_up(registry, *args, **kwargs)
-        checks.extend(registry._warm_ups.values())
+        checks.extend(registry.newcomers.values())
 
     def wait_for_checks() -> None:
         assert not futures.wait(checks, timeout=120).not_done

@@ -22,7 +22,7 @@ from dask_dml._engine.query import Receipt
 _SMALL_FRACTION = 0.05
 # The expected duration of an audit in seconds, apart from reading, until one has been timed.
 _OVERHEAD_S = 0.05
-# That estimate may include compilation, so the first audit waits for no more rounds than this.
+# That estimate may include imports, so the first audit waits for no more rounds than this.
 _MAX_FIRST_ROUND = 100
 # The kind under which the last answer of a departed worker waits, whatever its query was.
 _LAST_ANSWER = "last answer"

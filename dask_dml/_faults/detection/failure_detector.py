@@ -7,7 +7,7 @@ observations and executes the actions that the methods return. With the default 
   probes the worker directly and via three other workers, and asks the nanny about the process.
 - A worker becomes *suspect* when its nanny sees that the process is stopped, when the probes fail,
   or when the phi-accrual detector reaches phi = 8, after about 2.6 s of silence. While a worker is
-  importing or compiling, only the nanny's report counts.
+  importing modules, only the nanny's report counts.
 - A worker is *dead* when its nanny reports that the process has exited or has been stopped for
   ``policy.confirm_s``, or when both worker and nanny are unreachable for ``policy.unreachable_s``.
 - A suspect *recovers* as soon as it responds again.
@@ -155,8 +155,8 @@ class FailureDetector:
 
     Methods return the actions to execute, in order. Times are in seconds on a monotonic clock.
     Reports about unknown workers are ignored. ``is_starting`` returns whether a worker is still
-    importing modules and compiling kernels, ``is_replaceable`` whether a set of other workers
-    may do all of its work, and ``is_shared`` whether it has tasks that are not ours.
+    importing modules, ``is_replaceable`` whether a set of other workers may do all of its work,
+    and ``is_shared`` whether it has tasks that are not ours.
     """
 
     def __init__(
@@ -377,7 +377,7 @@ class FailureDetector:
         return self._suspect(health, time_s, evidence)
 
     def _may_be_busy_starting(self, health: _WorkerHealth, silence_s: float) -> bool:
-        """Whether importing modules or compiling, which takes seconds, may explain a silence."""
+        """Whether importing modules, which takes seconds, may explain a silence."""
         if not self._is_starting(health.address):
             return False
         is_brief = silence_s < self.policy.unreachable_s

@@ -90,17 +90,6 @@ def compiled_loss(loss: Loss) -> CompiledLoss | None:
     return CompiledLoss(evaluate, parameters, loss.is_coupled, loss.has_width)
 
 
-def list_loss_kernels(loss_type: type[Loss] | None) -> list[AnyKernel]:
-    """Return the kernel of `compiled_loss`, if the loss is known and has one."""
-    return [_COMPILED[loss_type]] if loss_type in _COMPILED else []
-
-
-def list_evaluator_kernels(loss_type: type[Loss] | None) -> list[AnyKernel]:
-    """Return the kernels of `make_loss_evaluator`."""
-    kernels = list_loss_kernels(loss_type)
-    return [*kernels, _call] if kernels else []
-
-
 def make_loss_evaluator(
     loss: Loss, allocate: Callable[..., Array] = np.empty
 ) -> Callable[[Array, NDArray[np.generic], int], LossTerms]:

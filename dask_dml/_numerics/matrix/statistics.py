@@ -6,7 +6,7 @@ offset lose no precision.
 
 Two functions summarize a block. `compute_moments` is used by fits: it takes sample weights, expects
 finite values and runs compiled kernels. `column_statistics` is used by data profiles and
-transformers: it counts and skips missing values, and needs no compilation.
+transformers: it counts and skips missing values.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -19,8 +19,7 @@ from numpy.typing import NDArray
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import EncodedBlock, aligned_weight
 from dask_dml._engine.sums import SumRecord, add_results
-from dask_dml._numerics.loss.losses import Loss, LossTerms
-from dask_dml._numerics.matrix.block_format import BlockFormat
+from dask_dml._numerics.loss.losses import LossTerms
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
 from dask_dml._numerics.matrix.operations import (
     BlockMatrix,
@@ -38,9 +37,6 @@ from dask_dml._solvers.linear_sums.output_pairs import add_pair, iterate_pairs, 
 from dask_dml._solvers.linear_sums.spec import SumSpec
 from dask_dml._utils.arrays import take_optional
 from dask_dml._utils.typing import Array
-
-if TYPE_CHECKING:
-    from dask_dml._numerics.matrix.kernels.jit import AnyKernel
 
 # `_mirror` copies a matrix's lower triangle to its upper one in bands of this many rows, so that
 # each band fits in the CPU cache.
@@ -141,21 +137,6 @@ def sum_block(request: SumSpec, block: EncodedBlock) -> Statistics:
     drawn = sample_rows(len(target), request.gram_fraction)
     gram = _sum_sample(replace(request, gram_fraction=1.0), block, drawn).gram
     return replace(_sum_without_gram(request, block), gram=gram)
-
-
-def list_sum_kernels(
-    blocks: BlockFormat, loss_type: type[Loss] | None = None, n_outputs: int = 1
-) -> list[AnyKernel]:
-    """Return the kernels of a data summary and of `sum_block`. The loss may not be known yet."""
-    from dask_dml._numerics.loss.kernels import list_evaluator_kernels, list_loss_kernels
-    from dask_dml._numerics.matrix.kernels.products import GRAM_COLUMNS
-    from dask_dml._solvers.linear_sums.kernels import list_dense_kernels
-
-    is_dense = blocks.storage == "dense"
-    sums = list_dense_kernels(blocks, n_outputs) if is_dense else blocks.list_implicit_kernels()
-    is_loss_inside_kernel = is_dense and blocks.has_whole_rows and blocks.n_columns <= GRAM_COLUMNS
-    list_losses = list_loss_kernels if is_loss_inside_kernel else list_evaluator_kernels
-    return [*blocks.list_summary_kernels(), *list_losses(loss_type), *sums]
 
 
 def _sum_without_gram(request: SumSpec, block: EncodedBlock) -> Statistics:

@@ -35,11 +35,9 @@ from numba import types
 from numpy.typing import DTypeLike, NDArray
 
 from dask_dml._numerics.loss.kernels import SIGNATURE, CompiledLoss, TermArrays
-from dask_dml._numerics.matrix.block_format import BlockFormat
 from dask_dml._numerics.matrix.kernels.arrays import zeros
 from dask_dml._numerics.matrix.kernels.jit import (
     FLOATS,
-    AnyKernel,
     borrowing,
     inlined,
     lazy_jit_variants,
@@ -48,7 +46,7 @@ from dask_dml._numerics.matrix.kernels.jit import (
     writable,
 )
 from dask_dml._numerics.matrix.kernels.moments import dense_pieces
-from dask_dml._numerics.matrix.kernels.products import GRAM_COLUMNS, add_tile
+from dask_dml._numerics.matrix.kernels.products import add_tile
 from dask_dml._numerics.matrix.kernels.simd import (
     LANES,
     LINE_BYTES,
@@ -161,20 +159,6 @@ def sum_dense_rows(
 
     gram = _assemble_gram(sums, plan, n_rows=len(X)) if gram_fraction else None
     return sums.loss.item(), np.ascontiguousarray(sums.gradient[:, :n_terms]), gram
-
-
-def list_dense_kernels(blocks: BlockFormat, n_outputs: int) -> list[AnyKernel]:
-    """Return the kernels of this module that a fit with an intercept is likely to need."""
-    if not blocks.has_whole_rows:
-        return [_write_scores.variant(blocks.dtype), _sum_columns.variant(blocks.dtype)]
-    kernels: list[AnyKernel] = []
-    n_terms = blocks.n_columns + 1
-    is_wide = n_terms > _WIDE_TERMS and n_outputs == 1
-    if is_wide:
-        kernels.append(_add_wide_sums.variant(blocks.dtype, blocks.is_weighted))
-    if not is_wide or blocks.n_columns <= GRAM_COLUMNS:
-        kernels.append(_add_sums.variant(blocks.dtype, blocks.is_weighted, n_outputs >= LANES))
-    return kernels
 
 
 def _plan_batches(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -16,16 +16,12 @@ from dask_dml._engine.query import Block, Query
 from dask_dml._engine.sgd.local_sgd import LocalSteps, StepSums
 from dask_dml._engine.sgd.shortfall import MAX_WHITENED, whiten
 from dask_dml._engine.working_set import get_working_set, select_used_columns
-from dask_dml._numerics.matrix.block_format import BlockFormat
 from dask_dml._numerics.matrix.categorical import expand_codes
 from dask_dml._numerics.matrix.keyed import KeyedValues, Keys
 from dask_dml._numerics.matrix.operations import BlockMatrix, as_csr, as_dense
 from dask_dml._utils.batches import count_batch_rows, iter_batches
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.step_rule import StepRule
-
-if TYPE_CHECKING:
-    from dask_dml._numerics.matrix.kernels.jit import AnyKernel
 
 _SAMPLED_ROWS = 2_000
 _UNWEIGHTED, _WEIGHTED = range(2)  # the rows of the kernel's losses
@@ -298,14 +294,3 @@ def _to_kernel_arrays(X: BlockMatrix) -> tuple[NDArray[Any], NDArray[Any], NDArr
         return values.reshape(-1), np.empty(0, np.int32), np.empty(0, np.int32)
     rows = as_csr(X)
     return rows.data, rows.indices, rows.indptr
-
-
-def list_step_kernels(blocks: BlockFormat) -> list[AnyKernel]:
-    """Return the kernels of a fit by SGD."""
-    from dask_dml.linear_model._kernels.gains import weigh_change
-    from dask_dml.linear_model._kernels.steps import run_steps
-
-    kernels = [*blocks.list_summary_kernels(), run_steps.variant(blocks.dtype, blocks.index_dtype)]
-    if blocks.storage == "csr":
-        return [*blocks.list_key_kernels(), *kernels, weigh_change]
-    return kernels

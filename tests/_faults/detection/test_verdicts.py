@@ -109,7 +109,7 @@ def test_a_living_worker_is_suspected_never_evicted_and_recovers(process):
 
 
 @pytest.mark.parametrize("process", [BLOCKED, SWAPPING])
-def test_a_worker_that_imports_or_compiles_is_not_suspect(process):
+def test_a_worker_that_imports_is_not_suspect(process):
     world = make_world(3)
     world.starting.add("w0")
     strike(world, "w0", process=process)

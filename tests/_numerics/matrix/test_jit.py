@@ -1,4 +1,4 @@
-"""Kernels are compiled once, whatever state the cache is in, and a long wait is explained."""
+"""Kernels are compiled once, whatever state the cache is in."""
 
 from __future__ import annotations
 
@@ -54,18 +54,6 @@ def make_read_only(monkeypatch, *folders):
         return create(folder, content)
 
     monkeypatch.setattr(disk_cache, "_create_temporary_file", create_or_refuse)
-
-
-def test_without_a_folder_to_write_to_functions_are_compiled_with_a_warning(
-    folders, caplog, monkeypatch
-):
-    make_read_only(monkeypatch, *folders)
-    monkeypatch.setattr(compiling, "_notice", compiling._CompilationNotice(quiet_s=0.0))
-    assert is_compiled_on_call()
-    assert is_compiled_on_call()
-    assert [record.levelname for record in caplog.records] == ["WARNING"]
-    assert "once for each kind of fit" in caplog.text
-    assert "NUMBA_CACHE_DIR" in caplog.text
 
 
 def test_a_read_only_cache_is_used(folders, monkeypatch):

@@ -153,7 +153,7 @@ def test_blocks_settle_again_after_one_slow_task(rows, model, slow_task, n_moves
         evaluated_by.update(dict.fromkeys(blocks, worker))
         slowdown = 3.0 if len(n_taken_over) == slow_task else 1.0
         busy_s = slowdown * len(blocks) + 19.0 * n_taken_over[-1]
-        return nodes, [record._replace(busy_s=busy_s, was_compiling=False)], nbytes
+        return nodes, [record._replace(busy_s=busy_s)], nbytes
 
     monkeypatch.setattr(BlockManager, "read_results", with_timings)
     rows.X = rows.X.rechunk({0: 100}, method="tasks")

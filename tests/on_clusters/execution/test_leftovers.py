@@ -28,13 +28,13 @@ SUSPECTS = [
     "metrics.evaluate",
     "write_report",
 ]
-# The guide lists the filters on these, which stay for 30 seconds.
-LISTED_LOGGERS = ("distributed.worker.memory", "dask_dml._numerics.matrix.kernels.jit")
+# The guide lists the filter on this logger, which stays for 30 seconds.
+LISTED_LOGGER = "distributed.worker.memory"
 
 
 def make_describer():
     """Return a local function, since workers cannot import this module."""
-    listed = LISTED_LOGGERS
+    listed = LISTED_LOGGER
 
     def describe():
         loggers = {**logging.root.manager.loggerDict}
@@ -44,7 +44,7 @@ def make_describer():
             "log filters": {
                 name: len(logger.filters)
                 for name, logger in loggers.items()
-                if getattr(logger, "filters", None) and name not in listed
+                if getattr(logger, "filters", None) and name != listed
             },
             "callbacks": len(Callback.active),
             "configuration": repr(dask.config.config),

@@ -65,7 +65,7 @@ class Noise:
     work_sigma : float
         Sigma of the log-normal duration of a task.
     warm_up_s : float
-        Time that a new process spends on imports and compilation in its first task.
+        Time that a new process spends on imports in its first task.
     """
 
     heartbeat_sigma_s: float = 0.05

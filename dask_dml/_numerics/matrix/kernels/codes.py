@@ -518,7 +518,3 @@ def count_codes(
                 column = np.uint64(offsets[group] + codes[i, group])
                 total[column] += w
                 count[column] += 1
-
-
-# The kernels behind raw predictions, gradients and Gram matrices.
-PRODUCTS = (_put_scores, _add_gradient, _add_gram)

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import itertools
-import logging
 import threading
-from collections.abc import Callable, Hashable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Hashable, Sequence
 from typing import Any, Generic, ParamSpec, TypeAlias, cast, get_type_hints
 
 import numba
@@ -18,12 +16,10 @@ from numpy.typing import DTypeLike
 
 from dask_dml._compat.numba import HELPER_OPTIONS, CodeCache, compile_callback, compile_function
 from dask_dml._numerics.matrix.kernels.disk_cache import CacheEntry
-from dask_dml._utils.stopwatch import Stopwatch
 
 P = ParamSpec("P")
 
 extending: Any = numba.extending  # Numba's decorators have no type annotations.
-logger = logging.getLogger(__name__)
 
 # Use this decorator for helpers that are only called from other compiled functions.
 inlined: Any = cast(Any, numba).njit(**HELPER_OPTIONS)
@@ -132,8 +128,7 @@ class Kernel(Generic[P]):
     def _read_or_compile(self) -> Any:
         entry = self.cache_entry
         cache = CodeCache(code=entry.read(), save=entry.write_if_possible)
-        with _notice.compiling() if cache.code is None else nullcontext():
-            return self._compiler(self._function, self._signature, cache)
+        return self._compiler(self._function, self._signature, cache)
 
 
 AnyKernel: TypeAlias = Kernel[...]
@@ -186,37 +181,3 @@ def lazy_jit_variants(
     out, so a fit does not wait for the compilation of what its data cannot need.
     """
     return lambda function: KernelFamily(function, get_types, choices)
-
-
-class _CompilationNotice:
-    """Explains the wait, once this process has spent ``quiet_s`` seconds on compiling."""
-
-    def __init__(self, quiet_s: float) -> None:
-        self._remaining_s = quiet_s
-        self._is_given = False
-
-    @contextmanager
-    def compiling(self) -> Iterator[None]:
-        watch = Stopwatch()
-        timer = threading.Timer(self._remaining_s, self._give)
-        timer.daemon = True
-        timer.start()
-        try:
-            yield
-        finally:
-            timer.cancel()
-            self._remaining_s -= watch.seconds
-
-    def _give(self) -> None:
-        if self._is_given:
-            return
-        self._is_given = True
-        # Python prints warnings even if logging is not configured.
-        logger.warning(
-            "compiling numerical kernels, which takes a few seconds and is needed once for each "
-            "kind of fit on this machine. If it happens again for the same fit, set "
-            "NUMBA_CACHE_DIR to a writable directory"
-        )
-
-
-_notice = _CompilationNotice(quiet_s=2.0)

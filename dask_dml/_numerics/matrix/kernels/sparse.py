@@ -245,7 +245,3 @@ def add_moments(
             moments[MINIMUM, j] = min(moments[MINIMUM, j], x)
             moments[MAXIMUM, j] = max(moments[MAXIMUM, j], x)
             count[j] += 1
-
-
-# The kernels behind raw predictions, gradients and Gram matrices.
-PRODUCTS = (count_rows, _put_scores, _add_gradient, _add_gram)
