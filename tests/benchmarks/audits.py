@@ -44,7 +44,7 @@ def compare(
     client: Client, what: str, model: Any, data: tuple[Any, ...], n_blocks: int
 ) -> Iterator[Figure]:
     policies = dml.FaultPolicy(audit=0), dml.FaultPolicy()
-    measure(client, model, data, policies[1])  # compiles
+    measure(client, model, data, policies[1])  # warms up
     turns = [[measure(client, model, data, each) for each in policies] for _ in range(N_TURNS)]
     plain, audited = (
         Cost(*map(statistics.median, zip(*costs, strict=True)))

@@ -37,7 +37,7 @@ def bench_pca(scale: float) -> Part:
         np.matmul(rng.standard_normal(rows.shape), mixing, out=rows)
     ours = PCA(10)
     theirs = sklearn.decomposition.PCA(10)
-    ours.fit(X[:10_000])  # compiles
+    ours.fit(X[:10_000])  # warms up
     pairs = [[seconds_of(partial(model.fit, X)) for model in (ours, theirs)] for _ in range(TURNS)]
     ours_s, theirs_s = map(statistics.median, zip(*pairs, strict=True))
     what = f"PCA(10) of {n_rows:,} x {n_columns}"

@@ -138,7 +138,7 @@ def bench_costs(scale: float, python: str) -> Part:
         with cluster(n_workers=3):
             costs = []
             for (name, model), limit in zip(make_models(n_rows).items(), limits, strict=True):
-                wide_cost = measure(model, spread, wide)  # This also loads the kernels.
+                wide_cost = measure(model, spread, wide)  # This also imports the modules.
                 cost = measure(model, rows, dataset)
                 costs.append(cost)
                 figures += compare(name, cost, *limit)

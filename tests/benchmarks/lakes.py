@@ -47,7 +47,7 @@ def compare_daily_files(folder: Path, scale: float) -> Iterator[Figure]:
         daily.mkdir()
         for day, of_day in rows.groupby(rows["scheduled"].dt.date):
             write(of_day, daily / f"{day}{one.suffix}", index=False)
-        measure_cpu_s(one)  # This loads the kernels.
+        measure_cpu_s(one)  # This imports the modules.
         pairs = [(measure_cpu_s(daily), measure_cpu_s(one)) for _ in range(N_PAIRS)]
         daily_s, one_s = map(statistics.median, zip(*pairs, strict=True))
         yield Figure(

@@ -51,7 +51,7 @@ SECTIONS = {
     "Fault tolerance": ("recovery", "server", "watching", "supervision", "scheduler", "audits"),
     "Reports and monitoring": ("report", "drift", "dashboard"),
     "Serving and exports": ("single-rows", "exports"),
-    "Startup": ("cold-start", "cold-worker", "baseline-cpu", "help", "import"),
+    "Startup": ("cold-worker", "help", "import"),
 }  # fmt: skip
 NAMES = [name for names in SECTIONS.values() for name in names]
 

@@ -1,6 +1,6 @@
 """The whole way from a click log in Parquet files to a saved model and its predictions.
 
-Times are CPU seconds of all processes, with default parameters and warm kernels.
+Times are CPU seconds of all processes, with default parameters and after a warm-up.
 """
 
 from __future__ import annotations

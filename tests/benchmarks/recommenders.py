@@ -86,7 +86,7 @@ def compute_objective(als: ALS, peer: dict, users: np.ndarray, items: np.ndarray
 def bench_large(scale: float, python: str) -> Part:
     """Compare the CPU times of fitting, and of recommending to a tenth of the users."""
     table = make_interactions(*(max(int(n * scale), 100) for n in (3_100_000, 200_000, 100_000)))
-    ALS(max_iter=1).fit(table[:100]).recommend().compute()  # loads the kernels
+    ALS(max_iter=1).fit(table[:100]).recommend().compute()  # warms up
     start_s = time.process_time()
     als = ALS().fit(table)
     fit_s = time.process_time() - start_s

@@ -27,7 +27,7 @@ def bench_report(scale: float) -> Part:
         table = dml.read_frame(files)
         X = table.drop(columns="returned")
         y = table["returned"]
-        model.fit(X, y)  # compiles
+        model.fit(X, y)  # warms up
         ratio, detail = in_turns(
             lambda: dml.write_report(model, page, X, y), lambda: model.fit(X, y)
         )

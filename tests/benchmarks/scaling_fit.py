@@ -61,7 +61,7 @@ def ignore_wall_time() -> None:
 
 
 def make_model(program: str) -> Any:
-    """Return a model. Ours have loaded their kernels, which the forked workers inherit."""
+    """Return a model. Ours have imported their modules, which the forked workers inherit."""
     if program == "lightgbm.dask":
         from lightgbm import DaskLGBMClassifier
 

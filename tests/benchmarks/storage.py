@@ -72,7 +72,7 @@ def count_round_trips(bucket: SlowBucket, scale: float) -> Iterator[Figure]:
 
     trees = HistGradientBoostingClassifier(max_iter=10)
     with cluster():
-        dml.submit(trees, X, y).result()  # A job would send heartbeats while it compiles.
+        dml.submit(trees, X, y).result()  # A job would send heartbeats while it imports.
         job = partial(dml.submit, trees, X, y, output=f"{bucket.url}/job")
         yield count("a job of 10 trees with `output=`", lambda: job().result(), target=80)
     trees.set_params(checkpoint=f"{bucket.url}/checkpoints")

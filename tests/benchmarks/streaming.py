@@ -22,7 +22,7 @@ from works import GAP, cluster, persisted_rows
 import dask_dml as dml
 from dask_dml.linear_model import LogisticRegression
 
-# A worker with the package and its compiled sums loaded takes half of it.
+# A worker with the package imported takes up to half of it.
 LIMIT_BYTES = 1_000_000_000
 TIMES_LARGER = 3
 TURNS = 3

@@ -65,9 +65,7 @@ def measure(n_rows: int, folder: str) -> Iterator[Figure]:
         Client(cluster),
     ):
         dataset = dml.open_dataset(stores, join="rows", owners=PARTIES)
-        SGDClassifier(**SGD, runtime=dml.Runtime(consistency="async")).fit(
-            dataset
-        )  # loads the kernels
+        SGDClassifier(**SGD, runtime=dml.Runtime(consistency="async")).fit(dataset)  # warms up
         yield from time_plans("equal workers", rows, dataset)
         subprocess.run(["nft", LOSE_PACKETS], check=True)
         yield from time_plans("5 % of the packets lost", rows, dataset)

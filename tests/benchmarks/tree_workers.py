@@ -36,7 +36,7 @@ def bench_waiting(scale: float) -> Part:
         return result
 
     with persisted(synthetic.tabular(n_rows)) as pair:
-        make_ours(3, CATEGORIES).fit(*pair)  # compiles
+        make_ours(3, CATEGORIES).fit(*pair)  # warms up
         with mock.patch.object(ClusterExecutor, "run_round", timed):
             make_ours(n_trees, CATEGORIES).fit(*pair)
     what = f"100 trees of 255 leaves, {n_rows:,} x 28 with categories"

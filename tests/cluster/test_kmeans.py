@@ -205,7 +205,7 @@ def test_sparse_rows_stay_sparse():
     topic = np.arange(300) % 2
     words = np.column_stack([topic, 2 + topic, rng.integers(4, 2**16, 300)])
     X = scipy.sparse.csr_array((np.ones(900), words.ravel(), np.arange(0, 901, 3)), (300, 2**16))
-    KMeans(2).fit(X[:, :4])  # compiles
+    KMeans(2).fit(X[:, :4])  # imports modules
     tracemalloc.start()
     model = KMeans(2).fit(X)
     distances = model.transform(X)

@@ -267,7 +267,7 @@ def test_hashed_words_take_little_memory(kind):
     narrow = scipy.sparse.csr_array(counts)
     X = scipy.sparse.csr_array((narrow.data, used[narrow.indices], narrow.indptr), (300, 2**18))
     expected = kind(2).fit(counts)
-    kind(2).fit(X[:, : used[5]]).transform(X[:, : used[5]])  # compiles
+    kind(2).fit(X[:, : used[5]]).transform(X[:, : used[5]])  # imports modules
     tracemalloc.start()
     model = kind(2).fit(X)
     scores = model.transform(X)

@@ -61,7 +61,7 @@ def test_memory_follows_the_stored_values(model):
     starts = np.arange(0, words.size + 1, 10, dtype=np.int32)
     X = scipy.sparse.csr_array((np.ones(words.size), words.ravel(), starts), (n_rows, n_columns))
     y = (words == 200).any(axis=1)
-    model.fit(X[:100], y[:100])  # compiles
+    model.fit(X[:100], y[:100])  # imports modules
     tracemalloc.start()
     model.fit(X, y).predict(X)
     peak_bytes = tracemalloc.get_traced_memory()[1]

@@ -24,7 +24,7 @@ from tempfile import TemporaryDirectory
 
 import numpy as np
 
-LIMIT_S = 180  # the first fit of each kind compiles
+LIMIT_S = 180
 
 
 def is_right(attempt, seed: int) -> bool:

@@ -30,7 +30,7 @@ def test_the_width_changes_neither_the_model_nor_the_memory(model, tmp_path):
     coefs = []
     for width in (4_000, 2_000_000):
         X, y = make_hashed(400, width)
-        if coefs:  # The first fit has loaded all modules and kernels.
+        if coefs:  # The first fit has imported all modules.
             tracemalloc.start()
         dataset = dml.write_dataset(tmp_path / f"{width}", X, y > 0, chunks=100)
         fitted = clone(model).fit(dataset)

@@ -51,7 +51,7 @@ ROUTES = ["LogisticRegression", "SGDRegressor"]
 
 @pytest.fixture
 def small_cluster():
-    """New workers, since the libraries and kernels of all models together would fill them."""
+    """New workers, since the libraries of all models together would fill them."""
     with LocalCluster(
         n_workers=2, threads_per_worker=1, memory_limit=WORKER_BYTES, dashboard_address=":0"
     ) as cluster:

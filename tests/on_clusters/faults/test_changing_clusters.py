@@ -81,7 +81,7 @@ def test_an_adaptive_cluster_grows_for_a_fit_and_obeys_a_lower_maximum(
         cluster.adapt(minimum=0, maximum=4, interval="50ms")
         fitted = descent(callbacks=[steer]).fit(X, y)
         until(lambda: not cluster.scheduler.workers, "the workers are given back")
-    # A new worker gets blocks only once it has loaded its kernels, which may take some rounds.
+    # A new worker gets blocks only once it has imported its modules, which may take some rounds.
     assert fitted.history_["workers"].iloc[5] > 1
     assert fitted.history_["workers"].iloc[-1] <= 2
     np.testing.assert_array_equal(fitted.coef_, descent(runtime=local).fit(X, y).coef_)
