@@ -33,6 +33,8 @@ OPTIONAL_KEYS = {
     "has_many_strings",
     "has_exact_ids",
 }
+# The archive also records the version of a library that we no longer use.
+RETIRED_KEY = "/environment/numba"
 ADVICE = (
     "The format of saved models has changed, which affects the files that users already have. If "
     "that is deliberate, run `python tests/support/saved_models.py`, commit the new archive, and "
@@ -97,7 +99,7 @@ def test_a_model_that_was_saved_earlier_predicts_the_same(fixtures, name):
 @pytest.mark.parametrize("name", MODELS)
 def test_a_model_is_saved_with_the_same_keys_as_earlier(fixtures, name, tmp_path):
     fit_and_save(name, tmp_path)
-    earlier = read_structure(fixtures / name)
+    earlier = {key for key in read_structure(fixtures / name) if not key.endswith(RETIRED_KEY)}
     today = read_structure(tmp_path / name)
     saved_with = load_arrays(fixtures / "linear" / "model.zarr")[1]["environment"]["scikit-learn"]
     if name == "columns" and saved_with != sklearn.__version__:
