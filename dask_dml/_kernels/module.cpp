@@ -1,0 +1,82 @@
+// The contents of the Python module. __init__.pyi gives their types.
+#include "core/binding.h"
+
+namespace dml {
+
+// Each of these stands at the end of the file with its kernels.
+
+// loss/
+void bind_losses(Module& module);
+
+// matrix/
+void bind_moments(Module& module);
+void bind_products(Module& module);
+
+// linear/
+
+// cluster/ and recommendation/
+
+// trees/, for growing them
+
+// trees/, for forests and predictions
+
+namespace {
+
+// Whether this CPU and its operating system can run the module that setup.py builds with AVX2.
+bool supports_avx2() {
+#ifdef __x86_64__
+    struct Features {
+        unsigned eax, ebx, ecx, edx;
+    };
+    const auto cpuid = [](unsigned leaf) {
+        Features out;
+        __asm__("cpuid"
+                : "=a"(out.eax), "=b"(out.ebx), "=c"(out.ecx), "=d"(out.edx)
+                : "a"(leaf), "c"(0));
+        return out;
+    };
+    const auto has_all = [](unsigned flags, unsigned wanted) { return (flags & wanted) == wanted; };
+    // The numbers are those of Intel's Software Developer's Manual.
+    constexpr unsigned extended_leaf = 7;
+    constexpr unsigned popcnt = 1u << 23;
+    constexpr unsigned osxsave = 1u << 27;
+    constexpr unsigned avx = 1u << 28;
+    constexpr unsigned bmi1 = 1u << 3;
+    constexpr unsigned avx2 = 1u << 5;
+    constexpr unsigned bmi2 = 1u << 8;
+    constexpr unsigned xmm_and_ymm = 0b110;
+    if (cpuid(0).eax < extended_leaf || !has_all(cpuid(1).ecx, popcnt | osxsave | avx)) {
+        return false;
+    }
+    unsigned saved_registers;
+    __asm__ volatile("xgetbv" : "=a"(saved_registers) : "c"(0) : "edx");
+    return has_all(saved_registers, xmm_and_ymm) &&
+           has_all(cpuid(extended_leaf).ebx, bmi1 | avx2 | bmi2);
+#else
+    return false;
+#endif
+}
+
+}  // namespace
+
+void fill_module(Module& module) {
+    module.add_constant("SOURCE_DIGEST", SOURCE_DIGEST);  // setup.py defines this.
+    module.add_kernel<supports_avx2>("supports_avx2", "");
+
+    // loss/
+    bind_losses(module);
+
+    // matrix/
+    bind_moments(module);
+    bind_products(module);
+
+    // linear/
+
+    // cluster/ and recommendation/
+
+    // trees/, for growing them
+
+    // trees/, for forests and predictions
+}
+
+}  // namespace dml
