@@ -21,7 +21,6 @@ from dask_dml._numerics.matrix.kernels.jit import (
     record,
     writable,
 )
-from dask_dml._numerics.matrix.kernels.moments import dense_pieces
 from dask_dml._numerics.matrix.kernels.nearest import (
     PANEL_CENTERS,
     TILE_ROWS,
@@ -29,6 +28,7 @@ from dask_dml._numerics.matrix.kernels.nearest import (
 )
 from dask_dml._numerics.matrix.kernels.simd import LANES, blend, load, splat, store, total
 from dask_dml._numerics.matrix.kernels.sparse import csr_kernel
+from dask_dml._numerics.matrix.moments import dense_pieces
 from dask_dml._numerics.matrix.operations import Csr, implicit_rows, split_center
 from dask_dml._utils.typing import Array
 

@@ -32,6 +32,7 @@ from dask_dml._engine.solver import Solver, State, check_convergence
 from dask_dml._engine.sums import SumRecord
 from dask_dml._numerics.loss.losses import SquaredLoss
 from dask_dml._numerics.matrix.operations import ColumnBlocks, take_columns
+from dask_dml._numerics.matrix.products import product
 from dask_dml._partitions.block_source import RawBlock, RowRange, slice_block
 from dask_dml._solvers.linear_sums.column_blocks import StatisticsPhases
 from dask_dml._solvers.linear_sums.request import Request
@@ -106,7 +107,6 @@ class ScoresGram(Phase):
     """
 
     def __call__(self, rows: Block, scores: Array, /) -> TargetResult:
-        from dask_dml._numerics.matrix.kernels.products import product
 
         weight = aligned_weight(rows.sample_weight)
         weighted = scores if weight is None else scores * weight[:, None]

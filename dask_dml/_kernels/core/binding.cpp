@@ -94,8 +94,9 @@ class FormatParser {
             const char* kind;
             Index n_bytes;
         };
-        // NumPy marks unaligned items with "=", after which a long has four bytes.
-        if (skip("=")) {
+        // NumPy marks unaligned items with "=", and Zarr's with "<". A long then has four bytes.
+        constexpr bool is_little_endian = __BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__;
+        if (skip("=") || skip(is_little_endian ? "<" : ">")) {
             long_bytes_ = 4;
         } else if (skip("@")) {
             long_bytes_ = sizeof(long);

@@ -11,6 +11,8 @@ import scipy.sparse
 from numpy.typing import DTypeLike, NDArray
 
 from dask_dml._numerics.matrix.categorical import CategoricalBlock, coded_row_nbytes, expand_codes
+from dask_dml._numerics.matrix.moments import column_moments
+from dask_dml._numerics.matrix.products import GRAM_COLUMNS, product
 from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
@@ -224,8 +226,6 @@ def sum_columns(X: BlockMatrix, weight: Array | None) -> ColumnSums:
     For sparse data, the minimum and maximum take the implicit zeros into account.
     """
     if isinstance(X, np.ndarray):
-        from dask_dml._numerics.matrix.kernels.moments import column_moments
-
         return ColumnSums(*column_moments(X, weight))
 
     # Sparse and categorical blocks sum their stored values, and then account for the zeros.
@@ -433,8 +433,6 @@ def project_centered(
 
 def multiply_rows(rows: Array, matrix: Array) -> Array:
     """Compute ``rows @ matrix``, with BLAS for wide inputs and our own kernel for narrow ones."""
-    from dask_dml._numerics.matrix.kernels.products import GRAM_COLUMNS, product
-
     # The limit allows one extra column for the intercept.
     if rows.shape[1] > GRAM_COLUMNS + 1:
         return np.asarray(rows @ matrix)

@@ -32,6 +32,7 @@ from dask_dml._numerics.matrix.operations import (
     take_columns,
     take_rows,
 )
+from dask_dml._numerics.matrix.products import GRAM_COLUMNS, add_outer_products
 from dask_dml._numerics.matrix.sampling import SAMPLE_SEED, draw_by_hessian, sample_rows
 from dask_dml._solvers.linear_sums.output_pairs import add_pair, iterate_pairs, join_outputs
 from dask_dml._solvers.linear_sums.spec import SumSpec
@@ -146,7 +147,6 @@ def _sum_without_gram(request: SumSpec, block: EncodedBlock) -> Statistics:
 def _sum_dense(request: SumSpec, block: EncodedBlock) -> Statistics:
     """Sum with the compiled kernel, or with BLAS if there is none or the Gram matrix is large."""
     from dask_dml._numerics.loss.kernels import compiled_loss, make_loss_evaluator
-    from dask_dml._numerics.matrix.kernels.products import GRAM_COLUMNS
     from dask_dml._solvers.linear_sums.kernels import sum_dense_rows
 
     assert isinstance(block.X, np.ndarray)
@@ -341,8 +341,6 @@ class _GramByBlas:
 
     def add(self, design: Array, loss_terms: LossTerms) -> None:
         """Add the rows ``design``, or a weighted subsample of them. This may overwrite them."""
-        from dask_dml._numerics.matrix.kernels.products import add_outer_products
-
         if loss_terms.hessian is not None and self._fraction < 1.0:
             drawn, importance_weights = draw_by_hessian(
                 self._generator, self._fraction, loss_terms.hessian, loss_terms.coupling

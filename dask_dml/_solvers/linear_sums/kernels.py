@@ -45,7 +45,6 @@ from dask_dml._numerics.matrix.kernels.jit import (
     record,
     writable,
 )
-from dask_dml._numerics.matrix.kernels.moments import dense_pieces
 from dask_dml._numerics.matrix.kernels.products import add_tile
 from dask_dml._numerics.matrix.kernels.simd import (
     LANES,
@@ -58,6 +57,7 @@ from dask_dml._numerics.matrix.kernels.simd import (
     total,
     totals,
 )
+from dask_dml._numerics.matrix.moments import dense_pieces
 from dask_dml._solvers.linear_sums.output_pairs import join_outputs, output_pairs
 from dask_dml._utils.typing import Array
 

@@ -32,6 +32,7 @@ from dask_dml._engine.data_summary import (
 from dask_dml._engine.query import Block, Step
 from dask_dml._engine.sums import Collected, SumRecord, add_all
 from dask_dml._numerics.loss.losses import LossTerms, make_log_loss
+from dask_dml._numerics.matrix.moments import column_moments
 from dask_dml._numerics.matrix.operations import (
     BlockMatrix,
     design_blocks,
@@ -411,8 +412,6 @@ class FoldMetric:
 
     def sums(self, raw_prediction: Array, target: NDArray[np.generic], weight: Array) -> Any:
         """Sum the weighted per-row values and the weights, for each model: shape (m, 2)."""
-        from dask_dml._numerics.matrix.kernels.moments import column_moments
-
         weight = np.require(weight, np.float64, ["C"])
         # The column of ones gives the total weight.
         summands = (self.values(raw_prediction, target), np.ones((len(weight), 1)))

@@ -29,6 +29,7 @@ import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
+from dask_dml._kernels import MAXIMUM, MINIMUM, SUM, SUM_SQUARES
 from dask_dml._numerics.matrix.kernels.arrays import zeros
 from dask_dml._numerics.matrix.kernels.jit import (
     FLOATS,
@@ -39,15 +40,10 @@ from dask_dml._numerics.matrix.kernels.jit import (
     record,
     writable,
 )
-from dask_dml._numerics.matrix.kernels.moments import (
-    MAXIMUM,
-    MINIMUM,
-    SUM,
-    SUM_SQUARES,
-    column_moments,
-)
-from dask_dml._numerics.matrix.kernels.products import add_tile, complete_gram
+from dask_dml._numerics.matrix.kernels.products import add_tile
 from dask_dml._numerics.matrix.kernels.simd import LANES, blend, load, splat, store, totals
+from dask_dml._numerics.matrix.moments import column_moments
+from dask_dml._numerics.matrix.products import complete_gram
 from dask_dml._utils.typing import Array
 
 # Numeric values are copied this many rows at a time, so that the copy stays in the CPU cache.

@@ -13,6 +13,7 @@ import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
+from dask_dml._kernels import MAXIMUM, MINIMUM, SUM, SUM_SQUARES
 from dask_dml._numerics.matrix.kernels.jit import (
     FLOATS,
     INTEGERS,
@@ -21,8 +22,7 @@ from dask_dml._numerics.matrix.kernels.jit import (
     read_only,
     writable,
 )
-from dask_dml._numerics.matrix.kernels.moments import MAXIMUM, MINIMUM, SUM, SUM_SQUARES
-from dask_dml._numerics.matrix.kernels.products import complete_gram
+from dask_dml._numerics.matrix.products import complete_gram
 from dask_dml._utils.typing import Array
 
 
