@@ -6,7 +6,7 @@ They assume that the features are conditionally independent given the class.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from typing import Any, ClassVar, Self
 
@@ -16,85 +16,39 @@ from scipy.special import logsumexp
 from sklearn import naive_bayes
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._engine.data_summary import DataSummary, aligned_weight, compute_block_summary
-from dask_dml._engine.query import Block, Query
-from dask_dml._engine.sums import SumRecord
+from dask_dml._engine.class_sums import (
+    ClassQuery,
+    compute_class_moments,
+    compute_class_totals,
+)
+from dask_dml._engine.data_summary import DataSummary
 from dask_dml._inputs.rows import open_rows
 from dask_dml._numerics.matrix.categorical import expand_codes
-from dask_dml._numerics.matrix.operations import BlockMatrix, sum_columns, take_rows
-from dask_dml._numerics.matrix.statistics import Moments, compute_moments
+from dask_dml._numerics.matrix.operations import BlockMatrix
+from dask_dml._numerics.matrix.statistics import Moments
 from dask_dml._partitions.column_sums import ColumnSum
 from dask_dml._partitions.compute import compute
 from dask_dml._partitions.conversion import check_finite, unwrap_if_array
 from dask_dml._partitions.coordinates import read_coordinates
 from dask_dml._partitions.dask_arrays import refuse_extra_dimensions
 from dask_dml._partitions.dask_frames import as_predictions
-from dask_dml._partitions.parties.access import MIN_GROUP_ROWS
 from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
 from dask_dml._runtime.runtime import Runtime
 from dask_dml._runtime.supervision import supervised
-from dask_dml._utils.arrays import take_optional
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import NotNegative, with_parameters
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import Estimator, rollback_on_error
 from dask_dml.core._scoring import compute_score
-from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.errors import DataError
 
 __all__ = ["GaussianNB", "MultinomialNB"]
 
 # Probabilities of 0 are replaced with this value, because 0 * log(0) would be NaN.
 _TINY = np.finfo(np.float64).tiny
 _MIN_ALPHA = 1e-10  # as in scikit-learn
-
-
-@dataclass(frozen=True, slots=True)
-class ClassSums(SumRecord):
-    """Statistics of some rows: an overall `DataSummary`, and the sums for each class label."""
-
-    summary: DataSummary
-    by_label: dict[Any, Any]  # maps each label to its result from `ClassQuery.summarize_class`
-
-
-@dataclass(frozen=True, slots=True)
-class ClassQuery(Query[ClassSums]):
-    """Query that validates the rows and computes the sums for each class."""
-
-    feature_names: Sequence[str]
-    # Maps the rows and sample weights of one class to a result that supports ``+``.
-    summarize_class: Callable[[BlockMatrix, Array | None], Any]
-    # If True, protect private data: raise an error when a block has so few rows of a class that
-    # their sums would reveal the individual rows.
-    is_aggregate: bool
-
-    reads = frozenset({"X", "y", "sample_weight"})
-
-    def __call__(self, block: Block) -> ClassSums:
-        summary = compute_block_summary(
-            TargetKind.CLASSES,
-            self.feature_names,
-            block=block.number,
-            X=block.X,
-            y=block.y,
-            sample_weight=block.sample_weight,
-        )
-        weight = aligned_weight(block.sample_weight)
-        by_label = {}
-        for label in summary.classes.tolist():
-            rows = np.flatnonzero(block.y == label)
-            row_weights = take_optional(weight, rows)
-            n_rows = len(rows) if row_weights is None else np.count_nonzero(row_weights)
-            would_reveal_rows = 0 < n_rows < MIN_GROUP_ROWS
-            if self.is_aggregate and would_reveal_rows:
-                raise IncompatibleError(
-                    f"class {label!r} has fewer than {MIN_GROUP_ROWS} rows in block "
-                    f"{block.number}. They must stay with their party, and their sums would reveal "
-                    "them: write the store with larger chunks, or merge rare classes"
-                )
-            by_label[label] = self.summarize_class(take_rows(block.X, rows), row_weights)
-        return ClassSums(summary, by_label)
 
 
 @with_parameters
@@ -311,11 +265,7 @@ class GaussianNB(_NaiveBayes, naive_bayes.GaussianNB):
     }
     _fitted_numbers = ("epsilon", "n_passes")
 
-    @staticmethod
-    def _summarize_class(X: BlockMatrix, weight: Array | None) -> Moments:
-        moments = compute_moments(X, weight)
-        # Leave out the minimum and maximum, because they would reveal values from private rows.
-        return Moments(moments.weight, moments.mean, moments.scatter)
+    _summarize_class = staticmethod(compute_class_moments)
 
     def _learn(
         self, sums_by_class: Sequence[Moments], summary: DataSummary, dtype: DTypeLike
@@ -399,9 +349,7 @@ class MultinomialNB(_NaiveBayes, naive_bayes.MultinomialNB):
     }
     _fitted_numbers = ("n_passes",)
 
-    @staticmethod
-    def _summarize_class(X: BlockMatrix, weight: Array | None) -> Array:
-        return sum_columns(X, weight).sums
+    _summarize_class = staticmethod(compute_class_totals)
 
     def _learn(
         self, sums_by_class: Sequence[Array], summary: DataSummary, dtype: DTypeLike

@@ -30,7 +30,7 @@ from dask_dml._partitions.parties.sealed import PartyGraph
 from dask_dml._storage.parties.join import PartyReader
 from dask_dml._storage.zarr.dataset import Dataset, lock_dataset, open_party_dataset
 from dask_dml._storage.zarr.locations import is_process_local, resolve_location
-from dask_dml._utils.packing import as_layered, packed_function
+from dask_dml._utils.packing import as_layered, packed_import
 from dask_dml._utils.party_names import party_worker_addresses
 from dask_dml._utils.paths import without_secrets
 from dask_dml.errors import (
@@ -199,9 +199,8 @@ class PartyWorkers(PartyReader):
                         f"{workers[0]} of party {party!r}: {OPEN_THE_PORT}"
                     )
                 run_on_workers = partial(client.run, workers=workers, on_error="return")
-                # A new worker may still be importing this package in another thread. Importing Zarr
-                # at the same time could see a partially initialized module, so we wait for that.
-                import_trigger = packed_function(int)  # Unpickling this imports the package.
+                # The event loop unpickles the call, and must not import while a task does.
+                import_trigger = packed_import(__name__, function.__module__)
                 ready = _drop_lost(run_on_workers(asyncio.to_thread, pickle.loads, import_trigger))
                 if not ready:
                     unreachable.update(workers)

@@ -47,7 +47,7 @@ from dask_dml._engine.sums import TreeSum, count_bytes
 from dask_dml._faults.python_versions import tell_workers
 from dask_dml._partitions.buffer_manager import get_buffer_manager
 from dask_dml._partitions.cache.store import CacheReport
-from dask_dml._utils.packing import call_packed, pack_call
+from dask_dml._utils.packing import call_packed, pack_call, unpickle
 
 logger = logging.getLogger(__name__)
 
@@ -268,7 +268,7 @@ async def evaluate_own_blocks(worker: Worker, request: RoundRequest) -> RPCResul
     receipt_request = ReceiptRequest(*request.receipt_request) if request.receipt_request else None
 
     def evaluate() -> ShardResult[Any]:
-        query: Query[Any] = loads(request.query)  # This may import modules, which takes a while.
+        query: Query[Any] = unpickle(request.query)  # This may import modules, which is slow.
         packed, keys = loads(request.inputs)
         values = [_get_input(worker, key) for key in keys]
         return evaluate_on_threads(query, call_packed(packed, values), receipt_request)

@@ -27,7 +27,7 @@ from dask_dml._partitions.cache.store import BlockStore, ObjectBuffer
 from dask_dml._partitions.values.masks import fill_masked
 from dask_dml._utils.context import set_within
 from dask_dml._utils.functions import CallOnLoad
-from dask_dml._utils.packing import packed_function
+from dask_dml._utils.packing import packed_function, unpickle
 from dask_dml.errors import ClusterError
 
 # Some of a chunk's X, y and sample_weight, by these names.
@@ -162,7 +162,7 @@ class HeldChunk:
 
 
 def _call_pickled(pickled: bytes) -> RawBlock:
-    load: BlockLoader = pickle.loads(pickled)  # noqa: S301  # like any task
+    load: BlockLoader = unpickle(pickled)
     return load()
 
 

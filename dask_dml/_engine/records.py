@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import logging
-from typing import Protocol
+from pathlib import Path
 
 import numpy as np
 
+from dask_dml._engine.checkpoint import Checkpoint
 from dask_dml._storage.zarr.atomic_write import load_arrays, save_arrays
-from dask_dml._storage.zarr.locations import StoreLocation, list_names, remove
+from dask_dml._storage.zarr.locations import StoreLocation, list_names, remove, resolve_location
+from dask_dml._storage.zarr.overwrite import check_checkpoint_folder
+from dask_dml._utils.config import resolve_path
 from dask_dml._utils.storage_requests import map_requests
 from dask_dml._utils.version import __version__
 from dask_dml.errors import CorruptChunkError, StoreFormatError
@@ -16,16 +19,6 @@ from dask_dml.errors import CorruptChunkError, StoreFormatError
 logger = logging.getLogger(__name__)
 
 _ATTRIBUTES = {"kind": "result", "version": __version__}
-
-
-class RecordStore(Protocol):
-    """Keeps records for a later attempt at the same work."""
-
-    def get(self, key: str) -> bytes | None:
-        """Return a record, or None if there is no valid one."""
-
-    def put(self, key: str, record: bytes) -> None:
-        """Add or replace a record."""
 
 
 class ZarrRecords:
@@ -60,3 +53,11 @@ class ZarrRecords:
             else:
                 records[key] = record
         return records
+
+
+def open_records(checkpoint: Checkpoint | str | Path) -> ZarrRecords:
+    """Return the store that a search's ``checkpoint`` names."""
+    settings = checkpoint if isinstance(checkpoint, Checkpoint) else Checkpoint(checkpoint)
+    location = resolve_location(resolve_path(settings.store), settings.storage_options)
+    check_checkpoint_folder(location)
+    return ZarrRecords(location)

@@ -10,7 +10,7 @@ import secrets
 import signal
 import time
 from collections import defaultdict
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import asdict
@@ -32,7 +32,7 @@ from dask_dml._compat.distributed import (
 )
 from dask_dml._faults.detection.preemption import PreemptionWatch
 from dask_dml._utils.functions import CallOnLoad
-from dask_dml._utils.packing import FIRST_IMPORTED
+from dask_dml._utils.packing import FIRST_IMPORTED, packed_import
 from dask_dml._utils.version import __version__
 
 logger = logging.getLogger(__name__)
@@ -444,7 +444,8 @@ def ensure_plugin(worker: Worker, name: str, make: Callable[[], Plugin]) -> Plug
 
 
 def importer(
-    prepare: Callable[[Worker], None] | None = None, modules: Sequence[str] = ()
+    prepare: Callable[[Worker], None] | None = None,
+    modules: Iterable[str] = (),
 ) -> Callable[..., Coroutine[Any, Any, str]]:
     """Create a function that imports this package on a worker and prepares the worker for fits.
 
@@ -457,6 +458,7 @@ def importer(
     Returns a coroutine function that needs no arguments and returns the package version.
     """
     module_names = FIRST_IMPORTED
+    further_imports = packed_import(*modules)
     driver_version = __version__
     pickled_prepare = None if prepare is None else pickle.dumps(prepare)
 
@@ -467,8 +469,7 @@ def importer(
             for name in module_names:
                 import_module(name)
             if import_module("dask_dml").__version__ == driver_version:
-                for name in modules:
-                    import_module(name)
+                pickle.loads(further_imports)  # noqa: S301  # like any task
         except Exception as error:  # noqa: BLE001 - it is raised on the event loop
             imported.set_exception(error)
         else:

@@ -44,7 +44,7 @@ from dask_dml._partitions.parties.access import access_error
 from dask_dml._partitions.parties.results import refuse_party_results
 from dask_dml._partitions.values.dtypes import float_type, plain_values
 from dask_dml._partitions.values.names import default_names
-from dask_dml._partitions.values.targets import TargetKind, advise_on_text
+from dask_dml._partitions.values.targets import TargetKind, advise_on_text, check_offset
 from dask_dml._storage.parties.federated_dataset import (
     JoinedDataset,
     JoinedRows,
@@ -54,7 +54,6 @@ from dask_dml._storage.parties.federated_dataset import (
     require_target,
 )
 from dask_dml._tables.encoding.encoders import NamedBlock
-from dask_dml._utils.arrays import aligned_floats
 from dask_dml.errors import DataError, IncompatibleError
 
 # The memory budget that is passed to `choose_grid`. Blocks get at most 1/32 of it, which is 8 MB.
@@ -490,23 +489,6 @@ def _takes_target_columns(estimator: TargetConsumer) -> bool:
     """Whether the estimator accepts a 2-D target."""
     # A custom model that declares no kind of target gets y as it is.
     return estimator._is_multi_output or estimator._target_kind is TargetKind.NONE
-
-
-def check_offset(offset: object, n_rows: int) -> NDArray[np.float64]:
-    """Return an offset in memory as floats, or raise DataError unless it has one for each row."""
-    values = plain_values(offset, "offset")
-    if values.shape != (n_rows,) or values.dtype.kind not in "biuf":
-        raise DataError(
-            f"offset has shape {values.shape} and dtype {values.dtype}, expected {n_rows} numbers: "
-            "give one for each row of X"
-        )
-    bad = np.flatnonzero(~np.isfinite(values))
-    if len(bad):
-        raise DataError(
-            f"offset is {values[bad[0]]} in {len(bad):,} of {n_rows:,} rows, but must be finite: "
-            "leave out these rows, such as those with an exposure of 0"
-        )
-    return aligned_floats(values)
 
 
 def _make_zeros(X: BlockMatrix) -> NDArray[np.int8]:

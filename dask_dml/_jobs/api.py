@@ -18,11 +18,12 @@ from dask_dml._jobs.call import Call
 from dask_dml._jobs.estimators import check_takes_input, collect_functions
 from dask_dml._jobs.handle import Job
 from dask_dml._jobs.output import Output
-from dask_dml._jobs.submission import read_expiry_s, refuse_parties, start_job
+from dask_dml._jobs.placement import refuse_parties
+from dask_dml._jobs.submission import read_expiry_s, start_job
 from dask_dml._runtime.runtime import Runtime, get_runtime
 from dask_dml._runtime.supervision import open_scope
-from dask_dml._storage.zarr.locations import check_options
 from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.paths import check_options
 from dask_dml.errors import FaultWarning, IncompatibleError
 
 

@@ -743,7 +743,8 @@ class JobBoard(SchedulerPlugin):
         """Start a driver on a worker. If that fails, mark the worker as unfit for this job."""
         pool = self._scheduler.rpc
         # The package is first imported in a thread, so as not to block the worker's event loop.
-        await run_on_worker(pool, worker, _START_S, importer())
+        # A driver needs scikit-learn, pandas and Zarr, all of which come with this module.
+        await run_on_worker(pool, worker, _START_S, importer(modules=["dask_dml._jobs.output"]))
         if job.is_cancelled:
             self._end(job, JobOutcome(CANCELLED))
             return

@@ -46,6 +46,7 @@ from dask_dml._jobs.pickling import RANDOM_STATE_KEY
 from dask_dml._jobs.replicas import Replicas, compute_changes
 from dask_dml._runtime.fit_identity import get_warm_start, identify_fit
 from dask_dml._runtime.persistence import load_model, save
+from dask_dml._storage.remote_access import list_secrets
 from dask_dml._storage.zarr.archive import is_archive
 from dask_dml._storage.zarr.atomic_write import describe_this_process, is_running
 from dask_dml._storage.zarr.job_folder import (
@@ -64,7 +65,6 @@ from dask_dml._storage.zarr.locations import (
     is_file,
     is_process_local,
     list_names,
-    list_secrets,
     remove,
     resolve_location,
 )

@@ -25,12 +25,13 @@ from dask.base import is_dask_collection
 from dask.typing import Key
 from distributed import Client, Future, futures_of
 
+from dask_dml._engine.checkpoint import RecordStore
 from dask_dml._engine.job_context import ignore_event
 from dask_dml._engine.loop import Callback
-from dask_dml._engine.records import RecordStore
 from dask_dml._partitions.dask_arrays import LazyRows
 from dask_dml._partitions.dask_frames import EncodedRows, is_dask_frame
 from dask_dml._partitions.parties.access import packing_for_any_worker
+from dask_dml._utils.packing import SafeImportUnpickler
 from dask_dml._utils.serialization import from_bytes, to_bytes
 
 RANDOM_STATE_KEY = "random-state"
@@ -148,7 +149,7 @@ class _CallPickler(_Pickler):
             self.runtimes.append(parameters["runtime"])
 
 
-class _Unpickler(pickle.Unpickler):
+class _Unpickler(SafeImportUnpickler):
     """Restores the objects that `_Pickler` has replaced by references, which are (kind, name).
 
     A future is bound to ``client``. Any other object is the result of ``resolvers[kind](name)``.

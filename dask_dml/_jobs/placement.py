@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from functools import partial, wraps
 from typing import ParamSpec, TypeVar, cast
 
@@ -21,24 +20,20 @@ from sklearn.base import BaseEstimator
 from dask_dml._compat.distributed import is_connected, runs_its_workers
 from dask_dml._distributed.link import measure_link
 from dask_dml._distributed.locality import read_small_bytes
-from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._engine.job_context import current_driver
 from dask_dml._faults.client import cluster_client, current_client, is_in_task, require_client
 from dask_dml._faults.scope import Scope, current_policy
 from dask_dml._faults.shortage import fetch_shortage, wait_for_workers
-from dask_dml._faults.worker_demand import claim_cluster
 from dask_dml._inputs.rows import get_parties
 from dask_dml._jobs.call import Call, ResultParts, names_files
-from dask_dml._jobs.handle import DisconnectedError
 from dask_dml._jobs.messages import CannotDriveError
-from dask_dml._jobs.submission import refuse_parties, start_job
 from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.coordinates import check_same_rows
 from dask_dml._runtime.rollback import call_with_rollback
 from dask_dml._runtime.runtime import Runtime, get_runtime
 from dask_dml._runtime.supervision import open_scope
 from dask_dml._utils.call_site import warn_at_call_site
-from dask_dml.errors import PerformanceWarning
+from dask_dml.errors import IncompatibleError, PerformanceWarning
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -141,10 +136,13 @@ def _try_as_job(
     client = _choose_cluster(runtime, estimator, [*data, *kwargs.values()])
     if client is None:
         return None
+    # Imported lazily: jobs need Zarr and the dashboard, and most fits run in this process.
+    from dask_dml._jobs.submission import run_as_job
+
     must_move = runtime is not None and runtime.driver == "worker"
     max_queue_s = math.inf if must_move else _MAX_QUEUE_S
     try:
-        return _run_as_job(client, Call(function, args, kwargs), max_queue_s)
+        return run_as_job(client, Call(function, args, kwargs), max_queue_s)
     except CannotDriveError as error:
         if must_move:
             raise
@@ -155,22 +153,6 @@ def _try_as_job(
             PerformanceWarning,
         )
         return None
-
-
-def _run_as_job(client: Client, call: Call, max_queue_s: float) -> ResultParts:
-    with claim_cluster(client) as claim:
-        # Creating a registry waits for workers, and checks them.
-        WorkerRegistry(client, call.policy.wait_for_workers_s)
-        job = start_job(client, call, claim.key, max_queue_s=max_queue_s)
-        with job._withdrawn_on_error():
-            result = job._collect(math.inf)
-        with suppress(DisconnectedError):
-            job._ask("dml_job_forget")
-    assert job._call is not None  # Only a handle from `attach` lacks it.
-    # The caller's generators advance, as if the call had run in this process.
-    for generator, state in zip(job._call.generators, result.random_states, strict=True):
-        generator.set_state(state)
-    return result.shared, result.private
 
 
 def _choose_cluster(
@@ -220,3 +202,12 @@ def _needs_cluster(runtime: Runtime | None, estimator: object, data: Sequence[ob
 
 def _is_lazy(value: object) -> bool:
     return is_dask_collection(value) or hasattr(value, "chunks") or isinstance(value, BaseDataset)
+
+
+def refuse_parties(data: Sequence[object], what: str) -> None:
+    """Raise IncompatibleError if any of the data belongs to parties."""
+    if any(map(get_parties, data)):
+        raise IncompatibleError(
+            f"{what} puts the driver on a worker, where it would see the sums of all parties: "
+            "call fit with the default driver, which stays in the client for such data"
+        )

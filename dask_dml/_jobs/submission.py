@@ -18,12 +18,13 @@ from dask.utils import parse_bytes, parse_timedelta
 from distributed import Client
 
 from dask_dml._compat.distributed import address_of, dumps, fetch_workers
+from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._engine.job_context import current_driver
 from dask_dml._faults.client import SCHEDULER_ERRORS, SilentSchedulerError, import_on_scheduler
 from dask_dml._faults.policy import Restriction
-from dask_dml._inputs.rows import get_parties
+from dask_dml._faults.worker_demand import claim_cluster
 from dask_dml._jobs.board import NAME, JobBoard
-from dask_dml._jobs.call import Call
+from dask_dml._jobs.call import Call, ResultParts
 from dask_dml._jobs.handle import DisconnectedError, Job
 from dask_dml._jobs.messages import CannotDriveError, JobSettings
 from dask_dml._jobs.output import Output
@@ -78,6 +79,23 @@ def start_job(
     )
     _submit_to_board(client, job, pickled.content, settings)
     return job
+
+
+def run_as_job(client: Client, call: Call, max_queue_s: float) -> ResultParts:
+    """Run a call on a worker, and wait for its result."""
+    with claim_cluster(client) as claim:
+        # Creating a registry waits for workers, and checks them.
+        WorkerRegistry(client, call.policy.wait_for_workers_s)
+        job = start_job(client, call, claim.key, max_queue_s=max_queue_s)
+        with job._withdrawn_on_error():
+            result = job._collect(math.inf)
+        with suppress(DisconnectedError):
+            job._ask("dml_job_forget")
+    assert job._call is not None  # Only a handle from `attach` lacks it.
+    # The caller's generators advance, as if the call had run in this process.
+    for generator, state in zip(job._call.generators, result.random_states, strict=True):
+        generator.set_state(state)
+    return result.shared, result.private
 
 
 def _submit_to_board(client: Client, job: Job, pickled_call: bytes, settings: JobSettings) -> None:
@@ -191,15 +209,6 @@ def _list_blind_workers(client: Client, workers: list[str], folder: Path) -> lis
     with NamedTemporaryFile(prefix=".dml-", dir=existing) as marker:
         seen = client.run(os.path.exists, marker.name, workers=workers, on_error="ignore")
     return [worker for worker, exists in seen.items() if not exists]
-
-
-def refuse_parties(data: Sequence[object], what: str) -> None:
-    """Raise IncompatibleError if any of the data belongs to parties."""
-    if any(map(get_parties, data)):
-        raise IncompatibleError(
-            f"{what} puts the driver on a worker, where it would see the sums of all parties: "
-            "call fit with the default driver, which stays in the client for such data"
-        )
 
 
 def _name_unpicklable_parameter(estimator: object) -> str:

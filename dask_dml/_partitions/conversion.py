@@ -6,7 +6,6 @@ become dask arrays, with the help of the modules `dask_arrays` and `dask_frames`
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from numbers import Real
@@ -54,6 +53,7 @@ from dask_dml._partitions.values.dtypes import (
 from dask_dml._partitions.values.masks import fill_masked_chunks, widen_and_fill
 from dask_dml._partitions.values.nested import is_nested
 from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.lazy_import import get_imported_class
 from dask_dml._utils.objects import get_library, without_none
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError, DataWarning
@@ -158,9 +158,7 @@ def _has_rows_in_memory(values: object) -> bool:
 
 def is_frame(values: object) -> bool:
     """Whether values are a pandas DataFrame."""
-    # No DataFrame can exist unless pandas has been imported, so we can skip the slow import.
-    pandas = sys.modules.get("pandas")
-    return pandas is not None and isinstance(values, pandas.DataFrame)
+    return isinstance(values, get_imported_class("pandas", "DataFrame"))
 
 
 def is_any_frame(values: object) -> bool:

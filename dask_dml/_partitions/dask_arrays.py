@@ -14,6 +14,7 @@ import numpy as np
 from dask.array.dispatch import concatenate_lookup
 from dask.delayed import delayed
 from dask.highlevelgraph import HighLevelGraph
+from dask.optimization import cull
 from dask.task_spec import Task, TaskRef
 from dask.typing import Key
 from dask.utils import funcname
@@ -437,3 +438,9 @@ def _chunks_from_shapes(
         edge = tuple(slice(None) if other == axis else 0 for other in range(ndim))
         chunks.append(tuple(grid[edge][:, axis].tolist()))
     return tuple(chunks)
+
+
+def cull_array(array: da.Array) -> da.Array:
+    """Drop the tasks that an array does not need. They may hold row positions of other parties."""
+    needed, _ = cull(dict(array.dask), array.__dask_keys__())
+    return da.Array(needed, array.name, array.chunks, meta=array._meta)

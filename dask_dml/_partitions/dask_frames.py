@@ -7,7 +7,6 @@ rows every time.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -34,6 +33,7 @@ from dask_dml._partitions.values.dtypes import (
     is_sparse,
     plain_values,
 )
+from dask_dml._utils.lazy_import import get_imported_class
 from dask_dml.errors import DataError
 
 if TYPE_CHECKING:
@@ -45,8 +45,8 @@ DaskFrame: TypeAlias = "dd.DataFrame | dd.Series"
 
 def is_dask_frame(values: object) -> bool:
     """Whether values are a dask DataFrame or Series."""
-    frames = sys.modules.get("dask.dataframe")
-    return frames is not None and isinstance(values, frames.DataFrame | frames.Series)
+    classes = (get_imported_class("dask.dataframe", name) for name in ("DataFrame", "Series"))
+    return isinstance(values, tuple(classes))
 
 
 def freeze_frames(*frames: DaskFrame) -> list[Any]:

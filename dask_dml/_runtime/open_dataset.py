@@ -9,8 +9,7 @@ from dask_dml._faults.scope import current_policy
 from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._storage.parties.federated_dataset import OwnedDataset
 from dask_dml._storage.zarr.dataset import Dataset, open_single_dataset
-from dask_dml._storage.zarr.locations import check_options
-from dask_dml._utils.paths import without_secrets
+from dask_dml._utils.paths import check_options, without_secrets
 from dask_dml.errors import IncompatibleError
 
 if TYPE_CHECKING:

@@ -36,7 +36,7 @@ from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.functions import SavedFunction
 from dask_dml._utils.objects import get_library, join_reprs
 from dask_dml._utils.param_validation import names_without_effect
-from dask_dml._utils.paths import without_secrets
+from dask_dml._utils.paths import check_options, without_secrets
 from dask_dml._utils.pipelines import WRAPPERS, check_can_predict, get_wrapped, is_wrapper
 from dask_dml._utils.serialization import Encoded, build_array, decode, encode, get_fields, require
 from dask_dml.errors import (
@@ -420,10 +420,10 @@ def _read_stores(
 ) -> list[tuple[str, Encoded]]:
     """Return the name and the content of a store, or of each store in a list."""
     # Imported here because zarr is slow to import.
+    from dask_dml._storage.remote_access import options_of
     from dask_dml._storage.zarr.archive import open_model
     from dask_dml._storage.zarr.atomic_write import load_arrays
     from dask_dml._storage.zarr.job_folder import locate_model
-    from dask_dml._storage.zarr.locations import check_options, options_of
 
     check_options(storage_options, store, "store")
     stores = store if isinstance(store, list | tuple) else [store]

@@ -7,11 +7,10 @@ from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field, fields
 from enum import Enum, auto
 from functools import partial
-from typing import Any, Literal, Self
+from typing import TYPE_CHECKING, Any, Literal, Self
 
 import dask
 from distributed import Client, secede
-from sklearn.base import BaseEstimator
 
 from dask_dml._compat.distributed import fetch_workers
 from dask_dml._distributed.load_balancer import USUAL_ROUNDS
@@ -32,6 +31,9 @@ from dask_dml._utils.objects import join_reprs
 from dask_dml._utils.param_validation import wrong_argument
 from dask_dml._utils.resources import memory_bytes
 from dask_dml.errors import IncompatibleError
+
+if TYPE_CHECKING:  # Workers import this module, and do without scikit-learn.
+    from sklearn.base import BaseEstimator
 
 __all__ = ["Event", "FitEnded", "FitStarted", "RoundEnded", "Runtime", "StageStarted"]
 
@@ -308,7 +310,7 @@ class Runtime:
 
         That is on each party's own workers, or in this process if there is no cluster.
         """
-        # Imported lazily: workers import this module, and the storage code is slow to import.
+        # Imported lazily: the storage code is slow to import.
         from dask_dml._distributed.party_workers import pinned_site
 
         reader = get_site() or pinned_site(parties.names, self._cluster_client(), self.faults)

@@ -21,7 +21,6 @@ from typing import NamedTuple, cast
 
 import numpy as np
 import scipy.linalg
-import scipy.optimize
 from numpy.typing import NDArray
 
 from dask_dml._solvers.l1_quadratic import GRADIENT_RTOL, soft_threshold

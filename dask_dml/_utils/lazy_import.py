@@ -6,6 +6,7 @@ slow, and would add 65 MB to each process.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from importlib import import_module
 from typing import Any
@@ -25,6 +26,15 @@ def import_extra(name: str, extra: str, purpose: str) -> Any:
             f"pip install '.[{extra}]' in your clone of dask_dml",
             name=error.name,
         ) from error
+
+
+def get_imported_class(module: str, name: str) -> type | tuple[()]:
+    """Return a class for `isinstance` without importing its module.
+
+    The result matches nothing until the module has defined the class, since no instance can exist
+    before. Another thread may be halfway through that import.
+    """
+    return getattr(sys.modules.get(module), name, ())
 
 
 def attach_stub(

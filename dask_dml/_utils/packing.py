@@ -2,7 +2,11 @@
 
 Dask unpickles a task in the worker's event loop, where our slow imports would stop the heartbeats
 and race with the imports of other threads. A packed task is unpickled in the thread that runs it,
-after `FIRST_IMPORTED`. Packing also lets a party's tasks be sealed.
+and threads take turns to import what their tasks need. Packing also lets a party's tasks be sealed.
+
+Python locks each module separately. If two threads enter a package like scikit-learn or pandas at
+different modules, each can end up waiting for the other. Python then raises `_DeadlockError`, or
+hands one of them a partially initialized module.
 """
 
 from __future__ import annotations
@@ -10,12 +14,15 @@ from __future__ import annotations
 import io
 import operator
 import pickle
+import sys
+import threading
 import uuid
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from importlib import import_module
-from types import FunctionType
+from itertools import accumulate
+from types import FunctionType, ModuleType
 from typing import Any, TypeAlias, TypeVar
 
 import cloudpickle
@@ -31,17 +38,17 @@ from dask_dml._utils.functions import CallOnLoad
 C = TypeVar("C")
 
 _PACKAGE = __name__.partition(".")[0].encode()
-# Before a worker thread runs one of our tasks, it imports these modules in this order. If two
-# threads imported them in different orders they could deadlock, and Python would resolve that by
-# giving one thread a partially initialized module.
+# A worker imports these modules, in this order, before it runs one of our tasks. They are what its
+# event loop needs for a fit, and must import neither scikit-learn, pandas nor Zarr.
 FIRST_IMPORTED = (
     "dask_dml",
-    "dask_dml._runtime.runtime",
     "scipy.sparse",
     "dask_dml.linear_model._kernels",
     "dask_dml._faults.worker_plugins",
     "dask_dml._distributed.block_manager",
 )
+
+_IMPORT_LOCK = threading.RLock()
 
 # Arrays of at least this size are neither copied nor searched for the name of this package.
 _LARGE_BUFFER_BYTES = 2**16
@@ -58,6 +65,43 @@ def packed_function(function: Callable[..., Any]) -> bytes:
     modules = [CallOnLoad(import_module, name) for name in FIRST_IMPORTED]
     # Unpickling evaluates `[*modules, function][-1]`.
     return pickle.dumps(CallOnLoad(operator.getitem, [*modules, function], -1))
+
+
+def packed_import(*modules: str) -> bytes:
+    """Return a pickle whose loading imports `FIRST_IMPORTED`, and then ``modules`` in turn."""
+    importer = CallOnLoad(pickle.loads, packed_function(import_in_turn))
+    return pickle.dumps([CallOnLoad(operator.call, importer, module) for module in modules])
+
+
+@cache  # A thread that needs nothing new must not wait for another thread's slow import.
+def import_in_turn(module: str) -> None:
+    """Import a module while no other task does."""
+    with _IMPORT_LOCK:
+        # Code outside the lock may be importing one of its packages. Asking for each in turn waits
+        # for that to end, whereas Python would go on with the unfinished package.
+        for name in accumulate(module.split("."), "{}.{}".format):
+            import_module(name)
+
+
+def _load_module(name: str) -> ModuleType:
+    import_in_turn(name)
+    return sys.modules[name]
+
+
+class SafeImportUnpickler(pickle.Unpickler):
+    """An unpickler that several threads can use at once, even if their pickles import modules."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        # This is how cloudpickle restores the modules that a function of a script refers to.
+        if (module, name) == ("cloudpickle.cloudpickle", "subimport"):
+            return _load_module
+        import_in_turn(module)
+        return super().find_class(module, name)
+
+
+def unpickle(pickled: bytes) -> Any:
+    """Like `pickle.loads`, for a worker's threads; see `SafeImportUnpickler`."""
+    return SafeImportUnpickler(io.BytesIO(pickled)).load()
 
 
 class _TaskPickler(cloudpickle.Pickler):
@@ -80,7 +124,7 @@ class _TaskPickler(cloudpickle.Pickler):
         return index
 
 
-class _TaskUnpickler(pickle.Unpickler):
+class _TaskUnpickler(SafeImportUnpickler):
     """An unpickler that replaces the indices written by `_TaskPickler` with the tasks' results."""
 
     def __init__(self, packed: bytes, values: Sequence[object]) -> None:
@@ -230,7 +274,10 @@ class _NodePickler(cloudpickle.Pickler):
         is_pandas = type(value).__module__.startswith("pandas")  # Importing it would be slow.
         is_meta = is_pandas and hasattr(type(value), "iloc") and len(value) == 0
         if is_meta:
-            reduction = pickle.loads, (cloudpickle.dumps(value),)
+            # The class comes first, so that pandas is imported in turn. Using `unpickle` instead
+            # would make every task with a frame mention this package.
+            meta = CallOnLoad(pickle.loads, cloudpickle.dumps(value))
+            reduction = operator.getitem, ((type(value), meta), -1)
         if is_imported or is_meta:
             self._reductions[id(value)] = value, reduction
         return reduction
@@ -271,7 +318,7 @@ def pack_node(
     # A node is a function of one dict, which has the results of its dependencies by their old keys.
     inputs = {old_key: _Dependency(renamed.get(old_key, old_key)) for old_key in node.dependencies}
     # `pack_call` would look for references in each of the node's objects, which is slow.
-    function: Any = CallOnLoad(pickle.loads, pickled or cloudpickle.dumps(node))
+    function: Any = CallOnLoad(unpickle, pickled or cloudpickle.dumps(node))
     call, load_caller, packed, dependencies = pack_call(function, [inputs], _Dependency, caller)
     references = [TaskRef(dependency.key) for dependency in dependencies]
     return Task(key, call, load_caller, packed, List(*references))

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from os import PathLike
 from pathlib import Path, PurePosixPath
+from typing import Any
 
 import fsspec
 from fsspec.implementations.local import LocalFileSystem
@@ -117,3 +118,29 @@ def check_folder(path: str | PathLike[str]) -> None:
     folder = file.resolve().parent
     if not folder.is_dir():
         raise FileNotFoundError(f"there is no folder {folder}: create it, or choose another path")
+
+
+def is_remote_url(store: object) -> bool:
+    """Whether a store or file is given as a URL other than ``file://`` or ``local://``."""
+    return (
+        isinstance(store, str) and "://" in store and not store.startswith(("file://", "local://"))
+    )
+
+
+def check_options(storage_options: Mapping[str, Any] | None, stores: object, name: str) -> None:
+    """Raise IncompatibleError if ``storage_options`` is given but none of ``stores`` is a URL.
+
+    ``stores`` holds the stores or files that the user passed. ``name`` is the name of the parameter
+    through which they were passed, for the error message.
+    """
+    if storage_options is not None and not isinstance(storage_options, Mapping):
+        raise IncompatibleError(
+            f"storage_options must be a dict, such as {{'key': ..., 'secret': ...}}, got "
+            f"{type(storage_options).__name__}"
+        )
+    listed = stores if isinstance(stores, list | tuple) else [stores]
+    if storage_options and not any(map(is_remote_url, listed)):
+        raise IncompatibleError(
+            f"storage_options are for URLs such as s3://bucket/name.zarr, and {name} has none: "
+            "leave them out, or give a URL"
+        )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator, Mapping
 from importlib import import_module
 from typing import NamedTuple
@@ -10,6 +9,8 @@ from typing import NamedTuple
 from sklearn.base import BaseEstimator
 from sklearn.pipeline import Pipeline
 from sklearn.utils.validation import check_is_fitted
+
+from dask_dml._utils.lazy_import import get_imported_class
 
 
 class Wrapper(NamedTuple):
@@ -50,10 +51,9 @@ def is_wrapper(model: object) -> bool:
 
 def is_parallel_post_fit(model: object) -> bool:
     """Whether a model is a `ParallelPostFit`, or of a subclass such as `Incremental`."""
-    # No instance can exist before its module has been imported.
-    module = sys.modules.get(WRAPPER_MODULES["ParallelPostFit"])
-    no_classes = ()
-    return isinstance(model, getattr(module, "ParallelPostFit", no_classes))
+    return isinstance(
+        model, get_imported_class(WRAPPER_MODULES["ParallelPostFit"], "ParallelPostFit")
+    )
 
 
 def get_wrapped(model: BaseEstimator) -> list[BaseEstimator]:

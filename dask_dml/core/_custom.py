@@ -16,7 +16,6 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._engine.checkpoint import CheckpointManager
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
 from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.query import A, Block, Query, Step
@@ -109,7 +108,7 @@ def _train(
     with estimator._open_run(rows, inputs={"the form of X": block_format}) as run:
         summary = run.summarize(DataSummaryQuery(estimator._target_kind, run.source.feature_names))
         solver = make_solver(summary.total)
-        if isinstance(run.checkpoints, CheckpointManager):
+        if run.checkpoints is not None and estimator.checkpoint is not None:
             # The solver holds whatever else the user's `fit` was given.
             run.checkpoints.check_identity(identify_fit(estimator, {"its solver": solver}))
         spec = run.describe(type(estimator).__name__)

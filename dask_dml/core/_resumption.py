@@ -10,7 +10,6 @@ import numpy as np
 
 from dask_dml._engine.checkpoint import (
     Checkpoint,
-    CheckpointManager,
     Replicator,
     StateKeeper,
     describe_restart,
@@ -51,7 +50,7 @@ class Resumption:
 
     def _open_checkpoint(
         self, location: Checkpoint | str | Path, source: Source, history: History
-    ) -> CheckpointManager:
+    ) -> StateKeeper:
         """Open the user's checkpoint location."""
         if self._has_several_fits(source):
             raise IncompatibleError(
@@ -59,6 +58,8 @@ class Resumption:
                 f"has shape {_get_target_shape(source)}: leave the checkpoint out, or fit each "
                 "column by itself"
             )
+        from dask_dml._engine.checkpoint_manager import CheckpointManager  # It imports Zarr.
+
         driver = current_driver()
         return CheckpointManager(
             location if isinstance(location, Checkpoint) else Checkpoint(location),

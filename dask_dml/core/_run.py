@@ -11,7 +11,7 @@ from typing import Any
 from dask_dml._distributed.locality import load_into_this_process
 from dask_dml._distributed.tasks import new_run_id
 from dask_dml._engine.audit.auditor import AuditError
-from dask_dml._engine.checkpoint import CheckpointManager, StateKeeper
+from dask_dml._engine.checkpoint import StateKeeper
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
 from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.local_executor import LocalExecutor
@@ -188,7 +188,7 @@ def open_run(source: Source, settings: FitSettings) -> Iterator[Run]:
         builder.arrange_columns()
         keeper = settings.resumption.open_keeper(builder.source, history)
         is_repeated = settings.rollback is not None and settings.rollback.is_repeated
-        if isinstance(keeper, CheckpointManager) and not is_repeated:
+        if keeper is not None and not is_repeated:
             keeper.check_identity({})  # Other parameters are refused before any data is read.
         builder.fetch_if_small()
 

@@ -18,7 +18,7 @@ from sklearn.utils.validation import check_is_fitted
 from dask_dml._compat.sklearn import check_monotonic_cst
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.query import Block
-from dask_dml._inputs.rows import Rows, check_offset, open_rows
+from dask_dml._inputs.rows import Rows, open_rows
 from dask_dml._numerics.loss.losses import Link, Loss
 from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense
 from dask_dml._partitions.base_dataset import BaseDataset
@@ -33,7 +33,7 @@ from dask_dml._partitions.dask_frames import (
     map_paired_partitions,
 )
 from dask_dml._partitions.parties.access import MIN_GROUP_ROWS
-from dask_dml._partitions.values.targets import TargetKind
+from dask_dml._partitions.values.targets import TargetKind, check_offset
 from dask_dml._runtime.coordinates import check_coordinates
 from dask_dml._runtime.party_sums import PartySums
 from dask_dml._runtime.raw_input import read_like_training, remember_raw_columns

@@ -19,7 +19,6 @@ from dask_dml._distributed.locality import read_small_bytes
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery, TargetSummaryPhase
 from dask_dml._engine.malformed import check_sampled_rows, is_malformed
 from dask_dml._engine.query import Block, Query
-from dask_dml._inputs.rows import check_offset
 from dask_dml._numerics.matrix.operations import (
     BlockMatrix,
     Csr,
@@ -36,7 +35,7 @@ from dask_dml._numerics.matrix.sampling import is_sampled
 from dask_dml._partitions.block_source import ArraySource, DaskSource, Source, merge_column_blocks
 from dask_dml._partitions.chunking import MIN_PARTS, choose_part_bytes
 from dask_dml._partitions.compute import snapshot_function
-from dask_dml._partitions.values.targets import TargetKind
+from dask_dml._partitions.values.targets import TargetKind, check_offset
 from dask_dml._runtime.party_sums import KEPT, PartySums
 from dask_dml._utils.arrays import mark_run_starts, weights_or_ones
 from dask_dml._utils.batches import batch_slices, even_edges

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import Any, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,7 +17,6 @@ from dask_dml._numerics.matrix.sampling import is_sampled
 from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._block_state import HistogramQuery, TreeBlockState
-from dask_dml.ensemble._early_stopping import BlockScorer
 from dask_dml.ensemble._kernels.histograms import (
     GRADIENT_SCALE,
     GradientScale,
@@ -39,6 +38,9 @@ from dask_dml.ensemble._kernels.scores import (
 from dask_dml.ensemble._leaf_quantiles import OFFSETS, bin_digits, rank_residuals
 from dask_dml.ensemble._predictor import Trees
 from dask_dml.errors import DataError
+
+if TYPE_CHECKING:  # Workers import scikit-learn only if a scorer is used.
+    from dask_dml.ensemble._early_stopping import BlockScorer
 
 # Losses are computed in batches of this many values, so that they stay in the CPU cache.
 _PIECE_VALUES = 32_768

@@ -21,7 +21,7 @@ from dask_dml._compat.sklearn import get_metric, is_passthrough_scorer, safe_ind
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.executor import Executor
 from dask_dml._engine.query import Block
-from dask_dml._inputs.rows import Rows, check_offset, open_rows
+from dask_dml._inputs.rows import Rows, open_rows
 from dask_dml._numerics.loss.losses import (
     CustomLoss,
     DevianceLoss,
@@ -35,6 +35,7 @@ from dask_dml._partitions.block_source import Source
 from dask_dml._partitions.conversion import unwrap_array
 from dask_dml._partitions.coordinates import check_same_coordinates
 from dask_dml._partitions.dask_frames import as_predictions
+from dask_dml._partitions.values.targets import check_offset
 from dask_dml._runtime.supervision import supervised
 from dask_dml._utils.arrays import take_optional
 from dask_dml._utils.call_site import warn_at_call_site

@@ -6,7 +6,7 @@ Trees are grown in batches, and each request to the workers builds the histogram
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -17,10 +17,12 @@ from dask_dml._numerics.matrix.sampling import rank_rows
 from dask_dml._utils.serialization import Encoded, decode
 from dask_dml._utils.threads import HelperThreads
 from dask_dml._utils.typing import Array
-from dask_dml.core._run import Run
 from dask_dml.ensemble._block_state import EnsembleObjective, InitBlockState, StartTrees
 from dask_dml.ensemble._grower import GrownTrees, TreeGrower, TreeParameters
 from dask_dml.ensemble._predictor import Ensemble, Trees
+
+if TYPE_CHECKING:  # Workers import this module, and do without scikit-learn.
+    from dask_dml.core._run import Run
 
 # One request to the workers builds at most this many bytes of histograms, unless one node has more.
 # Each thread of a worker needs three times as much, in order to add them up.

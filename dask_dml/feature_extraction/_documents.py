@@ -7,7 +7,6 @@ once, since it may hold a vocabulary of millions of words.
 
 from __future__ import annotations
 
-import pickle
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
@@ -31,6 +30,7 @@ from dask_dml._partitions.dask_frames import (
     unchanged,
 )
 from dask_dml._partitions.values.dtypes import is_missing_value, value_type
+from dask_dml._utils.packing import unpickle
 from dask_dml.errors import DataError
 
 if TYPE_CHECKING:
@@ -142,7 +142,7 @@ def encode_blocks(rows: FrameEncoding | da.Array, converter: Converter, empty: A
     if is_sparse:
         # A converter with sparse output may hold a large vocabulary. Make it the result of a task
         # that all blocks depend on, so that the graph contains it only once.
-        step = delayed(pickle.loads, pure=True)(cloudpickle.dumps(step))
+        step = delayed(unpickle, pure=True)(cloudpickle.dumps(step))
     if isinstance(rows, da.Array):
         chunks = rows.chunks[0], (empty.shape[1],)
         blocks = with_whole_samples(rows)

@@ -12,14 +12,13 @@ import scipy.sparse
 
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
-from dask_dml._engine.query import Block, Query, Step
+from dask_dml._engine.query import Query, Step
 from dask_dml._engine.solver import SequentialSolver, Solver, State, check_convergence
 from dask_dml._numerics.loss.losses import SquaredLoss
 from dask_dml._partitions.block_source import Source
 from dask_dml._solvers.gap import is_unresolved
 from dask_dml._solvers.protocol import EvaluationSpec, OptimizerState
 from dask_dml._solvers.proximal_newton import ProximalNewton, ProximalNewtonState
-from dask_dml._utils.arrays import weights_or_ones
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import (
     Fraction,
@@ -412,31 +411,9 @@ class RidgeCV(JointlySolved, LinearRegressor):
                 solver.leave_one_out(state.joint)
                 for solver, state in zip(solvers, states, strict=True)
             ]
-        query = _LeaveOneOutQuery(queries, len(self._read_alphas()), self.scoring is None)
+        query = folds.LeaveOneOutQuery(queries, len(self._read_alphas()), self.scoring is None)
         blocks = run.run_query(query)
         return np.concatenate([blocks[number] for number in sorted(blocks)])
-
-
-@dataclass(frozen=True)
-class _LeaveOneOutQuery(Query[Any]):
-    """Predicts each row from all others. The answer has an array for each block's number."""
-
-    targets: Sequence[folds.LeaveOneOutRequest]
-    n_alphas: int
-    gives_errors: bool  # whether to return squared errors instead of predictions
-
-    is_bulky = True
-
-    def __call__(self, block: Block) -> dict[int, Array]:
-        results = np.empty((block.X.shape[0], len(self.targets), self.n_alphas))
-        for column, query in enumerate(self.targets):
-            encoded = EncodeTarget(column=column).encode(block.y, block.sample_weight)
-            target = encoded.target.astype(np.float64, copy=False)
-            weight = weights_or_ones(encoded.weight, len(target))
-            for rows, predicted in query.predict_left_out(block.X, target, weight):
-                squared_errors = weight[rows, None] * (target[rows, None] - predicted) ** 2
-                results[rows, column] = squared_errors if self.gives_errors else predicted
-        return {block.number: results}
 
 
 @with_parameters

@@ -9,7 +9,7 @@ set. See `_solvers.cv_newton` for the solver.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -19,16 +19,11 @@ from numpy.typing import NDArray
 from sklearn.base import clone
 
 from dask_dml._engine.data_summary import (
-    TARGET,
     DataSummary,
-    EncodedBlock,
-    EncodedQuery,
     EncodeTarget,
 )
-from dask_dml._engine.query import Block, Query
 from dask_dml._engine.solver import CONVERGED
 from dask_dml._inputs.rows import open_rows
-from dask_dml._numerics.matrix.statistics import compute_moments
 from dask_dml._partitions.dask_arrays import with_known_chunks, with_whole_samples
 from dask_dml._partitions.indexing import (
     choose_row_chunks,
@@ -37,7 +32,6 @@ from dask_dml._partitions.indexing import (
     take_chunked,
 )
 from dask_dml._partitions.selection import RowSet, Selection, Split, identify_split
-from dask_dml._solvers.linear_sums.block_sums import take_encoded_rows
 from dask_dml._utils.batches import split_by_lengths
 from dask_dml._utils.typing import Array
 from dask_dml.core._run import Run
@@ -178,46 +172,6 @@ def _find_whole_folds(
     return tuple(np.flatnonzero(n_training_rows).tolist())
 
 
-@dataclass(frozen=True, slots=True)
-class _FoldMoments(EncodedQuery[folds.FoldStatistics]):
-    """Query for the feature moments and the number of rows in each fold."""
-
-    n_folds: int
-
-    is_aggregate = True
-
-    def evaluate(self, block: EncodedBlock) -> folds.FoldStatistics:
-        """Compute the unweighted moments of the features in each fold of a block.
-
-        `FoldStatistics` normally holds `Statistics`, but it adds up `Moments` just as well.
-        """
-        moments: list[Any] = [None] * self.n_folds
-        n_rows = np.zeros(self.n_folds)
-        for fold, rows in folds.fold_rows(block.get_held_out().fold):
-            part = take_encoded_rows(block, rows)
-            moments[fold] = compute_moments(part.X, weight=None)
-            n_rows[fold] = len(part.target)
-        return folds.FoldStatistics(tuple(moments), n_rows)
-
-
-@dataclass(frozen=True, slots=True)
-class _FoldSizes(Query[Array]):
-    """Query for the rows and the weight of each class, shape (n_folds, 2, n_classes or 1)."""
-
-    n_folds: int
-    n_classes: int
-
-    reads = frozenset({"kept"})
-    is_aggregate = True
-
-    def __call__(self, block: Block) -> Array:
-        target, _, (fold, weight) = block.kept[TARGET]
-        cells = fold * self.n_classes + target if self.n_classes else fold
-        n_cells = self.n_folds * max(self.n_classes, 1)
-        sums = [np.bincount(cells, each, n_cells) for each in (None, weight)]
-        return np.array(sums, np.float64).reshape(2, self.n_folds, -1).swapaxes(0, 1)
-
-
 def search_penalties(
     models: Sequence[LinearEstimator],
     rows: tuple[Any, Any, Any],
@@ -293,11 +247,13 @@ class _JointSearch:
         self._block_folds = layout.assign(run.source.row_chunks, self.summary.total)
 
     def measure_folds(self) -> Array:
-        """Return the answer to `_FoldSizes`."""
+        """Return the answer to `FoldSizes`."""
         classes = self.summary.total.classes
         encoder = EncodeTarget(classes if len(classes) else None)
         self._run.executor.derive(folds.FoldEncoder(encoder, self._block_folds))
-        return self._run.executor.run_round(_FoldSizes(self._layout.n_folds, len(classes))).total
+        return self._run.executor.run_round(
+            folds.FoldSizes(self._layout.n_folds, len(classes))
+        ).total
 
     def fit(
         self, set_summaries: Sequence[DataSummary], metric: folds.FoldMetric
@@ -376,7 +332,7 @@ class _JointSearch:
         if self._scale is None:
             return [None] * len(training_folds)
         self._run.executor.derive(fold_encoder)
-        moments = self._run.executor.run_round(_FoldMoments(self._layout.n_folds)).total
+        moments = self._run.executor.run_round(folds.FoldMoments(self._layout.n_folds)).total
         return _compute_scales(moments, training_folds, self._scale, problem)
 
 

@@ -16,13 +16,13 @@ from sklearn.utils import check_random_state
 
 from dask_dml._inputs.rows import open_rows
 from dask_dml._partitions.chunking import split_evenly
+from dask_dml._partitions.dask_arrays import cull_array
 from dask_dml._partitions.indexing import select_indices, take_chunked
 from dask_dml._partitions.parties.access import amounts_error, are_amounts
 from dask_dml._partitions.selection import Split
 from dask_dml._runtime.runtime import default_runtime
 from dask_dml._runtime.study import refuse_in_study
 from dask_dml._storage.parties.federated_dataset import JoinedDataset, JoinedRows
-from dask_dml._storage.parties.join import cull_array
 from dask_dml._utils.hashing import hash_value
 from dask_dml.core._estimator import draw_seed
 from dask_dml.errors import DataError, IncompatibleError

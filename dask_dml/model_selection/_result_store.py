@@ -3,27 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any
 
-from dask_dml._engine.checkpoint import Checkpoint
+from dask_dml._engine.checkpoint import RecordStore
 from dask_dml._engine.identity import FitIdentity
-from dask_dml._engine.records import RecordStore, ZarrRecords
 from dask_dml._inputs.fingerprint import hash_data
-from dask_dml._storage.zarr.locations import resolve_location
-from dask_dml._storage.zarr.overwrite import check_checkpoint_folder
-from dask_dml._utils.config import resolve_path
 from dask_dml._utils.hashing import hash_value
 from dask_dml._utils.serialization import from_bytes, to_bytes
 from dask_dml._utils.version import __version__
-
-
-def open_records(checkpoint: Checkpoint | str | Path) -> ZarrRecords:
-    """Return the store that a search's ``checkpoint`` names."""
-    settings = checkpoint if isinstance(checkpoint, Checkpoint) else Checkpoint(checkpoint)
-    location = resolve_location(resolve_path(settings.store), settings.storage_options)
-    check_checkpoint_folder(location)
-    return ZarrRecords(location)
 
 
 class ResultStore:

@@ -71,7 +71,7 @@ from dask_dml.model_selection._candidate_fits import as_row_set
 from dask_dml.model_selection._joblib_backend import CountedFolds, SharedPasses
 from dask_dml.model_selection._lazy_folds import count_classes
 from dask_dml.model_selection._party_splits import PartyColumn, resolve_cv
-from dask_dml.model_selection._result_store import ResultStore, open_records
+from dask_dml.model_selection._result_store import ResultStore
 from dask_dml.wrappers import ParallelPostFit
 
 BaseSearchCV: Any = get_search_base()
@@ -262,6 +262,8 @@ class _SearchMixin(FitsNearWorkers):
                     f"{type(self).__name__}(checkpoint=..., random_state=None) would sample "
                     "different candidates when it resumes: set random_state to an integer"
                 )
+            from dask_dml._engine.records import open_records  # It imports Zarr.
+
             return ResultStore(open_records(self.checkpoint), X, y, sorted(params.items()))
         if (driver := current_driver()) is not None:
             return ResultStore(driver.replicas, X, y, sorted(params.items()))

@@ -612,7 +612,7 @@ def test_a_location_that_cannot_be_written_ends_the_fit_after_its_first_round(
     def refuse(*_, **__):
         raise PermissionError("no bucket of yours")
 
-    monkeypatch.setattr("dask_dml._engine.checkpoint.save_arrays", refuse)
+    monkeypatch.setattr("dask_dml._engine.checkpoint_manager.save_arrays", refuse)
     model = LogisticRegression(runtime=LOCAL, checkpoint=tmp_path)
     heard = []
     with pytest.raises(StoreError, match=r"cannot write the checkpoint round-000001.*no bucket"):
@@ -628,7 +628,7 @@ def test_later_failures_to_write_are_warnings(tmp_path, monkeypatch):
 
     def fill_the_disk(event):
         if isinstance(event, RoundEnded) and event.round == 3:
-            monkeypatch.setattr("dask_dml._engine.checkpoint.save_arrays", fail)
+            monkeypatch.setattr("dask_dml._engine.checkpoint_manager.save_arrays", fail)
 
     model = LogisticRegression(
         solver="lbfgs",

@@ -5,7 +5,8 @@ from __future__ import annotations
 import numpy as np
 
 import dask_dml as dml
-from dask_dml._engine.checkpoint import CheckpointManager, Progress
+from dask_dml._engine.checkpoint import Progress
+from dask_dml._engine.checkpoint_manager import CheckpointManager
 from dask_dml._monitoring.history import History
 from dask_dml._solvers.line_search import LineState
 from dask_dml._storage.zarr import atomic_write as drafts
@@ -69,7 +70,7 @@ def test_checkpoints_are_spaced_by_the_cost_of_writing(tmp_path, monkeypatch):
         clock.now_s += 1.0
         save(*arguments, **keywords)
 
-    monkeypatch.setattr("dask_dml._engine.checkpoint.save_arrays", slow)
+    monkeypatch.setattr("dask_dml._engine.checkpoint_manager.save_arrays", slow)
     assert written(tmp_path, clock, [8.0] * 10) == [1, 4, 7, 10]
 
 

@@ -6,11 +6,13 @@ import io
 import pickle
 import subprocess
 import sys
+from types import ModuleType
 
 import dask
 import pytest
 
 from dask_dml._distributed.tasks import keep_value
+from dask_dml._partitions.conversion import is_any_frame
 from dask_dml._utils.packing import FIRST_IMPORTED, call_packed, packed_function, packed_tasks
 
 # A worker that has just started: one thread imports the package, another is given a task of it.
@@ -50,6 +52,12 @@ def test_a_task_can_be_unpickled_while_another_thread_imports_the_package():
     command = [sys.executable, "-c", WORKER, packed_function(call_packed).hex(), *FIRST_IMPORTED]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
     assert done.returncode == 0, done.stderr
+
+
+def test_a_library_that_another_thread_is_importing_has_no_instances(monkeypatch):
+    for name in ("pandas", "dask.dataframe"):
+        monkeypatch.setitem(sys.modules, name, ModuleType(name))
+    assert not is_any_frame([1.0])
 
 
 def test_a_packed_graph_gives_the_same_result_without_naming_the_package():

@@ -119,6 +119,27 @@ print(json.dumps([found, "numba" in sys.modules]))
 
 
 @pytest.mark.slow
+def test_a_first_script_imports_neither_storage_nor_jobs():
+    code = """
+import json, sys
+import numpy as np
+from dask_dml.ensemble import HistGradientBoostingClassifier
+from dask_dml.linear_model import LogisticRegression
+from dask_dml.model_selection import GridSearchCV, train_test_split
+from dask_dml.preprocessing import TableVectorizer
+X = np.random.default_rng(0).normal(size=(100, 2))
+for model in (LogisticRegression(), HistGradientBoostingClassifier(max_iter=1)):
+    model.fit(X, X[:, 0] > 0).predict(X)
+unused = (
+    "bokeh", "zarr", "dask_dml._distributed.executor", "dask_dml._jobs.board",
+    "dask_dml._monitoring.dashboard",
+)
+print(json.dumps([name for name in unused if name in sys.modules]))
+"""
+    assert run_python(code) == []
+
+
+@pytest.mark.slow
 def test_a_dask_command_of_another_package_does_not_wait_for_ours():
     code = """
 import json, sys

@@ -13,6 +13,8 @@ MODULES = [
     "dask_dml._distributed.executor",
     "dask_dml._faults.worker_plugins",
     "dask_dml._jobs.driver",
+    "dask_dml._jobs.output",
+    "dask_dml._storage.parties.join",
     "dask_dml._solvers.linear_sums.kernels",
     "dask_dml._numerics.matrix.kernels.codes",
     "dask_dml.ensemble._hist_gradient_boosting",

@@ -24,7 +24,7 @@ import scipy.sparse
 from numpy.typing import DTypeLike, NDArray
 
 from dask_dml._compat.pandas import column_arrays
-from dask_dml._numerics.matrix.operations import Csr
+from dask_dml._numerics.matrix.operations import Csr, as_dense
 from dask_dml._partitions.values import parse_text
 from dask_dml._partitions.values.dates import Times
 from dask_dml._partitions.values.parse_text import BOOLEANS, ISO, NumberFormat
@@ -928,3 +928,23 @@ def _read_period(column: pd.Series[Any]) -> NDArray[np.float64]:
 def _read_ranks(column: pd.Series[Any]) -> NDArray[Any]:
     """Return each value's position among the ordered categories, or NaN if it is missing."""
     return column.cat.codes.where(column.notna()).to_numpy(np.float64)
+
+
+def block_dtype(dtype: np.dtype[Any], argument: str) -> np.dtype[Any]:
+    """Return the float dtype to which values of ``dtype`` are converted.
+
+    float32 and float64 are kept, float16 becomes float32, and all other real numbers become
+    float64. Any other dtype raises a `DataError`.
+    """
+    if getattr(dtype, "kind", "O") not in "fbiu":
+        raise DataError(
+            f"{argument} holds {dtype} values and real numbers are needed: convert it, for example "
+            f"with {argument}.astype('float64')"
+        )
+    return np.dtype(np.float32 if dtype.kind == "f" and dtype.itemsize <= 4 else np.float64)
+
+
+def dense_block(block: Any) -> NDArray[Any]:
+    """Convert a dense or sparse block to a dense array of floats."""
+    block = np.asarray(as_dense(block))
+    return np.ascontiguousarray(block, dtype=block_dtype(block.dtype, "X"))

@@ -7,8 +7,9 @@ from enum import Enum
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from dask_dml._partitions.values.dtypes import as_text
+from dask_dml._partitions.values.dtypes import as_text, plain_values
 from dask_dml._partitions.values.parse_text import guess_number_format, summarize_text
+from dask_dml._utils.arrays import aligned_floats
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
 
@@ -50,3 +51,20 @@ def read_weights(sample_weight: NDArray[np.generic], block: int) -> Array:
             "weights must be finite and not negative"
         )
     return weight
+
+
+def check_offset(offset: object, n_rows: int) -> NDArray[np.float64]:
+    """Return an offset in memory as floats, or raise DataError unless it has one for each row."""
+    values = plain_values(offset, "offset")
+    if values.shape != (n_rows,) or values.dtype.kind not in "biuf":
+        raise DataError(
+            f"offset has shape {values.shape} and dtype {values.dtype}, expected {n_rows} numbers: "
+            "give one for each row of X"
+        )
+    bad = np.flatnonzero(~np.isfinite(values))
+    if len(bad):
+        raise DataError(
+            f"offset is {values[bad[0]]} in {len(bad):,} of {n_rows:,} rows, but must be finite: "
+            "leave out these rows, such as those with an exposure of 0"
+        )
+    return aligned_floats(values)

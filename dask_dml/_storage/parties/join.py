@@ -16,14 +16,13 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import dask.array as da
 import numpy as np
-from dask.optimization import cull
 from numpy.typing import NDArray
 
 from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.block_source import needs_cluster
 from dask_dml._partitions.chunking import BlockGrid
 from dask_dml._partitions.conversion import compute_columns
-from dask_dml._partitions.dask_arrays import concatenate_columns
+from dask_dml._partitions.dask_arrays import concatenate_columns, cull_array
 from dask_dml._partitions.indexing import choose_row_chunks, select_rows
 from dask_dml._partitions.integer_features import widen_integers
 from dask_dml._partitions.parties.access import MIN_GROUP_ROWS, require_enough_rows
@@ -39,6 +38,7 @@ from dask_dml._storage.parties.federated_dataset import (
     merge_tiny_chunks,
     require_features,
 )
+from dask_dml._storage.remote_access import options_of
 from dask_dml._storage.zarr.dataset import (
     Dataset,
     list_classes,
@@ -46,7 +46,7 @@ from dask_dml._storage.zarr.dataset import (
     open_single_dataset,
 )
 from dask_dml._storage.zarr.feature_formats import working_type
-from dask_dml._storage.zarr.locations import options_of, resolve_location
+from dask_dml._storage.zarr.locations import resolve_location
 from dask_dml._utils.batches import chunk_edges, split_by_lengths
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.objects import group_by, join_reprs, shorten_reprs
@@ -98,12 +98,6 @@ class PartyReader:
     def collect(self, sums: PartyArray, rows: SummedRows) -> list[Any]:
         """Fetch the sum that each chunk of rows has given."""
         return list(np.asarray(sums))
-
-
-def cull_array(array: da.Array) -> da.Array:
-    """Drop the tasks that an array does not need. They may hold row positions of other parties."""
-    needed, _ = cull(dict(array.dask), array.__dask_keys__())
-    return da.Array(needed, array.name, array.chunks, meta=array._meta)
 
 
 def default_party_names(

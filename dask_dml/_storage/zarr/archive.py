@@ -15,14 +15,13 @@ from typing import Any
 from zarr.buffer.cpu import Buffer
 from zarr.storage import MemoryStore, ZipStore
 
+from dask_dml._storage.remote_access import RetryingAccess, explain_access_errors
 from dask_dml._storage.zarr.job_folder import MODEL_FOLDER, STATUS_FILE
 from dask_dml._storage.zarr.locations import (
     METADATA_FILE,
     RemoteStore,
-    RetryingAccess,
     StoreLocation,
     check_options,
-    explain_access_errors,
     list_names,
     resolve_location,
 )

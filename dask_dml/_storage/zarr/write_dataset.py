@@ -23,7 +23,6 @@ from dask_dml._numerics.matrix.categorical import CategoricalBlock, coded_row_nb
 from dask_dml._numerics.matrix.operations import (
     BlockMatrix,
     as_csr,
-    as_dense,
     empty_csr,
     row_counts,
 )
@@ -44,7 +43,9 @@ from dask_dml._partitions.indexing import DatasetRows
 from dask_dml._partitions.integer_features import IntegerType, choose_integer_type, integer_block
 from dask_dml._partitions.raw_columns import RawColumns
 from dask_dml._partitions.values.dtypes import (
+    block_dtype,
     check_numeric,
+    dense_block,
     float_type,
     frame_block,
     is_sparse,
@@ -402,26 +403,6 @@ def _check_shape(X: Any, argument: str) -> None:
         raise DataError(f"{argument} must have 2 dimensions, found shape {X.shape}")
     if X.shape[0] == 0:
         raise DataError(f"{argument} has shape {X.shape}: it needs a row")
-
-
-def block_dtype(dtype: np.dtype[Any], argument: str) -> np.dtype[Any]:
-    """Return the float dtype to which values of ``dtype`` are converted.
-
-    float32 and float64 are kept, float16 becomes float32, and all other real numbers become
-    float64. Any other dtype raises a `DataError`.
-    """
-    if getattr(dtype, "kind", "O") not in "fbiu":
-        raise DataError(
-            f"{argument} holds {dtype} values and real numbers are needed: convert it, for example "
-            f"with {argument}.astype('float64')"
-        )
-    return np.dtype(np.float32 if dtype.kind == "f" and dtype.itemsize <= 4 else np.float64)
-
-
-def dense_block(block: Any) -> NDArray[Any]:
-    """Convert a dense or sparse block to a dense array of floats."""
-    block = np.asarray(as_dense(block))
-    return np.ascontiguousarray(block, dtype=block_dtype(block.dtype, "X"))
 
 
 def _choose_names(given: Sequence[str] | None, X: object, n_columns: int) -> Sequence[str]:

@@ -36,8 +36,9 @@ from dask_dml._partitions.values.dtypes import (
 )
 from dask_dml._partitions.values.notation import get_decimals
 from dask_dml._partitions.values.parse_text import NumberFormat, parse_numbers
+from dask_dml._storage.remote_access import options_of
 from dask_dml._storage.zarr.dataset import Dataset
-from dask_dml._storage.zarr.locations import check_options, options_of, resolve_location
+from dask_dml._storage.zarr.locations import resolve_location
 from dask_dml._storage.zarr.overwrite import check_free
 from dask_dml._storage.zarr.write_dataset import (
     MAX_LABELS,
@@ -55,6 +56,7 @@ from dask_dml._tables.readers.filters import Filters, parse_filters
 from dask_dml._tables.readers.listing import Format, describe_files, list_files
 from dask_dml._tables.readers.read_frame import open_tables
 from dask_dml._utils.objects import shorten_list, without_keys, without_none
+from dask_dml._utils.paths import check_options
 from dask_dml.errors import DataError, IncompatibleError, IngestError
 
 logger = logging.getLogger(__name__)

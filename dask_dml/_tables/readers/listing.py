@@ -28,7 +28,7 @@ from fsspec.utils import glob_translate
 
 from dask_dml._partitions.file_parts import File, is_object_store, map_files
 from dask_dml._partitions.values.parse_warnings import warn_of_data
-from dask_dml._storage.zarr.locations import explain_access_errors, options_of
+from dask_dml._storage.remote_access import explain_access_errors, options_of
 from dask_dml._tables.readers.delta import is_delta_table, list_delta_files
 from dask_dml._tables.readers.filters import ALL_ROWS, RowFilter
 from dask_dml._tables.readers.table_formats import refuse_versioned_tables

@@ -29,7 +29,7 @@ from dask_dml._engine.data_summary import (
     FoldAssignment,
     aligned_weight,
 )
-from dask_dml._engine.query import Block, Step
+from dask_dml._engine.query import Block, Query, Step
 from dask_dml._engine.sums import Collected, SumRecord, add_all
 from dask_dml._numerics.loss.losses import LossTerms, make_log_loss
 from dask_dml._numerics.matrix.moments import column_moments
@@ -39,6 +39,7 @@ from dask_dml._numerics.matrix.operations import (
     multiply_rows,
     score_blocks,
 )
+from dask_dml._numerics.matrix.statistics import compute_moments
 from dask_dml._partitions.block_source import ArraySource, Source
 from dask_dml._partitions.chunking import split_evenly
 from dask_dml._partitions.parties.access import MIN_GROUP_ROWS
@@ -393,6 +394,46 @@ class FoldRequest(EncodedQuery[FoldSums]):
 # -- scores ---------------------------------------------------------------------------------------
 
 
+@dataclass(frozen=True, slots=True)
+class FoldMoments(EncodedQuery[FoldStatistics]):
+    """Query for the feature moments and the number of rows in each fold."""
+
+    n_folds: int
+
+    is_aggregate = True
+
+    def evaluate(self, block: EncodedBlock) -> FoldStatistics:
+        """Compute the unweighted moments of the features in each fold of a block.
+
+        `FoldStatistics` normally holds `Statistics`, but it adds up `Moments` just as well.
+        """
+        moments: list[Any] = [None] * self.n_folds
+        n_rows = np.zeros(self.n_folds)
+        for fold, rows in fold_rows(block.get_held_out().fold):
+            part = take_encoded_rows(block, rows)
+            moments[fold] = compute_moments(part.X, weight=None)
+            n_rows[fold] = len(part.target)
+        return FoldStatistics(tuple(moments), n_rows)
+
+
+@dataclass(frozen=True, slots=True)
+class FoldSizes(Query[Array]):
+    """Query for the rows and the weight of each class, shape (n_folds, 2, n_classes or 1)."""
+
+    n_folds: int
+    n_classes: int
+
+    reads = frozenset({"kept"})
+    is_aggregate = True
+
+    def __call__(self, block: Block) -> Array:
+        target, _, (fold, weight) = block.kept[TARGET]
+        cells = fold * self.n_classes + target if self.n_classes else fold
+        n_cells = self.n_folds * max(self.n_classes, 1)
+        sums = [np.bincount(cells, each, n_cells) for each in (None, weight)]
+        return np.array(sums, np.float64).reshape(2, self.n_folds, -1).swapaxes(0, 1)
+
+
 class FoldMetric:
     """A score computed from weighted sums over rows, where greater is better.
 
@@ -652,3 +693,25 @@ class LeaveOneOutRequest(EncodedQuery[Any]):
                 unit_leverage = multiply_rows(squares, self.inverse.T) + self.least_leverage
                 leverage = weight[rows, None] * unit_leverage
                 yield rows, target[rows, None] - residual / (1.0 - leverage)
+
+
+@dataclass(frozen=True)
+class LeaveOneOutQuery(Query[Any]):
+    """Predicts each row from all others. The answer has an array for each block's number."""
+
+    targets: Sequence[LeaveOneOutRequest]
+    n_alphas: int
+    gives_errors: bool  # whether to return squared errors instead of predictions
+
+    is_bulky = True
+
+    def __call__(self, block: Block) -> dict[int, Array]:
+        results = np.empty((block.X.shape[0], len(self.targets), self.n_alphas))
+        for column, query in enumerate(self.targets):
+            encoded = EncodeTarget(column=column).encode(block.y, block.sample_weight)
+            target = encoded.target.astype(np.float64, copy=False)
+            weight = weights_or_ones(encoded.weight, len(target))
+            for rows, predicted in query.predict_left_out(block.X, target, weight):
+                squared_errors = weight[rows, None] * (target[rows, None] - predicted) ** 2
+                results[rows, column] = squared_errors if self.gives_errors else predicted
+        return {block.number: results}
