@@ -47,6 +47,9 @@ _STEP_DECREASE = 0.25
 _STEP_INCREASE = 2.0
 # A BFGS update needs at least this cosine between the step and the change of the gradient.
 _MIN_COSINE = 1e-12
+# It also needs a change of at least this fraction of the gradient's terms. Blocks that report again
+# and again while others are stalled would otherwise learn their curvature from rounding errors.
+_MIN_RELATIVE_CHANGE = 1e-10
 _MIN_STEP_SIZE = 1e-4  # backtracking gives up below this step size
 # The inverse Hessian is recomputed after this many BFGS updates, to clear their rounding errors.
 _REINVERT_EVERY = 200
@@ -386,7 +389,10 @@ class BlockModel:
         expected_curvature = float(step @ expected_change)
         norms = float(np.linalg.norm(step) * np.linalg.norm(gradient_change))
         # Skip the BFGS update if the step has zero length or the loss has no curvature along it.
-        if curvature > _MIN_COSINE * norms and expected_curvature > 0.0:
+        has_curvature = curvature > _MIN_COSINE * norms and expected_curvature > 0.0
+        size_of_terms = np.linalg.norm(gradient) + np.linalg.norm(self._hessian @ point)
+        is_above_noise = np.linalg.norm(gradient_change) > _MIN_RELATIVE_CHANGE * size_of_terms
+        if has_curvature and is_above_noise:
             arrays["added"] = gradient_change / curvature**0.5
             arrays["removed"] = expected_change / expected_curvature**0.5
             self._correct(arrays["added"], arrays["removed"])

@@ -19,6 +19,8 @@ from dask_dml.linear_model._asynchronous.block_gradients import BlockEvaluation
 from dask_dml.linear_model._asynchronous.incremental_newton import (
     AsynchronousFit,
     AsynchronousState,
+    BlockModel,
+    ObjectiveModel,
 )
 
 N_BLOCKS = 12
@@ -118,6 +120,25 @@ def test_a_peer_goes_on_if_its_duplicate_dies(rows):
         duplicate = list(run.network.processes)[-1]
         run.network.clock.after(0.05 + 0.01 * (seed % 11), run.replace, duplicate)
         assert rows.gap(run.play()) < 1e-8, seed
+
+
+def test_blocks_that_run_far_ahead_of_stalled_ones_keep_their_curvature():
+    rng = np.random.default_rng(0)
+    X = rng.normal(size=(8, 50, 4))
+    y = rng.normal(size=(8, 50))
+    hessians = X.transpose(0, 2, 1) @ X
+    start = np.ones(4)
+
+    def gradient(block, point):
+        return X[block].T @ (X[block] @ point - y[block])
+
+    gradients = np.array([gradient(block, start) for block in range(8)])
+    models = [BlockModel(hessians[block].copy(), start, gradients[block]) for block in range(4)]
+    total = ObjectiveModel(hessians.sum(axis=0), np.zeros(4), -gradients)
+    for block in list(range(4)) * 100:
+        point = start + total.minimum()
+        total.add(block, models[block].update(point, gradient(block, point)))
+    np.testing.assert_allclose(total.hessian, hessians.sum(axis=0), rtol=1e-4)
 
 
 def test_a_fit_may_start_at_its_optimum():
