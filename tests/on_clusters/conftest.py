@@ -6,6 +6,7 @@ It also checks that no test leaves a task on the scheduler.
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import logging
 import math
@@ -43,7 +44,9 @@ MAX_IDLE_BYTES = 600 * 2**20
 
 def tasks_of(client: Client) -> set[Any]:
     """Return the scheduler's tasks after it has handled all earlier messages of this client."""
-    # A client's messages arrive in order, so releases come before this task.
+    # A client's messages arrive in order, but a release takes one more turn of its event loop than
+    # a task does. After this turn, the releases come before the task.
+    client.sync(asyncio.sleep, 0)
     barrier = client.submit(int, pure=False)
     barrier.result(timeout=DEADLINE_S)
     tasks = client.run_on_scheduler(lambda dask_scheduler: list(dask_scheduler.tasks))

@@ -43,7 +43,9 @@ def test_a_search_gives_an_identical_result_while_workers_are_killed(client):
 
 
 @pytest.mark.slow
-def test_workers_repeat_just_those_lost_fits_that_were_not_collected(client, tmp_path, monkeypatch):
+def test_workers_repeat_just_those_lost_fits_that_were_not_collected(
+    client, scheduler_tasks, tmp_path, monkeypatch
+):
     scheduler = client.cluster.scheduler
     pids = client.run(os.getpid)
     finish = SharedPasses._finish_batch
@@ -61,7 +63,7 @@ def test_workers_repeat_just_those_lost_fits_that_were_not_collected(client, tmp
         if next(n_finished) == 2:
             wait_until(lambda: len([*tmp_path.iterdir()]) == 6, "all fits are scored")
             wait_until(are_all_computed, "all fits have ended")
-            client.submit(int, pure=False).result()  # Our releases arrive before this task.
+            scheduler_tasks()  # This waits until our releases have arrived.
             for fault in (signal.SIGSTOP, signal.SIGKILL):  # Neither may take over from the other.
                 for pid in pids.values():
                     os.kill(pid, fault)
