@@ -15,6 +15,7 @@ from support.clusters import DEADLINE_S, wait_until
 
 import dask_dml as dml
 from dask_dml._faults.worker_plugins import _pickle_gate
+from dask_dml._partitions import task_gate
 from dask_dml._partitions.buffer_manager import Gate, ProcessGauge, get_buffer_manager
 
 pytestmark = pytest.mark.slow
@@ -59,6 +60,17 @@ def test_tasks_of_others_overtake_those_that_are_held_back(client, sender, resou
         assert {task.key for task in worker.state.executing} > {future.key for future in theirs}
         Event("end").set()
         assert all(future.result() for future in [*ours, *theirs])
+
+
+def test_a_paused_worker_frees_the_memory_that_arrow_keeps(client, monkeypatch):
+    calls = []
+    monkeypatch.setattr(task_gate, "release_arrow_memory", lambda: calls.append(None))
+    client.cluster.scale(1)
+    client.submit(int).result()
+    (worker,) = client.cluster.workers.values()
+    assert not calls
+    worker.memory_manager.memory_pause_fraction = 1e-9
+    wait_until(lambda: calls, "the paused worker frees memory")
 
 
 def test_tasks_that_wait_for_others_finish(client):
