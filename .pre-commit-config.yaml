@@ -13,6 +13,11 @@ repos:
         entry: .venv/bin/ruff format --force-exclude
         language: system
         types_or: [python, pyi]
+      - id: clang-format
+        name: clang-format
+        entry: sh -c 'make --silent .venv/bin/clang-format && .venv/bin/clang-format -i "$@"' --
+        language: system
+        files: \.(cpp|h)$
       - id: import-linter
         name: import-linter
         entry: .venv/bin/lint-imports --no-cache

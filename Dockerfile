@@ -10,9 +10,11 @@ RUN python --version | grep "^Python $PYTHON\." \
 ARG PINS=""
 ARG PACKAGES=""
 COPY . /src
+# If the base image has no C++ compiler, pip fetches one for the kernels, which does not stay.
 RUN printf '%s\n' $PINS > /src/pins.txt \
-    && PIP_BREAK_SYSTEM_PACKAGES=1 python -m pip install --no-cache-dir \
-        --constraint /src/pins.txt '/src[s3,dashboard]' $PACKAGES
+    && ZIG_GLOBAL_CACHE_DIR=/src/build/zig PIP_BREAK_SYSTEM_PACKAGES=1 python -m pip install \
+        --no-cache-dir --constraint /src/pins.txt '/src[s3,dashboard]' $PACKAGES \
+    && rm -rf /src/build
 
 # dask-kubernetes, ECSCluster and FargateCluster call these commands, which Dask removed in 2026.6.
 RUN for name in scheduler worker; do \

@@ -8,16 +8,18 @@ LOWEST := .venv-lowest
 UPSTREAM := .venv-upstream
 DEPLOYMENTS := .venv-deployments
 PLATFORMS := .platforms
+SANITIZED := build/sanitized
 NODE_MODULES := docs/examples/node_modules
 NEWEST_PYTHON := 3.14
 TORCH := 2.13.0
+CLANG_FORMAT_VERSION := 19
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 
 # The tests start hundreds of processes, which should not all have to parse the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help install demo test test-slow test-all test-soak test-newest test-lowest test-upstream test-platforms test-deployments coverage lint format docs dist image bench clean
+.PHONY: help install kernels demo test test-slow test-all test-soak test-newest test-lowest test-upstream test-platforms test-sanitizers test-deployments coverage lint format docs dist image bench clean
 .DEFAULT_GOAL := help
 
 help:
@@ -26,19 +28,32 @@ help:
 	@echo "make test-all  run every test           make test-soak with all parameters, for hours"
 	@echo "make coverage  report what the quick tests cover"
 	@echo "make test-newest, test-lowest, test-upstream  run them with other versions of the libraries"
-	@echo "make test-platforms  fit models on Windows and ARM, under wine and qemu"
+	@echo "make test-platforms  fit models on Windows, ARM and an old x86 CPU, under wine and qemu"
+	@echo "make test-sanitizers  run the kernels under AddressSanitizer and UBSan"
 	@echo "make test-deployments  run jobs on Slurm, dask-gateway, SSH and an emulated EC2, on this machine"
-	@echo "make lint      ruff, imports and mypy   make format    let ruff rewrite"
+	@echo "make lint      check Python and C++     make format    let ruff and clang-format rewrite"
 	@echo "make docs      build docs/_build/html   make bench     measure, beside other programs"
 	@echo "make dist      build and try the files of a release, in dist"
 	@echo "make image     build a container image with your versions of Python and the packages"
 	@echo "make install   the package, JupyterLab and example data, in $(VENV)"
+	@echo "make kernels   compile the C++ files that have changed, as all targets do that need them"
 	@echo "make clean     remove what make has made"
 
 $(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "dask_dml needs Python 3.11 or later, this is " + sys.version.split()[0] + "; name another: make PYTHON=/path/to/python3.11")'
 	$(PYTHON) -m venv $(VENV)
 	$(PIP) install --quiet --upgrade 'pip>=26'  # the one that comes with Python may fail to resolve
+
+# $(call build-kernels,ACTION,OPTIONS). Without a usable C++ compiler, this first installs one.
+define build-kernels
+@needed=$$($(BIN)/python build_kernels.py requirements $(2)) && \
+  { test -z "$$needed" || $(PIP) install --quiet "$$needed"; }
+$(BIN)/python build_kernels.py $(1) $(2)
+endef
+
+# The script knows what has changed. All environments share the modules, which are beside their sources.
+kernels: | $(BIN)/python
+	$(call build-kernels,build)
 
 # Three stamps: users do not wait for the tools of developers, nor the demo for JupyterLab.
 $(VENV)/.stamp-demo: pyproject.toml | $(BIN)/python
@@ -75,6 +90,18 @@ $(BIN)/nats-server: | $(BIN)/python
 	  chmod +x bin/.broker && mv bin/.broker bin/nats-server && rm nats-server_*.deb; \
 	fi || echo "No nats-server was found: tests of the message queue are skipped."
 
+# Other versions lay out the code differently.
+$(BIN)/clang-format: | $(BIN)/python
+	@for name in clang-format-$(CLANG_FORMAT_VERSION) clang-format; do \
+	  if $$name --version 2>/dev/null | grep -q 'version $(CLANG_FORMAT_VERSION)\.'; then \
+	    ln -sf "$$(command -v $$name)" $@; exit; \
+	  fi; \
+	done; \
+	command -v micromamba >/dev/null || { echo "This needs clang-format $(CLANG_FORMAT_VERSION). Install" \
+	  "the package clang-format-$(CLANG_FORMAT_VERSION) (Debian, Ubuntu), or micromamba, which fetches it."; exit 1; }; \
+	micromamba create -q -y -p "$(CURDIR)/$(VENV)/clang" -c conda-forge clang-format=$(CLANG_FORMAT_VERSION) && \
+	  ln -sf ../clang/bin/clang-format $@
+
 # ONNX Runtime for Node, which slow tests of exported models use. Its script only fetches CUDA.
 $(NODE_MODULES): docs/examples/package.json
 	@cd docs/examples && npm install --silent --ignore-scripts --no-package-lock && touch node_modules \
@@ -87,10 +114,10 @@ $(PEERS)/.stamp: pyproject.toml
 	$(PEERS)/bin/python -m pip --disable-pip-version-check install --quiet --group bench
 	@touch $@
 
-install: $(VENV)/.stamp-user
+install: kernels $(VENV)/.stamp-user
 	@echo "Done. Start with: $(BIN)/jupyter lab    or: $(BIN)/dask dml --help"
 
-demo: $(VENV)/.stamp-demo
+demo: kernels $(VENV)/.stamp-demo
 	$(BIN)/dask dml demo
 
 # The newest Python comes from conda-forge if micromamba is there, and otherwise from uv.
@@ -130,36 +157,33 @@ $(call run-tests,$(VENV),,-n 2 --ignore=tests/on_clusters $(1))
 $(call run-tests,$(VENV),,-n 3 tests/on_clusters $(1))
 endef
 
-test: $(VENV)/.stamp-dev
+test: kernels $(VENV)/.stamp-dev
 	$(call run-quick-tests,$(VENV))
 
 # What .ci/run adds to `make test`. tests/support/tiers.py describes the tiers.
-test-slow: $(VENV)/.stamp-dev $(VENV)/.stamp-torch $(NODE_MODULES)
+test-slow: kernels $(VENV)/.stamp-dev $(VENV)/.stamp-torch $(NODE_MODULES)
 	$(call run-tests,$(VENV),slow and not exhaustive,-n 3)
 
-test-all: $(VENV)/.stamp-dev $(VENV)/.stamp-torch $(NODE_MODULES)
+test-all: kernels $(VENV)/.stamp-dev $(VENV)/.stamp-torch $(NODE_MODULES)
 	$(call run-all-tests)
 
-test-soak: $(VENV)/.stamp-dev $(VENV)/.stamp-torch $(NODE_MODULES)
+test-soak: kernels $(VENV)/.stamp-dev $(VENV)/.stamp-torch $(NODE_MODULES)
 	$(call run-all-tests,--soak)
 
-test-newest: $(NEWEST)/.stamp
+test-newest: kernels $(NEWEST)/.stamp
 	$(call run-quick-tests,$(NEWEST))
 
-test-lowest: $(LOWEST)/.stamp
+test-lowest: kernels $(LOWEST)/.stamp
 	$(call run-quick-tests,$(LOWEST))
 
 # The main branches of the libraries whose internals we use, built anew each time. This needs micromamba.
 # The overrides lift the bounds of pyproject.toml, so that the dependencies are those of the newest releases.
-# llvmlite is built with the LLVM of its last release, unless LLVM=... names another.
-UPSTREAM_REPOSITORIES := dask/dask dask/distributed numba/llvmlite numba/numba scikit-learn/scikit-learn
+UPSTREAM_REPOSITORIES := dask/dask dask/distributed scikit-learn/scikit-learn
 RECOVERY_TESTS := tests/_compat tests/on_clusters/faults tests/on_clusters/jobs
-LLVM ?= $(shell $(BIN)/python -c 'from llvmlite import binding; print(binding.llvm_version_info[0])')
-test-upstream: $(VENV)/.stamp-dev
+test-upstream: kernels $(VENV)/.stamp-dev
 	rm -rf $(UPSTREAM)
-	micromamba create -q -y -p "$(CURDIR)/$(UPSTREAM)" -c conda-forge python=$(NEWEST_PYTHON) \
-	  llvmdev=$(LLVM) cmake cxx-compiler libxml2-devel zlib zstd
-	printf '%s\n' dask distributed numba scikit-learn >$(UPSTREAM)/unbounded.txt
+	micromamba create -q -y -p "$(CURDIR)/$(UPSTREAM)" -c conda-forge python=$(NEWEST_PYTHON) cxx-compiler
+	printf '%s\n' dask distributed scikit-learn >$(UPSTREAM)/unbounded.txt
 	$(BIN)/uv pip install -q -p $(UPSTREAM)/bin/python --overrides $(UPSTREAM)/unbounded.txt \
 	  --editable '.[test,torch]' cython meson-python ninja setuptools setuptools-scm
 	micromamba run -p "$(CURDIR)/$(UPSTREAM)" $(BIN)/uv pip install -p $(UPSTREAM)/bin/python --no-deps \
@@ -167,11 +191,27 @@ test-upstream: $(VENV)/.stamp-dev
 	$(call run-quick-tests,$(UPSTREAM)); quick=$$?; \
 	  $(call run-tests,$(UPSTREAM),slow,-n 3 $(RECOVERY_TESTS)) && exit $$quick
 
-# This needs Debian and micromamba, and root unless wine and qemu-user are installed. The first run
-# takes about half an hour, since the kernels are compiled under emulation.
+# $(call copy-package,FOLDER) makes a copy of the package, for other modules than those of the checkout.
+copy-package = rm -rf $(1) && mkdir -p $(1) && cp -R dask_dml $(1) && rm -f $(1)/dask_dml/_kernels/*.so
+
+# Python itself is not built with the sanitizers, so their library must be loaded first. This needs gcc.
+SANITIZED_TESTS := tests/_kernels
+test-sanitizers: export CXX := g++
+test-sanitizers: SANITIZE = PYTHONPATH="$(CURDIR)/$(SANITIZED)" PYTHONSAFEPATH=1 PYTHONMALLOC=malloc \
+  LD_PRELOAD="$$(g++ -print-file-name=libasan.so) $$(g++ -print-file-name=libstdc++.so)" \
+  ASAN_OPTIONS=detect_leaks=0:allocator_may_return_null=1:handle_abort=1 UBSAN_OPTIONS=print_stacktrace=1
+test-sanitizers: $(VENV)/.stamp-dev
+	$(call copy-package,$(SANITIZED))
+	$(call build-kernels,sanitize,--output $(SANITIZED)/dask_dml/_kernels)
+	$(SANITIZE) $(BIN)/python -c 'from dask_dml import _kernels as k; assert "$(SANITIZED)" in k.__file__'
+	$(SANITIZE) $(call PYTEST,$(VENV),not slow,--capture=sys $(SANITIZED_TESTS))
+	$(SANITIZE) DASK_DML__INSTRUCTION_SET=baseline $(call PYTEST,$(VENV),not slow,--capture=sys tests/_kernels)
+	$(SANITIZE) OMP_NUM_THREADS=1 $(BIN)/python tests/fuzzing/run.py saved_files --attempts 200
+
+# This needs Debian and micromamba, and root unless wine and qemu-user are installed.
 test-platforms: export PATH := $(CURDIR)/$(BIN):$(PATH)
 test-platforms: export PYTHONPATH := $(CURDIR)
-test-platforms: $(VENV)/.stamp-dev
+test-platforms: kernels $(VENV)/.stamp-dev
 	rm -rf $(PLATFORMS)/results && mkdir -p $(PLATFORMS)
 	uv pip freeze -q --python $(BIN)/python --exclude-editable >$(PLATFORMS)/pins.txt
 	python tests/platforms/probe.py $(PLATFORMS)/results
@@ -183,33 +223,37 @@ test-platforms: $(VENV)/.stamp-dev
 
 # These tests mostly wait for time limits, so four run at a time. They print what they have measured.
 # Those on EC2 and SSH need root, for their network namespaces.
-test-deployments: $(DEPLOYMENTS)/.stamp
+test-deployments: kernels $(DEPLOYMENTS)/.stamp
 	$(call PYTEST,$(DEPLOYMENTS)) -n 4 --dist worksteal -raP tests/deployments
 
 # The same run as test-newest: on the newest Python, measuring coverage costs almost no time.
-coverage: $(NEWEST)/.stamp
+coverage: kernels $(NEWEST)/.stamp
 	$(call run-quick-tests,$(NEWEST),--cov --cov-report=)
 	$(NEWEST)/bin/coverage html --quiet
 	$(NEWEST)/bin/coverage report
 
-lint: $(VENV)/.stamp-dev
+CPP_FILES = $(shell find dask_dml/_kernels -name '[!.]*.cpp' -o -name '[!.]*.h')
+lint: $(VENV)/.stamp-dev $(BIN)/clang-format
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/lint-imports --no-cache
 	$(BIN)/mypy
+	@$(BIN)/clang-format --dry-run --Werror $(CPP_FILES)
+	$(call build-kernels,lint)
 
-format: $(VENV)/.stamp-dev
+format: $(VENV)/.stamp-dev $(BIN)/clang-format
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
+	@$(BIN)/clang-format -i $(CPP_FILES)
 
-docs: $(VENV)/.stamp-dev
+docs: kernels $(VENV)/.stamp-dev
 	rm -rf docs/generated  # it would keep pages of names that are gone
 	$(BIN)/python -m sphinx -W --keep-going -q -b html docs docs/_build/html
 
-# The wheel is made from the source distribution, and tried where nothing else is installed. For another
-# version of Python: make dist PYTHON=python3.14
+# The wheel is made from the source distribution, and tried where nothing else is installed. To try it
+# on another version of Python: make dist PYTHON=python3.14
 dist: $(VENV)/.stamp-dev
-	rm -rf dist build $(TRIAL)
+	rm -rf dist $(TRIAL)
 	$(BIN)/python -m build --outdir dist .
 	$(PYTHON) -m venv $(TRIAL)
 	$(TRIAL)/bin/python -m pip --disable-pip-version-check install --quiet --no-compile --only-binary=:all: dist/*.whl
@@ -236,9 +280,10 @@ image:
 	  --build-arg PINS="$$($(IMAGE_PYTHON) -I -c '$(LIST_PINS)')" \
 	  --build-arg PACKAGES="$(PACKAGES)" $(IMAGE_FLAGS) .
 
-bench: $(VENV)/.stamp-dev $(VENV)/.stamp-fine-tuning $(PEERS)/.stamp
+bench: kernels $(VENV)/.stamp-dev $(VENV)/.stamp-fine-tuning $(PEERS)/.stamp
 	$(BIN)/python tests/benchmarks/run.py --peers $(PEERS)/bin/python $(BENCH)
 
 clean:
 	rm -rf $(VENV) $(PEERS) $(TRIAL) $(NEWEST) $(LOWEST) $(UPSTREAM) $(DEPLOYMENTS) $(PLATFORMS) $(NODE_MODULES) .coverage htmlcov build dist *.egg-info docs/_build docs/generated .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -f dask_dml/_kernels/*.so dask_dml/_kernels/*.pyd
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

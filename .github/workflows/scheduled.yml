@@ -21,7 +21,8 @@ jobs:
       matrix:
         target:
           - test-soak # full products, long fuzzing and endurance
-          - test-upstream # quick and recovery tests, with the main branches of Dask, scikit-learn and numba, beyond our bounds
+          - test-sanitizers # the kernels under AddressSanitizer and UBSan
+          - test-upstream # quick and recovery tests, with the main branches of Dask and scikit-learn, beyond our bounds
     steps:
       - uses: actions/checkout@v5
       - uses: mamba-org/setup-micromamba@v2
