@@ -44,11 +44,11 @@ $(BIN)/python:
 	$(PYTHON) -m venv $(VENV)
 	$(PIP) install --quiet --upgrade 'pip>=26'  # the one that comes with Python may fail to resolve
 
-# $(call build-kernels,ACTION,OPTIONS). Without a usable C++ compiler, this first installs one.
+# $(call build-kernels,ACTION,OPTIONS,VARIABLES). Without a usable C++ compiler, this first installs one.
 define build-kernels
-@needed=$$($(BIN)/python build_kernels.py requirements $(2)) && \
+@needed=$$($(3) $(BIN)/python build_kernels.py requirements $(2)) && \
   { test -z "$$needed" || $(PIP) install --quiet "$$needed"; }
-$(BIN)/python build_kernels.py $(1) $(2)
+$(strip $(3) $(BIN)/python build_kernels.py $(1) $(2))
 endef
 
 # The script knows what has changed. All environments share the modules, which are beside their sources.
@@ -196,30 +196,52 @@ copy-package = rm -rf $(1) && mkdir -p $(1) && cp -R dask_dml $(1) && rm -f $(1)
 
 # Python itself is not built with the sanitizers, so their library must be loaded first. This needs gcc.
 SANITIZED_TESTS := tests/_kernels
-test-sanitizers: export CXX := g++
 test-sanitizers: SANITIZE = PYTHONPATH="$(CURDIR)/$(SANITIZED)" PYTHONSAFEPATH=1 PYTHONMALLOC=malloc \
   LD_PRELOAD="$$(g++ -print-file-name=libasan.so) $$(g++ -print-file-name=libstdc++.so)" \
   ASAN_OPTIONS=detect_leaks=0:allocator_may_return_null=1:handle_abort=1 UBSAN_OPTIONS=print_stacktrace=1
 test-sanitizers: $(VENV)/.stamp-dev
 	$(call copy-package,$(SANITIZED))
-	$(call build-kernels,sanitize,--output $(SANITIZED)/dask_dml/_kernels)
+	$(call build-kernels,sanitize,--output $(SANITIZED)/dask_dml/_kernels,CXX=g++)
 	$(SANITIZE) $(BIN)/python -c 'from dask_dml import _kernels as k; assert "$(SANITIZED)" in k.__file__'
 	$(SANITIZE) $(call PYTEST,$(VENV),not slow,--capture=sys $(SANITIZED_TESTS))
 	$(SANITIZE) DASK_DML__INSTRUCTION_SET=baseline $(call PYTEST,$(VENV),not slow,--capture=sys tests/_kernels)
 	$(SANITIZE) OMP_NUM_THREADS=1 $(BIN)/python tests/fuzzing/run.py saved_files --attempts 200
 
-# This needs Debian and micromamba, and root unless wine and qemu-user are installed.
-test-platforms: export PATH := $(CURDIR)/$(BIN):$(PATH)
-test-platforms: export PYTHONPATH := $(CURDIR)
-test-platforms: kernels $(VENV)/.stamp-dev
+# $(call probe,PLATFORM,INSTRUCTION_SET). wine exits with status 0 even after a crash.
+probe = $(PLATFORMS)/$(1)/python tests/platforms/probe.py $(PLATFORMS)/results | tee $(PLATFORMS)/$(1)/log && \
+  grep -q '^passed with $(2)' $(PLATFORMS)/$(1)/log
+
+# $(call cross-build,PLATFORM,ITS_NAME_IN_PYTHON,ITS_HEADERS,VARIABLES)
+define cross-build
+tests/platforms/$(1).sh $(PLATFORMS)/$(1) $(PLATFORMS)/pins.txt
+$(call copy-package,$(PLATFORMS)/$(1)/package)
+$(call build-kernels,build,--platform $(2) --include $(PLATFORMS)/$(1)/$(3) \
+  --output $(PLATFORMS)/$(1)/package/dask_dml/_kernels,$(4))
+endef
+
+# These need Debian on x86-64 and micromamba, and root unless wine, qemu-user and the cross compiler are
+# installed. Each platform must give the results of this machine.
+PLATFORM_TESTS := test-old-x86 test-windows test-arm
+.PHONY: probe-here $(PLATFORM_TESTS)
+$(PLATFORM_TESTS): export PATH := $(CURDIR)/$(BIN):$(PATH)
+test-platforms: $(PLATFORM_TESTS)
+
+probe-here: kernels $(VENV)/.stamp-dev
 	rm -rf $(PLATFORMS)/results && mkdir -p $(PLATFORMS)
-	uv pip freeze -q --python $(BIN)/python --exclude-editable >$(PLATFORMS)/pins.txt
-	python tests/platforms/probe.py $(PLATFORMS)/results
-	for name in windows arm; do \
-	  tests/platforms/$$name.sh $(PLATFORMS)/$$name $(PLATFORMS)/pins.txt && \
-	  $(PLATFORMS)/$$name/python tests/platforms/probe.py $(PLATFORMS)/results | tee $(PLATFORMS)/log && \
-	  grep -q '^passed' $(PLATFORMS)/log || exit; \
-	done
+	$(BIN)/uv pip freeze -q --python $(BIN)/python --exclude-editable >$(PLATFORMS)/pins.txt
+	$(BIN)/python tests/platforms/probe.py $(PLATFORMS)/results
+
+test-old-x86: probe-here
+	PYTHONPATH="$(CURDIR)" tests/platforms/old_x86.sh $(PLATFORMS)/old_x86
+	$(call probe,old_x86,baseline)
+
+test-windows: probe-here
+	$(call cross-build,windows,win-amd64,env/include)
+	$(call probe,windows)
+
+test-arm: probe-here
+	$(call cross-build,arm,linux-aarch64,root/usr/include/python3.11,CXX=aarch64-linux-gnu-g++)
+	$(call probe,arm,baseline)
 
 # These tests mostly wait for time limits, so four run at a time. They print what they have measured.
 # Those on EC2 and SSH need root, for their network namespaces.

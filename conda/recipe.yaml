@@ -14,12 +14,17 @@ source:
   path: ..
 
 build:
-  noarch: python
+  skip: win  # There, the kernels need the wheel ziglang; use pip.
+  python:
+    version_independent: true  # The kernels use the stable ABI, so each platform needs one package.
   script: python -m pip install . --no-deps --no-build-isolation
 
 requirements:
+  build:
+    - ${{ compiler('cxx') }}
   host:
     - python 3.11.*
+    - python-abi3 3.11.*
     - pip
     - setuptools >=77
   run:

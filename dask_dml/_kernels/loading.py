@@ -8,7 +8,7 @@ from types import ModuleType
 from dask_dml._kernels.sources import FOLDER, digest_sources
 from dask_dml._utils.config import read_setting
 
-_HOW_TO_BUILD = "Run `make install` in the checkout of dask_dml, or install it again with pip"
+_HOW_TO_BUILD = "Run `make kernels` in the clone of dask_dml, or install the package again with pip"
 
 
 def load_kernels() -> ModuleType:

@@ -8,8 +8,9 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+import sysconfig
 from importlib import import_module
-from importlib.metadata import files, version
+from importlib.metadata import distribution, files, version
 from pathlib import Path
 from pkgutil import walk_packages
 from tempfile import TemporaryDirectory
@@ -19,11 +20,13 @@ import pandas as pd
 from sklearn.pipeline import make_pipeline
 
 import dask_dml as dml
+from dask_dml import _kernels
 from dask_dml.linear_model import LogisticRegression
 from dask_dml.preprocessing import TableVectorizer
 
 ROOT = Path(__file__).resolve().parents[2]
 INSTALLED = Path(dml.__file__).parent
+MODULE_SUFFIXES = (".pyd", ".so")
 
 
 def check_files():
@@ -31,6 +34,7 @@ def check_files():
     assert not INSTALLED.is_relative_to(ROOT / "dask_dml"), "this is the checkout"
     for folder, name in ((ROOT / "dask_dml", ""), (ROOT / "datasets", "datasets")):
         own = {path.relative_to(folder) for path in folder.rglob("*") if path.is_file()}
+        own -= {path for path in own if path.suffix in MODULE_SUFFIXES}
         missing = [
             str(path)
             for path in sorted(own)
@@ -38,8 +42,19 @@ def check_files():
         ]
         assert not missing, f"pyproject.toml leaves out {missing}"
     for module in walk_packages(dml.__path__, "dask_dml."):
-        import_module(module.name)
+        if not module.name.endswith("._avx2"):  # The package loads this where the CPU can run it.
+            import_module(module.name)
     assert any(path.name == "LICENSE" for path in files("dask-dml") or ())
+
+
+def check_kernels():
+    """The modules are those of this platform, and serve every version of Python."""
+    is_x86 = sysconfig.get_platform().endswith(("amd64", "universal2", "x86_64"))
+    names = ["_avx2", "_baseline"] if is_x86 else ["_baseline"]
+    suffix = ".pyd" if sys.platform == "win32" else ".abi3.so"
+    found = [path.name for path in INSTALLED.rglob("*") if path.suffix in MODULE_SUFFIXES]
+    assert sorted(found) == [name + suffix for name in names], found
+    assert "Tag: cp311-abi3-" in distribution("dask-dml").read_text("WHEEL")
 
 
 def check_fit(folder):
@@ -73,8 +88,11 @@ def check_commands(folder):
 
 if __name__ == "__main__":
     check_files()
+    check_kernels()
     with TemporaryDirectory() as folder:
         check_fit(Path(folder))
         check_commands(Path(folder))
     python = ".".join(map(str, sys.version_info[:2]))
-    print(f"dask_dml {version('dask-dml')} works on Python {python}")
+    print(
+        f"dask_dml {version('dask-dml')} works on Python {python}, with {_kernels.INSTRUCTION_SET}"
+    )

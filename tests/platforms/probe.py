@@ -23,11 +23,12 @@ from distributed import Client, LocalCluster
 from sklearn.pipeline import make_pipeline
 
 import dask_dml as dml
+from dask_dml import _kernels
 from dask_dml._partitions.buffer_manager import BufferManager
 from dask_dml._partitions.cache.store import BlockStore
 from dask_dml.callbacks import RoundEnded
 from dask_dml.cluster import KMeans
-from dask_dml.ensemble import HistGradientBoostingClassifier
+from dask_dml.ensemble import HistGradientBoostingClassifier, RandomForestClassifier
 from dask_dml.linear_model import LogisticRegression
 from dask_dml.preprocessing import TableVectorizer
 
@@ -65,6 +66,10 @@ def trees_from_disk(folder):
         assert not list(Path(scratch).iterdir())
     np.testing.assert_array_equal(model.decision_function(X), expected)
     return expected
+
+
+def forest(folder):
+    return RandomForestClassifier(5, random_state=0).fit(X, Y).predict_proba(X)
 
 
 def k_means(folder):
@@ -112,6 +117,7 @@ def trees_with_a_killed_worker(folder):
 TOLERANCES = {
     trees: 0.0,
     trees_from_disk: 0.0,
+    forest: 0.0,
     k_means: 0.0,
     pipeline: 1e-6,
     model_of_first_platform: 1e-12,
@@ -131,7 +137,7 @@ def main(folder):
         difference = np.abs(result - np.load(file)).max()
         n_failed += not difference <= tolerance
         print(f"  {step.__name__:28} differs by {difference:g}, allowed {tolerance:g}", flush=True)
-    print("failed" if n_failed else "passed")  # wine exits with status 0 even after a crash
+    print("failed" if n_failed else "passed", "with", _kernels.INSTRUCTION_SET)
     return int(n_failed > 0)
 
 

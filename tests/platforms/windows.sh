@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Usage: windows.sh FOLDER PINS. Creates FOLDER/python, which runs Python for Windows under wine,
-# with our dependencies in the versions that PINS lists. Needs uv and micromamba.
+# with the package in FOLDER/package and our dependencies in the versions that PINS lists.
+# Needs uv and micromamba.
 set -euo pipefail
 folder=$(realpath -m "$1")
 mkdir -p "$folder"
@@ -19,7 +20,7 @@ set -o pipefail
 # NumPy needs Microsoft's C library, since wine's lacks some functions.
 export WINEDLLOVERRIDES='ucrtbase,vcruntime140,vcruntime140_1,msvcp140,vcomp140=n,b;mscoree,mshtml='
 export WINEPREFIX='$folder/prefix' WINEDEBUG=-all WINEPATH='Z:$folder/env;Z:$folder/env/Library/bin'
-export PYTHONPATH="Z:\$PYTHONPATH" NUMBA_CACHE_DIR='Z:$folder/kernels'
+export PYTHONPATH='Z:$folder/package'
 # Under wine, Python starts only if its standard streams are pipes or a terminal.
 true | wine '$folder/env/python.exe' "\$@" 2>&1 | cat
 END

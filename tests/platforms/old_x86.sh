@@ -1,0 +1,15 @@
+#!/usr/bin/env bash
+# Usage: old_x86.sh FOLDER. Creates FOLDER/python, which runs the active Python under qemu, on a CPU
+# of 2008 that has no AVX. An instruction that it lacks ends the process.
+set -euo pipefail
+folder=$(realpath -m "$1")
+mkdir -p "$folder"
+command -v qemu-x86_64 >/dev/null || apt-get install -y -qq --no-install-recommends qemu-user
+ask() { python -P -c "import os, sys; print($1)"; }
+# With -0, sys.executable is this script, so that Dask's workers are emulated too.
+cat >"$folder/python" <<END
+#!/bin/sh
+export PYTHONHOME='$(ask sys.base_prefix)' PYTHONPATH='$(ask '":".join(sys.path)')'
+exec qemu-x86_64 -cpu Nehalem -0 '$folder/python' '$(ask 'os.path.realpath(sys.executable)')' "\$@"
+END
+chmod +x "$folder/python"
