@@ -115,8 +115,8 @@ class WorkerRegistry:
             )
             raise WorkerPackageError(
                 f"the workers need dask_dml {__version__}, as here, and have: {listed}. Install it "
-                "where they run, from the same clone or wheel, or upload the wheel to a URL for "
-                "client.register_plugin(distributed.PipInstall([...]))"
+                "where they run, from the same clone or wheel, or upload a wheel for their "
+                "platform to a URL for client.register_plugin(distributed.PipInstall([...]))"
             )
 
     def refresh(self, max_age_s: float = 0.0) -> dict[str, int]:
