@@ -51,6 +51,9 @@ SECTIONS = {
     "Fault tolerance": ("recovery", "server", "watching", "supervision", "scheduler", "audits"),
     "Reports and monitoring": ("report", "drift", "dashboard"),
     "Serving and exports": ("single-rows", "exports"),
+    "Small, everyday work": (
+        "everyday-scripts", "everyday-fits", "everyday-worker", "everyday-job",
+    ),
     "Startup": ("cold-worker", "help", "import"),
 }  # fmt: skip
 NAMES = [name for names in SECTIONS.values() for name in names]

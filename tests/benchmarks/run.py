@@ -27,6 +27,7 @@ import dashboard
 import dates
 import drift
 import encoding_rules
+import everyday
 import exports
 import far_client
 import grids
@@ -103,13 +104,14 @@ def main() -> int:
         networks,
         recommenders,
         cold_start,
+        everyday,
     )
     own = {name: bench for module in modules for name, bench in module.BENCHES.items()}
     beside = {name: partial(bench_work, work) for name, work in WORKS.items()}
     beside["codecs"] = bench_codecs
     beside["tables"] = bench_tables
     beside["months"] = bench_months
-    beside |= grids.BESIDE | recommenders.BESIDE | private_models.BESIDE
+    beside |= everyday.BESIDE | grids.BESIDE | recommenders.BESIDE | private_models.BESIDE
     beside["trees-tables"] = bench_tree_tables
     beside |= parquet.BESIDE | encoding_rules.BESIDE | scaling.BESIDE | hashed_ids.BESIDE
     names = [*beside, *own]
