@@ -31,6 +31,7 @@ from dask_dml._compat.distributed import (
     run_on_worker,
 )
 from dask_dml._faults.detection.preemption import PreemptionWatch
+from dask_dml._kernels import SOURCE_DIGEST
 from dask_dml._utils.functions import CallOnLoad
 from dask_dml._utils.packing import FIRST_IMPORTED, packed_import
 from dask_dml._utils.version import __version__
@@ -460,6 +461,7 @@ def importer(
     module_names = FIRST_IMPORTED
     further_imports = packed_import(*modules)
     driver_version = __version__
+    driver_digest = SOURCE_DIGEST
     pickled_prepare = None if prepare is None else pickle.dumps(prepare)
 
     def import_modules(imported: Future[None]) -> None:
@@ -469,6 +471,9 @@ def importer(
             for name in module_names:
                 import_module(name)
             if import_module("dask_dml").__version__ == driver_version:
+                # Two commits can have the same version. The instruction sets may differ.
+                if driver_digest != import_module("dask_dml._kernels").SOURCE_DIGEST:
+                    raise ImportError("its kernels were built from other sources than ours")
                 pickle.loads(further_imports)  # noqa: S301  # like any task
         except Exception as error:  # noqa: BLE001 - it is raised on the event loop
             imported.set_exception(error)

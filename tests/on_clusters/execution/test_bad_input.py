@@ -11,6 +11,7 @@ import sys
 import uuid
 from contextlib import ExitStack, contextmanager
 
+import dask
 import numpy as np
 import pytest
 from distributed import Client, LocalCluster
@@ -123,6 +124,18 @@ import dask_dml
 dask_dml.__version__ = "0.0.1"
 """
 
+OTHER_KERNELS = """
+from dask_dml import _kernels
+
+_kernels.SOURCE_DIGEST += 1
+"""
+
+BASELINE = """
+import dask
+
+dask.config.set({"dml.instruction-set": "baseline"})
+"""
+
 
 @contextmanager
 def more_workers(client, until, **setups):
@@ -155,6 +168,30 @@ def test_workers_without_the_package(client, problem, until, monkeypatch):
         assert f"{addresses['old']}: 0.0.1" in message
         assert "from the same clone or wheel" in message
         assert message.count("tcp://") == 2
+
+
+@pytest.mark.slow
+def test_a_worker_with_kernels_from_other_sources_is_refused(client, problem, until, monkeypatch):
+    monkeypatch.setattr("dask_dml._distributed.worker_registry._ANSWER_S", 60.0)
+    with more_workers(client, until, other=OTHER_KERNELS) as addresses:
+        with pytest.raises(WorkerPackageError, match="built from other sources") as raised:
+            LogisticRegression().fit(problem.X, problem.two)
+        assert addresses["other"] in str(raised.value)
+
+
+@pytest.mark.slow
+def test_workers_with_different_instruction_sets_fit_the_same_model(client, problem, until):
+    def get_instruction_set():
+        from dask_dml._kernels import INSTRUCTION_SET
+
+        return INSTRUCTION_SET
+
+    expected = LogisticRegression().fit(problem.X, problem.two)
+    with more_workers(client, until, plain=BASELINE) as addresses:
+        assert client.run(get_instruction_set)[addresses["plain"]] == "baseline"
+        with dask.annotate(workers=[addresses["plain"]]):
+            model = LogisticRegression().fit(problem.X, problem.two)
+    np.testing.assert_array_equal(model.coef_, expected.coef_)
 
 
 @pytest.mark.slow
