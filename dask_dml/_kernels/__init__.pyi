@@ -6,6 +6,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml._numerics.loss.compiled import CompiledLoss, TermArrays
+from dask_dml._solvers.linear_sums.dense_sums import GramPlan, LinearModel, Targets
 from dask_dml._utils.typing import Array
 
 INSTRUCTION_SET: Literal["avx2", "baseline"]
@@ -47,7 +48,36 @@ def center_and_mirror(upper: Array, half: Array, center: Array) -> None: ...
 
 # matrix/, the rest
 
-# linear/
+# linear/dense_sums.cpp
+
+def add_dense_sums(
+    X: NDArray[np.floating],
+    targets: Targets,
+    model: LinearModel,
+    max_rows: int,
+    first_subblock: int,
+    plan: GramPlan,
+    loss_sum: float,
+    gradient: Array,
+    grams: Array,
+) -> float: ...
+
+# linear/wide_sums.cpp
+
+def add_wide_sums(
+    X: NDArray[np.floating],
+    targets: Targets,
+    model: LinearModel,
+    max_rows: int,
+    loss_sum: float,
+    gradient: Array,
+) -> float: ...
+def write_dense_scores(
+    X: NDArray[np.floating], center: Array, theta: Array, max_rows: int, scores: Array
+) -> None: ...
+def add_dense_gradient(
+    X: NDArray[np.floating], center: Array, residual: Array, max_rows: int, gradient: Array
+) -> None: ...
 
 # cluster/ and recommendation/
 

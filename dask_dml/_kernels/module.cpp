@@ -13,6 +13,8 @@ void bind_moments(Module& module);
 void bind_products(Module& module);
 
 // linear/
+void bind_dense_sums(Module& module);
+void bind_wide_sums(Module& module);
 
 // cluster/ and recommendation/
 
@@ -71,6 +73,8 @@ void fill_module(Module& module) {
     bind_products(module);
 
     // linear/
+    bind_dense_sums(module);
+    bind_wide_sums(module);
 
     // cluster/ and recommendation/
 

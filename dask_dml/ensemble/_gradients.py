@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml._engine.sums import Payload, add_all
+from dask_dml._numerics.loss.compiled import make_loss_evaluator
 from dask_dml._numerics.loss.losses import Loss
 from dask_dml._numerics.matrix.operations import BlockMatrix
 from dask_dml._numerics.matrix.sampling import is_sampled
@@ -185,8 +186,6 @@ class BoostingBlockState(TreeBlockState):
         self, objective: BoostingObjective, is_drawn: NDArray[np.bool_]
     ) -> BoostingSums:
         """Store the gradients and hessians of the drawn samples, and sum up the losses of all."""
-        from dask_dml._numerics.loss.kernels import make_loss_evaluator
-
         samples = self.samples
         n_trees, n_rows = self.raw_predictions.shape
         loss_sums = np.zeros(2)  # of the training set and the validation set

@@ -8,9 +8,9 @@ import numpy as np
 from scipy.special import xlogy
 
 from dask_dml._engine.data_summary import EncodedBlock
-from dask_dml._numerics.loss.kernels import make_loss_evaluator
+from dask_dml._kernels import MAX_RAW_PREDICTION
+from dask_dml._numerics.loss.compiled import make_loss_evaluator
 from dask_dml._numerics.loss.losses import (
-    MAX_RAW_PREDICTION,
     GammaLoss,
     HuberLoss,
     LogisticLoss,

@@ -55,6 +55,16 @@ ALWAYS_INLINE Vector splat(double value) {
     return from_lanes([&](int) { return value; });
 }
 
+// Return accumulators. For `{}`, gcc would clear them in memory, with a slow string instruction.
+template <size_t N>
+ALWAYS_INLINE std::array<Vector, N> zero_vectors() {
+    std::array<Vector, N> vectors;
+    for (size_t i = 0; i < N; i++) {
+        vectors[i] = splat(0.0);
+    }
+    return vectors;
+}
+
 // Load eight consecutive float32 or float64 items, from a flat index on.
 template <class T, int N>
 ALWAYS_INLINE Vector load(View<T, N> array, Index at) {
@@ -69,6 +79,11 @@ ALWAYS_INLINE Vector load(View<T, N> array, Index at) {
             return values;
         });
     }
+}
+
+// Store a register in consecutive items.
+ALWAYS_INLINE void store(View<double> array, Index at, Register values) {
+    std::memcpy(array.slice(at, at + REGISTER_LANES).bytes(), &values, sizeof values);
 }
 
 // Store a vector in eight consecutive items, from a flat index on.
@@ -148,14 +163,11 @@ ALWAYS_INLINE Register sum_each(Register a, Register b, Register c, Register d) 
     return Register{ab[0], ab[1], cd[0], cd[1]} + Register{ab[2], ab[3], cd[2], cd[3]};
 }
 
-// Return the `total` of each of eight vectors, as one vector.
-ALWAYS_INLINE Vector totals(const std::array<Vector, LANES>& vectors) {
-    return from_registers([&](int r) {
-        const auto& [a, b, c, d] =
-            std::array{vectors[4 * r], vectors[4 * r + 1], vectors[4 * r + 2], vectors[4 * r + 3]};
-        return sum_each(a.registers[0], b.registers[0], c.registers[0], d.registers[0]) +
-               sum_each(a.registers[1], b.registers[1], c.registers[1], d.registers[1]);
-    });
+// Return the `total` of each vector, in one register.
+ALWAYS_INLINE Register totals(const std::array<Vector, REGISTER_LANES>& vectors) {
+    const auto& [a, b, c, d] = vectors;
+    return sum_each(a.registers[0], b.registers[0], c.registers[0], d.registers[0]) +
+           sum_each(a.registers[1], b.registers[1], c.registers[1], d.registers[1]);
 }
 
 #else
@@ -165,17 +177,26 @@ ALWAYS_INLINE Register sum_each(Register a, Register b) {
     return Register{a[0], b[0]} + Register{a[1], b[1]};
 }
 
-// Return the `total` of each of eight vectors, as one vector.
-ALWAYS_INLINE Vector totals(const std::array<Vector, LANES>& vectors) {
-    return from_registers([&](int r) {
-        const auto& a = vectors[2 * r].registers;
-        const auto& b = vectors[2 * r + 1].registers;
-        return (sum_each(a[0], b[0]) + sum_each(a[1], b[1])) +
-               (sum_each(a[2], b[2]) + sum_each(a[3], b[3]));
-    });
+// Return the `total` of each vector, in one register.
+ALWAYS_INLINE Register totals(const std::array<Vector, REGISTER_LANES>& vectors) {
+    const auto& a = vectors[0].registers;
+    const auto& b = vectors[1].registers;
+    return (sum_each(a[0], b[0]) + sum_each(a[1], b[1])) +
+           (sum_each(a[2], b[2]) + sum_each(a[3], b[3]));
 }
 
 #endif
+
+// Return the `total` of each of eight vectors, as one vector.
+ALWAYS_INLINE Vector totals(const std::array<Vector, LANES>& vectors) {
+    return from_registers([&](int r) {
+        std::array<Vector, REGISTER_LANES> group;
+        for (int k = 0; k < REGISTER_LANES; k++) {
+            group[k] = vectors[r * REGISTER_LANES + k];
+        }
+        return totals(group);
+    });
+}
 
 // Round a length up to whole vectors.
 ALWAYS_INLINE Index pad_length(Index length) {

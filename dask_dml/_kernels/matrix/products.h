@@ -32,7 +32,7 @@ ALWAYS_INLINE void add_tile(
     // This many accumulators fit in the registers of the CPU.
     constexpr Index n_rows_at_once = REGISTER_LANES;
     for (Index row = 0; row < LANES; row += n_rows_at_once) {
-        std::array<Vector, n_rows_at_once> sums{};
+        auto sums = zero_vectors<n_rows_at_once>();
         for (Index i = 0; i < right.shape(0); i++) {
             const Vector factors = load(right, i * LANES);
             for (Index r = 0; r < n_rows_at_once; r++) {

@@ -9,7 +9,7 @@ To add a loss:
    `make_regression_loss`, in the same file. A linear estimator passes the loss to `Problem` in its
    `_formulate` method. Solvers and trees need no change, because they only use the `Loss` API.
 3. Optionally, replace `evaluate` by a compiled function, which is faster and rounds identically on
-   every CPU. Compiled functions live in `kernels.py`, so that numba is imported lazily.
+   every CPU. Write it in `_kernels/loss/losses.cpp`, and register it in `compiled.py`.
 
 The SGD estimators do not use these classes. Their losses are evaluated one sample at a time, inside
 the loop in `linear_model/_kernels/steps.py`.

@@ -16,12 +16,10 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.special import expit, log_expit, log_softmax, logit, softmax, xlogy
 
+from dask_dml._kernels import MAX_RAW_PREDICTION
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError
 
-# Raw predictions are clipped to this magnitude, so that their exponentials cannot overflow. This
-# does not affect the solution, because the loss at such values is too large for a solver to accept.
-MAX_RAW_PREDICTION = 700.0
 # A class with no samples is treated as having this frequency, so that its raw prediction is finite.
 _MIN_CLASS_FREQUENCY = float(np.exp(-30.0))
 _CALL = "loss(y, raw_prediction)"  # how messages refer to a user's loss
@@ -135,7 +133,7 @@ class Loss:
     def evaluate(self, raw_prediction: Array, target: NDArray[np.generic], order: int) -> LossTerms:
         """Compute the loss and gradient at raw predictions (n, K), and the hessian if `order` is 2.
 
-        Only losses that have no compiled function in `_numerics.loss.kernels` need to implement
+        Only losses that have no compiled function in `_numerics.loss.compiled` need to implement
         this.
         """
         raise NotImplementedError

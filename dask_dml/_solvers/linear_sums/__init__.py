@@ -5,7 +5,7 @@ projections from the same sums, with the squared loss.
 
 - `request`: the query;
 - `block_sums`, `column_blocks`: its evaluation on whole rows, and on rows split by columns;
-- `kernels`: the compiled loops for dense data;
+- `dense_sums`: the calls of the kernels for dense data;
 - `output_pairs`: the layout of the Gram matrix of several outputs;
 - `summary`: a first pass that also draws a subsample or computes second moments.
 """

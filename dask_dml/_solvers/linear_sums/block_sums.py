@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import EncodedBlock, aligned_weight
 from dask_dml._engine.sums import SumRecord, add_results
+from dask_dml._numerics.loss.compiled import compiled_loss, make_loss_evaluator
 from dask_dml._numerics.loss.losses import LossTerms
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
 from dask_dml._numerics.matrix.operations import (
@@ -34,6 +35,7 @@ from dask_dml._numerics.matrix.operations import (
 )
 from dask_dml._numerics.matrix.products import GRAM_COLUMNS, add_outer_products
 from dask_dml._numerics.matrix.sampling import SAMPLE_SEED, draw_by_hessian, sample_rows
+from dask_dml._solvers.linear_sums.dense_sums import sum_dense_rows
 from dask_dml._solvers.linear_sums.output_pairs import add_pair, iterate_pairs, join_outputs
 from dask_dml._solvers.linear_sums.spec import SumSpec
 from dask_dml._utils.arrays import take_optional
@@ -146,9 +148,6 @@ def _sum_without_gram(request: SumSpec, block: EncodedBlock) -> Statistics:
 
 def _sum_dense(request: SumSpec, block: EncodedBlock) -> Statistics:
     """Sum with the compiled kernel, or with BLAS if there is none or the Gram matrix is large."""
-    from dask_dml._numerics.loss.kernels import compiled_loss, make_loss_evaluator
-    from dask_dml._solvers.linear_sums.kernels import sum_dense_rows
-
     assert isinstance(block.X, np.ndarray)
     loss = compiled_loss(request.loss)
     has_large_gram = request.order == 2 and block.X.shape[1] > GRAM_COLUMNS
@@ -203,8 +202,6 @@ def _sum_implicit(request: SumSpec, block: EncodedBlock) -> Statistics:
     If the loss also fits its scale (`has_width`), that is the last term, and is summed apart.
     Otherwise, the Gram matrix of a categorical block is returned in compact form.
     """
-    from dask_dml._numerics.loss.kernels import make_loss_evaluator
-
     X, target, weight, _ = block
     rows = implicit_rows(X)
     n_rows, n_columns = X.shape

@@ -30,6 +30,7 @@ from dask_dml._engine.data_summary import TARGET, EncodedQuery, aligned_weight
 from dask_dml._engine.phases import Phase, Phases, TargetResult
 from dask_dml._engine.query import Block
 from dask_dml._engine.sums import SumRecord
+from dask_dml._numerics.loss.compiled import make_loss_evaluator
 from dask_dml._numerics.loss.losses import Loss, LossTerms
 from dask_dml._numerics.matrix.operations import (
     SUBBLOCK_ROWS,
@@ -44,6 +45,7 @@ from dask_dml._numerics.matrix.operations import (
 )
 from dask_dml._numerics.matrix.sampling import sample_rows
 from dask_dml._solvers.linear_sums.block_sums import Statistics
+from dask_dml._solvers.linear_sums.dense_sums import compute_dense_gradient, compute_dense_scores
 from dask_dml._solvers.linear_sums.spec import Preconditioner, SumSpec
 from dask_dml._utils.arrays import aligned_floats, positive_or_one, take_optional
 from dask_dml._utils.batches import batch_slices
@@ -127,7 +129,6 @@ class ScoresPhase(Phase):
     fraction: float
 
     def __call__(self, X: BlockMatrix, /) -> Array:
-        from dask_dml._solvers.linear_sums.kernels import compute_dense_scores
 
         rows = _take_sample(X, self.fraction)
         center = np.zeros(rows.shape[1]) if self.center is None else self.center
@@ -214,7 +215,6 @@ class GradientPhase(Phase):
     fraction: float = 1.0
 
     def __call__(self, number: int, X: BlockMatrix, residual: Array, /) -> Array:
-        from dask_dml._solvers.linear_sums.kernels import compute_dense_gradient
 
         X = _take_sample(X, self.fraction)
         # Arrays received over the network may be unaligned.
@@ -242,8 +242,6 @@ def _iterate_terms(
     The yielded arrays may be overwritten in the next iteration. `raw_prediction` has shape (n, K)
     and does not yet include the intercepts.
     """
-    from dask_dml._numerics.loss.kernels import make_loss_evaluator
-
     evaluate = make_loss_evaluator(loss)
     batch_rows = subblock_rows(raw_prediction.shape[1])
     scratch = np.empty((min(batch_rows, len(raw_prediction)), raw_prediction.shape[1]))

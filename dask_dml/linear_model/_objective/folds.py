@@ -31,6 +31,7 @@ from dask_dml._engine.data_summary import (
 )
 from dask_dml._engine.query import Block, Query, Step
 from dask_dml._engine.sums import Collected, SumRecord, add_all
+from dask_dml._numerics.loss.compiled import make_loss_evaluator
 from dask_dml._numerics.loss.losses import LossTerms, make_log_loss
 from dask_dml._numerics.matrix.moments import column_moments
 from dask_dml._numerics.matrix.operations import (
@@ -508,8 +509,6 @@ def _evaluate_log_loss(raw_prediction: Array, target: NDArray[np.generic]) -> Lo
 
     The results are flattened: all models for the first row, then all for the second, and so on.
     """
-    from dask_dml._numerics.loss.kernels import make_loss_evaluator
-
     n_models, n_outputs = raw_prediction.shape[1:]
     n_classes = max(n_outputs, 2)  # Two classes have a single output.
     evaluate = make_loss_evaluator(make_log_loss(n_classes))

@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.special import gammaln, xlogy
 
+from dask_dml._numerics.loss.compiled import make_loss_evaluator
 from dask_dml._numerics.loss.losses import DevianceLoss, Loss, LossTerms
 from dask_dml._utils.arrays import positive_or_one
 from dask_dml._utils.typing import Array
@@ -97,6 +98,5 @@ class LikelihoodConstant(Loss):
 def _evaluate_compiled(
     loss: Loss, raw_prediction: Array, target: NDArray[np.generic], order: int
 ) -> LossTerms:
-    from dask_dml._numerics.loss.kernels import make_loss_evaluator
 
     return make_loss_evaluator(loss)(raw_prediction, target, order)
