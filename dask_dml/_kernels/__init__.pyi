@@ -8,6 +8,9 @@ from numpy.typing import NDArray
 from dask_dml._numerics.loss.compiled import CompiledLoss, TermArrays
 from dask_dml._solvers.linear_sums.dense_sums import GramPlan, LinearModel, Targets
 from dask_dml._utils.typing import Array
+from dask_dml.ensemble._binning import BinLayout, Binner
+from dask_dml.ensemble._predictor import MoveTable, TreeArrays
+from dask_dml.ensemble._shap import FeaturePaths
 
 INSTRUCTION_SET: Literal["avx2", "baseline"]
 SOURCE_DIGEST: int
@@ -83,4 +86,34 @@ def add_dense_gradient(
 
 # trees/, for growing them
 
-# trees/, for forests and predictions
+# trees/bins.cpp
+
+def map_to_bins(X: Array, binner: Binner, bins: NDArray[np.uint8]) -> None: ...
+def map_stored_values_to_bins(
+    values: Array, features: NDArray[np.int64], binner: Binner, bins: NDArray[np.uint8]
+) -> None: ...
+
+# trees/predictions.cpp
+
+MAX_SLOTS: int
+
+def build_moves(trees: TreeArrays, bitset_ends: NDArray[np.int64], table: MoveTable) -> None: ...
+def add_predictions(
+    bins: NDArray[np.uint8],
+    layout: BinLayout,
+    trees: TreeArrays,
+    table: MoveTable,
+    raw_predictions: Array,
+) -> None: ...
+
+# trees/shapley.cpp
+
+def trace_feature_paths(trees: TreeArrays, weights: Array, paths: FeaturePaths) -> None: ...
+def add_shap_values(
+    bins: NDArray[np.uint8],
+    layout: BinLayout,
+    trees: TreeArrays,
+    paths: FeaturePaths,
+    points: Array,
+    shap_values: Array,
+) -> None: ...

@@ -21,6 +21,9 @@ void bind_wide_sums(Module& module);
 // trees/, for growing them
 
 // trees/, for forests and predictions
+void bind_bins(Module& module);
+void bind_predictions(Module& module);
+void bind_shapley(Module& module);
 
 namespace {
 
@@ -81,6 +84,9 @@ void fill_module(Module& module) {
     // trees/, for growing them
 
     // trees/, for forests and predictions
+    bind_bins(module);
+    bind_predictions(module);
+    bind_shapley(module);
 }
 
 }  // namespace dml

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 from functools import cached_property, partial
 from operator import call
 from typing import Any, Self
@@ -15,6 +15,7 @@ import numpy as np
 import scipy.sparse
 from numpy.typing import NDArray
 
+from dask_dml import _kernels
 from dask_dml._distributed.locality import read_small_bytes
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery, TargetSummaryPhase
 from dask_dml._engine.malformed import check_sampled_rows, is_malformed
@@ -220,17 +221,21 @@ class BinLayout:
         """How many 64-bit words a bitset needs to have a bit for each bin of any one feature."""
         return math.ceil(self.max_bins / _WORD_BITS)
 
-    def densify(
-        self, bins: Any, columns: NDArray[np.int64] | slice = slice(None)
-    ) -> NDArray[np.uint8]:
-        """Convert binned data to the dense format.
+    def take(self, features: NDArray[np.int64]) -> Self:
+        """Return the layout of data that has only the given features, in ascending order."""
+        return type(self)(
+            n_narrow=int(np.count_nonzero(features < self.n_narrow)),
+            offsets=np.append(0, (self.offsets[features + 1] - self.offsets[features]).cumsum()),
+            zero_bins=self.zero_bins[features],
+            is_category=self.is_category[features],
+        )
 
-        If sparse data has only some of the features, ``columns`` says which.
-        """
+    def densify(self, bins: Any) -> NDArray[np.uint8]:
+        """Convert binned data to the dense format."""
         if isinstance(bins, np.ndarray):
             return bins
         # Sparse data stores each bin XOR its feature's zero bin, which is undone here.
-        return np.asarray(bins.toarray() ^ self.zero_bins[columns].astype(np.uint8))
+        return np.asarray(bins.toarray() ^ self.zero_bins.astype(np.uint8))
 
 
 @dataclass(frozen=True)
@@ -246,7 +251,7 @@ class Binner:
     sizes: NDArray[np.int64]  # number of bins of each feature, shape (p,)
     is_category: NDArray[np.uint8]  # shape (p,)
     # Bin thresholds of all features, concatenated. For a categorical feature, these are its
-    # categories. See `map_to_bins` for the layout.
+    # categories. See `_pad_thresholds` for the layout.
     edges: Array
     # Feature j has the thresholds `edges[starts[j] : starts[j + 1]]`. The shape is (p + 1,).
     starts: NDArray[np.int64]
@@ -306,8 +311,12 @@ class Binner:
             n_features=n_features,
         )
 
-    def check(self) -> None:
-        """Raise ValueError unless the kernels can use these arrays without going out of bounds."""
+    def __getstate__(self) -> dict[str, Any]:
+        # Leaving out the cached `layout` makes sure that an unpickled binner is checked.
+        return {field.name: getattr(self, field.name) for field in fields(self)}
+
+    def _check(self) -> None:
+        """Raise ValueError unless every value falls into one of the bins that ``sizes`` counts."""
         columns = self.columns
         sizes = self.sizes
         starts = self.starts
@@ -340,7 +349,12 @@ class Binner:
 
     @cached_property
     def layout(self) -> BinLayout:
-        """The description of the binned data that the kernels need."""
+        """The description of the binned data that the kernels need.
+
+        The kernels that grow trees rely on the bins to fit it. It is therefore given out only for a
+        well-formed binner, wherever that came from.
+        """
+        self._check()
         p = len(self.columns)
         feature_of_edge = np.repeat(np.arange(p), np.diff(self.starts))
         n_negative = np.bincount(feature_of_edge[self.edges < 0], minlength=p)
@@ -364,7 +378,7 @@ class Binner:
 
     def __call__(self, X: BlockMatrix, n_threads: int = 1) -> Any:
         """Return the bin of each value of X, as a matrix of bytes, which may be sparse if X is."""
-        if X.shape[1] != self.n_features:  # The kernel would read out of bounds.
+        if X.shape[1] != self.n_features:
             raise DataError(f"a block of X has {X.shape[1]} columns, not {self.n_features}")
         X = _check_sparse(X)
         if self.keeps_sparse(X):
@@ -372,19 +386,10 @@ class Binner:
         return self._bin_dense(X, n_threads)
 
     def _bin_sparse(self, X: Csr) -> Csr:
-        from dask_dml.ensemble._kernels.bins import map_stored_values_to_bins
-
         X = X[:, self.columns]
         stored = np.empty(X.nnz, np.uint8)
         features = X.indices.astype(np.int64)
-        map_stored_values_to_bins(
-            X.data.astype(np.float64),
-            features=features,
-            bin_thresholds=self.edges,
-            starts=self.starts,
-            is_category=self.is_category,
-            bins=stored,
-        )
+        _kernels.map_stored_values_to_bins(X.data.astype(np.float64), features, self, stored)
         # After this XOR, the values in the zero bin are 0, and need not be stored.
         stored ^= self.layout.zero_bins.astype(np.uint8)[features]
         bins = scipy.sparse.csr_array((stored, X.indices, X.indptr), shape=X.shape)
@@ -393,22 +398,11 @@ class Binner:
 
     def _bin_dense(self, X: BlockMatrix, n_threads: int) -> NDArray[np.uint8]:
         """Bin a block of any format into a dense matrix, one batch of rows at a time."""
-        from dask_dml.ensemble._kernels.bins import map_to_bins
-
         bins = np.empty((X.shape[0], self.width), np.uint8)
-        n_narrow = self.layout.n_narrow
         batch_size = min(_PIECE_ROWS, max(_PIECE_VALUES // X.shape[1], 1))
 
         def fill(batch: slice) -> None:
-            map_to_bins(
-                as_floats(X[batch]),
-                columns=self.columns,
-                bin_thresholds=self.edges,
-                starts=self.starts,
-                is_category=self.is_category,
-                n_narrow=n_narrow,
-                bins=bins[batch],
-            )
+            _kernels.map_to_bins(as_floats(X[batch]), self, bins[batch])
 
         batches = batch_slices(len(bins), batch_size)
         if min(n_threads, len(batches)) > 1:

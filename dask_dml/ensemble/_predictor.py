@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass, fields, replace
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, NamedTuple, Self
 
 import numpy as np
 from numpy.typing import NDArray
 
+from dask_dml import _kernels
 from dask_dml._numerics.matrix.operations import BlockMatrix, Csr
 from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.serialization import check_arrays, require
@@ -16,14 +17,44 @@ from dask_dml._utils.threads import map_row_batches
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._binning import BinLayout, Binner
 
-if TYPE_CHECKING:
-    from dask_dml.ensemble._kernels.predictions import MoveTable, TreeArrays
-
 # Samples are predicted in batches of this size, so that each batch stays in the CPU cache.
 _PIECE_ROWS = 4096
 # The prediction kernel needs dense data. Sparse data is therefore converted in batches of at most
 # this many values, after dropping the features that no tree uses.
 _DENSE_BATCH_VALUES = 2**22
+# See `Move` in _kernels/trees/predictions.cpp.
+_MOVE = np.dtype(
+    [
+        ("column", np.int64),
+        *((name, np.uint8) for name in ("old_slot", "new_slot", "low", "extent", "high")),
+    ],
+    align=True,
+)
+
+
+class TreeArrays(NamedTuple):
+    """The arrays of a `Trees` object, in the form that the kernels read."""
+
+    # `roots`, `ends` and `outputs` have one entry per tree. Tree t consists of the nodes
+    # `roots[t]:ends[t]`, and contributes to output `outputs[t]`. `bitsets` concatenates the bitsets
+    # that say which bins go left at each split. The other arrays have one entry per node.
+    roots: NDArray[np.int64]
+    ends: NDArray[np.int64]
+    outputs: NDArray[np.int64]
+    columns: NDArray[np.int64]
+    children: NDArray[np.int64]
+    bitset_starts: NDArray[np.int64]
+    bitsets: NDArray[np.uint64]
+    values: Array  # shape (nodes, V); a tree adds to V consecutive outputs
+
+
+class MoveTable(NamedTuple):
+    """A sequence of trees, translated into rules that SIMD code can apply to samples."""
+
+    moves: NDArray[Any]  # the rules of all trees, with dtype `_MOVE`
+    starts: NDArray[np.int64]  # The rules of tree t are `moves[starts[t] : starts[t + 1]]`.
+    # A sample whose label (slot) is s after all the rules of tree t is at node `nodes[t, s]`.
+    nodes: NDArray[np.int64]
 
 
 @dataclass(frozen=True)
@@ -128,7 +159,7 @@ class Trees:
         return np.repeat(np.arange(len(self)), np.diff(self.roots[:, 0], append=len(self.columns)))
 
     def check(self, layout: BinLayout, n_outputs: int) -> None:
-        """Raise ValueError unless the kernels can use these arrays without going out of bounds."""
+        """Raise ValueError unless these arrays are well-formed trees for the given features."""
         n_nodes = len(self.columns)
         columns = self.columns
         children = self.children
@@ -185,35 +216,30 @@ class Trees:
         self, bins: NDArray[np.uint8] | Csr, layout: BinLayout, raw_predictions: Array
     ) -> None:
         """Add each tree's leaf values for the binned samples to ``raw_predictions`` (K, n)."""
-        from dask_dml.ensemble._kernels.predictions import add_predictions
-
         if not len(self):
             return
         if isinstance(bins, np.ndarray):
-            add_predictions(
-                bins,
-                n_narrow=layout.n_narrow,
-                trees=self.kernel_arrays,
-                translated=self._moves,
-                raw_predictions=raw_predictions,
-            )
+            self._add_dense(bins, layout, raw_predictions)
             return
 
         # The kernel needs dense data, so convert the features in use, one batch of rows at a time.
         used_features, trees = self._renumbered
         bins = bins[:, used_features]
+        layout = layout.take(used_features)
         batch_rows = max(_DENSE_BATCH_VALUES // len(used_features), 1)
         for batch in batch_slices(bins.shape[0], batch_rows):
-            dense = layout.densify(bins[batch], used_features)
             contiguous = raw_predictions[:, batch].copy()
-            add_predictions(
-                dense,
-                n_narrow=len(used_features),  # Sparse data has only one-byte features.
-                trees=trees.kernel_arrays,
-                translated=trees._moves,
-                raw_predictions=contiguous,
-            )
+            trees._add_dense(layout.densify(bins[batch]), layout, contiguous)
             raw_predictions[:, batch] = contiguous
+
+    def _add_dense(self, bins: NDArray[np.uint8], layout: BinLayout, out: Array) -> None:
+        _kernels.add_predictions(
+            np.ascontiguousarray(bins),
+            layout=layout,
+            trees=self.kernel_arrays,
+            table=self._moves,
+            raw_predictions=out,
+        )
 
     @cached_property
     def _renumbered(self) -> tuple[NDArray[np.int64], Trees]:
@@ -228,8 +254,6 @@ class Trees:
     @cached_property
     def kernel_arrays(self) -> TreeArrays:
         """The trees as a `TreeArrays` named tuple, which can be passed to kernels."""
-        from dask_dml.ensemble._kernels.predictions import TreeArrays
-
         roots, outputs = self.roots.T.copy()
         return TreeArrays(
             roots=roots,
@@ -249,18 +273,16 @@ class Trees:
         Each split becomes one or more "moves". A move sends the node's samples to the left child if
         their bin lies in a given range.
         """
-        from dask_dml.ensemble._kernels.predictions import MAX_SLOTS, MOVE, MoveTable, build_moves
-
         # The splits' bitsets are stored end to end, so each ends where the next one starts.
         # `rules` has the start of each node's bitset in `words`.
         boundaries = np.append(np.unique(self.rules), len(self.words))
         bitset_ends = boundaries[np.searchsorted(boundaries, self.rules, side="right")]
         table = MoveTable(
-            moves=np.empty(self._count_bit_runs(bitset_ends), MOVE),
+            moves=np.empty(self._count_bit_runs(bitset_ends), _MOVE),
             starts=np.zeros(len(self) + 1, np.int64),
-            nodes=np.zeros((len(self), MAX_SLOTS), np.int64),
+            nodes=np.zeros((len(self), _kernels.MAX_SLOTS), np.int64),
         )
-        build_moves(self.kernel_arrays, bitset_ends, table)
+        _kernels.build_moves(self.kernel_arrays, bitset_ends, table)
         return table
 
     def _count_bit_runs(self, bitset_ends: NDArray[Any]) -> int:
@@ -281,10 +303,10 @@ class Ensemble:
     baseline: Array  # raw prediction before the first tree, shape (K,)
 
     def check(self) -> None:
-        """Raise ValueError unless the kernels can use the model without going out of bounds."""
+        """Raise ValueError unless the model is well formed."""
         check_arrays(np.float64, (self.baseline.size,), baseline=self.baseline)
-        self.binner.check()
-        self.trees.check(self.binner.layout, len(self.baseline))
+        layout = self.binner.layout  # This checks the binner.
+        self.trees.check(layout, len(self.baseline))
 
     def apply(self, X: BlockMatrix) -> NDArray[np.int64]:
         """Return the index of each sample's leaf within each tree, shape (n, trees)."""

@@ -3,13 +3,28 @@
 from __future__ import annotations
 
 import math
+from typing import NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
+from dask_dml import _kernels
 from dask_dml._numerics.matrix.operations import BlockMatrix
 from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._predictor import Ensemble
+
+
+class FeaturePaths(NamedTuple):
+    """Per-node arrays that describe the path from the root to each node."""
+
+    # The nearest ancestor that was created by a split on the same feature as this node, or the root
+    # if there is none.
+    above: NDArray[np.int64]
+    # Consider the splits on the path that use the same feature as the node's parent. At each, some
+    # fraction of the training samples follows the path. This is the product of those fractions.
+    fractions: Array
+    counts: NDArray[np.int64]  # number of distinct features on the path
 
 
 def compute_feature_importances(ensemble: Ensemble) -> Array:
@@ -48,13 +63,6 @@ def compute_shap_values(ensemble: Ensemble, X: BlockMatrix) -> Array:
     Lundberg et al. 2020, "From local explanations to global understanding with explainable AI for
     trees".
     """
-    from dask_dml._numerics.matrix.kernels.simd import LANES
-    from dask_dml.ensemble._kernels.shapley import (
-        FeaturePaths,
-        add_shap_values,
-        trace_feature_paths,
-    )
-
     trees = ensemble.trees
     binner = ensemble.binner
     n_nodes = len(ensemble.trees.columns)
@@ -63,26 +71,25 @@ def compute_shap_values(ensemble: Ensemble, X: BlockMatrix) -> Array:
         fractions=np.empty(n_nodes),
         counts=np.empty(n_nodes, np.int64),
     )
-    trace_feature_paths(trees.kernel_arrays, trees.weights, paths)
+    _kernels.trace_feature_paths(trees.kernel_arrays, trees.weights, paths)
     # Quadrature with n points is exact for polynomials up to degree 2 n - 1. Our integrand's degree
     # is less than the number of distinct features on a path from the root to a leaf.
     max_features = int(paths.counts.max(initial=0))
     n_needed = max(max_features / 2, 1)
-    n_points = math.ceil(n_needed / LANES) * LANES  # rounded up to whole SIMD vectors
+    n_points = math.ceil(n_needed / _kernels.LANES) * _kernels.LANES  # whole SIMD vectors
     points = _make_quadrature(n_points)
 
     shap_values = np.zeros((X.shape[0], len(binner.columns), len(ensemble.baseline)))
     bins = binner.layout.densify(binner(X))
-    n_narrow = binner.layout.n_narrow
     arrays = trees.kernel_arrays
     # The kernel takes one output and eight points at a time.
     for k, values in enumerate(arrays.values.T):
         one_output = arrays._replace(values=values[:, None].copy(), outputs=arrays.outputs + k)
-        for span in batch_slices(n_points, LANES):
+        for span in batch_slices(n_points, _kernels.LANES):
             batch = np.ascontiguousarray(points[:, span])
-            add_shap_values(
+            _kernels.add_shap_values(
                 bins,
-                n_narrow=n_narrow,
+                layout=binner.layout,
                 trees=one_output,
                 paths=paths,
                 points=batch,

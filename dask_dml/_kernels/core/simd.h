@@ -108,6 +108,10 @@ ALWAYS_INLINE Vector operator*(Vector a, Vector b) {
     return from_registers([&](int r) { return a.registers[r] * b.registers[r]; });
 }
 
+ALWAYS_INLINE Vector operator/(Vector a, Vector b) {
+    return from_registers([&](int r) { return a.registers[r] / b.registers[r]; });
+}
+
 ALWAYS_INLINE void operator+=(Vector& a, Vector b) {
     a = a + b;
 }

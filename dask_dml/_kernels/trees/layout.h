@@ -40,6 +40,14 @@ struct BinLayout {
 
     Index width() const { return first_byte(n_features()); }
 
+    // Return the bin of one feature, given the bytes of a dense sample.
+    ALWAYS_INLINE Index get_bin(View<const uint8_t> sample, Index feature) const {
+        if (!is_wide(feature)) {
+            return sample[feature];
+        }
+        return sample[first_byte(feature)] + NARROW_BINS * sample[first_byte(feature) + 1];
+    }
+
     // Require that the arrays fit together. Return the largest number of bins of a feature.
     Index check() const {
         require_shape("offsets", offsets, {n_features() + 1});
