@@ -1,11 +1,13 @@
 """Saved files with flipped, cut, emptied, deleted or swapped parts.
 
 They are refused by an error of this package, or read as they were written. Models are also forged,
-with valid checksums. Those may predict anything or raise an error, but must not crash or hang.
+with valid checksums, and trees are unpickled with altered arrays. Those may predict anything or
+raise an error, also in a warm start, but must not crash or hang.
 """
 
 from __future__ import annotations
 
+import pickle
 import shutil
 from collections.abc import Callable
 from contextlib import suppress
@@ -17,7 +19,7 @@ from tempfile import TemporaryDirectory
 import numpy as np
 import pandas as pd
 import scipy.sparse
-from sklearn.pipeline import make_pipeline
+from sklearn.pipeline import Pipeline, make_pipeline
 
 import dask_dml as dml
 from dask_dml._storage.zarr.atomic_write import load_arrays, save_arrays
@@ -32,6 +34,8 @@ X = np.sin(np.arange(240.0) ** 1.1).reshape(80, 3)
 Y = X[:, 0] > np.cos(np.arange(80.0))
 TABLE = pd.DataFrame({"age": 44 + 9 * X[:, 0], "kind": ["dog", "cat", "owl", "eel"] * 20})
 SPARSE = scipy.sparse.csr_array(np.where(X > 0.3, X, 0.0))
+# Trees need two bytes for the 300 categories of the last column.
+CODES = np.column_stack([np.sin(np.arange(600.0)), np.arange(600.0) % 300])
 LOCAL = dml.Runtime(client="local")
 
 
@@ -116,20 +120,27 @@ def damage(random: np.random.Generator, folder: Path, may_swap: bool) -> str:
 FORGED = {
     "boosting": ([HistGradientBoostingClassifier(max_iter=4, min_samples_leaf=2)], SPARSE),
     "forest": ([TableVectorizer(for_trees=True), RandomForestClassifier(4)], TABLE),
+    "categories": ([RandomForestClassifier(2, categorical_features=[1])], CODES),
     "linear": ([TableVectorizer(), LogisticRegression()], TABLE),
     "clusters": ([PCA(2), KMeans(3)], X),
     "sparse clusters": ([KMeans(3)], SPARSE),
     "splines": ([StandardScaler(), SplineTransformer(), GaussianNB()], X),
 }
+TREES = ("boosting", "forest", "categories")
 ODD_NUMBERS = (-(2**31), -1, 0, 1, 2, 3, 7, 255, 65_536, 2**24, 2**62)
+
+
+@cache
+def fit_pipeline(kind: str) -> Pipeline:
+    steps, rows = FORGED[kind]
+    return make_pipeline(*steps).fit(rows, np.arange(rows.shape[0]) % 3)
 
 
 @cache
 def read_pipeline(kind: str) -> tuple[dict[str, np.ndarray], dict]:
     """Return the arrays and the attributes of a saved pipeline."""
-    steps, rows = FORGED[kind]
     with TemporaryDirectory(prefix="fuzzing-") as folder:
-        dml.save(make_pipeline(*steps).fit(rows, np.arange(80) % 3), f"{folder}/model")
+        dml.save(fit_pipeline(kind), f"{folder}/model")
         return load_arrays(f"{folder}/model")
 
 
@@ -165,7 +176,6 @@ def alter(random: np.random.Generator, value):
 def forge(random: np.random.Generator, folder: Path, kind: str) -> None:
     """Save a pipeline with altered contents, load it, and call all that reads them."""
     arrays, attributes = deepcopy(read_pipeline(kind))
-    rows = FORGED[kind][1]
     for _ in range(random.integers(1, 3)):
         places = list_places(arrays if random.random() < 0.5 else attributes)
         container, key = places[random.integers(len(places))]
@@ -175,14 +185,45 @@ def forge(random: np.random.Generator, folder: Path, kind: str) -> None:
         model = dml.load_model(folder / "forged")
     except dml.errors.DaskDMLError:
         return
-    for name in ("predict", "transform", "shap_values", "apply"):
+    use(model, kind)
+
+
+def forge_pickle(random: np.random.Generator, kind: str) -> None:
+    """Alter an array of pickled trees or of their bins, which no loading checks."""
+    model = deepcopy(fit_pipeline(kind))
+    ensemble = model[-1]._ensemble
+    parts = [vars(part) for part in (ensemble, ensemble.binner, ensemble.trees)]
+    places = [(part, key) for part in parts for key in part if isinstance(part[key], np.ndarray)]
+    container, key = places[random.integers(len(places))]
+    container[key] = alter(random, container[key]).astype(container[key].dtype)
+    use(pickle.loads(pickle.dumps(model)), kind)  # noqa: S301
+
+
+def use(model: Pipeline, kind: str) -> None:
+    """Call all that reads the fitted attributes of a pipeline."""
+    rows = FORGED[kind][1]
+    try:
+        last = model[-1]
+        rows = model[:-1].transform(rows) if len(model) > 1 else rows
+    except Exception:  # noqa: BLE001 - any error is allowed
+        return
+    for name in ("predict", "transform", "shap_values", "apply", "staged_predict"):
+        for some_rows in (rows, rows[:3]):  # Trees treat a few rows differently.
+            with suppress(Exception):
+                list(getattr(last, name)(some_rows))
+    if kind in TREES:
         with suppress(Exception):
-            getattr(model[-1], name)(model[:-1].transform(rows) if len(model) > 1 else rows)
+            last.set_params(warm_start=True, **{last._max_iter_name: 5})
+            last.fit(rows, np.arange(rows.shape[0]) % 3)
 
 
 def attempt(random: np.random.Generator, folder: Path) -> None:
-    if random.random() < 0.5:
+    choice = random.random()
+    if choice < 0.4:
         forge(random, folder, str(random.choice(list(FORGED))))
+        return
+    if choice < 0.6:
+        forge_pickle(random, str(random.choice(TREES)))
         return
     kind = str(random.choice(list(KINDS)))
     source, expected = saved(kind)
