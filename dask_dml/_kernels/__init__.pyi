@@ -1,6 +1,7 @@
 # The C++ sources document the kernels. Every array must be C-ordered and have exactly its dtype.
 
-from typing import Literal
+from collections.abc import Sequence
+from typing import Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -9,7 +10,12 @@ from dask_dml._numerics.loss.compiled import CompiledLoss, TermArrays
 from dask_dml._solvers.linear_sums.dense_sums import GramPlan, LinearModel, Targets
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._binning import BinLayout, Binner
+from dask_dml.ensemble._block_state import BlockArrays, Partition
+from dask_dml.ensemble._booster import SplitSettings
+from dask_dml.ensemble._gradients import Derivatives
+from dask_dml.ensemble._grower import FlatTrees, Growth, NodeTable, Splits, TreeParameters
 from dask_dml.ensemble._predictor import MoveTable, TreeArrays
+from dask_dml.ensemble._quantization import GradientStats, Integers
 from dask_dml.ensemble._shap import FeaturePaths
 
 INSTRUCTION_SET: Literal["avx2", "baseline"]
@@ -84,7 +90,91 @@ def add_dense_gradient(
 
 # cluster/ and recommendation/
 
-# trees/, for growing them
+# trees/gradients.cpp
+
+TRAINING: int
+VALIDATION: int
+N_EXPONENTS: int
+EXPONENT_BIAS: int
+MAX_HESSIAN_BITS: int
+
+def store_gradients(
+    derivatives: Derivatives,
+    weight: Array,
+    is_drawn: NDArray[np.bool_],
+    start: int,
+    contributions: NDArray[np.int32],
+    stats: GradientStats,
+) -> None: ...
+def quantize_gradients(
+    contributions: NDArray[np.int32], first: int, seed: int, scales: NDArray[Any]
+) -> None: ...
+def count_exponents(bits: NDArray[np.int32], counts: NDArray[np.int64]) -> None: ...
+def add_losses(
+    loss: Array,
+    weight: Array,
+    is_validation: NDArray[np.bool_],
+    loss_sums: Array,
+    weight_sums: Array,
+) -> None: ...
+
+# trees/partition.cpp
+
+IN_BAG: int
+OUT_OF_BAG: int
+
+def init_sample_indices(is_drawn: NDArray[np.bool_], partition: Partition) -> None: ...
+def partition_samples(
+    blocks: Sequence[BlockArrays],
+    layout: BinLayout,
+    n_done: Sequence[int],
+    splits: Splits,
+    scratch: NDArray[np.int32],
+) -> None: ...
+def add_leaf_values(
+    partition: Partition,
+    first_group: int,
+    leaves: NDArray[np.int64],
+    outputs: NDArray[np.int64],
+    values: Array,
+    raw_predictions: Array,
+) -> None: ...
+
+# trees/histograms.cpp
+
+HESSIANS: int
+COUNT_BITS: int
+
+def build_histograms(
+    blocks: Sequence[BlockArrays],
+    layout: BinLayout,
+    scales: NDArray[Any],
+    nodes: NDArray[np.int64],
+    histograms: Integers,
+) -> None: ...
+
+# trees/splits.cpp
+
+CHILDREN_PER_BUILT_NODE: int
+SEARCH_TASK_BINS: int
+
+def find_best_splits(
+    built: NDArray[np.int64],
+    pool: Integers,
+    first_slot: int,
+    table: NodeTable,
+    first_child: int,
+    features: TreeParameters,
+    settings: SplitSettings,
+    scales: NDArray[Any],
+    is_allowed: NDArray[np.bool_],
+) -> None: ...
+
+# trees/selection.cpp
+
+def split_best_nodes(growth: Growth) -> None: ...
+def bound_children(growth: Growth, parents: NDArray[np.int64]) -> None: ...
+def flatten_trees(growth: Growth, flat: FlatTrees, flat_lengths: NDArray[np.int64]) -> None: ...
 
 # trees/bins.cpp
 

@@ -19,6 +19,11 @@ void bind_wide_sums(Module& module);
 // cluster/ and recommendation/
 
 // trees/, for growing them
+void bind_gradients(Module& module);
+void bind_partition(Module& module);
+void bind_histograms(Module& module);
+void bind_splits(Module& module);
+void bind_selection(Module& module);
 
 // trees/, for forests and predictions
 void bind_bins(Module& module);
@@ -82,6 +87,11 @@ void fill_module(Module& module) {
     // cluster/ and recommendation/
 
     // trees/, for growing them
+    bind_gradients(module);
+    bind_partition(module);
+    bind_histograms(module);
+    bind_splits(module);
+    bind_selection(module);
 
     // trees/, for forests and predictions
     bind_bins(module);

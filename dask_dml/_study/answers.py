@@ -27,7 +27,7 @@ from dask_dml._utils.serialization import get_fields
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._binning import BinningSample
 from dask_dml.ensemble._gradients import BoostingSums, Histograms
-from dask_dml.ensemble._kernels.histograms import GradientStats
+from dask_dml.ensemble._quantization import GradientStats
 from dask_dml.errors import IncompatibleError
 from dask_dml.metrics._plan import ScoredSamples
 from dask_dml.metrics._r2 import SquaredErrors

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, Self
 import numpy as np
 from numpy.typing import NDArray
 
+from dask_dml import _kernels
 from dask_dml._engine.query import Block, Query
 from dask_dml._engine.solver import check_convergence
 from dask_dml._engine.sums import Payload, SumRecord
@@ -21,18 +22,20 @@ from dask_dml._utils.arrays import weights_or_ones
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble import _solver
 from dask_dml.ensemble._block_state import (
+    BlockArrays,
     HistogramQuery,
     InitBlockState,
     StartTrees,
     TreeBlockState,
 )
 from dask_dml.ensemble._grower import GrownTrees, TreeGrower, TreeParameters, with_siblings
+from dask_dml.ensemble._kernels import nodes as numba_nodes
 from dask_dml.ensemble._kernels.impurity import (
     WRONG_HISTOGRAMS,
     ImpuritySettings,
     find_purest_splits,
 )
-from dask_dml.ensemble._kernels.partition import IN_BAG, OUT_OF_BAG, has_sparse_blocks
+from dask_dml.ensemble._kernels.partition import IN_BAG, has_sparse_blocks, locate_blocks
 from dask_dml.ensemble._kernels.sparse_histograms import (
     NODE_FEATURES,
     NODE_INDEX,
@@ -41,6 +44,7 @@ from dask_dml.ensemble._kernels.sparse_histograms import (
     build_sparse_histograms,
     draw_bootstrap,
 )
+from dask_dml.ensemble._kernels.splits import FeatureInfo
 from dask_dml.ensemble._predictor import Trees
 from dask_dml.ensemble._solver import EnsembleSolver, EnsembleState, TrainingSetup
 from dask_dml.errors import FitError
@@ -111,7 +115,7 @@ class ForestBlockState(TreeBlockState):
     last row counts those trees.
     """
 
-    _updated_groups = slice(OUT_OF_BAG, OUT_OF_BAG + 1)
+    _first_updated_group = _kernels.OUT_OF_BAG
     weights_and_targets: NDArray[np.int64] | None = None  # see `build_sparse_histograms`
 
     def _reset_raw_predictions(self, objective: ForestObjective) -> Array:
@@ -263,7 +267,8 @@ class BuildSparseHistograms(HistogramQuery[SparseHistograms]):
 
     is_aggregate = True
 
-    def _build(self, states: Sequence[Any], addresses: NDArray[Any]) -> SparseHistograms:
+    def _build(self, states: Sequence[Any], blocks: Sequence[BlockArrays]) -> SparseHistograms:
+        addresses = locate_blocks(blocks)
         objective = self.start.objective
         layout = states[0].layout
         pool = states[0].buffer_pool
@@ -337,6 +342,8 @@ class ForestSolver(EnsembleSolver):
         self._n_features = n_features
         self._prior = prior
         layout = parameters.layout
+        self._features = FeatureInfo(layout.offsets, layout.zero_bins, parameters.monotonic_cst)
+        self._category_flags = layout.is_category if layout.is_category.any() else None
         sizes = np.diff(layout.offsets)
         self._feature_of_bin = np.repeat(np.arange(len(sizes), dtype=np.int32), sizes)
         self._cells_per_feature = layout.max_bins << objective.cell_format.class_bits
@@ -446,7 +453,7 @@ class ForestSolver(EnsembleSolver):
                 starts=cell_starts[first_node : stop_node + 1],
                 examined=examined[first_node:stop_node],
                 first_child=first_child + 2 * first_node,
-                table=grower.table,
+                table=numba_nodes.NodeTable(*grower.table),
                 features=self._features,
                 category_flags=self._category_flags,
                 feature_of_bin=self._feature_of_bin,

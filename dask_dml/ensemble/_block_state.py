@@ -21,6 +21,7 @@ from weakref import WeakValueDictionary
 import numpy as np
 from numpy.typing import NDArray
 
+from dask_dml import _kernels
 from dask_dml._engine.data_summary import EncodeTarget
 from dask_dml._engine.query import A, Block, Query, ShardResult, StaleBlockError, Step
 from dask_dml._engine.sums import TreeSum
@@ -32,16 +33,6 @@ from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._binning import BinLayout, split_offset
 from dask_dml.ensemble._grower import GrownTrees, Splits
-from dask_dml.ensemble._kernels.partition import (
-    BLOCK_ADDRESSES,
-    IN_BAG,
-    OUT_OF_BAG,
-    BlockAddresses,
-    add_leaf_values,
-    has_sparse_blocks,
-    init_sample_indices,
-    partition_samples,
-)
 from dask_dml.ensemble._predictor import Trees
 
 BLOCK_STATE = "rows"
@@ -79,6 +70,58 @@ class BlockSamples(NamedTuple):
         if self.weight is None:
             return ~self.is_validation
         return ~self.is_validation & (self.weight > 0.0)
+
+
+class Partition(NamedTuple):
+    """Which samples of a block are in which node."""
+
+    # For each tree, the indices of the samples, ordered so that those of a node are adjacent.
+    sample_indices: NDArray[np.int32]
+    # An array of shape (nodes, 2, 2). Its entry `[node, group]` is the (start, stop) of a node's
+    # samples in the flattened `sample_indices`, where `group` is IN_BAG or OUT_OF_BAG.
+    spans: NDArray[np.int64]
+
+
+class DenseBins(NamedTuple):
+    """Dense binned data; see `_kernels/trees/layout.h`."""
+
+    by_rows: NDArray[np.uint8]
+    by_columns: NDArray[np.uint8] | None = None  # its transpose
+
+
+class SparseBins(NamedTuple):
+    """Sparse binned data, both as a CSR and as a CSC matrix."""
+
+    row_starts: NDArray[np.int64]
+    row_bins: NDArray[np.uint32]  # numbered across all features, as in a histogram
+    column_starts: NDArray[np.int64]
+    column_rows: NDArray[np.int32]
+    column_bins: NDArray[np.uint8]
+
+    @classmethod
+    def unpack(cls, bins: Any, layout: BinLayout) -> Self:
+        """Convert a CSR array, which stores each bin XOR its feature's zero bin."""
+        csc = bins.tocsc()
+        zero_bins = layout.zero_bins
+        row_bins = layout.offsets[bins.indices] + (bins.data ^ zero_bins[bins.indices])
+        return cls(
+            row_starts=bins.indptr.astype(np.int64),
+            row_bins=row_bins.astype(np.uint32),
+            column_starts=csc.indptr.astype(np.int64),
+            column_rows=csc.indices.astype(np.int32),
+            column_bins=csc.data ^ np.repeat(zero_bins.astype(np.uint8), np.diff(csc.indptr)),
+        )
+
+
+class BlockArrays(NamedTuple):
+    """What the kernels read of a block. It is valid only while the block's state is open."""
+
+    partition: Partition
+    # For each tree, what each sample contributes: its gradient and hessian, or its number of draws.
+    contributions: NDArray[np.int32]
+    # A block has exactly one of these.
+    dense: DenseBins | None
+    sparse: SparseBins | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -238,83 +281,33 @@ class HistogramQuery(Query[A]):
         if not state.has_started(self.start):
             state.start(block.X, self.start)
 
-    def _build(self, states: Sequence[Any], addresses: NDArray[Any]) -> A:
-        """Build the histograms, given the blocks' states and their `BlockAddresses`."""
+    def _build(self, states: Sequence[Any], blocks: Sequence[BlockArrays]) -> A:
+        """Build the histograms, given the blocks' states and their arrays."""
         raise NotImplementedError
 
 
-def partition_blocks(states: Sequence[TreeBlockState], splits: Splits) -> NDArray[Any]:
+def partition_blocks(states: Sequence[TreeBlockState], splits: Splits) -> list[BlockArrays]:
     """Move each block's samples into the children of the splits that it has not applied yet.
 
-    Returns the `BlockAddresses` of the blocks. Raises StaleBlockError if a block has missed a split
-    that comes before the given ones.
+    Returns the arrays of the blocks. Raises StaleBlockError if a block has missed a split that
+    comes before the given ones.
     """
     n_done = [state.n_splits - splits.first for state in states]  # of the given splits
     if min(n_done) < 0:
         raise StaleBlockError
-    addresses = np.array([state.locate(splits.n_nodes) for state in states], BLOCK_ADDRESSES)
+    blocks = [state.locate(splits.n_nodes) for state in states]
     if min(n_done) < len(splits.table):
-        layout = states[0].layout
         n_rows = max(len(state.samples.target) for state in states)
-        scratch = states[0].buffer_pool.empty((2 * n_rows,), np.int32)
-        has_sparse = has_sparse_blocks(addresses)
-        partition_samples.variant(has_sparse)(
-            addresses,
-            n_narrow=layout.n_narrow,
-            zero_bins=layout.zero_bins if has_sparse else None,
-            n_done=np.array(n_done, np.int64),
-            splits=splits.table,
-            bitsets=splits.bitsets,
-            scratch=scratch,
+        _kernels.partition_samples(
+            blocks,
+            layout=states[0].layout,
+            n_done=n_done,
+            splits=splits,
+            scratch=states[0].buffer_pool.empty((2 * n_rows,), np.int32),
         )
         for state in states:
             state.n_splits = max(splits.first + len(splits.table), state.n_splits)
-    return addresses
-
-
-def _unpack_sparse_bins(bins: Any, layout: BinLayout) -> dict[str, NDArray[Any]]:
-    """Return the arrays of sparse binned data, named as the fields of `BlockAddresses`."""
-    # The kernels read sparse data by rows (CSR, with bins numbered across all features) and by
-    # columns (CSC). Each stored value is the bin XOR its feature's zero bin, which we undo.
-    csc = bins.tocsc()
-    zero_bins = layout.zero_bins
-    row_bins = layout.offsets[bins.indices] + (bins.data ^ zero_bins[bins.indices])
-    row_bins = row_bins.astype(np.uint32)
-    return {
-        "row_bins": row_bins,
-        "row_starts": bins.indptr.astype(np.int64),
-        "column_bins": csc.data ^ np.repeat(zero_bins.astype(np.uint8), np.diff(csc.indptr)),
-        "column_starts": csc.indptr.astype(np.int64),
-        "column_rows": csc.indices.astype(np.int32),
-    }
-
-
-class _BinnedData:
-    """A block's binned data in the forms that the kernels read; see `BlockAddresses`."""
-
-    def __init__(self, bins: Any, layout: BinLayout, has_column_copy: bool) -> None:
-        if isinstance(bins, np.ndarray):
-            by_rows = np.ascontiguousarray(bins)
-            by_columns = np.asfortranarray(bins) if has_column_copy else by_rows
-            # The addresses are valid only as long as these arrays are referenced.
-            self._arrays: Sequence[NDArray[Any]] = by_rows, by_columns
-            row_stride, column_stride = by_columns.strides
-            self.address_fields = {
-                "row_bins": by_rows.ctypes.data,
-                "row_starts": 0,  # This null address marks the block as dense.
-                "column_bins": by_columns.ctypes.data,
-                "row_stride": row_stride,
-                "column_stride": column_stride,
-                "column_starts": 0,
-                "column_rows": 0,
-            }
-            return
-
-        arrays = _unpack_sparse_bins(bins, layout)
-        self._arrays = list(arrays.values())
-        self.address_fields = {name: array.ctypes.data for name, array in arrays.items()}
-        # `partition_samples` expands one column at a time, and reads it with these strides.
-        self.address_fields.update(row_stride=1, column_stride=0)
+    return blocks
 
 
 class TreeBlockState(PagedState):
@@ -324,8 +317,8 @@ class TreeBlockState(PagedState):
     running an old one.
     """
 
-    # The groups of samples whose raw predictions a new tree updates.
-    _updated_groups = slice(IN_BAG, OUT_OF_BAG + 1)
+    # A new tree updates the raw predictions of this group of samples, and of any later one.
+    _first_updated_group = _kernels.IN_BAG
 
     def __init__(self, samples: BlockSamples, layout: BinLayout) -> None:
         super().__init__()
@@ -336,13 +329,13 @@ class TreeBlockState(PagedState):
         self._n_finished = _INVALID  # number of trees included in `raw_predictions`
         self.raw_predictions = np.empty((0, 0))  # one row per output
         self._baseline = b""  # the baseline that the raw predictions started from
-        self._data: _BinnedData | None = None
+        self._dense: DenseBins | None = None
+        self._sparse: SparseBins | None = None
         self.n_splits = _NOT_GROWING  # how many splits of the current trees have been applied
-        # See `BlockAddresses` for these three arrays.
+        # See `BlockArrays` for these three arrays.
         self.sample_indices = np.empty((0, 0), np.int32)
         self._contributions = np.empty((0, 0), np.int32)
         self.spans = np.empty((0, 2, 2), np.int64)
-        self._addresses: BlockAddresses | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
         # The raw predictions move with their block, because recomputing them requires all trees.
@@ -369,16 +362,21 @@ class TreeBlockState(PagedState):
 
     def attach(self, bins: BlockMatrix) -> None:
         """Let the kernels read the block's binned features, until the state is paged out."""
-        if self._data is None:
-            # A column-major copy speeds up splitting, but doubles the memory of the bins.
-            is_small = self.samples.n_total * bins.shape[1] <= _MAX_COPY_BYTES
-            has_column_copy = is_small and not self.has_fit_evicted
-            self._data = _BinnedData(bins, self.layout, has_column_copy)
+        if self._dense is not None or self._sparse is not None:
+            return
+        if not isinstance(bins, np.ndarray):
+            self._sparse = SparseBins.unpack(bins, self.layout)
+            return
+        # A column-major copy speeds up splitting, but doubles the memory of the bins.
+        is_small = self.samples.n_total * bins.shape[1] <= _MAX_COPY_BYTES
+        has_column_copy = is_small and not self.has_fit_evicted
+        by_columns = np.ascontiguousarray(bins.T) if has_column_copy else None
+        self._dense = DenseBins(np.ascontiguousarray(bins), by_columns)
 
     def _swap_attributes(self, swap: Swap) -> None:
         with self._predictions_lock:
-            self._data = None
-            self._addresses = None
+            self._dense = None
+            self._sparse = None
             vars(self).update({name: swap(name, value) for name, value in vars(self).items()})
             self.samples = BlockSamples._make(map(swap, BlockSamples._fields, self.samples))
 
@@ -405,9 +403,8 @@ class TreeBlockState(PagedState):
         if self.sample_indices.shape != shape:
             self.sample_indices = np.empty(shape, np.int32)
         self._reserve_nodes(n_trees)
-        init_sample_indices(is_drawn, self.sample_indices, self.spans)
+        _kernels.init_sample_indices(is_drawn, Partition(self.sample_indices, self.spans))
         self.n_splits = 0
-        self._addresses = None  # The arrays may have been replaced.
 
     def _begin_trees(self, objective: Any, n_finished: int) -> tuple[Any, NDArray[np.bool_]]:
         """Fill ``_contributions``, with one row for each of the next trees.
@@ -475,33 +472,24 @@ class TreeBlockState(PagedState):
 
     def _add_leaves(self, grown: GrownTrees) -> None:
         """Add the value of each leaf to the raw predictions of the samples that are in it."""
-        spans = np.ascontiguousarray(self.spans[grown.leaves, self._updated_groups])
-        add_leaf_values(
-            self.sample_indices.ravel(),
-            spans=spans,
+        _kernels.add_leaf_values(
+            Partition(self.sample_indices, self.spans),
+            first_group=self._first_updated_group,
+            leaves=grown.leaves,
             outputs=grown.outputs,
             values=grown.values,
             raw_predictions=self.raw_predictions,
         )
 
     def _reserve_nodes(self, n_nodes: int) -> None:
-        """Enlarge ``spans`` to at least ``n_nodes`` rows, which invalidates its address."""
+        """Enlarge ``spans`` to at least ``n_nodes`` rows."""
         if n_nodes > len(self.spans):
             spans = np.empty((max(2 * n_nodes, _MIN_NODES), 2, 2), np.int64)
             spans[: len(self.spans)] = self.spans
             self.spans = spans
-            self._addresses = None
 
-    def locate(self, n_nodes: int) -> BlockAddresses:
-        """Return the addresses of the block's arrays, after making room for ``n_nodes`` nodes."""
+    def locate(self, n_nodes: int) -> BlockArrays:
+        """Return the block's arrays, after making room for ``n_nodes`` nodes."""
         self._reserve_nodes(n_nodes)
-        if self._addresses is None:
-            assert self._data is not None
-            self._addresses = BlockAddresses(
-                n_samples=len(self.samples.target),
-                sample_indices=self.sample_indices.ctypes.data,
-                spans=self.spans.ctypes.data,
-                contributions=self._contributions.ctypes.data,
-                **self._data.address_fields,
-            )
-        return self._addresses
+        partition = Partition(self.sample_indices, self.spans)
+        return BlockArrays(partition, self._contributions, self._dense, self._sparse)

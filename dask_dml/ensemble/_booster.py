@@ -6,11 +6,12 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
+from dask_dml import _kernels
 from dask_dml._engine.executor import Executor
 from dask_dml._engine.query import Query
 from dask_dml._engine.solver import check_convergence
@@ -27,23 +28,14 @@ from dask_dml.ensemble._gradients import (
     BuildResidualHistograms,
 )
 from dask_dml.ensemble._grower import TreeGrower, TreeParameters, with_siblings
-from dask_dml.ensemble._kernels.histograms import (
-    HESSIANS,
-    GradientStats,
-    Integers,
-    choose_histogram_dtype,
-)
-from dask_dml.ensemble._kernels.scores import TRAINING, VALIDATION
-from dask_dml.ensemble._kernels.splits import SplitSettings, find_best_splits
 from dask_dml.ensemble._leaf_quantiles import QuantileSearch
+from dask_dml.ensemble._quantization import GradientStats, Integers, choose_histogram_dtype
 from dask_dml.ensemble._solver import EnsembleSolver, EnsembleState, TrainingSetup
 from dask_dml.errors import IncompatibleError
 
 # Each request for histograms costs a few milliseconds on a cluster. A tree that has reached its
 # leaf limit is therefore finished early, once only this fraction of its splits could still change.
 _FINAL_SPLITS_FRACTION = 1 / 32
-# The search for splits runs on several threads. Each task handles about this many histogram bins.
-_TASK_BINS = 16_384
 # One tree may change a log or log-odds prediction by at most this much. The hessian of a rare class
 # is so small that a full Newton step would overshoot, and the following steps would diverge.
 _MAX_STEP = 2.0
@@ -54,6 +46,16 @@ _TINY = 1e-200
 # The trees of an iteration grow in groups whose histograms take about this much memory. The free
 # memory is checked only if they take more.
 _SMALL_POOL_BYTES = 2**26
+
+
+class SplitSettings(NamedTuple):
+    """The settings that all splits of a tree share."""
+
+    l1_regularization: float
+    l2_regularization: float
+    min_samples_leaf: float
+    min_hessian_leaf: float
+    min_gain: float
 
 
 @dataclass(frozen=True)
@@ -207,7 +209,7 @@ class BoostingSolver(EnsembleSolver):
         assert grower is not None
         if self._quantile_search is not None:
             # The hessians of a pinball loss are 1, so their sums are the sample weights.
-            self._quantile_search.narrow(result.sums[:, HESSIANS])
+            self._quantile_search.narrow(result.sums[:, _kernels.HESSIANS])
             quantiles = self._quantile_search.values
             return state if quantiles is None else self._use_quantiles(state, grower, quantiles)
         self._find_best_splits(grower, result.sums)
@@ -268,7 +270,7 @@ class BoostingSolver(EnsembleSolver):
         """Reset the split settings and the stored histograms, and return the next grower."""
         if self._objective.loss.has_relative_hessian:
             # These hessians depend on the unit of the target, so scale the limit by their mean.
-            mean_hessian = sums.stats[0].total_hessian / max(sums.weight[TRAINING], _TINY)
+            mean_hessian = sums.stats[0].total_hessian / max(sums.weight[_kernels.TRAINING], _TINY)
             min_hessian = self._settings.splits.min_hessian_leaf * float(mean_hessian)
             self._split_settings = self._settings.splits._replace(min_hessian_leaf=min_hessian)
         # Leaf values are later multiplied by the learning rate.
@@ -303,8 +305,8 @@ class BoostingSolver(EnsembleSolver):
         return replace(
             state,
             curve=curve,
-            value=float(losses[TRAINING]),
-            validation_loss=float(losses[VALIDATION]),
+            value=float(losses[_kernels.TRAINING]),
+            validation_loss=float(losses[_kernels.VALIDATION]),
             n_iter=n_iter,
             reason=check_convergence(progress, self.stopping.tol, n_iter, self._max_iter),
             is_between=n_iter == state.n_iter,  # Without new trees, there is no round to report.
@@ -340,23 +342,22 @@ class BoostingSolver(EnsembleSolver):
         n_built = len(histograms)
         built = grower.pending[self._n_examined :][:n_built]
         self._n_examined += n_built
-        n_per_task = max(_TASK_BINS // self._n_bins, 1)
+        n_per_task = max(_kernels.SEARCH_TASK_BINS // self._n_bins, 1)
         first_slot = self._reserve_histograms(n_built)
-        first_child = grower.reserve(4 * n_built)  # A node and its sibling have four children.
+        first_child = grower.reserve(_kernels.CHILDREN_PER_BUILT_NODE * n_built)
         is_allowed = self._select_features(grower, built)
-        find_splits = find_best_splits.variant(self._dtype, self._category_flags is not None)
+        slots = self._pool[first_slot : first_slot + n_built]
 
         def search(first: int) -> None:
             stop = first + n_per_task
-            find_splits(
-                histograms[first:stop],
-                built=built[first:stop],
-                first_slot=first_slot + first,
-                first_child=first_child + 4 * first,
+            slots[first:stop] = histograms[first:stop]
+            _kernels.find_best_splits(
+                built[first:stop],
                 pool=self._pool,
+                first_slot=first_slot + first,
                 table=grower.table,
-                features=self._features,
-                category_flags=self._category_flags,
+                first_child=first_child + _kernels.CHILDREN_PER_BUILT_NODE * first,
+                features=self._parameters,
                 settings=self._split_settings,
                 scales=self._scales,
                 is_allowed=is_allowed[2 * first : 2 * stop],
@@ -395,7 +396,7 @@ class BoostingSolver(EnsembleSolver):
         """
         settings = self._settings
         nodes = grower.table.nodes
-        n_columns = len(self._features.zero_bins)
+        n_columns = len(self._parameters.layout.zero_bins)
         groups = settings.interaction_groups
         draws_features = min(settings.tree_feature_fraction, settings.node_feature_fraction) < 1
         if not groups and not draws_features:

@@ -17,6 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 from sklearn.base import BaseEstimator, ClassifierMixin, RegressorMixin
 
+from dask_dml import _kernels
 from dask_dml._compat.sklearn import get_sign
 from dask_dml._numerics.loss.losses import Loss
 from dask_dml._numerics.matrix.sampling import is_sampled
@@ -24,7 +25,6 @@ from dask_dml._partitions.base_dataset import Parties
 from dask_dml._utils.arrays import squeeze_outputs, take_optional
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._block_state import BlockSamples
-from dask_dml.ensemble._kernels.scores import TRAINING, VALIDATION
 from dask_dml.ensemble._predictor import Trees
 from dask_dml.metrics._plan import record_warnings
 from dask_dml.metrics._ranking import ScoreGrid
@@ -142,7 +142,9 @@ class BlockScorer:
         A set that has no samples here has no entry.
         """
         summaries: dict[int, Any] = {}
-        for part, indices in zip((TRAINING, VALIDATION), select_scored_rows(samples), strict=True):
+        for part, indices in zip(
+            (_kernels.TRAINING, _kernels.VALIDATION), select_scored_rows(samples), strict=True
+        ):
             if len(indices):
                 summaries[part] = self._summarize_rows(samples, raw_predictions, indices)
         return summaries
@@ -197,14 +199,17 @@ class EarlyStopping:
         """
         scores: Any = -losses
         if self.block_scorer is not None:
-            scores = [self.block_scorer.finish(summaries.get(n)) for n in (TRAINING, VALIDATION)]
+            scores = [
+                self.block_scorer.finish(summaries.get(n))
+                for n in (_kernels.TRAINING, _kernels.VALIDATION)
+            ]
         elif self.score_model is not None:
             scores = self.score_model(trees, baseline)
         return np.concatenate([losses, scores])
 
     def _get_monitored(self, curve: Array) -> Array:
         """Return the scores that guide stopping, from the start of this fit; NaN becomes -inf."""
-        part = VALIDATION if self.has_validation_set else TRAINING
+        part = _kernels.VALIDATION if self.has_validation_set else _kernels.TRAINING
         scores = curve[len(self.initial_curve) :, SCORES][:, part]
         return np.asarray(np.where(np.isnan(scores), -np.inf, scores))
 

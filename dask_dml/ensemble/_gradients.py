@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 import numpy as np
 from numpy.typing import NDArray
 
+from dask_dml import _kernels
 from dask_dml._engine.sums import Payload, add_all
 from dask_dml._numerics.loss.compiled import make_loss_evaluator
 from dask_dml._numerics.loss.losses import Loss
@@ -17,27 +18,11 @@ from dask_dml._numerics.matrix.operations import BlockMatrix
 from dask_dml._numerics.matrix.sampling import is_sampled
 from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.typing import Array
-from dask_dml.ensemble._block_state import HistogramQuery, TreeBlockState
-from dask_dml.ensemble._kernels.histograms import (
-    GRADIENT_SCALE,
-    GradientScale,
-    GradientStats,
-    Integers,
-    build_histograms,
-    build_packed_histograms,
-    quantize_gradients,
-)
-from dask_dml.ensemble._kernels.partition import IN_BAG, has_sparse_blocks
-from dask_dml.ensemble._kernels.scores import (
-    EXPONENT_BIAS,
-    N_EXPONENTS,
-    Derivatives,
-    add_losses,
-    count_exponents,
-    store_gradients,
-)
-from dask_dml.ensemble._leaf_quantiles import OFFSETS, bin_digits, rank_residuals
+from dask_dml.ensemble._binning import BinLayout
+from dask_dml.ensemble._block_state import BlockArrays, DenseBins, HistogramQuery, TreeBlockState
+from dask_dml.ensemble._leaf_quantiles import DIGIT_LAYOUT, bin_digits, rank_residuals
 from dask_dml.ensemble._predictor import Trees
+from dask_dml.ensemble._quantization import GRADIENT_SCALE, GradientScale, GradientStats, Integers
 from dask_dml.errors import DataError
 
 if TYPE_CHECKING:  # Workers import scikit-learn only if a scorer is used.
@@ -60,6 +45,16 @@ class BoostingObjective(NamedTuple):
     subsample: float
     seed: int
     scorer: BlockScorer | None  # computes the scores for early stopping, unless the loss is used
+
+
+class Derivatives(NamedTuple):
+    """The derivatives of the loss for m samples and K outputs; each has shape (K, m)."""
+
+    gradient: Array
+    hessian: Array
+    # If outputs are coupled, as in softmax, the true hessian diagonal is `hessian - coupling**2`.
+    # Otherwise, this array is empty.
+    coupling: Array
 
 
 @dataclass(frozen=True)
@@ -119,8 +114,8 @@ class BoostingSums:
 
 
 def _count_magnitudes(bits: NDArray[np.int32]) -> NDArray[np.int64]:
-    counts = np.zeros((2, N_EXPONENTS), np.int64)
-    count_exponents(bits, counts)
+    counts = np.zeros((2, _kernels.N_EXPONENTS), np.int64)
+    _kernels.count_exponents(bits, counts)
     return counts
 
 
@@ -133,7 +128,7 @@ def _compute_typical(counts: NDArray[np.int64]) -> float:
     if not n_positive[-1]:
         return 0.0
     exponent = np.argmax(n_positive > _TYPICAL_QUANTILE * (n_positive[-1] - 1))
-    return float(2.0 ** (exponent - EXPONENT_BIAS))
+    return float(2.0 ** (exponent - _kernels.EXPONENT_BIAS))
 
 
 def _transpose_for_kernel(values: Array | None) -> Array:
@@ -201,20 +196,19 @@ class BoostingBlockState(TreeBlockState):
                 hessian=_transpose_for_kernel(terms.hessian),
                 coupling=_transpose_for_kernel(terms.coupling),
             )
-            store_gradients(
+            _kernels.store_gradients(
                 derivatives,
                 weight=weight,
-                is_drawn=is_drawn,
+                is_drawn=is_drawn[batch],
                 start=batch.start,
-                memory=self._contributions,
+                contributions=self._contributions,
                 # The fields are views, so the kernel updates `stats`.
                 stats=GradientStats(*stats),
             )
-            add_losses(
+            _kernels.add_losses(
                 terms.loss,
                 weight=weight,
-                is_validation=samples.is_validation,
-                start=batch.start,
+                is_validation=samples.is_validation[batch],
                 loss_sums=loss_sums,
                 weight_sums=weight_sums,
             )
@@ -252,7 +246,7 @@ class BoostingBlockState(TreeBlockState):
         """
         is_packed = scales[0]["hessian_bits"] > 0
         if is_packed and not self._is_quantized:
-            quantize_gradients(self._contributions, self.samples.first, self._seed, scales)
+            _kernels.quantize_gradients(self._contributions, self.samples.first, self._seed, scales)
         self._is_quantized = True
 
     def bin_residuals(
@@ -271,7 +265,8 @@ class BoostingBlockState(TreeBlockState):
             return bin_digits(ranks)
         # Out-of-bag samples keep the -1, which matches no residual.
         upper_of_sample = np.full(len(ranks), -1)
-        for (start, stop), upper_bits in zip(self.spans[leaves, IN_BAG], upper, strict=True):
+        spans = self.spans[leaves, _kernels.IN_BAG]
+        for (start, stop), upper_bits in zip(spans, upper, strict=True):
             upper_of_sample[self.sample_indices[0, start:stop]] = upper_bits
         return bin_digits(ranks, upper_of_sample)
 
@@ -300,32 +295,20 @@ class BuildHistograms(HistogramQuery[Histograms]):
 
     is_aggregate = True
 
-    def _build(self, states: Sequence[BoostingBlockState], addresses: NDArray[Any]) -> Histograms:
-        layout = states[0].layout
-        return self._sum(states, addresses, layout.n_narrow, layout.offsets)
+    def _build(
+        self, states: Sequence[BoostingBlockState], blocks: Sequence[BlockArrays]
+    ) -> Histograms:
+        return self._sum(states, blocks, states[0].layout)
 
     def _sum(
-        self,
-        states: Sequence[BoostingBlockState],
-        addresses: NDArray[Any],
-        n_narrow: int,
-        offsets: NDArray[np.int64],
+        self, states: Sequence[BoostingBlockState], blocks: Sequence[BlockArrays], layout: BinLayout
     ) -> Histograms:
-        """Build the histograms of the requested nodes over all blocks.
-
-        The first ``n_narrow`` features have one-byte bins. ``offsets`` has the index of each
-        feature's first bin, followed by the total number of bins.
-        """
+        """Build the histograms of the requested nodes over all blocks."""
         for state in states:
             state.quantize(self.scales)
-        sums = states[0].buffer_pool.empty((len(self.nodes), 3, int(offsets[-1])), self.dtype)
-        is_packed = self.scales[0]["hessian_bits"] > 0
-        build: Callable[..., None]
-        if is_packed and not has_sparse_blocks(addresses):
-            build = build_packed_histograms.variant(self.dtype)
-        else:
-            build = partial(build_histograms.variant(self.dtype), states[0].layout.zero_bins)
-        build(addresses, n_narrow, offsets, scales=self.scales, nodes=self.nodes, histograms=sums)
+        shape = len(self.nodes), 3, int(layout.offsets[-1])
+        sums = states[0].buffer_pool.empty(shape, self.dtype)
+        _kernels.build_histograms(blocks, layout, self.scales, self.nodes, sums)
         return Histograms(sums)
 
 
@@ -342,9 +325,12 @@ class BuildResidualHistograms(BuildHistograms):
 
     is_aggregate = True
 
-    def _build(self, states: Sequence[BoostingBlockState], addresses: NDArray[Any]) -> Histograms:
-        bins = [state.bin_residuals(self.nodes[:, 0], self.upper) for state in states]
-        # The kernel reads these bins in place of the blocks' data, as one dense, wide feature.
-        addresses["row_bins"] = [block_bins.ctypes.data for block_bins in bins]
-        addresses["row_starts"] = 0
-        return self._sum(states, addresses, n_narrow=0, offsets=OFFSETS)
+    def _build(
+        self, states: Sequence[BoostingBlockState], blocks: Sequence[BlockArrays]
+    ) -> Histograms:
+        # The kernel reads the bins of the residuals in place of the blocks' data.
+        of_residuals = []
+        for state, block in zip(states, blocks, strict=True):
+            bins = state.bin_residuals(self.nodes[:, 0], self.upper)
+            of_residuals.append(block._replace(dense=DenseBins(bins), sparse=None))
+        return self._sum(states, of_residuals, DIGIT_LAYOUT)

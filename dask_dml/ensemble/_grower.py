@@ -1,8 +1,8 @@
 """The tree grower: best-first (leaf-wise) growth, splitting many nodes per request to the workers.
 
 The grower decides which nodes to split. Finding a node's best split and the values of its children
-is left to the solvers, whose kernels are in `_kernels/splits.py` for boosting and in
-`_kernels/impurity.py` for forests.
+is left to the solvers, whose kernels are in `_kernels/trees/splits.cpp` for boosting and in
+`_kernels/trees/impurity.cpp` for forests.
 """
 
 from __future__ import annotations
@@ -13,21 +13,54 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from dask_dml import _kernels
 from dask_dml._utils.arrays import squeeze_outputs
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._binning import BinLayout
-from dask_dml.ensemble._kernels.nodes import (
-    NODE,
-    GrowthLimits,
-    NodeTable,
-    bound_children,
-    flatten_trees,
-    split_best_nodes,
-)
-from dask_dml.ensemble._kernels.splits import FeatureInfo
 from dask_dml.ensemble._predictor import Trees
 
 _MAX_INITIAL_NODES_PER_TREE = 2**15
+# See `Node` in `_kernels/trees/nodes.h`.
+NODE = np.dtype(
+    [
+        ("tree", np.int64),
+        ("parent", np.int64),
+        ("depth", np.int64),
+        ("path", np.uint64),
+        ("n_samples", np.float64),
+        ("lower", np.float64),
+        ("upper", np.float64),
+        ("gain", np.float64),
+        ("column", np.int64),
+        ("children", np.int64),
+        ("pool_slot", np.int64),
+        ("n_features", np.int64),
+        ("selection", np.int64),
+        ("can_split", np.bool_),
+        ("is_split", np.bool_),
+    ],
+    align=True,
+)
+
+
+class NodeTable(NamedTuple):
+    """The m nodes of a batch of trees; see `_kernels/trees/nodes.h`."""
+
+    nodes: NDArray[Any]  # of dtype `NODE`, shape (m,)
+    values: Array  # shape (m, values per node)
+    bitsets: NDArray[np.uint64]  # one row per node; bit b is set if its best split sends bin b left
+
+
+class GrowthLimits(NamedTuple):
+    """When to stop splitting. Infinity stands for no limit."""
+
+    max_splits: float
+    max_depth: float
+    min_samples_split: float
+    expected_min_gain: float  # the smallest gain expected in a finished tree
+    # Once enough splits are selected to reach `max_splits`, a tree is finished when at most this
+    # fraction of them are still to be made. Those are then made, and their children become leaves.
+    final_fraction: float
 
 
 @dataclass(frozen=True)
@@ -46,17 +79,6 @@ class TreeParameters:
     def max_leaves(self) -> float:
         """An upper bound on the leaves of a tree, which is always finite."""
         return min(self.max_leaf_nodes, self.n_rows / self.min_samples_leaf)
-
-    @property
-    def features(self) -> FeatureInfo:
-        """The description of the features that the kernels take."""
-        layout = self.layout
-        return FeatureInfo(layout.offsets, layout.zero_bins, self.monotonic_cst)
-
-    @property
-    def category_flags(self) -> NDArray[np.uint8] | None:
-        """Which features are categorical, or None if none is."""
-        return self.layout.is_category if self.layout.is_category.any() else None
 
     def get_limits(self, expected_min_gain: float, final_fraction: float = 0.0) -> GrowthLimits:
         """Return the limits for one batch of trees.
@@ -105,7 +127,22 @@ class GrownTrees(NamedTuple):
     values: Array  # one row per leaf
 
 
-class _FlatTrees(NamedTuple):
+class Growth(NamedTuple):
+    """The state of a `TreeGrower`, in the form in which kernels update it."""
+
+    table: NodeTable
+    features: TreeParameters
+    limits: GrowthLimits
+    # How often each tree's best splits have been selected. Selected nodes are stamped with this
+    # count, so an older stamp marks a displaced split.
+    selections: NDArray[np.int64]
+    splits: NDArray[np.int32]  # see `Splits.table`
+    split_bitsets: NDArray[np.uint64]
+    pending: NDArray[np.int64]
+    lengths: NDArray[np.int64]  # how many rows of `table`, `splits` and `pending` are in use
+
+
+class FlatTrees(NamedTuple):
     """Finished trees in breadth-first order. `Trees` explains the fields that it shares."""
 
     roots: NDArray[np.int64]
@@ -207,51 +244,43 @@ class TreeGrower:
         examined = self.pending[:n_examined]
         self.pending = self.pending[n_examined:]
         self.n_known = self._n_splits
-        smaller = np.empty(self._n_nodes // 2, np.int64)
-        # The kernel appends to `_splits` and to `smaller`, and updates their lengths in `counts`.
-        counts = np.array([self._n_splits, 0])
-        split_best_nodes(
-            self.table,
-            examined=examined,
-            monotonic_cst=self._parameters.monotonic_cst,
+        growth = self._pack(examined)
+        _kernels.split_best_nodes(growth)
+        return self._unpack(growth)
+
+    def _pack(self, pending: NDArray[np.int64]) -> Growth:
+        """Return the state for a kernel, with these pending nodes."""
+        room_for_pending = np.empty(len(self.table.nodes), np.int64)
+        room_for_pending[: len(pending)] = pending
+        return Growth(
+            table=self.table,
+            features=self._parameters,
             limits=self._limits,
             selections=self._selections,
             splits=self._splits,
             split_bitsets=self._bitsets,
-            pending=smaller,
-            counts=counts,
+            pending=room_for_pending,
+            lengths=np.array([self._n_nodes, self._n_splits, len(pending)], np.int64),
         )
-        self._n_splits, n_smaller = counts.tolist()
-        return smaller[:n_smaller]
 
-    def _flatten(self) -> _FlatTrees:
+    def _unpack(self, growth: Growth) -> NDArray[np.int64]:
+        """Take over what a kernel has added, and return the nodes that it has left pending."""
+        self._n_nodes, self._n_splits, n_pending = growth.lengths.tolist()
+        return growth.pending[:n_pending]
+
+    def _flatten(self) -> FlatTrees:
         """Return the trees as flat arrays in breadth-first order, without the displaced splits."""
-        layout = self._parameters.layout
-        n_splits = self._n_splits
-        # The kernel fills these arrays, and reports in `counts` how much of them it has used.
+        max_nodes = self.n_trees + 2 * self._n_splits
+        max_words = (self.n_trees + self._n_splits) * self._parameters.layout.max_words
+        # The kernel fills these arrays, and reports in `lengths` how much of them it has used.
         roots = np.empty(self.n_trees, np.int64)
-        counts = np.zeros(2, np.int64)
-        flat = np.empty((4, self.n_trees + 2 * n_splits), np.int64)
-        bitsets = np.empty((self.n_trees + n_splits) * layout.max_words, np.uint64)
-        flatten_trees(
-            self.table,
-            selections=self._selections,
-            n_words=layout.n_words,
-            roots=roots,
-            flat=flat,
-            flat_bitsets=bitsets,
-            counts=counts,
-        )
-        n_nodes, n_used_words = counts
-        node_ids, columns, children, bitset_starts = flat[:, :n_nodes]
-        return _FlatTrees(
-            roots=roots,
-            node_ids=node_ids,
-            columns=columns,
-            children=children,
-            bitset_starts=bitset_starts,
-            bitsets=bitsets[:n_used_words],
-        )
+        node_fields = np.empty((4, max_nodes), np.int64)
+        bitsets = np.empty(max_words, np.uint64)
+        lengths = np.empty(2, np.int64)
+        room = FlatTrees._make([roots, *node_fields, bitsets])
+        _kernels.flatten_trees(self._pack(self.pending), room, lengths)
+        n_nodes, n_words = lengths.tolist()
+        return FlatTrees._make([roots, *node_fields[:, :n_nodes], bitsets[:n_words]])
 
     @property
     def leaves(self) -> NDArray[np.int64]:
@@ -271,15 +300,13 @@ class TreeGrower:
     def _enforce_monotonic_cst(self) -> None:
         """Give each parent the mean of its children, then clip the values from the top down."""
         nodes, values, _ = self.table
-        monotonic_cst = self._parameters.monotonic_cst
         flat = self._flatten()
-        parents = flat.node_ids[~flat.is_leaf].tolist()
-        for parent in reversed(parents):  # Reverse order visits children before their parents.
+        parents = flat.node_ids[~flat.is_leaf]
+        for parent in parents[::-1].tolist():  # Children come before their parents.
             left = nodes["children"][parent]
             children = slice(left, left + 2)
             values[parent] = np.average(values[children, 0], weights=nodes["n_samples"][children])
-        for parent in parents:
-            bound_children(nodes, values, parent, monotonic_cst[nodes["column"][parent]])
+        _kernels.bound_children(self._pack(self.pending), parents)
 
     def finish(
         self, outputs: NDArray[np.int64], shrinkage: float = 1.0

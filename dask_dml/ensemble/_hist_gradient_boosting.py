@@ -59,6 +59,7 @@ from dask_dml.ensemble._block_state import BlockSamples, InitBlockState
 from dask_dml.ensemble._booster import (
     BoostingSettings,
     BoostingSolver,
+    SplitSettings,
     round_mantissa,
 )
 from dask_dml.ensemble._early_stopping import SCORES, BlockScorer, EarlyStopping, select_scored_rows
@@ -68,7 +69,6 @@ from dask_dml.ensemble._foreign_names import (
     refuse_foreign_names,
 )
 from dask_dml.ensemble._gradients import BoostingBlockState, BoostingObjective
-from dask_dml.ensemble._kernels.splits import SplitSettings
 from dask_dml.ensemble._predictor import Ensemble, Trees
 from dask_dml.ensemble._solver import TrainingSetup
 from dask_dml.errors import DataError, DataWarning, IncompatibleError

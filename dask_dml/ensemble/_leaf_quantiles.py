@@ -14,14 +14,20 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml._utils.typing import Array
+from dask_dml.ensemble._binning import BinLayout
 
 _DIGIT_BITS = 10
 _DROPPED_BITS = 12
 _WITHOUT_SIGN = 0x7FFFFFFF
 _ZERO = 1 << (2 * _DIGIT_BITS - 1)  # the integer that `rank_residuals` maps a residual of 0 to
-# The first bin and the number of bins in a histogram of one digit, as in `BinLayout.offsets`.
-# There is one bin per value of the digit, plus bin 0 for the samples that are left out.
-OFFSETS = np.array([0, 1 + (1 << _DIGIT_BITS)])
+# A digit is binned like a single wide feature. There is one bin per value of the digit, plus bin 0
+# for the samples that are left out.
+DIGIT_LAYOUT = BinLayout(
+    n_narrow=0,
+    offsets=np.array([0, 1 + (1 << _DIGIT_BITS)], np.int64),
+    zero_bins=np.zeros(1, np.int64),
+    is_category=np.zeros(1, np.uint8),
+)
 
 
 def rank_residuals(residuals: Array) -> NDArray[np.int32]:

@@ -73,8 +73,6 @@ class EnsembleSolver(Solver[EnsembleState]):
         self._initial = setup.initial
         self._seed = setup.seed
         self._helpers = setup.helpers
-        self._features = parameters.features
-        self._category_flags = parameters.category_flags
         self._grower: TreeGrower | None = None
         # The query that started the current batch, which a block repeats if it has lost its state.
         self._start: StartTrees | None = None

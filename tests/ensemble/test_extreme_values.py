@@ -9,17 +9,17 @@ from sklearn import ensemble as sklearn_ensemble
 from sklearn.exceptions import NotFittedError
 from support.bits import same_bits
 
+from dask_dml import _kernels
 from dask_dml.ensemble import HistGradientBoostingRegressor, RandomForestRegressor
+from dask_dml.ensemble._binning import BinLayout
+from dask_dml.ensemble._block_state import BlockArrays, DenseBins, Partition
 from dask_dml.ensemble._booster import BoostingSolver
-from dask_dml.ensemble._kernels.histograms import (
+from dask_dml.ensemble._quantization import (
     GRADIENT_SCALE,
     GradientScale,
     GradientStats,
-    build_packed_histograms,
     choose_histogram_dtype,
-    quantize_gradients,
 )
-from dask_dml.ensemble._kernels.partition import BLOCK_ADDRESSES
 from dask_dml.errors import DataError, IncompatibleError
 
 RNG = np.random.default_rng(0)
@@ -40,14 +40,13 @@ def test_packed_histograms_do_not_overflow(n_large, large_curvature):
     memory = derivatives.view(np.int32).ravel()
     bins = np.zeros((n_rows, 1), np.uint8)
     scales = np.array([scale], GRADIENT_SCALE)
-    quantize_gradients(memory[None], 0, 0, scales)
+    _kernels.quantize_gradients(memory[None], 0, 0, scales)
     order = np.arange(n_rows, dtype=np.int32)
     spans = np.array([[[0, n_rows], [n_rows, n_rows]]])
-    block = (n_rows, *(each.ctypes.data for each in (order, spans, memory, bins)), *[0] * 6)
-    blocks = np.array([block], BLOCK_ADDRESSES)
+    block = BlockArrays(Partition(order[None], spans), memory[None], DenseBins(bins), None)
+    layout = BinLayout(1, np.array([0, 1]), np.array([0]), np.zeros(1, np.uint8))
     sums = np.zeros((1, 3, 1), np.int32)
-    build = build_packed_histograms.variant(sums.dtype)
-    build(blocks, 1, np.array([0, 1]), scales, np.zeros((1, 2), np.int64), sums)
+    _kernels.build_histograms([block], layout, scales, np.zeros((1, 2), np.int64), sums)
     found = sums[0, :2, 0] / scale[:2]
     np.testing.assert_allclose(found, [-sizes[:, 0].sum(), sizes[:, 1].sum()], rtol=1e-3)
     assert sums[0, 2, 0] == n_rows

@@ -1,0 +1,95 @@
+// The histograms of boosting.
+//
+// They are built from integers, whose sum does not depend on the order of addition. They hold
+// 32-bit integers, or 64-bit integers for very large datasets and for gradients that are not
+// packed.
+#pragma once
+
+#include "trees/block.h"
+#include "trees/gradients.h"
+
+namespace dml {
+
+// A histogram has shape (3, bins), so that each kind of sum is contiguous. These are its rows.
+enum HistogramRow : Index { GRADIENTS, HESSIANS, COUNTS, N_HISTOGRAM_ROWS };
+
+// The columns of a request for histograms.
+enum RequestField : Index { REQUEST_NODE, REQUEST_TREE, N_REQUEST_FIELDS };
+
+// The scales keep true sums from overflowing, but a faulty worker may send anything.
+
+template <class Int>
+ALWAYS_INLINE Int wrapping_add(Int a, int64_t b) {
+    using Unsigned = std::make_unsigned_t<Int>;
+    return static_cast<Int>(static_cast<Unsigned>(a) + static_cast<Unsigned>(b));
+}
+
+template <class Int>
+ALWAYS_INLINE Int wrapping_subtract(Int a, Int b) {
+    using Unsigned = std::make_unsigned_t<Int>;
+    return static_cast<Int>(static_cast<Unsigned>(a) - static_cast<Unsigned>(b));
+}
+
+// Sums over some samples, in the integer units of a histogram.
+template <class Int>
+struct IntegerSums {
+    Int gradients = 0;
+    Int hessians = 0;
+    Int count = 0;
+
+    template <class Other>
+    ALWAYS_INLINE void add(IntegerSums<Other> other) {
+        gradients = wrapping_add(gradients, other.gradients);
+        hessians = wrapping_add(hessians, other.hessians);
+        count = wrapping_add(count, other.count);
+    }
+};
+
+// Some consecutive bins of a histogram.
+template <class Int>
+struct Bins {
+    View<Int> gradients;
+    View<Int> hessians;
+    View<Int> counts;
+
+    Bins(View<Int, 2> histogram, Index start, Index stop)
+        : gradients(histogram[GRADIENTS].slice(start, stop)),
+          hessians(histogram[HESSIANS].slice(start, stop)),
+          counts(histogram[COUNTS].slice(start, stop)) {}
+
+    // The bins of one feature.
+    Bins(View<Int, 2> histogram, const BinLayout& layout, Index feature)
+        : Bins(histogram, layout.offsets[feature], layout.offsets[feature + 1]) {}
+
+    ALWAYS_INLINE Index size() const { return counts.size(); }
+
+    ALWAYS_INLINE IntegerSums<Int> operator[](Index b) const {
+        return {gradients[b], hessians[b], counts[b]};
+    }
+
+    ALWAYS_INLINE void add(Index b, IntegerSums<int64_t> sums) const {
+        gradients[b] = wrapping_add(gradients[b], sums.gradients);
+        hessians[b] = wrapping_add(hessians[b], sums.hessians);
+        counts[b] = wrapping_add(counts[b], sums.count);
+    }
+
+    IntegerSums<int64_t> total() const {
+        IntegerSums<int64_t> sums;
+        for (Index b = 0; b < size(); b++) {
+            sums.add((*this)[b]);
+        }
+        return sums;
+    }
+};
+
+// Overwrite `histograms` (m, 3, bins) with those of the in-bag samples of m requested `nodes`.
+template <class Int>
+void build_histograms(
+    const std::vector<Block>& blocks,
+    const BinLayout& layout,
+    View<const GradientScale> scales,
+    View<const int64_t, 2> nodes,
+    View<Int, 3> histograms
+);
+
+}  // namespace dml

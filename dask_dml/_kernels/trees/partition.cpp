@@ -1,0 +1,204 @@
+// The loops here are *branch-free*: they write a sample to both of two lists, and advance only the
+// one that keeps it. The CPU would often mispredict a branch that depends on the data.
+#include "trees/partition.h"
+
+#include <algorithm>
+#include <climits>
+
+#include "trees/bits.h"
+
+namespace dml {
+namespace {
+
+void set_span(const Partition& partition, Index node_id, Group group, Index start, Index stop) {
+    const Index n_nodes = partition.spans.shape(0);
+    const View<int64_t> span = partition.spans[checked_index("nodes", node_id, n_nodes)][group];
+    span[START] = start;
+    span[STOP] = stop;
+}
+
+// Put all samples into the root of each tree, with the in-bag samples first.
+//
+// `is_drawn` has one row for each tree, or a single row that applies to all of them.
+void init_sample_indices(View<const bool, 2> is_drawn, const Partition& partition) {
+    const Index n_samples = partition.n_samples();
+    const bool is_shared = is_drawn.shape(0) == 1;
+    partition.check();
+    require_shape("is_drawn", is_drawn, {is_shared ? 1 : partition.n_trees(), n_samples});
+    require(n_samples <= INT32_MAX, "a block has too many samples");
+
+    for (Index tree = 0; tree < partition.n_trees(); tree++) {
+        const View<const bool> drawn = is_drawn[is_shared ? 0 : tree];
+        const View<int32_t> rows = partition.sample_indices[tree];
+        Index left = 0;
+        Index right = n_samples - 1;
+        for (Index i = 0; i < n_samples; i++) {
+            const bool is_in_bag = drawn[i];
+            rows[left] = i;
+            rows[right] = i;
+            left += is_in_bag;
+            right -= !is_in_bag;
+        }
+        const Index root = tree;
+        const Index start = tree * n_samples;
+        set_span(partition, root, IN_BAG, start, start + left);
+        set_span(partition, root, OUT_OF_BAG, start + left, start + n_samples);
+    }
+}
+
+// Move the samples that go left in front of the others, and return how many go left.
+template <class GoesLeft>
+Index partition_rows(View<int32_t> rows, View<int32_t> scratch, GoesLeft goes_left) {
+    Index n_left = 0;
+    Index n_right = 0;
+    for (const int32_t row : rows) {
+        const Index is_left = goes_left(row);
+        rows[n_left] = row;
+        scratch[n_right] = row;
+        n_left += is_left;
+        n_right += 1 - is_left;
+    }
+    std::copy_n(scratch.begin(), n_right, rows.begin() + n_left);
+    return n_left;
+}
+
+// Divide each group of a node's samples between its children.
+template <class GoesLeft>
+void split_node(
+    const Partition& partition, View<const int32_t> split, View<int32_t> scratch, GoesLeft goes_left
+) {
+    const Index node_id = split[SPLIT_NODE];
+    const Index left = split[SPLIT_CHILD];
+    for (Group group : {IN_BAG, OUT_OF_BAG}) {
+        const View<int32_t> rows = partition.samples(node_id, group);
+        const Index start = partition.spans(node_id, group, START);
+        const Index middle = start + partition_rows(rows, scratch, goes_left);
+        set_span(partition, left, group, start, middle);
+        set_span(partition, left + 1, group, middle, start + rows.size());
+    }
+}
+
+// Expand a sparse feature into `bins`, which are then valid for the samples of one node.
+DenseColumn expand_column(
+    const Block& block, Index node_id, Index feature, uint8_t zero_bin, View<uint8_t> bins
+) {
+    for (Group group : {IN_BAG, OUT_OF_BAG}) {
+        for (const int32_t row : block.partition.samples(node_id, group)) {
+            bins[row] = zero_bin;
+        }
+    }
+    const SparseColumn stored = block.sparse->column(feature);
+    for (Index k = 0; k < stored.rows.size(); k++) {
+        bins[checked_index("column_rows", stored.rows[k], bins.size())] = stored.bins[k];
+    }
+    return {bins, 1, 0};
+}
+
+// Partition the samples of each block by a sequence of splits, of which it has `n_done` applied.
+void partition_samples(
+    const std::vector<Block>& blocks,
+    const BinLayout& layout,
+    const std::vector<Index>& n_done,
+    Splits splits,
+    View<int32_t> scratch
+) {
+    const Index n_splits = splits.size();
+    require_shape("table", splits.table, {n_splits, N_SPLIT_FIELDS});
+    require_shape("bitsets", splits.bitsets, {n_splits, count_words(layout.check())});
+    require(n_done.size() == blocks.size(), "n_done must have a number for each block");
+    for (size_t i = 0; i < blocks.size(); i++) {
+        blocks[i].check(layout);
+        const Index first = std::clamp(n_done[i], Index{0}, n_splits);
+        const Splits rest{
+            splits.table.slice(first, n_splits), splits.bitsets.slice(first, n_splits)
+        };
+        apply_splits(blocks[i], layout, rest, scratch);
+    }
+}
+
+// Add each leaf's values to the raw predictions (K, n) of its samples, from `first_group` on.
+//
+// The values of a leaf belong to consecutive outputs, starting at its entry in `outputs`.
+void add_leaf_values(
+    const Partition& partition,
+    Group first_group,
+    View<const int64_t> leaves,
+    View<const int64_t> outputs,
+    View<const double, 2> values,
+    View<double, 2> raw_predictions
+) {
+    const Index n_values = values.shape(1);
+    const Index n_outputs = raw_predictions.shape(0);
+    partition.check();
+    checked_index("first_group", first_group, N_GROUPS);
+    require_shape("outputs", outputs, {leaves.size()});
+    require_shape("values", values, {leaves.size(), n_values});
+    require_shape("raw_predictions", raw_predictions, {n_outputs, partition.n_samples()});
+    require(n_values <= n_outputs, "a leaf has more values than there are outputs");
+
+    for (Index leaf = 0; leaf < leaves.size(); leaf++) {
+        const Index first = checked_index("outputs", outputs[leaf], n_outputs - n_values + 1);
+        for (Index v = 0; v < n_values; v++) {
+            const double value = values(leaf, v);
+            const View<double> predictions = raw_predictions[first + v];
+            if (value == 0.0) {
+                continue;
+            }
+            for (Index group = first_group; group < N_GROUPS; group++) {
+                for (const int32_t row : partition.samples(leaves[leaf], Group{group})) {
+                    predictions[row] += value;
+                }
+            }
+        }
+    }
+}
+
+}  // namespace
+
+void apply_splits(
+    const Block& block, const BinLayout& layout, Splits splits, View<int32_t> scratch
+) {
+    const Index n_samples = block.n_samples();
+    require(scratch.size() >= count_scratch_items(block), "scratch is too short");
+    const View<int32_t> right_rows = scratch.slice(0, n_samples);
+    const View<uint8_t> expanded =
+        scratch.slice(n_samples, scratch.size()).reinterpret<uint8_t>().slice(0, n_samples);
+
+    for (Index i = 0; i < splits.size(); i++) {
+        const View<const int32_t> split = splits.table[i];
+        const View<const uint64_t> bitset = splits.bitsets[i];
+        const Index n_bits = bitset.size() * WORD_BITS;
+        const Index feature = checked_index("splits", split[SPLIT_COLUMN], layout.n_features());
+        const Index zero_bin = layout.zero_bins[feature];
+        const DenseColumn column =
+            block.dense ? block.dense->column(layout, feature)
+                        : expand_column(block, split[SPLIT_NODE], feature, zero_bin, expanded);
+        if (layout.is_wide(feature)) {
+            split_node(block.partition, split, right_rows, [=](Index row) {
+                return has_bit(bitset, checked_index("bins", column.get_bin<true>(row), n_bits));
+            });
+            continue;
+        }
+        // With a bit for every possible byte, the bins need no check.
+        std::array<uint64_t, NARROW_BINS / WORD_BITS> words = {};
+        std::memcpy(words.data(), bitset.bytes(), std::min(n_bits, NARROW_BINS) / CHAR_BIT);
+        const View<const uint64_t> padded(words.data(), {NARROW_BINS / WORD_BITS});
+        split_node(block.partition, split, right_rows, [=](Index row) {
+            return has_bit(padded, column.get_bin<false>(row));
+        });
+    }
+}
+
+void bind_partition(Module& module) {
+    module.add_constant("IN_BAG", IN_BAG);
+    module.add_constant("OUT_OF_BAG", OUT_OF_BAG);
+    module.add_kernel<init_sample_indices>("init_sample_indices", "is_drawn, partition");
+    module.add_kernel<partition_samples>(
+        "partition_samples", "blocks, layout, n_done, splits, scratch"
+    );
+    module.add_kernel<add_leaf_values>(
+        "add_leaf_values", "partition, first_group, leaves, outputs, values, raw_predictions"
+    );
+}
+
+}  // namespace dml

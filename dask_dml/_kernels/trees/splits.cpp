@@ -1,0 +1,491 @@
+// As in the XGBoost paper, G and H are the sums of the gradients and hessians of a node, and N is
+// its number of samples. The lowercase letters are such sums over some of its bins.
+#include "trees/splits.h"
+
+#include <algorithm>
+
+#include "core/buffer.h"
+#include "core/elementary.h"
+
+namespace dml {
+namespace {
+
+// Choosing the best of many subsets of categories tends to overfit, so there are these limits:
+// - Categories are sorted, and their gains are computed, with extra L2 regularization. Its unit is
+//   the node's mean hessian, so that it does not depend on the unit of the weights.
+// - At most `MAX_LEFT_CATEGORIES` categories go left.
+// - Rare categories always go right, and candidate subsets must differ by a number of samples; see
+//   `CategoryLimits`.
+constexpr double CATEGORY_SMOOTHING = 15.0;
+constexpr double CATEGORY_L2 = 25.0;
+constexpr Index MAX_LEFT_CATEGORIES = 32;
+// For a categorical feature with at most this many bins, including the bin for missing values, the
+// gain is computed without `CATEGORY_L2`, and every subset in the sorted order is a candidate.
+constexpr Index FEW_BINS = 5;
+// A split is made only if its gain is more than this many times the gain that would typically
+// result from the rounding noise of gradient quantization alone.
+constexpr double MIN_GAIN_TO_NOISE = 16.0;
+// Gains below this fraction of a node's loss are floating-point rounding errors.
+constexpr double ROUNDING = 1e-14;
+
+// Sums over the samples of a node.
+struct NodeSums {
+    double gradients;
+    double hessians;
+    double n_samples;
+};
+
+// The rule for the value of a leaf. Its conditional expressions let the compiler vectorize loops.
+struct LeafRule {
+    double l1;
+    double l2;
+    double lower;
+    double upper;
+
+    // Apply the L1 penalty, which moves a sum of gradients towards zero.
+    ALWAYS_INLINE double shrink(double sum_gradients) const {
+        const double clipped = sum_gradients < l1 ? sum_gradients : l1;
+        return sum_gradients - (clipped > -l1 ? clipped : -l1);
+    }
+
+    // Return a Newton step, clipped to the bounds. The learning rate is not applied yet.
+    ALWAYS_INLINE double compute_value(double sum_gradients, double sum_hessians) const {
+        const double curvature = sum_hessians + l2;
+        const double step = -shrink(sum_gradients) / curvature;
+        double value = curvature > 0.0 ? step : 0.0;
+        value = value > lower ? value : lower;
+        return value < upper ? value : upper;
+    }
+};
+
+// The node whose split is being searched.
+struct SearchedNode {
+    NodeSums sums;
+    LeafRule rule;
+    // Multiplying by these converts the integers in a histogram back to floats.
+    double gradient_unit;
+    double hessian_unit;
+    double min_samples_leaf;
+    double min_hessian_leaf;
+    double loss;  // twice the change in the objective if the node stays a leaf; normally negative
+
+    template <class Int>
+    ALWAYS_INLINE NodeSums to_floats(IntegerSums<Int> integers) const {
+        return {
+            integers.gradients * gradient_unit,
+            integers.hessians * hessian_unit,
+            static_cast<double>(integers.count)
+        };
+    }
+
+    struct Outcome {
+        double gain;      // twice the decrease in the objective, as in LightGBM
+        double increase;  // from the left value to the right one
+    };
+
+    // Evaluate the split whose left child has these sums.
+    ALWAYS_INLINE Outcome evaluate(double g, double h) const {
+        const double g_right = sums.gradients - g;
+        const double left = rule.compute_value(g, h);
+        const double right = rule.compute_value(g_right, sums.hessians - h);
+        return {loss - (rule.shrink(g) * left + rule.shrink(g_right) * right), right - left};
+    }
+};
+
+// The best split of a node so far. Until there is one, `left` holds the whole node.
+struct BestSplit {
+    double gain;
+    NodeSums left;
+    View<uint64_t> bitset;
+};
+
+// Finds the best threshold of a numeric feature, whose first bin is for missing values.
+template <class Int>
+class ThresholdSearch {
+  public:
+    explicit ThresholdSearch(Index max_bins)
+        : last_bins_(empty<int32_t>(max_bins)),
+          sums_(empty<Int>(N_HISTOGRAM_ROWS, max_bins)),
+          gains_(empty<double>(max_bins)) {}
+
+    // Replace the `best` split if a threshold has a higher gain.
+    void improve(BestSplit& best, const SearchedNode& node, Bins<Int> bins, Index monotonic_cst) {
+        const bool has_missing = bins.counts[0] > 0;
+        for (const bool tries_missing_left : {false, true}) {
+            if (tries_missing_left && !has_missing) {
+                break;
+            }
+            const Bins<Int> left = list_thresholds(bins, tries_missing_left);
+            const std::optional<Index> k = find_better(best.gain, node, left, monotonic_cst);
+            if (!k) {
+                continue;
+            }
+            best.gain = gains_[*k];
+            best.left = node.to_floats(left[*k]);
+            // Put the threshold amid the empty bins that follow, where new samples may fall.
+            const bool has_numbers_on_right = *k + 1 < left.size();
+            const Index last_bin = has_numbers_on_right
+                                       ? (last_bins_[*k] + last_bins_[*k + 1] - 1) / 2
+                                       : bins.size() - 1;
+            // If training has no missing values, those at prediction time go to the larger child.
+            const bool is_left_larger = 2.0 * best.left.n_samples > node.sums.n_samples;
+            send_left_up_to(
+                best.bitset, last_bin, has_missing ? tries_missing_left : is_left_larger
+            );
+        }
+    }
+
+  private:
+    // Return the sums of the left child for each threshold, and fill `last_bins_`.
+    //
+    // An empty bin changes no sum, and small nodes have many. So there are thresholds only after
+    // the occupied bins, and after the first, which may separate the missing values from the rest.
+    Bins<Int> list_thresholds(Bins<Int> bins, bool is_missing_left) const {
+        const Bins<Int> left(sums_, 0, bins.size());
+        const View<int32_t> last_bins = last_bins_;
+        IntegerSums<Int> sums = is_missing_left ? bins[0] : IntegerSums<Int>();
+        Index n_thresholds = 0;
+        const auto write_next = [&](Index b) {
+            const IntegerSums<Int> bin = bins[b];
+            sums.add(bin);
+            left.gradients[n_thresholds] = sums.gradients;
+            left.hessians[n_thresholds] = sums.hessians;
+            left.counts[n_thresholds] = sums.count;
+            last_bins[n_thresholds] = b;
+            return bin.count != 0;
+        };
+        if (bins.size() > 1) {
+            write_next(1);
+            n_thresholds = 1;
+        }
+        for (Index b = 2; b < bins.size(); b++) {
+            const bool is_occupied = write_next(b);
+            n_thresholds += is_occupied;  // A branch would often be mispredicted.
+        }
+        return Bins<Int>(sums_, 0, n_thresholds);
+    }
+
+    // Fill `gains_`, and return the first threshold with the highest gain, if that beats
+    // `min_gain`.
+    std::optional<Index> find_better(
+        double min_gain, const SearchedNode node, Bins<Int> left, double monotonic_cst
+    ) const {
+        // The counts ascend, so the thresholds that leave both children enough samples are
+        // adjacent.
+        const View<Int> counts = left.counts;
+        const Int* first = std::partition_point(counts.begin(), counts.end(), [&](Int n) {
+            return n < node.min_samples_leaf;
+        });
+        const Int* last = std::partition_point(counts.begin(), counts.end(), [&](Int n) {
+            return node.sums.n_samples - n >= node.min_samples_leaf;
+        });
+        const Index start = first - counts.begin();
+        const Index stop = last - counts.begin();
+
+        const View<double> gains = gains_;
+        Index n_better = 0;
+        for (Index k = start; k < stop; k++) {
+            const double g = left.gradients[k] * node.gradient_unit;
+            const double h = left.hessians[k] * node.hessian_unit;
+            const auto outcome = node.evaluate(g, h);
+            double gain = h >= node.min_hessian_leaf ? outcome.gain : 0.0;
+            gain = node.sums.hessians - h >= node.min_hessian_leaf ? gain : 0.0;
+            gain = monotonic_cst * outcome.increase >= 0.0 ? gain : 0.0;
+            gains[k] = gain;
+            n_better += gain > min_gain;  // Unlike finding the maximum, this is vectorized.
+        }
+        std::optional<Index> best;
+        for (Index k = start; k < stop && n_better > 0; k++) {
+            if (gains[k] > min_gain) {
+                min_gain = gains[k];
+                best = k;
+            }
+        }
+        return best;
+    }
+
+    // For each threshold: the last bin that goes left, the sums up to it, and its gain.
+    Buffer<int32_t> last_bins_;
+    Buffer<Int, 2> sums_;
+    Buffer<double> gains_;
+};
+
+// Two minimum numbers of samples for the categorical splits of a node.
+//
+// In a large node and by default, these are about LightGBM's 10 and 100. They shrink with
+// `min_samples_leaf` and with the node, since a small node could otherwise never be split.
+struct CategoryLimits {
+    double min_category_samples;  // what a category needs to go left
+    double min_added_samples;     // what each candidate subset needs more than the previous one
+
+    CategoryLimits(double n_samples, double min_samples_leaf) {
+        const double lowest = min_samples_leaf / 4;
+        const double highest = std::min(min_samples_leaf / 2, 10.0);
+        min_category_samples = std::min(std::max(n_samples / 400, lowest), highest);
+        min_added_samples = std::min({5 * (min_samples_leaf - 1), n_samples / 20, 100.0});
+    }
+};
+
+// The categories with the lowest scores, in ascending order. Of equal ones, the earlier is first.
+class LowestCategories {
+  public:
+    void insert(double score, Index category) {
+        const Index last = MAX_LEFT_CATEGORIES - 1;
+        const bool is_full = size_ > last;
+        if (is_full && score >= scores_[last]) {
+            return;
+        }
+        Index k = is_full ? last : size_++;
+        for (; k > 0 && scores_[k - 1] > score; k--) {
+            scores_[k] = scores_[k - 1];
+            categories_[k] = categories_[k - 1];
+        }
+        scores_[k] = score;
+        categories_[k] = category;
+    }
+
+    Index operator[](Index k) const { return categories_[k]; }
+
+  private:
+    std::array<double, MAX_LEFT_CATEGORIES> scores_;
+    std::array<Index, MAX_LEFT_CATEGORIES> categories_;
+    Index size_ = 0;
+};
+
+// Replace the `best` split if a subset of categories has a higher gain.
+//
+// Categories are sorted by their sum of gradients divided by their sum of hessians. Each candidate
+// subset is the first k or the last k categories in that order.
+template <class Int>
+void improve_by_categories(BestSplit& best, SearchedNode node, Bins<Int> bins) {
+    const double H = node.sums.hessians;
+    const double N = node.sums.n_samples;
+    const double smoothing = CATEGORY_SMOOTHING * H / N;
+    CategoryLimits limits(N, node.min_samples_leaf);
+    LowestCategories ascending;
+    LowestCategories descending;
+    Index n_eligible = 0;
+    for (Index b = 0; b < bins.size(); b++) {
+        if (bins.counts[b] >= limits.min_category_samples) {
+            const NodeSums category = node.to_floats(bins[b]);
+            const double score = category.gradients / (category.hessians + smoothing);
+            ascending.insert(score, b);
+            descending.insert(-score, b);
+            n_eligible++;
+        }
+    }
+    // Only a feature with many categories needs the extra protection against overfitting.
+    if (bins.size() > FEW_BINS) {
+        node.rule.l2 += CATEGORY_L2 * H / N;
+    } else {
+        limits.min_added_samples = 0.0;
+    }
+
+    // From either end of the order up to its middle, send one more category to the left at a time.
+    const double min_right_samples = std::max(node.min_samples_leaf, limits.min_added_samples);
+    for (const LowestCategories* order : {&ascending, &descending}) {
+        double g = 0.0;
+        double h = 0.0;
+        double n = 0.0;
+        double n_last_tried = 0.0;
+        for (Index k = 0; k < std::min(MAX_LEFT_CATEGORIES, (n_eligible + 1) / 2); k++) {
+            const NodeSums category = node.to_floats(bins[(*order)[k]]);
+            g += category.gradients;
+            h += category.hessians;
+            n += category.n_samples;
+            const bool is_left_too_small = n < node.min_samples_leaf || h < node.min_hessian_leaf;
+            if (is_left_too_small || n - n_last_tried < limits.min_added_samples) {
+                continue;
+            }
+            const bool is_right_too_small =
+                N - n < min_right_samples || H - h < node.min_hessian_leaf;
+            if (is_right_too_small) {
+                break;
+            }
+            n_last_tried = n;
+            const double gain = node.evaluate(g, h).gain;
+            if (gain > best.gain) {
+                best.gain = gain;
+                best.left = {g, h, n};
+                best.bitset.fill(0);
+                for (Index j = 0; j <= k; j++) {
+                    set_bit(best.bitset, (*order)[j]);
+                }
+            }
+        }
+    }
+}
+
+// Finds the best splits of nodes, one after the other.
+template <class Int>
+class SplitSearch {
+  public:
+    SplitSearch(
+        const NodeTable& table,
+        const FeatureInfo& features,
+        const SplitSettings& settings,
+        View<const GradientScale> scales
+    )
+        : table_(table),
+          features_(features),
+          settings_(settings),
+          scales_(scales),
+          thresholds_(WORD_BITS * table.bitsets.shape(1)) {}
+
+    // Write a node's best split to the table, with its children in two rows from `left_child` on.
+    void examine(
+        Index node_id, View<Int, 2> histogram, View<const bool> is_allowed, Index left_child
+    ) {
+        const BinLayout& layout = features_.layout;
+        Node& node = table_.nodes[node_id];
+        const SearchedNode searched = describe(node, histogram);
+        const auto [G, H, N] = searched.sums;
+        const bool is_root = node_id < scales_.size();
+        if (is_root) {
+            node.n_samples = N;
+            table_.values(node_id, 0) = searched.rule.compute_value(G, H);
+        }
+        if (!(H > 0.0)) {
+            return;
+        }
+
+        // A split must gain more than two kinds of error could: quantization, which gives G^2 an
+        // error of about `N * unit^2`, and floating-point rounding of the loss.
+        const double unit = searched.gradient_unit;
+        const double noise = MIN_GAIN_TO_NOISE * unit * unit * N / H - ROUNDING * searched.loss;
+        BestSplit best{std::max(noise, settings_.min_gain), searched.sums, table_.bitsets[node_id]};
+        const View<Int> counts = histogram[COUNTS];
+        for (Index feature = 0; feature < layout.n_features(); feature++) {
+            const Int n_zeros = counts[layout.offsets[feature] + layout.zero_bins[feature]];
+            if (n_zeros > N - settings_.min_samples_leaf) {
+                continue;  // In sparse data, this rules out most features.
+            }
+            if (!is_allowed.empty() && !is_allowed[feature]) {
+                continue;
+            }
+            const Bins<Int> bins(histogram, layout, feature);
+            const double gain_before = best.gain;
+            if (layout.is_category[feature]) {
+                improve_by_categories(best, searched, bins);
+            } else {
+                thresholds_.improve(best, searched, bins, features_.monotonic_cst[feature]);
+            }
+            if (best.gain > gain_before) {
+                node.column = feature;
+            }
+        }
+
+        const bool has_split = best.left.n_samples < N;
+        if (has_split) {
+            const auto [g, h, n] = best.left;
+            node.gain = best.gain;
+            node.children = left_child;
+            add_child(left_child, best.left);
+            add_child(left_child + 1, {G - g, H - h, N - n});
+        }
+    }
+
+  private:
+    SearchedNode describe(const Node& node, View<Int, 2> histogram) const {
+        const GradientScale scale = get_scale(scales_, node.tree);
+        SearchedNode searched;
+        searched.rule = get_rule(node.lower, node.upper);
+        searched.gradient_unit = 1.0 / scale.gradient;
+        searched.hessian_unit = 1.0 / scale.hessian;
+        searched.min_samples_leaf = settings_.min_samples_leaf;
+        searched.min_hessian_leaf = std::max(settings_.min_hessian_leaf, scale.min_hessian);
+        // Every sample is in exactly one bin of the first feature.
+        searched.sums = searched.to_floats(Bins<Int>(histogram, features_.layout, 0).total());
+        const double G = searched.sums.gradients;
+        const double H = searched.sums.hessians;
+        searched.loss = searched.rule.shrink(G) * searched.rule.compute_value(G, H);
+        return searched;
+    }
+
+    LeafRule get_rule(double lower, double upper) const {
+        return {settings_.l1_regularization, settings_.l2_regularization, lower, upper};
+    }
+
+    // The child's value is bounded only when the split is made.
+    void add_child(Index child, NodeSums sums) const {
+        table_.nodes[child].n_samples = sums.n_samples;
+        table_.nodes[child].can_split = true;
+        table_.values(child, 0) = get_rule(-INF, INF).compute_value(sums.gradients, sums.hessians);
+    }
+
+    NodeTable table_;
+    FeatureInfo features_;
+    SplitSettings settings_;
+    View<const GradientScale> scales_;
+    ThresholdSearch<Int> thresholds_;
+};
+
+template <class Int>
+void subtract(View<Int> sums, View<Int> subtracted) {
+    for (Index i = 0; i < sums.size(); i++) {
+        sums[i] = wrapping_subtract(sums[i], subtracted[i]);
+    }
+}
+
+}  // namespace
+
+template <class Int>
+void find_best_splits(
+    View<const int64_t> built,
+    View<Int, 3> pool,
+    Index first_slot,
+    const NodeTable& table,
+    Index first_child,
+    const FeatureInfo& features,
+    const SplitSettings& settings,
+    View<const GradientScale> scales,
+    View<const bool, 2> is_allowed
+) {
+    const Index n_built = built.size();
+    const Index n_slots = pool.shape(0);
+    const Index last_first_child = table.size() - CHILDREN_PER_BUILT_NODE * n_built;
+    table.check(features.check());
+    require_shape("pool", pool, {n_slots, N_HISTOGRAM_ROWS, features.layout.total_bins()});
+    require(0 <= first_slot && first_slot <= n_slots - n_built, "the pool is too short");
+    require(0 <= first_child && first_child <= last_first_child, "the table is too short");
+    if (!is_allowed.empty()) {
+        require_shape("is_allowed", is_allowed, {2 * n_built, features.layout.n_features()});
+    }
+
+    SplitSearch<Int> search(table, features, settings, scales);
+    // `position` counts both the built nodes and their siblings.
+    const auto examine = [&](Index node_id, Index slot, Index position) {
+        const auto allowed = is_allowed.empty() ? View<const bool>() : is_allowed[position];
+        table.nodes[node_id].pool_slot = slot;
+        search.examine(node_id, pool[slot], allowed, first_child + 2 * position);
+    };
+    for (Index i = 0; i < n_built; i++) {
+        const Index node_id = built[i];
+        if (table.at(node_id).can_split) {
+            examine(node_id, first_slot + i, 2 * i);
+        }
+        const bool is_root = node_id < scales.size();
+        const Index sibling_id = node_id ^ 1;
+        if (!is_root && table.at(sibling_id).can_split) {
+            const Node& parent = table.at(table.nodes[sibling_id].parent);
+            const Index slot = checked_index("pool_slot", parent.pool_slot, n_slots);
+            subtract(pool[slot].flat(), pool[first_slot + i].flat());
+            examine(sibling_id, slot, 2 * i + 1);
+        }
+    }
+}
+
+// `grow_trees` calls these too.
+template decltype(find_best_splits<int32_t>) find_best_splits<int32_t>;
+template decltype(find_best_splits<int64_t>) find_best_splits<int64_t>;
+
+void bind_splits(Module& module) {
+    module.add_constant("CHILDREN_PER_BUILT_NODE", CHILDREN_PER_BUILT_NODE);
+    module.add_constant("SEARCH_TASK_BINS", SEARCH_TASK_BINS);
+    module.add_kernel<find_best_splits<int32_t>, find_best_splits<int64_t>>(
+        "find_best_splits",
+        "built, pool, first_slot, table, first_child, features, settings, scales, is_allowed"
+    );
+}
+
+}  // namespace dml

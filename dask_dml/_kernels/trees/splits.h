@@ -1,0 +1,45 @@
+// Finds the best split of a boosted tree's nodes, and the values of their children.
+#pragma once
+
+#include "trees/histograms.h"
+#include "trees/nodes.h"
+
+namespace dml {
+
+// A built node and its sibling have this many children.
+constexpr Index CHILDREN_PER_BUILT_NODE = 4;
+// The search runs on several threads. Each task handles about this many histogram bins.
+constexpr Index SEARCH_TASK_BINS = 16384;
+
+// See `SplitSettings` in ensemble/_booster.py.
+struct SplitSettings {
+    double l1_regularization;
+    double l2_regularization;
+    double min_samples_leaf;
+    double min_hessian_leaf;
+    double min_gain;
+    FIELDS(l1_regularization, l2_regularization, min_samples_leaf, min_hessian_leaf, min_gain)
+};
+
+// Find the best splits of the m `built` nodes and of their siblings, and add their children.
+//
+// - `pool`: has the histograms of the built nodes from `first_slot` on. A sibling's histogram is
+//   computed by subtraction from the parent's, which it overwrites.
+// - `first_child`: the first of 4 m free rows of the table.
+// - `scales`: the scale of each tree.
+// - `is_allowed` (2 m, p): the features that each node and its sibling may split on. If it is
+//   empty, all features are allowed.
+template <class Int>
+void find_best_splits(
+    View<const int64_t> built,
+    View<Int, 3> pool,
+    Index first_slot,
+    const NodeTable& table,
+    Index first_child,
+    const FeatureInfo& features,
+    const SplitSettings& settings,
+    View<const GradientScale> scales,
+    View<const bool, 2> is_allowed
+);
+
+}  // namespace dml
