@@ -5,7 +5,12 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from dask_dml.ensemble._leaf_quantiles import OFFSETS, QuantileSearch, bin_digits, rank_residuals
+from dask_dml.ensemble._leaf_quantiles import (
+    DIGIT_LAYOUT,
+    QuantileSearch,
+    bin_digits,
+    rank_residuals,
+)
 
 
 @pytest.mark.parametrize("level", [0.01, 0.5, 0.8])
@@ -21,7 +26,7 @@ def test_search_finds_the_weighted_quantile_of_each_leaf(level):
     while search.values is None:
         upper = search.upper[leaf] if len(search.upper) else None
         bins = bin_digits(ranks, upper).view("<u2")[:, 0]
-        sums = np.zeros((5, OFFSETS[1]), np.int64)
+        sums = np.zeros((5, DIGIT_LAYOUT.offsets[1]), np.int64)
         np.add.at(sums, (leaf, bins), weight)
         search.narrow(sums)
     repeated = [np.repeat(residuals[leaf == k], weight[leaf == k]) for k in range(4)]
