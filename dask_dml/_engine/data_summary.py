@@ -15,6 +15,7 @@ import numpy as np
 import scipy.sparse
 from numpy.typing import NDArray
 
+from dask_dml import _kernels
 from dask_dml._engine.identity import ContentHash
 from dask_dml._engine.phases import Phase, TargetResult
 from dask_dml._engine.query import Block, Query, Step
@@ -215,15 +216,13 @@ class DataSummary:
 
     def _pool_features(self, columns: Keys, parts: Sequence[tuple[Self, Keys]]) -> Self:
         """Describe ``columns`` from summaries, each with the positions of its own among them."""
-        from dask_dml._numerics.matrix.kernels.keys import add_statistics
-
         total = np.zeros((4, len(columns)))
         weight = 0.0
         n_rows = 0
         for part, positions in parts:
             if part.n_rows:
                 arrays = part.mean, part.feature_moments.scatter, part.lower, part.upper
-                add_statistics(positions, *arrays, part.weight, weight, n_rows > 0, total)
+                _kernels.add_statistics(positions, *arrays, part.weight, weight, n_rows > 0, total)
             weight += part.weight
             n_rows += part.n_rows
         mean, scatter, lower, upper = total

@@ -7,8 +7,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml._numerics.loss.compiled import CompiledLoss, TermArrays
+from dask_dml._numerics.matrix.coded_rows import CodedRows, TableLayout
+from dask_dml._numerics.matrix.csr_rows import CsrRows
 from dask_dml._solvers.linear_sums.dense_sums import GramPlan, LinearModel, Targets
 from dask_dml._utils.typing import Array
+from dask_dml.cluster._nearest_centers import AssignmentArrays, PreparedCenters
 from dask_dml.ensemble._binning import BinLayout, Binner
 from dask_dml.ensemble._block_state import BlockArrays, Partition
 from dask_dml.ensemble._booster import SplitSettings
@@ -55,7 +58,58 @@ def add_columns(X: NDArray[np.floating], weight: Array, batch_rows: int, sums: A
 def add_product(left: Array, panels: Array, out: Array) -> None: ...
 def center_and_mirror(upper: Array, half: Array, center: Array) -> None: ...
 
-# matrix/, the rest
+# matrix/sparse.cpp
+
+def put_csr_scores(
+    X: CsrRows, shift: Array, coef: Array, constant: Array, scores: Array
+) -> None: ...
+def add_csr_gradient(X: CsrRows, shift: Array, residuals: Array, gradient: Array) -> None: ...
+def add_csr_gram(X: CsrRows, shift: Array, hessians: Array, gram: Array) -> None: ...
+def count_leading_rows(X: CsrRows, count: NDArray[np.int64]) -> None: ...
+def add_csr_moments(
+    X: CsrRows, weight: Array, moments: Array, count: NDArray[np.int64]
+) -> None: ...
+
+# matrix/codes.cpp
+
+NO_CATEGORY: int
+
+def put_coded_scores(
+    X: CodedRows, shift: Array, coef: Array, constant: Array, scores: Array
+) -> None: ...
+def add_coded_gradient(
+    X: CodedRows, shift: Array, shifted_ones: Array, residuals: Array, gradient: Array
+) -> None: ...
+def add_coded_gram(
+    X: CodedRows, layout: TableLayout, shift: Array, hessians: Array, table: Array
+) -> None: ...
+def count_codes(X: CodedRows, weight: Array, total: Array, count: NDArray[np.int64]) -> None: ...
+
+# matrix/keys.cpp
+
+def rank_columns(
+    indices: NDArray[np.integer],
+    n_columns: int,
+    columns: NDArray[np.int64],
+    positions: NDArray[np.integer],
+) -> int: ...
+def locate_in_union(
+    left: NDArray[np.int64],
+    right: NDArray[np.int64],
+    left_positions: NDArray[np.int64],
+    right_positions: NDArray[np.int64],
+) -> int: ...
+def add_statistics(
+    positions: NDArray[np.int64],
+    mean: Array,
+    scatter: Array,
+    lower: Array,
+    upper: Array,
+    weight: float,
+    earlier_weight: float,
+    has_earlier_rows: bool,
+    total: Array,
+) -> None: ...
 
 # linear/dense_sums.cpp
 
@@ -88,7 +142,49 @@ def add_dense_gradient(
     X: NDArray[np.floating], center: Array, residual: Array, max_rows: int, gradient: Array
 ) -> None: ...
 
-# cluster/ and recommendation/
+# cluster/dense_assignment.cpp
+
+NEAREST_TILE_ROWS: int
+PANEL_CENTERS: int
+
+def assign_dense(
+    X: NDArray[np.floating],
+    weight: Array,
+    origin: Array,
+    centers: PreparedCenters,
+    out: AssignmentArrays,
+) -> None: ...
+
+# cluster/sparse_assignment.cpp
+
+def assign_csr(
+    X: CsrRows, weight: Array, shift: Array, centers: Array, out: AssignmentArrays
+) -> None: ...
+
+# recommendation/factors.cpp
+
+def solve_factors(
+    indptr: NDArray[np.int64],
+    indices: NDArray[np.int64],
+    weights: Array,
+    targets: Array,
+    other: NDArray[np.float32],
+    diagonal: Array,
+    mean_square: Array,
+    factors: NDArray[np.float32],
+    losses: Array,
+) -> None: ...
+
+# recommendation/ranking.cpp
+
+def keep_best(
+    tile: NDArray[np.float32],
+    items: NDArray[np.int64],
+    indptr: NDArray[np.int64],
+    excluded: NDArray[np.int64],
+    scores: NDArray[np.float32],
+    best: NDArray[np.int64],
+) -> None: ...
 
 # trees/gradients.cpp
 

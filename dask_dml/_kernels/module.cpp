@@ -11,12 +11,19 @@ void bind_losses(Module& module);
 // matrix/
 void bind_moments(Module& module);
 void bind_products(Module& module);
+void bind_sparse(Module& module);
+void bind_codes(Module& module);
+void bind_keys(Module& module);
 
 // linear/
 void bind_dense_sums(Module& module);
 void bind_wide_sums(Module& module);
 
 // cluster/ and recommendation/
+void bind_dense_assignment(Module& module);
+void bind_sparse_assignment(Module& module);
+void bind_factors(Module& module);
+void bind_ranking(Module& module);
 
 // trees/, for growing them
 void bind_gradients(Module& module);
@@ -79,12 +86,19 @@ void fill_module(Module& module) {
     // matrix/
     bind_moments(module);
     bind_products(module);
+    bind_sparse(module);
+    bind_codes(module);
+    bind_keys(module);
 
     // linear/
     bind_dense_sums(module);
     bind_wide_sums(module);
 
     // cluster/ and recommendation/
+    bind_dense_assignment(module);
+    bind_sparse_assignment(module);
+    bind_factors(module);
+    bind_ranking(module);
 
     // trees/, for growing them
     bind_gradients(module);

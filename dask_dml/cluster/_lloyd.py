@@ -30,6 +30,7 @@ from dask_dml._numerics.matrix.sampling import rank_rows
 from dask_dml._partitions.parties.access import MIN_GROUP_ROWS
 from dask_dml._utils.arrays import locate_largest, weights_or_ones
 from dask_dml._utils.typing import Array
+from dask_dml.cluster._nearest_centers import assign_rows, assign_sparse_rows
 from dask_dml.errors import DataError
 
 _ROWS = frozenset({"X", "sample_weight"})
@@ -86,17 +87,14 @@ class Nearest:
         weight: Array | None = None,
         origin: Array | None = None,
     ) -> None:
-        from dask_dml.cluster._kernel import assign_rows, assign_sparse_rows
-
         n_rows, n_columns = X.shape
         rows = _dense_or_csr(X)
         centers = np.asarray(centers, np.float64)
-        if centers.shape[1:] != (n_columns,) or not len(centers):  # Kernels do not check bounds.
+        if centers.shape[1:] != (n_columns,) or not len(centers):
             raise DataError(
                 f"X has {n_columns} columns, but the centers have shape {centers.shape}"
             )
-        # We copy the origin because the kernel requires an aligned array.
-        origin = choose_origin(centers) if origin is None else origin.copy()
+        origin = choose_origin(centers) if origin is None else origin
         self.labels = np.empty(n_rows, np.int32)
         self.distance2 = np.empty(n_rows)
         assign = assign_rows if isinstance(rows, np.ndarray) else assign_sparse_rows

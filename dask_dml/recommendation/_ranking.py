@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from pandas.api.types import is_numeric_dtype, is_object_dtype
 from scipy.sparse import csr_array
 
+from dask_dml import _kernels
 from dask_dml._compat.stdlib import ordering_catchers
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._partitions.compute import compute
@@ -46,8 +47,6 @@ def find_best(
     "item", which are row numbers, and "rank" and "score". Among ties, the first item wins.
     ``allowed`` has the sorted numbers of the rows of ``items`` to choose from, by default all.
     """
-    from dask_dml.recommendation._kernels import keep_best
-
     item_numbers = np.arange(len(items), dtype=np.int64)
     if allowed is not None:
         item_numbers = item_numbers[allowed]
@@ -61,10 +60,10 @@ def find_best(
         for tile_queries in batch_slices(len(queries), _TILE_USERS):
             for tile_items in batch_slices(len(items), _TILE_ITEMS):
                 tile = queries[tile_queries] @ items[tile_items].T
-                keep_best(
+                _kernels.keep_best(
                     tile,
                     items=item_numbers[tile_items],
-                    indptr=indptr[tile_queries.start :],
+                    indptr=indptr[tile_queries.start : tile_queries.stop + 1],
                     excluded=indices,
                     scores=scores[tile_queries],
                     best=best[tile_queries],

@@ -18,14 +18,15 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.sparse import csr_array
 
+from dask_dml import _kernels
 from dask_dml._engine.query import Block, Query
 from dask_dml._engine.solver import ALL_ROUNDS, Solver, State
+from dask_dml._kernels import LANES
 from dask_dml._utils.typing import Array
 from dask_dml.errors import FitError
 
 # The L2 penalty on a bias shrinks it as much as this many extra ratings equal to the mean would.
 _BIAS_PENALTY = 5.0
-_PADDING = 8  # the kernel's vectors have this many lanes
 
 
 class ALSObjective(NamedTuple):
@@ -58,7 +59,7 @@ class FixedSide:
     """
 
     objective: ALSObjective
-    columns: NDArray[np.float32]  # shape (n, k), padded with zeros to a multiple of `_PADDING`
+    columns: NDArray[np.float32]  # shape (n, k), padded with zeros to a multiple of `LANES`
     squares: Array  # the sum of squares of each of these columns
     biases: NDArray[np.float32]  # shape (n,), or empty for implicit feedback
     rotation: NDArray[np.float32]  # orthogonal, shape (k, k)
@@ -68,7 +69,7 @@ class FixedSide:
         """Rotate and pad one side's factors. For ratings, their last column holds the biases."""
         n_rows, width = factors.shape
         k = width - objective.n_biases
-        n_padded = math.ceil(width / _PADDING) * _PADDING
+        n_padded = math.ceil(width / LANES) * LANES
         # The eigenvectors of the Gram matrix make the columns orthogonal, and its eigenvalues are
         # then their sums of squares.
         eigenvalues, eigenvectors = np.linalg.eigh((factors.T @ factors)[:k, :k].astype(np.float64))
@@ -99,8 +100,6 @@ class FixedSide:
 
         Returns the factors, in the rotated basis of `columns`, and the loss of each row.
         """
-        from dask_dml.recommendation._kernels import solve_rows
-
         objective = self.objective
         n_rows = matrix.shape[0]
         width = len(self.rotation)
@@ -126,7 +125,7 @@ class FixedSide:
         losses = sum_per_row(matrix, loss_at_zero)
         mean_square = self.squares / len(self.columns)
         # This fills `factors`, and lowers `losses` from their values at zero.
-        solve_rows(
+        _kernels.solve_factors(
             indptr,
             indices,
             weights=weights,

@@ -19,5 +19,5 @@ def same_bits(a, b):
 def unaligned(values):
     """A copy whose memory begins one byte beside where the processor expects it."""
     moved = np.frombuffer(b"\0" + values.tobytes(), np.uint8)[1:].view(values.dtype)
-    assert not moved.flags.aligned
+    assert not moved.flags.aligned or not moved.size
     return moved.reshape(values.shape)

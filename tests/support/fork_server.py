@@ -15,7 +15,6 @@ MODULES = [
     "dask_dml._jobs.driver",
     "dask_dml._jobs.output",
     "dask_dml._storage.parties.join",
-    "dask_dml._numerics.matrix.kernels.codes",
     "dask_dml.ensemble._hist_gradient_boosting",
     "dask_dml.linear_model._kernels.steps",
     "dask_dml.linear_model._least_squares",

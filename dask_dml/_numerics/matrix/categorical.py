@@ -10,9 +10,11 @@ import numpy as np
 import scipy.sparse
 from numpy.typing import DTypeLike, NDArray
 
+from dask_dml import _kernels
+from dask_dml._numerics.matrix.coded_rows import CodedRows
 from dask_dml._utils.typing import Array
 
-NO_CATEGORY = -1
+NO_CATEGORY = _kernels.NO_CATEGORY
 NO_COLUMN = -1
 # For speed, `_reduce_codes` reshapes this many rows into one before taking minima or maxima.
 _BUNDLE = 64
@@ -115,8 +117,6 @@ class CategoricalBlock:
         return np.asarray(self.to_csr().toarray())
 
     def __matmul__(self, coef: Array) -> Array:
-        from dask_dml._numerics.matrix.kernels.codes import CodedRows
-
         coef = np.ascontiguousarray(coef, np.float64)
         scores = np.empty((len(self), coef.shape[1]))
         rows = CodedRows(self.numbers, self.codes, self.sizes)

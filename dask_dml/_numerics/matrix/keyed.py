@@ -10,6 +10,7 @@ import numpy as np
 import scipy.sparse
 from numpy.typing import NDArray
 
+from dask_dml import _kernels
 from dask_dml._numerics.matrix.operations import BlockMatrix, Csr, as_csr
 from dask_dml._utils.typing import Array
 
@@ -89,13 +90,10 @@ def add_at(total: Array, keys: Keys, values: Array) -> None:
 
 def merge_keys(left: Keys, right: Keys) -> tuple[Keys, Keys, Keys]:
     """Return the union of two sets of keys, and the positions that each set has in it."""
-    from dask_dml._numerics.matrix.kernels.keys import locate_in_union
-
     left_positions = np.empty_like(left)
     right_positions = np.empty_like(right)
-    locate_in_union(left, right, left_positions, right_positions)
-    last_position = max([*left_positions[-1:], *right_positions[-1:]], default=-1)
-    union = np.empty(last_position + 1, np.int64)
+    n_keys = _kernels.locate_in_union(left, right, left_positions, right_positions)
+    union = np.empty(n_keys, np.int64)
     union[left_positions] = left
     union[right_positions] = right
     return union, left_positions, right_positions
@@ -104,18 +102,15 @@ def merge_keys(left: Keys, right: Keys) -> tuple[Keys, Keys, Keys]:
 def drop_empty_columns(X: BlockMatrix) -> tuple[Keys, Csr]:
     """Return the columns in which a sparse block stores values, and the block of only those.
 
-    Its indices must be in bounds. The result shares its values with X, if that is canonical.
+    The result shares its values with X, if that is canonical.
     """
-    from dask_dml._numerics.matrix.kernels.keys import WORD_BITS, list_columns, rank_columns
-
     rows = as_csr(X)
-    indices = rows.indices[: rows.nnz]
-    words = np.zeros(rows.shape[1] // WORD_BITS + 2, np.int64)
+    n_columns = rows.shape[1]
+    indices = np.ascontiguousarray(rows.indices[: rows.nnz])
+    columns = np.empty(min(len(indices), n_columns), np.int64)
     positions = np.empty_like(indices)
-    rank_columns.variant(indices.dtype)(indices, words, positions)
-    columns = np.empty(words[-1] >> WORD_BITS, np.int64)
-    list_columns(words, columns)
-    return columns, _replace_indices(rows, positions, len(columns))
+    n_used = _kernels.rank_columns(indices, n_columns, columns, positions)
+    return columns[:n_used].copy(), _replace_indices(rows, positions, n_used)
 
 
 def spread_columns(X: Csr, keys: Keys, width: int) -> Csr:

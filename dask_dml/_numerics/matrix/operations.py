@@ -11,6 +11,8 @@ import scipy.sparse
 from numpy.typing import DTypeLike, NDArray
 
 from dask_dml._numerics.matrix.categorical import CategoricalBlock, coded_row_nbytes, expand_codes
+from dask_dml._numerics.matrix.coded_rows import CodedRows
+from dask_dml._numerics.matrix.csr_rows import CsrRows
 from dask_dml._numerics.matrix.moments import column_moments
 from dask_dml._numerics.matrix.products import GRAM_COLUMNS, product
 from dask_dml._utils.batches import batch_slices
@@ -312,13 +314,8 @@ RowsT = TypeVar("RowsT", bound=ImplicitRows)
 def implicit_rows(X: BlockMatrix) -> ImplicitRows:
     """Wrap a sparse or categorical block in the matching implementation of `ImplicitRows`."""
     if isinstance(X, CategoricalBlock):
-        from dask_dml._numerics.matrix.kernels.codes import CodedRows
-
         return CodedRows(X.numbers, X.codes, X.sizes)
-    from dask_dml._numerics.matrix.kernels.sparse import CsrRows
-
-    rows = as_csr(X)
-    return CsrRows(rows.data, rows.indices, rows.indptr, rows.shape[1])
+    return CsrRows.of(as_csr(X))
 
 
 def iterate_parts(rows: RowsT, n_rows: int) -> Iterator[tuple[slice, RowsT]]:

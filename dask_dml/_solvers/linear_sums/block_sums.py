@@ -22,6 +22,7 @@ from dask_dml._engine.sums import SumRecord, add_results
 from dask_dml._numerics.loss.compiled import compiled_loss, make_loss_evaluator
 from dask_dml._numerics.loss.losses import LossTerms
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
+from dask_dml._numerics.matrix.coded_rows import build_gram
 from dask_dml._numerics.matrix.operations import (
     BlockMatrix,
     ImplicitRows,
@@ -55,8 +56,7 @@ class CodedGram(SumRecord):
     expanded to the full matrix after the results of all blocks have been added.
     """
 
-    # One table of sums for each pair of model outputs. `_numerics.matrix.kernels.codes` defines the
-    # layout.
+    # One table of sums for each pair of model outputs. `coded_rows` defines the layout.
     tables: dict[tuple[int, int], Array]
     n_numbers: int  # number of numeric features
     sizes: tuple[int, ...]  # number of categories of each categorical feature
@@ -68,8 +68,6 @@ class CodedGram(SumRecord):
 
     def build(self) -> Array:
         """Build the full Gram matrix of the centered features, with entries grouped by output."""
-        from dask_dml._numerics.matrix.kernels.codes import build_gram
-
         pair_grams = {
             pair: build_gram(table, self.n_numbers, self.sizes, self.center)
             for pair, table in self.tables.items()

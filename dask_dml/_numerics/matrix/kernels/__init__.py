@@ -13,8 +13,6 @@ last bits may depend on the BLAS library and the CPU type.
 - `elementary`: exponentials and logarithms;
 - `products`: matrix products, compiled or through BLAS;
 - `moments`: moments, minima and maxima of columns;
-- `sparse`, `codes`: sums over CSR rows, and over rows of numeric values and category codes;
-- `keys`: sets of columns;
 - `arrays`: allocation and views inside kernels;
 - `jit`, `disk_cache`: compilation, and the cache of its results.
 

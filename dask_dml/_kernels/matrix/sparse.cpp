@@ -1,0 +1,204 @@
+// Sums over the stored values of a CSR matrix.
+//
+// `shift` is subtracted from the stored values of each column, unless it is empty.
+#include <algorithm>
+
+#include "matrix/csr.h"
+#include "matrix/moments.h"
+
+namespace dml {
+namespace {
+
+ALWAYS_INLINE double apply_shift(double value, View<const double> shift, Index column) {
+    return shift.empty() ? value : value - shift[column];
+}
+
+ALWAYS_INLINE void add_multiple(View<double> sums, double factor, View<const double> values) {
+    for (Index k = 0; k < sums.size(); k++) {
+        sums[k] += factor * values[k];
+    }
+}
+
+// Write `X @ coef + constant` into `scores`.
+template <class Float, class Integer>
+void put_csr_scores(
+    CsrRows<Float, Integer> X,
+    View<const double> shift,
+    View<const double, 2> coef,
+    View<const double> constant,
+    View<double, 2> scores
+) {
+    const Index n_outputs = constant.size();
+    require_length_or_empty("shift", shift, X.n_columns);
+    require_shape("coef", coef, {X.n_columns, n_outputs});
+    require_shape("scores", scores, {X.n_rows(), n_outputs});
+
+    if (n_outputs == 1) {  // A single sum can stay in a register.
+        for (Index i = 0; i < X.n_rows(); i++) {
+            const auto row = X[i];
+            double score = 0.0;
+            for (Index at = 0; at < row.size(); at++) {
+                const Index j = row.column(at);
+                score += apply_shift(row.value(at), shift, j) * coef(j, 0);
+            }
+            scores(i, 0) = score + constant[0];
+        }
+        return;
+    }
+    for (Index i = 0; i < X.n_rows(); i++) {
+        const auto row = X[i];
+        scores[i].fill(0.0);
+        for (Index at = 0; at < row.size(); at++) {
+            const Index j = row.column(at);
+            add_multiple(scores[i], apply_shift(row.value(at), shift, j), coef[j]);
+        }
+        add_multiple(scores[i], 1.0, constant);
+    }
+}
+
+// Add `X.T @ residuals` to `gradient`, whose last row belongs to the intercept.
+template <class Float, class Integer>
+void add_csr_gradient(
+    CsrRows<Float, Integer> X,
+    View<const double> shift,
+    View<const double, 2> residuals,
+    View<double, 2> gradient
+) {
+    const Index n_outputs = residuals.shape(1);
+    const Index intercept = gradient.shape(0) - 1;
+    require(intercept >= 0, "gradient must have a row for the intercept");
+    require_length_or_empty("shift", shift, X.n_columns);
+    require_shape("residuals", residuals, {X.n_rows(), n_outputs});
+    require_shape("gradient", gradient, {X.n_columns + 1, n_outputs});
+
+    if (n_outputs ==
+        1) {  // Setting up a loop over the outputs would take longer than its one step.
+        for (Index i = 0; i < X.n_rows(); i++) {
+            const auto row = X[i];
+            const double residual = residuals(i, 0);
+            for (Index at = 0; at < row.size(); at++) {
+                const Index j = row.column(at);
+                gradient(j, 0) += residual * apply_shift(row.value(at), shift, j);
+            }
+            gradient(intercept, 0) += residual;
+        }
+        return;
+    }
+    for (Index i = 0; i < X.n_rows(); i++) {
+        const auto row = X[i];
+        for (Index at = 0; at < row.size(); at++) {
+            const Index j = row.column(at);
+            add_multiple(gradient[j], apply_shift(row.value(at), shift, j), residuals[i]);
+        }
+        add_multiple(gradient[intercept], 1.0, residuals[i]);
+    }
+}
+
+// Add the weighted outer products of the rows to the upper triangle of a Gram matrix.
+//
+// Column indices are sorted and the column of ones is last, so no write falls below the diagonal.
+template <class Float, class Integer>
+void add_csr_gram(
+    CsrRows<Float, Integer> X,
+    View<const double> shift,
+    View<const double> hessians,
+    View<double, 2> gram
+) {
+    const Index intercept = gram.shape(0) - 1;
+    require(intercept >= 0, "gram must have a row for the intercept");
+    require_length_or_empty("shift", shift, X.n_columns);
+    require_shape("hessians", hessians, {X.n_rows()});
+    require_shape("gram", gram, {X.n_columns + 1, X.n_columns + 1});
+
+    // Each entry is used many times, so it is checked and shifted once.
+    struct Entry {
+        Index column;
+        double value;
+    };
+    std::vector<Entry> storage;
+    for (Index i = 0; i < X.n_rows(); i++) {
+        const auto row = X[i];
+        storage.resize(row.size());
+        const View<Entry> entries(storage.data(), {row.size()});
+        for (Index at = 0; at < row.size(); at++) {
+            const Index j = row.column(at);
+            entries[at] = {j, apply_shift(row.value(at), shift, j)};
+        }
+        const double hessian = hessians[i];
+        for (Index at = 0; at < row.size(); at++) {
+            const double scaled = hessian * entries[at].value;
+            const View<double> gram_row = gram[entries[at].column];
+            for (const Entry& other : entries.slice(at, row.size())) {
+                gram_row[other.column] += scaled * other.value;
+            }
+            gram_row[intercept] += scaled;
+        }
+        gram(intercept, intercept) += hessian;
+    }
+}
+
+// For each column, count how many leading rows all store a value in it. `count` starts as zeros.
+//
+// The count equals the number of rows only if the column has a value in every row. The loop stops
+// early once every column has been missing from some row.
+template <class Float, class Integer>
+void count_leading_rows(CsrRows<Float, Integer> X, View<Index> count) {
+    require_shape("count", count, {X.n_columns});
+
+    bool has_full_column = true;
+    for (Index i = 0; i < X.n_rows() && has_full_column; i++) {
+        const auto row = X[i];
+        has_full_column = false;
+        for (Index at = 0; at < row.size(); at++) {
+            const Index j = row.column(at);
+            if (count[j] == i) {
+                count[j] = i + 1;
+                has_full_column = true;
+            }
+        }
+    }
+}
+
+// Update each column's `moments` and `count` with its stored values.
+//
+// An empty `weight` means all ones. Implicit zeros are left to the caller.
+template <class Float, class Integer>
+void add_csr_moments(
+    CsrRows<Float, Integer> X, View<const double> weight, View<double, 2> moments, View<Index> count
+) {
+    require_length_or_empty("weight", weight, X.n_rows());
+    require_shape("moments", moments, {N_MOMENTS, X.n_columns});
+    require_shape("count", count, {X.n_columns});
+
+    for (Index i = 0; i < X.n_rows(); i++) {
+        const auto row = X[i];
+        const double w = weight.empty() ? 1.0 : weight[i];
+        for (Index at = 0; at < row.size(); at++) {
+            const Index j = row.column(at);
+            const double x = row.value(at);
+            moments(SUM, j) += w * x;
+            moments(SUM_SQUARES, j) += w * (x * x);
+            moments(MINIMUM, j) = std::min(moments(MINIMUM, j), x);
+            moments(MAXIMUM, j) = std::max(moments(MAXIMUM, j), x);
+            count[j] += 1;
+        }
+    }
+}
+
+}  // namespace
+
+void bind_sparse(Module& module) {
+    module.add_kernel<CSR_VARIANTS(put_csr_scores)>(
+        "put_csr_scores", "X, shift, coef, constant, scores"
+    );
+    module.add_kernel<CSR_VARIANTS(add_csr_gradient)>(
+        "add_csr_gradient", "X, shift, residuals, gradient"
+    );
+    module.add_kernel<CSR_VARIANTS(add_csr_gram)>("add_csr_gram", "X, shift, hessians, gram");
+    module.add_kernel<CSR_VARIANTS(count_leading_rows)>("count_leading_rows", "X, count");
+    module.add_kernel<CSR_VARIANTS(add_csr_moments)>(
+        "add_csr_moments", "X, weight, moments, count"
+    );
+}
+
+}  // namespace dml
