@@ -77,7 +77,7 @@ TIME = "time"
 _KINDS = dict.fromkeys((*NUMERIC, "durations"), NUMBER) | {"dates": TIME}
 # The default number format, in which a comma may be a decimal mark or a thousands separator. It is
 # used when a column that was numeric during `fit` later contains text.
-ANY_FORM = NumberFormat("")
+ANY_FORM: NumberFormat = NumberFormat("")
 # A text column is treated as numbers or times if at least this fraction of its values can be
 # parsed. The remaining values may be missing-value markers.
 NEARLY_ALL = 0.95

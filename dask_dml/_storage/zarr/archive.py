@@ -21,7 +21,6 @@ from dask_dml._storage.zarr.locations import (
     METADATA_FILE,
     RemoteStore,
     StoreLocation,
-    check_options,
     list_names,
     resolve_location,
 )
@@ -40,7 +39,7 @@ from dask_dml._storage.zarr.zip_members import (
     pack_folder,
 )
 from dask_dml._utils.atomic_files import atomic_path
-from dask_dml._utils.paths import without_secrets
+from dask_dml._utils.paths import check_options, without_secrets
 from dask_dml._utils.storage_requests import open_filesystem
 from dask_dml.errors import StoreExistsError, StoreFormatError
 
