@@ -123,7 +123,10 @@ class Target:
     def link_flags(self) -> list[str]:
         if self.is_windows:
             return ["-shared", str(self.include.with_name("libs") / "python3.lib")]
-        return ["-shared", "-undefined", "dynamic_lookup"] if self.is_macos else ["-shared"]
+        if self.is_macos:
+            return ["-shared", "-undefined", "dynamic_lookup"]
+        # With zig, a module has its own `new`, and could not catch what another library's throws.
+        return ["-shared", "-Wl,-Bsymbolic"]
 
     def check(self) -> None:
         """Raise unless modules can be built for this Python."""
