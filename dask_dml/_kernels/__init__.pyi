@@ -12,6 +12,7 @@ from dask_dml._numerics.matrix.csr_rows import CsrRows
 from dask_dml._solvers.linear_sums.dense_sums import GramPlan, LinearModel, Targets
 from dask_dml._utils.typing import Array
 from dask_dml.cluster._nearest_centers import AssignmentArrays, PreparedCenters
+from dask_dml.ensemble._bagging import CellFormat, ImpuritySettings, SparseHistograms
 from dask_dml.ensemble._binning import BinLayout, Binner
 from dask_dml.ensemble._block_state import BlockArrays, Partition
 from dask_dml.ensemble._booster import SplitSettings
@@ -271,6 +272,46 @@ def find_best_splits(
 def split_best_nodes(growth: Growth) -> None: ...
 def bound_children(growth: Growth, parents: NDArray[np.int64]) -> None: ...
 def flatten_trees(growth: Growth, flat: FlatTrees, flat_lengths: NDArray[np.int64]) -> None: ...
+
+# trees/bootstrap.cpp
+
+def draw_bootstrap(rates: Array, first: int, seed: int, draws: NDArray[np.int32]) -> None: ...
+
+# trees/sparse_histograms.cpp
+
+NODE_INDEX: int
+NODE_FEATURES: int
+
+def build_sparse_histograms(
+    blocks: Sequence[BlockArrays],
+    weights_and_targets: Sequence[NDArray[np.int64]],
+    layout: BinLayout,
+    cell_format: CellFormat,
+    nodes: NDArray[np.int64],
+    cells: NDArray[np.int64],
+    starts: NDArray[np.int64],
+    scratch: NDArray[np.int64],
+) -> None: ...
+def add_sparse_histograms(
+    one: SparseHistograms,
+    other: SparseHistograms,
+    count_bits: int,
+    cells: NDArray[np.int64],
+    starts: NDArray[np.int64],
+) -> None: ...
+
+# trees/impurity.cpp
+
+def find_purest_splits(
+    histograms: SparseHistograms,
+    examined: NDArray[np.int64],
+    first_child: int,
+    table: NodeTable,
+    features: TreeParameters,
+    feature_of_bin: NDArray[np.int32],
+    cell_format: CellFormat,
+    settings: ImpuritySettings,
+) -> bool: ...
 
 # trees/bins.cpp
 

@@ -33,6 +33,9 @@ void bind_splits(Module& module);
 void bind_selection(Module& module);
 
 // trees/, for forests and predictions
+void bind_bootstrap(Module& module);
+void bind_sparse_histograms(Module& module);
+void bind_impurity(Module& module);
 void bind_bins(Module& module);
 void bind_predictions(Module& module);
 void bind_shapley(Module& module);
@@ -108,6 +111,9 @@ void fill_module(Module& module) {
     bind_selection(module);
 
     // trees/, for forests and predictions
+    bind_bootstrap(module);
+    bind_sparse_histograms(module);
+    bind_impurity(module);
     bind_bins(module);
     bind_predictions(module);
     bind_shapley(module);

@@ -29,22 +29,6 @@ from dask_dml.ensemble._block_state import (
     TreeBlockState,
 )
 from dask_dml.ensemble._grower import GrownTrees, TreeGrower, TreeParameters, with_siblings
-from dask_dml.ensemble._kernels import nodes as numba_nodes
-from dask_dml.ensemble._kernels.impurity import (
-    WRONG_HISTOGRAMS,
-    ImpuritySettings,
-    find_purest_splits,
-)
-from dask_dml.ensemble._kernels.partition import IN_BAG, has_sparse_blocks, locate_blocks
-from dask_dml.ensemble._kernels.sparse_histograms import (
-    NODE_FEATURES,
-    NODE_INDEX,
-    CellFormat,
-    add_sparse_histograms,
-    build_sparse_histograms,
-    draw_bootstrap,
-)
-from dask_dml.ensemble._kernels.splits import FeatureInfo
 from dask_dml.ensemble._predictor import Trees
 from dask_dml.ensemble._solver import EnsembleSolver, EnsembleState, TrainingSetup
 from dask_dml.errors import FitError
@@ -60,6 +44,35 @@ _BATCH_CELLS = 2**20
 _CELL_BYTES = 24
 # The search for splits runs on several threads. Each task handles about this many cells.
 _TASK_CELLS = 2**15
+_WRONG_HISTOGRAMS = (
+    "the histograms of a node do not match its bins, so a worker has miscalculated: fit again with "
+    "FaultPolicy(audit=1.0) to find out which"
+)
+
+
+class CellFormat(NamedTuple):
+    """How many bits a histogram cell's class and its number of samples take."""
+
+    class_bits: int  # 0 for regression
+    count_bits: int
+
+
+class ImpuritySettings(NamedTuple):
+    """The settings that all splits of a forest share."""
+
+    n_classes: int  # 0 for regression
+    # Whether the impurity is entropy or Poisson deviance, and not Gini impurity or squared error.
+    is_logarithmic: bool
+    min_samples_split: float
+    min_samples_leaf: float
+    min_weight_leaf: float
+    min_gain: float
+    # A sum of integers is converted to a float by multiplying it by its unit. Targets are measured
+    # from `origin`, the smallest one.
+    weight_unit: float
+    target_unit: float
+    origin: float
+    has_rounded_weights: bool
 
 
 class ForestObjective(NamedTuple):
@@ -148,7 +161,7 @@ class ForestBlockState(TreeBlockState):
             weight = weights_or_ones(samples.weight, len(samples.target))
             # The kernel adds each tree's index in the batch, so every tree has its own seed.
             seed = (objective.seed << 32) + n_finished
-            draw_bootstrap(objective.rate * weight, samples.first, seed, draws)
+            _kernels.draw_bootstrap(objective.rate * weight, samples.first, seed, draws)
 
     def _begin_trees(
         self, objective: ForestObjective, n_finished: int
@@ -220,7 +233,7 @@ def predict_out_of_bag(
 
 @dataclass(frozen=True, slots=True)
 class SparseHistograms(Payload):
-    """The occupied cells of some nodes' histograms; see `_kernels/sparse_histograms.py`."""
+    """The occupied cells of some nodes' histograms; see `_kernels/trees/cells.h`."""
 
     cells: NDArray[np.int64]
     starts: NDArray[np.int64]  # Node i has `cells[starts[i] : starts[i + 1]]`; empty for no cells.
@@ -237,15 +250,7 @@ class SparseHistograms(Payload):
             return self if self.is_malformed else other
         cells = np.empty((len(self.cells) + len(other.cells), self.cells.shape[1]), np.int64)
         starts = np.empty_like(self.starts)
-        add_sparse_histograms(
-            one=self.cells,
-            one_starts=self.starts,
-            other=other.cells,
-            other_starts=other.starts,
-            count_bits=self.count_bits,
-            cells=cells,
-            starts=starts,
-        )
+        _kernels.add_sparse_histograms(self, other, self.count_bits, cells=cells, starts=starts)
         return type(self)(cells[: starts[-1]], starts, self.count_bits)
 
     @property
@@ -268,7 +273,6 @@ class BuildSparseHistograms(HistogramQuery[SparseHistograms]):
     is_aggregate = True
 
     def _build(self, states: Sequence[Any], blocks: Sequence[BlockArrays]) -> SparseHistograms:
-        addresses = locate_blocks(blocks)
         objective = self.start.objective
         layout = states[0].layout
         pool = states[0].buffer_pool
@@ -277,20 +281,17 @@ class BuildSparseHistograms(HistogramQuery[SparseHistograms]):
         n_samples = self._count_node_samples(states)
         cells_per_feature = layout.max_bins << objective.cell_format.class_bits
         cell_capacity = _bound_cells(
-            n_samples, self.nodes[:, NODE_FEATURES], cells_per_feature
+            n_samples, self.nodes[:, _kernels.NODE_FEATURES], cells_per_feature
         ).sum()
         cell_width = 2 if objective.settings.n_classes else 3  # Only regression sums the targets.
-        scratch = pool.empty((4, int(addresses["n_samples"].sum())), np.int64)
+        scratch = pool.empty((4, sum(len(state.samples.target) for state in states)), np.int64)
         # The kernel may write one empty cell past the last occupied one.
         cells = pool.empty((int(cell_capacity) + 1, cell_width), np.int64)
         starts = np.empty(len(self.nodes) + 1, np.int64)
-        has_sparse = has_sparse_blocks(addresses)
-        build_sparse_histograms.variant(has_sparse)(
-            addresses,
-            samples=np.array([state.weights_and_targets.ctypes.data for state in states], np.int64),
-            n_narrow=layout.n_narrow,
-            offsets=layout.offsets,
-            zero_bins=layout.zero_bins if has_sparse else None,
+        _kernels.build_sparse_histograms(
+            blocks,
+            weights_and_targets=[state.weights_and_targets for state in states],
+            layout=layout,
             cell_format=objective.cell_format,
             nodes=self.nodes,
             cells=cells,
@@ -302,7 +303,8 @@ class BuildSparseHistograms(HistogramQuery[SparseHistograms]):
     def _count_node_samples(self, states: Sequence[Any]) -> NDArray[Any]:
         """Return how many in-bag samples each requested node has in these blocks together."""
         # A span is a (start, stop) pair, so the length of a sum of spans is their total length.
-        summed_spans = sum(state.spans[self.nodes[:, NODE_INDEX], IN_BAG] for state in states)
+        node_ids = self.nodes[:, _kernels.NODE_INDEX]
+        summed_spans = sum(state.spans[node_ids, _kernels.IN_BAG] for state in states)
         return np.asarray(np.diff(summed_spans)[:, 0])
 
 
@@ -342,8 +344,6 @@ class ForestSolver(EnsembleSolver):
         self._n_features = n_features
         self._prior = prior
         layout = parameters.layout
-        self._features = FeatureInfo(layout.offsets, layout.zero_bins, parameters.monotonic_cst)
-        self._category_flags = layout.is_category if layout.is_category.any() else None
         sizes = np.diff(layout.offsets)
         self._feature_of_bin = np.repeat(np.arange(len(sizes), dtype=np.int32), sizes)
         self._cells_per_feature = layout.max_bins << objective.cell_format.class_bits
@@ -398,7 +398,7 @@ class ForestSolver(EnsembleSolver):
         grower = self._grower
         assert grower is not None
         if result.is_malformed:
-            raise FitError(WRONG_HISTOGRAMS)
+            raise FitError(_WRONG_HISTOGRAMS)
         examined = grower.pending[: len(result.starts) - 1]
         self._find_best_splits(grower, examined, result)
         smaller_children = grower.split(len(examined))
@@ -444,21 +444,20 @@ class ForestSolver(EnsembleSolver):
         first_child = grower.reserve(2 * len(examined))
         cell_starts = histograms.starts
         task_bounds = _divide_into_tasks(cell_starts, len(examined))
-        find_splits = find_purest_splits.variant(self._category_flags is not None)
 
         def search(task: int) -> None:
             first_node, stop_node = task_bounds[task : task + 2]
-            find_splits(
-                histograms.cells,
-                starts=cell_starts[first_node : stop_node + 1],
+            has_valid_bins = _kernels.find_purest_splits(
+                replace(histograms, starts=cell_starts[first_node : stop_node + 1]),
                 examined=examined[first_node:stop_node],
                 first_child=first_child + 2 * first_node,
-                table=numba_nodes.NodeTable(*grower.table),
-                features=self._features,
-                category_flags=self._category_flags,
+                table=grower.table,
+                features=self._parameters,
                 feature_of_bin=self._feature_of_bin,
                 cell_format=self._objective.cell_format,
                 settings=self._objective.settings,
             )
+            if not has_valid_bins:
+                raise FitError(_WRONG_HISTOGRAMS)
 
         self._helpers.run(search, range(len(task_bounds) - 1))

@@ -198,7 +198,7 @@ def as_floats(X: BlockMatrix) -> Array:
 
 @dataclass(frozen=True)
 class BinLayout:
-    """What the kernels need to know about the p features of binned data; see `_kernels`."""
+    """What the kernels need to know about p binned features; see `_kernels/trees/layout.h`."""
 
     n_narrow: int  # number of features whose bin index fits in one byte
     offsets: NDArray[np.int64]  # index of each feature's first bin, then the total number of bins

@@ -34,10 +34,12 @@ from dask_dml._utils.param_validation import (
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import rollback_on_error
 from dask_dml.ensemble._bagging import (
+    CellFormat,
     FindTargetRange,
     ForestBlockState,
     ForestObjective,
     ForestSolver,
+    ImpuritySettings,
     TargetRange,
     predict_out_of_bag,
 )
@@ -52,8 +54,6 @@ from dask_dml.ensemble._binning import Binner
 from dask_dml.ensemble._block_state import InitBlockState
 from dask_dml.ensemble._booster import round_mantissa
 from dask_dml.ensemble._grower import TreeParameters
-from dask_dml.ensemble._kernels.impurity import ImpuritySettings
-from dask_dml.ensemble._kernels.sparse_histograms import CellFormat
 from dask_dml.ensemble._solver import TrainingSetup
 from dask_dml.errors import DataError, DataWarning, IncompatibleError
 

@@ -1,0 +1,350 @@
+// Builds and adds the histograms of a forest's nodes; see cells.h.
+#include <utility>
+
+#include "core/buffer.h"
+#include "trees/bits.h"
+#include "trees/block.h"
+#include "trees/cells.h"
+
+namespace dml {
+namespace {
+
+// The columns of a request for histograms: the node's index and tree, `Node::path`, and how many
+// features it draws.
+enum RequestColumn : Index { NODE_INDEX, NODE_TREE, NODE_PATH, NODE_FEATURES, N_REQUEST_COLUMNS };
+
+// Call `visit` with the index of each set bit of word number `w` of a bitset, in ascending order.
+template <class Visit>
+ALWAYS_INLINE void for_each_set_bit(Index w, uint64_t word, Visit visit) {
+    for (; word != 0; word &= word - 1) {  // This clears the lowest set bit.
+        visit(WORD_BITS * w + __builtin_ctzll(word));
+    }
+}
+
+// Draws random subsets of the features, by Floyd's algorithm.
+class FeatureSampler {
+  public:
+    explicit FeatureSampler(Index n_features)
+        : is_drawn_(zeros<uint64_t>(count_words(n_features))), drawn_(empty<Index>(n_features)) {}
+
+    // Return the features of the node with the hash `path`, in ascending order.
+    View<Index> draw(uint64_t path, Index n_drawn) const {
+        const Index n_features = drawn_.size();
+        checked_index("nodes", n_drawn, n_features + 1);
+        const uint64_t seed = mix_bits(path ^ (static_cast<uint64_t>(n_drawn) << 32));
+        for (Index last = n_features - n_drawn; last < n_features; last++) {
+            // Scale 32 random bits to a feature from 0 to `last`.
+            const uint64_t random = mix_bits(seed + last) >> 32;
+            const Index feature = (random * (last + 1)) >> 32;
+            set_bit(is_drawn_, has_bit(is_drawn_, feature) ? last : feature);
+        }
+        Index n_listed = 0;
+        for (Index w = 0; w < is_drawn_.size(); w++) {
+            const uint64_t word = std::exchange(is_drawn_[w], 0);
+            for_each_set_bit(w, word, [&](Index feature) { drawn_[n_listed++] = feature; });
+        }
+        return drawn_.slice(0, n_drawn);
+    }
+
+  private:
+    Buffer<uint64_t> is_drawn_;  // a bitset, which is empty between calls
+    Buffer<Index> drawn_;
+};
+
+// A node's in-bag samples in one block, copied together since every feature reads them.
+struct NodeSamples {
+    enum ScratchRow : Index { ROWS, WEIGHTS, TARGETS, POSITIONS, N_SCRATCH_ROWS };
+
+    View<int64_t> rows;  // each sample's index in the block
+    View<int64_t> weights;
+    View<int64_t> targets;  // classes or weighted targets
+    // For a sparse block, where each of its samples is in these arrays. It is never cleared, so an
+    // entry is valid only if `rows` points back to it.
+    View<int64_t> positions;
+    Index size = 0;
+
+    // Use the columns of `scratch` from `start` up to `stop`.
+    NodeSamples(View<int64_t, 2> scratch, Index start, Index stop)
+        : rows(scratch[ROWS].slice(start, stop)),
+          weights(scratch[WEIGHTS].slice(start, stop)),
+          targets(scratch[TARGETS].slice(start, stop)),
+          positions(scratch[POSITIONS].slice(start, stop)) {}
+
+    ALWAYS_INLINE SampleSums get_sums(Index j) const { return {1, weights[j], targets[j]}; }
+
+    ALWAYS_INLINE Index get_label(Index j, CellFormat format) const {
+        return format.has_classes() ? targets[j] : 0;
+    }
+};
+
+// Copy the samples of the requested node to `samples`, and return their number.
+Index gather_samples(
+    const Block& block,
+    View<const int64_t, 2> per_draw,
+    View<const int64_t> request,
+    CellFormat format,
+    NodeSamples samples
+) {
+    const View<const int32_t> indices = block.partition.samples(request[NODE_INDEX], IN_BAG);
+    const Index tree = checked_index("nodes", request[NODE_TREE], block.contributions.shape(0));
+    const View<const int32_t> draws = block.contributions[tree];
+    for (Index j = 0; j < indices.size(); j++) {
+        const Index i = checked_index("sample_indices", indices[j], draws.size());
+        const int64_t target = per_draw(i, 1);
+        samples.rows[j] = i;
+        samples.weights[j] = draws[i] * per_draw(i, 0);
+        samples.targets[j] = format.has_classes()
+                                 ? checked_index("weights_and_targets", target, format.n_labels())
+                                 : draws[i] * target;
+    }
+    return indices.size();
+}
+
+// Record the `positions` of a sparse block's samples, and add them to the totals of their classes.
+void index_sparse_samples(NodeSamples samples, CellFormat format, View<SampleSums> class_totals) {
+    for (Index j = 0; j < samples.size; j++) {
+        samples.positions[samples.rows[j]] = j;
+        class_totals[samples.get_label(j, format)] += samples.get_sums(j);
+    }
+}
+
+// All cells of one feature while they are accumulated, indexed by bin and class.
+struct FeatureCells {
+    View<SampleSums> sums;
+    View<uint64_t> is_occupied;  // a bitset over the cells
+    CellFormat format;
+    // Whether `is_occupied` is kept up to date. If not, every cell has to be looked at.
+    bool is_marking;
+
+    ALWAYS_INLINE Index locate(Index bin, Index label) const {
+        return (bin << format.class_bits) + label;
+    }
+
+    ALWAYS_INLINE void add(Index cell, SampleSums added) const {
+        sums[cell] += added;
+        if (is_marking) {
+            set_bit(is_occupied, cell);
+        }
+    }
+};
+
+template <bool is_wide>
+void add_dense_column(FeatureCells cells, NodeSamples samples, DenseColumn column) {
+    for (Index j = 0; j < samples.size; j++) {
+        const Index bin = column.get_bin<is_wide>(samples.rows[j]);
+        cells.add(cells.locate(bin, samples.get_label(j, cells.format)), samples.get_sums(j));
+    }
+}
+
+// All samples of sparse blocks start in the zero bin.
+void fill_zero_bin(FeatureCells cells, View<const SampleSums> class_totals, Index zero_bin) {
+    for (Index label = 0; label < class_totals.size(); label++) {
+        if (class_totals[label].n_samples > 0) {
+            cells.add(cells.locate(zero_bin, label), class_totals[label]);
+        }
+    }
+}
+
+// Move the samples that store a value in a sparse column from the zero bin to their own bin.
+void move_stored_values(
+    FeatureCells cells, NodeSamples samples, SparseColumn column, Index zero_bin
+) {
+    for (Index k = 0; k < column.rows.size(); k++) {
+        const Index j = samples.positions[column.rows[k]];
+        const bool is_in_node = 0 <= j && j < samples.size && samples.rows[j] == column.rows[k];
+        if (is_in_node) {
+            const Index label = samples.get_label(j, cells.format);
+            const SampleSums moved = samples.get_sums(j);
+            SampleSums& in_zero_bin = cells.sums[cells.locate(zero_bin, label)];
+            in_zero_bin = in_zero_bin - moved;
+            cells.add(cells.locate(column.bins[k], label), moved);
+        }
+    }
+}
+
+// Append a feature's occupied cells to the first `n_out` rows of `out`, and return their new
+// number. This also clears `cells`.
+Index flush_cells(FeatureCells cells, Index first_bin, View<int64_t, 2> out, Index n_out) {
+    const Index first_key = cells.locate(first_bin, 0);
+    for (Index w = 0; w < cells.is_occupied.size(); w++) {
+        const uint64_t marks = std::exchange(cells.is_occupied[w], 0);
+        for_each_set_bit(w, cells.is_marking ? marks : ALL_BITS, [&](Index cell) {
+            const SampleSums sums = std::exchange(cells.sums[cell], {});
+            require(n_out < out.shape(0), "cells is too short for these nodes");
+            cells.format.write(out[n_out], first_key + cell, sums);
+            n_out += sums.n_samples > 0;  // Branch-free: an empty cell is overwritten next.
+        });
+    }
+    return n_out;
+}
+
+// Build the sparse histograms of some nodes from their in-bag samples.
+//
+// - `blocks`: their contributions are numbers of draws.
+// - `weights_and_targets`: for each block, an array of shape (n, 2). It has the weight of one draw
+//   of each sample, and its class or its weighted target.
+// - `nodes`: the request, with a row for each node.
+// - `cells`, `starts`: the output. Node i gets `cells[starts[i] : starts[i + 1]]`. One more cell
+//   than these may be written.
+// - `scratch`: room for four integers for each sample of all blocks, shape (4, n).
+void build_sparse_histograms(
+    const std::vector<Block>& blocks,
+    const std::vector<View<const int64_t, 2>>& weights_and_targets,
+    BinLayout layout,
+    CellFormat format,
+    View<const int64_t, 2> nodes,
+    View<int64_t, 2> cells,
+    View<int64_t> starts,
+    View<int64_t, 2> scratch
+) {
+    const Index max_bins = layout.check();
+    format.check();
+    require(weights_and_targets.size() == blocks.size(), "each block needs weights_and_targets");
+    require_shape("nodes", nodes, {nodes.shape(0), N_REQUEST_COLUMNS});
+    require_shape("cells", cells, {cells.shape(0), format.width()});
+    require_shape("starts", starts, {nodes.shape(0) + 1});
+    require_shape("scratch", scratch, {NodeSamples::N_SCRATCH_ROWS, scratch.shape(1)});
+    std::vector<NodeSamples> samples;
+    Index n_used = 0;
+    for (size_t b = 0; b < blocks.size(); b++) {
+        const Block& block = blocks[b];
+        const Index n = block.n_samples();
+        block.check(layout);
+        require_shape("contributions", block.contributions, {block.partition.n_trees(), n});
+        require_shape("weights_and_targets", weights_and_targets[b], {n, 2});
+        require(n_used + n <= scratch.shape(1), "scratch is too short for these blocks");
+        samples.emplace_back(scratch, n_used, n_used + n);
+        n_used += n;
+    }
+
+    const auto is_occupied = zeros<uint64_t>(count_words(max_bins * format.n_labels()));
+    const auto sums = zeros<SampleSums>(WORD_BITS * is_occupied.size());
+    const auto sparse_totals = empty<SampleSums>(format.n_labels());
+    const FeatureSampler sampler(layout.n_features());
+    Index n_cells = 0;
+    starts[0] = 0;
+    for (Index position = 0; position < nodes.shape(0); position++) {
+        // 1. Copy the node's samples together.
+        const View<const int64_t> request = nodes[position];
+        Index n_samples = 0;
+        bool has_sparse = false;
+        for (size_t b = 0; b < blocks.size(); b++) {
+            samples[b].size =
+                gather_samples(blocks[b], weights_and_targets[b], request, format, samples[b]);
+            n_samples += samples[b].size;
+            if (blocks[b].sparse && samples[b].size > 0) {
+                if (!has_sparse) {
+                    sparse_totals.fill({});
+                    has_sparse = true;
+                }
+                index_sparse_samples(samples[b], format, sparse_totals);
+            }
+        }
+
+        // 2. Draw its features, and build the cells of one after the other.
+        const Index n_drawn = n_samples > 0 ? request[NODE_FEATURES] : 0;
+        for (const Index feature : sampler.draw(request[NODE_PATH], n_drawn)) {
+            const Index n_words = count_words(layout.n_bins(feature) * format.n_labels());
+            const Index zero_bin = layout.zero_bins[feature];
+            // Dense blocks mark the occupied cells only if there are fewer than half as many
+            // samples as cells, since it is otherwise faster to look at all cells.
+            const bool is_marking = has_sparse || 2 * n_samples < WORD_BITS * n_words;
+            const FeatureCells of_feature{sums, is_occupied.slice(0, n_words), format, is_marking};
+            if (has_sparse) {
+                fill_zero_bin(of_feature, sparse_totals, zero_bin);
+            }
+            for (size_t b = 0; b < blocks.size(); b++) {
+                const Block& block = blocks[b];
+                if (samples[b].size == 0) {
+                    continue;
+                }
+                if (block.sparse) {
+                    move_stored_values(
+                        of_feature, samples[b], block.sparse->column(feature), zero_bin
+                    );
+                } else if (layout.is_wide(feature)) {
+                    add_dense_column<true>(
+                        of_feature, samples[b], block.dense->column(layout, feature)
+                    );
+                } else {
+                    add_dense_column<false>(
+                        of_feature, samples[b], block.dense->column(layout, feature)
+                    );
+                }
+            }
+            n_cells = flush_cells(of_feature, layout.offsets[feature], cells, n_cells);
+        }
+        starts[position + 1] = n_cells;
+    }
+}
+
+// Merge the cells of one node into `out`, and return their number.
+Index merge_cells(Cells one, Cells other, Index count_bits, View<int64_t, 2> out) {
+    const Index n_one = one.shape(0);
+    const Index n_other = other.shape(0);
+    require(n_one + n_other <= out.shape(0), "cells is too short for the sum");
+    Index i = 0;
+    Index j = 0;
+    Index n_out = 0;
+    for (; i < n_one && j < n_other; n_out++) {
+        // Branch-free: take the smaller key from each list that has it, and advance those lists.
+        const Index one_key = one(i, KEY_AND_COUNT) >> count_bits;
+        const Index other_key = other(j, KEY_AND_COUNT) >> count_bits;
+        const Index is_in_one = one_key <= other_key;
+        const Index is_in_other = other_key <= one_key;
+        const View<int64_t> sum = out[n_out];
+        for (Index k = 0; k < sum.size(); k++) {
+            sum[k] = wrapping_add(is_in_one * one(i, k), is_in_other * other(j, k));
+        }
+        // The key shares an integer with the count, but only the counts should add up.
+        const uint64_t key_added_twice = is_in_one * is_in_other * one_key;
+        sum[KEY_AND_COUNT] = wrapping_subtract(sum[KEY_AND_COUNT], key_added_twice << count_bits);
+        i += is_in_one;
+        j += is_in_other;
+    }
+    const Cells rest = i < n_one ? one.slice(i, n_one) : other.slice(j, n_other);
+    const View<int64_t, 2> tail = out.slice(n_out, n_out + rest.shape(0));
+    for (Index k = 0; k < rest.size(); k++) {
+        tail.flat()[k] = rest.flat()[k];
+    }
+    return n_out + rest.shape(0);
+}
+
+// Merge two sets of sparse histograms of the same nodes into `cells` and `starts`.
+void add_sparse_histograms(
+    SparseHistograms one,
+    SparseHistograms other,
+    Index count_bits,
+    View<int64_t, 2> cells,
+    View<int64_t> starts
+) {
+    const Index n_nodes = starts.size() - 1;
+    require(n_nodes >= 0 && cells.shape(1) > 0, "starts and the rows of cells must not be empty");
+    require(0 < count_bits && count_bits < 64, "count_bits do not fit in a cell");
+    one.check(n_nodes, cells.shape(1));
+    other.check(n_nodes, cells.shape(1));
+
+    Index n_cells = 0;
+    starts[0] = 0;
+    for (Index i = 0; i < n_nodes; i++) {
+        const View<int64_t, 2> unused = cells.slice(n_cells, cells.shape(0));
+        n_cells += merge_cells(one.get_cells(i), other.get_cells(i), count_bits, unused);
+        starts[i + 1] = n_cells;
+    }
+}
+
+}  // namespace
+
+void bind_sparse_histograms(Module& module) {
+    module.add_constant("NODE_INDEX", NODE_INDEX);
+    module.add_constant("NODE_FEATURES", NODE_FEATURES);
+    module.add_kernel<build_sparse_histograms>(
+        "build_sparse_histograms",
+        "blocks, weights_and_targets, layout, cell_format, nodes, cells, starts, scratch"
+    );
+    module.add_kernel<add_sparse_histograms>(
+        "add_sparse_histograms", "one, other, count_bits, cells, starts"
+    );
+}
+
+}  // namespace dml
