@@ -55,7 +55,7 @@ struct MoveTable {
         require_shape("nodes", nodes, {n_trees, MAX_SLOTS});
     }
 
-    View<const Move> get_moves(Index t) const {
+    View<Move> get_moves(Index t) const {
         const Index stop = checked_index("starts", starts[t + 1], moves.size() + 1);
         return moves.slice(checked_index("starts", starts[t], stop + 1), stop);
     }
@@ -125,10 +125,9 @@ void transpose(View<const uint8_t, 2> samples, View<uint8_t, 2> transposed) {
 using Slots = std::array<uint8_t, BATCH_SIZE>;
 
 // Return the slot of each sample after the `moves`. `batch` has a row for each byte of a sample.
-Slots apply_moves(View<const Move> moves, View<const uint8_t, 2> batch, const BinLayout& layout) {
+Slots apply_moves(View<Move> moves, View<const uint8_t, 2> batch, const BinLayout& layout) {
     Slots slots = {};
-    for (Index m = 0; m < moves.size(); m++) {
-        const Move move = moves[m];
+    for (const Move move : moves) {
         const Index column = checked_index("columns", move.column, layout.n_features());
         if (!layout.is_wide(column)) {
             const View<const uint8_t> bins = batch[column];

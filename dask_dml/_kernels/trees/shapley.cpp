@@ -77,23 +77,24 @@ enum Course : Index {
 // At the point t, a feature whose splits let a fraction f of the training samples through has the
 // factor `f + t (1 - f)` if the sample stays on the path, and `f (1 - t)` if not. Both multipliers
 // also cancel what the previous split on the same feature has applied.
-struct Multipliers {
+enum Multiplier : Index {
     // That factor, in a leaf times its value. It is applied on the way down, to the running product
     // over the features on the path.
-    Vector product;
+    PRODUCT,
     // The derivative of the factor's logarithm with respect to t, times the weight of the point. It
     // is applied on the way up, to the sum over the leaves below the node. The result is added to
     // the feature's SHAP value.
-    Vector contribution;
+    CONTRIBUTION,
+    N_MULTIPLIERS
 };
 
-// Fill `multipliers`, of shape (nodes of the tree, N_COURSES).
+// Fill `multipliers`, of shape (nodes of the tree, N_COURSES, N_MULTIPLIERS, LANES).
 void compute_multipliers(
     TreeArrays trees,
     Tree tree,
     FeaturePaths paths,
     View<const double, 2> points,
-    View<Multipliers, 2> multipliers
+    View<double, 4> multipliers
 ) {
     const Vector t = load(points[0], 0);
     const Vector weight = load(points[1], 0);
@@ -105,15 +106,15 @@ void compute_multipliers(
         const Vector factor = fraction + t * (one - fraction);
         const Vector previous_factor = previous + t * (one - previous);
         const Vector previous_term = (one - previous) / previous_factor;
-        const View<Multipliers> of_node = multipliers[node - tree.root];
-        of_node[DEPARTED] = {value * fraction / previous, splat(0.0)};
-        of_node[DEPARTS] = {
-            value * fraction * (one - t) / previous_factor,
-            weight * (splat(-1.0) / (one - t) - previous_term)
+        const auto set = [&](Course course, Multiplier which, Vector multiplier) {
+            store(multipliers[node - tree.root][course][which], 0, multiplier);
         };
-        of_node[STAYS] = {
-            value * factor / previous_factor, weight * ((one - fraction) / factor - previous_term)
-        };
+        set(DEPARTED, PRODUCT, value * fraction / previous);
+        set(DEPARTED, CONTRIBUTION, splat(0.0));
+        set(DEPARTS, PRODUCT, value * fraction * (one - t) / previous_factor);
+        set(DEPARTS, CONTRIBUTION, weight * (splat(-1.0) / (one - t) - previous_term));
+        set(STAYS, PRODUCT, value * factor / previous_factor);
+        set(STAYS, CONTRIBUTION, weight * ((one - fraction) / factor - previous_term));
     }
 }
 
@@ -180,13 +181,16 @@ void add_shap_values(
         const Tree tree = trees.get_tree(t);
         max_nodes = std::max(max_nodes, tree.end - tree.root);
     }
-    const auto multipliers = empty<Multipliers>(max_nodes, N_COURSES);
+    const auto multipliers = empty<double>(max_nodes, N_COURSES, N_MULTIPLIERS, LANES);
+    const auto get_multiplier = [&](Index node, Index course, Multiplier which) {
+        return load(multipliers[node][course][which], 0);
+    };
     // In the downward pass, this is the product over the features on the path to a node. The upward
     // pass replaces that product with the sum over the leaves below the node.
-    const auto sums = zeros<Vector>(max_nodes);
+    const auto sums = zeros<double>(max_nodes, LANES);
     const auto courses = empty<Index>(max_nodes);
     courses.fill(STAYS);
-    const auto contributions = zeros<Vector>(layout.n_features());
+    const auto contributions = zeros<double>(layout.n_features(), LANES);
 
     for (Index t = 0; t < trees.n_trees(); t++) {
         const Tree tree = trees.get_tree(t);
@@ -196,7 +200,7 @@ void add_shap_values(
         compute_multipliers(trees, tree, paths, points, multipliers);
         for (Index i = 0; i < n_rows; i++) {
             // The downward pass.
-            sums[0] = splat(1.0);
+            store(sums[0], 0, splat(1.0));
             for (const auto [node, left, column, above] : splits) {
                 const Index right = left + 1;
                 const Index bin = layout.get_bin(bins[i], column);
@@ -208,27 +212,28 @@ void add_shap_values(
                 const Index right_course = has_stayed * (STAYS - goes_left);
                 courses[left] = left_course;
                 courses[right] = right_course;
-                const Vector product = sums[node];
-                sums[left] = product * multipliers(left, left_course).product;
-                sums[right] = product * multipliers(right, right_course).product;
+                const Vector product = load(sums[node], 0);
+                store(sums[left], 0, product * get_multiplier(left, left_course, PRODUCT));
+                store(sums[right], 0, product * get_multiplier(right, right_course, PRODUCT));
             }
 
             // The upward pass.
             for (auto split = splits.rbegin(); split != splits.rend(); ++split) {
                 const auto [node, left, column, above] = *split;
                 const Index right = left + 1;
-                const Vector left_sum = sums[left];
-                const Vector right_sum = sums[right];
-                sums[node] = left_sum + right_sum;
-                contributions[column] +=
-                    left_sum * multipliers(left, courses[left]).contribution +
-                    right_sum * multipliers(right, courses[right]).contribution;
+                const Vector left_sum = load(sums[left], 0);
+                const Vector right_sum = load(sums[right], 0);
+                const Vector of_left = left_sum * get_multiplier(left, courses[left], CONTRIBUTION);
+                const Vector of_right =
+                    right_sum * get_multiplier(right, courses[right], CONTRIBUTION);
+                store(sums[node], 0, left_sum + right_sum);
+                add_to(contributions[column], 0, of_left + of_right);
             }
 
             // Sum over the quadrature points.
             for (const Index column : used_columns) {
-                shap_values(i, column, output) += total(contributions[column]);
-                contributions[column] = splat(0.0);
+                shap_values(i, column, output) += total(load(contributions[column], 0));
+                store(contributions[column], 0, splat(0.0));
             }
         }
     }
