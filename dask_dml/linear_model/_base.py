@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any, ClassVar, NamedTuple, Self
 
 import numpy as np
-from numpy.typing import DTypeLike, NDArray
+from numpy.typing import DTypeLike
 from sklearn.base import ClassifierMixin, RegressorMixin
 from sklearn.exceptions import ConvergenceWarning
 
@@ -36,10 +36,11 @@ from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import RunParameters, WeightedClasses
 from dask_dml.core._run import Run
 from dask_dml.errors import DataWarning, IncompatibleError
+from dask_dml.linear_model._block_predictions import Finish, predict_labels
 from dask_dml.linear_model._fit import choose_sample_fraction, solve
 from dask_dml.linear_model._leakage import LeakageQuery
 from dask_dml.linear_model._objective.problem import SMALL_HESSIAN_COORDINATES, Problem
-from dask_dml.linear_model._predict import Finish, FittedLinearModel
+from dask_dml.linear_model._predict import FittedLinearModel
 from dask_dml.linear_model._solvers.auto import PRECONDITIONED_FEATURES
 from dask_dml.linear_model._solvers.executor_wrappers import WorkingSetSums
 from dask_dml.linear_model._solvers.minimize import Solution
@@ -580,7 +581,7 @@ class LinearClassifier(ClassifierMixin, WeightedClasses, LinearEstimator):
         return self._map_raw_predictions(X, squeeze_outputs, np.float64)
 
     def _prediction(self) -> tuple[Finish, DTypeLike]:
-        return partial(_predict_labels, self.classes_), self.classes_.dtype
+        return partial(predict_labels, self.classes_), self.classes_.dtype
 
     score = LinearEstimator.score
 
@@ -590,15 +591,6 @@ class LinearClassifier(ClassifierMixin, WeightedClasses, LinearEstimator):
         (solution,) = solutions
         self.coef_, self.intercept_ = solution.problem.coefficients(solution.state.point)
         self.classes_ = np.asarray(solution.problem.summary.classes)
-
-
-def _predict_labels(classes: NDArray[Any], raw_prediction: Array) -> NDArray[Any]:
-    is_binary = raw_prediction.shape[1] == 1
-    if is_binary:
-        indices = (raw_prediction[:, 0] > 0.0).astype(np.intp)
-    else:
-        indices = raw_prediction.argmax(axis=1)
-    return np.asarray(classes[indices])
 
 
 class LinearRegressor(RegressorMixin, LinearEstimator):

@@ -39,9 +39,9 @@ from dask_dml.linear_model._base import (
     NewtonRequirement,
     SolverParameters,
 )
+from dask_dml.linear_model._block_predictions import Finish
 from dask_dml.linear_model._objective.penalties import ElasticNetPenalty, L2Penalty, mix_penalties
 from dask_dml.linear_model._objective.problem import Problem, WidthProblem
-from dask_dml.linear_model._predict import Finish
 from dask_dml.linear_model._solvers.builders import build_goal
 from dask_dml.linear_model._solvers.huber import NO_SCALE, PerspectiveNewton
 from dask_dml.linear_model._solvers.minimize import Solution

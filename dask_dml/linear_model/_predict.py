@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import partial, reduce
+from functools import partial
 from itertools import product
 from typing import Any, ClassVar, cast
 
@@ -19,14 +19,13 @@ from dask.base import tokenize
 from dask.highlevelgraph import HighLevelGraph
 from dask.task_spec import Task, TaskRef
 from dask.typing import DaskCollection
-from numpy.typing import DTypeLike, NDArray
+from numpy.typing import DTypeLike
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._compat.stdlib import ordering_catchers
-from dask_dml._numerics.matrix.keyed import KeyedValues, drop_empty_columns
-from dask_dml._numerics.matrix.operations import BlockMatrix, check_structure, is_csr
+from dask_dml._numerics.matrix.keyed import KeyedValues
+from dask_dml._numerics.matrix.operations import is_csr
 from dask_dml._partitions.column_sums import ColumnSum
-from dask_dml._partitions.conversion import check_finite
 from dask_dml._partitions.dask_arrays import has_column_chunks, map_row_blocks
 from dask_dml._partitions.dask_frames import as_predictions, has_partitions
 from dask_dml._partitions.parties.region_key import RegionKey, draw_region_keys
@@ -35,14 +34,17 @@ from dask_dml._runtime.supervision import supervised
 from dask_dml._storage.parties.federated_dataset import OwnedDataset
 from dask_dml._utils.arrays import squeeze_outputs
 from dask_dml._utils.call_site import warn_at_call_site
-from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import Estimator
 from dask_dml.core._scoring import score_predictions
 from dask_dml.errors import DataWarning, IncompatibleError
+from dask_dml.linear_model._block_predictions import (
+    Finish,
+    add_intercept,
+    add_masked,
+    multiply,
+    multiply_sparse,
+)
 from dask_dml.linear_model._inference import Summary, compute_inference_summary
-
-# A function that converts raw predictions of shape (n, K) to outputs of shape (n,) or (n, m).
-Finish = Callable[[Array], NDArray[Any]]
 
 
 class FittedLinearModel(Estimator):
@@ -93,11 +95,11 @@ class FittedLinearModel(Estimator):
         width = output_shape[0] if output_shape else 0  # 0 stands for a 1-D result.
         rows = self._open_rows(X)
         predictor = ColumnSum(
-            contribution=_multiply,
+            contribution=multiply,
             parameters={"coef": coef},
             names=self._feature_schema.display_names,
             n_sums=len(coef),
-            finish=partial(_add_intercept, intercept=intercept, finish=finish),
+            finish=partial(add_intercept, intercept=intercept, finish=finish),
         )
         if has_partitions(rows.X):
             return self._map_partitions(predictor, rows.X, dtype, width)
@@ -111,8 +113,8 @@ class FittedLinearModel(Estimator):
                 return predictor.map_chunks(features, dtype, output_shape)
             if isinstance(features, da.Array) and is_csr(features._meta):
                 # Most coefficients of a wide sparse model are 0, and need not travel.
-                multiply = partial(_multiply_sparse, coef=KeyedValues.of(coef))
-                compact = replace(predictor, contribution=multiply, parameters={})
+                contribution = partial(multiply_sparse, coef=KeyedValues.of(coef))
+                compact = replace(predictor, contribution=contribution, parameters={})
                 return map_row_blocks(compact, features, dtype, width)
             return map_row_blocks(predictor, features, dtype, width)
 
@@ -153,7 +155,7 @@ class FittedLinearModel(Estimator):
             for j, contribution in enumerate(contributions)
         ]
         # One task unmasks and adds, since the recipe of a sealed step would carry the key.
-        add = partial(_add_masked, predictor.finish)
+        add = partial(add_masked, predictor.finish)
         return placement.pin(_map_with_keys(add, keys, pinned, like=pooled))
 
     @supervised
@@ -273,25 +275,3 @@ def _map_with_keys(
     }
     graph = HighLevelGraph.from_collections(name, tasks, cast("Sequence[DaskCollection]", arrays))
     return da.Array(graph, name, like.chunks, meta=like._meta)
-
-
-def _add_masked(finish: Finish, key: RegionKey, *contributions: object) -> NDArray[Any]:
-    with np.errstate(over="ignore"):  # `finish` reports any overflow.
-        return finish(reduce(np.add, map(key.unmask, contributions)))
-
-
-def _multiply(X: Any, coef: Array) -> Array:
-    return np.asarray(X @ coef.T, dtype=np.float64)
-
-
-def _multiply_sparse(X: BlockMatrix, coef: KeyedValues) -> Array:
-    check_structure(X)
-    columns, narrow = drop_empty_columns(X)
-    return _multiply(narrow, coef.take(columns))
-
-
-def _add_intercept(products: Array, intercept: Array, finish: Finish) -> NDArray[Any]:
-    with np.errstate(over="ignore"):  # `check_finite` reports any overflow
-        raw_prediction = products + intercept
-    check_finite(raw_prediction)
-    return finish(raw_prediction)

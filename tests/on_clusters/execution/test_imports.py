@@ -94,7 +94,9 @@ def test_a_worker_that_only_adds_up_numbers_imports_no_large_library(tmp_path):
             model.fit(features, y)
             assert model.history_.attrs["where"] == "on a cluster"
             assert list_libraries(client) == set(), model
-        LogisticRegression().fit(tmp_path / "rows.zarr")
+        model = LogisticRegression().fit(tmp_path / "rows.zarr")
+        for predict in (model.predict, model.predict_proba):
+            predict(da.from_array(X)).compute()
         assert list_libraries(client) == {"zarr"}
 
 
