@@ -12,21 +12,9 @@
 namespace dml {
 namespace {
 
-constexpr Index NO_CATEGORY = -1;
+constexpr int32_t NO_CATEGORY = -1;
 // Numeric values are copied this many rows at a time, so that the copy stays in the CPU cache.
 constexpr Index PANEL_ROWS = 64;
-
-// Whether a code stands for one of `n_categories`. Of all other codes, only `NO_CATEGORY` is valid.
-ALWAYS_INLINE bool is_category(Index code, Index n_categories) {
-    const bool is_in_range = static_cast<uint64_t>(code) < static_cast<uint64_t>(n_categories);
-    if (__builtin_expect(is_in_range, true)) {
-        return true;
-    }
-    if (code != NO_CATEGORY) {
-        refuse_index("codes", code, n_categories);
-    }
-    return false;
-}
 
 template <class Float>
 struct CodedRows {
@@ -54,22 +42,55 @@ struct CodedRows {
         }
     }
 
-    // Call `visit(i, j)` wherever one-hot column j is 1 in row `first + i` of a batch.
-    //
-    // Each row's columns come in ascending order, and so do each column's rows.
+    // Call `visit` with each one-hot column that is 1 in row `i`, whose codes have been checked.
     template <class Visit>
-    ALWAYS_INLINE void visit_ones(Index first, Index n_batch, Visit visit) const {
-        for (Index group = 0; group < n_groups(); group++) {
-            const Index first_column = edges[group];
-            const Index size = n_categories(group);
-            for (Index i = 0; i < n_batch; i++) {
-                const Index code = codes(first + i, group);
-                if (is_category(code, size)) {
-                    visit(i, first_column + code);
-                }
+    ALWAYS_INLINE void visit_columns(Index i, Visit visit) const {
+        const View<const int32_t> row = codes[i];
+        const Index n_codes = row.size();  // gcc cannot unroll a loop whose condition has a call.
+#pragma GCC unroll 4
+        for (Index group = 0; group < n_codes; group++) {
+            if (row[group] != NO_CATEGORY) {
+                visit(edges[group] + row[group]);
             }
         }
     }
+};
+
+// Refuses codes other than `NO_CATEGORY` and the categories of their group.
+//
+// It checks a batch with SIMD, which is faster than checking each code as it is used.
+class CodeChecker {
+  public:
+    template <class Float>
+    explicit CodeChecker(CodedRows<Float> X)
+        : codes_(X.codes), sizes_(empty<int32_t>(PANEL_ROWS, X.n_groups())) {
+        for (Index i = 0; i < PANEL_ROWS; i++) {
+            for (Index group = 0; group < X.n_groups(); group++) {
+                sizes_(i, group) = std::min<Index>(X.n_categories(group), INT32_MAX);
+            }
+        }
+    }
+
+    void check_batch(Index first, Index n_batch) const {
+        const View<const int32_t> codes = codes_.slice(first, first + n_batch).flat();
+        const View<const int32_t> sizes = sizes_.flat();
+        int32_t has_invalid = 0;
+        for (Index at = 0; at < codes.size(); at++) {
+            has_invalid |= (codes[at] < NO_CATEGORY) | (codes[at] >= sizes[at]);
+        }
+        if (!has_invalid) {
+            return;
+        }
+        for (Index at = 0; at < codes.size(); at++) {
+            if (codes[at] != NO_CATEGORY) {
+                checked_index("codes", codes[at], sizes[at]);
+            }
+        }
+    }
+
+  private:
+    View<const int32_t, 2> codes_;
+    Buffer<int32_t, 2> sizes_;  // the number of categories, repeated for each row of a batch
 };
 
 // A batch of rows' numeric values, split into panels of eight columns for SIMD loads.
@@ -152,9 +173,9 @@ void put_coded_scores(
     require_shape("coef", coef, {X.n_columns(), n_outputs});
     require_shape("scores", scores, {X.n_rows(), n_outputs});
 
+    const CodeChecker checker(X);
     const Panels panels(X.n_numbers(), shift);
     const auto numeric_scores = empty<double>(PANEL_ROWS);
-    const auto category_scores = empty<double>(PANEL_ROWS);
     const auto padded_coef = zeros<double>(n_outputs, shift.size());
     for (Index k = 0; k < n_outputs; k++) {
         for (Index j = 0; j < X.n_numbers(); j++) {
@@ -164,17 +185,16 @@ void put_coded_scores(
     }
     for (Index first = 0; first < X.n_rows(); first += PANEL_ROWS) {
         const Index n_batch = std::min(PANEL_ROWS, X.n_rows() - first);
+        checker.check_batch(first, n_batch);
         panels.fill(X.numbers, first, n_batch);
         for (Index k = 0; k < n_outputs; k++) {
             for (Index i = 0; i < n_batch; i += LANES) {
                 store(numeric_scores, i, panels.score(i, padded_coef[k]));
             }
-            category_scores.fill(0.0);
-            X.visit_ones(first, n_batch, [&](Index i, Index j) {
-                category_scores[i] += coef(j, k);
-            });
             for (Index i = 0; i < n_batch; i++) {
-                scores(first + i, k) = numeric_scores[i] + category_scores[i];
+                double category_score = 0.0;
+                X.visit_columns(first + i, [&](Index j) { category_score += coef(j, k); });
+                scores(first + i, k) = numeric_scores[i] + category_score;
             }
         }
     }
@@ -217,19 +237,24 @@ void add_coded_gradient(
     require_shape("residuals", residuals, {X.n_rows(), n_outputs});
     require_shape("gradient", gradient, {X.n_columns() + 1, n_outputs});
 
+    const CodeChecker checker(X);
     const Panels panels(X.n_numbers(), shift);
     const auto numeric_sums = zeros<double>(n_outputs, shift.size());
     for (Index first = 0; first < X.n_rows(); first += PANEL_ROWS) {
         const Index n_batch = std::min(PANEL_ROWS, X.n_rows() - first);
         const auto batch_residuals = residuals.slice(first, first + n_batch);
+        checker.check_batch(first, n_batch);
         panels.fill(X.numbers, first, n_batch);
         for (Index k = 0; k < n_outputs; k++) {
             for (Index panel = 0; panel < panels.size(); panel++) {
                 add_to(numeric_sums[k], panel * LANES, sum_rows(panels[panel], batch_residuals, k));
             }
-            X.visit_ones(first, n_batch, [&](Index i, Index j) {
-                gradient(j, k) += batch_residuals(i, k) * shifted_ones[j];
-            });
+            for (Index i = 0; i < n_batch; i++) {
+                const double residual = batch_residuals(i, k);
+                X.visit_columns(first + i, [&](Index j) {
+                    gradient(j, k) += residual * shifted_ones[j];
+                });
+            }
         }
     }
     for (Index k = 0; k < n_outputs; k++) {
@@ -294,6 +319,7 @@ void add_coded_gram(
 ) {
     X.check_shapes();
     require_shape("hessians", hessians, {X.n_rows()});
+    const CodeChecker checker(X);
     const Panels panels(X.n_numbers(), shift);
     const Index n_padded = shift.size();
     require(n_padded <= table.size() / n_padded, "the numeric products must fit in the table");
@@ -304,6 +330,7 @@ void add_coded_gram(
     const auto categories = empty<Category>(X.n_groups());
     for (Index first = 0; first < X.n_rows(); first += PANEL_ROWS) {
         const Index n_batch = std::min(PANEL_ROWS, X.n_rows() - first);
+        checker.check_batch(first, n_batch);
         panels.fill(X.numbers, first, n_batch);
         for (Index panel = 0; panel < panels.size(); panel++) {
             const auto values = panels[panel];
@@ -326,7 +353,7 @@ void add_coded_gram(
             Index n_present = 0;
             for (const auto& [group, strips] : groups) {
                 const Index code = X.codes(first + i, group);
-                if (is_category(code, strips.shape(0))) {
+                if (code != NO_CATEGORY) {
                     categories[n_present++] = {strips[code], strips.shape(1) + code};
                 }
             }
@@ -361,12 +388,17 @@ void count_codes(
     require_shape("total", total, {X.n_columns()});
     require_shape("count", count, {X.n_columns()});
 
+    const CodeChecker checker(X);
     for (Index first = 0; first < X.n_rows(); first += PANEL_ROWS) {
         const Index n_batch = std::min(PANEL_ROWS, X.n_rows() - first);
-        X.visit_ones(first, n_batch, [&](Index i, Index j) {
-            total[j] += weight.empty() ? 1.0 : weight[first + i];
-            count[j] += 1;
-        });
+        checker.check_batch(first, n_batch);
+        for (Index i = first; i < first + n_batch; i++) {
+            const double w = weight.empty() ? 1.0 : weight[i];
+            X.visit_columns(i, [&](Index j) {
+                total[j] += w;
+                count[j] += 1;
+            });
+        }
     }
 }
 

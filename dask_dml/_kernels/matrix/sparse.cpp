@@ -110,26 +110,16 @@ void add_csr_gram(
     require_shape("hessians", hessians, {X.n_rows()});
     require_shape("gram", gram, {X.n_columns + 1, X.n_columns + 1});
 
-    // Each entry is used many times, so it is checked and shifted once.
-    struct Entry {
-        Index column;
-        double value;
-    };
-    std::vector<Entry> storage;
     for (Index i = 0; i < X.n_rows(); i++) {
         const auto row = X[i];
-        storage.resize(row.size());
-        const View<Entry> entries(storage.data(), {row.size()});
-        for (Index at = 0; at < row.size(); at++) {
-            const Index j = row.column(at);
-            entries[at] = {j, apply_shift(row.value(at), shift, j)};
-        }
         const double hessian = hessians[i];
         for (Index at = 0; at < row.size(); at++) {
-            const double scaled = hessian * entries[at].value;
-            const View<double> gram_row = gram[entries[at].column];
-            for (const Entry& other : entries.slice(at, row.size())) {
-                gram_row[other.column] += scaled * other.value;
+            const Index a = row.column(at);
+            const double scaled = hessian * apply_shift(row.value(at), shift, a);
+            const View<double> gram_row = gram[a];
+            for (Index other = at; other < row.size(); other++) {
+                const Index b = row.column(other);
+                gram_row[b] += scaled * apply_shift(row.value(other), shift, b);
             }
             gram_row[intercept] += scaled;
         }
