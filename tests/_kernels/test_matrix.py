@@ -15,6 +15,7 @@ from dask_dml._numerics.matrix.coded_rows import CodedRows
 from dask_dml._numerics.matrix.csr_rows import CsrRows
 from dask_dml._numerics.matrix.keyed import drop_empty_columns, merge_keys
 from dask_dml._numerics.matrix.operations import implicit_rows
+from dask_dml.errors import DataError
 
 NONE = np.empty(0)
 DENSE = np.array([[1.0, 0.0, 2.0], [0.0, 0.0, 0.0], [3.0, 4.0, 0.0]])
@@ -88,9 +89,18 @@ def test_a_truncated_csr_matrix_is_refused(field):
     assert_sums_are_refused(replace(rows, **{field: getattr(rows, field)[:-1]}), "indptr")
 
 
+@pytest.mark.parametrize("pointer", [-(10**9), 10**9])
+def test_row_pointers_are_checked_before_scipy_sorts_the_rows(pointer):
+    X = scipy.sparse.csr_array(DENSE)
+    X.indptr[1] = pointer
+    with pytest.raises(DataError, match="row pointers that decrease"):
+        implicit_rows(X)
+
+
 @pytest.mark.parametrize("index", [-1, 3])
 def test_columns_are_not_looked_up_at_forged_indices(index):
     X = scipy.sparse.csr_array(DENSE)
+    X.has_canonical_format = True
     X.indices[0] = index
     with pytest.raises(ValueError, match=f"indices holds the index {index}"):
         drop_empty_columns(X)

@@ -126,6 +126,7 @@ def as_csr(values: Any, dtype: DTypeLike | None = None) -> Csr:
     is_ready = isinstance(values, scipy.sparse.csr_array) and values.dtype == dtype
     rows = values if is_ready else scipy.sparse.csr_array(values, dtype=dtype)
     if not rows.has_canonical_format:
+        check_structure(rows)  # SciPy would follow invalid row pointers, and crash.
         rows = rows.copy()
         rows.sum_duplicates()
     return rows
