@@ -126,7 +126,7 @@ class Target:
         if self.is_macos:
             return ["-shared", "-undefined", "dynamic_lookup"]
         # With zig, a module has its own `new`, and could not catch what another library's throws.
-        return ["-shared", "-Wl,-Bsymbolic"]
+        return ["-shared", "-pthread", "-Wl,-Bsymbolic"]
 
     def check(self) -> None:
         """Raise unless modules can be built for this Python."""

@@ -116,6 +116,8 @@ class LocalExecutor(Executor):
     def _cut_shards(self, query: Query[A]) -> list[Sequence[int]]:
         """Divide the blocks that a query needs into shards."""
         blocks = list_needed_blocks(query, self._n_blocks) or range(self._n_blocks)
+        if query.needs_single_shard:
+            return [blocks]
         # Collective shards must all run at once, and each bulky shard has a large result.
         shards_per_thread = 1 if query.is_collective or query.is_bulky else _SHARDS_PER_THREAD
         n_shards = min(len(blocks), shards_per_thread * self._n_threads)

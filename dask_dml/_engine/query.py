@@ -161,6 +161,7 @@ class Query(Payload, Generic[A]):
     The following are for built-in queries only:
 
     - ``is_collective``: whether the shards depend on each other and must all run at the same time.
+    - ``needs_single_shard``: whether one call must get all blocks. Only `LocalExecutor` can.
     - ``excludes_new_workers``: whether it is a whole training, which no worker can join.
     - ``is_kept_on_worker``: whether the result stays on its worker for use by a later query.
     - ``keeps_parts``: whether each worker keeps the sums for its own columns instead of sending
@@ -185,6 +186,7 @@ class Query(Payload, Generic[A]):
 
     reads = EVERYTHING
     is_collective = False
+    needs_single_shard = False
     excludes_new_workers = False
     is_bulky = False
     is_kept_on_worker = False

@@ -15,12 +15,12 @@ from dask_dml.cluster._nearest_centers import AssignmentArrays, PreparedCenters
 from dask_dml.ensemble._bagging import CellFormat, ImpuritySettings, SparseHistograms
 from dask_dml.ensemble._binning import BinLayout, Binner
 from dask_dml.ensemble._block_state import BlockArrays, Partition
-from dask_dml.ensemble._booster import SplitSettings
-from dask_dml.ensemble._gradients import Derivatives
+from dask_dml.ensemble._gradients import Derivatives, SplitSettings
 from dask_dml.ensemble._grower import FlatTrees, Growth, NodeTable, Splits, TreeParameters
 from dask_dml.ensemble._predictor import MoveTable, TreeArrays
 from dask_dml.ensemble._quantization import GradientStats, Integers
 from dask_dml.ensemble._shap import FeaturePaths
+from dask_dml.ensemble._small_trees import GrowTrees
 
 INSTRUCTION_SET: Literal["avx2", "baseline"]
 SOURCE_DIGEST: int
@@ -253,7 +253,6 @@ def build_histograms(
 # trees/splits.cpp
 
 CHILDREN_PER_BUILT_NODE: int
-SEARCH_TASK_BINS: int
 
 def find_best_splits(
     built: NDArray[np.int64],
@@ -272,6 +271,15 @@ def find_best_splits(
 def split_best_nodes(growth: Growth) -> None: ...
 def bound_children(growth: Growth, parents: NDArray[np.int64]) -> None: ...
 def flatten_trees(growth: Growth, flat: FlatTrees, flat_lengths: NDArray[np.int64]) -> None: ...
+
+# trees/small_trees.cpp
+
+N_POOLED: int
+N_REQUESTS: int
+
+def grow_trees(
+    query: GrowTrees, shards: Sequence[Sequence[BlockArrays]], n_threads: int
+) -> None: ...
 
 # trees/bootstrap.cpp
 

@@ -31,6 +31,7 @@ void bind_partition(Module& module);
 void bind_histograms(Module& module);
 void bind_splits(Module& module);
 void bind_selection(Module& module);
+void bind_small_trees(Module& module);
 
 // trees/, for forests and predictions
 void bind_bootstrap(Module& module);
@@ -109,6 +110,7 @@ void fill_module(Module& module) {
     bind_histograms(module);
     bind_splits(module);
     bind_selection(module);
+    bind_small_trees(module);
 
     // trees/, for forests and predictions
     bind_bootstrap(module);

@@ -374,7 +374,7 @@ class ForestSolver(EnsembleSolver):
         n_trees = min(self._batch_size, self._max_iter - len(state.trees))
         return self._objective._replace(n_trees=n_trees)
 
-    def _ask_for_histograms(self, start: StartTrees, grower: TreeGrower) -> BuildSparseHistograms:
+    def _ask_to_grow(self, start: StartTrees, grower: TreeGrower) -> BuildSparseHistograms:
         """Ask for as many of the pending nodes as fit in one request, and for at least one."""
         nodes = grower.table.nodes
         pending = grower.pending

@@ -41,9 +41,9 @@ _KEPT = frozenset({"X", "kept"})
 # With that copy, reading one feature of a node's samples is twice as fast.
 _MAX_COPY_BYTES = 2**28
 # If memory is short, blocks share a set of histograms only until they take this much.
-_BATCH_BYTES = 2**25
+BATCH_BYTES = 2**25
 # Nor do more blocks than this, since each array of an open paged state takes a file descriptor.
-_BATCH_BLOCKS = 8
+BATCH_BLOCKS = 8
 _MIN_NODES = 256
 # Stands for the number of trees in raw predictions that must be recomputed.
 _INVALID = -1
@@ -209,6 +209,18 @@ def _open_state(block: Block) -> Iterator[TreeBlockState]:
         yield state
 
 
+@contextmanager
+def open_states(blocks: Sequence[Block], start: StartTrees) -> Iterator[list[Any]]:
+    """Lock and yield the states of several blocks, which have begun the trees of ``start``."""
+    with ExitStack() as locked:
+        in_order = sorted(blocks, key=lambda block: block.number)  # All threads lock in this order.
+        states = [locked.enter_context(_open_state(block)) for block in in_order]
+        for state, block in zip(states, in_order, strict=True):
+            if not state.has_started(start):
+                state.start(block.X, start)
+        yield states
+
+
 @dataclass(frozen=True)
 class HistogramQuery(Query[A]):
     """Base class for queries that apply the latest splits, and then build histograms of nodes.
@@ -263,23 +275,15 @@ class HistogramQuery(Query[A]):
             state: TreeBlockState = block.kept[BLOCK_STATE]
             if not state.has_started(self.start):
                 # States are rebuilt one at a time, so that each can be evicted as memory fills.
-                with _open_state(block):
-                    self._catch_up(state, block)
+                with open_states([block], self.start):
+                    pass
             if state.has_fit_evicted:
                 batch_bytes += matrix_nbytes(block.X) + state.nbytes
-                if batch_bytes >= _BATCH_BYTES or len(batch) >= _BATCH_BLOCKS:
+                if batch_bytes >= BATCH_BYTES or len(batch) >= BATCH_BLOCKS:
                     break
-        batch.sort(key=lambda block: block.number)  # All threads lock in this order.
-        with ExitStack() as locked:
-            states = [locked.enter_context(_open_state(block)) for block in batch]
-            for state, block in zip(states, batch, strict=True):
-                self._catch_up(state, block)
+        with open_states(batch, self.start) as states:
             histograms = self._build(states, partition_blocks(states, self.splits))
         return [block.number for block in batch], histograms
-
-    def _catch_up(self, state: TreeBlockState, block: Block) -> None:
-        if not state.has_started(self.start):
-            state.start(block.X, self.start)
 
     def _build(self, states: Sequence[Any], blocks: Sequence[BlockArrays]) -> A:
         """Build the histograms, given the blocks' states and their arrays."""

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -26,16 +26,20 @@ from dask_dml.ensemble._gradients import (
     BoostingSums,
     BuildHistograms,
     BuildResidualHistograms,
+    SplitSettings,
 )
 from dask_dml.ensemble._grower import TreeGrower, TreeParameters, with_siblings
 from dask_dml.ensemble._leaf_quantiles import QuantileSearch
 from dask_dml.ensemble._quantization import GradientStats, Integers, choose_histogram_dtype
+from dask_dml.ensemble._small_trees import GrowTrees, has_small_local_blocks
 from dask_dml.ensemble._solver import EnsembleSolver, EnsembleState, TrainingSetup
 from dask_dml.errors import IncompatibleError
 
 # Each request for histograms costs a few milliseconds on a cluster. A tree that has reached its
 # leaf limit is therefore finished early, once only this fraction of its splits could still change.
 _FINAL_SPLITS_FRACTION = 1 / 32
+# The search for splits runs on several threads. Each task handles about this many histogram bins.
+_TASK_BINS = 16_384
 # One tree may change a log or log-odds prediction by at most this much. The hessian of a rare class
 # is so small that a full Newton step would overshoot, and the following steps would diverge.
 _MAX_STEP = 2.0
@@ -46,16 +50,6 @@ _TINY = 1e-200
 # The trees of an iteration grow in groups whose histograms take about this much memory. The free
 # memory is checked only if they take more.
 _SMALL_POOL_BYTES = 2**26
-
-
-class SplitSettings(NamedTuple):
-    """The settings that all splits of a tree share."""
-
-    l1_regularization: float
-    l2_regularization: float
-    min_samples_leaf: float
-    min_hessian_leaf: float
-    min_gain: float
 
 
 @dataclass(frozen=True)
@@ -69,6 +63,12 @@ class BoostingSettings:
     # Sets of features that may interact within a branch; empty if there is no constraint.
     interaction_groups: tuple[frozenset[int], ...]
     is_baseline_exact: bool  # if not, the objective's baseline is only the start of a search
+
+    @property
+    def allows_all_features(self) -> bool:
+        """Whether every node may split on every feature."""
+        draws_features = min(self.tree_feature_fraction, self.node_feature_fraction) < 1
+        return not draws_features and not self.interaction_groups
 
 
 class _BaselineSearch:
@@ -159,6 +159,9 @@ class BoostingSolver(EnsembleSolver):
         # leaf values or the baseline.
         self._quantile_search: QuantileSearch | None = None
         self._has_baseline = settings.is_baseline_exact or len(setup.initial.trees) > 0
+        self._has_small_local_blocks = has_small_local_blocks(
+            setup.run.executor, self._trees_per_iteration
+        )
 
     def start(self) -> EnsembleState:
         trees = self._initial.trees
@@ -177,12 +180,44 @@ class BoostingSolver(EnsembleSolver):
         """The size of a node's histogram. Each bin has three sums: gradient, hessian and count."""
         return 3 * self._n_bins * self._dtype.itemsize
 
+    @property
+    def _tree_bytes(self) -> float:
+        """About the most that the histograms of a tree take."""
+        return self._parameters.max_leaves * self._node_bytes
+
+    @property
+    def _max_request_nodes(self) -> int:
+        return max(_solver.MAX_HISTOGRAM_BYTES // self._node_bytes, 1)
+
+    def _ask_to_grow(self, start: StartTrees, grower: TreeGrower) -> Query[Any]:
+        is_small = self._has_small_local_blocks and self._tree_bytes <= _SMALL_POOL_BYTES
+        # Features are selected in Python, for each level anew.
+        if is_small and self._settings.allows_all_features and self._quantile_search is None:
+            return self._ask_for_whole_trees(start, grower)
+        return self._ask_for_histograms(start, grower)
+
+    def _ask_for_whole_trees(self, start: StartTrees, grower: TreeGrower) -> GrowTrees:
+        """Make room for at least the next level. Earlier trees have usually left room for all."""
+        n_pending = len(grower.pending)
+        self._make_room_in_pool(n_pending)
+        counters = np.zeros(2, np.int64)
+        counters[_kernels.N_POOLED] = self._n_pooled
+        return GrowTrees(
+            start=start,
+            splits=grower.splits,
+            growth=grower.lend(_kernels.CHILDREN_PER_BUILT_NODE * n_pending),
+            pool=self._pool,
+            counters=counters,
+            settings=self._split_settings,
+            scales=self._scales,
+            max_request_nodes=self._max_request_nodes,
+        )
+
     def _ask_for_histograms(self, start: StartTrees, grower: TreeGrower) -> BuildHistograms:
         """Ask for the gradients of pending nodes or, in a quantile search, for leaf residuals."""
         make_query: Callable[..., BuildHistograms]
         if self._quantile_search is None:
-            max_nodes = max(_solver.MAX_HISTOGRAM_BYTES // self._node_bytes, 1)
-            node_ids = grower.pending[self._n_examined :][:max_nodes]
+            node_ids = grower.pending[self._n_examined :][: self._max_request_nodes]
             make_query = BuildHistograms
         else:
             node_ids = self._quantile_search.leaves
@@ -198,7 +233,7 @@ class BoostingSolver(EnsembleSolver):
         )
 
     def tell(self, state: EnsembleState, query: Query[Any], result: Any) -> EnsembleState:
-        """Start a batch given `BoostingSums`, or go on with it given `Histograms`.
+        """Start a batch given `BoostingSums`, or go on with it after `Histograms` or `GrowTrees`.
 
         Histograms of gradients yield the next splits. With a quantile loss, histograms of residuals
         then yield the leaf values.
@@ -212,12 +247,14 @@ class BoostingSolver(EnsembleSolver):
             self._quantile_search.narrow(result.sums[:, _kernels.HESSIANS])
             quantiles = self._quantile_search.values
             return state if quantiles is None else self._use_quantiles(state, grower, quantiles)
-        self._find_best_splits(grower, result.sums)
-        # Splitting waits for all pending nodes, so that the size of a request affects no tree.
-        if self._n_examined == len(grower.pending):
-            # Only the smaller child needs a histogram; its sibling's follows by subtraction.
-            grower.pending = grower.split(self._n_examined)
-            self._n_examined = 0
+        if isinstance(query, GrowTrees):
+            grower.take_back(query.growth)
+            self._n_pooled = int(query.counters[_kernels.N_POOLED])
+            if not query.counters[_kernels.N_REQUESTS]:  # It could not hold all blocks.
+                self._has_small_local_blocks = False
+        else:
+            self._find_best_splits(grower, result.sums)
+            self._split_if_all_are_examined(grower)
         if not len(grower.pending):
             self._start_group(grower, self._waiting_roots)
         if not len(grower.pending):
@@ -226,6 +263,13 @@ class BoostingSolver(EnsembleSolver):
             self._quantile_search = QuantileSearch(self._quantile, grower.leaves)
         # `is_between` asks for another query within the same round.
         return state if state.is_between else replace(state, is_between=True)
+
+    def _split_if_all_are_examined(self, grower: TreeGrower) -> None:
+        """Splitting waits for all pending nodes, so that the size of a request affects no tree."""
+        if self._n_examined == len(grower.pending):
+            # Only the smaller child needs a histogram; its sibling's follows by subtraction.
+            grower.pending = grower.split(self._n_examined)
+            self._n_examined = 0
 
     def _add_validation_set(self, query: StartTrees, sums: BoostingSums) -> BoostingSums:
         """Evaluate the query on the blocks of ``X_val``, and add their answers to ``sums``."""
@@ -287,9 +331,9 @@ class BoostingSolver(EnsembleSolver):
 
     def _start_group(self, grower: TreeGrower, roots: NDArray[np.int64]) -> None:
         """Empty the pool of histograms, and start as many of these trees as it has room for."""
-        tree_bytes = self._parameters.max_leaves * self._node_bytes
-        n_trees = max(int(_SMALL_POOL_BYTES / tree_bytes), 1)
-        grower.pending, self._waiting_roots = np.split(roots, [n_trees])
+        n_trees = max(int(_SMALL_POOL_BYTES / self._tree_bytes), 1)
+        grower.pending = roots[:n_trees]
+        self._waiting_roots = roots[n_trees:]
         self._n_pooled = 0
 
     def _record_iteration(self, state: EnsembleState, sums: BoostingSums) -> EnsembleState:
@@ -342,8 +386,10 @@ class BoostingSolver(EnsembleSolver):
         n_built = len(histograms)
         built = grower.pending[self._n_examined :][:n_built]
         self._n_examined += n_built
-        n_per_task = max(_kernels.SEARCH_TASK_BINS // self._n_bins, 1)
-        first_slot = self._reserve_histograms(n_built)
+        n_per_task = max(_TASK_BINS // self._n_bins, 1)
+        first_slot = self._n_pooled
+        self._make_room_in_pool(n_built)
+        self._n_pooled += n_built
         first_child = grower.reserve(_kernels.CHILDREN_PER_BUILT_NODE * n_built)
         is_allowed = self._select_features(grower, built)
         slots = self._pool[first_slot : first_slot + n_built]
@@ -365,17 +411,15 @@ class BoostingSolver(EnsembleSolver):
 
         self._helpers.run(search, range(0, n_built, n_per_task))
 
-    def _reserve_histograms(self, n: int) -> int:
-        """Make room for ``n`` more histograms in the pool, and return the index of the first."""
+    def _make_room_in_pool(self, n: int) -> None:
+        """Make room for ``n`` more histograms."""
         n_used = self._n_pooled
         old_pool = self._pool
-        self._n_pooled += n
         # The dtype changes only between batches, when there are no histograms to keep.
-        if self._n_pooled > len(old_pool) or old_pool.dtype != self._dtype:
-            capacity = self._n_pooled * 3 // 2 + 8  # with room to grow
+        if n_used + n > len(old_pool) or old_pool.dtype != self._dtype:
+            capacity = (n_used + n) * 3 // 2 + 8  # with room to grow
             self._pool = self._allocate_histograms(capacity)
             self._pool[:n_used] = old_pool[:n_used]
-        return n_used
 
     def _allocate_histograms(self, capacity: int) -> Integers:
         """Return an uninitialized pool, or raise if it exceeds the free memory."""
@@ -398,8 +442,7 @@ class BoostingSolver(EnsembleSolver):
         nodes = grower.table.nodes
         n_columns = len(self._parameters.layout.zero_bins)
         groups = settings.interaction_groups
-        draws_features = min(settings.tree_feature_fraction, settings.node_feature_fraction) < 1
-        if not groups and not draws_features:
+        if settings.allows_all_features:
             return np.empty((0, n_columns), np.bool_)
         node_ids = with_siblings(built)
         is_allowed = np.ones((len(node_ids), n_columns), np.bool_)

@@ -47,6 +47,16 @@ class BoostingObjective(NamedTuple):
     scorer: BlockScorer | None  # computes the scores for early stopping, unless the loss is used
 
 
+class SplitSettings(NamedTuple):
+    """The settings that all splits of a tree share."""
+
+    l1_regularization: float
+    l2_regularization: float
+    min_samples_leaf: float
+    min_hessian_leaf: float
+    min_gain: float
+
+
 class Derivatives(NamedTuple):
     """The derivatives of the loss for m samples and K outputs; each has shape (K, m)."""
 

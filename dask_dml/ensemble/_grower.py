@@ -141,6 +141,12 @@ class Growth(NamedTuple):
     pending: NDArray[np.int64]
     lengths: NDArray[np.int64]  # how many rows of `table`, `splits` and `pending` are in use
 
+    @property
+    def n_splits(self) -> int:
+        """How many splits have been made."""
+        _, n_splits, _ = self.lengths
+        return int(n_splits)
+
 
 class FlatTrees(NamedTuple):
     """Finished trees in breadth-first order. `Trees` explains the fields that it shares."""
@@ -226,14 +232,26 @@ class TreeGrower:
     def reserve(self, n: int) -> int:
         """Make room for ``n`` more nodes in ``table``, and return the index of the first."""
         first = self._n_nodes
+        self._make_room(n)
         self._n_nodes += n
-        if self._n_nodes > len(self.table.nodes):
-            capacity = 2 * self._n_nodes
+        return first
+
+    def _make_room(self, n: int) -> None:
+        if self._n_nodes + n > len(self.table.nodes):
+            capacity = 2 * (self._n_nodes + n)
             self.table = NodeTable._make(_enlarge(part, capacity) for part in self.table)
             n_splits = capacity // 2  # Each split adds two nodes.
             self._splits = _enlarge(self._splits, n_splits)
             self._bitsets = _enlarge(self._bitsets, n_splits)
-        return first
+
+    def lend(self, n: int) -> Growth:
+        """Return the state for a kernel that grows the trees, with room for ``n`` or more nodes."""
+        self._make_room(n)
+        return self._pack(self.pending)
+
+    def take_back(self, growth: Growth) -> None:
+        """Go on from where a kernel has left the result of `lend`."""
+        self.pending = self._unpack(growth)
 
     def split(self, n_examined: int) -> NDArray[np.int64]:
         """Make the next splits, now that the first ``n_examined`` pending nodes are examined.

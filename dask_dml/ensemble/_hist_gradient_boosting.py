@@ -59,7 +59,6 @@ from dask_dml.ensemble._block_state import BlockSamples, InitBlockState
 from dask_dml.ensemble._booster import (
     BoostingSettings,
     BoostingSolver,
-    SplitSettings,
     round_mantissa,
 )
 from dask_dml.ensemble._early_stopping import SCORES, BlockScorer, EarlyStopping, select_scored_rows
@@ -68,7 +67,7 @@ from dask_dml.ensemble._foreign_names import (
     explains_foreign_names,
     refuse_foreign_names,
 )
-from dask_dml.ensemble._gradients import BoostingBlockState, BoostingObjective
+from dask_dml.ensemble._gradients import BoostingBlockState, BoostingObjective, SplitSettings
 from dask_dml.ensemble._predictor import Ensemble, Trees
 from dask_dml.ensemble._solver import TrainingSetup
 from dask_dml.errors import DataError, DataWarning, IncompatibleError

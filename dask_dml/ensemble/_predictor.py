@@ -100,17 +100,6 @@ class Trees:
     def __len__(self) -> int:
         return len(self.roots)
 
-    def __add__(self, other: Self) -> Self:
-        if not len(self):
-            return other
-        arrays = {field.name: getattr(other, field.name) for field in fields(self)}
-        # The indices of the appended trees move past the nodes and bitsets of these.
-        arrays["roots"] = other.roots + np.array([len(self.columns), 0])
-        arrays["children"] = other.children + len(self.columns)
-        arrays["rules"] = other.rules + len(self.words)
-        joined = {name: np.concatenate([getattr(self, name), arrays[name]]) for name in arrays}
-        return type(self)(**joined)
-
     @property
     def last_min_gain(self) -> float:
         """Smallest split gain in the last tree, or 0 if that tree has no splits."""
@@ -118,7 +107,7 @@ class Trees:
             return 0.0
         last_root = self.roots[-1, 0]
         gains = self.gains[last_root:]
-        return float(gains[gains > 0.0].min(initial=np.inf)) if gains.any() else 0.0
+        return min(gains[gains > 0.0].tolist(), default=0.0)
 
     def take(self, first: int, stop: int) -> Self:
         """Return the trees with indices from ``first`` up to, but not including, ``stop``."""

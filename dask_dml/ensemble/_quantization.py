@@ -65,9 +65,12 @@ class GradientStats(NamedTuple):
 
     def coarsen(self) -> Self:
         """Keep only what `GradientScale` needs of the maxima, each of which is one row's value."""
+        max_gradient, max_hessian = _keep_leading_ones(
+            np.array([self.max_gradient, self.max_hessian])
+        )
         return self._replace(
-            max_gradient=_keep_leading_ones(self.max_gradient),
-            max_hessian=_keep_leading_ones(self.max_hessian),
+            max_gradient=max_gradient,
+            max_hessian=max_hessian,
             max_hessian_fraction=np.ceil(self.max_hessian_fraction),
         )
 

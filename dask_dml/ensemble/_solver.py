@@ -5,10 +5,11 @@ Trees are grown in batches, and each request to the workers builds the histogram
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.query import Query, Step
@@ -51,6 +52,45 @@ class EnsembleState(State):
     curve: Array  # for boosting, see `_early_stopping`; empty for a forest
 
 
+class _TreeAppender:
+    """Appends trees without copying all earlier ones each time, which would take quadratic time.
+
+    The results are views of longer arrays, of which only the unused ends are written to later.
+    """
+
+    def __init__(self) -> None:
+        self._latest: Trees | None = None
+        self._buffers: dict[str, NDArray[Any]] = {}  # which begin with the arrays of `_latest`
+
+    def append(self, trees: Trees, added: Trees) -> Trees:
+        """Return ``trees`` followed by the ``added`` ones."""
+        if not len(trees):
+            return added
+        if trees is not self._latest:
+            self._buffers = {field.name: getattr(trees, field.name) for field in fields(trees)}
+        arrays = {name: getattr(added, name) for name in self._buffers}
+        # The indices of the added trees move past the nodes and bitsets of the others.
+        arrays["roots"] = added.roots + np.array([len(trees.columns), 0])
+        arrays["children"] = added.children + len(trees.columns)
+        arrays["rules"] = added.rules + len(trees.words)
+        joined = {
+            name: self._extend(name, len(getattr(trees, name)), rows)
+            for name, rows in arrays.items()
+        }
+        self._latest = Trees(**joined)
+        return self._latest
+
+    def _extend(self, name: str, start: int, rows: NDArray[Any]) -> NDArray[Any]:
+        """Write ``rows`` to a buffer from ``start`` on, and return the buffer up to their end."""
+        buffer = self._buffers[name]
+        stop = start + len(rows)
+        if stop > len(buffer):
+            self._buffers[name] = np.empty((stop * 5 // 4, *rows.shape[1:]), rows.dtype)
+            self._buffers[name][:start] = buffer[:start]
+        self._buffers[name][start:stop] = rows
+        return self._buffers[name][:stop]
+
+
 class EnsembleSolver(Solver[EnsembleState]):
     """Base class for solvers that grow an ensemble of ``max_iter`` iterations, batch by batch.
 
@@ -73,6 +113,7 @@ class EnsembleSolver(Solver[EnsembleState]):
         self._initial = setup.initial
         self._seed = setup.seed
         self._helpers = setup.helpers
+        self._appender = _TreeAppender()
         self._grower: TreeGrower | None = None
         # The query that started the current batch, which a block repeats if it has lost its state.
         self._start: StartTrees | None = None
@@ -100,13 +141,14 @@ class EnsembleSolver(Solver[EnsembleState]):
         if self._grower is None or self._start is None:
             self._start = self.start_trees(state)  # the `StartTrees` query for this state
             return self._start
-        return self._ask_for_histograms(self._start, self._grower)
+        return self._ask_to_grow(self._start, self._grower)
 
     def _get_objective(self, state: EnsembleState) -> EnsembleObjective:
         """Return what the blocks need to know about the next batch of trees."""
         raise NotImplementedError
 
-    def _ask_for_histograms(self, start: StartTrees, grower: TreeGrower) -> Query[Any]:
+    def _ask_to_grow(self, start: StartTrees, grower: TreeGrower) -> Query[Any]:
+        """Return the next query for the trees that are growing."""
         raise NotImplementedError
 
     def _make_grower(
@@ -123,4 +165,4 @@ class EnsembleSolver(Solver[EnsembleState]):
         """Add finished trees. The next query tells the blocks about them, and ends the round."""
         self._grower = None
         self._last = grown
-        return replace(state, trees=state.trees + trees, is_between=True)
+        return replace(state, trees=self._appender.append(state.trees, trees), is_between=True)

@@ -151,6 +151,7 @@ def test_counts_do_not_overflow_at_ten_billion_rows(monkeypatch):
     expected = HistGradientBoostingRegressor(**settings).fit(*rows).predict(X)
     find = BoostingSolver._find_best_splits
     dtype = choose_histogram_dtype(10**10)
+    monkeypatch.setattr("dask_dml.ensemble._small_trees.BATCH_BYTES", 0)  # as for so many rows
     monkeypatch.setattr("dask_dml.ensemble._booster.choose_histogram_dtype", lambda _: dtype)
     monkeypatch.setattr(
         BoostingSolver, "_find_best_splits", lambda *args: find(*args[:2], args[2] * 10**7)

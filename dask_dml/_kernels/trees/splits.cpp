@@ -481,7 +481,6 @@ template decltype(find_best_splits<int64_t>) find_best_splits<int64_t>;
 
 void bind_splits(Module& module) {
     module.add_constant("CHILDREN_PER_BUILT_NODE", CHILDREN_PER_BUILT_NODE);
-    module.add_constant("SEARCH_TASK_BINS", SEARCH_TASK_BINS);
     module.add_kernel<find_best_splits<int32_t>, find_best_splits<int64_t>>(
         "find_best_splits",
         "built, pool, first_slot, table, first_child, features, settings, scales, is_allowed"

@@ -8,10 +8,8 @@ namespace dml {
 
 // A built node and its sibling have this many children.
 constexpr Index CHILDREN_PER_BUILT_NODE = 4;
-// The search runs on several threads. Each task handles about this many histogram bins.
-constexpr Index SEARCH_TASK_BINS = 16384;
 
-// See `SplitSettings` in ensemble/_booster.py.
+// See `SplitSettings` in ensemble/_gradients.py.
 struct SplitSettings {
     double l1_regularization;
     double l2_regularization;
