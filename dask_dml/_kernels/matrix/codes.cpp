@@ -76,7 +76,8 @@ class CodeChecker {
         const View<const int32_t> sizes = sizes_.flat();
         int32_t has_invalid = 0;
         for (Index at = 0; at < codes.size(); at++) {
-            has_invalid |= (codes[at] < NO_CATEGORY) | (codes[at] >= sizes[at]);
+            has_invalid |= codes[at] < NO_CATEGORY;
+            has_invalid |= codes[at] >= sizes[at];
         }
         if (!has_invalid) {
             return;
