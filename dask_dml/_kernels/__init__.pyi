@@ -21,6 +21,9 @@ from dask_dml.ensemble._predictor import MoveTable, TreeArrays
 from dask_dml.ensemble._quantization import GradientStats, Integers
 from dask_dml.ensemble._shap import FeaturePaths
 from dask_dml.ensemble._small_trees import GrowTrees
+from dask_dml.linear_model._objective.local_steps import StepTotals, Visits
+from dask_dml.linear_model._objective.sparse_steps import GainRule
+from dask_dml.linear_model._objective.step_rule import StepRule
 
 INSTRUCTION_SET: Literal["avx2", "baseline"]
 SOURCE_DIGEST: int
@@ -141,6 +144,42 @@ def write_dense_scores(
 ) -> None: ...
 def add_dense_gradient(
     X: NDArray[np.floating], center: Array, residual: Array, max_rows: int, gradient: Array
+) -> None: ...
+
+# linear/steps.cpp
+
+SGD_LOG: int
+SGD_HINGE: int
+SGD_SQUARED_HINGE: int
+SGD_HUBER: int
+SGD_INSENSITIVE: int
+SGD_SQUARED_INSENSITIVE: int
+CONSTANT_RATE: int
+OPTIMAL_RATE: int
+INVERSE_RATE: int
+PASSIVE_RATE: int
+PASSIVE_SQUARED_RATE: int
+
+def run_steps(
+    X: NDArray[np.floating] | CsrRows,
+    visits: Visits,
+    rule: StepRule,
+    class_weight: Array,
+    clock: float,
+    pace: float,
+    state: Array,
+    totals: StepTotals,
+) -> None: ...
+
+# linear/gains.cpp
+
+def weigh_change(
+    rule: GainRule,
+    weight: float,
+    usage: NDArray[np.float32],
+    before: Array,
+    idle: Array,
+    walked: Array,
 ) -> None: ...
 
 # cluster/dense_assignment.cpp

@@ -18,6 +18,8 @@ void bind_keys(Module& module);
 // linear/
 void bind_dense_sums(Module& module);
 void bind_wide_sums(Module& module);
+void bind_steps(Module& module);
+void bind_gains(Module& module);
 
 // cluster/ and recommendation/
 void bind_dense_assignment(Module& module);
@@ -97,6 +99,8 @@ void fill_module(Module& module) {
     // linear/
     bind_dense_sums(module);
     bind_wide_sums(module);
+    bind_steps(module);
+    bind_gains(module);
 
     // cluster/ and recommendation/
     bind_dense_assignment(module);

@@ -16,6 +16,7 @@ from scipy.special import expit
 from sklearn.exceptions import ConvergenceWarning
 from sklearn.utils.metaestimators import available_if
 
+from dask_dml import _kernels
 from dask_dml._compat.sklearn import Interval, check_partial_fit_first_call, validate_params_like
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.executor import RoundResult
@@ -42,14 +43,7 @@ from dask_dml.linear_model._objective.local_steps import (
     LinearSteps,
 )
 from dask_dml.linear_model._objective.sparse_steps import SparseSteps, prepare_blocks
-from dask_dml.linear_model._objective.step_rule import (
-    HESSIANS,
-    HINGE,
-    LOG,
-    LOSSES,
-    SCHEDULES,
-    StepRule,
-)
+from dask_dml.linear_model._objective.step_rule import HESSIANS, LOSSES, SCHEDULES, StepRule
 
 _OUR_CONSTRAINTS = {
     "batch_size": [Interval(Integral, 1, None, closed="left")],
@@ -486,9 +480,11 @@ class _StochasticDescent(LinearEstimator):
         is_parallel = np.count_nonzero(summary.row_chunks) > 1
         if is_parallel and summary.columns is not None:
             # An L1 penalty needs a longer way, and the log loss can bear the larger steps.
-            needs_full_raise = l1_ratio > 0.0 and loss_code == LOG
+            needs_full_raise = l1_ratio > 0.0 and loss_code == _kernels.SGD_LOG
             if not needs_full_raise:
-                safe_eta *= _SPARSE_HINGE_RAISE if loss_code == HINGE else _SPARSE_RAISE
+                safe_eta *= (
+                    _SPARSE_HINGE_RAISE if loss_code == _kernels.SGD_HINGE else _SPARSE_RAISE
+                )
             max_intercept_eta = schedule.batch_size / (hessian * _INTERCEPT_ROWS)
         return StepRule(
             loss=loss_code,

@@ -4,13 +4,17 @@ import numpy as np
 import pytest
 from numpy.testing import assert_allclose, assert_array_equal
 
+from dask_dml import _kernels
 from dask_dml._numerics.loss.compiled import compiled_loss, make_loss_evaluator
 from dask_dml._numerics.loss.losses import LogisticLoss, MultinomialLoss, SquaredLoss
+from dask_dml._numerics.matrix.csr_rows import CsrRows
 from dask_dml._solvers.linear_sums.dense_sums import (
     compute_dense_gradient,
     compute_dense_scores,
     sum_dense_rows,
 )
+from dask_dml.linear_model._objective.local_steps import StepTotals, Visits
+from dask_dml.linear_model._objective.step_rule import StepRule
 
 WIDE = 131  # Rows of this many columns are read in place.
 
@@ -71,3 +75,64 @@ def test_the_multinomial_loss_refuses_an_unknown_class(label):
 def test_a_loss_of_one_output_refuses_several():
     with pytest.raises(ValueError, match="each output"):
         make_loss_evaluator(LogisticLoss())(np.zeros((1, 3)), np.zeros(1), 2)
+
+
+def take_steps(X, order=None, n_terms=4):
+    """Take steps of the rate 1/2 for the squared loss and the target 1, and return the model."""
+    rule = StepRule(
+        loss=_kernels.SGD_HUBER,
+        width=np.inf,
+        is_classifier=False,
+        alpha=0.0,
+        strength=0.0,
+        absolute=0.0,
+        schedule=_kernels.CONSTANT_RATE,
+        eta=0.5,
+        safe_eta=0.0,
+        curvature=0.0,
+        power=0.0,
+        momentum=0.0,
+        has_intercept=False,
+        average_from=0.0,
+        batch_size=1,
+    )
+    order = np.arange(X.shape[0]) if order is None else np.array(order)
+    visits = Visits(unaligned(order), unaligned(np.ones(len(order))), weight=np.empty(0))
+    state = np.zeros((1, 1, n_terms))
+    totals = StepTotals(np.zeros(1), np.zeros(1), np.zeros(2))
+    _kernels.run_steps(X, visits, rule, np.ones((1, 2)), 1.0, 1.0, state, totals)
+    return state[0, 0, :-1]
+
+
+def make_csr_rows(indices, indptr):
+    arrays = np.ones(len(indices)), np.array(indices, np.int32), np.array(indptr, np.int32)
+    return CsrRows(*map(unaligned, arrays), n_columns=3)
+
+
+def test_steps_on_empty_unaligned_and_read_only_rows():
+    assert_array_equal(take_steps(unaligned(np.eye(11)), n_terms=12), np.full(11, 0.5))
+    assert_array_equal(take_steps(make_csr_rows([2, 0], [0, 1, 1, 2])), [0.5, 0.0, 0.5])
+    assert_array_equal(take_steps(np.empty((0, 3))), np.zeros(3))
+    assert_array_equal(take_steps(make_csr_rows([], [0])), np.zeros(3))
+
+
+@pytest.mark.parametrize(
+    ("indices", "indptr", "name"),
+    [
+        ([3], [0, 1], "indices"),
+        ([-1], [0, 1], "indices"),
+        ([0], [0, 2], "indptr"),
+        ([0], [-1, 1], "indptr"),
+        ([0], [0, 1, 0], "indptr"),
+    ],
+)
+def test_steps_refuse_forged_sparse_rows(indices, indptr, name):
+    with pytest.raises(ValueError, match=name):
+        take_steps(make_csr_rows(indices, indptr))
+
+
+def test_steps_refuse_absent_rows_and_a_model_of_other_columns():
+    with pytest.raises(ValueError, match="order"):
+        take_steps(np.eye(3), order=[0, 3])
+    with pytest.raises(ValueError, match="state"):
+        take_steps(np.eye(3), n_terms=3)

@@ -16,7 +16,6 @@ MODULES = [
     "dask_dml._jobs.output",
     "dask_dml._storage.parties.join",
     "dask_dml.ensemble._hist_gradient_boosting",
-    "dask_dml.linear_model._kernels.steps",
     "dask_dml.linear_model._least_squares",
     "dask_dml.linear_model._logistic",
     "dask_dml.preprocessing._table_vectorizer",

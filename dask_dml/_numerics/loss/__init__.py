@@ -12,5 +12,5 @@ To add a loss:
    every CPU. Write it in `_kernels/loss/losses.cpp`, and register it in `compiled.py`.
 
 The SGD estimators do not use these classes. Their losses are evaluated one sample at a time, inside
-the loop in `linear_model/_kernels/steps.py`.
+the loop in `_kernels/linear/steps.cpp`.
 """

@@ -11,12 +11,14 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.sparse import issparse
 
+from dask_dml import _kernels
 from dask_dml._engine.data_summary import TARGET, DataSummary, EncodedBlock, EncodedQuery
 from dask_dml._engine.query import Block, Query
 from dask_dml._engine.sgd.local_sgd import LocalSteps, StepSums
 from dask_dml._engine.sgd.shortfall import MAX_WHITENED, whiten
 from dask_dml._engine.working_set import get_working_set, select_used_columns
 from dask_dml._numerics.matrix.categorical import expand_codes
+from dask_dml._numerics.matrix.csr_rows import CsrRows
 from dask_dml._numerics.matrix.keyed import KeyedValues, Keys
 from dask_dml._numerics.matrix.operations import BlockMatrix, as_csr, as_dense
 from dask_dml._utils.batches import count_batch_rows, iter_batches
@@ -24,7 +26,22 @@ from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.step_rule import StepRule
 
 _SAMPLED_ROWS = 2_000
-_UNWEIGHTED, _WEIGHTED = range(2)  # the rows of the kernel's losses
+
+
+class Visits(NamedTuple):
+    """The rows of a block that SGD visits."""
+
+    order: NDArray[np.int64]  # indices of the rows
+    target: Array  # `target[i]` is the target of row `order[i]`
+    weight: Array  # of all rows of the block; empty if they are not weighted
+
+
+class StepTotals(NamedTuple):
+    """What some steps add up."""
+
+    losses: Array  # of each output
+    weighted_losses: Array
+    rates: Array  # the sum of the scheduled learning rates, and that of the raised ones
 
 
 class Walk(NamedTuple):
@@ -93,28 +110,20 @@ class LinearSteps(LocalSteps):
         n_batches = max(math.ceil(len(order) / rule.batch_size), 1)
         # Every block advances the global step count from `start` to `stop`.
         pace = (self.stop - self.start) / n_batches
-        rate_sums = np.zeros(2)
-        losses = _run_kernel(
-            rule,
-            encoded,
-            self.class_weight,
-            order=order,
-            state=state,
-            clock=self.start,
-            pace=pace,
-            rate_sums=rate_sums,
+        totals = _run_kernel(
+            rule, encoded, self.class_weight, order=order, state=state, clock=self.start, pace=pace
         )
+        scheduled_sum, raised_sum = totals.rates.tolist()
         n_measured = len(order)
         if self.has_validation:
             held_out = np.flatnonzero(self.schedule.mark_validation_rows(n_rows))
             n_measured = len(held_out)
             theta = rule.compute_parameters(state)
-            losses = _run_kernel(
+            totals = _run_kernel(
                 rule.for_loss_only(), encoded, self.class_weight, order=held_out, state=theta[None]
             )
         # As in scikit-learn, the stopping rule ignores the weights.
-        mean_losses = losses[_UNWEIGHTED] / max(n_measured, 1)
-        scheduled_sum, raised_sum = rate_sums.tolist()
+        mean_losses = totals.losses / max(n_measured, 1)
         return Walk(state, mean_losses, length=raised_sum, sequential_length=pace * scheduled_sum)
 
 
@@ -135,12 +144,12 @@ class SumLosses(EncodedQuery[Array]):
         rule = self.rule.for_loss_only()
         encoded, terms = open_block(block)
         order = np.arange(len(encoded.target))
-        totals = []
+        loss_sums = []
         for point in self.points:
             state = point[None].take(terms, axis=2).astype(np.float64, copy=False)
-            losses = _run_kernel(rule, encoded, self.class_weight, order=order, state=state)
-            totals.append(losses[_WEIGHTED].sum())
-        return np.array(totals)
+            totals = _run_kernel(rule, encoded, self.class_weight, order=order, state=state)
+            loss_sums.append(totals.weighted_losses.sum())
+        return np.array(loss_sums)
 
 
 @dataclass(frozen=True, eq=False)
@@ -164,9 +173,9 @@ class SumGradients(EncodedQuery[Any]):
             # of rows, that is the sum of their gradients.
             rule = self.rule.for_loss_only()._replace(eta=float(len(rows)), batch_size=len(rows))
             state = point[None].copy()
-            losses = _run_kernel(rule, encoded, self.class_weight, order=rows, state=state)
+            totals = _run_kernel(rule, encoded, self.class_weight, order=rows, state=state)
             gradient_sum += point - state[0]  # The kernel has moved `state` in place.
-            loss_sum += float(losses[_WEIGHTED].sum())
+            loss_sum += float(totals.weighted_losses.sum())
         if get_working_set(block) is None:
             return loss_sum, gradient_sum
         return loss_sum, KeyedValues(terms, gradient_sum)
@@ -266,31 +275,24 @@ def _run_kernel(
     state: Array,
     clock: float = 1.0,
     pace: float = 1.0,
-    rate_sums: Array | None = None,
-) -> Array:
-    """Run SGD over the rows in `order`, updating `state` in place, and return the total losses.
+) -> StepTotals:
+    """Run SGD over the rows in `order`, updating `state` in place.
 
     The global step count starts at `clock`, and advances by `pace` with each mini-batch.
-
-    The losses have a column for each output, and the rows `_UNWEIGHTED` and `_WEIGHTED`.
     """
-    from dask_dml.linear_model._kernels.steps import StepRows, run_steps
+    visits = Visits(
+        order=order,
+        target=block.target[order].astype(np.float64),
+        weight=np.empty(0) if block.weight is None else block.weight,
+    )
+    n_outputs = state.shape[1]
+    totals = StepTotals(np.zeros(n_outputs), np.zeros(n_outputs), rates=np.zeros(2))
+    X = _to_kernel_rows(block.X)
+    _kernels.run_steps(X, visits, rule, class_weight, clock, pace, state, totals)
+    return totals
 
-    data, indices, indptr = _to_kernel_arrays(block.X)
-    target = block.target[order].astype(np.float64)
-    weight = np.empty(0) if block.weight is None else block.weight  # Empty means all ones.
-    losses = np.zeros((2, state.shape[1]))
-    take_steps = run_steps.variant(data.dtype, indices.dtype)
-    rows = StepRows(data, indices, indptr, weight=weight, order=order, target=target)
-    rate_sums = np.zeros(2) if rate_sums is None else rate_sums
-    take_steps(rule, rows, class_weight, clock, pace, state, losses, rate_sums)
-    return losses
 
-
-def _to_kernel_arrays(X: BlockMatrix) -> tuple[NDArray[Any], NDArray[Any], NDArray[Any]]:
-    """Return the CSR arrays (data, indices, indptr); the last two are empty for dense input."""
+def _to_kernel_rows(X: BlockMatrix) -> NDArray[np.floating] | CsrRows:
     if isinstance(X, np.ndarray):
-        values = np.ascontiguousarray(X, np.float32 if X.dtype == np.float32 else np.float64)
-        return values.reshape(-1), np.empty(0, np.int32), np.empty(0, np.int32)
-    rows = as_csr(X)
-    return rows.data, rows.indices, rows.indptr
+        return np.ascontiguousarray(X, np.float32 if X.dtype == np.float32 else np.float64)
+    return CsrRows.of(as_csr(X))

@@ -12,11 +12,13 @@ A key's *coverage* is the fraction of the rows that are in blocks with that key.
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 import numpy as np
 import scipy.sparse
 from numpy.typing import NDArray
 
+from dask_dml import _kernels
 from dask_dml._engine.data_summary import DataSummary, EncodedBlock, EncodedQuery
 from dask_dml._engine.query import Block, Step
 from dask_dml._engine.sgd.local_sgd import BlockUpdate, StepSums
@@ -27,7 +29,7 @@ from dask_dml._numerics.matrix.operations import Csr
 from dask_dml._utils.typing import Array
 from dask_dml.core._run import Run
 from dask_dml.linear_model._objective.local_steps import LinearSteps, Walk, open_block
-from dask_dml.linear_model._objective.step_rule import HESSIANS, HINGE, PASSIVE
+from dask_dml.linear_model._objective.step_rule import HESSIANS
 
 # Exchanging a key takes at least as long as stepping over this many stored values.
 _VALUES_PER_KEY = 4
@@ -100,6 +102,16 @@ def prepare_blocks(run: Run, summary: DataSummary, nonzero: Keys) -> tuple[DataS
     return summary, min(_VALUES_PER_KEY * sums.n_keys / max(sums.n_values, 1), 1.0)
 
 
+class GainRule(NamedTuple):
+    """What decides the gains of one walk."""
+
+    length: float  # the sum of its learning rates
+    ratio: float  # how many times as long that of sequential SGD would be
+    strength: float  # of the L2 penalty
+    hessian: float  # of a row's loss; may be inf
+    l1_index: int  # of the L1 penalty in the state, or 0 without one
+
+
 @dataclass(frozen=True, kw_only=True, eq=False)
 class SparseSteps(LinearSteps):
     """`LinearSteps` on working sets.
@@ -132,8 +144,6 @@ class SparseSteps(LinearSteps):
 
     def _compute_change(self, block: Block, weight: float) -> tuple[Array, Array]:
         """Return the change of the state and the losses; see `BlockUpdate`."""
-        from dask_dml.linear_model._kernels.gains import GainRule, weigh_change
-
         encoded, _ = open_block(block)
         usage = block.kept[KeepUsage.name]
         coverage = usage[0]
@@ -143,12 +153,13 @@ class SparseSteps(LinearSteps):
         idle = self.state
         if coverage.min() < 1.0:
             # Steps on empty rows show what the other blocks would do to keys that they lack.
-            empty = encoded._replace(X=_make_empty_like(encoded.X))
+            empty = encoded._replace(X=scipy.sparse.csr_array(encoded.X.shape))
             idle = self.walk(empty, np.arange(len(order))).state
 
         has_gains = 0.0 < walk.length < walk.sequential_length
-        is_perceptron = rule.loss == HINGE and rule.width == 0.0
-        is_smooth = rule.loss in HESSIANS and not is_perceptron and rule.schedule < PASSIVE
+        is_perceptron = rule.loss == _kernels.SGD_HINGE and rule.width == 0.0
+        is_passive = rule.schedule in (_kernels.PASSIVE_RATE, _kernels.PASSIVE_SQUARED_RATE)
+        is_smooth = rule.loss in HESSIANS and not is_perceptron and not is_passive
         gain_rule = GainRule(
             length=walk.length / (1.0 - rule.momentum),
             ratio=walk.sequential_length / walk.length if has_gains else 1.0,
@@ -157,7 +168,7 @@ class SparseSteps(LinearSteps):
             l1_index=rule.l1_index if rule.absolute else 0,
         )
         change = walk.state
-        weigh_change(gain_rule, weight, usage, self.state, idle, change)
+        _kernels.weigh_change(gain_rule, weight, usage, self.state, idle, change)
         return change, walk.losses
 
     def walk(self, encoded: EncodedBlock, order: NDArray[np.int64]) -> Walk:
@@ -187,8 +198,3 @@ class SparseSteps(LinearSteps):
             state[1] = mean * max(self.stop - self.rule.average_from, 0.0)
             state = state[:-1]
         return LinearSteps(**vars(replace(self, state=state)))
-
-
-def _make_empty_like(X: Csr) -> Csr:
-    """Return a matrix without values, for the same compiled kernel as X."""
-    return scipy.sparse.csr_array((X.data[:0], X.indices[:0], np.zeros_like(X.indptr)), X.shape)

@@ -7,37 +7,42 @@ from typing import NamedTuple
 
 import numpy as np
 
+from dask_dml import _kernels
 from dask_dml._solvers.l1_quadratic import soft_threshold
 from dask_dml._utils.typing import Array
 
-LOG, HINGE, SQUARED_HINGE, HUBER, INSENSITIVE, SQUARED_INSENSITIVE = range(6)
 # Maps scikit-learn's loss names to the values of `StepRule.loss` and `StepRule.width`. A width of
 # None stands for the estimator's `epsilon` parameter.
 LOSSES: dict[str, tuple[int, float | None]] = {
-    "log_loss": (LOG, 0.0),
-    "hinge": (HINGE, 1.0),
-    "perceptron": (HINGE, 0.0),
-    "squared_hinge": (SQUARED_HINGE, math.inf),
-    "modified_huber": (SQUARED_HINGE, 2.0),
-    "squared_error": (HUBER, math.inf),
-    "huber": (HUBER, None),
-    "epsilon_insensitive": (INSENSITIVE, None),
-    "squared_epsilon_insensitive": (SQUARED_INSENSITIVE, None),
+    "log_loss": (_kernels.SGD_LOG, 0.0),
+    "hinge": (_kernels.SGD_HINGE, 1.0),
+    "perceptron": (_kernels.SGD_HINGE, 0.0),
+    "squared_hinge": (_kernels.SGD_SQUARED_HINGE, math.inf),
+    "modified_huber": (_kernels.SGD_SQUARED_HINGE, 2.0),
+    "squared_error": (_kernels.SGD_HUBER, math.inf),
+    "huber": (_kernels.SGD_HUBER, None),
+    "epsilon_insensitive": (_kernels.SGD_INSENSITIVE, None),
+    "squared_epsilon_insensitive": (_kernels.SGD_SQUARED_INSENSITIVE, None),
 }
 # The second derivative of each loss, which limits the steps. That of the log loss peaks at 0.25,
 # but is far lower for most rows. With half of the peak, steps are just stable even there. Over many
 # rows, the hinge acts like the log loss. The epsilon-insensitive loss has no such scale.
-HESSIANS = {HINGE: 0.125, LOG: 0.125, HUBER: 1.0, SQUARED_HINGE: 2.0, SQUARED_INSENSITIVE: 2.0}
+HESSIANS = {
+    _kernels.SGD_HINGE: 0.125,
+    _kernels.SGD_LOG: 0.125,
+    _kernels.SGD_HUBER: 1.0,
+    _kernels.SGD_SQUARED_HINGE: 2.0,
+    _kernels.SGD_SQUARED_INSENSITIVE: 2.0,
+}
 
-CONSTANT, OPTIMAL, INVERSE, PASSIVE, PASSIVE_SQUARED = range(5)
 # Maps scikit-learn's names for learning rate schedules to the codes used by the kernels.
 SCHEDULES = {
-    "constant": CONSTANT,
-    "adaptive": CONSTANT,
-    "optimal": OPTIMAL,
-    "invscaling": INVERSE,
-    "pa1": PASSIVE,
-    "pa2": PASSIVE_SQUARED,
+    "constant": _kernels.CONSTANT_RATE,
+    "adaptive": _kernels.CONSTANT_RATE,
+    "optimal": _kernels.OPTIMAL_RATE,
+    "invscaling": _kernels.INVERSE_RATE,
+    "pa1": _kernels.PASSIVE_RATE,
+    "pa2": _kernels.PASSIVE_SQUARED_RATE,
 }
 
 
@@ -71,6 +76,11 @@ class StepRule(NamedTuple):
     def is_averaged(self) -> bool:
         """Whether the model is the mean of the parameters since step `average_from`."""
         return self.average_from > 0.0
+
+    @property
+    def fourth_root_of_alpha(self) -> float:
+        """The inverse of the first rate of the "optimal" schedule, unless `max_eta` limits it."""
+        return math.pow(self.alpha, 0.25)
 
     @property
     def l1_index(self) -> int:
@@ -125,7 +135,7 @@ class StepRule(NamedTuple):
     def for_loss_only(self) -> StepRule:
         """Return a rule that takes no steps."""
         return self._replace(
-            schedule=CONSTANT,
+            schedule=_kernels.CONSTANT_RATE,
             eta=0.0,
             safe_eta=0.0,
             max_intercept_eta=math.inf,

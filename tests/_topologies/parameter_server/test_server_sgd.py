@@ -11,6 +11,7 @@ from support.queries import encoded_block
 from support.simulation.training import SimulatedTraining
 from support.tiers import soak
 
+from dask_dml import _kernels
 from dask_dml._engine.sgd.local_sgd import DescentProgress, LocalSGD
 from dask_dml._engine.sgd.schedule import BlockSchedule
 from dask_dml._topologies.parameter_server.ranges import ServerLayout
@@ -18,19 +19,19 @@ from dask_dml._topologies.parameter_server.sgd import AsynchronousDescent
 from dask_dml._transport.message import Message
 from dask_dml.linear_model import LogisticRegression
 from dask_dml.linear_model._objective.local_steps import LinearSteps
-from dask_dml.linear_model._objective.step_rule import LOG, OPTIMAL, StepRule
+from dask_dml.linear_model._objective.step_rule import StepRule
 
 N_ROWS = 16_000
 N_BLOCKS = 16
 ALPHA = 1e-2
 RULE = StepRule(
-    loss=LOG,
+    loss=_kernels.SGD_LOG,
     width=0.0,
     is_classifier=True,
     alpha=ALPHA,
     strength=ALPHA,
     absolute=0.0,
-    schedule=OPTIMAL,
+    schedule=_kernels.OPTIMAL_RATE,
     eta=0.01,
     safe_eta=0.1,
     curvature=0.1 + ALPHA,
