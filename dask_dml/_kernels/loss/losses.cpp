@@ -130,10 +130,15 @@ void multinomial(View<double, 2> raw_prediction, View<const double> target, Term
 void poisson(View<double, 2> raw_prediction, View<const double> target, TermArrays terms) {
     const auto [losses, gradients, hessians] = terms;
     for (Index i = 0; i < target.size(); i++) {
+        const double y = target[i];
+        const double log_y = log(y);
+        losses[i] = y * (y > 0.0 ? log_y : 0.0) - y;  // Two short loops are faster than one.
+    }
+    for (Index i = 0; i < target.size(); i++) {
         const double z = clip_raw(raw_prediction(0, i));
         const double y = target[i];
         const double mean = exp(z);
-        losses[i] = mean - y * z + (y * log(y > 0.0 ? y : 1.0) - y);
+        losses[i] += mean - y * z;
         gradients(0, i) = mean - y;
         hessians(0, i) = mean;
     }
@@ -167,12 +172,16 @@ void tweedie(
     const double two_minus_p = 2.0 - power;
     const double p_minus_one = power - 1.0;
     for (Index i = 0; i < target.size(); i++) {
+        const double y = target[i];
+        const double minimum = exp(two_minus_p * log(y)) / (p_minus_one * two_minus_p);
+        losses[i] = y > 0.0 ? minimum : 0.0;  // Kept here until the next loop.
+    }
+    for (Index i = 0; i < target.size(); i++) {
         const double z = clip_raw(raw_prediction(0, i));
         const double y = target[i];
         const double rising = exp(two_minus_p * z);
         const double falling = y * exp(-p_minus_one * z);
-        const double minimum = exp(two_minus_p * log(y)) / (p_minus_one * two_minus_p);
-        losses[i] = rising / two_minus_p + falling / p_minus_one - (y > 0.0 ? minimum : 0.0);
+        losses[i] = rising / two_minus_p + falling / p_minus_one - losses[i];
         gradients(0, i) = rising - falling;
         hessians(0, i) = two_minus_p * rising + p_minus_one * falling;
     }
