@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from dask_dml._cli import main
 
 # Every model imports scikit-learn.
-MODEL_LIBRARIES = {"sklearn", "numba", "torch"}
+MODEL_LIBRARIES = {"sklearn", "torch"}
 _TRACING_PROGRAM = """
 import sys
 from dask.__main__ import main

@@ -7,7 +7,6 @@ import gc
 from importlib import import_module
 
 from distributed.versions import get_versions
-from numba.core.registry import cpu_target
 
 MODULES = [
     "dask_dml._distributed.executor",
@@ -27,6 +26,5 @@ gc.disable()
 for name in MODULES:
     import_module(name)
 get_versions()  # Each worker reports them, and Dask caches them.
-cpu_target.target_context.refresh()  # Loading the first kernel would spend half a second on this.
 gc.freeze()  # A worker's first full collection would copy every page that it shares.
 gc.enable()

@@ -1,8 +1,7 @@
 """A pytest plugin that keeps `make test` short.
 
 `make test` runs the tests that are not marked `slow`. This plugin fails a long test that has no
-mark, has each kernel compiled by one process only, orders the files, and spares the garbage
-collector needless work.
+mark, orders the files, and spares the garbage collector needless work.
 """
 
 from __future__ import annotations
@@ -10,19 +9,14 @@ from __future__ import annotations
 import gc
 import time
 from collections import Counter
-from functools import partialmethod
-from pathlib import Path
 
 import numpy as np
 import pytest
-from filelock import FileLock
-
-from dask_dml._numerics.matrix.kernels import jit
 
 # An unmarked test should take about a second. The limits leave room for a slow and busy machine.
 MAX_CPU_S = 15.0
 MAX_WALL_S = 45.0
-# Python 3.11 collects garbage after every 700 new objects. Imports and numba make millions.
+# Python 3.11 collects garbage after every 700 new objects. Imports make millions.
 OBJECTS_PER_COLLECTION = 50_000
 
 
@@ -54,61 +48,27 @@ def pytest_collection_modifyitems(items):
     items.sort(key=rank)
 
 
-class Compilations:
-    """Wraps the compilation of kernels, and adds up the time that it takes."""
-
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
-        self._compile = jit.Kernel._read_or_compile
-        self.cpu_s = self.wall_s = 0.0
-
-    def __call__(self, kernel):
-        cpu_s = time.thread_time()
-        wall_s = time.perf_counter()
-        # A process that needs a kernel which another is compiling waits, and then loads it.
-        with FileLock(self._folder / f"{kernel.name}.lock"):
-            compiled = self._compile(kernel)
-        self.cpu_s += time.thread_time() - cpu_s
-        self.wall_s += time.perf_counter() - wall_s
-        return compiled
-
-
-COMPILATIONS = pytest.StashKey[Compilations]()
 START = pytest.StashKey[tuple[float, float]]()
 
 
-@pytest.fixture(scope="session", autouse=True)
-def compile_once(pytestconfig, tmp_path_factory):
-    folder = tmp_path_factory.getbasetemp()
-    is_worker = hasattr(pytestconfig, "workerinput")  # pytest-xdist's workers share the parent
-    compilations = pytestconfig.stash[COMPILATIONS] = Compilations(
-        folder.parent if is_worker else folder
-    )
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(jit.Kernel, "_read_or_compile", partialmethod(compilations))
-        yield
-
-
-def read_clocks(config) -> tuple[float, float]:
-    """Return this process's CPU time and the wall time, both without compilation."""
-    compilations = config.stash.get(COMPILATIONS, None)
-    cpu_s, wall_s = (compilations.cpu_s, compilations.wall_s) if compilations else (0.0, 0.0)
-    return time.process_time() - cpu_s, time.perf_counter() - wall_s
+def read_clocks() -> tuple[float, float]:
+    """Return this process's CPU time and the wall time."""
+    return time.process_time(), time.perf_counter()
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item):
-    item.stash[START] = read_clocks(item.config)  # a test's fixtures count too
+    item.stash[START] = read_clocks()  # a test's fixtures count too
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item):
     result = yield
-    cpu_s, wall_s = np.subtract(read_clocks(item.config), item.stash[START])
+    cpu_s, wall_s = np.subtract(read_clocks(), item.stash[START])
     if (cpu_s > MAX_CPU_S or wall_s > MAX_WALL_S) and not item.get_closest_marker("slow"):
         pytest.fail(
-            f"this test took {wall_s:.0f} s ({cpu_s:.0f} s of CPU) without compilation, and the "
-            f"limits are {MAX_WALL_S:.0f} s and {MAX_CPU_S:.0f} s: make it faster, or mark it with "
+            f"this test took {wall_s:.0f} s ({cpu_s:.0f} s of CPU), and the limits are "
+            f"{MAX_WALL_S:.0f} s and {MAX_CPU_S:.0f} s: make it faster, or mark it with "
             "@pytest.mark.slow",
             pytrace=False,
         )
