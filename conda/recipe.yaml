@@ -37,9 +37,7 @@ requirements:
     - google-crc32c >=1.6,<2
     - joblib >=1.5,<2
     - lazy-loader >=0.4
-    - llvmlite >=0.44,<1
     - msgpack-python >=1.0.2,<2
-    - numba >=0.61,<0.69
     - numcodecs >=0.14,<1
     - numpy >=2.0,<3
     - pandas >=3.0.1,<4

@@ -123,7 +123,7 @@ class EncodeTarget(Step):
             codes = (y == self.classes[1]).astype(np.int32)
         else:
             # Leaving out the last class keeps every code in bounds, even for a label that a faulty
-            # worker has failed to report. Compiled kernels use the codes as unchecked indices.
+            # worker has failed to report. The kernels would refuse any other.
             codes = np.searchsorted(self.classes[:-1], y).astype(np.int32)
         if self.class_weight is not None:
             factors = self.class_weight[codes]

@@ -1,1 +1,1 @@
-"""Arithmetic on one block, which knows nothing of clusters: losses, matrices and kernels."""
+"""Arithmetic on one block, which knows nothing of clusters: losses and matrices."""

@@ -613,9 +613,9 @@ class Storable(BaseEstimator):
     which may be NaN, in ``_fitted_numbers``. Names are given without the trailing underscore.
     If it lists none, as a custom model does, all attributes that end in an underscore are saved.
 
-    ``_shapes`` lists the shapes that those arrays may have, which `load_model` checks, because
-    compiled kernels do not check bounds. Each letter stands for the length of one axis, and must
-    have the same value in all arrays. "p" is the number of features, and "k" that of the outputs.
+    ``_shapes`` lists the shapes that those arrays may have, which `load_model` checks. Each
+    letter stands for the length of one axis, and must have the same value in all arrays. "p" is
+    the number of features, and "k" that of the outputs.
     """
 
     _fitted: tuple[str, ...] = ()

@@ -12,7 +12,6 @@ import pytest
         ("dask", "dask", "dask._expr.Expr._simplify_up"),
         ("distributed", "distributed", "distributed.versions.get_versions"),
         ("scheduler", "distributed", "distributed.Scheduler.adaptive_target"),
-        ("numba", "numba", "numba.core.ccallback.CFunc"),
         ("sklearn", "scikit-learn", "sklearn.utils.validation._check_monotonic_cst"),
     ],
 )

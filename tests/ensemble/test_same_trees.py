@@ -78,11 +78,10 @@ for model, y in (
 """
 
 
-@pytest.mark.exhaustive  # every function is compiled anew
+@pytest.mark.slow
 def test_trees_are_the_same_on_other_cpus():
     older = {
-        "NUMBA_CPU_NAME": "haswell",
-        "NUMBA_CPU_FEATURES": "",
+        "DASK_DML__INSTRUCTION_SET": "baseline",
         "OPENBLAS_CORETYPE": "Haswell",
         "NPY_DISABLE_CPU_FEATURES": " ".join(__cpu_dispatch__),
     }

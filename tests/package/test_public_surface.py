@@ -46,10 +46,7 @@ PUBLIC = {
     "write_report",
 }
 # Optional, slow to load, or both: whoever needs one imports it when it is needed.
-LATE = (
-    "IPython", "bokeh", "ipywidgets", "matplotlib", "numba", "polars", "pyarrow",
-    "s3fs", "torch",
-)  # fmt: skip
+LATE = ("IPython", "bokeh", "ipywidgets", "matplotlib", "polars", "pyarrow", "s3fs", "torch")
 
 
 def list_public_modules(package):
@@ -111,11 +108,9 @@ import json, sys
 import dask.array, distributed, sklearn
 before = set(sys.modules)
 import dask_dml
-found = [name for name in {LATE!r} if name in sys.modules and name not in before]
-import dask_dml.linear_model
-print(json.dumps([found, "numba" in sys.modules]))
+print(json.dumps([name for name in {LATE!r} if name in sys.modules and name not in before]))
 """
-    assert run_python(code) == [[], False]
+    assert run_python(code) == []
 
 
 @pytest.mark.slow

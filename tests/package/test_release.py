@@ -64,7 +64,7 @@ def test_only_dasks_calendar_versions_have_an_upper_bound():
     assert names_of(bounded) == {"dask", "distributed"}
 
 
-@pytest.mark.parametrize("library", ["dask", "distributed", "numba", "scikit-learn"])
+@pytest.mark.parametrize("library", ["dask", "distributed", "scikit-learn"])
 def test_a_library_whose_internals_we_use_is_bounded_at_a_minor_release(library):
     (requirement,) = (each for each in PROJECT["dependencies"] if each.startswith(library))
     assert re.search(r",<\d+\.\d+$", requirement)

@@ -6,7 +6,6 @@ import json
 import os
 import subprocess
 import sys
-from functools import cache
 from itertools import product
 
 import numpy as np
@@ -15,7 +14,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.bits import same_bits, unaligned
 from support.losses import reference_statistics
-from support.tiers import soak
 
 from dask_dml._engine.data_summary import EncodedBlock, FoldAssignment
 from dask_dml._numerics.loss.losses import (
@@ -278,21 +276,19 @@ sys.stdout.write(json.dumps(found))
 """
 
 
-@cache
-def hash_sums(cpu=None):
-    """Hashes of the sums, computed by a new process as on another CPU."""
-    settings = {"NUMBA_CPU_NAME": cpu, "NUMBA_CPU_FEATURES": "", "OPENBLAS_CORETYPE": "Nehalem"}
+def hash_sums(**settings):
+    """Hashes of the sums, computed by a new process with these environment variables."""
     code = [sys.executable, "-c", _HASH_SUMS]
-    environment = os.environ | (settings if cpu else {})
+    environment = os.environ | settings
     run = subprocess.run(code, env=environment, capture_output=True, text=True, check=False)
     assert run.returncode == 0, run.stderr
     return json.loads(run.stdout)
 
 
-@pytest.mark.exhaustive  # every function is compiled anew
-@pytest.mark.parametrize("cpu", ["generic", soak("haswell")])
-def test_results_are_identical_on_other_cpus(cpu):
-    assert hash_sums(cpu) == hash_sums()
+@pytest.mark.slow
+def test_results_are_identical_on_other_cpus():
+    older = hash_sums(DASK_DML__INSTRUCTION_SET="baseline", OPENBLAS_CORETYPE="Nehalem")
+    assert older == hash_sums()
 
 
 METRICS = [Accuracy(), NegativeLogLoss(), NegativeBrierScore(), R2Score()]
