@@ -11,6 +11,15 @@
 #include "core/checks.h"
 #include "core/elementary.h"
 
+// clang vectorizes a loop over this many arrays only on request. That also lets it reorder sums, so
+// never put this before a loop that adds up its iterations.
+#ifdef __clang__
+#pragma clang diagnostic ignored "-Wpass-failed"  // Assertions prevent vectorizing.
+#define VECTORIZE _Pragma("clang loop vectorize(enable)")
+#else
+#define VECTORIZE
+#endif
+
 namespace dml {
 namespace {
 
@@ -25,6 +34,7 @@ ALWAYS_INLINE double clip_raw(double raw_prediction) {
 
 void squared(View<double, 2> raw_prediction, View<const double> target, TermArrays terms) {
     const auto [losses, gradients, hessians] = terms;
+    VECTORIZE
     for (Index i = 0; i < target.size(); i++) {
         const double residual = raw_prediction(0, i) - target[i];
         losses[i] = 0.5 * (residual * residual);
@@ -39,9 +49,11 @@ void squared(View<double, 2> raw_prediction, View<const double> target, TermArra
 // correctly with high confidence.
 void logistic(View<double, 2> raw_prediction, View<const double> target, TermArrays terms) {
     const auto [losses, gradients, hessians] = terms;
+    VECTORIZE
     for (Index i = 0; i < target.size(); i++) {
         losses[i] = exp(-std::abs(raw_prediction(0, i)));  // Kept here until the next loop.
     }
+    VECTORIZE
     for (Index i = 0; i < target.size(); i++) {
         const double sign = 1.0 - 2.0 * target[i];  // +1 for class 0, and -1 for class 1
         const double neg_margin = sign * raw_prediction(0, i);
@@ -75,6 +87,7 @@ void multinomial(View<double, 2> raw_prediction, View<const double> target, Term
     }
     for (Index k = 1; k < n_outputs; k++) {
         const double label = k;
+        VECTORIZE
         for (Index i = 0; i < n_rows; i++) {
             const double value = raw_prediction(k, i);
             const double old_top = top[i];
@@ -92,6 +105,7 @@ void multinomial(View<double, 2> raw_prediction, View<const double> target, Term
     const View<double> shifted_at_target = scratch[3];
     for (Index k = 0; k < n_outputs; k++) {
         const double label = k;
+        VECTORIZE
         for (Index i = 0; i < n_rows; i++) {
             const double shifted = raw_prediction(k, i) - top[i];
             const double exponential = exp(shifted);
@@ -104,6 +118,7 @@ void multinomial(View<double, 2> raw_prediction, View<const double> target, Term
 
     const View<double> inverse_sum = rest;
     const View<double> p_other_classes = shifted_at_target;
+    VECTORIZE
     for (Index i = 0; i < n_rows; i++) {
         losses[i] = log1p(rest[i]) - shifted_at_target[i];
         inverse_sum[i] = 1.0 / (1.0 + rest[i]);
@@ -111,6 +126,7 @@ void multinomial(View<double, 2> raw_prediction, View<const double> target, Term
     }
     for (Index k = 0; k < n_outputs; k++) {
         const double label = k;
+        VECTORIZE
         for (Index i = 0; i < n_rows; i++) {
             const double probability = hessians(k, i) * inverse_sum[i];
             const double gradient = target[i] == label ? 0.0 : probability;
@@ -129,11 +145,13 @@ void multinomial(View<double, 2> raw_prediction, View<const double> target, Term
 // Evaluate half the Poisson deviance with a log link, taking 0 log 0 as 0.
 void poisson(View<double, 2> raw_prediction, View<const double> target, TermArrays terms) {
     const auto [losses, gradients, hessians] = terms;
+    VECTORIZE
     for (Index i = 0; i < target.size(); i++) {
         const double y = target[i];
         const double log_y = log(y);
         losses[i] = y * (y > 0.0 ? log_y : 0.0) - y;  // Two short loops are faster than one.
     }
+    VECTORIZE
     for (Index i = 0; i < target.size(); i++) {
         const double z = clip_raw(raw_prediction(0, i));
         const double y = target[i];
@@ -146,6 +164,7 @@ void poisson(View<double, 2> raw_prediction, View<const double> target, TermArra
 
 void gamma(View<double, 2> raw_prediction, View<const double> target, TermArrays terms) {
     const auto [losses, gradients, hessians] = terms;
+    VECTORIZE
     for (Index i = 0; i < target.size(); i++) {
         const double z = clip_raw(raw_prediction(0, i));
         const double y = target[i];
@@ -171,11 +190,13 @@ void tweedie(
     const double power = parameters[0];
     const double two_minus_p = 2.0 - power;
     const double p_minus_one = power - 1.0;
+    VECTORIZE
     for (Index i = 0; i < target.size(); i++) {
         const double y = target[i];
         const double minimum = exp(two_minus_p * log(y)) / (p_minus_one * two_minus_p);
         losses[i] = y > 0.0 ? minimum : 0.0;  // Kept here until the next loop.
     }
+    VECTORIZE
     for (Index i = 0; i < target.size(); i++) {
         const double z = clip_raw(raw_prediction(0, i));
         const double y = target[i];
@@ -194,6 +215,7 @@ void squared_hinge(View<double, 2> raw_prediction, View<const double> target, Te
     losses.slice(0, target.size()).fill(0.0);
     for (Index k = 0; k < n_outputs; k++) {
         const double positive_class = n_outputs == 1 ? 1 : k;
+        VECTORIZE
         for (Index i = 0; i < target.size(); i++) {
             const double sign = target[i] == positive_class ? 1.0 : -1.0;
             const double slack = positive(1.0 - sign * raw_prediction(k, i));
@@ -213,6 +235,7 @@ void squared_epsilon_insensitive(
     require_shape("parameters", parameters, {1});
     const auto [losses, gradients, hessians] = terms;
     const double epsilon = parameters[0];
+    VECTORIZE
     for (Index i = 0; i < target.size(); i++) {
         const double error = raw_prediction(0, i) - target[i];
         const double excess = positive(std::abs(error) - epsilon);
@@ -235,6 +258,7 @@ void huber(
     const double upper = parameters[1];
     const double width = parameters[2];
     const double inverse_width = 1.0 / width;
+    VECTORIZE
     for (Index i = 0; i < target.size(); i++) {
         const double error = (raw_prediction(0, i) - target[i]) / width;
         const double slope = clip(error, lower, upper);

@@ -14,6 +14,16 @@ namespace {
 // in the CPU cache.
 constexpr Index MIRROR_TILE = 32;
 
+// Like `add_product`, for eight rows. Inlined, its inner loop would run out of registers.
+__attribute__((noinline)) void add_tiles(
+    View<const double, 2> left, View<const double, 3> panels, View<double, 2> out
+) {
+    const StridedPanel left_panel{left.flat(), 0, left.shape(1), 1};
+    for (Index panel = 0; panel < panels.shape(0); panel++) {
+        add_tile(left_panel, panels[panel], out, 0, panel * LANES);
+    }
+}
+
 // Add `left @ right` to `out`, whose shape is padded to whole tiles.
 //
 // `left` has the shape (n, q). Each of the `panels` holds eight columns of `right`, as (q, 8).
@@ -24,15 +34,9 @@ void add_product(View<const double, 2> left, View<const double, 3> panels, View<
     require_shape("panels", panels, {n_panels, n_terms, LANES});
     require_shape("out", out, {pad_length(n_rows), n_panels * LANES});
 
-    const auto add_tiles = [&](View<const double, 2> rows, Index first_row) {
-        const StridedPanel left_panel{rows.flat(), 0, n_terms, 1};
-        for (Index panel = 0; panel < n_panels; panel++) {
-            add_tile(left_panel, panels[panel], out, first_row, panel * LANES);
-        }
-    };
     const Index n_tiled = n_rows / LANES * LANES;
     for (Index i = 0; i < n_tiled; i += LANES) {
-        add_tiles(left.slice(i, i + LANES), i);
+        add_tiles(left.slice(i, i + LANES), panels, out.slice(i, i + LANES));
     }
     if (n_tiled < n_rows) {
         // The last rows are padded with zeros to a whole tile.
@@ -42,7 +46,7 @@ void add_product(View<const double, 2> left, View<const double, 3> panels, View<
                 tail(i - n_tiled, j) = left(i, j);
             }
         }
-        add_tiles(tail, n_tiled);
+        add_tiles(tail, panels, out.slice(n_tiled, n_tiled + LANES));
     }
 }
 
