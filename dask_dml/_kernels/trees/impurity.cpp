@@ -253,7 +253,7 @@ Cut scan_bins(
 // Group a feature's cells by their bin, and return the occupied bins, which are written to `out`.
 //
 // The feature's cells begin at `start`, and end before the first one of `end_bin` or a later bin.
-View<OccupiedBin> group_by_bin(
+ALWAYS_INLINE View<OccupiedBin> group_by_bin(
     Cells cells, CellFormat format, Index start, Index end_bin, View<OccupiedBin> out
 ) {
     Index n_bins = 0;
@@ -377,19 +377,21 @@ class SplitSearch {
 
   private:
     // Return the feature of the node's cell `k`.
-    Index get_feature(Index k) const {
+    ALWAYS_INLINE Index get_feature(Index k) const {
         const Index bin = format_.get_bin(cells_[k]);
         if (bin < 0 || bin >= feature_of_bin_.size()) {
             throw UnknownBin();
         }
         const Index column =
             checked_index("feature_of_bin", feature_of_bin_[bin], layout_.n_features());
-        const bool has_bin = layout_.offsets[column] <= bin && bin < layout_.offsets[column + 1];
-        require(has_bin, "feature_of_bin does not match the layout");
+        const Index start = layout_.offsets[column];
+        const Index stop = layout_.offsets[column + 1];
+        require(0 <= start && start <= bin && bin < stop, "feature_of_bin does not match offsets");
+        require(stop - start < grouped_.size(), "a feature has more bins than a bitset has bits");
         return column;
     }
 
-    View<OccupiedBin> group_feature(Index column, Index start) const {
+    ALWAYS_INLINE View<OccupiedBin> group_feature(Index column, Index start) const {
         return group_by_bin(cells_, format_, start, layout_.offsets[column + 1], grouped_);
     }
 
@@ -617,7 +619,13 @@ bool find_purest_splits(
     const Index n_classes = settings.n_classes;
     format.check();
     histograms.check(examined.size(), format.width());
-    table.check(features.check());
+    // With sparse data, a pass over all features would cost a fifth of a call. `get_feature` checks
+    // only those that occur.
+    const Index n_features = features.layout.n_features();
+    require_shape("offsets", features.layout.offsets, {n_features + 1});
+    require_shape("is_category", features.layout.is_category, {n_features});
+    require_shape("monotonic_cst", features.monotonic_cst, {n_features});
+    require_shape("bitsets", table.bitsets, {table.size(), table.bitsets.shape(1)});
     checked_index("n_classes", n_classes, format.n_labels() + 1);
     require(format.has_classes() == (n_classes > 0), "class_bits must be 0 only for regression");
     require_shape("values", table.values, {table.size(), n_classes > 2 ? n_classes : 1});

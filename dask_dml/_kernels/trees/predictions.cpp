@@ -131,6 +131,7 @@ Slots apply_moves(View<Move> moves, View<const uint8_t, 2> batch, const BinLayou
         const Index column = checked_index("columns", move.column, layout.n_features());
         if (!layout.is_wide(column)) {
             const View<const uint8_t> bins = batch[column];
+#pragma GCC unroll 4
             for (Index i = 0; i < BATCH_SIZE; i++) {
                 const uint8_t slot = slots[i];
                 slots[i] = move.applies_to(slot, bins[i]) ? move.new_slot : slot;
@@ -138,6 +139,7 @@ Slots apply_moves(View<Move> moves, View<const uint8_t, 2> batch, const BinLayou
         } else {
             const View<const uint8_t> low_bytes = batch[layout.first_byte(column)];
             const View<const uint8_t> high_bytes = batch[layout.first_byte(column) + 1];
+#pragma GCC unroll 4
             for (Index i = 0; i < BATCH_SIZE; i++) {
                 const uint8_t slot = slots[i];
                 const bool has_high_byte = high_bytes[i] == move.high;
@@ -183,6 +185,7 @@ void add_predictions(
 
     const auto transposed =
         zeros<uint8_t>(n_rows < MIN_BATCH_SIZE ? 0 : layout.width(), BATCH_SIZE);
+    const auto leaves = empty<Index>(BATCH_SIZE);
     for (Index first = 0; first < n_rows; first += BATCH_SIZE) {
         const Index n = std::min(BATCH_SIZE, n_rows - first);
         const View<const uint8_t, 2> batch = bins.slice(first, first + n);
@@ -199,9 +202,12 @@ void add_predictions(
             for (Index i = 0; i < n; i++) {
                 const Index node =
                     uses_moves ? tree.checked_node(node_of_slot[slots[i]]) : tree.root;
-                const Index leaf = walk_to_leaf(trees, tree, node, batch[i], layout);
-                for (Index v = 0; v < trees.values.shape(1); v++) {
-                    raw_predictions(output + v, first + i) += trees.values(leaf, v);
+                leaves[i] = walk_to_leaf(trees, tree, node, batch[i], layout);
+            }
+            for (Index v = 0; v < trees.values.shape(1); v++) {
+                const View<double> out = raw_predictions[output + v].slice(first, first + n);
+                for (Index i = 0; i < n; i++) {
+                    out[i] += trees.values(leaves[i], v);
                 }
             }
         }

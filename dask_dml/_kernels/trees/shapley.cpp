@@ -142,13 +142,16 @@ std::vector<Split> list_splits(
     return splits;
 }
 
+// Return the distinct features of the splits, in ascending order.
 std::vector<Index> list_used_columns(const std::vector<Split>& splits, Index n_features) {
-    std::vector<bool> is_listed(n_features);
-    std::vector<Index> columns;
+    std::vector<bool> is_used(n_features);
     for (const Split& split : splits) {
-        if (!is_listed[split.column]) {
-            is_listed[split.column] = true;
-            columns.push_back(split.column);
+        is_used[split.column] = true;
+    }
+    std::vector<Index> columns;
+    for (Index column = 0; column < n_features; column++) {
+        if (is_used[column]) {
+            columns.push_back(column);
         }
     }
     return columns;
