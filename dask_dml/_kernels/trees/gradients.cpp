@@ -4,6 +4,7 @@
 #include <algorithm>
 #include <cmath>
 
+#include "core/elementary.h"
 #include "trees/bits.h"
 
 namespace dml {
@@ -119,6 +120,11 @@ void store_gradients(
     }
 }
 
+// Round down, and return the low bits of that integer. Unlike a cast, this is defined for any `x`.
+ALWAYS_INLINE uint32_t floor_to_bits(double x) {
+    return bit_cast<uint64_t>(std::floor(x) + ROUNDER);
+}
+
 // Quantize each sample's gradient and hessian, and pack both into one int32.
 //
 // Rounding is stochastic, which keeps the sums unbiased. The random numbers depend only on `seed`,
@@ -137,10 +143,10 @@ void quantize_gradients(
             const uint64_t draw = mix_bits(first_seed + i);
             const double gradient_noise = static_cast<uint32_t>(draw >> 32) * to_uniform;
             const double hessian_noise = static_cast<uint32_t>(draw) * to_uniform;
-            const uint64_t gradient =
-                to_integer(std::floor(derivatives[2 * i] * scale.gradient + gradient_noise));
-            const uint64_t hessian =
-                to_integer(std::floor(derivatives[2 * i + 1] * scale.hessian + hessian_noise));
+            const uint32_t gradient =
+                floor_to_bits(derivatives[2 * i] * scale.gradient + gradient_noise);
+            const uint32_t hessian =
+                floor_to_bits(derivatives[2 * i + 1] * scale.hessian + hessian_noise);
             packed[i] = static_cast<int32_t>((gradient << scale.hessian_width()) + hessian);
         }
     }

@@ -39,10 +39,4 @@ inline GradientScale get_scale(View<const GradientScale> scales, Index tree) {
     return scale;
 }
 
-// Round toward zero. A proper scale keeps `x` in range, but the cast must be defined in any case.
-ALWAYS_INLINE int64_t to_integer(double x) {
-    constexpr double limit = 0x1p62;
-    return __builtin_expect(__builtin_fabs(x) < limit, true) ? static_cast<int64_t>(x) : 0;
-}
-
 }  // namespace dml

@@ -1,6 +1,7 @@
 #include "trees/histograms.h"
 
 #include <algorithm>
+#include <cmath>
 
 #include "core/buffer.h"
 
@@ -158,6 +159,12 @@ class PackedSums {
     Index wide_start_;
     Buffer<uint64_t> sums_;
 };
+
+// Round toward zero. A proper scale keeps `x` in range, but the cast must be defined in any case.
+ALWAYS_INLINE int64_t to_integer(double x) {
+    constexpr double limit = 0x1p62;
+    return std::fabs(x) < limit ? static_cast<int64_t>(x) : 0;
+}
 
 ALWAYS_INLINE IntegerSums<int64_t> read_sample(
     View<const int32_t> contributions, GradientScale scale, Index i

@@ -104,9 +104,7 @@ template <class Int>
 class ThresholdSearch {
   public:
     explicit ThresholdSearch(Index max_bins)
-        : last_bins_(empty<int32_t>(max_bins)),
-          sums_(empty<Int>(N_HISTOGRAM_ROWS, max_bins)),
-          gains_(empty<double>(max_bins)) {}
+        : sums_(empty<Int>(N_HISTOGRAM_ROWS, max_bins)), gains_(empty<double>(max_bins)) {}
 
     // Replace the `best` split if a threshold has a higher gain.
     void improve(BestSplit& best, const SearchedNode& node, Bins<Int> bins, Index monotonic_cst) {
@@ -122,11 +120,7 @@ class ThresholdSearch {
             }
             best.gain = gains_[*k];
             best.left = node.to_floats(left[*k]);
-            // Put the threshold amid the empty bins that follow, where new samples may fall.
-            const bool has_numbers_on_right = *k + 1 < left.size();
-            const Index last_bin = has_numbers_on_right
-                                       ? (last_bins_[*k] + last_bins_[*k + 1] - 1) / 2
-                                       : bins.size() - 1;
+            const Index last_bin = place_threshold(bins, *k);
             // If training has no missing values, those at prediction time go to the larger child.
             const bool is_left_larger = 2.0 * best.left.n_samples > node.sums.n_samples;
             send_left_up_to(
@@ -136,13 +130,12 @@ class ThresholdSearch {
     }
 
   private:
-    // Return the sums of the left child for each threshold, and fill `last_bins_`.
+    // Return the sums of the left child for each threshold.
     //
     // An empty bin changes no sum, and small nodes have many. So there are thresholds only after
     // the occupied bins, and after the first, which may separate the missing values from the rest.
     Bins<Int> list_thresholds(Bins<Int> bins, bool is_missing_left) const {
         const Bins<Int> left(sums_, 0, bins.size());
-        const View<int32_t> last_bins = last_bins_;
         IntegerSums<Int> sums = is_missing_left ? bins[0] : IntegerSums<Int>();
         Index n_thresholds = 0;
         const auto write_next = [&](Index b) {
@@ -151,7 +144,6 @@ class ThresholdSearch {
             left.gradients[n_thresholds] = sums.gradients;
             left.hessians[n_thresholds] = sums.hessians;
             left.counts[n_thresholds] = sums.count;
-            last_bins[n_thresholds] = b;
             return bin.count != 0;
         };
         if (bins.size() > 1) {
@@ -165,6 +157,21 @@ class ThresholdSearch {
         return Bins<Int>(sums_, 0, n_thresholds);
     }
 
+    // Return the last bin that threshold `k` of `list_thresholds` sends left. It lies amid the
+    // empty bins before the next threshold, where new samples may fall.
+    static Index place_threshold(Bins<Int> bins, Index k) {
+        Index occupied = 1;
+        for (Index n_passed = 0; n_passed < k; n_passed += bins.counts[occupied] != 0) {
+            occupied++;
+        }
+        Index last_empty = occupied;
+        while (last_empty + 1 < bins.size() && bins.counts[last_empty + 1] == 0) {
+            last_empty++;
+        }
+        const bool has_numbers_on_right = last_empty + 1 < bins.size();
+        return has_numbers_on_right ? (occupied + last_empty) / 2 : last_empty;
+    }
+
     // Fill `gains_`, and return the first threshold with the highest gain, if that beats
     // `min_gain`.
     std::optional<Index> find_better(
@@ -172,15 +179,15 @@ class ThresholdSearch {
     ) const {
         // The counts ascend, so the thresholds that leave both children enough samples are
         // adjacent.
-        const View<Int> counts = left.counts;
-        const Int* first = std::partition_point(counts.begin(), counts.end(), [&](Int n) {
-            return n < node.min_samples_leaf;
-        });
-        const Int* last = std::partition_point(counts.begin(), counts.end(), [&](Int n) {
-            return node.sums.n_samples - n >= node.min_samples_leaf;
-        });
-        const Index start = first - counts.begin();
-        const Index stop = last - counts.begin();
+        Index start = 0;
+        Index stop = left.size();
+        while (start < stop && left.counts[start] < node.min_samples_leaf) {
+            start++;
+        }
+        while (start < stop && node.sums.n_samples - left.counts[stop - 1] < node.min_samples_leaf
+        ) {
+            stop--;
+        }
 
         const View<double> gains = gains_;
         Index n_better = 0;
@@ -204,8 +211,7 @@ class ThresholdSearch {
         return best;
     }
 
-    // For each threshold: the last bin that goes left, the sums up to it, and its gain.
-    Buffer<int32_t> last_bins_;
+    // For each threshold: the sums of the left child, and the gain.
     Buffer<Int, 2> sums_;
     Buffer<double> gains_;
 };
