@@ -99,7 +99,7 @@ def test_the_states_of_many_small_blocks_need_few_open_files(rows, fill_memory, 
     counts = []
     map_pages = BlockStore.map_pages
     monkeypatch.setattr(BlockStore, "map_pages", map_and_count)
-    monkeypatch.setattr("dask_dml.ensemble._block_state._BATCH_BYTES", 2**30)
+    monkeypatch.setattr("dask_dml.ensemble._block_state.BATCH_BYTES", 2**30)
     monkeypatch.setattr("dask_dml._engine.local_executor.n_cores", lambda: 1)
     X = rows.X.rechunk({0: len(rows.X) // 100})
     fill_memory()
