@@ -194,17 +194,20 @@ test-upstream: kernels $(VENV)/.stamp-dev
 # $(call copy-package,FOLDER) makes a copy of the package, for other modules than those of the checkout.
 copy-package = rm -rf $(1) && mkdir -p $(1) && cp -R dask_dml $(1) && rm -f $(1)/dask_dml/_kernels/*.so
 
-# Python itself is not built with the sanitizers, so their library must be loaded first. This needs gcc.
-SANITIZED_TESTS := tests/_kernels
-test-sanitizers: SANITIZE = PYTHONPATH="$(CURDIR)/$(SANITIZED)" PYTHONSAFEPATH=1 PYTHONMALLOC=malloc \
+# Python itself is not built with the sanitizers, so their library must be loaded first. Its `new` ends
+# the process instead of throwing, so one test cannot run. A report is only seen with --capture=sys.
+SANITIZE = PYTHONPATH="$(CURDIR)/$(SANITIZED)" PYTHONSAFEPATH=1 \
   LD_PRELOAD="$$(g++ -print-file-name=libasan.so) $$(g++ -print-file-name=libstdc++.so)" \
   ASAN_OPTIONS=detect_leaks=0:allocator_may_return_null=1:handle_abort=1 UBSAN_OPTIONS=print_stacktrace=1
+run-sanitized-tests = $(SANITIZE) $(call PYTEST,$(VENV),not slow,--capture=sys -k 'not lack_of_memory' $(1))
+FAMILY_TESTS := tests/_numerics/loss tests/_numerics/matrix tests/_solvers/linear_sums tests/cluster \
+  tests/ensemble tests/recommendation $(patsubst %,tests/linear_model/test_%.py,categorical sgd sparse working_sets)
 test-sanitizers: $(VENV)/.stamp-dev
 	$(call copy-package,$(SANITIZED))
 	$(call build-kernels,sanitize,--output $(SANITIZED)/dask_dml/_kernels,CXX=g++)
-	$(SANITIZE) $(BIN)/python -c 'from dask_dml import _kernels as k; assert "$(SANITIZED)" in k.__file__'
-	$(SANITIZE) $(call PYTEST,$(VENV),not slow,--capture=sys $(SANITIZED_TESTS))
-	$(SANITIZE) DASK_DML__INSTRUCTION_SET=baseline $(call PYTEST,$(VENV),not slow,--capture=sys tests/_kernels)
+	$(SANITIZE) $(BIN)/python -c 'from dask_dml import _kernels; assert "$(SANITIZED)" in _kernels.__file__'
+	DASK_DML__INSTRUCTION_SET=baseline PYTHONMALLOC=malloc $(call run-sanitized-tests,tests/_kernels)
+	$(call run-sanitized-tests,tests/_kernels $(FAMILY_TESTS))
 	$(SANITIZE) OMP_NUM_THREADS=1 $(BIN)/python tests/fuzzing/run.py saved_files --attempts 200
 
 # $(call probe,PLATFORM,INSTRUCTION_SET). wine exits with status 0 even after a crash.

@@ -22,7 +22,7 @@ import shutil
 import subprocess
 import sys
 import sysconfig
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -73,6 +73,7 @@ UNSAFE_FLAG = re.compile(
     r"|-f(fp-model|approx-func|denormal-fp-math|single-precision-constant)"
     r"|-m(arch|cpu|fpmath|avx|fma|f16c|s?sse|bmi|popcnt|lzcnt|movbe|recip|daz-ftz|pc\d)"
 )
+INCLUDE = re.compile(r'#\s*include\s*["<](.+?)[">]')
 
 # A compiler is usable if it can compile and link this program.
 PROBE = """
@@ -224,7 +225,6 @@ class Build:
         self._flags = [*read_words("CXXFLAGS"), *FLAGS, *flags]
         self._digest = digest_sources()
         self._sources = [path for path in list_sources() if path.suffix == ".cpp"]
-        self._headers = [path.read_bytes() for path in list_sources() if path.suffix == ".h"]
 
     def write_modules(self, folder: Path) -> None:
         """Compile what has changed, and put the modules into a folder."""
@@ -250,7 +250,7 @@ class Build:
 
     def _compile(self, source: Path, module: str) -> Path:
         flags = self._list_flags(source, module)
-        path = self._locate(f"{source.stem}.o", flags, [source.read_bytes(), *self._headers])
+        path = self._locate(f"{source.stem}.o", flags, read_with_headers(source))
         if not path.exists():
             logger.info("Compiling %s for %s", source.relative_to(ROOT), module)
             with replacing(path) as draft:
@@ -289,10 +289,20 @@ class Build:
                 run([*self._compiler.command, *words, "-o", str(draft)])
         return path
 
-    def _locate(self, name: str, words: list[str], contents: Iterable[bytes]) -> Path:
+    def _locate(self, name: str, words: list[str], contents: list[bytes]) -> Path:
         """Return the place in the cache of the file that these inputs give."""
         inputs = repr([self._compiler.identity, words, *contents])
         return CACHE / f"{hashlib.sha256(inputs.encode()).hexdigest()[:16]}-{name}"
+
+
+def read_with_headers(source: Path) -> list[bytes]:
+    """Return the contents of a source, and of our headers that it includes, even indirectly."""
+    paths = [source]
+    for path in paths:  # This list grows.
+        for name in INCLUDE.findall(path.read_text("utf-8")):
+            headers = {(folder / name).resolve() for folder in (path.parent, KERNELS)}
+            paths += sorted(each for each in headers if each.exists() and each not in paths)
+    return [path.read_bytes() for path in paths]
 
 
 def read_words(variable: str) -> list[str]:

@@ -25,8 +25,9 @@ def kernels(tmp_path):
     shutil.copy(ROOT / "build_kernels.py", tmp_path)
     shutil.copy(ROOT / "dask_dml" / "_kernels" / "sources.py", folder)
     (folder / "answer.h").write_text("#define ANSWER 1\n")
+    (folder / "indirect.h").write_text('#include "answer.h"\n')
     (folder / "answer.cpp").write_text(
-        f'#include "answer.h"\n{EXPORT} int answer() {{ return ANSWER; }}\n'
+        f'#include "indirect.h"\n{EXPORT} int answer() {{ return ANSWER; }}\n'
     )
     return folder
 
@@ -50,6 +51,7 @@ def test_only_changes_are_compiled_and_a_loaded_module_stays_intact(kernels):
         (kernels / stray).write_text("no C++")
     assert "Compiling" in run(kernels, "build").stderr
     loaded = ctypes.CDLL(kernels / "_baseline.abi3.so")
+    (kernels / "unrelated.h").touch()
     assert "Compiling" not in run(kernels, "build").stderr
     (kernels / "answer.h").write_text("#define ANSWER 2\n")
     run(kernels, "build")

@@ -24,8 +24,11 @@ from sklearn.pipeline import make_pipeline
 
 import dask_dml as dml
 from dask_dml import _kernels
+from dask_dml._numerics.loss.compiled import compiled_loss
+from dask_dml._numerics.loss.losses import LogisticLoss
 from dask_dml._partitions.buffer_manager import BufferManager
 from dask_dml._partitions.cache.store import BlockStore
+from dask_dml._solvers.linear_sums.dense_sums import sum_dense_rows
 from dask_dml.callbacks import RoundEnded
 from dask_dml.cluster import KMeans
 from dask_dml.ensemble import HistGradientBoostingClassifier, RandomForestClassifier
@@ -76,6 +79,18 @@ def k_means(folder):
     return KMeans(4, n_init=1).fit(X).cluster_centers_
 
 
+def linear_sums(folder):
+    """Unlike a whole linear fit, its sums over the rows do not depend on BLAS."""
+    loss = compiled_loss(LogisticLoss())
+    theta = NUMBERS[:1]
+    center = np.zeros(X.shape[1])
+    results = []
+    for dtype in (np.float32, np.float64):
+        rows = (X / 3).astype(dtype)
+        results += sum_dense_rows(loss, theta, center, 1.0, rows, Y.astype(np.float64), None)
+    return np.concatenate(results, axis=None)
+
+
 def pipeline(folder):
     """Fit on a CSV file, and save the model over an older one, all through file:// URLs."""
     with tempfile.TemporaryDirectory() as scratch:
@@ -119,6 +134,7 @@ TOLERANCES = {
     trees_from_disk: 0.0,
     forest: 0.0,
     k_means: 0.0,
+    linear_sums: 0.0,
     pipeline: 1e-6,
     model_of_first_platform: 1e-12,
     trees_with_a_killed_worker: 0.0,
