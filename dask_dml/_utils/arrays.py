@@ -9,7 +9,7 @@ from dask_dml._utils.typing import Array
 
 
 def aligned_floats(values: ArrayLike) -> Array:
-    """Return contiguous, aligned float64 values, as kernels need. Such values are not copied."""
+    """Return contiguous, aligned float64 values. Such values are not copied."""
     return np.require(values, np.float64, ["C", "A"])
 
 

@@ -43,7 +43,6 @@ _PACKAGE = __name__.partition(".")[0].encode()
 FIRST_IMPORTED = (
     "dask_dml",
     "scipy.sparse",
-    "dask_dml.linear_model",
     "dask_dml._faults.worker_plugins",
     "dask_dml._distributed.block_manager",
 )

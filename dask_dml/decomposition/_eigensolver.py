@@ -107,7 +107,6 @@ class ScoresGram(Phase):
     """
 
     def __call__(self, rows: Block, scores: Array, /) -> TargetResult:
-
         weight = aligned_weight(rows.sample_weight)
         weighted = scores if weight is None else scores * weight[:, None]
         return TargetResult(product(weighted.T, scores), weighted)

@@ -1,7 +1,7 @@
 """Histogram-based gradient boosting and random forests.
 
 `_booster` runs the training loop, `_grower` grows one tree, and `_block_state` builds histograms on
-each block of data. A leaf's value is computed by `_compute_leaf_value` in `_kernels/splits.py`.
+each block of data. A leaf's value is computed by `LeafRule` in `_kernels/trees/splits.cpp`.
 Gradients, baselines and link functions come from the losses in `dask_dml._numerics.loss`.
 """
 

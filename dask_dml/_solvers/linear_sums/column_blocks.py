@@ -129,7 +129,6 @@ class ScoresPhase(Phase):
     fraction: float
 
     def __call__(self, X: BlockMatrix, /) -> Array:
-
         rows = _take_sample(X, self.fraction)
         center = np.zeros(rows.shape[1]) if self.center is None else self.center
         if isinstance(rows, np.ndarray):
@@ -215,7 +214,6 @@ class GradientPhase(Phase):
     fraction: float = 1.0
 
     def __call__(self, number: int, X: BlockMatrix, residual: Array, /) -> Array:
-
         X = _take_sample(X, self.fraction)
         # Arrays received over the network may be unaligned.
         residual = aligned_floats(residual)

@@ -59,7 +59,7 @@ class ExpectedHessian(Loss):
         For a loss with a dispersion, each row's gradient is replaced by its squared Pearson
         residual, so that the intercept's gradient gives their sum.
         """
-        terms = _evaluate_compiled(self.loss, raw_prediction, target, order)
+        terms = make_loss_evaluator(self.loss)(raw_prediction, target, order)
         if not self.loss.has_dispersion:
             return terms
         power = cast("DevianceLoss", self.loss).power
@@ -86,17 +86,10 @@ class LikelihoodConstant(Loss):
 
         That is the term that depends only on y. The intercept's gradient then gives its sum.
         """
-        terms = _evaluate_compiled(self.loss, raw_prediction, target, order)
+        terms = make_loss_evaluator(self.loss)(raw_prediction, target, order)
         y = target.astype(np.float64, copy=False)[:, None]
         if self.loss.family == "poisson":
             constant = xlogy(y, y) - y - gammaln(y + 1.0)
         else:  # This is the gamma family's constant. The result is unused for other families.
             constant = -np.log(positive_or_one(y))
         return terms._replace(gradient=constant)
-
-
-def _evaluate_compiled(
-    loss: Loss, raw_prediction: Array, target: NDArray[np.generic], order: int
-) -> LossTerms:
-
-    return make_loss_evaluator(loss)(raw_prediction, target, order)
