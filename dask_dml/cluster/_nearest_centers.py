@@ -9,10 +9,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml import _kernels
-from dask_dml._kernels import LANES, PANEL_CENTERS
+from dask_dml._kernels import PANEL_CENTERS
 from dask_dml._numerics.matrix.csr_rows import CsrRows
 from dask_dml._numerics.matrix.moments import dense_pieces
 from dask_dml._numerics.matrix.operations import Csr, split_center
+from dask_dml._numerics.matrix.padding import pad_length, pad_with_zeros
 from dask_dml._utils.typing import Array
 
 
@@ -56,10 +57,9 @@ def assign_rows(
     relative to the origin, shape (k, p).
     """
     k, p = centers.shape
-    n_padded = math.ceil(p / LANES) * LANES
+    n_padded = pad_length(p)
     prepared = _prepare_centers(centers - origin, n_padded)
-    padded_origin = np.zeros(n_padded)
-    padded_origin[:p] = origin
+    padded_origin = pad_with_zeros(origin)
     cluster_weights = np.zeros(k)
     sums = np.zeros((k, n_padded))
     for rows, piece in dense_pieces(X, _kernels.NEAREST_TILE_ROWS):

@@ -21,7 +21,7 @@ from scipy.sparse import csr_array
 from dask_dml import _kernels
 from dask_dml._engine.query import Block, Query
 from dask_dml._engine.solver import ALL_ROUNDS, Solver, State
-from dask_dml._kernels import LANES
+from dask_dml._numerics.matrix.padding import pad_length
 from dask_dml._utils.typing import Array
 from dask_dml.errors import FitError
 
@@ -69,7 +69,7 @@ class FixedSide:
         """Rotate and pad one side's factors. For ratings, their last column holds the biases."""
         n_rows, width = factors.shape
         k = width - objective.n_biases
-        n_padded = math.ceil(width / LANES) * LANES
+        n_padded = pad_length(width)
         # The eigenvectors of the Gram matrix make the columns orthogonal, and its eigenvalues are
         # then their sums of squares.
         eigenvalues, eigenvectors = np.linalg.eigh((factors.T @ factors)[:k, :k].astype(np.float64))

@@ -18,7 +18,6 @@ With this order, the product with a given category is at the same offset in ever
 from __future__ import annotations
 
 import functools
-import math
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Self
 
@@ -26,8 +25,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml import _kernels
-from dask_dml._kernels import LANES, MAXIMUM, MINIMUM, SUM, SUM_SQUARES
+from dask_dml._kernels import MAXIMUM, MINIMUM, SUM, SUM_SQUARES
 from dask_dml._numerics.matrix.moments import column_moments
+from dask_dml._numerics.matrix.padding import pad_length
 from dask_dml._numerics.matrix.products import complete_gram
 from dask_dml._utils.typing import Array
 
@@ -65,7 +65,7 @@ def _lay_out(n_numbers: int, sizes: tuple[int, ...]) -> TableLayout:
     among the numeric columns come first. Each category then has a strip, with its products with the
     numeric columns and with the categories of all smaller groups.
     """
-    n_padded = math.ceil((n_numbers + 1) / LANES) * LANES
+    n_padded = pad_length(n_numbers + 1)
     n_categories = np.array(sizes, dtype=np.int64)
     order = np.argsort(-n_categories, kind="stable")
     sorted_sizes = n_categories[order]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator
 from typing import Any
 
@@ -11,6 +10,7 @@ from numpy.typing import NDArray
 
 from dask_dml import _kernels
 from dask_dml._kernels import LANES, MAXIMUM, MINIMUM
+from dask_dml._numerics.matrix.padding import pad_length
 from dask_dml._utils.typing import Array
 
 _SUBBLOCK_VALUES = 1024
@@ -45,7 +45,7 @@ def column_moments(X: NDArray[np.generic], weight: Array | None) -> Array:
     NaN and infinite values always propagate to the sums, but not always to the minima and maxima.
     """
     n_columns = X.shape[1]
-    n_padded = math.ceil(n_columns / LANES) * LANES
+    n_padded = pad_length(n_columns)
     moments = np.zeros((4, n_padded))
     moments[MINIMUM] = np.inf
     moments[MAXIMUM] = -np.inf

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import ctypes
 import functools
-import math
 from collections.abc import Callable
 from typing import Any
 
@@ -16,6 +15,7 @@ from numpy.typing import NDArray
 
 from dask_dml import _kernels
 from dask_dml._kernels import LANES
+from dask_dml._numerics.matrix.padding import pad_length, pad_with_zeros
 from dask_dml._utils.typing import Array
 
 # Above this number of columns, BLAS computes a Gram matrix faster than our kernels do.
@@ -27,11 +27,10 @@ def product(left: Array, right: Array) -> Array:
     n, q = left.shape
     m = right.shape[1]
     # The kernel takes `right` in panels of eight columns, and writes whole 8 x 8 tiles.
-    n_panels = math.ceil(m / LANES)
-    padded = np.zeros((q, n_panels * LANES))
-    padded[:, :m] = right
+    padded = pad_with_zeros(right)
+    n_panels = padded.shape[1] // LANES
     panels = np.ascontiguousarray(padded.reshape(q, n_panels, LANES).transpose(1, 0, 2))
-    out = np.zeros((math.ceil(n / LANES) * LANES, n_panels * LANES))
+    out = np.zeros((pad_length(n), pad_length(m)))
     _kernels.add_product(np.ascontiguousarray(left, np.float64), panels, out)
     return np.ascontiguousarray(out[:n, :m])
 

@@ -19,6 +19,7 @@ from dask_dml import _kernels
 from dask_dml._kernels import LANES
 from dask_dml._numerics.loss.compiled import CompiledLoss
 from dask_dml._numerics.matrix.moments import dense_pieces
+from dask_dml._numerics.matrix.padding import pad_with_zeros
 from dask_dml._solvers.linear_sums.output_pairs import join_outputs, output_pairs
 from dask_dml._utils.typing import Array
 
@@ -75,7 +76,7 @@ def sum_dense_rows(
     """
     n_outputs, n_terms = theta.shape
     has_intercept = n_terms - loss.has_width > X.shape[1]
-    model = LinearModel(loss, _pad(theta), _pad(center), has_intercept)
+    model = LinearModel(loss, pad_with_zeros(theta), pad_with_zeros(center), has_intercept)
     targets = _make_targets(target, weight)
     n_padded_terms = model.theta.shape[1]
     # Rows with many columns are read in place if they are needed only for one raw prediction and
@@ -129,8 +130,8 @@ def _count_subblock_rows(model: LinearModel, budget_bytes: int) -> int:
 def compute_dense_scores(X: NDArray[np.generic], theta: Array, center: Array) -> Array:
     """Compute ``(X - center) @ theta.T``, shape (n, K)."""
     scores = np.empty((len(X), len(theta)))
-    theta = _pad(theta)
-    center = _pad(center)
+    theta = pad_with_zeros(theta)
+    center = pad_with_zeros(center)
     for rows, piece in dense_pieces(X, _MAX_ROWS):
         _kernels.write_dense_scores(piece, center, theta, _MAX_ROWS, scores[rows])
     return scores
@@ -138,16 +139,8 @@ def compute_dense_scores(X: NDArray[np.generic], theta: Array, center: Array) ->
 
 def compute_dense_gradient(X: NDArray[np.generic], center: Array, residual: Array) -> Array:
     """Compute ``residual.T @ (X - center)``, shape (K, p)."""
-    center = _pad(center)
+    center = pad_with_zeros(center)
     gradient = np.zeros((residual.shape[1], len(center)))
     for rows, piece in dense_pieces(X, _MAX_ROWS):
         _kernels.add_dense_gradient(piece, center, residual[rows], _MAX_ROWS, gradient)
     return gradient[:, : X.shape[1]]
-
-
-def _pad(rows: Array) -> Array:
-    """Pad the last axis with zeros to a multiple of the SIMD vector length, eight."""
-    length = rows.shape[-1]
-    padded = np.zeros((*rows.shape[:-1], math.ceil(length / LANES) * LANES))
-    padded[..., :length] = rows
-    return padded
