@@ -362,6 +362,8 @@ def find_purest_splits(
 
 # trees/bins.cpp
 
+NARROW_BINS: int
+
 def map_to_bins(X: Array, binner: Binner, bins: NDArray[np.uint8]) -> None: ...
 def map_stored_values_to_bins(
     values: Array, features: NDArray[np.int64], binner: Binner, bins: NDArray[np.uint8]

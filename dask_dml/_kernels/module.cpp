@@ -45,7 +45,7 @@ void bind_shapley(Module& module);
 
 namespace {
 
-// Whether this CPU and its operating system can run the module that setup.py builds with AVX2.
+// Whether this CPU and its operating system can run the module that is built with AVX2.
 bool supports_avx2() {
 #ifdef __x86_64__
     struct Features {
@@ -83,7 +83,7 @@ bool supports_avx2() {
 }  // namespace
 
 void fill_module(Module& module) {
-    module.add_constant("SOURCE_DIGEST", SOURCE_DIGEST);  // setup.py defines this.
+    module.add_constant("SOURCE_DIGEST", SOURCE_DIGEST);  // build_kernels.py defines this.
     module.add_kernel<supports_avx2>("supports_avx2", "");
 
     // loss/

@@ -53,7 +53,6 @@ _THREADED_ROWS = 10_000
 # A warm start warns about a feature if more than this fraction of its bins would be new.
 _NEW_BINS_FRACTION = 0.2
 _MAX_CATEGORIES = 65_535
-_NARROW_BINS = 256
 _WORD_BITS = 64
 # If a feature is zero in this fraction of the samples, each of its other bins gets at least this
 # many samples. Otherwise, most bins of a vocabulary would hold a single document.
@@ -300,7 +299,7 @@ class Binner:
         # one bin per category. Both have an additional bin for missing values.
         n_thresholds = np.array([len(thresholds[column]) for column in columns.tolist()], np.int64)
         sizes = n_thresholds + np.where(is_category, 1, 2)
-        order = np.argsort(sizes > _NARROW_BINS, kind="stable")  # one-byte features first
+        order = np.argsort(sizes > _kernels.NARROW_BINS, kind="stable")  # one-byte features first
         padded = [_pad_thresholds(thresholds[column]) for column in columns[order].tolist()]
         return cls(
             columns=columns[order],
@@ -329,7 +328,7 @@ class Binner:
 
         # A numeric feature has two bins more than thresholds, and a categorical one has one more.
         n_thresholds = sizes - 2 + self.is_category
-        is_wide = sizes > _NARROW_BINS
+        is_wide = sizes > _kernels.NARROW_BINS
         require(self.is_category.max() <= 1 and sizes.max() <= _MAX_CATEGORIES + 1, "sizes")
         require(sizes.min() >= 1 and n_thresholds.min() >= 0, "sizes")
         are_wide_features_last = (is_wide[1:] >= is_wide[:-1]).all()
@@ -363,7 +362,7 @@ class Binner:
         # If 0 is not among a feature's categories, it counts as missing.
         is_zero_missing = (self.is_category > 0) & (n_zero == 0)
         zero_bins = np.where(is_zero_missing, 0, n_negative + 1)
-        n_narrow = int(np.count_nonzero(self.sizes <= _NARROW_BINS))
+        n_narrow = int(np.count_nonzero(self.sizes <= _kernels.NARROW_BINS))
         offsets = np.append(0, self.sizes.cumsum()).astype(np.int64)
         return BinLayout(n_narrow, offsets, zero_bins.astype(np.int64), self.is_category)
 

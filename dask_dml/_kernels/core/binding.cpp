@@ -452,7 +452,7 @@ void Module::add_integer(const char* name, Index value) {
 
 }  // namespace dml
 
-// setup.py defines this name, which differs between the modules.
+// build_kernels.py defines this name, which differs between the modules.
 PyMODINIT_FUNC MODULE_INIT() {
     return PyModuleDef_Init(&dml::module_definition);
 }

@@ -116,14 +116,6 @@ ALWAYS_INLINE void operator+=(Vector& a, Vector b) {
     a = a + b;
 }
 
-ALWAYS_INLINE void operator-=(Vector& a, Vector b) {
-    a = a - b;
-}
-
-ALWAYS_INLINE void operator*=(Vector& a, Vector b) {
-    a = a * b;
-}
-
 // Add a vector to eight consecutive items, from a flat index on.
 template <int N>
 ALWAYS_INLINE void add_to(View<double, N> array, Index at, Vector values) {

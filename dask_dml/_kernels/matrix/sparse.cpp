@@ -71,8 +71,8 @@ void add_csr_gradient(
     require_shape("residuals", residuals, {X.n_rows(), n_outputs});
     require_shape("gradient", gradient, {X.n_columns + 1, n_outputs});
 
-    if (n_outputs ==
-        1) {  // Setting up a loop over the outputs would take longer than its one step.
+    // Setting up a loop over a single output would take longer than its one step.
+    if (n_outputs == 1) {
         for (Index i = 0; i < X.n_rows(); i++) {
             const auto row = X[i];
             const double residual = residuals(i, 0);

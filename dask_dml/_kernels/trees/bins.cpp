@@ -119,6 +119,7 @@ void map_stored_values_to_bins(
 }  // namespace
 
 void bind_bins(Module& module) {
+    module.add_constant("NARROW_BINS", NARROW_BINS);
     module.add_kernel<map_to_bins>("map_to_bins", "X, binner, bins");
     module.add_kernel<map_stored_values_to_bins>(
         "map_stored_values_to_bins", "values, features, binner, bins"

@@ -127,7 +127,7 @@ class Grower {
                 growth_.features,
                 query_.settings,
                 query_.scales,
-                /* is_allowed */ {}
+                /*is_allowed=*/{}
             );
         });
         growth_.lengths[N_NODES] += CHILDREN_PER_BUILT_NODE * n_built;
