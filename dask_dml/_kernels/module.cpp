@@ -1,6 +1,9 @@
 // The contents of the Python module. __init__.pyi gives their types.
 #include "core/binding.h"
 
+// With 32 bits, the size of a buffer could wrap around, and x86 would keep excess precision.
+static_assert(sizeof(void*) == 8, "dask_dml needs a 64-bit Python");
+
 namespace dml {
 
 // Each of these stands at the end of the file with its kernels.
