@@ -179,13 +179,13 @@ class ThresholdSearch {
     ) const {
         // The counts ascend, so the thresholds that leave both children enough samples are
         // adjacent.
+        const double n_samples = node.sums.n_samples;
         Index start = 0;
         Index stop = left.size();
         while (start < stop && left.counts[start] < node.min_samples_leaf) {
             start++;
         }
-        while (start < stop && node.sums.n_samples - left.counts[stop - 1] < node.min_samples_leaf
-        ) {
+        while (start < stop && n_samples - left.counts[stop - 1] < node.min_samples_leaf) {
             stop--;
         }
 
