@@ -145,6 +145,37 @@ def test_a_lack_of_memory_is_a_memory_error():
         _kernels.add_product(left[None], np.empty((0, n_terms, 8)), np.empty((8, 0)))
 
 
+FIRST_ERROR_WITHOUT_MEMORY = """
+import ctypes, os, resource, threading
+import numpy as np
+from dask_dml import _kernels
+
+def multiply():
+    arguments = np.ones((8, 8)), np.ones((1, 8, 8)), np.zeros((8, 8))
+    malloc = ctypes.CDLL(None).malloc
+    malloc.restype = ctypes.c_void_p
+    resource.setrlimit(resource.RLIMIT_AS, (0, 0))
+    for n_bytes in (2**20, 2**12, *range(256, 0, -8)):
+        while malloc(n_bytes):
+            pass
+    try:
+        _kernels.add_product(*arguments)
+    except MemoryError:
+        os._exit(0)
+
+thread = threading.Thread(target=multiply)
+thread.start()
+thread.join()
+os._exit(1)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux enforces the limit")
+def test_a_thread_that_has_no_memory_at_all_gets_a_memory_error():
+    subprocess.run([sys.executable, "-c", FIRST_ERROR_WITHOUT_MEMORY], check=True)
+
+
 @pytest.mark.slow
 @pytest.mark.exhaustive
 @pytest.mark.skipif(sys.platform != "linux", reason="only untouched zeros take no memory")

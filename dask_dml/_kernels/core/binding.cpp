@@ -11,6 +11,8 @@
 #include <stdexcept>
 #include <string_view>
 
+#include "core/checks.h"
+
 namespace dml {
 namespace {
 
@@ -239,6 +241,9 @@ Object* to_python(const Result& result) {
 // A destructor or a handler in this frame would then crash the process, so they are in the three
 // functions above.
 Object* invoke(Object* capsule, Object* const* given, Py_ssize_t n_positional, Object* keywords) {
+    if (!prepare_to_throw()) {
+        return PyErr_NoMemory();
+    }
     const auto& kernel = *static_cast<const Kernel*>(PyCapsule_GetPointer(capsule, nullptr));
     Invocation* invocation = prepare(kernel, given, n_positional, keywords);
     if (!invocation) {

@@ -1,5 +1,7 @@
 #include "core/checks.h"
 
+#include <cstdlib>
+#include <exception>
 #include <stdexcept>
 #include <string>
 
@@ -15,6 +17,19 @@ std::string format_shape(int ndim, const Index* shape) {
 }
 
 }  // namespace
+
+bool prepare_to_throw() noexcept {
+    // If malloc cannot give a thread a heap, each of its few small requests takes a whole page.
+    constexpr size_t ROOM_BYTES = 16384;
+    // Without `volatile`, the compiler would remove both calls.
+    void* volatile room = std::malloc(ROOM_BYTES);
+    if (!room) {
+        return false;
+    }
+    std::free(room);
+    [[maybe_unused]] const volatile int n_exceptions = std::uncaught_exceptions();
+    return true;
+}
 
 void refuse(const char* message) {
     throw std::invalid_argument(message);

@@ -5,6 +5,12 @@
 
 namespace dml {
 
+// Return whether this thread may throw, and so run a kernel. It may not if there is no memory left.
+//
+// A thread's first exception allocates thread-local data, and glibc ends the process if that fails.
+// This allocates the data beforehand, once it has seen that there is room.
+bool prepare_to_throw() noexcept;
+
 [[noreturn]] void refuse(const char* message);
 [[noreturn]] void refuse_index(const char* name, Index index, Index length);
 [[noreturn]] void refuse_shape(

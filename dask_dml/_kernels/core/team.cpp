@@ -4,6 +4,8 @@
 #include <system_error>
 #include <utility>
 
+#include "core/checks.h"
+
 namespace dml {
 
 Team::~Team() {
@@ -46,6 +48,9 @@ void Team::start_helpers(Index n_wanted) {
 }
 
 void Team::help() {
+    if (!prepare_to_throw()) {
+        return;  // The others take its tasks.
+    }
     Lock lock(mutex_);
     while (!is_closing_) {
         has_work_.wait(lock, [&] { return is_closing_ || n_begun_ < n_tasks_; });
