@@ -10,9 +10,9 @@ import dask
 
 from dask_dml._utils.resources import free_memory_bytes
 
-# Libraries alone can fill half of a worker of this size.
+# With frames, libraries and the reading of one partition can fill half of a worker of this size.
 MIN_WORKER_BYTES = 1_000_000_000
-# Libraries alone can fill such a worker, so it is too small even if it finishes some blocks.
+# They can fill such a worker, so it is too small even if it finishes some blocks.
 TINY_WORKER_BYTES = MIN_WORKER_BYTES // 2
 # Blocks may take this fraction of the memory, or less if Dask's thresholds have been lowered.
 RESIDENT_FRACTION = 0.5

@@ -36,7 +36,7 @@ from dask_dml.ensemble._grower import GrownTrees, Splits
 from dask_dml.ensemble._predictor import Trees
 
 BLOCK_STATE = "rows"
-_KEPT = frozenset({"X", "kept"})
+BINS_AND_STATE = frozenset({"X", "kept"})
 # Blocks keep a second, column-major copy of dense binned data if all of it is at most this large.
 # With that copy, reading one feature of a node's samples is twice as fast.
 _MAX_COPY_BYTES = 2**28
@@ -183,7 +183,7 @@ class StartTrees(Query[Any]):
     trees: Trees | None
     last: GrownTrees | None  # the most recent batch of trees
 
-    reads = _KEPT
+    reads = BINS_AND_STATE
     is_aggregate = True
     what = "trees grown"
 
@@ -233,7 +233,7 @@ class HistogramQuery(Query[A]):
     n_known: int  # the number of splits that were sent with earlier queries
     nodes: NDArray[np.int64]  # one row per node, which starts with the node's index and its tree
 
-    reads = _KEPT
+    reads = BINS_AND_STATE
     is_bulky = True
 
     @property
@@ -374,8 +374,9 @@ class TreeBlockState(PagedState):
         # A column-major copy speeds up splitting, but doubles the memory of the bins.
         is_small = self.samples.n_total * bins.shape[1] <= _MAX_COPY_BYTES
         has_column_copy = is_small and not self.has_fit_evicted
-        by_columns = np.ascontiguousarray(bins.T) if has_column_copy else None
-        self._dense = DenseBins(np.ascontiguousarray(bins), by_columns)
+        by_rows = np.ascontiguousarray(bins, np.uint8)
+        by_columns = np.ascontiguousarray(by_rows.T) if has_column_copy else None
+        self._dense = DenseBins(by_rows, by_columns)
 
     def _swap_attributes(self, swap: Swap) -> None:
         with self._predictions_lock:

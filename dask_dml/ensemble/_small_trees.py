@@ -25,6 +25,7 @@ from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml.ensemble._block_state import (
     BATCH_BLOCKS,
     BATCH_BYTES,
+    BINS_AND_STATE,
     BLOCK_STATE,
     StartTrees,
     open_states,
@@ -52,7 +53,7 @@ def has_small_local_blocks(executor: Executor, n_trees: int) -> bool:
 
 
 @dataclass(frozen=True)
-class GrowTrees(Query[None]):
+class GrowTrees(Query[Any]):
     """Grows the trees as far as ``growth`` and ``pool`` have room, and updates those in place.
 
     It does nothing if there are more blocks than may be open while some are on disk.
@@ -67,7 +68,7 @@ class GrowTrees(Query[None]):
     scales: NDArray[Any]  # the `GradientScale` of each tree
     max_request_nodes: int
 
-    reads = StartTrees.reads
+    reads = BINS_AND_STATE
     needs_single_shard = True
 
     @property
@@ -77,7 +78,7 @@ class GrowTrees(Query[None]):
 
     def evaluate_shard(
         self, n_blocks: int, blocks: Iterable[Block], worker: str
-    ) -> ShardResult[None]:
+    ) -> ShardResult[Any]:
         watch = Stopwatch()
         held = list(blocks)
         has_evicted = any(block.kept[BLOCK_STATE].has_fit_evicted for block in held)

@@ -75,7 +75,7 @@ class LinearSteps(LocalSteps):
     class_weight: Array
 
     what = "one step per sample"
-    reads = EncodedQuery.reads
+    reads = frozenset({"X", "kept"})
     is_aggregate = True
 
     @property
