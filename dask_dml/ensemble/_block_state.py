@@ -36,7 +36,7 @@ from dask_dml.ensemble._grower import GrownTrees, Splits
 from dask_dml.ensemble._predictor import Trees
 
 BLOCK_STATE = "rows"
-BINS_AND_STATE = frozenset({"X", "kept"})
+BINS_AND_STATE: frozenset[str] = frozenset({"X", "kept"})
 # Blocks keep a second, column-major copy of dense binned data if all of it is at most this large.
 # With that copy, reading one feature of a node's samples is twice as fast.
 _MAX_COPY_BYTES = 2**28
