@@ -196,7 +196,7 @@ copy-package = rm -rf $(1) && mkdir -p $(1) && cp -R dask_dml $(1) && rm -f $(1)
 
 # Python itself is not built with the sanitizers, so their library must be loaded first. Its `new` ends
 # the process instead of throwing, so one test cannot run. A report is only seen with --capture=sys.
-SANITIZE = PYTHONPATH="$(CURDIR)/$(SANITIZED)" PYTHONSAFEPATH=1 \
+SANITIZE = PYTHONPATH="$(CURDIR)/$(SANITIZED):$(CURDIR)/tests/fuzzing" PYTHONSAFEPATH=1 \
   LD_PRELOAD="$$(g++ -print-file-name=libasan.so) $$(g++ -print-file-name=libstdc++.so)" \
   ASAN_OPTIONS=detect_leaks=0:allocator_may_return_null=1:handle_abort=1 UBSAN_OPTIONS=print_stacktrace=1
 run-sanitized-tests = $(SANITIZE) $(call PYTEST,$(VENV),not slow,--capture=sys -k 'not lack_of_memory' $(1))
