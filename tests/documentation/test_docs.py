@@ -91,6 +91,7 @@ def test_the_api_reference_lists_every_public_name():
 def test_the_files_and_names_that_a_page_for_developers_mentions_exist(page):
     text = (ROOT / page).read_text("utf-8")
     files = [*(ROOT / "dask_dml").rglob("*.py*"), *(ROOT / "tests").rglob("*.py")]
+    files += ROOT.glob("*.py")
     code = {
         file.as_posix(): file.read_text("utf-8") for file in files if file.suffix in (".py", ".pyi")
     }
