@@ -264,7 +264,7 @@ class Trees:
         """
         # The splits' bitsets are stored end to end, so each ends where the next one starts.
         # `rules` has the start of each node's bitset in `words`.
-        boundaries = np.append(np.unique(self.rules), len(self.words))
+        boundaries = np.append(np.unique(self.rules), [len(self.words)])
         bitset_ends = boundaries[np.searchsorted(boundaries, self.rules, side="right")]
         table = MoveTable(
             moves=np.empty(self._count_bit_runs(bitset_ends), _MOVE),

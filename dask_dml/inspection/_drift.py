@@ -414,7 +414,7 @@ def _measure_stability(old: Quantiles, new: Quantiles) -> Effect:
 def _choose_decile_edges(old_quantiles: Array, new_quantiles: Array) -> Array:
     """Return the upper edges of one column's bins."""
     deciles = old_quantiles[_DECILES]
-    edges: Array = np.append(np.unique(deciles), np.inf)
+    edges: Array = np.append(np.unique(deciles), [np.inf])
     # If the deciles up to the median are all equal, smaller values get a bin of their own.
     has_tied_lower_half = deciles[0] == old_quantiles[MEDIAN_RANK]
     lowest_quantile = min(old_quantiles[1], new_quantiles[1])  # Entry 0 is the minimum.

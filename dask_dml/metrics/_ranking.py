@@ -343,7 +343,7 @@ def _bracket_quantiles(
     first that exceeds it. Infinity means that this range of the sorted values has no such value.
     The array of shape (len(fractions), 2) comes in a list that `Plan.sum` concatenates.
     """
-    values = np.append(table.values, np.inf)
+    values = np.append(table.values, [np.inf])
     weight_so_far = cumulative[:, 0]
     total_weight = total[0]
     check_weight(total_weight)

@@ -44,7 +44,7 @@ class CategoryLookup:
             key_of_row, distinct = pd.factorize(column)
             keys = _pack(resolve_float_aliases(np.asarray(distinct), self._floats))
         # A missing value has the index -1, which selects the appended position.
-        return np.append(self._lookup.get_codes(keys), self._missing_position).take(key_of_row)
+        return np.append(self._lookup.get_codes(keys), [self._missing_position]).take(key_of_row)
 
 
 def resolve_float_aliases(values: NDArray[Any], categories: NDArray[Any]) -> NDArray[Any]:

@@ -139,7 +139,7 @@ class TargetEncoder(BaseEncoder, sklearn.preprocessing.TargetEncoder):
         ):
             unknown = len(categories)
             of_counted = np.where(column_codes < 0, unknown, column_codes)
-            destinations = np.append(of_counted, unknown)  # The uncounted values' sums come last.
+            destinations = np.append(of_counted, [unknown])  # Uncounted values' sums come last.
             pooled.append(X.targets[name].pool(destinations, unknown + 1))
         return pooled
 

@@ -40,7 +40,7 @@ TABLE = pd.DataFrame(
         "amount": np.where(ROW % 10 == 0, np.nan, X[:, 0]),
         "km": X[:, 1],
         "pet": pd.Categorical(np.array(["cat", "dog", "owl"])[ROW % 3]),
-        "day": np.datetime64("2024-01-01") + ROW * 5,
+        "day": np.datetime64("2024-01-01") + ROW * np.timedelta64(5, "D"),
         "note": np.array(["very good", "not good", "very late", "late"])[ROW % 4],
     }
 )

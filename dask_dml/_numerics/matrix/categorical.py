@@ -102,7 +102,7 @@ class CategoricalBlock:
         new_offset = len(kept_numeric)
         for group, (start, stop) in enumerate(pairwise([*self.offsets, self.shape[1]])):
             # The extra last entry maps NO_CATEGORY, which is -1, to itself.
-            new_columns = np.append(destinations[start:stop], NO_COLUMN)
+            new_columns = np.append(destinations[start:stop], [NO_COLUMN])
             renumbered = np.where(new_columns == NO_COLUMN, NO_CATEGORY, new_columns - new_offset)
             codes[:, group] = renumbered[self.codes[:, group]]
             sizes.append(int(renumbered.max()) + 1)

@@ -467,7 +467,7 @@ def _sparse_quantiles(rows: Csr, n_counted_rows: Counts, probabilities: Array) -
     is_zero = (rank >= n_negative) & (rank < n_negative + n_zeros)
     position = column_starts + np.where(rank < n_negative, rank, rank - n_zeros)
     # One appended zero stands for all implicit zeros.
-    sorted_values = np.append(values[order], 0.0)
+    sorted_values = np.append(values[order], [0.0])
     zero_position = len(values)
     # A column without values may point past the end. Its quantiles become NaN below.
     position = np.where(is_zero, zero_position, np.minimum(position, zero_position))

@@ -210,7 +210,7 @@ class LinearDataSummary(DataSummary):
         predecessors = np.full(len(columns), NO_COLUMN)
         for part, positions in parts:
             # The extra last entry maps `NO_COLUMN`, which is -1, to itself.
-            moved = np.append(positions, NO_COLUMN)[part.predecessors]
+            moved = np.append(positions, [NO_COLUMN])[part.predecessors]
             np.maximum.at(predecessors, positions, moved)
         return replace(summary, predecessors=predecessors)
 

@@ -210,7 +210,7 @@ class FrameCategories:
             unknown = np.flatnonzero(name_codes == ABSENT)
             if len(unknown):  # They may match once normalized, as "1.10" matches "1.1".
                 name_codes[unknown] = lookup.get_codes(plain_names(names.take(unknown)))
-            codes = np.append(name_codes, ABSENT)[name_of_row]  # A missing value has the index -1.
+            codes = np.append(name_codes, [ABSENT])[name_of_row]  # A missing value has index -1.
         return np.where(codes == ABSENT, np.nan, codes)
 
     def is_one_hot_encoded(self, X: object) -> bool:

@@ -357,7 +357,7 @@ class HighCardinalityEncoder:
                 self.frequent.encode(values, numbers, codes)
         else:  # Each distinct name is looked up once. A missing value has the index -1.
             name_of_row, names = read_categories(values)
-            position_of_name = np.append(self.table.locate_names(names), MISSING_POSITION)
+            position_of_name = np.append(self.table.locate_names(names), [MISSING_POSITION])
             positions = position_of_name.take(name_of_row)
             if self.frequent is not None:
                 codes[:, 0] = self.frequent.encode_names(names).take(name_of_row)
@@ -466,7 +466,7 @@ class TimeEncoder:
             names = [WEEKDAYS[value] if part == "weekday" else str(value) for value in values]
             groups.append((f"{self.column}: {part}", names))
         if self.periods:
-            starts = np.datetime64(self.first, "D") + np.array(self.periods)
+            starts = np.datetime64(self.first, "D") + np.array(self.periods, "timedelta64[D]")
             groups.append((self.column, starts.astype(str).tolist()))
         return groups
 

@@ -553,7 +553,7 @@ def _describe_column(summary: TableSummary, j: int, dtype: Any, was_counted: boo
         counts = categories.counts.astype(np.float64)
     if not len(values):
         # `_complete_columns` needs at least one value, so we add one that stands for no rows.
-        values = np.append(values, np.nan)
+        values = np.append(values, [np.nan])
         counts = np.zeros(1)
     return _complete_columns(
         summary,

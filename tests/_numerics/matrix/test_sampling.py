@@ -74,7 +74,7 @@ def test_a_gram_matrix_of_some_rows_comes_with_the_gradient_of_all(loss, columns
 
 def test_rows_with_a_large_hessian_are_drawn_more_often():
     X, y = made(4_000, 300, 200.0)
-    theta = np.append(X[y == 1].mean(axis=0) - X[y == 0].mean(axis=0), 0.0)[None] * 200.0
+    theta = np.append(X[y == 1].mean(axis=0) - X[y == 0].mean(axis=0), [0.0])[None] * 200.0
     request = Request(LogisticLoss(), theta, np.zeros(300), 2)
     whole = block_statistics(request, X, y, None).gram
     few = block_statistics(replace(request, gram_fraction=0.25), X, y, None).gram
