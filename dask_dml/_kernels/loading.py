@@ -12,7 +12,7 @@ _HOW_TO_BUILD = "Run `make kernels` in the clone of dask_dml, or install the pac
 
 
 def load_kernels() -> ModuleType:
-    """Return the fastest module that may run here. All modules give the same bits."""
+    """Return the fastest module that may run here. All modules give identical results."""
     digest = digest_sources()
     baseline = _import_module("_baseline", digest)
     allows_avx2 = read_setting(

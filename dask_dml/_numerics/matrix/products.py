@@ -95,11 +95,11 @@ def _load_syrk(itemsize: int) -> tuple[Callable[..., None], type[Any]]:
     prototype: Any = ctypes.CFUNCTYPE(
         None, char_p, char_p, int_p, int_p, float_p, array_p, int_p, float_p, array_p, int_p
     )
-    function: Callable[..., None] = prototype(_find_blas_function(name))
+    function: Callable[..., None] = prototype(_get_blas_address(name))
     return function, number_type
 
 
-def _find_blas_function(name: str) -> int:
+def _get_blas_address(name: str) -> int:
     """Return the address of a function that SciPy exports to Cython."""
     from scipy import LowLevelCallable
     from scipy.linalg import cython_blas
