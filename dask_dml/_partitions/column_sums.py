@@ -16,7 +16,7 @@ from dask.task_spec import Task, TaskRef
 from dask.typing import Key
 from numpy.typing import DTypeLike, NDArray
 
-from dask_dml._numerics.matrix.operations import BlockMatrix
+from dask_dml._numerics.matrix.operations import BlockMatrix, check_structure, is_csr
 from dask_dml._partitions.chunking import BLOCK_BYTES, split_rows
 from dask_dml._partitions.compute import REDUCTION_FAN_IN, TaskGraph, reduce_in_tree
 from dask_dml._partitions.conversion import check_finite
@@ -54,6 +54,8 @@ class ColumnSum:
 
     def __call__(self, X: BlockMatrix) -> NDArray[Any]:
         """Return the result for whole rows."""
+        if is_csr(X):
+            check_structure(X)  # SciPy would follow invalid indices, and crash.
         if self.shortcut is not None:
             return self.shortcut(X)
         return predict_in_batches(self._predict_batch, X, self.n_sums)

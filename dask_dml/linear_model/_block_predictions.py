@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml._numerics.matrix.keyed import KeyedValues, drop_empty_columns
-from dask_dml._numerics.matrix.operations import BlockMatrix, check_structure
+from dask_dml._numerics.matrix.operations import BlockMatrix
 from dask_dml._partitions.conversion import check_finite
 from dask_dml._partitions.parties.region_key import RegionKey
 from dask_dml._utils.typing import Array
@@ -29,7 +29,6 @@ def multiply(X: Any, coef: Array) -> Array:
 
 
 def multiply_sparse(X: BlockMatrix, coef: KeyedValues) -> Array:
-    check_structure(X)
     columns, narrow = drop_empty_columns(X)
     return multiply(narrow, coef.take(columns))
 

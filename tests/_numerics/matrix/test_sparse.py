@@ -24,7 +24,9 @@ from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._solvers.linear_sums.block_sums import block_statistics
 from dask_dml._solvers.linear_sums.request import Request
 from dask_dml.errors import DataError
+from dask_dml.linear_model import LogisticRegression
 from dask_dml.linear_model._objective.folds import Accuracy, ValidationRequest
+from dask_dml.naive_bayes import GaussianNB
 
 LOSSES = [
     LogisticLoss(),
@@ -226,3 +228,12 @@ def test_a_damaged_matrix_is_refused_by_the_data_summary(name, place, value, sai
     getattr(X, name)[place] = value
     with pytest.raises(DataError, match=f"X of block 3 is not a valid CSR matrix: .*{said}"):
         compute_block_summary(TargetKind.CLASSES, tuple("abcd"), 3, X, y, None)
+
+
+@pytest.mark.parametrize("kind", [LogisticRegression, GaussianNB])
+def test_a_damaged_matrix_is_refused_by_predict(kind):
+    X = scipy.sparse.csr_array(np.eye(4))
+    model = kind().fit(X, [0, 1, 0, 1])
+    X.indices[3] = 2**30
+    with pytest.raises(DataError, match="X is not a valid CSR matrix: it has column indices"):
+        model.predict(X)
