@@ -184,7 +184,7 @@ def fit_resumed(name):
 
 
 def list_solver_cases():
-    """Yield a case for each branch of linear_model/_solvers/auto.py."""
+    """Yield a case for each branch of linear_model/_minimization/auto.py."""
     large = {"n_rows": 100_000, "n_columns": 40}
     grid = {"n_columns": 12}
     shapes = {

@@ -29,7 +29,7 @@ from dask_dml._utils.objects import group_by
 from dask_dml.errors import StudyError
 
 if TYPE_CHECKING:  # These modules import the models, which the help does without.
-    from dask_dml._study.exit import Summary
+    from dask_dml._study.exit import RunSummary
     from dask_dml._study.rehearsal import SiteOutcome
 
 _FILE = click.Path(exists=True, dir_okay=False, resolve_path=True, path_type=Path)
@@ -137,7 +137,7 @@ def run_command(
         print_result(summary)
 
 
-def _describe_summary(party: str, summary: Summary, log: Path) -> str:
+def _describe_summary(party: str, summary: RunSummary, log: Path) -> str:
     sent = ", ".join(f"{kind} ({count:,})" for kind, count in summary["sent"].items())
     return (
         f"{party} sent {sent or 'nothing'}: {summary['n_bytes'] / 1e6:.2f} MB in "

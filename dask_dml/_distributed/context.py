@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from distributed import Client
 
 from dask_dml._compat.distributed import shorten_batch_interval
-from dask_dml._distributed.link import Link, measure_link
+from dask_dml._distributed.link import ClientLink, measure_link
 from dask_dml._distributed.tasks import TaskSubmitter
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._engine.job_context import current_driver
@@ -33,7 +33,7 @@ class ClusterContext:
     monitor: MonitorClient
     tasks: TaskSubmitter
     log: FaultLog
-    link: Link
+    link: ClientLink
     host: str  # see `get_driver_host`
 
 
@@ -50,7 +50,7 @@ def open_context(
     """Register a run with the fault monitor, and yield its context."""
     restriction = workers.restriction
     with shorten_batch_interval(client), scope.open_monitor(client, run_id, restriction) as monitor:
-        link = Link(round_trip_s=0.0)
+        link = ClientLink(round_trip_s=0.0)
         if current_driver() is None:  # The client may be inside the firewall of just one party.
             link = max(measure_link(client, party) for party in parties)
         yield ClusterContext(

@@ -41,7 +41,7 @@ _N_CONNECTIONS = 3
 _VALID_S = 300.0
 
 
-class Link(NamedTuple):
+class ClientLink(NamedTuple):
     """The network path from this process to the workers."""
 
     round_trip_s: float  # infinite if the workers cannot be reached
@@ -63,13 +63,13 @@ class Link(NamedTuple):
 
 
 # Each client's link to each party, and the time at which it was measured.
-_links: WeakKeyDictionary[Client, dict[str, tuple[Link, float]]] = WeakKeyDictionary()
+_links: WeakKeyDictionary[Client, dict[str, tuple[ClientLink, float]]] = WeakKeyDictionary()
 
 
-def measure_link(client: Client, party: str = "") -> Link:
+def measure_link(client: Client, party: str = "") -> ClientLink:
     """Return the link to all workers, or to a party's. It counts as closed if there are none."""
     if runs_its_workers(client):
-        return Link(round_trip_s=0.0)
+        return ClientLink(round_trip_s=0.0)
     links = _links.setdefault(client, {})
     if party in links:
         link, measured_s = links[party]
@@ -78,8 +78,8 @@ def measure_link(client: Client, party: str = "") -> Link:
     identities = fetch_workers(client)
     workers = party_worker_addresses(party, identities) if party else list(identities)
     if not workers:
-        return Link(round_trip_s=math.inf)
-    link = Link(_time_round_trip(client, workers[:_N_WORKERS]))
+        return ClientLink(round_trip_s=math.inf)
+    link = ClientLink(_time_round_trip(client, workers[:_N_WORKERS]))
     links[party] = (link, time.monotonic())
     return link
 

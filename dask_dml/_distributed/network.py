@@ -33,7 +33,7 @@ def open_cluster_network(
     def call_rendezvous(message: Message, timeout_s: float) -> Message | None:
         request = encode_message(message)
         try:
-            reply = context.monitor.call("dml_directory", timeout_s, phase=phase, message=request)
+            reply = context.monitor.call("dml_rendezvous", timeout_s, phase=phase, message=request)
         except (OSError, RuntimeError, CancelledError):
             return None  # If the scheduler is gone, the round raises a better error.
         return decode_message(reply)

@@ -666,7 +666,7 @@ def _check_labels(y: NDArray[np.generic], block: int) -> None:
         )
 
 
-class _LabelCounts(NamedTuple):
+class _ClassTotals(NamedTuple):
     """Sorted labels, and for each its number of rows, its total weight and its first row."""
 
     classes: NDArray[np.generic]
@@ -675,7 +675,7 @@ class _LabelCounts(NamedTuple):
     first: NDArray[np.intp]
 
 
-def _count_labels(y: NDArray[np.generic], weight: Array | None) -> _LabelCounts:
+def _count_labels(y: NDArray[np.generic], weight: Array | None) -> _ClassTotals:
     # The first rows nearly always contain every class, so we take their labels as candidates.
     # Comparing y with each candidate is faster than sorting y.
     candidates = np.unique(y[:_FIRST_ROWS])
@@ -685,7 +685,7 @@ def _count_labels(y: NDArray[np.generic], weight: Array | None) -> _LabelCounts:
             return counts
     # There are many classes, or the first rows lack some.
     classes, first, codes = np.unique(y, return_index=True, return_inverse=True)
-    return _LabelCounts(
+    return _ClassTotals(
         classes=classes,
         rows=np.bincount(codes, minlength=len(classes)).astype(np.float64),
         weight=np.bincount(codes, weights=weight, minlength=len(classes)).astype(np.float64),
@@ -695,7 +695,7 @@ def _count_labels(y: NDArray[np.generic], weight: Array | None) -> _LabelCounts:
 
 def _count_candidates(
     candidates: NDArray[np.generic], y: NDArray[np.generic], weight: Array | None
-) -> _LabelCounts:
+) -> _ClassTotals:
     """Count the rows of each candidate label. Rows with any other label are left out."""
     class_rows = np.zeros(len(candidates))
     class_weight = np.zeros(len(candidates))
@@ -708,4 +708,4 @@ def _count_candidates(
                 first_rows[k] = batch.start + is_match.argmax()
             class_rows[k] += n_matches
             class_weight[k] += n_matches if weight is None else weight[batch][is_match].sum()
-    return _LabelCounts(candidates, class_rows, class_weight, first_rows)
+    return _ClassTotals(candidates, class_rows, class_weight, first_rows)

@@ -320,7 +320,7 @@ class FaultMonitor(SchedulerPlugin):
         self._replicas.keep(run, keys, n_replicas, self._get_run(run).restriction.allows)
         return True
 
-    def dml_directory(self, run: str, phase: int, message: bytes) -> bytes | None:
+    def dml_rendezvous(self, run: str, phase: int, message: bytes) -> bytes | None:
         """Pass a peer's message to the `Rendezvous` that tracks the peers, and return the reply.
 
         This serves asynchronous and peer-to-peer training. A slow peer may send a message after

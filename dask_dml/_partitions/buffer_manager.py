@@ -1,7 +1,7 @@
 """Keeps a process within its memory, by measuring it.
 
 The `BufferManager` knows all that outlives a query, and evicts it while the process is above a
-*watermark*. Its `Gate` limits the blocks in progress, whose temporary arrays take the memory
+*watermark*. Its `MemoryGate` limits the blocks in progress, whose temporary arrays take the memory
 between the watermark and a *ceiling*. Neither has any influence on a result.
 """
 
@@ -109,7 +109,7 @@ class Turn:
     n_sharing: int = 1  # the most blocks that were in progress at once
 
 
-class _Growth:
+class _BlockGrowth:
     """How much memory the blocks of one kind take."""
 
     def __init__(self) -> None:
@@ -130,7 +130,7 @@ class _Growth:
             self.measured_bytes = max(self._recent_bytes)
 
 
-class Gate:
+class MemoryGate:
     """Lets a block start only if all blocks in progress can grow as earlier ones did.
 
     Threads call `wait_for_turn`. Schedulers, which must not wait, use `count_fitting` and `start`.
@@ -144,7 +144,7 @@ class Gate:
         self._changed_s = clock()
         self._turns: set[Turn] = set()
         self._turns_of_threads: set[Turn] = set()
-        self._growths: defaultdict[Hashable, _Growth] = defaultdict(_Growth)
+        self._growths: defaultdict[Hashable, _BlockGrowth] = defaultdict(_BlockGrowth)
 
     def get_growth_bytes(self, kind: Hashable) -> int:
         """Return the most memory that a recent block of a kind took, or 0 if none has ended."""
@@ -217,7 +217,7 @@ class BufferManager:
     def __init__(self, limit_bytes: int) -> None:
         self.gauge = ProcessGauge(limit_bytes)
         self.entries: WeakKeyDictionary[Evictable, None] = WeakKeyDictionary()  # in order of use
-        self.gate = Gate(self.gauge)
+        self.gate = MemoryGate(self.gauge)
         self._evicting = threading.Lock()
         self._starting = threading.Lock()
         self._n_users = 0
@@ -296,7 +296,7 @@ class BufferManager:
         with self._starting:
             if not self._n_users:
                 self.gauge.reset()
-                self.gate = Gate(self.gauge)
+                self.gate = MemoryGate(self.gauge)
                 self._stopped = threading.Event()
                 self._watcher = threading.Thread(
                     target=self._watch, args=[self._stopped], name="dml-memory", daemon=True

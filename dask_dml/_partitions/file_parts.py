@@ -270,7 +270,7 @@ Part = TypeVar("Part", CsvPart, ParquetPart)
 
 
 @dataclass(frozen=True)
-class Partition(Generic[Part]):
+class FilePartition(Generic[Part]):
     """What one task reads: a part of a large file, or any number of small files."""
 
     parts: tuple[Part, ...]

@@ -26,8 +26,8 @@ from dask_dml._faults.scope import record_large_input
 from dask_dml._partitions.file_parts import (
     CsvPart,
     File,
+    FilePartition,
     ParquetPart,
-    Partition,
     estimate_decoded_bytes,
     sample_text,
 )
@@ -154,7 +154,7 @@ def _measure_frame(frame: dd.DataFrame | dd.Series) -> Iterator[_ReadEstimate]:
         elif isinstance(read, CsvRead):
             yield _measure_dask_csv(read)
         else:
-            ours = [each for each in read.parts if isinstance(each, Partition)]
+            ours = [each for each in read.parts if isinstance(each, FilePartition)]
             yield from _measure_parts([part for each in ours for part in each.parts], read.columns)
 
 

@@ -1,4 +1,4 @@
-"""Makes Dask ask the `Gate` before it starts a task, on a worker or in its local scheduler.
+"""Makes Dask ask the `MemoryGate` before it starts a task, on a worker or in its local scheduler.
 
 By itself, Dask starts a task on every thread, and pauses a worker only once its memory is taken.
 

@@ -50,7 +50,7 @@ class Topic:
     parameters: str = ""  # those of the estimator
 
 
-class Summary(TypedDict):
+class RunSummary(TypedDict):
     """What a site has done in one run. ``sent`` counts its messages by kind."""
 
     sent: dict[str, int]
@@ -102,9 +102,9 @@ class Exit:
         """Return a topic that concerns all parties, but no selection of rows."""
         return Topic(name, dict.fromkeys(self.parties, 0))
 
-    def summarize(self) -> Summary:
+    def summarize(self) -> RunSummary:
         """Return the summary, and end the log with it."""
-        summary = Summary(
+        summary = RunSummary(
             sent=dict(self.n_messages),
             n_exchanges=self._link.n_exchanges,
             n_bytes=self._link.sent_bytes,

@@ -68,7 +68,7 @@ class _Incoming:
 
 
 @dataclass
-class _Peer:
+class _OtherSite:
     name: str
     key: bytes
     greetings: Box
@@ -95,7 +95,7 @@ class Link:
         self._run_key = PrivateKey.generate()
         self._timeout_s = timeout_s
         self._peers = {
-            _name_subject(self._key, sender=bytes(other)): _Peer(
+            _name_subject(self._key, sender=bytes(other)): _OtherSite(
                 name, bytes(other), Box(key, other)
             )
             for name, other in keys.items()
@@ -173,11 +173,13 @@ class Link:
                     lambda: all(peer.last_exchange is not None for peer in met), _FIRST_RETRY_S
                 )
 
-    def _has_answered(self, peer: _Peer) -> bool:
+    def _has_answered(self, peer: _OtherSite) -> bool:
         message = peer.messages.get(self.n_exchanges)
         return message is not None and message.is_complete
 
-    def _wait(self, is_done: Callable[[_Peer], bool], remind: Callable[[_Peer], None]) -> None:
+    def _wait(
+        self, is_done: Callable[[_OtherSite], bool], remind: Callable[[_OtherSite], None]
+    ) -> None:
         self._progress_s = time.monotonic()
         reminded_s = self._progress_s
         while self._failure is None:
@@ -219,11 +221,11 @@ class Link:
 
     # -- sending ----------------------------------------------------------------------------
 
-    def _greet(self, peer: _Peer, echo: bytes = _NO_KEY) -> None:
+    def _greet(self, peer: _OtherSite, echo: bytes = _NO_KEY) -> None:
         greeting = _GREETING_FIELDS.pack(self._key, bytes(self._run_key.public_key), echo)
         self._send_packet(peer, _GREETING + peer.greetings.encrypt(greeting))
 
-    def _request_rest(self, peer: _Peer) -> None:
+    def _request_rest(self, peer: _OtherSite) -> None:
         message = peer.messages.get(self.n_exchanges)
         if message is None:
             self._send(peer, _Kind.REQUEST, self.n_exchanges)
@@ -232,23 +234,23 @@ class Link:
         elif not message.is_complete:
             self._send(peer, _Kind.REQUEST, self.n_exchanges, offset=len(message.content))
 
-    def _send_fragment(self, peer: _Peer, exchange: int, offset: int) -> None:
+    def _send_fragment(self, peer: _OtherSite, exchange: int, offset: int) -> None:
         if exchange in self._sent:
             self._send(peer, _Kind.FRAGMENT, exchange, offset, self._sent[exchange])
 
     def _send(
-        self, peer: _Peer, kind: _Kind, exchange: int, offset: int = 0, message: bytes = b""
+        self, peer: _OtherSite, kind: _Kind, exchange: int, offset: int = 0, message: bytes = b""
     ) -> None:
         peer.n_sent += 1
         header = _HEADER.pack(peer.n_sent, kind, exchange, offset, len(message))
         self._send_sealed(peer, header + message[offset : offset + _FRAGMENT_BYTES])
 
-    def _send_sealed(self, peer: _Peer, plain: bytes) -> None:
+    def _send_sealed(self, peer: _OtherSite, plain: bytes) -> None:
         # Each direction has its own key, and PyNaCl draws a random nonce.
         box = SecretBox(derive_key(peer.secret, self._key))
         self._send_packet(peer, _SESSION + box.encrypt(plain))
 
-    def _send_packet(self, peer: _Peer, packet: bytes) -> None:
+    def _send_packet(self, peer: _OtherSite, packet: bytes) -> None:
         self.sent_bytes += len(packet)
         self._publish(_name_subject(peer.key, sender=self._key), packet)
 
@@ -272,7 +274,7 @@ class Link:
                 self._failure = self._failure or error
             self._changed.notify_all()
 
-    def _read_greeting(self, peer: _Peer, greeting: bytes) -> None:
+    def _read_greeting(self, peer: _OtherSite, greeting: bytes) -> None:
         # A greeting may be from an earlier run, or our own. Only an echo of our new key is fresh.
         if len(greeting) != _GREETING_FIELDS.size or not greeting.startswith(peer.key):
             self.n_dropped += 1
@@ -286,7 +288,7 @@ class Link:
             peer.secret = Box(self._run_key, PublicKey(run_key)).shared_key()
             self._greet(peer, echo=run_key)
 
-    def _read_packet(self, peer: _Peer, plain: bytes) -> None:
+    def _read_packet(self, peer: _OtherSite, plain: bytes) -> None:
         if len(plain) < _HEADER.size:
             raise malformed(peer.name, "no header")
         serial, kind, exchange, offset, n_bytes = _HEADER.unpack_from(plain)
@@ -309,7 +311,7 @@ class Link:
             raise malformed(peer.name, "unknown kind")
 
     def _add_fragment(
-        self, peer: _Peer, exchange: int, offset: int, n_bytes: int, fragment: bytes
+        self, peer: _OtherSite, exchange: int, offset: int, n_bytes: int, fragment: bytes
     ) -> None:
         is_awaited = exchange == self.n_exchanges and self._is_waiting
         is_early_push = exchange > self.n_exchanges and offset == 0

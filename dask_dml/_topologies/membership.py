@@ -21,7 +21,7 @@ from dask_dml.errors import StaleRunError, TransportError
 
 T = TypeVar("T")
 
-RENDEZVOUS = "directory"  # messages to this address go to `Rendezvous`, the registry of peers
+RENDEZVOUS = "rendezvous"  # messages to this address go to `Rendezvous`, the registry of peers
 # Timeout after which a request to the rendezvous is sent again, in seconds.
 _RENDEZVOUS_TIMEOUT_S = 2.0
 SNAPSHOT_TIMEOUT_S = 120.0  # for requests that carry parameters, which may be large

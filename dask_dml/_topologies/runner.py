@@ -94,7 +94,11 @@ class ClusterNetwork:
         if worker.status == Status.closed or is_loop_closed(worker):
             return Message("unknown")
         request = call_scheduler(
-            worker, "dml_directory", run=self.run, phase=self.phase, message=encode_message(message)
+            worker,
+            "dml_rendezvous",
+            run=self.run,
+            phase=self.phase,
+            message=encode_message(message),
         )
         future = in_loop(worker, asyncio.wait_for(request, timeout_s))
         try:

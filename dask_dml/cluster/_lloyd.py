@@ -126,14 +126,14 @@ class Assignment(Query[ClusterSums]):
 
 
 @dataclass(frozen=True, slots=True)
-class PartySums(ClusterSums):
+class SumsWithInertias(ClusterSums):
     """`ClusterSums` that also include the inertia of each cluster."""
 
     inertias: Array  # shape (k,)
 
 
 @dataclass(frozen=True, slots=True)
-class PartyAssignment(Query[PartySums]):
+class PartyAssignment(Query[SumsWithInertias]):
     """An `Assignment` for federated data, which withholds the sums of very small clusters.
 
     A sum over a single sample would reveal that sample. If a block has very few samples in a
@@ -147,7 +147,7 @@ class PartyAssignment(Query[PartySums]):
     what = "rows assigned to centers"
     is_aggregate = True
 
-    def __call__(self, block: Block) -> PartySums:
+    def __call__(self, block: Block) -> SumsWithInertias:
         weight = aligned_weight(block.sample_weight)
         k = len(self.centers)
         nearest = Nearest(block.X, self.centers, weight, self.origin)
@@ -160,7 +160,7 @@ class PartyAssignment(Query[PartySums]):
         clusters.weight[is_small] = 0
         clusters.sums[is_small] = 0
         inertias[is_small] = 0
-        return PartySums(clusters.weight, clusters.sums, clusters.inertia, inertias)
+        return SumsWithInertias(clusters.weight, clusters.sums, clusters.inertia, inertias)
 
 
 @dataclass(frozen=True, slots=True)

@@ -33,9 +33,9 @@ from dask_dml._utils.typing import Array
 from dask_dml.cluster._lloyd import (
     Nearest,
     PartyAssignment,
-    PartySums,
     SelectDistantRows,
     SelectedRows,
+    SumsWithInertias,
     choose_origin,
     compute_squared_distances,
     dense,
@@ -394,11 +394,11 @@ class Splitting(Solver[SplittingState]):
     def start(self) -> SplittingState:
         return SplittingState(centers=self._origin[None])
 
-    def ask(self, state: SplittingState) -> Query[PartySums]:
+    def ask(self, state: SplittingState) -> Query[SumsWithInertias]:
         return PartyAssignment(state.centers, self._origin)
 
     def tell(
-        self, state: SplittingState, query: Query[PartySums], result: PartySums
+        self, state: SplittingState, query: Query[SumsWithInertias], result: SumsWithInertias
     ) -> SplittingState:
         """Move the centers to their means, and drop empty clusters. Odd rounds also split some.
 

@@ -19,7 +19,7 @@ from dask_dml._compat.sklearn import check_monotonic_cst
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.query import Block
 from dask_dml._inputs.rows import Rows, open_rows
-from dask_dml._numerics.loss.losses import Link, Loss
+from dask_dml._numerics.loss.losses import LinkFunction, Loss
 from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense
 from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.block_source import ArraySource, Source
@@ -162,7 +162,7 @@ class TreeEstimator(RunParameters, Estimator):
         raise NotImplementedError
 
     @property
-    def _link(self) -> Link:
+    def _link(self) -> LinkFunction:
         """The link function. Raw predictions and SHAP values are on its scale, such as log-odds."""
         return self._get_loss().link
 

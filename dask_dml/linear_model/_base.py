@@ -39,12 +39,12 @@ from dask_dml.errors import DataWarning, IncompatibleError
 from dask_dml.linear_model._block_predictions import Finish, predict_labels
 from dask_dml.linear_model._fit import choose_sample_fraction, solve
 from dask_dml.linear_model._leakage import LeakageQuery
+from dask_dml.linear_model._minimization.auto import PRECONDITIONED_FEATURES
+from dask_dml.linear_model._minimization.executor_wrappers import WorkingSetSums
+from dask_dml.linear_model._minimization.minimize import Solution
+from dask_dml.linear_model._minimization.post_fit import bound_rounding
 from dask_dml.linear_model._objective.problem import SMALL_HESSIAN_COORDINATES, Problem
 from dask_dml.linear_model._predict import FittedLinearModel
-from dask_dml.linear_model._solvers.auto import PRECONDITIONED_FEATURES
-from dask_dml.linear_model._solvers.executor_wrappers import WorkingSetSums
-from dask_dml.linear_model._solvers.minimize import Solution
-from dask_dml.linear_model._solvers.post_fit import bound_rounding
 
 OWN_SOLVERS = ("auto", "newton", "block-newton", "lbfgs", "gd")
 # Solver names from scikit-learn and dask-ml are accepted and mapped to one of our solvers.

@@ -24,13 +24,13 @@ from dask_dml.core._run import Run
 from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._base import LinearEstimator
 from dask_dml.linear_model._fit import is_worth_solving, solve_sample
+from dask_dml.linear_model._minimization.builders import build_goal, build_proximal_newton
+from dask_dml.linear_model._minimization.cv_newton import GridState, JointNewton
+from dask_dml.linear_model._minimization.minimize import Minimization, Solution
+from dask_dml.linear_model._minimization.post_fit import recheck_certificate
 from dask_dml.linear_model._objective import folds
 from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
-from dask_dml.linear_model._solvers.builders import build_goal, build_proximal_newton
-from dask_dml.linear_model._solvers.cv_newton import GridState, JointNewton
-from dask_dml.linear_model._solvers.minimize import Minimization, Solution
-from dask_dml.linear_model._solvers.post_fit import recheck_certificate
 
 T = TypeVar("T")
 

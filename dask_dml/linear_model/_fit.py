@@ -3,7 +3,7 @@
 The subsample is copied to this process during the first pass over the data. Its optimum only
 approximates the optimum of the full data, so there is no point in solving it more precisely than
 its sampling error. Hessians computed on the subsample then speed up the fit on all rows; see
-`dask_dml.linear_model._solvers.subsampled`.
+`dask_dml.linear_model._minimization.subsampled`.
 
 References
 ----------
@@ -34,8 +34,7 @@ from dask_dml._solvers.protocol import EvaluationSpec, Optimizer, subsample_tole
 from dask_dml._utils.arrays import weights_or_ones
 from dask_dml._utils.typing import Array
 from dask_dml.core._run import Run
-from dask_dml.linear_model._objective.problem import SMALL_HESSIAN_COORDINATES, Problem
-from dask_dml.linear_model._solvers.auto import (
+from dask_dml.linear_model._minimization.auto import (
     Choice,
     choose_for_grid,
     choose_optimizer,
@@ -43,19 +42,20 @@ from dask_dml.linear_model._solvers.auto import (
     has_short_rows,
     needs_preconditioner,
 )
-from dask_dml.linear_model._solvers.builders import build_goal
-from dask_dml.linear_model._solvers.executor_wrappers import (
+from dask_dml.linear_model._minimization.builders import build_goal
+from dask_dml.linear_model._minimization.executor_wrappers import (
     LocalSample,
     PreconditionedSums,
     SampledSums,
 )
-from dask_dml.linear_model._solvers.minimize import Solution, minimize
-from dask_dml.linear_model._solvers.post_fit import (
+from dask_dml.linear_model._minimization.minimize import Solution, minimize
+from dask_dml.linear_model._minimization.post_fit import (
     certify_perfect_fit,
     recheck_certificate,
     with_likelihood,
 )
-from dask_dml.linear_model._solvers.two_level import build_preconditioner
+from dask_dml.linear_model._minimization.two_level import build_preconditioner
+from dask_dml.linear_model._objective.problem import SMALL_HESSIAN_COORDINATES, Problem
 
 # Default fraction of the rows in the subsample, and its maximum size in bytes.
 _SAMPLE_FRACTION = 1 / 32

@@ -40,12 +40,12 @@ from dask_dml.linear_model._base import (
     SolverParameters,
 )
 from dask_dml.linear_model._block_predictions import Finish
+from dask_dml.linear_model._minimization.builders import build_goal
+from dask_dml.linear_model._minimization.huber import NO_SCALE, PerspectiveNewton
+from dask_dml.linear_model._minimization.minimize import Solution
+from dask_dml.linear_model._minimization.quantile import SmoothingNewton
 from dask_dml.linear_model._objective.penalties import ElasticNetPenalty, L2Penalty, mix_penalties
 from dask_dml.linear_model._objective.problem import Problem, WidthProblem
-from dask_dml.linear_model._solvers.builders import build_goal
-from dask_dml.linear_model._solvers.huber import NO_SCALE, PerspectiveNewton
-from dask_dml.linear_model._solvers.minimize import Solution
-from dask_dml.linear_model._solvers.quantile import SmoothingNewton
 
 # For a non-convex objective, the optimality gap has no upper bound, so L-BFGS stops based on an
 # estimate of the gap. The tolerance is multiplied by this factor as a safety margin.

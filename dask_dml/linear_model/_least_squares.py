@@ -40,13 +40,13 @@ from dask_dml.linear_model._cross_validation import (
     penalty_values,
     read_penalties,
 )
+from dask_dml.linear_model._minimization.builders import NARROW_TERMS, build_proximal_newton
+from dask_dml.linear_model._minimization.cv_newton import GridState, JointNewton
+from dask_dml.linear_model._minimization.lasso_path import MeanProducts, squared_loss_after
+from dask_dml.linear_model._minimization.minimize import KnownMinimum, Minimization, Solution
 from dask_dml.linear_model._objective import folds
 from dask_dml.linear_model._objective.penalties import ElasticNetPenalty, mix_penalties
 from dask_dml.linear_model._objective.problem import Problem
-from dask_dml.linear_model._solvers.builders import NARROW_TERMS, build_proximal_newton
-from dask_dml.linear_model._solvers.cv_newton import GridState, JointNewton
-from dask_dml.linear_model._solvers.lasso_path import MeanProducts, squared_loss_after
-from dask_dml.linear_model._solvers.minimize import KnownMinimum, Minimization, Solution
 
 # With up to this many features, the first pass over the data also computes the features' second
 # moments. For more features, that matrix would be slow to send through the client. It is then

@@ -37,11 +37,11 @@ from dask_dml.linear_model._cross_validation import (
     penalty_values,
     read_penalties,
 )
+from dask_dml.linear_model._minimization.cv_newton import GridState, JointNewton
+from dask_dml.linear_model._minimization.minimize import KnownMinimum, Solution
 from dask_dml.linear_model._objective import folds
 from dask_dml.linear_model._objective.penalties import ElasticNetPenalty
 from dask_dml.linear_model._objective.problem import Problem
-from dask_dml.linear_model._solvers.cv_newton import GridState, JointNewton
-from dask_dml.linear_model._solvers.minimize import KnownMinimum, Solution
 
 # The `l1_ratio` implied by each value of the deprecated `penalty` parameter.
 _RATIOS: dict[str | None, float] = {"l1": 1.0, "l2": 0.0}
@@ -202,12 +202,12 @@ _PATH_TOL_FACTOR = 3e-3
 _ACCURACY = (None, "warn", "accuracy")
 
 _METRICS: dict[str, folds.FoldMetric] = {
-    "accuracy": folds.Accuracy(),
+    "accuracy": folds.FoldAccuracy(),
     "neg_log_loss": folds.NegativeLogLoss(),
     "neg_brier_score": folds.NegativeBrierScore(),
-    "average_precision": folds.AreaUnderCurve("average_precision"),
+    "average_precision": folds.FoldAreaUnderCurve("average_precision"),
     "f1": folds.F1(),
-    "roc_auc": folds.AreaUnderCurve("roc_auc"),
+    "roc_auc": folds.FoldAreaUnderCurve("roc_auc"),
 }
 # These metrics need a binary target, and treat the second class as positive.
 _BINARY_METRICS = ("average_precision", "f1", "roc_auc")

@@ -3,7 +3,7 @@
 Each split's test set becomes one fold, and each training set is a union of folds. One pass sums the
 loss and its derivatives over each fold separately. Adding up folds then gives these sums for every
 training set. Every model has the same objective as if it were fitted separately on its training
-set. See `_solvers.cv_newton` for the solver.
+set. See `_minimization.cv_newton` for the solver.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ from dask_dml.linear_model._base import LinearEstimator
 from dask_dml.linear_model._cross_validation import compute_grid_start
 from dask_dml.linear_model._least_squares import ElasticNet, Lasso, Ridge
 from dask_dml.linear_model._logistic import LogisticRegression
+from dask_dml.linear_model._minimization.cv_newton import GridState, JointNewton, TrainingSet
 from dask_dml.linear_model._objective import folds
 from dask_dml.linear_model._objective.problem import Problem
-from dask_dml.linear_model._solvers.cv_newton import GridState, JointNewton, TrainingSet
 
 # Candidate models can be fitted together, sharing each pass over the data, if they differ only in
 # these parameters.
@@ -65,7 +65,7 @@ _MAX_SCALE = 1e3
 
 # scikit-learn scorers that can be computed from sums over rows.
 SUMMED_SCORES = {
-    "accuracy": folds.Accuracy(),
+    "accuracy": folds.FoldAccuracy(),
     "neg_log_loss": folds.NegativeLogLoss(),
     "neg_mean_squared_error": folds.NegativeSquaredError(),
     "r2": folds.R2Score(),

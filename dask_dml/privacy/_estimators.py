@@ -47,7 +47,7 @@ from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError, DataWarning, IncompatibleError, LedgerError
 from dask_dml.metrics import accuracy_score, r2_score
 from dask_dml.privacy._features import PrivateFeatures
-from dask_dml.privacy._gate import Gate
+from dask_dml.privacy._gate import PrivacyGate
 from dask_dml.privacy._ledger import FitRecord
 from dask_dml.privacy._noise import to_rho
 from dask_dml.privacy._schema import (
@@ -201,7 +201,7 @@ class PrivateModel(Storable):
                 ):
                     # We charge only now, so that a missing column or cluster costs nothing.
                     record = X._ledger.charge(description, rho)
-                    gate = Gate(executor, X._ledger, record.number)
+                    gate = PrivacyGate(executor, X._ledger, record.number)
                     get_obstacle = partial(_give_up_if_released, X, record, runtime.faults.audit)
                     with (
                         _naming_unfinished_fit(X, record),
@@ -283,7 +283,7 @@ class PrivateModel(Storable):
         self,
         table: PrivateTable,
         fit: FitRecord,
-        gate: Gate,
+        gate: PrivacyGate,
         run_id: str,
         callbacks: Sequence[Callback],
     ) -> None:
@@ -617,7 +617,7 @@ def rebuild(table: PrivateTable, fit: int = -1) -> LogisticRegression | LinearRe
     model = model_class(
         epsilon=record.description["epsilon"], effects=record.description["effects"]
     )
-    replaying_gate = Gate(inner=None, ledger=table._ledger, fit=record.number)
+    replaying_gate = PrivacyGate(inner=None, ledger=table._ledger, fit=record.number)
     model._solve(table, record, replaying_gate, run_id="", callbacks=())
     return model
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pandas as pd
 from dask.delayed import Delayed, delayed
 
-from dask_dml._partitions.file_parts import CsvPart, File, ParquetPart, Partition
+from dask_dml._partitions.file_parts import CsvPart, File, FilePartition, ParquetPart
 from dask_dml._partitions.partition_size import check_parts_fit
 from dask_dml._tables.readers import csv
 from dask_dml._tables.readers.file_schema import VERBATIM, CsvOptions
@@ -89,7 +89,7 @@ def _split_csv(files: Sequence[File]) -> list[CsvPart]:
 
 def _read_csv(part: CsvPart, names: Sequence[str]) -> pd.DataFrame:
     present = [name for name in names if name in part.names or name in part.file.folders]
-    return csv.read_csv(Partition((part,)), present, dict.fromkeys(present, VERBATIM), attrs={})
+    return csv.read_csv(FilePartition((part,)), present, dict.fromkeys(present, VERBATIM), attrs={})
 
 
 def _read_parquet(part: ParquetPart, names: Sequence[str]) -> pd.DataFrame:

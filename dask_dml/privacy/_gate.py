@@ -14,7 +14,7 @@ from dask_dml.privacy._noise import add_noise
 from dask_dml.privacy._queries import LEDGER_NAMES, QUERIES, Whiten
 
 
-class Gate(Executor):
+class PrivacyGate(Executor):
     """An executor that runs only bounded queries, and returns only totals that are in the ledger.
 
     The noise is added here, once, after all blocks have been summed. Workers draw no noise, so

@@ -161,7 +161,7 @@ def test_a_fit_with_few_of_many_columns_resumes_too(is_logistic, tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("solver", ["lbfgs", "gd"])
 def test_a_gradient_method_without_certificate_resumes_too(solver, tmp_path, monkeypatch):
-    monkeypatch.setattr("dask_dml.linear_model._solvers.auto._HESSIAN_COORDINATES", 0)
+    monkeypatch.setattr("dask_dml.linear_model._minimization.auto._HESSIAN_COORDINATES", 0)
     model = LogisticRegression(solver=solver, tol=1e-6, runtime=LOCAL)
     expected = clone(model).fit(X, TWO)
     model.set_params(checkpoint=str(tmp_path / "fit"))

@@ -24,11 +24,11 @@ from dask_dml._solvers.linear_sums.block_sums import block_statistics
 from dask_dml._solvers.linear_sums.request import Request
 from dask_dml._solvers.newton import Newton
 from dask_dml.errors import DataError, FitError
+from dask_dml.linear_model._minimization.builders import build_goal
+from dask_dml.linear_model._minimization.minimize import minimize
 from dask_dml.linear_model._objective.folds import FoldEncoder, FoldRequest, consecutive_folds
 from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
-from dask_dml.linear_model._solvers.builders import build_goal
-from dask_dml.linear_model._solvers.minimize import minimize
 
 N = 1000
 P = 3

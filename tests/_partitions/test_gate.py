@@ -11,7 +11,7 @@ from dask.callbacks import Callback
 from support.clusters import DEADLINE_S
 
 import dask_dml as dml
-from dask_dml._partitions.buffer_manager import BufferManager, Gate, requeue_as
+from dask_dml._partitions.buffer_manager import BufferManager, MemoryGate, requeue_as
 from dask_dml._partitions.compute import compute, compute_tasks
 
 MB = 10**6
@@ -24,7 +24,7 @@ def gauge():
 
 @pytest.fixture
 def gate(gauge):
-    return Gate(gauge, clock=lambda: gauge.now_s)
+    return MemoryGate(gauge, clock=lambda: gauge.now_s)
 
 
 def run_reads(gate, gauge, growth_bytes, n_times=10, n_at_once=1):

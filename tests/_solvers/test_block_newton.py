@@ -15,8 +15,8 @@ from dask_dml._engine.solver import CONVERGED, MAX_ITER
 from dask_dml._numerics.loss.losses import LogisticLoss, MultinomialLoss, PoissonLoss, SquaredLoss
 from dask_dml._solvers.lbfgs import LBFGS, BlockNewton
 from dask_dml._solvers.newton import Newton
+from dask_dml.linear_model._minimization.auto import choose_for_grid
 from dask_dml.linear_model._objective.penalties import L2Penalty
-from dask_dml.linear_model._solvers.auto import choose_for_grid
 
 LOSSES = [LogisticLoss(), MultinomialLoss(3), SquaredLoss(), PoissonLoss()]
 

@@ -78,7 +78,7 @@ def test_points_at_which_the_objective_overflows_are_not_used():
 
 @pytest.mark.parametrize("solver", ["lbfgs", "gd"])
 def test_a_fit_with_too_many_coefficients_for_a_hessian_has_a_gap(solver, monkeypatch):
-    monkeypatch.setattr("dask_dml.linear_model._solvers.auto._HESSIAN_COORDINATES", 5)
+    monkeypatch.setattr("dask_dml.linear_model._minimization.auto._HESSIAN_COORDINATES", 5)
     rng = np.random.default_rng(0)
     X = rng.normal(size=(400, 12)) + 0.5
     y = (X @ rng.normal(size=12) + rng.logistic(size=400) > 1.0).astype(int)

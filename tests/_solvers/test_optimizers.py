@@ -20,8 +20,8 @@ from dask_dml._solvers.newton import Newton
 from dask_dml._solvers.protocol import EvaluationSpec
 from dask_dml._solvers.proximal_lbfgs import ProximalLBFGS
 from dask_dml._utils.serialization import encode
+from dask_dml.linear_model._minimization.subsampled import SubsampledNewton
 from dask_dml.linear_model._objective.penalties import L2Penalty
-from dask_dml.linear_model._solvers.subsampled import SubsampledNewton
 
 
 class RandomCase(Case):
@@ -177,7 +177,7 @@ def test_a_gap_by_the_hessian_of_some_rows_is_never_below_the_true_one(shares, *
     assume(not drawn["is_collinear"] or drawn["C"] <= 1.0 or drawn["spread"] == 0)
     case = RandomCase(n=500, p=4, **drawn)
     # If rounds cost nothing, the solver forms Hessians of no more rows than it needs.
-    with mock.patch("dask_dml.linear_model._solvers.subsampled._ROUND_ENTRIES", 0.0):
+    with mock.patch("dask_dml.linear_model._minimization.subsampled._ROUND_ENTRIES", 0.0):
         case.check_gaps(subsampled(case.goal(max_iter=500), shares, 500))
 
 

@@ -14,8 +14,8 @@ from support.solving import Case
 
 from dask_dml._numerics.loss.losses import LogisticLoss, SquaredLoss
 from dask_dml.linear_model import ElasticNet, Lasso, LogisticRegression
+from dask_dml.linear_model._minimization.builders import build_proximal_newton
 from dask_dml.linear_model._objective.penalties import ElasticNetPenalty
-from dask_dml.linear_model._solvers.builders import build_proximal_newton
 
 
 def made(n, p, n_informative=8, seed=0):

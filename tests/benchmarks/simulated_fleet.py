@@ -27,7 +27,7 @@ from figures import Figure, Part
 from dask_dml._distributed import context
 from dask_dml._distributed import executor as execution
 from dask_dml._distributed.block_manager import _BlockData
-from dask_dml._distributed.link import Link
+from dask_dml._distributed.link import ClientLink
 from dask_dml._distributed.rpc import (
     RoundRequest,
     RPCResult,
@@ -128,7 +128,7 @@ def open_executor(workers: list[str], stack: ExitStack) -> execution.ClusterExec
     }
     stack.enter_context(patch.multiple(execution, **stand_ins))
     stack.enter_context(patch.object(context, "shorten_batch_interval", nullcontext))
-    stack.enter_context(patch.object(context, "measure_link", lambda *_: Link(0.0)))
+    stack.enter_context(patch.object(context, "measure_link", lambda *_: ClientLink(0.0)))
     stack.enter_context(
         patch.object(execution.Scope, "open_monitor", lambda *_: nullcontext(monitor))
     )

@@ -20,7 +20,7 @@ from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.query import Query, Step
 from dask_dml.errors import BudgetError, DataError, IncompatibleError
 from dask_dml.privacy import _queries, _schema, _table
-from dask_dml.privacy._gate import Gate
+from dask_dml.privacy._gate import PrivacyGate
 from dask_dml.privacy._queries import QUERIES, SENSITIVITY, ColumnHistograms, Residuals, Whiten
 
 PATIENTS = make_patients(3000)
@@ -40,8 +40,13 @@ def record_fit(ledger, target, unit):
     """Fit a model, and return its schema and everything that it asked for."""
     asked = []
     with pytest.MonkeyPatch.context() as patch:
-        for name, method in {"run_round": Gate.run_round, "derive": Gate.derive}.items():
-            patch.setattr(Gate, name, lambda *args, _m=method: asked.append(args[1]) or _m(*args))
+        for name, method in {
+            "run_round": PrivacyGate.run_round,
+            "derive": PrivacyGate.derive,
+        }.items():
+            patch.setattr(
+                PrivacyGate, name, lambda *args, _m=method: asked.append(args[1]) or _m(*args)
+            )
         model = MODELS[target](epsilon=5.0).fit(open_table(PATIENTS, ledger, unit=unit), target)
     return model._columns | {target: model._target}, asked
 
@@ -158,7 +163,7 @@ def test_the_gate_refuses_all_but_bounded_queries_that_were_paid_for(tmp_path):
     table = open_table(PATIENTS, tmp_path / "ledger")
     fit = table._ledger.charge({}, 0.01)
     with closing(LocalExecutor(table._open(table._schema, None))) as executor:
-        gate = Gate(executor, table._ledger, fit.number)
+        gate = PrivacyGate(executor, table._ledger, fit.number)
         for attempt in (
             lambda: gate.run_round(Rows()),
             lambda: gate.run_round(Unbounded(0.001, [0], [[]])),

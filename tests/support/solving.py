@@ -13,9 +13,9 @@ from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._solvers.linear_sums.block_sums import block_statistics
 from dask_dml._solvers.protocol import EvaluationSpec
 from dask_dml._utils.serialization import Encoded, decode, encode, from_bytes, to_bytes
+from dask_dml.linear_model._minimization.builders import build_goal
 from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
-from dask_dml.linear_model._solvers.builders import build_goal
 
 SQUARES = L2Penalty(1.0)
 

@@ -25,7 +25,7 @@ _MIN_CLASS_FREQUENCY = float(np.exp(-30.0))
 _CALL = "loss(y, raw_prediction)"  # how messages refer to a user's loss
 
 # A link function maps predictions to raw predictions; see `Loss.inverse_link`.
-Link = Literal["identity", "log", "logit", "vote"]
+LinkFunction = Literal["identity", "log", "logit", "vote"]
 
 
 class LossTerms(NamedTuple):
@@ -93,7 +93,7 @@ class Loss:
     has_relative_hessian = False
     has_width = False
     has_dispersion = False
-    link: ClassVar[Link] = "identity"
+    link: ClassVar[LinkFunction] = "identity"
     family: ClassVar[str | None] = None
 
     @property
@@ -229,7 +229,7 @@ class DevianceLoss(Loss):
         return max(2.0 - self.power, self.power - 1.0)
 
     @property
-    def link(self) -> Link:  # type: ignore[override]
+    def link(self) -> LinkFunction:  # type: ignore[override]
         return "log" if self.is_log else "identity"
 
     def inverse_link(self, raw_prediction: Array) -> Array:
@@ -459,7 +459,7 @@ class CustomLoss(Loss):
         return self.log_loss is not None
 
     @property
-    def link(self) -> Link:  # type: ignore[override]
+    def link(self) -> LinkFunction:  # type: ignore[override]
         return "identity" if self.log_loss is None else self.log_loss.link
 
     def inverse_link(self, raw_prediction: Array) -> Array:

@@ -25,7 +25,7 @@ import pyarrow as pa
 import pyarrow.csv
 from numpy.typing import NDArray
 
-from dask_dml._partitions.file_parts import CsvPart, File, Partition
+from dask_dml._partitions.file_parts import CsvPart, File, FilePartition
 from dask_dml._partitions.values.parse_text import FALSE, TRUE
 from dask_dml._tables.readers.file_schema import (
     VERBATIM,
@@ -353,7 +353,7 @@ def _drop_literal_quotes(
 
 
 def read_csv(
-    partition: Partition[CsvPart],
+    partition: FilePartition[CsvPart],
     columns: Sequence[str],
     types: Mapping[str, ColumnType],
     attrs: Mapping[Any, str],

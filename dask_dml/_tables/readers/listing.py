@@ -68,7 +68,7 @@ _PARTITION_NAME = re.compile(r"([^/=]+)=[^/]*/")
 _Listing = Mapping[str, Mapping[str, Any]]
 
 
-class _Selection(NamedTuple):
+class _FoundFiles(NamedTuple):
     files: list[File]
     skipped: Sequence[str] = ()  # names of files that may hold rows too
 
@@ -164,19 +164,19 @@ def _locate(url: str, storage_options: Mapping[str, Any] | None) -> File:
 
 def _list_source(
     source: File, given_format: Format | None, version: int | None, row_filter: RowFilter
-) -> _Selection:
+) -> _FoundFiles:
     """List the files that one path, pattern or folder stands for."""
     filesystem = source.filesystem
-    selection = _Selection([])
+    selection = _FoundFiles([])
     with explain_access_errors(source.url, filesystem.storage_options):
         if is_glob(source.path):
-            selection = _Selection(_match_pattern(source))
+            selection = _FoundFiles(_match_pattern(source))
         elif _is_folder(source, status := _look_up(source)):
             if is_delta_table(source):
-                return _Selection(list_delta_files(source, version, row_filter))
+                return _FoundFiles(list_delta_files(source, version, row_filter))
             selection = _read_folder(source, given_format)
         elif status:
-            selection = _Selection([_make_file(source, source.path, status)])
+            selection = _FoundFiles([_make_file(source, source.path, status)])
     if not selection.files:
         raise IngestError(
             f"no file matches {source.url}: check the path, and that its files have been written. "
@@ -231,7 +231,7 @@ def _match_pattern(source: File) -> list[File]:
     return files
 
 
-def _read_folder(source: File, given_format: Format | None) -> _Selection:
+def _read_folder(source: File, given_format: Format | None) -> _FoundFiles:
     """List a folder's tables. With a ``given_format``, files are read whatever their suffix."""
     listing = source.filesystem.find(source.path, detail=True)
     visible = _discover(source, source.path, listing)
@@ -253,7 +253,7 @@ def _read_folder(source: File, given_format: Format | None) -> _Selection:
     underscored = [name for name in names if name[:1] == "_" and plain_suffix(name) in SUFFIXES]
     links = (path for path, status in listing.items() if status.get("islink"))
     linked_folders = filter(source.filesystem.isdir, links)
-    return _Selection(
+    return _FoundFiles(
         tables, skipped=[*linked_folders, *filter(_MAY_HOLD_ROWS.fullmatch, others), *underscored]
     )
 

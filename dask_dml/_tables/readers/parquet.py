@@ -20,8 +20,8 @@ from numpy.typing import NDArray
 
 from dask_dml._partitions.file_parts import (
     File,
+    FilePartition,
     ParquetPart,
-    Partition,
     estimate_decoded_bytes,
     map_files,
     sample_text,
@@ -317,7 +317,7 @@ def make_filter_schema(
 # -- the rows -------------------------------------------------------------------------------------
 
 
-class StoredRows(NamedTuple):
+class FileRows(NamedTuple):
     """Rows in the types of their file, and their labels in the table."""
 
     file: File
@@ -336,7 +336,7 @@ def _download_if_tiny(part: ParquetPart) -> bytes:
     return content
 
 
-def read_stored(part: ParquetPart, columns: Collection[str], content: bytes = b"") -> StoredRows:
+def read_stored(part: ParquetPart, columns: Collection[str], content: bytes = b"") -> FileRows:
     """Read those of the columns that a file or its ``content`` has, without deleted rows."""
     file = part.file
     is_local = isinstance(file.filesystem, LocalFileSystem)
@@ -360,10 +360,10 @@ def read_stored(part: ParquetPart, columns: Collection[str], content: bytes = b"
         arrays[str(numbering.name)] = pa.chunked_array([numbers])
     labels = pd.RangeIndex(part.first_label, part.first_label + part.max_rows)
     if not file.deleted_rows:
-        return StoredRows(file, arrays, labels)
+        return FileRows(file, arrays, labels)
     is_kept = file.mask_kept_rows(metadata.num_rows)[_locate_rows(part, metadata)]
     kept = {name: values.filter(is_kept) for name, values in arrays.items()}
-    return StoredRows(file, kept, labels[is_kept])
+    return FileRows(file, kept, labels[is_kept])
 
 
 def _locate_rows(part: ParquetPart, metadata: pq.FileMetaData) -> NDArray[np.int64]:
@@ -375,7 +375,7 @@ def _locate_rows(part: ParquetPart, metadata: pq.FileMetaData) -> NDArray[np.int
 
 
 def read_parquet(
-    partition: Partition[ParquetPart],
+    partition: FilePartition[ParquetPart],
     columns: Sequence[str],
     schema: TableSchema,
     row_filter: RowFilter,
@@ -402,7 +402,7 @@ def read_parquet(
     return _build_frame(arrays, labels, schema)[list(columns)]
 
 
-def _join_column(pieces: Sequence[StoredRows], name: str, schema: TableSchema) -> pa.ChunkedArray:
+def _join_column(pieces: Sequence[FileRows], name: str, schema: TableSchema) -> pa.ChunkedArray:
     """Concatenate a column in the table's type, or as text if only directories have it."""
     field = pa.field(name, pa.string()) if name in schema.of_folders else schema.types.field(name)
     chunks: list[pa.Array] = []

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import accumulate
 
-from dask_dml._partitions.file_parts import CsvPart, Part, Partition
+from dask_dml._partitions.file_parts import CsvPart, FilePartition, Part
 from dask_dml._partitions.shuffle.plan import group_neighbors
 from dask_dml._partitions.values.parse_warnings import warn_of_data
 from dask_dml._utils.storage_requests import MAX_REQUESTS
@@ -19,14 +19,14 @@ MERGED_BYTES = 4 * 2**20
 
 def plan_partitions(
     parts: Sequence[Part], part_bytes: int | None
-) -> tuple[list[Partition[Part]], tuple[int, ...]]:
+) -> tuple[list[FilePartition[Part]], tuple[int, ...]]:
     """Merge tiny files, and return at least one partition, and Dask's divisions of the labels.
 
     ``part_bytes`` limits ``decoded_bytes`` in place of `MERGED_BYTES`, if the user has chosen it.
     """
     with_rows = [part for part in parts if part.max_rows]
     if not with_rows:
-        return [Partition(())], (0, 0)
+        return [FilePartition(())], (0, 0)
     *first_labels, n_labels = accumulate((part.max_rows for part in with_rows), initial=0)
     labeled = [
         replace(part, first_label=label)
@@ -51,4 +51,4 @@ def plan_partitions(
     ]
     spans: list[slice] = list(group_neighbors(sizes_bytes, max_size=merged_bytes))
     divisions = (*(first_labels[span.start] for span in spans), n_labels - 1)
-    return [Partition(tuple(labeled[span])) for span in spans], divisions
+    return [FilePartition(tuple(labeled[span])) for span in spans], divisions

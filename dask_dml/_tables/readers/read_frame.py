@@ -20,7 +20,7 @@ from dask.utils import parse_bytes
 from dask_dml._compat.stdlib import ordering_catchers
 from dask_dml._faults.scope import using_cluster
 from dask_dml._partitions.compute import compute, compute_sum, key_about
-from dask_dml._partitions.file_parts import CsvPart, File, Partition, map_files
+from dask_dml._partitions.file_parts import CsvPart, File, FilePartition, map_files
 from dask_dml._partitions.partition_size import check_parts_fit
 from dask_dml._partitions.shuffle.plan import group_neighbors
 from dask_dml._partitions.values.notation import Notation, as_attrs
@@ -78,7 +78,7 @@ class OpenedTable(NamedTuple):
     """
 
     frame: Any
-    partitions: Sequence[Partition[Any]]
+    partitions: Sequence[FilePartition[Any]]
     read_verbatim: Callable[..., pd.DataFrame]
 
 
@@ -424,7 +424,7 @@ def _open_csv(
         "filter_types": choose_filter_types(scan),
     }
     partitions, divisions = plan_partitions(scan.parts if selected else [], heads[0].part_bytes)
-    meta = read(Partition(()), names, **arguments)
+    meta = read(FilePartition(()), names, **arguments)
     frame = dd.from_map(
         read, partitions, columns=names, meta=meta, divisions=divisions, **arguments
     )
@@ -592,7 +592,7 @@ def _open_parquet(
         partitions,
         columns=names,
         schema=schema,
-        meta=clear_known_categories(read(Partition(()), names, schema, **filtering)),
+        meta=clear_known_categories(read(FilePartition(()), names, schema, **filtering)),
         divisions=divisions if schema.index is None else None,
         **filtering,
     )

@@ -31,11 +31,11 @@ from dask_dml.linear_model._asynchronous.incremental_newton import (
     choose_ridge,
 )
 from dask_dml.linear_model._asynchronous.peers import PeerFit
+from dask_dml.linear_model._minimization.auto import choose_around_async
+from dask_dml.linear_model._minimization.builders import build_goal
+from dask_dml.linear_model._minimization.minimize import Solution, minimize
+from dask_dml.linear_model._minimization.subsampled import GRAM_COST, growing_fractions
 from dask_dml.linear_model._objective.problem import Problem
-from dask_dml.linear_model._solvers.auto import choose_around_async
-from dask_dml.linear_model._solvers.builders import build_goal
-from dask_dml.linear_model._solvers.minimize import Solution, minimize
-from dask_dml.linear_model._solvers.subsampled import GRAM_COST, growing_fractions
 
 # Maximum number of coefficients in an asynchronous fit, which stores a dense d x d Hessian.
 _MAX_COORDINATES = 4000

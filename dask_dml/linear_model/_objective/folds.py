@@ -472,7 +472,7 @@ class FoldMetric:
 
 
 @dataclass(frozen=True, slots=True)
-class Accuracy(FoldMetric):
+class FoldAccuracy(FoldMetric):
     """Fraction of samples that are classified correctly."""
 
     def values(self, raw_prediction: Array, target: NDArray[np.generic]) -> Array:
@@ -561,7 +561,7 @@ class R2Score(FoldMetric):
 
 
 @dataclass(frozen=True, slots=True)
-class AreaUnderCurve(FoldMetric):
+class FoldAreaUnderCurve(FoldMetric):
     """Area under the ROC or precision-recall curve, which depends on the ranking of all rows."""
 
     name: str  # a field of `Areas`
@@ -603,7 +603,7 @@ class ValidationRequest(EncodedQuery[Any]):
     @classmethod
     def create(cls, metric: FoldMetric, theta: Array, center: Array, n_rows: int) -> Self:
         """Return a request whose answer does not grow with the ``n_rows`` of all folds."""
-        if isinstance(metric, AreaUnderCurve):
+        if isinstance(metric, FoldAreaUnderCurve):
             n_folds, n_models = theta.shape[:2]
             grid = ScoreGrid.for_size(n_rows / n_folds, n_tables=n_folds * n_models)
             metric = replace(metric, grid=grid)
@@ -613,7 +613,7 @@ class ValidationRequest(EncodedQuery[Any]):
 
     @property
     def is_bulky(self) -> bool:  # type: ignore[override]
-        return isinstance(self.metric, AreaUnderCurve)
+        return isinstance(self.metric, FoldAreaUnderCurve)
 
     @property
     def is_aggregate(self) -> bool:  # type: ignore[override]

@@ -25,7 +25,7 @@ from dask_dml._solvers.linear_sums.block_sums import block_statistics
 from dask_dml._solvers.linear_sums.request import Request
 from dask_dml.errors import DataError
 from dask_dml.linear_model import LogisticRegression
-from dask_dml.linear_model._objective.folds import Accuracy, ValidationRequest
+from dask_dml.linear_model._objective.folds import FoldAccuracy, ValidationRequest
 from dask_dml.naive_bayes import GaussianNB
 
 LOSSES = [
@@ -141,7 +141,7 @@ def test_sparse_validation_rows_are_scored_like_dense_ones(loss, monkeypatch):
     dense = X.toarray()
     target = target_of(loss, y)
     theta = 0.3 * np.random.default_rng(0).normal(size=(2, 4, loss.n_outputs, 13))
-    asked = ValidationRequest(Accuracy(), theta, np.full(12, 0.3))
+    asked = ValidationRequest(FoldAccuracy(), theta, np.full(12, 0.3))
     held_out = FoldAssignment(np.arange(700) % 2, weight)
     expected = asked.evaluate(EncodedBlock(dense, target, None, held_out))
     monkeypatch.setattr(scipy.sparse.csr_array, "toarray", None)

@@ -30,7 +30,7 @@ from dask_dml._numerics.loss.losses import (
 from dask_dml._solvers.linear_sums.block_sums import block_statistics
 from dask_dml._solvers.linear_sums.request import Request
 from dask_dml.linear_model._objective.folds import (
-    Accuracy,
+    FoldAccuracy,
     NegativeBrierScore,
     NegativeLogLoss,
     R2Score,
@@ -258,7 +258,7 @@ for loss in (LogisticLoss(), MultinomialLoss(3), losses[-1]):
     whole = np.float64(sums.loss).tobytes() + sums.gradient.tobytes() + sums.gram.tobytes()
     found[f"sparse {loss}"] = hashlib.sha256(whole).hexdigest()
 held_out = FoldAssignment(np.arange(3000) % 3, X[:3000] + 0.6)
-metrics = [Accuracy(), NegativeLogLoss(), NegativeBrierScore(), NegativeSquaredError(),
+metrics = [FoldAccuracy(), NegativeLogLoss(), NegativeBrierScore(), NegativeSquaredError(),
     R2Score()]
 for metric, n_outputs in itertools.product(metrics, (1, 3)):
     theta = np.sin(np.arange(3 * 4 * n_outputs * 21.0) % 97).round(3).reshape(3, 4, n_outputs, 21)
@@ -291,7 +291,7 @@ def test_results_are_identical_on_other_cpus():
     assert older == hash_sums()
 
 
-METRICS = [Accuracy(), NegativeLogLoss(), NegativeBrierScore(), R2Score()]
+METRICS = [FoldAccuracy(), NegativeLogLoss(), NegativeBrierScore(), R2Score()]
 
 
 @pytest.mark.parametrize("metric", METRICS, ids=repr)
@@ -315,6 +315,6 @@ def test_scores_of_validation_rows_are_those_of_numpy_for_every_memory_layout(me
     scores = design @ theta[1].reshape(-1, 13).T
     expected = metric.sums(scores.reshape(450, 5, n_outputs), y[rows], weight[rows])
     np.testing.assert_allclose(metric.value(found)[1:], metric.value([expected]), rtol=1e-12)
-    if isinstance(metric, Accuracy):
+    if isinstance(metric, FoldAccuracy):
         best = scores.reshape(450, 5, n_outputs).argmax(axis=2) if n_outputs == 3 else scores > 0.0
         np.testing.assert_allclose(found[1][:, 0], weight[rows] @ (best == y[rows][:, None]))

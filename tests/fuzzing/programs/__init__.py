@@ -24,7 +24,7 @@ from sklearn.base import is_classifier, is_clusterer
 from sklearn.pipeline import Pipeline
 
 import dask_dml as dml
-from dask_dml._distributed.link import Link
+from dask_dml._distributed.link import ClientLink
 from dask_dml._jobs import placement
 from dask_dml._partitions import compute
 
@@ -60,7 +60,9 @@ def attempt(random, folder) -> None:
             place.enter_context(dask.config.set({"dml.small-bytes": 0}))
             if random.random() < 0.5:  # The client seems to be far away, so workers drive the fits.
                 place.enter_context(patch.object(placement, "runs_its_workers", lambda _: False))
-                place.enter_context(patch.object(placement, "measure_link", lambda _: Link(0.03)))
+                place.enter_context(
+                    patch.object(placement, "measure_link", lambda _: ClientLink(0.03))
+                )
         if random.random() < 0.5:  # The models seem to be large, so each gets a task of its own.
             place.enter_context(patch.object(compute, "INLINE_BYTES", 0))
         Program(random, folder).run(without=IN_PROCESS_ONLY if is_on_cluster else ())

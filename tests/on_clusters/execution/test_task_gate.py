@@ -16,7 +16,7 @@ from support.clusters import DEADLINE_S, wait_until
 import dask_dml as dml
 from dask_dml._faults.worker_plugins import _pickle_gate
 from dask_dml._partitions import task_gate
-from dask_dml._partitions.buffer_manager import Gate, ProcessGauge, get_buffer_manager
+from dask_dml._partitions.buffer_manager import MemoryGate, ProcessGauge, get_buffer_manager
 
 pytestmark = pytest.mark.slow
 
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture
 def client(monkeypatch):
     """A supervised cluster, whose only worker is about to join and has no room."""
-    monkeypatch.setattr(Gate, "count_fitting", lambda *_: 0)
+    monkeypatch.setattr(MemoryGate, "count_fitting", lambda *_: 0)
     options = {"threads_per_worker": 4, "resources": {"GPU": 4}, "dashboard_address": ":0"}
     with Client(processes=False, n_workers=0, **options) as client, dml.supervise():
         yield client

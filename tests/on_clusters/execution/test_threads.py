@@ -25,7 +25,7 @@ import dask_dml as dml
 from dask_dml._distributed.executor import ClusterExecutor
 from dask_dml._engine.held_chunks import HeldChunk
 from dask_dml._partitions.block_source import dask_source
-from dask_dml._partitions.buffer_manager import Gate
+from dask_dml._partitions.buffer_manager import MemoryGate
 from dask_dml._partitions.compute import snapshot_function
 from dask_dml.callbacks import RoundEnded
 from dask_dml.core import Query, Step
@@ -192,7 +192,7 @@ def test_threads_take_turns_to_read_if_memory_is_short(mixed, monkeypatch, tmp_p
     readers = {name: threading.Semaphore() for name in THREADS}
     overlaps = []
     hook.call = read_slowly
-    monkeypatch.setattr(Gate, "count_fitting", lambda *_: 0)
+    monkeypatch.setattr(MemoryGate, "count_fitting", lambda *_: 0)
     X, _ = make_data((50,) * N_THREADS)
     dd.from_dask_array(X, columns=list("abcy")).to_parquet(tmp_path)
     table = dd.read_parquet(tmp_path)

@@ -29,7 +29,7 @@ from support.jobs import (
 )
 
 import dask_dml as dml
-from dask_dml._distributed.link import Link
+from dask_dml._distributed.link import ClientLink
 from dask_dml._jobs import placement
 from dask_dml.errors import ClusterError, PerformanceWarning
 from dask_dml.linear_model import Ridge
@@ -135,7 +135,7 @@ def test_busy_workers_hold_up_neither_a_jobs_own_job_nor_a_blocking_fit(
     assert outer.result(DEADLINE_S).value_ == pytest.approx([1.0])
     jobs.append(submit_function(wait))
     monkeypatch.setattr(placement, "runs_its_workers", lambda _: False)
-    monkeypatch.setattr(placement, "measure_link", lambda _: Link(0.03))
+    monkeypatch.setattr(placement, "measure_link", lambda _: ClientLink(0.03))
     monkeypatch.setattr(placement, "_MAX_QUEUE_S", 0.1)
     with pytest.warns(PerformanceWarning, match="every worker drives another job"):
         Ridge().fit(problem.lazy(problem.X), problem.number)

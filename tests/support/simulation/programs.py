@@ -24,7 +24,7 @@ from dask_dml._topologies.membership import (
 from dask_dml._transport.message import Message
 from dask_dml._transport.rendezvous import Rendezvous
 from dask_dml.linear_model._asynchronous.block_gradients import BlockEvaluation
-from dask_dml.linear_model._solvers.subsampled import GRAM_COST
+from dask_dml.linear_model._minimization.subsampled import GRAM_COST
 from support.simulation.clock import VirtualClock
 
 

@@ -23,14 +23,14 @@ from dask_dml._solvers.gap import certify_newton_step, nearly_collinear, null_di
 from dask_dml._solvers.linear_sums.block_sums import Statistics
 from dask_dml._solvers.protocol import Evaluation, EvaluationSpec, Goal, OptimizerState
 from dask_dml._utils.typing import Array
+from dask_dml.linear_model._minimization.builders import build_goal
+from dask_dml.linear_model._minimization.minimize import Solution
 from dask_dml.linear_model._objective.likelihood import (
     ExpectedHessian,
     Likelihood,
     LikelihoodConstant,
 )
 from dask_dml.linear_model._objective.problem import Problem
-from dask_dml.linear_model._solvers.builders import build_goal
-from dask_dml.linear_model._solvers.minimize import Solution
 
 _EPS = float(np.finfo(np.float64).eps)
 _MIN_SQUARE = float(np.finfo(np.float64).tiny)  # smaller squares are subnormal and lose precision

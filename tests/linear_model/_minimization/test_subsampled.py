@@ -12,7 +12,7 @@ from dask_dml._engine.solver import CONVERGED
 from dask_dml._solvers.lbfgs import LBFGS
 from dask_dml._solvers.protocol import Evaluation, Goal
 from dask_dml.linear_model import LogisticRegression
-from dask_dml.linear_model._solvers.subsampled import SubsampledNewton, growing_fractions
+from dask_dml.linear_model._minimization.subsampled import SubsampledNewton, growing_fractions
 
 GOAL = Goal(1e-8, 100, 1.0, np.ones(4), np.zeros(4))
 

@@ -13,10 +13,10 @@ from dask_dml._engine.data_summary import EncodedBlock, EncodeTarget, FoldAssign
 from dask_dml._numerics.loss.losses import LogisticLoss, MultinomialLoss, SquaredLoss
 from dask_dml._solvers.newton import Newton
 from dask_dml._solvers.protocol import EvaluationSpec
+from dask_dml.linear_model._minimization.builders import build_proximal_newton
+from dask_dml.linear_model._minimization.cv_newton import JointNewton
 from dask_dml.linear_model._objective.folds import FoldEncoder, FoldRequest, NegativeLogLoss
 from dask_dml.linear_model._objective.penalties import ElasticNetPenalty, L2Penalty
-from dask_dml.linear_model._solvers.builders import build_proximal_newton
-from dask_dml.linear_model._solvers.cv_newton import JointNewton
 
 P = 3
 N_FOLDS = 3

@@ -21,14 +21,14 @@ from dask_dml._solvers.newton import Newton, SampleNewton
 from dask_dml._solvers.protocol import Goal, Optimizer, subsample_tolerance
 from dask_dml._solvers.proximal_lbfgs import ProximalLBFGS
 from dask_dml._utils.typing import Array
-from dask_dml.linear_model._objective.problem import Problem
-from dask_dml.linear_model._solvers.builders import build_goal, build_proximal_newton
-from dask_dml.linear_model._solvers.subsampled import SubsampledNewton, growing_fractions
-from dask_dml.linear_model._solvers.two_level import (
+from dask_dml.linear_model._minimization.builders import build_goal, build_proximal_newton
+from dask_dml.linear_model._minimization.subsampled import SubsampledNewton, growing_fractions
+from dask_dml.linear_model._minimization.two_level import (
     MIN_CURVATURE_RATIO,
     TwoLevelPreconditioner,
     compute_curvature_ratios,
 )
+from dask_dml.linear_model._objective.problem import Problem
 
 # Newton's method is faster than L-BFGS for up to this many coefficients. The limit is lower for
 # multiclass problems, as the cost of a Hessian grows with both features and classes.

@@ -17,10 +17,10 @@ from dask_dml._solvers.gradient_descent import GradientDescent
 from dask_dml._solvers.lbfgs import LBFGS, BlockNewton
 from dask_dml._solvers.newton import Newton
 from dask_dml._solvers.proximal_lbfgs import ProximalLBFGS
+from dask_dml.linear_model._minimization import auto as choice
+from dask_dml.linear_model._minimization.auto import choose_for_grid, choose_optimizer
 from dask_dml.linear_model._objective.penalties import ElasticNetPenalty, L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
-from dask_dml.linear_model._solvers import auto as choice
-from dask_dml.linear_model._solvers.auto import choose_for_grid, choose_optimizer
 
 
 def problem(n_terms, *, n_rows=50, loss=None, penalty=None, intercept=False):
