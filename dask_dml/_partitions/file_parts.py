@@ -24,7 +24,7 @@ from fsspec.spec import AbstractBufferedFile
 from fsspec.utils import infer_compression
 from numpy.typing import NDArray
 
-from dask_dml._partitions.shuffle.plan import group_neighbors
+from dask_dml._utils.batches import group_neighbors
 from dask_dml._utils.storage_requests import map_requests
 from dask_dml.errors import IngestError
 

@@ -1,6 +1,6 @@
 """Dividing rows, or any sequence, into consecutive parts."""
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate, pairwise
 from typing import Any, Protocol, Self, TypeVar
 
@@ -59,6 +59,22 @@ def chunk_edges(lengths: Iterable[int]) -> tuple[int, ...]:
 def consecutive_slices(lengths: Iterable[int]) -> list[slice]:
     """Return the slices of consecutive chunks, such as 0:2 and 2:5 for the lengths (2, 3)."""
     return [slice(start, stop) for start, stop in pairwise(chunk_edges(lengths))]
+
+
+def group_neighbors(sizes: Sequence[float], max_size: float) -> Iterator[slice]:
+    """Yield slices of consecutive items whose sizes add up to at most ``max_size``.
+
+    An item that is larger than that gets a slice of its own.
+    """
+    start = 0
+    total = 0.0
+    for index, size in enumerate(sizes):
+        if index > start and total + size > max_size:
+            yield slice(start, index)
+            start = index
+            total = 0.0
+        total += size
+    yield slice(start, len(sizes))
 
 
 def even_edges(length: int, n_chunks: int) -> list[int]:

@@ -31,9 +31,14 @@ from dask_dml._partitions.conversion import lazy_arrays, refuse_missing, unwrap_
 from dask_dml._partitions.coordinates import check_same_coordinates, check_same_rows
 from dask_dml._partitions.dask_arrays import delayed_chunks, known_lengths
 from dask_dml._partitions.parties.results import is_federated
-from dask_dml._partitions.shuffle.plan import group_neighbors
 from dask_dml._partitions.values.dtypes import plain_values
-from dask_dml._utils.batches import batch_slices, chunk_edges, even_edges, iter_batches
+from dask_dml._utils.batches import (
+    batch_slices,
+    chunk_edges,
+    even_edges,
+    group_neighbors,
+    iter_batches,
+)
 from dask_dml.errors import DataError
 
 T = TypeVar("T")

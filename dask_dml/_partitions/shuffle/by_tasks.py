@@ -18,11 +18,10 @@ from dask_dml._partitions.dask_arrays import select_item
 from dask_dml._partitions.shuffle.plan import (
     RoutedRows,
     ShufflePlan,
-    group_neighbors,
     stack_blocks,
     take_block_rows,
 )
-from dask_dml._utils.batches import iter_batches
+from dask_dml._utils.batches import group_neighbors, iter_batches
 
 # A stage cuts its inputs into at most this many pieces. More blocks take several stages, so that
 # the number of tasks does not grow with the square of theirs.

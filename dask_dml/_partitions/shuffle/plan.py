@@ -8,7 +8,7 @@ a row's place depends only on its position in the data, not on the chunk that it
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -25,7 +25,7 @@ from dask_dml._numerics.matrix.operations import (
 )
 from dask_dml._partitions.block_source import RawBlock, Source, make_raw_block
 from dask_dml._partitions.chunking import BLOCK_BYTES, ceil_divide, split_evenly
-from dask_dml._utils.batches import chunk_edges
+from dask_dml._utils.batches import chunk_edges, group_neighbors
 from dask_dml.errors import DataError
 
 # Small chunks are merged into this many blocks, since an average of many short runs of SGD gets
@@ -147,22 +147,6 @@ class ShufflePlan:
         ]
         stop = group.first_row + sum(group.lengths)
         return RoutedRows(stack_blocks(loaded), self.assign(group.first_row, stop))
-
-
-def group_neighbors(sizes: Sequence[float], max_size: float) -> Iterator[slice]:
-    """Yield slices of consecutive items whose sizes add up to at most ``max_size``.
-
-    An item that is larger than that gets a slice of its own.
-    """
-    start = 0
-    total = 0.0
-    for index, size in enumerate(sizes):
-        if index > start and total + size > max_size:
-            yield slice(start, index)
-            start = index
-            total = 0.0
-        total += size
-    yield slice(start, len(sizes))
 
 
 def check_chunk(chunk: RawBlock, number: int, n_rows: int) -> RawBlock:

@@ -22,7 +22,6 @@ from dask_dml._faults.scope import using_cluster
 from dask_dml._partitions.compute import compute, compute_sum, key_about
 from dask_dml._partitions.file_parts import CsvPart, File, FilePartition, map_files
 from dask_dml._partitions.partition_size import check_parts_fit
-from dask_dml._partitions.shuffle.plan import group_neighbors
 from dask_dml._partitions.values.notation import Notation, as_attrs
 from dask_dml._partitions.values.parse_text import (
     MISSING_MARKS,
@@ -53,6 +52,7 @@ from dask_dml._tables.readers.listing import (
     plain_suffix,
 )
 from dask_dml._tables.readers.plan import MERGED_BYTES, plan_partitions
+from dask_dml._utils.batches import group_neighbors
 from dask_dml._utils.objects import group_by, shorten_list, without_keys, without_none
 from dask_dml._utils.storage_requests import open_filesystem
 from dask_dml.errors import IngestError, StoreExistsError
