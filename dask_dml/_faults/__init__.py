@@ -10,8 +10,8 @@ Detecting a hung worker
    hangs while still running, the monitor notices that its heartbeats are late, and pings it.
 3. `detection`: the worker becomes *suspect*. If its process is stopped, it is declared *dead* after
    3 s. If the process is running, the worker remains suspect until it responds.
-4. `scheduler_plugin`: Dask stops assigning tasks to a suspect. A dead worker is evicted, and its
-   nanny starts a new one. Each step is published as a `FaultEvent`.
+4. `watch_loop`: Dask stops assigning tasks to a suspect. `recovery.replacement` evicts a dead
+   worker, and its nanny starts a new one. Each step is published as a `FaultEvent`.
 5. `monitor_client`: the fit receives the event and gives the work to other workers.
    For a plain graph Dask does that, helped by `recovery.graphs`.
 

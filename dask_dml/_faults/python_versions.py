@@ -12,20 +12,42 @@ import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 
-from distributed import Client
+from distributed import Client, Scheduler
 
 from dask_dml._compat.distributed import (
+    WorkerState,
     address_of,
     fetch_worker_pythons,
     fetch_workers,
     get_scheduler_python,
     is_connected,
 )
+from dask_dml._compat.scheduler import set_worker_status
 from dask_dml.errors import WorkerPackageError
 
 PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 # The scheduler's status of a worker that is set aside. Dask gives it no tasks, and never sets it.
 SET_ASIDE = "stopped"
+
+
+class SetAsideWorkers:
+    """Keeps all tasks from the workers with another Python, as a part of the fault monitor."""
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        self._scheduler = scheduler
+        self.statuses: dict[str, str] = {}  # the status that each has last reported
+
+    def add(self, worker: WorkerState) -> None:
+        """Set a worker aside. Call this again whenever it reports a new status."""
+        if worker.status.name != SET_ASIDE:
+            self.statuses[worker.address] = worker.status.name
+            set_worker_status(self._scheduler, worker, SET_ASIDE)
+
+    def release_all(self) -> None:
+        """Give the workers their own statuses again."""
+        scheduler = self._scheduler
+        for worker in self.statuses.keys() & scheduler.workers.keys():
+            set_worker_status(scheduler, scheduler.workers[worker], self.statuses.pop(worker))
 
 
 def make_python_error(pythons: Mapping[str, str]) -> WorkerPackageError:

@@ -41,7 +41,7 @@ import dask_dml
 from dask_dml._compat import distributed as compat
 
 PACKAGE = Path(dask_dml.__file__).parent
-PLUGINS = {"scheduler_plugin.py", "worker_plugins.py", "dashboard.py", "board.py"}
+PLUGINS = {"scheduler_plugin.py", "replicas.py", "worker_plugins.py", "dashboard.py", "board.py"}
 # Ruff gives each import a line of its own.
 IMPORTED_MODULE = re.compile(r"^ *(?:from|import) ([\w.]+)", re.MULTILINE)
 

@@ -79,11 +79,6 @@ class GraphRecovery:
         # The memory limit of each worker that has died at it, in bytes.
         self.out_of_memory: dict[str, int] = {}
 
-    def is_shared(self, worker: str) -> bool:
-        """Whether a worker has actors, or tasks that no caller needs."""
-        state = self._scheduler.workers.get(worker)
-        return state is not None and is_shared(self._scheduler, state, self._list_callers())
-
     # -- tasks that cannot start ------------------------------------------------------------
 
     def run_stranded(self) -> None:
@@ -377,6 +372,22 @@ def can_recompute_data(results: Iterable[TaskState], worker: WorkerState) -> boo
         seen.add(task)
         pending += task.dependencies
     return True
+
+
+def collect_ancestors(scheduler: Scheduler, key: Key) -> dict[Key, object] | None:
+    """Return a task and all its ancestors, or None if any of them is scattered data."""
+    graph: dict[Key, object] = {}
+    pending = [key]
+    while pending:
+        key = pending.pop()
+        if key in graph:
+            continue
+        task = scheduler.tasks.get(key)
+        if task is None or task.run_spec is None:
+            return None
+        graph[key] = task.run_spec
+        pending += [dependency.key for dependency in task.dependencies]
+    return graph
 
 
 def describe_task(task: TaskState) -> str:

@@ -82,7 +82,8 @@ def only_in_scopes(monkeypatch):
 
 def assert_nothing_is_left(scheduler):
     def get_runs():
-        return getattr(scheduler.plugins.get("dml-fault-monitor"), "_runs", None)
+        monitor = scheduler.plugins.get("dml-fault-monitor")
+        return monitor and monitor._runs.by_id
 
     def is_clean():
         gc.collect()

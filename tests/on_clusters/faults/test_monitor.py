@@ -102,7 +102,9 @@ def all_equipped(client):
 
 def runs_on(client):
     """Return the runs for which the scheduler watches."""
-    return client.run_on_scheduler(lambda dask_scheduler: set(dask_scheduler.plugins[NAME]._runs))
+    return client.run_on_scheduler(
+        lambda dask_scheduler: set(dask_scheduler.plugins[NAME]._runs.by_id)
+    )
 
 
 def pid_of(client, worker):
@@ -253,7 +255,7 @@ def test_a_worker_in_a_debugger_is_suspected_and_not_evicted(chief, until):
         until(lambda: heard("worker-suspected", victim), "the victim is suspected")
 
         def seen_for_s(dask_scheduler):
-            member = dask_scheduler.plugins[NAME]._detector._workers[victim]
+            member = dask_scheduler.plugins[NAME]._workers.detector._workers[victim]
             return member.nanny_reply_s - member.suspected_s
 
         due_s = HASTY.unreachable_s + 1.0
@@ -397,7 +399,7 @@ def test_all_fits_and_clients_receive_events_and_a_users_handler_stays(fleet, ch
 
 def test_policies_of_several_fits_combine_to_the_most_patient(chief):
     def threshold(dask_scheduler):
-        return dask_scheduler.plugins[NAME]._detector.policy.confirm_s
+        return dask_scheduler.plugins[NAME]._workers.detector.policy.confirm_s
 
     with MonitorClient(chief, FaultPolicy(confirm_s=7.0), "slow"):
         assert chief.run_on_scheduler(threshold) == 7.0

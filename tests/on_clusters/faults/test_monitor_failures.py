@@ -11,7 +11,7 @@ from dask_dml._faults.detection.failure_detector import FailureDetector, Suspect
 from dask_dml._faults.detection.preemption import PreemptionWatch
 from dask_dml._faults.monitor_client import MonitorClient, _monitors_of
 from dask_dml._faults.policy import FaultPolicy
-from dask_dml._faults.scheduler_plugin import FaultMonitor
+from dask_dml._faults.watch_loop import WatchLoop
 from dask_dml.errors import FaultWarning
 from dask_dml.linear_model import Ridge
 
@@ -45,7 +45,7 @@ def test_a_fit_warns_of_a_failed_watch_loop_and_finishes(
 ):
     def break_the_loop():
         (monitor,) = _monitors_of(threaded)
-        monkeypatch.setattr(FaultMonitor, "_read_heartbeats", fail)
+        monkeypatch.setattr(WatchLoop, "_read_heartbeats", fail)
         until(lambda: monitor._reports, "the event has arrived")
 
     model = Ridge(solver="lbfgs", callbacks=[on_round(1, break_the_loop)])
@@ -59,13 +59,13 @@ def test_suspects_are_released_and_the_next_fit_restarts_the_loop(
 ):
     (worker,) = fetch_workers(threaded)
 
-    def suspect_and_fail(monitor):
-        monitor._detector._workers[worker].is_suspect = True
-        monitor._execute([Suspect(worker, "planted")])
+    def suspect_and_fail(loop):
+        loop.workers.detector._workers[worker].is_suspect = True
+        loop.execute([Suspect(worker, "planted")])
         fail()
 
     with monkeypatch.context() as patch, MonitorClient(threaded, FaultPolicy(), "first") as first:
-        patch.setattr(FaultMonitor, "_read_heartbeats", suspect_and_fail)
+        patch.setattr(WatchLoop, "_read_heartbeats", suspect_and_fail)
         await_warning(first, "stalls the fit")
         assert not first.unavailable
         assert fetch_workers(threaded)[worker]["status"] == "running"

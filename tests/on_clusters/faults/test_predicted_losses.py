@@ -31,7 +31,7 @@ def policy():
 
 def await_predictions(cluster):
     """Wait for twice as many rounds of predictions as it takes to drain a worker."""
-    detector = cluster.scheduler.plugins[NAME]._detector
+    detector = cluster.scheduler.plugins[NAME]._workers.detector
     times_s = set()
 
     def have_passed():

@@ -61,7 +61,7 @@ def monitor_of(client):
 def test_the_policy_is_the_runtimes_else_the_scopes_else_the_default(threaded):
     def confirm_s_in_fit(runtime=None):
         seen = []
-        note = [lambda event: seen.append(monitor_of(threaded)._policy.confirm_s)]
+        note = [lambda event: seen.append(monitor_of(threaded)._workers.detector.policy.confirm_s)]
         Ridge(runtime=runtime, callbacks=note).fit(X, X[:, 0])
         return seen[-1]
 
@@ -105,9 +105,9 @@ def test_workers_that_one_pass_excludes_are_watched_for_the_next(threaded):
     with ExitStack() as opened:
         with dask.annotate(resources={"GPU": 1}):
             opened.enter_context(dml.supervise())
-        assert not monitor_of(threaded)._workers
+        assert not monitor_of(threaded)._workers.by_address
         StandardScaler().fit(X)
-        assert monitor_of(threaded)._workers
+        assert monitor_of(threaded)._workers.by_address
 
 
 def test_data_in_memory_leaves_the_cluster_alone(threaded):
@@ -147,9 +147,11 @@ def test_the_client_stops_calling_a_worker_that_is_reported_dead(own_client):
 
 
 def test_events_of_a_scheduler_elsewhere_are_logged_here(threaded, monkeypatch, caplog):
-    monkeypatch.setattr("dask_dml._faults.scheduler_plugin.log_fault", lambda _: None)
+    monkeypatch.setattr("dask_dml._faults.fault_feed.log_fault", lambda _: None)
     with Client(threaded.scheduler.address), dml.supervise() as scope:
-        threaded.loop.add_callback(monitor_of(threaded).publish, "worker-lost", "w", "gone", "none")
+        threaded.loop.add_callback(
+            monitor_of(threaded)._feed.publish, "worker-lost", "w", "gone", "none"
+        )
         wait_until(lambda: "worker-lost" in scope.faults["kind"].tolist(), "the event has arrived")
     assert caplog.text.count("worker-lost w: gone") == 1
 
