@@ -139,13 +139,14 @@ class Chaos:
     --------
     >>> from distributed import Client
     >>> from sklearn.datasets import make_classification
+    >>> from dask_dml import Runtime
     >>> from dask_dml.chaos import Chaos
     >>> from dask_dml.linear_model import LogisticRegression
     >>> X, y = make_classification(100_000, random_state=0)  # doctest: +SKIP
     >>> client = Client(n_workers=2, threads_per_worker=1)  # doctest: +SKIP
     >>> with Chaos(client, seed=7, length_s=5.0) as chaos:  # doctest: +SKIP
     ...     while not chaos.is_over:
-    ...         model = LogisticRegression().fit(X, y)
+    ...         model = LogisticRegression(runtime=Runtime(client)).fit(X, y)
     >>> len(chaos.faults)  # doctest: +SKIP
     3
     """
@@ -346,11 +347,12 @@ def compare(
     --------
     >>> from distributed import Client
     >>> from sklearn.datasets import make_classification
+    >>> from dask_dml import Runtime
     >>> from dask_dml.chaos import compare
     >>> from dask_dml.linear_model import LogisticRegression
     >>> def job(client):
     ...     X, y = make_classification(100_000, random_state=0)
-    ...     return LogisticRegression().fit(X, y).coef_
+    ...     return LogisticRegression(runtime=Runtime(client)).fit(X, y).coef_
     >>> client = Client(n_workers=2, threads_per_worker=1)  # doctest: +SKIP
     >>> [trial.is_same for trial in compare(job, client, seeds=[0], length_s=5.0)]  # doctest: +SKIP
     [True]

@@ -1,4 +1,7 @@
-"""Decides whether to move the data before a fit. Two kinds of move are considered.
+"""Decides whether to move the data before a fit. Three kinds of move are considered.
+
+Data in the client's memory is sent to the cluster only if that can save time; see
+`is_worth_sending`.
 
 Small data may be fetched into this process. Communicating with a cluster adds a few tenths of a
 second to any fit, and a small problem is solved locally in less time. The data keeps its block
@@ -20,10 +23,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
+import dask
 from dask.utils import parse_bytes
 from distributed import Client
 
-from dask_dml._compat.distributed import in_loop
+from dask_dml._compat.distributed import in_loop, runs_its_workers
 from dask_dml._distributed.tasks import keep_value
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._faults.client import current_client, is_in_task, wait_for_futures
@@ -44,7 +48,7 @@ from dask_dml._partitions.dask_arrays import advise_rechunking
 from dask_dml._utils.batches import split_by_lengths
 from dask_dml._utils.config import read_setting
 from dask_dml._utils.packing import as_layered, pack_graph
-from dask_dml._utils.resources import free_memory_bytes
+from dask_dml._utils.resources import free_memory_bytes, n_cores
 from dask_dml._utils.worker_memory import MemoryBudget
 from dask_dml.errors import IncompatibleError
 
@@ -53,6 +57,11 @@ logger = logging.getLogger(__name__)
 # Default of ``dml.small-bytes``, the size up to which data is fetched and fitted locally. Fetching
 # this much takes 0.07 s on a 1 Gb/s network, and fitting it takes about as long.
 _SMALL_BYTES = "8 MB"
+# Data in memory is not sent unless each of this process's cores would have more than this. Boosting
+# 100 trees takes a core 5 s on so much, which is what their rounds cost on a cluster.
+_CORE_BYTES = 100_000_000
+# With the upload, a fit takes up to this many times as much CPU time on a cluster.
+_CLUSTER_COST = 2
 # Timeout for fetching a small dataset into this process, in seconds. If it expires, the fit runs on
 # the cluster instead, where slow workers can be worked around.
 _FETCH_S = 5.0
@@ -83,6 +92,17 @@ class FetchedSource(WholeRows):
 def read_small_bytes() -> int:
     """Return the size up to which data is fitted in the driver's process, not on the cluster."""
     return read_setting("dml.small-bytes", _SMALL_BYTES, parse_bytes)
+
+
+def is_worth_sending(n_bytes: int, client: Client) -> bool:
+    """Whether a cluster can be expected to fit data in this process's memory sooner than we do."""
+    if dask.config.get("dml.small-bytes", None) is not None:
+        return n_bytes > read_small_bytes()
+    if n_bytes <= _CORE_BYTES * n_cores() or runs_its_workers(client):
+        return False
+    n_threads = sum(client.nthreads().values())
+    is_starting = not n_threads  # Its size is not known yet.
+    return is_starting or n_threads > _CLUSTER_COST * n_cores()
 
 
 def load_into_this_process(source: Source) -> Source | None:

@@ -85,6 +85,8 @@ class Scope:
         self._outer = _current_scope()
         # Whether this call or an enclosing one has decided where the driver runs.
         self.has_driver: bool = self._outer is not None and self._outer.has_driver
+        # Whether the call's data is in this process's memory, and is to be fitted there.
+        self.is_local: bool = self._outer is not None and self._outer.is_local
         self._owner = owner
         self._started_s = time.monotonic()
         self._monitors: list[MonitorClient] = []
@@ -296,6 +298,12 @@ def current_policy() -> FaultPolicy:
     """Return the policy of the enclosing scope, or the default one."""
     scope = _current_scope()
     return _DEFAULT_POLICY if scope is None else scope.policy
+
+
+def is_local_call() -> bool:
+    """Whether the enclosing call has decided to do without the current client's cluster."""
+    scope = _current_scope()
+    return scope is not None and scope.is_local
 
 
 def current_owner() -> object:

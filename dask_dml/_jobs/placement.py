@@ -1,4 +1,4 @@
-"""Moves a fit to a worker if the client is far away.
+"""Keeps a fit with its data in this process, or moves it to a worker if the client is far away.
 
 `near_workers` and `FitsNearWorkers` wrap the public functions and methods that fit models. A
 wrapped call either runs in this process, or becomes a `Job` that this process only watches. In both
@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial, wraps
-from typing import ParamSpec, TypeVar, cast
+from typing import ClassVar, ParamSpec, TypeGuard, TypeVar, cast
 
 from dask.base import is_dask_collection
 from dask.sizeof import sizeof
@@ -19,9 +19,10 @@ from sklearn.base import BaseEstimator
 
 from dask_dml._compat.distributed import is_connected, runs_its_workers
 from dask_dml._distributed.link import measure_link
-from dask_dml._distributed.locality import read_small_bytes
+from dask_dml._distributed.locality import is_worth_sending, read_small_bytes
 from dask_dml._engine.job_context import current_driver
 from dask_dml._faults.client import cluster_client, current_client, is_in_task, require_client
+from dask_dml._faults.policy import Restriction
 from dask_dml._faults.scope import Scope, current_policy
 from dask_dml._faults.shortage import fetch_shortage, wait_for_workers
 from dask_dml._inputs.rows import get_parties
@@ -64,6 +65,9 @@ def near_workers(function: Callable[P, T]) -> Callable[P, T]:
 class FitsNearWorkers:
     """Mixin that applies `_wrap_fit`, also to the methods of estimators that users write."""
 
+    # Whether the size of data in memory tells if it is worth sending; see `keep_with_data`.
+    _is_placed_by_size: ClassVar[bool] = False
+
     def __init_subclass__(cls, **options: object) -> None:
         super().__init_subclass__(**options)
         for name in _FIT_METHODS:
@@ -82,7 +86,9 @@ def _wrap_fit(cls: type, name: str, method: Callable[..., object]) -> Callable[.
             # Transformers and searches pass on plain arrays, whose rows no later step can compare.
             check_same_rows(*args, *(kwargs[key] for key in kwargs if not key.endswith("_val")))
 
-            # 2. If the client is far away, fit a copy on a worker.
+            # 2. If the fit needs the cluster and the client is far away, fit a copy on a worker.
+            if self._is_placed_by_size:
+                keep_with_data(scope, self, [*args, *kwargs.values()])
             on_worker = partial(_call_method, cls, name)
             remote_result = _try_as_job(scope, on_worker, (self, *args), kwargs)
             if remote_result is not None:
@@ -94,6 +100,38 @@ def _wrap_fit(cls: type, name: str, method: Callable[..., object]) -> Callable[.
             return call_with_rollback(self, partial(method, self, *args, **kwargs))
 
     return fit
+
+
+def keep_with_data(scope: Scope, model: object, data: Sequence[object]) -> None:
+    """Have a call do without the cluster if its data is in memory, and is not worth sending.
+
+    That is left to a `Runtime`, an annotation, or an enclosing search or job, if there is one.
+    """
+    if get_runtime(model) is not None or not _are_in_memory(data):
+        scope.is_local = False
+    elif not (scope.has_driver or current_driver() is not None or is_in_task()):
+        client = current_client()
+        scope.is_local = (
+            _is_usable(client)
+            and Restriction.current() == Restriction()
+            and not is_worth_sending(sum(map(_measure_bytes, data)), client)
+        )
+
+
+def _are_in_memory(data: Sequence[object]) -> bool:
+    """Whether the arguments of a call, of which X is the first, are all in this process."""
+    if not data or any(map(names_files, data)) or any(map(_is_lazy, data)):
+        return False
+    return hasattr(data[0], "shape") or isinstance(data[0], Sequence)  # unlike a store
+
+
+def _measure_bytes(value: object) -> int:
+    measure = getattr(type(value), "estimated_size", sizeof)  # Dask cannot measure Polars' tables.
+    return int(measure(value))
+
+
+def _is_usable(client: object) -> TypeGuard[Client]:
+    return isinstance(client, Client) and not client.asynchronous and is_connected(client)
 
 
 def _adopt_fitted_state(estimator: BaseEstimator, fitted: BaseEstimator) -> None:
@@ -133,8 +171,8 @@ def _try_as_job(
     scope.has_driver = True
     estimator, *data = args
     runtime = get_runtime(estimator)
-    client = _choose_cluster(runtime, estimator, [*data, *kwargs.values()])
-    if client is None:
+    data += kwargs.values()
+    if scope.is_local or (client := _choose_cluster(runtime, estimator, data)) is None:
         return None
     # Imported lazily: jobs need Zarr and the dashboard, and most fits run in this process.
     from dask_dml._jobs.submission import run_as_job
@@ -173,9 +211,7 @@ def _choose_distant_cluster(
     """Return the call's client if it needs a cluster that is far away, and otherwise None."""
     given_client = None if runtime is None else runtime.client
     client = given_client or current_client()
-    if not isinstance(client, Client) or client.asynchronous or not is_connected(client):
-        return None
-    if runs_its_workers(client) or any(map(get_parties, data)):
+    if not _is_usable(client) or runs_its_workers(client) or any(map(get_parties, data)):
         return None
     # Transformers and functions compute wherever Dask's configuration says.
     follows_dask_config = runtime is None and not hasattr(estimator, "runtime")
@@ -197,7 +233,7 @@ def _needs_cluster(runtime: Runtime | None, estimator: object, data: Sequence[ob
     # Transformers fit in-memory data in this process. Models do so only if the data is small.
     is_dict_of_models = isinstance(estimator, Mapping)
     is_model = is_dict_of_models or hasattr(estimator, "runtime") or hasattr(estimator, "predict")
-    return is_model and sum(map(sizeof, data)) > read_small_bytes()
+    return is_model and sum(map(_measure_bytes, data)) > read_small_bytes()
 
 
 def _is_lazy(value: object) -> bool:

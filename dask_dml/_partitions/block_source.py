@@ -556,7 +556,11 @@ def _estimate_value_nbytes(part: da.Array) -> float:
     heights, widths = part.chunks
     first_non_empty = int(np.argmax(np.array(heights) > 0))
     first_chunk = part.to_delayed(optimize_graph=True)[first_non_empty][0]
-    (nbytes,) = compute(delayed(matrix_nbytes)(first_chunk))
+    held = part.dask.get(first_chunk.key)
+    if is_csr(held):  # It was persisted in this process, and is not sent to a cluster for this.
+        nbytes = matrix_nbytes(held)
+    else:
+        (nbytes,) = compute(delayed(matrix_nbytes)(first_chunk))
     return float(nbytes / (heights[first_non_empty] * widths[0]))
 
 

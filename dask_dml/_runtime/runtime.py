@@ -19,7 +19,7 @@ from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.loop import Event, FitEnded, FitStarted, RoundEnded, StageStarted
 from dask_dml._faults.client import current_client, is_in_task, require_synchronous
 from dask_dml._faults.policy import FaultPolicy, annotations_of
-from dask_dml._faults.scope import current_policy
+from dask_dml._faults.scope import current_policy, is_local_call
 from dask_dml._partitions.base_dataset import Parties
 from dask_dml._partitions.block_source import DaskSource, Source, merge_column_blocks
 from dask_dml._partitions.cache.fit_cache import FitCache
@@ -322,9 +322,9 @@ class Runtime:
         return client if isinstance(client, Client) else None
 
     def _client(self) -> Client | Literal["local"] | None:
-        """Return `client`, with None replaced by the current client unless this is a Dask task."""
+        """Return `client`, with None replaced by the place of the call unless it is a Dask task."""
         if self.client is None and not is_in_task():
-            return current_client()
+            return "local" if is_local_call() else current_client()
         return self.client
 
 

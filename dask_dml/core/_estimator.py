@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from copy import copy, deepcopy
 from dataclasses import replace
 from functools import wraps
@@ -33,7 +33,7 @@ from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.loop import Callback
 from dask_dml._engine.query import A, Query, Step
 from dask_dml._inputs.rows import Rows, get_parties, open_rows
-from dask_dml._jobs.placement import FitsNearWorkers
+from dask_dml._jobs.placement import FitsNearWorkers, keep_with_data
 from dask_dml._monitoring.diagnosis import Diagnosis, diagnose
 from dask_dml._monitoring.stages import TrackedCall, track_call
 from dask_dml._partitions.block_source import Source
@@ -178,6 +178,7 @@ class Estimator(FitsNearWorkers, Storable):
     callbacks: Sequence[Callback]
     checkpoint: Checkpoint | str | Path | None
 
+    _is_placed_by_size = True
     _target_kind: ClassVar[TargetKind] = TargetKind.NONE
     # Whether the estimator supports multi-output targets, that is, a y with several columns.
     _is_multi_output: ClassVar[bool] = False
@@ -353,7 +354,8 @@ class Estimator(FitsNearWorkers, Storable):
                 tol=-math.inf if tol is None else tol,
                 columns=ColumnRequest(Arrange.WHOLE_ROWS, type(self).__name__),
                 expected_rounds=self._expected_rounds,
-                may_fetch=lambda _: self.runtime is None,  # An explicit runtime is obeyed.
+                # An explicit runtime is obeyed.
+                may_fetch=lambda _: self.runtime is None and not scope.is_local,
             )
 
     def _run_query(
@@ -365,7 +367,9 @@ class Estimator(FitsNearWorkers, Storable):
         steps: Sequence[Step] = (),
     ) -> A:
         """Run the steps and then a query on new data, and return the sum of the query's results."""
-        with self._open_pass(self._open_rows(X, y, sample_weight)) as run:
+        with open_scope(self) as scope, ExitStack() as resources:
+            keep_with_data(scope, self, [X, y, sample_weight])
+            run = resources.enter_context(self._open_pass(self._open_rows(X, y, sample_weight)))
             self._feature_schema.check_width(len(run.source.feature_names))
             for step in steps:
                 run.executor.derive(step)

@@ -338,7 +338,7 @@ class _RunBuilder:
                 executor.close()
 
     def _describe_location(self, executor: Executor) -> str:
-        if self._local_copy is not None:
+        if self._local_copy is not None or self._settings.scope.is_local:
             megabytes = sum(self.source.block_nbytes) / 1e6
             return f"in this process, faster than a cluster: {megabytes:.2g} MB"
         if self.source.columns.is_owned and get_site() is not None:

@@ -178,6 +178,7 @@ class _TorchEstimator(RunParameters, Estimator):
     random_state: Any = None
 
     _fitted_numbers = ("n_iter", "n_passes", "loss")
+    _is_placed_by_size = False  # The module decides how much work a byte is; see `_is_costly`.
 
     def fit(
         self,

@@ -22,6 +22,7 @@ from dask_dml._engine.environment import describe_environment
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.loop import Callback, RunSpec, run_solver
 from dask_dml._inputs.rows import open_rows, open_with_target
+from dask_dml._jobs.placement import keep_with_data
 from dask_dml._monitoring.stages import track_call
 from dask_dml._partitions.conversion import is_any_frame, is_frame
 from dask_dml._partitions.dask_frames import (
@@ -189,6 +190,7 @@ class PrivateModel(Storable):
         rollback = Rollback(self)
         with open_scope(self) as scope, track_call(self, runtime.client, self.callbacks) as call:
             call.begin("reading the rows")
+            keep_with_data(scope, self, [X._source])
             source = X._open(schema, runtime._client())
             run_id = call.history.run_id
 

@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 import dask.dataframe as dd
 from billion import CHUNK_ROWS, make_rows
-from everyday_fit import MODELS, N_COLUMNS, Case
+from everyday_fit import MODELS, Case, prepare_fit, time_fit
 from figures import Figure, Part
 from parquet import compare_cpu, measure_cpu_s, read_cpu_s, temporary_folder
 from sklearn.pipeline import make_pipeline
@@ -182,7 +182,7 @@ TimeFit = Callable[[Case], Cost]
 def start_libraries(peer_python: str, environment: dict[str, str]) -> Iterator[dict[str, TimeFit]]:
     """Start a process for each library, and yield the functions that time a fit there."""
 
-    def time_fit(process: subprocess.Popen[str], case: Case) -> Cost:
+    def ask(process: subprocess.Popen[str], case: Case) -> Cost:
         print(json.dumps(case), file=process.stdin, flush=True)
         return Cost(*json.loads(process.stdout.readline()))
 
@@ -193,7 +193,7 @@ def start_libraries(peer_python: str, environment: dict[str, str]) -> Iterator[d
         timers = {}
         for library, python in pythons.items():
             process = subprocess.Popen([python, script, library], env=environment, **pipes)
-            timers[library] = partial(time_fit, stack.enter_context(process))
+            timers[library] = partial(ask, stack.enter_context(process))
         yield timers
 
 
@@ -205,9 +205,8 @@ def compare_fits(timers: dict[str, TimeFit], case: Case, clock: str, target: flo
         for library, own_times_s in times_s.items():
             own_times_s.append(getattr(timers[library](case), clock))
     peer = min(peers, key=lambda library: statistics.median(times_s[library]))
-    work = f"a grid search of {case.model}" if case.is_search else case.model
     measure = {"cpu_s": "CPU time on one thread", "wall_s": "wall time on all cores"}[clock]
-    what = f"{work}, {case.n_rows:,} x {N_COLUMNS}, {measure} over {peer}"
+    what = f"{case.describe()}, {measure} over {peer}"
     return compare_turns(what, list(zip(times_s["dask_dml"], times_s[peer], strict=True)), target)
 
 
@@ -219,6 +218,27 @@ def bench_fits(scale: float, python: str) -> Part:
         ]
     with start_libraries(python, ALL_CORES) as timers:
         figures += [compare_fits(timers, case, "wall_s", WALL_TARGETS[case]) for case in BOOSTING]
+    return Part(figures)
+
+
+def bench_client(scale: float) -> Part:
+    """Time the same fits and searches with a client, whose cluster shares this machine's cores."""
+
+    def time_cases() -> list[float]:
+        fits = (prepare_fit("dask_dml", case) for case in CASES)
+        return [statistics.median(time_with_workers(fit) for _ in range(N_TURNS)) for fit in fits]
+
+    def time_with_workers(fit: Callable[[], object]) -> float:
+        return time_fit(fit, read_cpu_s)[0]
+
+    alone_s = time_cases()
+    with cluster():
+        with_client_s = time_cases()
+    figures = []
+    for case, cpu_s, reference_s in zip(CASES, with_client_s, alone_s, strict=True):
+        what = f"{case.describe()}, CPU time with a client over without"
+        target = 1.3 if case == Case("logistic", 200_000) else math.inf
+        figures.append(compare_cpu(what, cpu_s, reference_s, target))
     return Part(figures)
 
 
@@ -260,12 +280,14 @@ def bench_job(scale: float) -> Part:
         compare_cpu(what.format(step), cpu_s, generating_s, target=math.inf)
         for step, cpu_s in steps_s.items()
     ]
-    return Part(figures)
+    total = compare_cpu(what.format("all steps"), sum(steps_s.values()), generating_s, target=7.5)
+    return Part([*figures, total])
 
 
 BENCHES = {
     "everyday-scripts": bench_scripts,
     "everyday-worker": bench_worker,
+    "everyday-client": bench_client,
     "everyday-job": bench_job,
 }
 BESIDE = {"everyday-fits": bench_fits}

@@ -39,6 +39,10 @@ class Case(NamedTuple):
     n_rows: int
     is_search: bool = False
 
+    def describe(self) -> str:
+        work = f"a grid search of {self.model}" if self.is_search else self.model
+        return f"{work}, {self.n_rows:,} x {N_COLUMNS}"
+
 
 @cache
 def prepare_fit(library: str, case: Case) -> Callable[[], object]:
@@ -59,15 +63,17 @@ def prepare_fit(library: str, case: Case) -> Callable[[], object]:
     return partial(estimator.fit, X, y)
 
 
-def time_fit(fit: Callable[[], object]) -> tuple[float, float]:
+def time_fit(
+    fit: Callable[[], object], read_cpu_s: Callable[[], float] = time.process_time
+) -> tuple[float, float]:
     """Return the CPU seconds and the wall seconds of one fit."""
-    start_cpu_s = time.process_time()
+    start_cpu_s = read_cpu_s()
     start_s = time.perf_counter()
     n_fits = 0
     while (wall_s := time.perf_counter() - start_s) < SHORTEST_S:
         fit()
         n_fits += 1
-    return (time.process_time() - start_cpu_s) / n_fits, wall_s / n_fits
+    return (read_cpu_s() - start_cpu_s) / n_fits, wall_s / n_fits
 
 
 if __name__ == "__main__":

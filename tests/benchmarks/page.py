@@ -52,7 +52,7 @@ SECTIONS = {
     "Reports and monitoring": ("report", "drift", "dashboard"),
     "Serving and exports": ("single-rows", "exports"),
     "Small, everyday work": (
-        "everyday-scripts", "everyday-fits", "everyday-worker", "everyday-job",
+        "everyday-scripts", "everyday-fits", "everyday-client", "everyday-worker", "everyday-job",
     ),
     "Startup": ("cold-worker", "help", "import"),
 }  # fmt: skip
