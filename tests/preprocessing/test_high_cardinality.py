@@ -13,6 +13,7 @@ from support.clicks import make_clicks
 from support.tables import count_reads
 
 import dask_dml as dml
+from dask_dml._partitions.values import dtypes
 from dask_dml._tables.encoding import high_cardinality, summaries, summarize
 from dask_dml._tables.encoding.credibility import Credibility
 from dask_dml.ensemble import HistGradientBoostingClassifier, HistGradientBoostingRegressor
@@ -93,6 +94,25 @@ def test_folds_depend_on_neither_partitions_nor_order(batch_bytes, monkeypatch):
     frame = dd.from_pandas(X.assign(y=y > 0).sort_values("y"), npartitions=7, sort=False)
     features = TableVectorizer(for_trees=True).fit_transform(frame[[*X]], frame["y"])
     np.testing.assert_array_equal(features.compute().sort_index(), expected)
+
+
+@pytest.mark.parametrize("for_trees", [False, True])
+def test_text_is_factorized_once_in_each_pass(for_trees, monkeypatch):
+    X, y = make_orders()
+    X["shop"] = np.resize(["north", "south", "west"], len(X))
+    frame = dd.from_pandas(X.assign(y=y), npartitions=2)
+    n_factorized_rows = []
+    encode_names = dtypes._encode_names
+
+    def count_and_encode(text):
+        n_factorized_rows.append(len(text))
+        return encode_names(text)
+
+    monkeypatch.setattr(dtypes, "_encode_names", count_and_encode)
+    features = TableVectorizer(for_trees=for_trees).fit_transform(frame[[*X]], frame["y"])
+    assert sum(n_factorized_rows) == 2 * len(X)  # two columns
+    features.compute()
+    assert sum(n_factorized_rows) == 4 * len(X)
 
 
 def test_rows_that_change_their_fold_between_reads_are_refused():

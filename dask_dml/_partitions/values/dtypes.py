@@ -2,8 +2,8 @@
 
 Floats, integers, booleans and decimals count as numbers, even in object, categorical or nullable
 columns; missing values become NaN. Models never parse text as numbers: `frame_block` and
-`plain_values` reject it. Table encoders parse text with `read_floats`, `read_codes` and
-`read_times`. These accept a pandas Series or a short list of Python values, with identical results.
+`plain_values` reject it. Table encoders parse text with `read_floats` and `read_times`. These
+accept a pandas Series or a short list of Python values, with identical results.
 Lists are supported because the overhead of pandas is too high for serving single rows.
 """
 
@@ -88,10 +88,10 @@ INEXACT_INTEGER = 2**53
 # A longer exponent is the end of a hash, such as "12e45678".
 PLAIN_NUMBER = re.compile(r"[-+]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][-+]?[0-9]{1,2})?")
 _LOCAL_TIME = re.compile(r"([0-9]{4}-[0-9]{2}-[0-9]{2})[T ]([0-9:]{8})(?:\.0+)?")
+# Numbers and local times consist of these.
+_NUMBER_CHARACTERS = "0123456789+-.eET: "
 # This matches all text that `plain_name` may change, other than by stripping spaces and zeros.
 _RESPELLED = rf"^(?:{PLAIN_NUMBER.pattern}|{_LOCAL_TIME.pattern}|{'|'.join(BOOLEANS)})$"
-# Up to this many names are looked up faster in Python than by Arrow's kernels.
-_FEW_NAMES = 100
 # These match dates without separators. The year comes last in 052023 and 31122024, and first in
 # 202305 and 20241231.
 _YEAR_LAST = re.compile(r"\D*([0-9]{2}){1,2}(19|20)[0-9]{2}\D*")
@@ -675,6 +675,25 @@ def plain_names(names: pa.LargeStringArray) -> pa.LargeStringArray:
     return plain
 
 
+def respell_names(names: pa.LargeStringArray) -> tuple[NDArray[np.intp], pa.LargeStringArray]:
+    """Return the positions of the names whose `plain_name` differs, and these plain names."""
+    from pyarrow import compute
+
+    def measure(text: pa.Array) -> NDArray[np.int64]:
+        return np.asarray(compute.binary_length(text))
+
+    # These tests rule out words and hashes several times as fast as `plain_names` would.
+    lengths = measure(names)
+    has_spaces = measure(compute.utf8_trim_whitespace(names)) < lengths
+    may_be_number = measure(compute.ascii_ltrim(names, _NUMBER_CHARACTERS)) == 0
+    may_be_boolean = lengths <= max(map(len, BOOLEANS))
+    candidates = np.flatnonzero(has_spaces | may_be_number | may_be_boolean)
+    given = names.take(candidates)
+    plain = plain_names(given)
+    differs = np.asarray(compute.not_equal(plain, given))
+    return candidates[differs], plain.filter(differs)
+
+
 def factorize(column: pd.Series[Any]) -> tuple[NDArray[np.intp], Any]:
     """Return each row's category code (-1 if missing) and the array of categories.
 
@@ -730,44 +749,21 @@ def _encode_names(text: pa.ChunkedArray) -> tuple[NDArray[np.int32], pa.LargeStr
 
 
 def read_codes(
-    column: Column, codes: Mapping[str, int], other: int, missing: int
+    values: Iterable[object], codes: Mapping[str, int], other: int, missing: int
 ) -> NDArray[np.int32]:
-    """Return the code of each value in a column, looked up in ``codes`` by category name.
+    """Return the code of each of a few values, looked up in ``codes`` by category name.
 
     A name that is not in ``codes`` is tried again as its `plain_name`, and otherwise gets the code
     ``other``. Missing values get ``missing``.
     """
-    if not isinstance(column, list):
-        indices, names = read_categories(column)
-        # A missing value has index -1, which selects the appended last entry.
-        return np.append(look_up_names(names, codes, other), np.int32(missing)).take(indices)
     row_codes = []
-    for value in column:
+    for value in values:
         if not isinstance(value, str) and is_missing_value(value):
             row_codes.append(missing)
         else:
             name = category_name(value)
             row_codes.append(codes[name] if name in codes else codes.get(plain_name(name), other))
     return np.array(row_codes, np.int32)
-
-
-def look_up_names(
-    names: pa.LargeStringArray, codes: Mapping[str, int], other: int
-) -> NDArray[np.int32]:
-    """Return the code of each name, or else that of its `plain_name`, or else ``other``."""
-    import pyarrow as pa
-    from pyarrow import compute
-
-    if len(names) <= _FEW_NAMES:
-        return read_codes(names.to_pylist(), codes, other=other, missing=other)
-    categories = pa.array(list(codes), pa.large_string())
-    indices = compute.index_in(names, categories)
-    if indices.null_count:
-        is_unknown = indices.is_null()
-        second_try = compute.index_in(plain_names(names.filter(is_unknown)), categories)
-        indices = compute.replace_with_mask(indices, is_unknown, second_try)
-    positions: NDArray[np.int32] = indices.fill_null(-1).to_numpy()  # -1 selects `other`.
-    return np.array([*codes.values(), other], np.int32)[positions]
 
 
 def is_missing_value(value: object) -> bool:

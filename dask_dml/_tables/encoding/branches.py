@@ -224,7 +224,7 @@ def _join_inputs(frames: Sequence[dd.DataFrame]) -> dd.DataFrame:
     """Lazily put the branches' input frames side by side, partition by partition."""
     import dask.dataframe as dd
 
-    if any(str(name).startswith(GROUP_COLUMN) for frame in frames for name in frame.columns):
+    if any(GROUP_COLUMN in frame.columns for frame in frames):
         # Target encoding assigns cross-validation folds by partition, so its partitions are
         # fixed. We fix those of the other transformers too, so that all outputs still line up.
         frames = freeze_frames(*frames)

@@ -19,7 +19,7 @@ from dask_dml._partitions.values.category_keys import (
     hash_names,
     locate_keys,
 )
-from dask_dml._tables.encoding.frame_reader import FactorizedColumn
+from dask_dml._partitions.values.factorized import FactorizedColumn
 from dask_dml._tables.encoding.target_sums import TargetSums
 from dask_dml._utils.arrays import mark_run_starts
 
@@ -55,16 +55,15 @@ class CategoryCounts:
     @classmethod
     def of_rows(cls, categories: FactorizedColumn, target: TargetSums | None) -> CategoryCounts:
         """Count a column's categories, and add up ``target``, given row by row, for each."""
-        codes, names, keys, counts = categories
+        keys = categories.keys
         order = np.argsort(keys)
         if target is not None:
             # The sets of rows are the categories by key, then uncounted rows, then missing values.
             n_sets = len(keys) + N_EXTRA_SETS
-            set_of_code = np.empty(len(keys) + 1, np.int32)
+            set_of_code = np.empty(len(keys), np.int32)
             set_of_code[order] = np.arange(len(keys))
-            set_of_code[-1] = n_sets - 1  # A missing value has the code -1.
-            target = target.pool(set_of_code.take(codes), n_sets)
-        return cls(keys[order], names.take(order), counts[order], target)
+            target = target.pool(categories.spread(set_of_code, missing=n_sets - 1), n_sets)
+        return cls(keys[order], categories.names.take(order), categories.counts[order], target)
 
     @classmethod
     def of_mapping(cls, counts: Mapping[str, int]) -> CategoryCounts:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
@@ -20,12 +19,9 @@ from dask_dml._partitions.values.dtypes import (
     category_name,
     is_missing_value,
     plain_name,
-    plain_names,
 )
+from dask_dml._partitions.values.factorized import FactorizedColumn
 from dask_dml._utils.serialization import check_arrays, require
-
-if TYPE_CHECKING:
-    import pyarrow as pa
 
 # The position of a missing value in a `CategoryTable`. An unseen category is `ABSENT`, which is -1.
 MISSING_POSITION = -2
@@ -59,14 +55,15 @@ class CategoryTable:
         """The first feature, which tells this table from the others of a vectorizer."""
         return self.features[0]
 
-    def locate_names(self, names: pa.LargeStringArray) -> NDArray[np.intp]:
-        """Return the position of each name, or else that of its `plain_name`, or else `ABSENT`."""
-        positions = self._locate_keys(hash_names(names))
-        # Unknown names get a second try in their plain spelling, such as "1067" for "01067".
-        unknown = np.flatnonzero(positions == ABSENT)
-        respelled, keys = hash_respelled(names.take(unknown))
-        positions[unknown[respelled]] = self._locate_keys(keys)
-        return positions
+    def locate_rows(self, column: FactorizedColumn) -> NDArray[np.intp]:
+        """Return the position of each row's name, or else of its `plain_name`, or else `ABSENT`.
+
+        A missing value gives `MISSING_POSITION`.
+        """
+        _, plain = column.respelled
+        as_written = self._locate_keys(column.keys)
+        as_plain = self._locate_keys(hash_names(plain))
+        return column.spread(column.choose_matches(as_written, as_plain), MISSING_POSITION)
 
     def _locate_keys(self, keys: Keys) -> NDArray[np.intp]:
         order = np.argsort(keys)  # Sorting first saves more cache misses than it costs.
@@ -75,10 +72,7 @@ class CategoryTable:
         return positions
 
     def locate_value(self, value: object) -> int:
-        """Like `locate_names`, but for one Python value and without the overhead of Arrow.
-
-        A missing value gives `MISSING_POSITION`.
-        """
+        """Like `locate_rows`, but for one Python value and without the overhead of Arrow."""
         if not isinstance(value, str) and is_missing_value(value):
             return MISSING_POSITION
         name = category_name(value)
@@ -92,25 +86,14 @@ class CategoryTable:
         return ABSENT
 
     def get_values(
-        self, positions: NDArray[np.intp], groups: NDArray[np.int64] | None
+        self, positions: NDArray[np.intp], folds: NDArray[np.int64] | None
     ) -> NDArray[np.float32]:
-        """Return the features at some positions, each from the fold of its row's group.
+        """Return the features at some positions, each in the version for its row's fold.
 
         The positions `MISSING_POSITION` and `ABSENT` are negative, and so select the last two.
-        ``groups`` holds each row's group for cross fitting. It may be None only for a table with
-        one fold, which ignores it.
+        ``folds`` may be None only for a table with one fold.
         """
-        n_folds = len(self.values)
-        if n_folds == 1:
-            return np.take(self.values[0], positions, axis=0)
-        assert groups is not None
-        return self.values[groups % n_folds, positions]
-
-
-def hash_respelled(names: pa.LargeStringArray) -> tuple[NDArray[np.intp], Keys]:
-    """Return the positions of the names whose `plain_name` differs, and the plain names' keys."""
-    from pyarrow import compute
-
-    plain = plain_names(names)
-    respelled = np.flatnonzero(compute.not_equal(plain, names).to_numpy(zero_copy_only=False))
-    return respelled, hash_names(plain.take(respelled))
+        _, n_positions, n_features = self.values.shape
+        if folds is not None:  # One flat index is twice as fast as a pair.
+            positions = folds * n_positions + positions + n_positions * (positions < 0)
+        return self.values.reshape(-1, n_features).take(positions, axis=0)

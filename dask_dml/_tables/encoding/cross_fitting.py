@@ -1,11 +1,11 @@
 """Chooses the folds for each column's target means, and gives the training rows their folds.
 
-The folds go into temporary columns, and must be those that the rows had when they were summarized.
+The folds must be those that the rows had when they were summarized.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -17,7 +17,8 @@ from numpy.typing import NDArray
 
 from dask_dml._partitions.conversion import lazy_arrays
 from dask_dml._partitions.dask_arrays import align_row_chunks
-from dask_dml._partitions.dask_frames import freeze_frames, is_dask_frame, map_partitions
+from dask_dml._partitions.dask_frames import freeze_frames, is_dask_frame
+from dask_dml._partitions.values.factorized import FactorizedColumn
 from dask_dml._tables.encoding.encoders import GROUP_COLUMN, CrossFitted, TableEncoder
 from dask_dml._tables.encoding.folds import (
     N_FOLDS,
@@ -104,16 +105,10 @@ def cross_fit(
     summary: TableSummary,
 ) -> tuple[TableEncoder, Any]:
     """Return an encoder that hides the targets of a row's own fold, and the frame that it takes."""
-    fold_columns = {means.folds: f"{GROUP_COLUMN} {means.folds}" for means in target_means}
-    by_row = {
-        name: folds for folds, name in fold_columns.items() if not isinstance(folds, AtRandom)
-    }
-    add_folds = partial(_add_folds, by_row, frame.columns, sorted(summary.checksums))
-    if AtRandom() in fold_columns:
-        fold_columns[AtRandom()] = GROUP_COLUMN
+    all_folds = list(dict.fromkeys(means.folds for means in target_means))
+    read_folds = partial(_read_folds, all_folds, frame.columns, sorted(summary.checksums))
+    if AtRandom() in all_folds:
         frame = with_random_groups(frame, y, summary.partitions)
-    if by_row:
-        frame = map_partitions(add_folds, frame) if is_dask_frame(frame) else add_folds(frame)
 
     by_table = {means.features[0]: means for means in target_means}
     encoders = []
@@ -122,21 +117,28 @@ def cross_fit(
             table = by_table[encoder.table.name].tabulate(folds=range(N_FOLDS))
             encoder = replace(encoder, table=table)
         encoders.append(encoder)
-    of_tables = {name: fold_columns[means.folds] for name, means in by_table.items()}
-    return replace(fitted, encoders=encoders, fold_columns=of_tables), frame
+    fold_columns = {name: str(means.folds) for name, means in by_table.items()}
+    hiding = replace(fitted, encoders=encoders, fold_columns=fold_columns, read_folds=read_folds)
+    return hiding, frame
 
 
-def _add_folds(
-    folds: Mapping[str, ByValues | ByGroup | ByPeriod],
+def _read_folds(
+    all_folds: Sequence[Folds],
     columns: pd.Index[Any],
     checksums: Sequence[tuple[int, int]],
     part: pd.DataFrame,
-) -> pd.DataFrame:
-    """Append a column for each entry of ``folds``.
+) -> tuple[dict[str, NDArray[np.int64]], dict[str, FactorizedColumn]]:
+    """Return each row's fold for each of ``all_folds``, and the columns that were factorized.
 
     ``checksums`` has a pair for each partition as it was first read: of its categories, and of all
     its values. Raises DataError if only the first of a pair still matches.
     """
+    assigned = {}
+    if AtRandom() in all_folds:
+        assigned[str(AtRandom())] = part[GROUP_COLUMN].to_numpy() % N_FOLDS
+    by_row = [folds for folds in all_folds if not isinstance(folds, AtRandom)]
+    if not by_row:
+        return assigned, {}
     reader = FrameReader(part[columns])  # The summary has not seen any further columns.
     hashes = reader.hash_rows()
     # The partition may hold other rows than it did, as after random sampling, which does no harm.
@@ -151,9 +153,8 @@ def _add_folds(
             "or times, so its target means would leak the target: seed any random columns, or "
             "persist X or write it to files before fitting"
         )
-    added = {name: each.assign(reader, hashes.of_values) for name, each in folds.items()}
-    kept = [*columns, GROUP_COLUMN] if GROUP_COLUMN in part else columns
-    return pd.concat([part[kept], pd.DataFrame(added, part.index)], axis=1)
+    assigned |= {str(folds): folds.assign(reader, hashes.of_values) for folds in by_row}
+    return assigned, reader.release_all()
 
 
 def with_random_groups(frame: Any, y: Any, lengths: tuple[int, ...]) -> Any:

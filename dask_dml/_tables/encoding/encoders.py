@@ -19,7 +19,7 @@ import difflib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 
@@ -43,17 +43,16 @@ from dask_dml._partitions.values.dtypes import (
     Column,
     as_list,
     category_name,
-    look_up_names,
     plain_name,
-    read_categories,
     read_codes,
     read_floats,
     read_times,
     with_float_aliases,
 )
+from dask_dml._partitions.values.factorized import FactorizedColumn
 from dask_dml._partitions.values.nested import BATCH_ROWS, read_vectors
 from dask_dml._partitions.values.parse_text import DURATION, ISO, MISSING_MARKS, NumberFormat
-from dask_dml._tables.encoding.category_table import MISSING_POSITION, CategoryTable
+from dask_dml._tables.encoding.category_table import CategoryTable
 from dask_dml._tables.encoding.words import name_scores, score_texts
 from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.objects import index_by_value, join_reprs
@@ -62,13 +61,14 @@ from dask_dml.errors import DataError
 
 if TYPE_CHECKING:
     import pandas as pd
-    import pyarrow as pa
 
 # The arrays that an encoder produces. `Numbers` holds numeric features, shape (n_rows, n_numbers).
 # `Codes` holds category codes, shape (n_rows, n_groups). `RowMask` has one boolean per row.
 Numbers: TypeAlias = NDArray[Any]
 Codes: TypeAlias = NDArray[np.int32]
 RowMask: TypeAlias = NDArray[np.bool_]
+# What the encoders of categories and words take. A list has few rows.
+Categories: TypeAlias = FactorizedColumn | list[Any]
 
 # Highly skewed columns are clipped at this many standard deviations from the mean, since larger
 # values slow down Newton's method. Such a column also gets an unclipped log-transformed feature,
@@ -76,7 +76,7 @@ RowMask: TypeAlias = NDArray[np.bool_]
 CLIP_STDS = 5.0
 MISSING = "missing"
 OTHER = "other"
-# The names of temporary columns with each training row's group for cross fitting begin with this.
+# The name of the temporary column with each training row's random group for cross fitting.
 GROUP_COLUMN = "\0group"
 # Up to this many rows, Python lists are faster to encode than pandas Series.
 FEW_ROWS = 16
@@ -297,24 +297,14 @@ class CategoryEncoder:
     def _missing_code(self) -> int:
         return self._codes.get(MISSING, self._other_code)
 
-    def encode_names(self, names: pa.LargeStringArray) -> Codes:
-        """Return the code of each name, followed by the code of a missing value."""
-        codes = look_up_names(names, self._codes_by_spelling, self._other_code)
-        return np.append(codes, np.int32(self._missing_code))
-
-    def is_unnamed(self, codes: Codes) -> RowMask:
-        """Return which codes stand for none of the ``categories``."""
-        return (codes < 0) | (codes >= len(self.categories))
-
-    def encode(self, values: Column, numbers: Numbers, codes: Codes) -> RowMask:
-        row_codes = read_codes(
-            values, self._codes_by_spelling, self._other_code, self._missing_code
-        )
+    def encode(self, values: Categories, numbers: Numbers, codes: Codes) -> RowMask:
+        read = partial(read_codes, values) if isinstance(values, list) else values.read_codes
+        row_codes = read(self._codes_by_spelling, self._other_code, self._missing_code)
         if self.is_dense:
             numbers[:] = as_one_hot(row_codes, len(self.categories))
         else:
             codes[:, 0] = row_codes
-        return self.is_unnamed(row_codes)
+        return (row_codes < 0) | (row_codes >= len(self.categories))
 
 
 @dataclass(frozen=True)
@@ -341,31 +331,25 @@ class HighCardinalityEncoder:
 
     def encode(
         self,
-        values: Column,
+        values: Categories,
         numbers: Numbers,
         codes: Codes,
-        row_groups: NDArray[np.int64] | None = None,
+        row_folds: NDArray[np.int64] | None = None,
     ) -> RowMask:
         """Write the features, and return which rows are missing or have an unknown category.
 
         ``numbers`` gets the values from the table, and ``codes`` those of the frequent categories.
-        A table with several folds needs ``row_groups``, each row's group for cross fitting.
+        A table with several folds needs ``row_folds``, each row's fold for cross fitting.
         """
         if isinstance(values, list):  # A few rows are looked up one by one.
             positions = np.array(list(map(self.table.locate_value, values)), np.intp)
-            if self.frequent is not None:
-                self.frequent.encode(values, numbers, codes)
-        else:  # Each distinct name is looked up once. A missing value has the index -1.
-            name_of_row, names = read_categories(values)
-            position_of_name = np.append(self.table.locate_names(names), [MISSING_POSITION])
-            positions = position_of_name.take(name_of_row)
-            if self.frequent is not None:
-                codes[:, 0] = self.frequent.encode_names(names).take(name_of_row)
-        numbers[:] = self.table.get_values(positions, row_groups)
+        else:
+            positions = self.table.locate_rows(values)
+        numbers[:] = self.table.get_values(positions, row_folds)
         is_absent = positions < 0  # `ABSENT` or `MISSING_POSITION`
         if self.frequent is None:
             return is_absent
-        return is_absent & self.frequent.is_unnamed(codes[:, 0])
+        return is_absent & self.frequent.encode(values, numbers, codes)
 
 
 @dataclass(frozen=True)
@@ -626,23 +610,25 @@ class WordMeansEncoder:
 
     def encode(
         self,
-        values: Column,
+        values: Categories,
         numbers: Numbers,
         codes: Codes,
-        row_groups: NDArray[np.int64] | None = None,
+        row_folds: NDArray[np.int64] | None = None,
     ) -> RowMask:
-        """Write the features, and return which rows are missing. Several folds need the groups."""
+        """Write the features, and return which rows are missing. See `HighCardinalityEncoder`."""
         import pandas as pd
 
-        column = pd.Series(values, dtype=object) if isinstance(values, list) else values
-        text_of_row, texts = read_categories(column)
+        if isinstance(values, list):
+            values = FactorizedColumn.of(pd.Series(values, dtype=object))
+        text_of_row = values.codes
         has_text = text_of_row >= 0
         # A text is scored once for each fold that it occurs in.
         n_folds = len(self.table.values)
-        fold_of_row = 0 if row_groups is None else row_groups[has_text] % n_folds
+        fold_of_row = 0 if row_folds is None else row_folds[has_text]
         pair_of_row, pairs = pd.factorize(text_of_row[has_text] * np.int64(n_folds) + fold_of_row)
         positions, folds = np.divmod(pairs, n_folds)
-        numbers[has_text] = score_texts(self.table, texts.take(positions), folds)[pair_of_row]
+        texts = values.names.take(positions)
+        numbers[has_text] = score_texts(self.table, texts, folds)[pair_of_row]
         return ~has_text
 
 
@@ -695,6 +681,10 @@ CrossFitted: TypeAlias = HighCardinalityEncoder | WordMeansEncoder
 # A callback that is called after each column is encoded. It receives the encoder, the raw values,
 # and a mask of the rows whose value was missing, unparsable or an unknown category.
 Inspector: TypeAlias = Callable[[Encoder, Column, RowMask], None]
+# This gives a training partition's columns of folds, and those that it has factorized on the way.
+FoldReader: TypeAlias = (
+    "Callable[[pd.DataFrame], tuple[dict[str, NDArray[np.int64]], dict[str, FactorizedColumn]]]"
+)
 
 
 @dataclass(frozen=True, eq=False)
@@ -789,13 +779,14 @@ class TableEncoder:
 
     ``dtype`` is the dtype of the numeric features. ``pairs`` lists the interactions between two
     columns, whose features come last. While the training rows are encoded, ``fold_columns`` names
-    the temporary column with the folds of each table of target means, by its first feature.
+    the folds of each table of target means, by its first feature, and ``read_folds`` computes them.
     """
 
     encoders: Sequence[Encoder]
     dtype: DTypeLike = np.float32
     pairs: Sequence[Pair] = ()
     fold_columns: Mapping[str, str] = field(default_factory=dict)
+    read_folds: FoldReader | None = None
 
     def __getstate__(self) -> dict[str, Any]:
         # The cached properties are left out, since skops rejects their pandas objects.
@@ -808,6 +799,10 @@ class TableEncoder:
         for encoder in self.encoders:
             first.setdefault(encoder.column, encoder)
         return first
+
+    @cached_property
+    def _last_encoders(self) -> dict[str, Encoder]:
+        return {encoder.column: encoder for encoder in self.encoders}
 
     @cached_property
     def times(self) -> dict[str, TimeEncoder]:
@@ -858,6 +853,8 @@ class TableEncoder:
         a required column is missing.
         """
         columns: Mapping[str, Column]
+        folds: dict[str, NDArray[np.int64]] = {}
+        factorized: dict[str, FactorizedColumn] = {}
         if isinstance(table, Mapping):
             self.check_columns(table)
             columns = table
@@ -865,18 +862,33 @@ class TableEncoder:
         else:
             columns = self._read_columns(table)
             n_rows = len(table)
+            if self.read_folds is not None:
+                folds, factorized = self.read_folds(table)
+
+        def read_categories(name: str) -> Categories:
+            values = columns[name]
+            if isinstance(values, list):
+                return values
+            if name not in factorized:
+                factorized[name] = FactorizedColumn.of(values)
+            return factorized[name]
 
         # The encoders write column by column, which is several times faster in Fortran order.
         numbers = np.zeros((n_rows, self.n_numbers), self.dtype, order="F")
         codes = np.full((n_rows, len(self.sizes)), NO_CATEGORY, np.int32, order="F")
         for encoder, numbers_out, codes_out in self._iter_output_views(numbers, codes):
-            values = columns[encoder.column]
+            name = encoder.column
+            values = columns[name]
             if isinstance(encoder, CrossFitted) and encoder.table.name in self.fold_columns:
-                folds = np.asarray(table[self.fold_columns[encoder.table.name]])
-                unusable = encoder.encode(values, numbers_out, codes_out, folds)
+                row_folds = folds[self.fold_columns[encoder.table.name]]
+                unusable = encoder.encode(read_categories(name), numbers_out, codes_out, row_folds)
+            elif isinstance(encoder, CrossFitted | CategoryEncoder):
+                unusable = encoder.encode(read_categories(name), numbers_out, codes_out)
             else:
                 unusable = encoder.encode(values, numbers_out, codes_out)
-            if inspect is not None and encoder is self.columns[encoder.column]:
+            if encoder is self._last_encoders[name]:
+                factorized.pop(name, None)
+            if inspect is not None and encoder is self.columns[name]:
                 inspect(encoder, values, unusable)
             if isinstance(encoder, TimeEncoder) and encoder.interval:
                 # Its last feature, the days since another column's time, needs both columns.

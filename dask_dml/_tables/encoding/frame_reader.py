@@ -21,26 +21,17 @@ from dask_dml._partitions.values.dtypes import (
     is_numpy_number,
     kind_of,
     plain_column,
-    read_categories,
     read_floats,
     read_times,
     type_of,
 )
+from dask_dml._partitions.values.factorized import FactorizedColumn
 from dask_dml._partitions.values.nested import NESTED, is_nested
 from dask_dml._utils.splitmix import scramble
 from dask_dml._utils.typing import Array
 
 # Numeric columns are read in tiles of about this many values, which stay in the CPU cache.
 _TILE_VALUES = 2**17
-
-
-class FactorizedColumn(NamedTuple):
-    """The result of `read_categories`, with the key and the number of rows of each name."""
-
-    codes: NDArray[np.int32]
-    names: pa.LargeStringArray
-    keys: Keys
-    counts: NDArray[np.int64]
 
 
 class RowHashes(NamedTuple):
@@ -94,11 +85,12 @@ class FrameReader:
     def read_categories(self, j: int) -> FactorizedColumn:
         """Read a column of any kind as categories."""
         if j not in self._categories:
-            codes, names = read_categories(self.read_series(j))
-            # The shift gives missing values, whose code is -1, a bin that is then dropped.
-            counts = np.bincount(codes + 1, minlength=len(names) + 1)[1:]
-            self._categories[j] = FactorizedColumn(codes, names, hash_names(names), counts)
+            self._categories[j] = FactorizedColumn.of(self.read_series(j))
         return self._categories[j]
+
+    def release_all(self) -> dict[str, FactorizedColumn]:
+        """Hand over the categories that have been read, by the names of their columns."""
+        return {self.names[j]: self._categories.pop(j) for j in list(self._categories)}
 
     def release(self, j: int) -> None:
         """Free the memory of a column's categories."""

@@ -13,10 +13,16 @@ from itertools import pairwise
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._partitions.values.category_keys import ABSENT, Keys, get_buffers, locate_keys
-from dask_dml._partitions.values.dtypes import category_name
+from dask_dml._partitions.values.category_keys import (
+    ABSENT,
+    Keys,
+    get_buffers,
+    hash_names,
+    locate_keys,
+)
+from dask_dml._partitions.values.dtypes import category_name, respell_names
 from dask_dml._tables.encoding.category_counts import CategoryCounts
-from dask_dml._tables.encoding.category_table import MISSING_POSITION, CategoryTable, hash_respelled
+from dask_dml._tables.encoding.category_table import MISSING_POSITION, CategoryTable
 from dask_dml._tables.encoding.credibility import estimate_credibility
 from dask_dml._tables.encoding.folds import N_FOLDS, ByValues, Folds
 from dask_dml._tables.encoding.summaries import SummaryOptions
@@ -305,7 +311,8 @@ def _sort_by_key(counts: CategoryCounts, kept: NDArray[np.intp]) -> tuple[NDArra
     so that both spellings match, unless another category has the same plain spelling.
     """
     keys = counts.keys[kept]
-    respelled, plain_keys = hash_respelled(counts.names.take(kept))
+    respelled, plain = respell_names(counts.names.take(kept))
+    plain_keys = hash_names(plain)
     _, inverse, n_spellings = np.unique(plain_keys, return_inverse=True, return_counts=True)
     is_only_claimant = n_spellings[inverse] == 1
     is_free = is_only_claimant & (locate_keys(counts.keys, plain_keys) == ABSENT)

@@ -564,9 +564,8 @@ def _encode_lazily(
     from dask_dml._compat.dask import map_with_position
 
     encoder.check_columns(table.columns)
-    # Only these columns need to be read.
-    used = {*encoder.columns, *encoder.fold_columns.values()}
-    table = table[[name for name in table.columns if str(name) in used]]
+    if encoder.read_folds is None:  # Folds depend on the unused columns too.
+        table = table[[name for name in table.columns if str(name) in encoder.columns]]
     encode = partial(_encode_partition, encoder)
     if check is not None and check.raises:
         inspect = snapshot_function(partial(_inspect_partition, encoder, check))

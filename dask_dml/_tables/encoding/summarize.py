@@ -38,12 +38,13 @@ from dask_dml._partitions.values.dtypes import (
     read_times,
     type_of,
 )
+from dask_dml._partitions.values.factorized import FactorizedColumn
 from dask_dml._partitions.values.nested import NESTED, NestedSummary, is_nested
 from dask_dml._partitions.values.targets import read_weights
 from dask_dml._tables.encoding import target_sums
 from dask_dml._tables.encoding.category_counts import CategoryCounts
 from dask_dml._tables.encoding.folds import AtRandom, Folds
-from dask_dml._tables.encoding.frame_reader import FactorizedColumn, FrameReader
+from dask_dml._tables.encoding.frame_reader import FrameReader
 from dask_dml._tables.encoding.number_summary import NumberSummary
 from dask_dml._tables.encoding.summaries import (
     MANY_CATEGORIES,
@@ -451,13 +452,14 @@ def _summarize_text(
     categories: FactorizedColumn, sample_indices: NDArray[np.intp]
 ) -> NonNumericSummary:
     """Count the formats of a text column, and sample what may be numbers or times."""
-    codes, distinct_texts, _, counts = categories
+    distinct_texts = categories.names
+    counts = categories.counts
     may_parse = parse_text.may_parse(distinct_texts)
     if not may_parse.any():
         return NonNumericSummary(text=parse_text.TextSummary(n_uncounted=int(counts.sum())))
     formats = parse_text.summarize_text(distinct_texts.filter(may_parse), counts[may_parse])
     formats.n_uncounted += int(counts.sum() - counts[may_parse].sum())
-    sampled_codes = codes[sample_indices]
+    sampled_codes = categories.codes[sample_indices]
     # A missing value has the code -1, which selects the appended False.
     rows = np.flatnonzero(np.append(may_parse, False).take(sampled_codes))
     cells = SampledCells(rows, distinct_texts.take(sampled_codes[rows]))

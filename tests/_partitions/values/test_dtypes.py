@@ -23,6 +23,7 @@ from dask_dml._partitions.values.dtypes import (
     read_floats,
     read_times,
 )
+from dask_dml._partitions.values.factorized import FactorizedColumn
 from dask_dml._partitions.values.parse_text import ISO, NumberFormat
 
 ZONES = st.sampled_from([None, dt.UTC, dt.timezone(dt.timedelta(hours=2))])
@@ -45,7 +46,9 @@ def test_a_list_and_a_series_of_objects_are_read_alike(values):
     column = pd.Series(values, dtype=object)
     np.testing.assert_array_equal(read_floats(values), read_floats(column))
     codes = {"a": 0, "3": 1, "True": 2}
-    np.testing.assert_array_equal(read_codes(values, codes, 8, 9), read_codes(column, codes, 8, 9))
+    np.testing.assert_array_equal(
+        read_codes(values, codes, 8, 9), FactorizedColumn.of(column).read_codes(codes, 8, 9)
+    )
     for zone in (None, "Europe/Berlin"):
         np.testing.assert_array_equal(read_times(values, zone), read_times(column, zone))
 
@@ -62,12 +65,16 @@ def test_times_as_text_are_read_like_times(values):
 @pytest.mark.parametrize("dtype", ["int64", "float64", "Int64", "int64[pyarrow]", "object", "str"])
 def test_a_category_has_the_same_code_in_every_dtype(dtype):
     column = pd.Series([3, 4, 5]).astype(dtype)
-    np.testing.assert_array_equal(read_codes(column, {"3": 0, "4": 1}, 7, 8), [0, 1, 7])
+    np.testing.assert_array_equal(
+        FactorizedColumn.of(column).read_codes({"3": 0, "4": 1}, 7, 8), [0, 1, 7]
+    )
 
 
 def test_missing_values_and_new_categories_have_codes_of_their_own():
     column = pd.Series(["a", None, "new"])
-    np.testing.assert_array_equal(read_codes(column, {"a": 0}, -1, 2), [0, 2, -1])
+    np.testing.assert_array_equal(
+        FactorizedColumn.of(column).read_codes({"a": 0}, -1, 2), [0, 2, -1]
+    )
 
 
 def test_durations_are_seconds_and_other_text_is_missing():

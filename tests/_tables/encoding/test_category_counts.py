@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 
 from dask_dml._partitions.values import parse_text
 from dask_dml._partitions.values.category_keys import hash_name, hash_names
-from dask_dml._partitions.values.dtypes import plain_name, plain_names
+from dask_dml._partitions.values.dtypes import plain_name, plain_names, respell_names
 from dask_dml._tables.encoding import summaries
 from dask_dml._tables.encoding.summaries import SummaryOptions
 from dask_dml._tables.encoding.summarize import summarize_partition, summarize_table
@@ -68,9 +68,22 @@ def test_keys_stay_those_of_saved_models():
     ]
 
 
-@given(st.lists(st.text("019.e-+ \t", max_size=6) | st.sampled_from(["true", " TRUE", "a"])))
+ODD_NAMES = [
+    "false",
+    " TRUE",
+    "a",
+    "Berlin\N{NO-BREAK SPACE}",
+    "2024-12-31T00:00:00.0",
+    "-1.50E+10",
+]
+
+
+@given(st.lists(st.text("019.e-+ \t", max_size=8) | st.sampled_from(ODD_NAMES)))
 def test_an_array_is_respelled_like_its_names(names):
     assert plain_names(as_arrow(names)).to_pylist() == [*map(plain_name, names)]
+    positions, plain = respell_names(as_arrow(names))
+    expected = {j: plain_name(name) for j, name in enumerate(names) if plain_name(name) != name}
+    assert dict(zip(positions, plain.to_pylist(), strict=True)) == expected
 
 
 @pytest.mark.parametrize("n_copies", [1, 20])
