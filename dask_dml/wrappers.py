@@ -38,7 +38,7 @@ from dask_dml._jobs.placement import FitsNearWorkers
 from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.block_source import DaskSource, dask_source
 from dask_dml._partitions.compute import compute_tasks, snapshot_function
-from dask_dml._partitions.conversion import lazy_arrays
+from dask_dml._partitions.conversion import as_standard, lazy_arrays
 from dask_dml._partitions.coordinates import read_coordinates
 from dask_dml._partitions.dask_arrays import (
     align_row_chunks,
@@ -50,20 +50,13 @@ from dask_dml._partitions.dask_arrays import (
 from dask_dml._partitions.dask_frames import (
     as_partition_argument,
     as_predictions,
-    is_dask_frame,
     is_of_frame,
     map_frame,
     open_blocks,
 )
 from dask_dml._partitions.values.masks import widen_and_fill
 from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
-from dask_dml._runtime.interop import (
-    arguments_to_memory,
-    as_standard,
-    route_weights,
-    takes_lazy_data,
-    to_memory,
-)
+from dask_dml._runtime.interop import arguments_to_memory, route_weights, takes_lazy_data, to_memory
 from dask_dml._runtime.raw_input import get_raw_columns, read_like_training, remember_raw_columns
 from dask_dml._runtime.runtime import default_runtime
 from dask_dml._runtime.supervision import supervised
@@ -282,7 +275,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
             return getattr(model, method)(widen_and_fill(X))
         # A column may look unusable in one partition, so a leading `TableVectorizer` checks the
         # whole frame instead. We may turn off its checks of partitions only in a copy.
-        if is_dask_frame(rows.X):
+        if rows.container.table is not None:
             model = deepcopy(model)
             rows = replace(rows, X=check_whole_frame(self._model, rows.X))
             for step in list_first_steps(model):

@@ -34,7 +34,7 @@ from dask_dml._partitions.compute import compute
 from dask_dml._partitions.values.targets import count_numbers
 from dask_dml._runtime.persistence import save
 from dask_dml._runtime.runtime import default_runtime
-from dask_dml._storage.parties.federated_dataset import OwnedDataset, require_target
+from dask_dml._storage.parties.federated_dataset import require_target
 from dask_dml._storage.zarr.archive import check_model_free
 from dask_dml._storage.zarr.dataset import count_target_numbers
 from dask_dml._tables.encoding.select_encoder import KINDS
@@ -331,7 +331,7 @@ def _check_classes(X: Any, y: Any) -> None:
     else:
         require_target(X)
         name = X.target or "y"
-        dataset = X.target_party.dataset if isinstance(X, OwnedDataset) else X
+        dataset = X._target_store
         if dataset.owner is None:
             n_values = count_target_numbers(dataset)
         else:

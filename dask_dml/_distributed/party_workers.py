@@ -110,7 +110,7 @@ class PartyWorkers(PartyReader):
         for address, result in results.items():
             if isinstance(result, IncompatibleError):
                 raise result
-            if not isinstance(result, Dataset):
+            if isinstance(result, BaseException):
                 raise StoreError(
                     f"worker {address} of party {party!r} cannot read {store_name}: {result!r}. "
                     "Pass a path or URL at which all of the party's workers can reach the store"

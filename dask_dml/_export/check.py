@@ -93,7 +93,7 @@ def _load_table(X: object) -> pd.DataFrame:
             f"check must be a table with at least one row, found {type(X).__name__} of shape "
             f"{shape}: pass a DataFrame of raw rows, such as check=X_test.head(1000)"
         )
-    rows = loaded if isinstance(loaded, pd.DataFrame) else pd.DataFrame(as_dense(loaded))
+    rows = pd.DataFrame(as_dense(loaded))
     if rows.columns.has_duplicates:
         repeated = rows.columns[rows.columns.duplicated()][0]
         raise DataError(f"check has several columns named {repeated!r}: keep one of them")

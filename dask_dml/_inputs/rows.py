@@ -2,67 +2,55 @@
 
 from __future__ import annotations
 
-import os
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import Any, Protocol
 
 import dask.array as da
 import numpy as np
-from dask.base import is_dask_collection
 from numpy.typing import NDArray
 from sklearn.base import BaseEstimator, is_classifier
-from sklearn.utils.validation import check_array, check_X_y
+from sklearn.utils.validation import check_X_y
 
 from dask_dml._compat.dask import register_row_indexer
+from dask_dml._inputs.containers import (
+    CHECKS,
+    FLOATS,
+    Container,
+    InMemory,
+    RowFunction,
+    container_of,
+    open_container,
+)
 from dask_dml._numerics.matrix.operations import BlockMatrix, as_csr, is_csr, matrix_nbytes
 from dask_dml._partitions.base_dataset import BaseDataset, Parties
-from dask_dml._partitions.block_source import ArraySource, DaskSource, Source, dask_source
+from dask_dml._partitions.block_source import ArraySource, Source, dask_source
 from dask_dml._partitions.chunking import choose_grid
 from dask_dml._partitions.conversion import (
-    column_names,
-    is_any_frame,
-    lazy_arrays,
-    read_local_features,
     refuse_missing,
     unwrap_array,
 )
 from dask_dml._partitions.coordinates import check_same_rows, read_coordinates
 from dask_dml._partitions.dask_arrays import (
-    align_row_chunks,
     as_chunked_array,
     known_lengths,
     map_row_blocks,
     ravel_column,
     refuse_extra_dimensions,
 )
-from dask_dml._partitions.dask_frames import EncodedRows, is_dask_frame
 from dask_dml._partitions.indexing import PositionalIndexer
 from dask_dml._partitions.integer_features import widen_integers
-from dask_dml._partitions.parties.access import access_error
-from dask_dml._partitions.parties.results import refuse_party_results
-from dask_dml._partitions.values.dtypes import float_type, plain_values
+from dask_dml._partitions.values.dtypes import plain_values
 from dask_dml._partitions.values.names import default_names
 from dask_dml._partitions.values.targets import TargetKind, advise_on_text, check_offset
 from dask_dml._storage.parties.federated_dataset import (
-    JoinedDataset,
-    JoinedRows,
-    OwnedDataset,
-    TransformedRows,
-    require_features,
     require_target,
 )
-from dask_dml._tables.encoding.encoders import NamedBlock
-from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.errors import DataError
 
 # The memory budget that is passed to `choose_grid`. Blocks get at most 1/32 of it, which is 8 MB.
 # Blocks of NumPy input are sent to workers inside tasks, and Dask warns about tasks over 10 MB.
 _GRID_BYTES = 32 * 8_000_000
-_FLOATS = (np.float64, np.float32)
-# Arguments for scikit-learn's input validation. We skip its check for NaN and infinity, because
-# they are detected later, in the first pass over the data or during prediction.
-_CHECKS: dict[str, Any] = {"accept_sparse": "csr", "dtype": _FLOATS, "ensure_all_finite": False}
 
 # Add `take` and `iloc` to dask frames, so that scikit-learn can select their rows. The call is here
 # because every estimator imports this module, but workers do not import it at start-up. Workers are
@@ -116,41 +104,15 @@ def open_rows(
     """
     check_same_rows(X, y, sample_weight)
     coordinates = read_coordinates(X, argument)
-    X = _resolve_input(X, argument, reads_files=reads_files)
-    if y is not None and isinstance(X, np.memmap) and X.dtype not in _FLOATS:
+    X = open_container(X, argument, reads_files=reads_files).values
+    if y is not None and isinstance(X, np.memmap) and X.dtype not in FLOATS:
         X = as_chunked_array(X)  # Otherwise fit or score would convert the whole array in memory.
-    if isinstance(X, BaseDataset):
-        if X.owner is not None:
-            raise access_error(X.owner)  # A lazy result would fail only when it is computed.
-        require_features(X)
     return Rows(
         X,
         unwrap_array(y, "y"),
         unwrap_array(sample_weight, "sample_weight"),
         coordinates=coordinates,
     )
-
-
-def _resolve_input(X: object, argument: str, *, reads_files: bool) -> object:
-    """Return the dataset, array or DataFrame that X names or wraps."""
-    if reads_files:
-        from dask_dml._tables.readers.read_frame import are_table_files, read_frame
-
-        if are_table_files(X):
-            X = read_frame(X)
-    # We recognize zarr types by their module name, to avoid importing zarr for plain arrays. A zarr
-    # object with a shape is an array of features rather than a store.
-    is_store = type(X).__module__.startswith("zarr.") and not hasattr(X, "shape")
-    if isinstance(X, str | os.PathLike) or is_store:
-        from dask_dml._storage.zarr.dataset import open_single_dataset
-
-        return open_single_dataset(X)
-    if isinstance(X, TransformedRows):
-        return X.joined
-    if isinstance(X, BaseDataset):
-        return X
-    refuse_party_results(X, argument)
-    return unwrap_array(X, argument)
 
 
 def open_with_target(X: object, y: object) -> tuple[Any, Any]:
@@ -165,16 +127,15 @@ def open_with_target(X: object, y: object) -> tuple[Any, Any]:
 
 def get_parties(value: object) -> Parties | None:
     """Return the parties on whose workers a value must stay, or None. Nothing is opened."""
-    dataset = value.joined if isinstance(value, TransformedRows) else value
-    return dataset.parties if isinstance(dataset, BaseDataset) else None
+    return container_of(value).parties
 
 
 @dataclass(frozen=True, eq=False)
 class Rows:
     """Features, together with their target and weights if these are known.
 
-    X is a dataset, a dask array or DataFrame, or in-memory data. The fields are not validated yet,
-    so they can hold whatever a user passed; `source`, `features` and `to_score` validate them.
+    The fields can hold whatever a user passed; `source`, `features` and `to_score` validate them.
+    To do something with X, ask its `container`.
     """
 
     X: Any
@@ -185,19 +146,24 @@ class Rows:
     continues_fit: bool = False  # whether a fitted model has made these features its own
 
     @cached_property
+    def container(self) -> Container[Any]:
+        """X, in the class for its kind."""
+        return container_of(self.X)
+
+    @property
     def dataset(self) -> BaseDataset | None:
         """X if it is a `Dataset` or a subset or join of datasets, and otherwise None."""
-        return self.X if isinstance(self.X, BaseDataset) else None
+        return self.container.dataset
 
     @property
     def is_lazy(self) -> bool:
         """Whether the features are computed block by block when they are needed."""
-        return self.dataset is not None or is_dask_collection(self.X)
+        return self.container.is_lazy
 
     @property
     def parties(self) -> Parties | None:
         """The parties on whose workers the data must stay, or None if it may be pooled."""
-        return get_parties(self.X)
+        return self.container.parties
 
     @property
     def is_pinned(self) -> bool:
@@ -207,7 +173,7 @@ class Rows:
     @property
     def has_party_rows(self) -> bool:
         """Whether parties hold different rows, which must stay with them."""
-        return isinstance(self.X, JoinedRows) and self.is_pinned
+        return self.container.party_rows is not None
 
     def disclose_bins(self, operation: str) -> None:
         """Declare that ``operation`` can reveal single values of parties.
@@ -218,23 +184,13 @@ class Rows:
             self.X._disclose_bins(operation)
 
     def require_poolable(self, operation: str) -> None:
-        """Raise IncompatibleError, which names ``operation``, if the data must stay with parties.
-
-        This gives an early and specific error. Without it, the operation would fail when it reads
-        a party's store; see `require_access`.
-        """
-        if self.parties is not None:
-            raise IncompatibleError(
-                f"{operation} needs values of single rows, and those of {self.parties} must stay "
-                "with their parties: see the guide to federated learning for the calls that work "
-                "from sums, such as SimpleImputer, the scalers, searches and evaluate if the "
-                "parties hold whole rows"
-            )
+        """Raise IncompatibleError, which names ``operation``, if the rows stay with parties."""
+        self.container.require_poolable(operation)
 
     @property
     def origin(self) -> BaseDataset | None:
         """The dataset that X is, or that a transformer has computed X from."""
-        return self.X.dataset if isinstance(self.X, EncodedRows) else self.dataset
+        return self.container.origin
 
     def collections(self, operation: str) -> Rows:
         """Replace a dataset with its dask arrays, which any worker may compute.
@@ -255,21 +211,12 @@ class Rows:
     @property
     def dtype(self) -> np.dtype[np.floating[Any]]:
         """The float type of the features: float32 for float32 input, and otherwise float64."""
-        X: Any = self.X if self.dataset is None else self.dataset.X
-        if isinstance(X, list | tuple):
-            return np.dtype(np.float64)
-        if is_any_frame(X):
-            return float_type(X.dtypes if X.ndim == 2 else [X.dtype])
-        dtype = X.dtype if hasattr(X, "dtype") else self.features().dtype
-        return np.dtype(np.float32 if dtype == np.float32 else np.float64)
+        return self.container.dtype
 
     @cached_property
     def names(self) -> list[str] | None:
         """The column names, or None if the columns are unnamed."""
-        if self.dataset is None:
-            return column_names(self.X)
-        names = self.dataset.feature_names
-        return None if names == default_names(len(names)) else list(names)
+        return self.container.names
 
     def without_target(self) -> Rows:
         """Return the rows with a dummy target of zeros, for unsupervised models."""
@@ -298,7 +245,7 @@ class Rows:
                 f"{type(estimator).__name__} requires y to be passed, but the target y is None"
             )
         is_estimator = isinstance(estimator, BaseEstimator)
-        if isinstance(dataset, JoinedDataset) and is_estimator and is_classifier(estimator):
+        if dataset is not None and is_estimator and is_classifier(estimator):
             y = dataset._require_classes(y, type(estimator).__name__)
         return self._split_by_party(y, "y"), self._split_by_party(weight, "sample_weight")
 
@@ -311,7 +258,7 @@ class Rows:
         dataset = self.dataset
         if dataset is None or not self.is_pinned:
             return values
-        if is_dask_collection(values) or np.ndim(values) == 0:
+        if container_of(values).is_lazy or np.ndim(values) == 0:
             return values
         plain = plain_values(values, argument)
         if len(plain) != dataset.n_rows:
@@ -326,16 +273,16 @@ class Rows:
         workers is rejected, because Dask could compute the returned array on any worker.
         """
         refuse_extra_dimensions(self.X)
-        if self.is_lazy:
-            operation = "this function" if estimator is None else type(estimator).__name__
-            return lazy_arrays(X=self.collections(operation).X)["X"]
-        if isinstance(self.X, NamedBlock):
-            return self.X.plain
-        X = read_local_features(self.X)
-        is_float_matrix = type(X) is np.ndarray and X.ndim == 2 and X.dtype in _FLOATS
-        if is_float_matrix and X.size:
-            return X  # `check_array` would do the same, but takes longer than predicting a row.
-        return check_array(X, **_CHECKS, estimator=estimator, input_name="X")
+        return self.container.features(estimator)
+
+    def map(self, function: RowFunction) -> Any:
+        """Apply a function to blocks of the numeric features, and return the rows of its results.
+
+        These are a NumPy array for X in memory, and otherwise a Dask array. That of a Dask frame
+        can be aligned with it, and that of parties stays with them.
+        """
+        refuse_extra_dimensions(self.X)
+        return self.container.map(function)
 
     def to_score(self, estimator: object) -> tuple[Any, Any, Any]:
         """Return (X, y, sample_weight) for computing a score.
@@ -346,10 +293,7 @@ class Rows:
         y, weight = self.target_and_weight(estimator)
         X = self.X
         if self.is_lazy:
-            if isinstance(X, EncodedRows) and not is_dask_frame(y):
-                X = X.with_lengths()  # cheaper than letting `align_row_chunks` compute X
-            features = X if self.dataset is None else self.dataset.X
-            aligned = align_row_chunks(**lazy_arrays(X=features, y=y, sample_weight=weight))
+            aligned = self.container.align(y, weight)
             y = aligned["y"]
             weight = aligned.get("sample_weight")
             if self.dataset is None:
@@ -370,47 +314,37 @@ class Rows:
         if self.y is None and estimator._target_kind is TargetKind.NONE:
             return self.without_target().source(estimator)
         y, weight = self.target_and_weight(estimator)
-        if not self.is_lazy:
-            return self._local_source(y, weight, estimator)
+        if isinstance(self.container, InMemory):
+            return self._local_source(self.container, y, weight, estimator)
 
-        X = self.X.with_lengths() if isinstance(self.X, EncodedRows) else self.X
-        features: da.Array | Sequence[da.Array]
-        if isinstance(X, BaseDataset):
-            arrays = lazy_arrays(y=y, sample_weight=weight, offset=self.offset)
-            features = X.parts if isinstance(X, OwnedDataset) else X.X
-        else:
-            arrays = lazy_arrays(X=X, y=y, sample_weight=weight, offset=self.offset)
-            features = arrays["X"]
+        container = self.container.with_lengths()
+        arrays = container.to_arrays(y=y, sample_weight=weight, offset=self.offset)
         target = arrays["y"]
         if not _takes_target_columns(estimator):
             target = ravel_column(target, "y")
         source = dask_source(
-            features,
+            container.divide_columns(arrays["X"]),
             target,
             sample_weight=arrays.get("sample_weight"),
             feature_names=None if self.names is None else tuple(self.names),
             offset=arrays.get("offset"),
         )
-        return _with_sizes_and_parties(source, X)
+        return container.describe(source)
 
-    def _local_source(self, y: object, weight: object, estimator: TargetConsumer) -> ArraySource:
+    def _local_source(
+        self, container: InMemory[Any], y: object, weight: object, estimator: TargetConsumer
+    ) -> ArraySource:
         """Validate in-memory data, and split it into blocks."""
         is_numeric = estimator._target_kind is TargetKind.NUMBERS
-        target = _read_local_target(y, is_numeric)
         check = partial(
             check_X_y,
+            y=_read_local_target(y, is_numeric),
             multi_output=_takes_target_columns(estimator),
             y_numeric=is_numeric,
             estimator=estimator,
-            **_CHECKS,
+            **CHECKS,
         )
-        if isinstance(self.X, NamedBlock):
-            # The output of our encoders needs no validation. We pass a placeholder of the same
-            # length, so that the numbers of rows in X and y are still compared.
-            _, target = check(np.empty((len(self.X), 1)), target)
-            X = self.X.plain
-        else:
-            X, target = check(read_local_features(self.X), target)
+        X, target = container.check_features(check)
         if is_csr(X):
             X = as_csr(X, X.dtype)  # sorts the indices and sums duplicates
 
@@ -425,37 +359,6 @@ class Rows:
             row_chunks=grid.row_chunks,
             offset=None if self.offset is None else check_offset(self.offset, n_rows),
         )
-
-
-def _with_sizes_and_parties(source: DaskSource, X: Any) -> DaskSource:
-    """Add to a source what its input X knows about the sizes and the owners of its chunks."""
-    row_chunks = source.parts[0].chunks[0]
-    if isinstance(X, EncodedRows):
-        # The array's shape does not reveal how many bytes a row takes after encoding.
-        encoding = X.encoding
-        encoded_nbytes = tuple(n_rows * encoding.row_nbytes for n_rows in row_chunks)
-
-        has_fixed_row_size = encoding.meta is None  # Sparse blocks come with a `meta`.
-        return replace(source, known_nbytes=encoded_nbytes if has_fixed_row_size else None)
-    if isinstance(X, OwnedDataset):
-        return replace(
-            source,
-            chunk_parties=tuple(
-                party.name for region in X.chunk_parties for party in region if party.is_pinned
-            ),
-            target_part=X.target_part,
-            # To estimate the size of a sparse part, an arbitrary worker would have to read it.
-            known_nbytes=X.column_block_nbytes,
-        )
-    if isinstance(X, BaseDataset):
-        # `block_nbytes` has the size of each row chunk, but `known_nbytes` that of each block.
-        has_whole_rows = len(X.grid.column_chunks) == 1
-        return replace(
-            source,
-            known_nbytes=X.block_nbytes if has_whole_rows else None,
-            chunk_parties=() if X.parties is None else X.parties.by_chunk,
-        )
-    return source
 
 
 def _read_local_target(y: object, is_numeric: bool) -> NDArray[Any]:

@@ -12,7 +12,6 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial, wraps
 from typing import ClassVar, ParamSpec, TypeGuard, TypeVar, cast
 
-from dask.base import is_dask_collection
 from dask.sizeof import sizeof
 from distributed import Client
 from sklearn.base import BaseEstimator
@@ -25,10 +24,10 @@ from dask_dml._faults.client import cluster_client, current_client, is_in_task, 
 from dask_dml._faults.policy import Restriction
 from dask_dml._faults.scope import Scope, current_policy
 from dask_dml._faults.shortage import fetch_shortage, wait_for_workers
+from dask_dml._inputs.containers import container_of
 from dask_dml._inputs.rows import get_parties
 from dask_dml._jobs.call import Call, ResultParts, names_files
 from dask_dml._jobs.messages import CannotDriveError
-from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.coordinates import check_same_rows
 from dask_dml._runtime.rollback import call_with_rollback
 from dask_dml._runtime.runtime import Runtime, get_runtime
@@ -237,7 +236,7 @@ def _needs_cluster(runtime: Runtime | None, estimator: object, data: Sequence[ob
 
 
 def _is_lazy(value: object) -> bool:
-    return is_dask_collection(value) or hasattr(value, "chunks") or isinstance(value, BaseDataset)
+    return container_of(value).is_lazy or hasattr(value, "chunks")
 
 
 def refuse_parties(data: Sequence[object], what: str) -> None:

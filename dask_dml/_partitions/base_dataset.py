@@ -105,6 +105,20 @@ class BaseDataset:
         """Return a view with some of the columns, which may have other categories."""
         raise NotImplementedError
 
+    def _require_classes(self, y: object, operation: str) -> object:
+        """Return a target whose classes reveal no party's amounts, or raise DataError."""
+        return y
+
+    @property
+    def _party_columns(self) -> dict[str, tuple[int, int]]:
+        """The start and stop of each party's columns, if parties hold different ones."""
+        return {}
+
+    @property
+    def _target_store(self) -> BaseDataset:
+        """The dataset of the party that holds the target, if parties hold different columns."""
+        return self
+
     @property
     def parties(self) -> Parties | None:
         """The parties of a join that was opened with ``owners=``, and otherwise None."""

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial, reduce
-from typing import Any, cast
+from typing import Any, ClassVar, cast
 
 import dask.array as da
 import numpy as np
@@ -20,7 +20,12 @@ from dask_dml._numerics.matrix.operations import BlockMatrix, check_structure, i
 from dask_dml._partitions.chunking import BLOCK_BYTES, split_rows
 from dask_dml._partitions.compute import REDUCTION_FAN_IN, TaskGraph, reduce_in_tree
 from dask_dml._partitions.conversion import check_finite
-from dask_dml._partitions.dask_arrays import LazyRows, known_lengths
+from dask_dml._partitions.dask_arrays import (
+    LazyRows,
+    has_column_chunks,
+    known_lengths,
+    map_row_blocks,
+)
 from dask_dml._utils.batches import consecutive_slices, predict_in_batches
 from dask_dml._utils.typing import Array
 
@@ -46,6 +51,9 @@ class ColumnSum:
     n_sums: int
     finish: Callable[[Array], NDArray[Any]]
     shortcut: Callable[[BlockMatrix], NDArray[Any]] | None = None
+
+    # Whether a party that holds some of the columns may send their contribution to another.
+    may_cross_parties: ClassVar[bool] = False
 
     @property
     def __name__(self) -> str:
@@ -75,11 +83,13 @@ class ColumnSum:
         parameters = {name: values[..., columns].copy() for name, values in self.parameters.items()}
         return partial(_compute_contribution, self.contribution, parameters, self.names[columns])
 
-    def map_chunks(self, X: da.Array, dtype: DTypeLike, across: Sequence[int]) -> da.Array:
-        """Return the lazy result of shape ``(n, *across)`` for an array with column chunks.
+    def map(self, X: da.Array, dtype: DTypeLike, across: tuple[int, ...]) -> da.Array:
+        """Return the lazy result of shape ``(n, *across)``.
 
-        Each chunk of X is mapped to its contribution, and `add` sums those of the same rows.
+        If X has column chunks, each gives its contribution, and `add` sums those of the same rows.
         """
+        if not has_column_chunks(X):
+            return cast(da.Array, map_row_blocks(self, X, dtype, across))
         lengths = known_lengths(X)
         if lengths is None:
             return self.add([self._map_contributions(X)], dtype, across)

@@ -9,16 +9,17 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from numbers import Real
-from typing import Any
+from typing import Any, cast
 
 import dask.array as da
 import numpy as np
+import scipy.sparse
 from dask.base import is_dask_collection, tokenize
 from dask.delayed import Delayed, delayed
 from numpy.typing import NDArray
 
 from dask_dml._compat.xarray import is_unread
-from dask_dml._numerics.matrix.categorical import CodedMatrix, unwrap_coded_matrix
+from dask_dml._numerics.matrix.categorical import CategoricalBlock, CodedMatrix, unwrap_coded_matrix
 from dask_dml._numerics.matrix.operations import as_dense
 from dask_dml._partitions.compute import compute_tasks
 from dask_dml._partitions.dask_arrays import (
@@ -26,6 +27,7 @@ from dask_dml._partitions.dask_arrays import (
     align_row_chunks,
     as_chunked_array,
     delayed_chunks,
+    is_federated,
     ravel_column,
 )
 from dask_dml._partitions.dask_frames import (
@@ -40,7 +42,6 @@ from dask_dml._partitions.dask_frames import (
     open_blocks,
     partitions_of,
 )
-from dask_dml._partitions.parties.results import PartyArray, is_federated
 from dask_dml._partitions.values.cf_encoding import refuse_undecoded
 from dask_dml._partitions.values.dtypes import (
     as_pandas,
@@ -275,7 +276,8 @@ def _with_plain_blocks(array: da.Array, argument: str) -> da.Array:
     if needs_conversion:
         meta = converter(np.empty((0,) * array.ndim, array.dtype))
         converted: da.Array = array.map_blocks(converter, dtype=meta.dtype, meta=meta)
-        return array.placement.pin(converted) if isinstance(array, PartyArray) else converted
+        placement = getattr(array, "placement", None)  # The results of parties stay with them.
+        return converted if placement is None else cast(da.Array, placement.pin(converted))
     if isinstance(array._meta, CodedMatrix):
         meta = np.empty((0, 0), array.dtype)
         array = array.map_blocks(unwrap_coded_matrix, dtype=array.dtype, meta=meta)
@@ -408,3 +410,31 @@ def _compute_row_chunks(arrays: Mapping[str, da.Array]) -> dict[str, list[NDArra
     whole_rows = [array if array.ndim == 1 else array.rechunk({1: -1}) for array in arrays.values()]
     tasks = [grid.ravel().tolist() for grid in delayed_chunks(*whole_rows)]
     return dict(zip(arrays, compute_tasks(tasks, is_local=False), strict=True))
+
+
+def as_standard(X: Any, names: Any = None) -> Any:
+    """Convert X to a type that other libraries accept.
+
+    A `CategoricalBlock` becomes a CSR matrix. A dense array becomes a DataFrame if column ``names``
+    are given.
+    """
+    if isinstance(X, CategoricalBlock):
+        return X.to_csr()
+    if names is None or not isinstance(X, np.ndarray):
+        return X
+    import pandas as pd
+
+    return pd.DataFrame(X, columns=names)
+
+
+def join_blocks(parts: Any, axis: int = 0) -> Any:
+    """Concatenate the blocks of an array, given as nested lists with one level per axis."""
+    if not isinstance(parts, list):  # a single block
+        return parts.tocsr() if hasattr(parts, "tocsr") else as_standard(parts)
+    joined_parts = [join_blocks(part, axis + 1) for part in parts]
+    if any(map(scipy.sparse.issparse, joined_parts)):
+        stack = scipy.sparse.vstack if axis == 0 else scipy.sparse.hstack
+        return stack(joined_parts, format="csr")
+    if axis > 0 and len(joined_parts) == 1:
+        return joined_parts[0]  # Joining the rows will copy it anyway.
+    return np.concatenate(joined_parts, axis=axis)

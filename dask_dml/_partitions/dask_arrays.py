@@ -32,6 +32,8 @@ from dask_dml.errors import DataError, IncompatibleError
 # If the chunks of an on-disk array are smaller than this, one task reads several of them, because
 # each task has an overhead of about a millisecond.
 _PIECE_BYTES = 2_000_000
+# An empty layer that marks the graph of a `PartyArray`, and so of every array derived from it.
+PARTY_MARK = "dml-federated"
 
 
 def as_chunked_array(values: Any, chunks: tuple[int, ...] | None = None) -> da.Array:
@@ -80,6 +82,11 @@ class Sliced:
 
     def __dask_tokenize__(self) -> str:
         return self.name
+
+
+def is_federated(values: object) -> bool:
+    """Whether the values are a `PartyArray`, or a dask array that is derived from one."""
+    return isinstance(values, da.Array) and PARTY_MARK in values.dask.layers
 
 
 def has_column_chunks(X: object) -> bool:

@@ -6,23 +6,14 @@ from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
-import pandas as pd
-import scipy.sparse
-from dask.base import is_dask_collection
 from sklearn import get_config
 from sklearn.base import BaseEstimator, MetaEstimatorMixin
 from sklearn.compose import ColumnTransformer
 from sklearn.pipeline import Pipeline
 from sklearn.utils.validation import has_fit_parameter
 
-from dask_dml._inputs.rows import open_rows
-from dask_dml._numerics.matrix.categorical import CategoricalBlock
-from dask_dml._partitions.base_dataset import BaseDataset
-from dask_dml._partitions.compute import compute_tasks, to_parts
-from dask_dml._partitions.conversion import unwrap_if_array
-from dask_dml._partitions.dask_frames import freeze_frames, is_dask_frame
-from dask_dml._partitions.values.masks import widen_and_fill
-from dask_dml._storage.parties.federated_dataset import TransformedRows
+from dask_dml._inputs.containers import open_if_lazy
+from dask_dml._partitions.compute import compute_tasks
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml.errors import PerformanceWarning
 
@@ -62,23 +53,12 @@ def to_memory(*given: Any) -> list[Any]:
 
     A `Dataset` becomes its feature matrix, which is a DataFrame if it is dense with named columns.
     """
-    opened = [_open(values) for values in given]
-    lazy_indices = [index for index, values in enumerate(opened) if is_dask_collection(values)]
-    task_lists = [to_parts(opened[index]).tolist() for index in lazy_indices]
-    # Values in memory only need their masks filled. The lazy ones are replaced in the loop below.
-    results = [widen_and_fill(values) for values in given]
-    if not task_lists:
-        return results
-    for index, blocks in zip(lazy_indices, compute_tasks(task_lists, is_local=False), strict=True):
-        if is_dask_frame(opened[index]):
-            from dask.dataframe.dispatch import concat
-
-            results[index] = concat(blocks)  # unlike pandas.concat, this merges the categories
-        else:
-            rows = open_rows(given[index])
-            names = None if rows.dataset is None else rows.names
-            results[index] = as_standard(_join(blocks, axis=0), names)
-    return results
+    containers = list(map(open_if_lazy, given))
+    for container in containers:
+        container.require_poolable("an estimator or scorer of another package")
+    parts = [container.parts.tolist() for container in containers if container.is_lazy]
+    blocks = iter(compute_tasks(parts, is_local=False) if parts else ())
+    return [each.join(next(blocks)) if each.is_lazy else each.load() for each in containers]
 
 
 def arguments_to_memory(
@@ -87,18 +67,6 @@ def arguments_to_memory(
     """Apply `to_memory` to X, y and the keyword arguments of a call, all together."""
     X, y, *values = to_memory(X, y, *params.values())
     return X, y, dict(zip(params, values, strict=True))
-
-
-def as_standard(X: Any, names: Any = None) -> Any:
-    """Convert X to a type that other libraries accept.
-
-    A `CategoricalBlock` becomes a CSR matrix. A dense array becomes a DataFrame if column ``names``
-    are given.
-    """
-    if isinstance(X, CategoricalBlock):
-        return X.to_csr()
-    is_named = names is not None and isinstance(X, np.ndarray)
-    return pd.DataFrame(X, columns=names) if is_named else X
 
 
 def route_weights(
@@ -128,26 +96,3 @@ def route_weights(
         )
         warn_at_call_site(message, PerformanceWarning)
     return dict(params)
-
-
-def _open(values: Any) -> Any:
-    """Return lazy values as a dask collection, and other values unchanged."""
-    if is_dask_frame(values):
-        return freeze_frames(values)[0]
-    if isinstance(values, BaseDataset | TransformedRows):
-        requester = "an estimator or scorer of another package"  # for error messages
-        return open_rows(values).collections(requester).X
-    return unwrap_if_array(values, "X")
-
-
-def _join(parts: Any, axis: int) -> Any:
-    """Concatenate the blocks of an array, given as nested lists with one level per axis."""
-    if not isinstance(parts, list):  # a single block
-        return parts.tocsr() if hasattr(parts, "tocsr") else as_standard(parts)
-    joined_parts = [_join(part, axis + 1) for part in parts]
-    if any(map(scipy.sparse.issparse, joined_parts)):
-        stack = scipy.sparse.vstack if axis == 0 else scipy.sparse.hstack
-        return stack(joined_parts, format="csr")
-    if axis > 0 and len(joined_parts) == 1:
-        return joined_parts[0]  # Joining the rows will copy it anyway.
-    return np.concatenate(joined_parts, axis=axis)

@@ -7,9 +7,8 @@ from typing import Any
 
 from sklearn.base import BaseEstimator
 
-from dask_dml._inputs.rows import open_rows
+from dask_dml._inputs.containers import container_of, open_container
 from dask_dml._partitions.base_dataset import BaseDataset
-from dask_dml._partitions.conversion import is_any_frame
 from dask_dml._partitions.raw_columns import RawColumns, drop_blank
 from dask_dml._partitions.values.dtypes import float_type
 from dask_dml._partitions.values.names import default_names
@@ -41,11 +40,10 @@ def read_like_training(step: BaseEstimator, X: Any, kind: type[TableEncoder] = T
     columns = get_raw_columns(step)
     if columns is None:
         return match_dataset(step, X)
-    table = open_for_model(step, X).frame if are_table_files(X) else open_rows(X).X
-    if isinstance(table, BaseDataset):
-        return match_dataset(step, table)
-    if not is_any_frame(table) or table.ndim != 2:
-        return X
+    opened = open_container(open_for_model(step, X).frame if are_table_files(X) else X)
+    if opened.table is None:
+        return X if opened.dataset is None else match_dataset(step, opened.dataset)
+    table = opened.values
     labels = list(table.columns)
     has_text_labels = any(isinstance(label, str) for label in labels)
     if not has_text_labels and set(map(str, labels)).isdisjoint(columns.names):
@@ -59,10 +57,11 @@ def read_like_training(step: BaseEstimator, X: Any, kind: type[TableEncoder] = T
 
 def match_dataset(model: BaseEstimator, X: Any) -> Any:
     """Give a dataset the columns and categories of a model's training data, if it has them."""
-    if not isinstance(X, BaseDataset):
+    dataset = container_of(X).dataset
+    if dataset is None:
         return X
     step = list_first_steps(model)[0]
-    own = X._raw_columns
+    own = dataset._raw_columns
     fitted = get_raw_columns(model) or get_raw_columns(step)
     if fitted is None:  # A model of version 0.1 has no features for blanks.
         fitted = replace(own.without_blanks(own.encoded), has_nan_blanks=bool(own.one_hot))
@@ -72,8 +71,8 @@ def match_dataset(model: BaseEstimator, X: Any) -> Any:
     may_hold_features = not (own.encoded or set(own.names).issuperset(fitted.names))
     if fitted == own or may_hold_features:
         return X
-    _compare_columns(own, fitted, X.url)
-    return X._with_columns(fitted)
+    _compare_columns(own, fitted, dataset.url)
+    return dataset._with_columns(fitted)
 
 
 def _compare_columns(own: RawColumns, fitted: RawColumns, url: str) -> None:

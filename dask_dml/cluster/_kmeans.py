@@ -28,7 +28,6 @@ from dask_dml._partitions.dask_frames import as_predictions
 from dask_dml._partitions.parties.access import MIN_GROUP_ROWS
 from dask_dml._runtime.set_output import RowTransformer
 from dask_dml._runtime.supervision import supervised
-from dask_dml._storage.parties.federated_dataset import OwnedDataset
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import NotNegative, check_choice, no_effect, with_parameters
@@ -202,7 +201,7 @@ class KMeans(
         """Return the negative inertia of X, so that higher is better."""
         rows = self._open_rows(X, sample_weight=sample_weight)
         features = rows.X if rows.dataset is None else rows.dataset.X
-        if isinstance(rows.dataset, OwnedDataset) or not has_column_chunks(features):
+        if not has_column_chunks(features):
             return -float(self._run_query(Inertia(self.cluster_centers_), X, None, sample_weight))
 
         # With chunks of columns, each distance has to be summed over several blocks.

@@ -16,37 +16,27 @@ from os import PathLike
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, ParamSpec, Self, TypeVar
 
-import dask.array as da
 import numpy as np
-import pandas as pd
-from dask.base import is_dask_collection
 from numpy.typing import DTypeLike
 from sklearn.base import ClassifierMixin
 from sklearn.utils import Tags, check_random_state
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._compat.sklearn import is_called_by_calibration
 from dask_dml._compat.stdlib import ordering_catchers
 from dask_dml._distributed.load_balancer import USUAL_ROUNDS
 from dask_dml._engine.checkpoint import Checkpoint
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.loop import Callback
 from dask_dml._engine.query import A, Query, Step
+from dask_dml._inputs.containers import RowFunction, container_of, open_container
 from dask_dml._inputs.rows import Rows, get_parties, open_rows
 from dask_dml._jobs.placement import FitsNearWorkers, keep_with_data
 from dask_dml._monitoring.diagnosis import Diagnosis, diagnose
 from dask_dml._monitoring.stages import TrackedCall, track_call
+from dask_dml._partitions.base_dataset import Parties
 from dask_dml._partitions.block_source import Source
 from dask_dml._partitions.cache.fit_cache import FitCache
-from dask_dml._partitions.column_sums import ColumnSum
-from dask_dml._partitions.dask_arrays import (
-    WRAPPER_ADVICE,
-    has_column_chunks,
-    map_row_blocks,
-    with_whole_samples,
-)
-from dask_dml._partitions.dask_frames import has_partitions, is_of_frame, map_frame
-from dask_dml._partitions.integer_features import widen_integers
+from dask_dml._partitions.parties.results import Placement
 from dask_dml._partitions.shuffle.plan import ShufflePlan
 from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.coordinates import check_coordinates
@@ -62,7 +52,6 @@ from dask_dml._runtime.runtime import (
 )
 from dask_dml._runtime.set_output import RowTransformer
 from dask_dml._runtime.supervision import open_scope
-from dask_dml._storage.parties.federated_dataset import JoinedRows, OwnedDataset, TransformedRows
 from dask_dml._topologies.topology import TrainingPlan
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.param_validation import check_parameters, with_parameters, wrong_argument
@@ -237,7 +226,7 @@ class Estimator(FitsNearWorkers, Storable):
         state = dict(super().__getstate__())
         # Drop lazy attributes such as `labels_`, whose task graphs hold training data or futures.
         for name, value in list(state.items()):
-            if name.endswith("_") and is_dask_collection(value):
+            if name.endswith("_") and container_of(value).is_lazy:
                 del state[name]
         # The tables of the history are dropped too, since skops, and so MLflow, rejects DataFrames.
         if "_history" in state:
@@ -445,80 +434,29 @@ class Estimator(FitsNearWorkers, Storable):
         The result is a NumPy array for X in memory, and otherwise lazy: a Series or a DataFrame for
         a Dask DataFrame, federated rows if a transformer is given those, or else a dask array.
         """
-        rows = self._open_rows(X)
-        if rows.is_pinned and isinstance(rows.dataset, OwnedDataset):
-            raise IncompatibleError(
-                f"{type(self).__name__} needs all columns of a row, and those of "
-                f"{rows.dataset.url} may not be brought together: use a linear model"
-            )
-        row_shape = _as_row_shape(width)
-        # A Dask DataFrame is mapped by partition, if the result fits in a Series or a DataFrame.
-        if has_partitions(rows.X) and len(row_shape) < 2:
-            n_columns = row_shape[0] if row_shape else 0
-            return self._map_partitions(function, rows.X, dtype, n_columns)
+        return self._map_opened(function, self._open_rows(X), dtype, _as_row_shape(width))
 
-        def map_blocks(features: Any) -> Any:
-            if isinstance(function, ColumnSum) and has_column_chunks(features):
-                return function.map_chunks(features, dtype, row_shape)
-            if isinstance(features, da.Array):
-                features = with_whole_samples(features)
-            return map_row_blocks(function, features, dtype, width)
-
-        returns_features = isinstance(self, RowTransformer) and len(row_shape) > 0
-        if rows.parties is not None and returns_features:
-            return self._transform_at_parties(map_blocks, rows)
-        return self._apply_to_features(map_blocks, rows)
-
-    def _transform_at_parties(
-        self, transform: Callable[[da.Array], da.Array], rows: Rows
-    ) -> TransformedRows:
-        """Transform data of which each party holds some rows, and keep the result at the parties.
-
-        The next step of a pipeline can be fitted on it.
-        """
-        dataset = rows.dataset
-        assert isinstance(dataset, JoinedRows)  # `_map_rows` has refused an `OwnedDataset`.
-        assert rows.parties is not None
-        placement = self._runtime().place(rows.parties)
-        # `rows.features` refuses such data. Here it is safe, since the result is placed too.
-        features = widen_integers(dataset.X)
-        names = list(map(str, self._names_out)) if rows.names else None
-        return dataset.with_features(transform(features), placement, names)
-
-    def _map_partitions(
-        self, function: Callable[[Any], Any], X: Any, dtype: DTypeLike, width: int = 0
+    def _map_opened(
+        self,
+        function: Callable[[Any], Any],
+        rows: Rows,
+        dtype: DTypeLike,
+        row_shape: tuple[int, ...],
     ) -> Any:
-        """Apply a function to each partition of a Dask DataFrame; see `map_frame`.
+        """Like `_map_rows`, for the result of `_open_rows`."""
+        described = RowFunction(
+            function,
+            dtype,
+            row_shape,
+            estimator=self,
+            check_width=self._feature_schema.check_width,
+            name_features=(lambda: self._names_out) if isinstance(self, RowTransformer) else None,
+            place=self._place,
+        )
+        return rows.map(described)
 
-        ``width`` is the number of columns of the result, or 0 for one value per row.
-        """
-        predicts_unknown_length = not isinstance(self, RowTransformer) and is_of_frame(X)
-        if predicts_unknown_length and is_called_by_calibration():
-            # It would fail on these predictions, with an error that names no remedy.
-            raise DataError(f"X is a Dask DataFrame, but {WRAPPER_ADVICE}")
-        output_columns: Any = None
-        if width:
-            output_columns = (
-                self._names_out if isinstance(self, RowTransformer) else pd.RangeIndex(width)
-            )
-        mapped = map_frame(function, X, dtype, output_columns)
-        self._feature_schema.check_width(len(X.columns))
-        return mapped
-
-    def _apply_to_features(self, function: Callable[[Any], Any], rows: Rows) -> Any:
-        """Apply a function to the feature matrix. Federated data stays on its parties' workers."""
-        if rows.dataset is not None and rows.is_pinned:
-            # `rows.features` refuses such data. Here it is safe, since the result is pinned below.
-            features = widen_integers(rows.dataset.X)
-        else:
-            features = rows.features(self)
-        if features.ndim < 2:
-            raise DataError(
-                f"X must have 2 dimensions, found shape {features.shape}: select a single sample "
-                "with X[[i]] instead of X[i]"
-            )
-        self._feature_schema.check_width(features.shape[1])
-        return self._pin_to_parties(function(features), rows.X)
+    def _place(self, parties: Parties) -> Placement:
+        return self._runtime().place(parties)
 
     def _open_rows(self, X: object, y: object = None, sample_weight: object = None) -> Rows:
         """Open the input data, and check its feature names against those seen during fit."""
@@ -527,7 +465,7 @@ class Estimator(FitsNearWorkers, Storable):
 
     def _get_input_dtype(self, X: object) -> np.dtype[np.floating[Any]]:
         """Return the float type of the features of X."""
-        return open_rows(read_like_training(self, X)).dtype
+        return open_container(read_like_training(self, X)).dtype
 
     def _open_features(self, X: object, y: object, sample_weight: object) -> Rows:
         """Like `_open_rows`, for input that needs no encoding."""
@@ -546,7 +484,7 @@ class Estimator(FitsNearWorkers, Storable):
         Unless X is federated, they are returned as they are.
         """
         parties = get_parties(X)
-        return values if parties is None else self._runtime().place(parties).pin(values)
+        return values if parties is None else self._place(parties).pin(values)
 
 
 def _as_row_shape(width: int | tuple[int, ...]) -> tuple[int, ...]:

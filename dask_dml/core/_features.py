@@ -15,7 +15,6 @@ from dask_dml._partitions.values.names import default_names
 from dask_dml._runtime.coordinates import remember_coordinates
 from dask_dml._runtime.persistence import Storable
 from dask_dml._runtime.raw_input import remember_raw_columns
-from dask_dml._storage.parties.federated_dataset import OwnedDataset
 from dask_dml.errors import DataError
 
 # This is appended to errors about mismatched features. A common cause is passing untransformed data
@@ -100,5 +99,5 @@ class FeatureSchema:
                     f"{expected!r}: give {self._estimator_name} the columns of its fit, in order"
                 )
         ownership = self._estimator._ownership
-        if ownership is not None and isinstance(dataset, OwnedDataset):
+        if ownership is not None:
             ownership.check_columns(dataset)

@@ -8,7 +8,6 @@ from functools import partial
 from numbers import Integral, Real
 from typing import Any, ClassVar, Literal, NamedTuple, Self
 
-import dask.array as da
 import numpy as np
 import sklearn.decomposition
 from numpy.typing import DTypeLike, NDArray
@@ -21,6 +20,7 @@ from dask_dml._compat.sklearn import infer_dimension
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.executor import PrecomputedSums
+from dask_dml._inputs.containers import RowFunction, container_of
 from dask_dml._inputs.rows import Rows, open_rows
 from dask_dml._numerics.matrix.operations import (
     BlockMatrix,
@@ -33,9 +33,6 @@ from dask_dml._numerics.matrix.operations import (
 from dask_dml._numerics.matrix.statistics import Moments
 from dask_dml._partitions.column_sums import ColumnSum
 from dask_dml._partitions.conversion import check_finite
-from dask_dml._partitions.dask_arrays import map_row_blocks, with_whole_samples
-from dask_dml._partitions.dask_frames import has_partitions, map_frame
-from dask_dml._partitions.parties.results import PartyArray
 from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.runtime import Arrange, ColumnRequest
 from dask_dml._runtime.set_output import RowTransformer, like_rows
@@ -190,15 +187,15 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
         check_is_fitted(self)
         rows = open_rows(X)
         component_names = tuple(self.get_feature_names_out())
-        projections = rows.features(self)
-        if projections.shape[1] != len(component_names):
-            raise DataError(
-                f"X has {projections.shape[1]} columns, but {type(self).__name__} has "
-                f"{len(component_names)} components: pass the output of transform to "
-                "inverse_transform"
-            )
-        if isinstance(projections, da.Array):
-            projections = with_whole_samples(projections)
+
+        def check_width(n_columns: int) -> None:
+            if n_columns != len(component_names):
+                raise DataError(
+                    f"X has {n_columns} columns, but {type(self).__name__} has "
+                    f"{len(component_names)} components: pass the output of transform to "
+                    "inverse_transform"
+                )
+
         # The inverse is computed as a linear model with one output per original feature. The last
         # column of `vectors` holds the intercepts, which are the feature means.
         vectors = np.column_stack([self.components_.T * self._whitening_scales, self._center])
@@ -208,11 +205,15 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
             _project_rows, vectors=vectors, mean=zeros, names=component_names, dtype=dtype
         )
         feature_names = getattr(self, "feature_names_in_", range(self.n_features_in_))
-        if has_partitions(rows.X):
-            restored: Any = map_frame(restore, rows.X, dtype, feature_names)
-        else:
-            restored = map_row_blocks(restore, projections, dtype, len(feature_names))
-        return like_rows(restored, X, self, feature_names)
+        function = RowFunction(
+            restore,
+            dtype,
+            row_shape=(len(feature_names),),
+            estimator=self,
+            check_width=check_width,
+            name_features=lambda: feature_names,
+        )
+        return like_rows(rows.map(function), X, self, feature_names)
 
     def _result_dtype(self, input_dtype: np.dtype[Any]) -> np.dtype[Any]:
         return np.result_type(input_dtype, self.components_.dtype)
@@ -539,11 +540,7 @@ class PCA(_Decomposition):
     @supervised
     def score(self, X: Any, y: Any = None) -> float:
         """Return the mean of `score_samples`."""
-        scores = self.score_samples(X)
-        if isinstance(scores, PartyArray):
-            sums = scores.placement.summarize(partial(np.sum, dtype=np.float64), scores)
-            return float(sum(sums) / len(scores))
-        return float(scores.mean())
+        return container_of(self.score_samples(X)).mean()
 
     @property
     def _max_iter(self) -> int:

@@ -28,7 +28,7 @@ from dask_dml._compat.sklearn import safe_indexing
 from dask_dml._inputs.rows import Rows
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
 from dask_dml._numerics.matrix.operations import as_dense
-from dask_dml._partitions.conversion import lazy_arrays
+from dask_dml._partitions.conversion import as_standard, lazy_arrays
 from dask_dml._partitions.dask_arrays import align_row_chunks, known_lengths
 from dask_dml._partitions.dask_frames import open_blocks, unchanged
 from dask_dml._partitions.integer_features import widen_integers
@@ -43,7 +43,6 @@ from dask_dml._partitions.values.dtypes import (
     read_times,
 )
 from dask_dml._partitions.values.names import default_names
-from dask_dml._runtime.interop import as_standard
 from dask_dml._tables.encoding.category_codes import as_table
 from dask_dml._tables.encoding.encoders import NamedBlock, NumberEncoder, TimeEncoder
 from dask_dml._utils.arrays import take_optional

@@ -41,7 +41,7 @@ from dask_dml.inspection._effects import (
     mean_difference,
     proportion_difference,
 )
-from dask_dml.inspection._raw_columns import RawColumn, is_raw_table, read_raw_table
+from dask_dml.inspection._raw_columns import RawColumn, read_raw_table
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -275,7 +275,8 @@ def profile(data: Any) -> Profile:
     if dataset is None and np.ndim(rows.X) == 0:
         dataset = open_single_dataset(data)  # raises an error that lists the supported inputs
     if dataset is None:
-        numbers, raw_columns = read_raw_table(rows.X) if is_raw_table(rows.X) else (rows.X, None)
+        table = rows.container.table
+        numbers, raw_columns = (rows.X, None) if table is None else read_raw_table(table)
         given = read_rows(numbers, "data", feature_names=rows.coordinates)
         columns = summarize(given.X, given.names, given.is_local)
         source = without_secrets(data) if isinstance(data, str | PathLike) else type(data).__name__

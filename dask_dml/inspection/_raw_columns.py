@@ -10,9 +10,9 @@ from typing import Any, Literal
 import numpy as np
 import pandas as pd
 
+from dask_dml._inputs.containers import Table
 from dask_dml._numerics.matrix.statistics import ColumnStatistics
-from dask_dml._partitions.conversion import column_names, is_any_frame, is_frame
-from dask_dml._partitions.dask_frames import is_dask_frame, map_partitions
+from dask_dml._partitions.conversion import column_names
 from dask_dml._partitions.values.dates import as_days
 from dask_dml._partitions.values.dtypes import (
     ANY_FORM,
@@ -103,32 +103,23 @@ class RawColumn:
         return {cycle: n for cycle, n in counts.items() if span >= _CYCLE_DAYS[cycle]}
 
 
-def is_raw_table(X: Any) -> bool:
-    """Whether X is a DataFrame with a column that is neither float nor sparse, such as text.
-
-    An empty DataFrame in memory raises a DataError.
-    """
-    if not is_any_frame(X) or X.ndim != 2:
-        return False
-    if is_frame(X) and X.empty:
-        raise DataError(f"data has shape {X.shape}, but needs at least one row and one column")
-    return not all(dtype.kind == "f" or isinstance(dtype, pd.SparseDtype) for dtype in X.dtypes)
-
-
-def read_raw_table(table: Any) -> tuple[Any, dict[str, RawColumn]]:
+def read_raw_table(table: Table) -> tuple[Any, dict[str, RawColumn] | None]:
     """Describe the columns of a pandas or Dask DataFrame in one pass, and convert it to numbers.
 
-    In the converted table, a category or time is 0, or NaN if it is missing.
+    In the converted table, a category or time is 0, or NaN if it is missing. A table of floats or
+    sparse columns is returned as it is, without a description.
     """
-    column_names(table)  # raises on duplicate column names
-    summary = summarize_table(table)
+    frame = table.values
+    if not table.is_lazy and frame.empty:
+        raise DataError(f"data has shape {frame.shape}, but needs at least one row and one column")
+    if all(dtype.kind == "f" or isinstance(dtype, pd.SparseDtype) for dtype in frame.dtypes):
+        return frame, None
+    column_names(frame)  # raises on duplicate column names
+    summary = summarize_table(frame)
     choices = choose_encoders(summary, _OPTIONS)
     columns = {choice.column: _describe(choice, summary) for choice in choices}
     kinds = {name: (column.family, column.form) for name, column in columns.items()}
-    convert = partial(_as_numbers, kinds)
-    if is_dask_frame(table):
-        return map_partitions(convert, table, summary.partitions), columns
-    return convert(table), columns
+    return table.map_partitions(partial(_as_numbers, kinds), summary.partitions), columns
 
 
 def _describe(choice: EncoderChoice, table: TableSummary) -> RawColumn:

@@ -13,12 +13,12 @@ from sklearn.base import BaseEstimator
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._compat.stdlib import filtering_warnings
+from dask_dml._inputs.containers import container_of
 from dask_dml._inputs.rows import get_parties, open_rows
 from dask_dml._jobs.placement import near_workers
 from dask_dml._monitoring.dashboard import Board, fill_page
 from dask_dml._monitoring.stages import track_call
 from dask_dml._numerics.matrix.operations import as_dense
-from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.values.names import default_names
 from dask_dml._runtime.raw_input import match_dataset
 from dask_dml._utils.atomic_files import atomic_path
@@ -134,8 +134,8 @@ def write_report(
     }
     if X is not None:
         target_name = y if isinstance(y, str) else getattr(y, "name", None)
-        if y is None and isinstance(X, BaseDataset):
-            target_name = X.target
+        if y is None and (dataset := container_of(X).dataset) is not None:
+            target_name = dataset.target
         subject = _Subject(model, str(target_name or "y"), n_fitted, pos_label)
         report["results"] = _test_model(subject, X, y, sample_weight)
         if target_name and not title:

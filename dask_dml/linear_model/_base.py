@@ -25,8 +25,6 @@ from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.runtime import Arrange, ColumnRequest
 from dask_dml._solvers.linear_sums.summary import LinearDataSummary, LinearDataSummaryQuery
 from dask_dml._solvers.protocol import Optimizer, OptimizerState
-from dask_dml._storage.parties.federated_dataset import OwnedDataset
-from dask_dml._storage.parties.ownership import Ownership
 from dask_dml._topologies.topology import TrainingPlan
 from dask_dml._utils.arrays import squeeze_outputs
 from dask_dml._utils.call_site import warn_at_call_site
@@ -186,7 +184,8 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         self.n_passes_ = float(solutions[-1].passes)  # This includes the earlier targets' passes.
         self.solver_ = run.history.solver if self.solver == "auto" else self.solver
         self._likelihood = solutions[0].likelihood if len(solutions) == 1 else None
-        self._set_ownership(X, run.run_id)
+        self._ownership = rows.container.record_ownership(run.run_id)
+        self._slice_owner = None  # A fit yields the coefficients of all parties.
 
         better_solver = "newton" if source.columns.has_whole_rows else "block-newton"
         self._warn_unless_converged(worst_state, advice, better_solver)
@@ -198,18 +197,6 @@ class LinearEstimator(RunParameters, FittedLinearModel):
                 DataWarning,
             )
         return self
-
-    def _set_ownership(self, X: object, run_id: str) -> None:
-        """Record which party holds which columns, if X is split between parties."""
-        self._ownership = None
-        self._slice_owner = None  # A fit yields the coefficients of all parties.
-        if isinstance(X, OwnedDataset):
-            first, *others = X.regions
-            columns = {owner.name: owner.columns for owner in first}
-            counterparts = {
-                owner.name: first[j].name for region in others for j, owner in enumerate(region)
-            }
-            self._ownership = Ownership(run_id, columns, X.target_party.name, counterparts)
 
     def _set_solutions(self, solutions: Sequence[Solution]) -> None:
         """Set the fitted attributes, given one solution per column of y."""

@@ -3,25 +3,37 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import reduce
+from dataclasses import replace
+from functools import partial
 from typing import Any
 
+import dask.array as da
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 
 from dask_dml._numerics.matrix.keyed import KeyedValues, drop_empty_columns
-from dask_dml._numerics.matrix.operations import BlockMatrix
+from dask_dml._numerics.matrix.operations import BlockMatrix, is_csr
+from dask_dml._partitions.column_sums import ColumnSum
 from dask_dml._partitions.conversion import check_finite
-from dask_dml._partitions.parties.region_key import RegionKey
+from dask_dml._partitions.dask_arrays import has_column_chunks
 from dask_dml._utils.typing import Array
 
 # A function that converts raw predictions of shape (n, K) to outputs of shape (n,) or (n, m).
 Finish = Callable[[Array], NDArray[Any]]
 
 
-def add_masked(finish: Finish, key: RegionKey, *contributions: object) -> NDArray[Any]:
-    with np.errstate(over="ignore"):  # `finish` reports any overflow.
-        return finish(reduce(np.add, map(key.unmask, contributions)))
+class LinearSum(ColumnSum):
+    """The prediction of a linear model, whose only parameter is ``coef``."""
+
+    may_cross_parties = True
+
+    def map(self, X: da.Array, dtype: DTypeLike, across: tuple[int, ...]) -> da.Array:
+        if has_column_chunks(X) or not is_csr(X._meta):
+            return super().map(X, dtype, across)
+        # Most coefficients of a wide sparse model are 0, and need not travel.
+        contribution = partial(multiply_sparse, coef=KeyedValues.of(self.parameters["coef"]))
+        compact = replace(self, contribution=contribution, parameters={})
+        return ColumnSum.map(compact, X, dtype, across)
 
 
 def multiply(X: Any, coef: Array) -> Array:

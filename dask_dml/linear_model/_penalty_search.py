@@ -13,7 +13,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
-import dask.array as da
 import numpy as np
 from numpy.typing import NDArray
 from sklearn.base import clone
@@ -23,6 +22,7 @@ from dask_dml._engine.data_summary import (
     EncodeTarget,
 )
 from dask_dml._engine.solver import CONVERGED
+from dask_dml._inputs.containers import container_of
 from dask_dml._inputs.rows import open_rows
 from dask_dml._partitions.dask_arrays import with_known_chunks, with_whole_samples
 from dask_dml._partitions.indexing import (
@@ -220,7 +220,7 @@ def search_penalties(
         return [list(scores) for scores in state.scores]
 
     X = opened_rows.features()
-    if isinstance(X, da.Array):
+    if opened_rows.is_lazy:
         (X,) = with_known_chunks(with_whole_samples(X))
     make_fitted = partial(_make_fitted, first_model, solver.problems[0])
     scores = []
@@ -338,7 +338,7 @@ class _JointSearch:
 
 def _take_features(X: Any, rows: RowSet) -> Any:
     """Select numeric features. Dask's own indexing cannot handle blocks of category codes."""
-    if isinstance(X, da.Array) and isinstance(rows, np.ndarray):
+    if container_of(X).is_lazy and isinstance(rows, np.ndarray):
         return take_chunked(rows, choose_row_chunks(rows, X.chunks[0], max(X.chunks[0])), X)
     return take(X, rows)
 

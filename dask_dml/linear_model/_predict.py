@@ -7,31 +7,17 @@ predictions are transferred.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import replace
 from functools import partial
-from itertools import product
-from typing import Any, ClassVar, cast
+from typing import Any, ClassVar
 
-import dask.array as da
 import numpy as np
-from dask.base import tokenize
-from dask.highlevelgraph import HighLevelGraph
-from dask.task_spec import Task, TaskRef
-from dask.typing import DaskCollection
 from numpy.typing import DTypeLike
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._compat.stdlib import ordering_catchers
-from dask_dml._numerics.matrix.keyed import KeyedValues
-from dask_dml._numerics.matrix.operations import is_csr
-from dask_dml._partitions.column_sums import ColumnSum
-from dask_dml._partitions.dask_arrays import has_column_chunks, map_row_blocks
-from dask_dml._partitions.dask_frames import as_predictions, has_partitions
-from dask_dml._partitions.parties.region_key import RegionKey, draw_region_keys
+from dask_dml._partitions.dask_frames import as_predictions
 from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.supervision import supervised
-from dask_dml._storage.parties.federated_dataset import OwnedDataset
 from dask_dml._utils.arrays import squeeze_outputs
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml.core._estimator import Estimator
@@ -39,10 +25,9 @@ from dask_dml.core._scoring import score_predictions
 from dask_dml.errors import DataWarning, IncompatibleError
 from dask_dml.linear_model._block_predictions import (
     Finish,
+    LinearSum,
     add_intercept,
-    add_masked,
     multiply,
-    multiply_sparse,
 )
 from dask_dml.linear_model._inference import Summary, compute_inference_summary
 
@@ -92,71 +77,15 @@ class FittedLinearModel(Estimator):
         coef = np.atleast_2d(self.coef_)
         intercept = np.atleast_1d(self.intercept_)
         output_shape = finish(np.zeros((1, len(coef)))).shape[1:]  # for one sample
-        width = output_shape[0] if output_shape else 0  # 0 stands for a 1-D result.
         rows = self._open_rows(X)
-        predictor = ColumnSum(
+        predictor = LinearSum(
             contribution=multiply,
             parameters={"coef": coef},
             names=self._feature_schema.display_names,
             n_sums=len(coef),
             finish=partial(add_intercept, intercept=intercept, finish=finish),
         )
-        if has_partitions(rows.X):
-            return self._map_partitions(predictor, rows.X, dtype, width)
-        if isinstance(rows.dataset, OwnedDataset):
-            return self._sum_over_parties(
-                predictor, rows.dataset, dtype=dtype, output_shape=output_shape
-            )
-
-        def predict(features: Any) -> Any:
-            if has_column_chunks(features):
-                return predictor.map_chunks(features, dtype, output_shape)
-            if isinstance(features, da.Array) and is_csr(features._meta):
-                # Most coefficients of a wide sparse model are 0, and need not travel.
-                contribution = partial(multiply_sparse, coef=KeyedValues.of(coef))
-                compact = replace(predictor, contribution=contribution, parameters={})
-                return map_row_blocks(compact, features, dtype, width)
-            return map_row_blocks(predictor, features, dtype, width)
-
-        return self._apply_to_features(predict, rows)
-
-    def _sum_over_parties(
-        self,
-        predictor: ColumnSum,
-        dataset: OwnedDataset,
-        *,
-        dtype: DTypeLike,
-        output_shape: Sequence[int],
-    ) -> da.Array:
-        """Predict from the columns of several parties.
-
-        Each party computes the partial raw predictions for its columns on its own workers. They are
-        then summed on the workers of the party that holds the target.
-
-        Without owners, the tasks are not restricted to any workers.
-        """
-        parts = dataset.parts
-        parties = dataset.parties
-        partial_predictors = predictor.split([part.shape[1] for part in parts])
-        contributions = [
-            map_row_blocks(partial_predictor, part, np.float64, predictor.n_sums)
-            for partial_predictor, part in zip(partial_predictors, parts, strict=True)
-        ]
-        pooled = predictor.add(contributions, dtype, output_shape)
-        if parties is None:
-            return pooled
-        placement = self._runtime().place(parties)
-        keys = draw_region_keys(parties.by_chunk)
-        pinned = [
-            placement.reader.pin(
-                _map_with_keys(RegionKey.mask, keys, [contribution], like=contribution),
-                [region[j].name for region in dataset.chunk_parties],
-            )
-            for j, contribution in enumerate(contributions)
-        ]
-        # One task unmasks and adds, since the recipe of a sealed step would carry the key.
-        add = partial(add_masked, predictor.finish)
-        return placement.pin(_map_with_keys(add, keys, pinned, like=pooled))
+        return self._map_opened(predictor, rows, dtype, output_shape)
 
     @supervised
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
@@ -259,19 +188,3 @@ class FittedLinearModel(Estimator):
                     "store is from an earlier version of dask_dml: ingest the table again",
                     DataWarning,
                 )
-
-
-def _map_with_keys(
-    function: Callable[..., object],
-    keys: Sequence[RegionKey],
-    arrays: Sequence[da.Array],
-    like: da.Array,
-) -> da.Array:
-    """Call ``function(key, *chunks)`` for each row chunk, in a task that has no other key."""
-    name = f"in-region-{tokenize(function, keys, [array.name for array in arrays])}"
-    tasks: dict[Any, Task] = {
-        output: Task(output, partial(function, keys[i]), *(TaskRef((a.name, i, 0)) for a in arrays))
-        for i, output in enumerate(product([name], *map(range, like.numblocks)))
-    }
-    graph = HighLevelGraph.from_collections(name, tasks, cast("Sequence[DaskCollection]", arrays))
-    return da.Array(graph, name, like.chunks, meta=like._meta)

@@ -12,9 +12,8 @@ from sklearn.base import BaseEstimator, is_classifier, is_regressor
 
 from dask_dml._inputs.rows import Rows, open_rows
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
-from dask_dml._partitions.dask_arrays import map_row_blocks
-from dask_dml._partitions.dask_frames import is_of_frame, map_frame, open_blocks
-from dask_dml._runtime.interop import as_standard, takes_lazy_data
+from dask_dml._partitions.conversion import as_standard
+from dask_dml._runtime.interop import takes_lazy_data
 from dask_dml._runtime.raw_input import match_dataset
 from dask_dml._tables.encoding.encoders import NamedBlock
 from dask_dml._utils.pipelines import is_wrapper, iter_steps, list_first_steps
@@ -71,13 +70,10 @@ class _BlockwiseModel:
         # For the X that this stand-in was made for, reuse the check that `__init__` has set up.
         rows = open_rows(match_dataset(self._fitted, self._checked_X if X is self._X else X))
         names = get_expected_names(self._fitted, rows)
-        features = rows.collections("an estimator of another package").X
+        features = rows.collections("an estimator of another package").container
         empty = self._make_empty_result(method)
         predict = partial(_predict, model=self._fitted, method=method, names=names, empty=empty)
-        if is_of_frame(features):
-            columns = range(empty.shape[1]) if empty.ndim == 2 else None
-            return map_frame(predict, open_blocks(features), empty.dtype, columns)
-        return map_row_blocks(predict, open_blocks(features), empty.dtype, empty.shape[1:])
+        return features.map_raw(predict, empty)
 
     def _make_empty_result(self, method: str) -> NDArray[Any]:
         """Return an array without rows that has the dtype and the columns of a method's result."""

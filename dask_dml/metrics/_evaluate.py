@@ -5,7 +5,6 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-import dask.array as da
 import numpy as np
 from numpy.typing import NDArray
 from sklearn.base import BaseEstimator, is_classifier, is_clusterer
@@ -16,7 +15,6 @@ from dask_dml._runtime.coordinates import check_coordinates
 from dask_dml._runtime.raw_input import match_dataset
 from dask_dml._runtime.runtime import default_runtime, get_runtime
 from dask_dml._runtime.supervision import supervised
-from dask_dml._storage.parties.federated_dataset import OwnedDataset
 from dask_dml._tables.readers.read_frame import are_table_files, open_for_model
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.pipelines import iter_steps, list_first_steps
@@ -154,7 +152,7 @@ def score_rows(
 def _open_scores(model: BaseEstimator, rows: Rows) -> dict[str, Any]:
     """Return the fields of `ScoredSamples` by name, as arrays that may still be lazy."""
     # Parties that split the data by columns already share their predictions and labels.
-    if not isinstance(rows.dataset, OwnedDataset):
+    if rows.has_party_rows:
         rows.require_poolable("an evaluation")
     y, sample_weight = rows.target_and_weight(model)
     adapted = adapt_to_input(model, rows.X, y)
@@ -163,17 +161,8 @@ def _open_scores(model: BaseEstimator, rows: Rows) -> dict[str, Any]:
     if rows.parties is not None:
         # Everything comes straight to this process, so that no other party gets to see it.
         placement = (get_runtime(model) or default_runtime()).place(rows.parties)
-        assert isinstance(rows.dataset, OwnedDataset)  # `require_poolable` refused other parties.
-        spans = rows.dataset.party_rows.items()
-
-        def read(column: da.Array) -> NDArray[Any]:
-            pieces = [(party, column[span.start : span.stop]) for party, span in spans]
-            return np.concatenate([placement.reader.read(*piece) for piece in pieces])
-
-        if isinstance(y, da.Array):
-            y = read(y)
-        if isinstance(sample_weight, da.Array):
-            sample_weight = read(sample_weight)
+        y = rows.X._fetch(y, placement)
+        sample_weight = rows.X._fetch(sample_weight, placement)
         scores = placement.pin(scores)
     return open_columns(
         y=y, scores=scores, sample_weight=sample_weight, predicted_labels=predicted_labels

@@ -11,7 +11,7 @@ from sklearn.base import BaseEstimator
 from sklearn.frozen import FrozenEstimator
 from sklearn.model_selection import FixedThresholdClassifier, TunedThresholdClassifierCV
 
-from dask_dml._partitions.dask_frames import is_dask_frame
+from dask_dml._inputs.containers import container_of
 from dask_dml._runtime.runtime import Runtime
 from dask_dml._utils.pipelines import (
     flatten_pipeline,
@@ -84,7 +84,7 @@ def check_whole_frame(model: BaseEstimator, X: Any) -> Any:
     frame is computed.
     """
     first_step = list_first_steps(model)[0]
-    if is_vectorizer(first_step) and is_dask_frame(X) and X.ndim == 2:
+    if is_vectorizer(first_step) and container_of(X).table is not None:
         return first_step._check_whole_frame(X)
     return X
 

@@ -18,6 +18,7 @@ from sklearn.metrics import pairwise
 from sklearn.utils import check_random_state
 
 from dask_dml._compat.stdlib import ordering_catchers
+from dask_dml._inputs.containers import container_of
 from dask_dml._inputs.rows import Rows, open_rows
 from dask_dml._numerics.matrix.sampling import draw_sample
 from dask_dml._partitions.compute import compute_tasks
@@ -27,7 +28,6 @@ from dask_dml._partitions.dask_arrays import (
     align_row_chunks,
     map_row_blocks,
     with_known_chunks,
-    with_whole_samples,
 )
 from dask_dml._utils.batches import chunk_edges
 from dask_dml._utils.dask_ml_names import accepts_dask_ml_arguments
@@ -76,8 +76,8 @@ def _by_blocks(function: Callable[..., Any]) -> Callable[..., Any]:
                 f"{function.__name__}(metric={options['metric']!r}) needs the variances of the "
                 f"whole dataset, but the data is lazy: pass {variance_argument}=..."
             )
-        X = None if X_rows.X is None else _as_lazy(X_rows.features())
-        Y = X if Y_rows.X is None else _as_lazy(Y_rows.features())
+        X = None if X_rows.X is None else X_rows.container.to_dask_array()
+        Y = X if Y_rows.X is None else Y_rows.container.to_dask_array()
         # Norms that were computed for all rows would not match a block.
         options = without_keys(options, _PRECOMPUTED_NORMS)
         compare = partial(_compare_blocks, function, options)
@@ -85,12 +85,6 @@ def _by_blocks(function: Callable[..., Any]) -> Callable[..., Any]:
         return da.blockwise(compare, "ij", X, "ik", Y, "jk", concatenate=False, meta=meta)
 
     return call
-
-
-def _as_lazy(rows: Any) -> Any:
-    if isinstance(rows, da.Array):
-        return with_whole_samples(rows)
-    return da.from_array(rows, chunks=-1, asarray=False)
 
 
 def _compare_blocks(
@@ -156,9 +150,7 @@ def pairwise_distances_argmin_min(X: Any, Y: Any, **options: Any) -> tuple[Any, 
     """
     check_same_coordinates(X=X, Y=Y)
     rows = open_rows(X)
-    points = open_rows(Y, argument="Y").features()
-    if isinstance(points, da.Array):
-        (points,) = compute_tasks([points], is_local=False)
+    points = container_of(open_rows(Y, argument="Y").features()).load()
     if not rows.is_lazy:
         return pairwise.pairwise_distances_argmin_min(rows.X, points, **options)  # type: ignore[no-any-return]
     if options.get("axis", 1) != 1:
@@ -167,7 +159,7 @@ def pairwise_distances_argmin_min(X: Any, Y: Any, **options: Any) -> tuple[Any, 
             "swap X and Y if X is the small one"
         )
     find = partial(_find_nearest, points=points, options=options)
-    nearest = map_row_blocks(find, with_whole_samples(rows.features()), np.float64, 2)
+    nearest = map_row_blocks(find, rows.container.to_dask_array(), np.float64, 2)
     return nearest[:, 0].astype(np.int64), nearest[:, 1]
 
 

@@ -8,9 +8,7 @@ from copy import copy
 from typing import Any
 
 import dask
-import dask.array as da
 import numpy as np
-from dask.base import is_dask_collection
 from dask.delayed import Delayed, delayed
 from dask.typing import Key
 from distributed import futures_of
@@ -19,21 +17,14 @@ from numpy.typing import NDArray
 from dask_dml._distributed.loading import make_load_task, split_graph
 from dask_dml._engine.held_chunks import ChunkSpec, HeldChunk
 from dask_dml._faults.scope import Scope, using_cluster
+from dask_dml._inputs.containers import open_if_lazy
 from dask_dml._inputs.rows import open_rows
 from dask_dml._partitions.block_source import RawBlock
 from dask_dml._partitions.cache.fit_cache import FitCache
 from dask_dml._partitions.cache.store import CacheReport
-from dask_dml._partitions.compute import compute_tasks, to_parts
-from dask_dml._partitions.conversion import unwrap_array, warn_of_order
-from dask_dml._partitions.dask_arrays import join_chunks, with_known_chunks
-from dask_dml._partitions.dask_frames import (
-    check_partition_sizes,
-    freeze_frames,
-    is_dask_frame,
-    unchanged,
-)
+from dask_dml._partitions.compute import compute_tasks
+from dask_dml._partitions.conversion import warn_of_order
 from dask_dml._partitions.parties.access import packing_for_any_worker
-from dask_dml._partitions.values.masks import fill_masked, undo_filling
 from dask_dml._utils.batches import iter_batches
 from dask_dml._utils.objects import group_by
 from dask_dml._utils.packing import in_one_layer, pack_tasks
@@ -68,21 +59,16 @@ def cache_data(X: Any, *aligned: Any) -> Iterator[list[Any]]:
 def _cache_collections(inputs: list[Any], cleanup: ExitStack) -> list[Any]:
     """Replace the lazy inputs with cached ones. ``cleanup`` ends the cache."""
     warn_of_order(*inputs)
-    check_partition_sizes(*filter(is_dask_frame, inputs))
-    opened = [_open_collection(values) for values in inputs]
+    opened = list(map(open_if_lazy, inputs))
     # A grid is an array of one input's Delayed chunks or partitions.
-    grids = {
-        position: to_parts(values)
-        for position, values in enumerate(opened)
-        if is_dask_collection(values)
-    }
+    grids = {position: each.parts_to_cache for position, each in enumerate(opened) if each.is_lazy}
     cached_parts = _cache_parts([grid.ravel() for grid in grids.values()], cleanup)
 
     cached = list(inputs)
     for position, grid in grids.items():
         for index, part in np.ndenumerate(grid):
             grid[index] = cached_parts.get(part.key, part)
-        cached[position] = _assemble(opened[position], grid)
+        cached[position] = opened[position].from_cached(grid)
     return cached
 
 
@@ -148,27 +134,3 @@ def _get_report(chunk: HeldChunk) -> CacheReport | None:
 def _read_part(chunk: HeldChunk, field: str) -> object:
     chunk.store.manager.make_room()
     return chunk.read([field])[field]
-
-
-def _open_collection(values: Any) -> Any:
-    """Prepare an input to be taken apart into its chunks or partitions."""
-    if is_dask_frame(values):
-        return freeze_frames(values)[0]
-    values = unwrap_array(values, "X")
-    # Caching filled copies of persisted chunks would count their memory twice. `_assemble` fills in
-    # the masked values later.
-    return undo_filling(values) if isinstance(values, da.Array) else values
-
-
-def _assemble(like: Any, parts: NDArray[Any]) -> Any:
-    """Join cached chunks or partitions into a dask collection with the same layout as ``like``.
-
-    An array gets its masked values filled, and unknown chunk lengths computed.
-    """
-    if is_dask_frame(like):
-        from dask_dml._compat.dask import join_partitions
-
-        loaded = [delayed(unchanged)(part) for part in parts]
-        return join_partitions(loaded, like._meta, like.divisions)
-    array = join_chunks(parts.ravel().tolist(), fill_masked, like.chunks, like._meta)
-    return with_known_chunks(array)[0]

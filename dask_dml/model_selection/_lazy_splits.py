@@ -13,8 +13,8 @@ from numpy.typing import NDArray
 from sklearn.utils import check_random_state
 
 from dask_dml._compat.sklearn import apportion, resolve_split_sizes
+from dask_dml._partitions.dask_arrays import is_federated
 from dask_dml._partitions.indexing import open_column
-from dask_dml._partitions.parties.results import is_federated
 from dask_dml._partitions.selection import Cells, ChunkedColumn, Selection
 from dask_dml._storage.parties.federated_dataset import JoinedDataset
 from dask_dml.core._estimator import draw_seed

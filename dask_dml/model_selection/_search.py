@@ -30,6 +30,7 @@ from dask_dml._compat.sklearn import (
 )
 from dask_dml._engine.checkpoint import Checkpoint
 from dask_dml._engine.job_context import current_driver
+from dask_dml._inputs.containers import container_of
 from dask_dml._inputs.rows import get_parties, open_rows
 from dask_dml._jobs.placement import FitsNearWorkers, near_workers
 from dask_dml._monitoring.stages import report_stage, track_fits
@@ -38,12 +39,11 @@ from dask_dml._partitions.compute import compute
 from dask_dml._partitions.conversion import compute_columns, unwrap_if_array
 from dask_dml._partitions.coordinates import read_coordinates
 from dask_dml._partitions.indexing import count_samples, take
-from dask_dml._partitions.parties.results import PartyArray
 from dask_dml._partitions.selection import RowSet, Selection
 from dask_dml._partitions.values.masks import widen_and_fill
 from dask_dml._partitions.values.parse_warnings import warned_once
 from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
-from dask_dml._runtime.interop import arguments_to_memory, route_weights, takes_lazy_data, to_memory
+from dask_dml._runtime.interop import arguments_to_memory, route_weights, takes_lazy_data
 from dask_dml._runtime.study import require_seed
 from dask_dml._runtime.supervision import supervised
 from dask_dml._utils.arrays import locate_largest
@@ -692,8 +692,7 @@ def _predict_lazy_folds(
         classes = np.unique(compute_columns(y=y)["y"])
     parts = []
     for fitted, test in zip(results["estimator"], test_sets, strict=True):
-        lazy = getattr(fitted, method)(take(X, test))
-        part = np.asarray(lazy) if isinstance(lazy, PartyArray) else to_memory(lazy)[0]
+        part = container_of(getattr(fitted, method)(take(X, test))).load()
         part = part if scipy.sparse.issparse(part) else np.asarray(part)
         if classes is not None and len(fitted.classes_) < len(classes):
             part = _pad_missing_classes(np.asarray(part), fitted.classes_, classes, method)

@@ -14,7 +14,6 @@ import sklearn.compose
 import sklearn.feature_extraction.text
 import sklearn.impute
 import sklearn.preprocessing
-from dask.base import is_dask_collection
 from sklearn.base import BaseEstimator, clone
 from sklearn.metrics import get_scorer
 from sklearn.pipeline import Pipeline
@@ -25,6 +24,7 @@ from dask_dml._compat.sklearn import (
     is_passthrough_scorer,
     score_fitted,
 )
+from dask_dml._inputs.containers import container_of
 from dask_dml._inputs.rows import get_parties, open_rows
 from dask_dml._numerics.matrix.operations import stack_rows
 from dask_dml._partitions.conversion import lazy_arrays
@@ -351,7 +351,7 @@ def _stack_target_and_metadata(fit: LastStepFit) -> tuple[Any, dict[str, Any]]:
 
 
 def _stack_sets(values: object, split: Split) -> object:
-    if not is_dask_collection(values):
+    if not container_of(values).is_lazy:
         return take(values, np.concatenate(split))
     (array,) = with_known_chunks(lazy_arrays(y=values)["y"])
     return da.concatenate([take(array, rows) for rows in split])

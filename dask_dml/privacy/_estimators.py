@@ -21,13 +21,11 @@ from dask_dml._engine.audit.auditor import AuditError
 from dask_dml._engine.environment import describe_environment
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.loop import Callback, RunSpec, run_solver
-from dask_dml._inputs.rows import open_rows, open_with_target
+from dask_dml._inputs.containers import container_of, open_container
+from dask_dml._inputs.rows import open_with_target
 from dask_dml._jobs.placement import keep_with_data
 from dask_dml._monitoring.stages import track_call
-from dask_dml._partitions.conversion import is_any_frame, is_frame
 from dask_dml._partitions.dask_frames import (
-    EncodedRows,
-    FrameEncoding,
     as_predictions,
 )
 from dask_dml._runtime.persistence import Storable
@@ -378,13 +376,13 @@ class PrivateModel(Storable):
 
     def _predict(self, X: Any, finish: Callable[[Array], Any]) -> Any:
         """Apply ``finish`` to the raw predictions, lazily unless X is in memory."""
-        frame = open_rows(X, reads_files=True).X
-        if not (is_any_frame(frame) and frame.ndim == 2):
+        opened = open_container(X, reads_files=True)
+        if opened.table is None:
             raise DataError(
-                f"X must be a DataFrame of raw rows, found {type(frame).__name__}: pass one with "
-                f"the columns {list(self._columns)}"
+                f"X must be a DataFrame of raw rows, found {type(opened.values).__name__}: pass "
+                f"one with the columns {list(self._columns)}"
             )
-        frame = select_columns(frame, list(self._columns), "X")
+        frame = select_columns(opened.values, list(self._columns), "X")
         predict = partial(
             _predict_rows,
             schema=self._columns,
@@ -393,14 +391,7 @@ class PrivateModel(Storable):
             intercept=np.ravel(self.intercept_),
             finish=finish,
         )
-        if is_frame(frame):
-            return predict(frame)
-        meta = predict(frame._meta)
-        columns = range(meta.shape[1] if meta.ndim == 2 else 1)
-        encoding = FrameEncoding(
-            frame, predict, columns, dtype=meta.dtype, row_nbytes=8 * len(columns), meta=meta
-        )
-        return as_predictions(EncodedRows.of_frame(encoding), self)
+        return as_predictions(container_of(frame).map_raw(predict, finish(np.empty(0))), self)
 
     def __getstate__(self) -> dict[str, Any]:
         # A callback may have recorded the events of the fit, which are confidential.

@@ -21,11 +21,12 @@ from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import DataSummaryQuery
+from dask_dml._inputs.containers import LocalTable, Table
 from dask_dml._inputs.rows import Rows
 from dask_dml._numerics.matrix.operations import empty_csr
-from dask_dml._partitions.compute import compute, snapshot_function
+from dask_dml._partitions.compute import compute
 from dask_dml._partitions.dask_arrays import join_chunks
-from dask_dml._partitions.dask_frames import as_partition_argument, is_dask_frame
+from dask_dml._partitions.dask_frames import as_predictions
 from dask_dml._runtime.supervision import supervised
 from dask_dml._utils.batches import even_edges
 from dask_dml._utils.param_validation import Count, Positive, with_parameters
@@ -151,15 +152,15 @@ class ALS(RunParameters, Estimator):
         if y is not None and self.value is None:
             raise IncompatibleError("ALS.fit takes no y: name a column of X, as in ALS(value=...)")
         schema = self._table_schema
-        frame = open_interactions(X, schema.columns)
-        ids = schema.find_ids(frame)
+        table = open_interactions(X, schema.columns)
+        ids = schema.find_ids(table)
         if not ids.n_rows:
             raise DataError("X has no rows: pass at least one interaction")
         n_users = len(ids.users)
         n_items = len(ids.items)
         n_factors = int(self.n_factors)
 
-        with self._open_run(self._stack_sides(frame, ids)) as run:
+        with self._open_run(self._stack_sides(table, ids)) as run:
             summary = run.summarize(DataSummaryQuery(self._target_kind, run.source.feature_names))
             counts, sums, squares = run.executor.run_round(RowMoments(range(n_users))).total
             objective = self._choose_objective(counts, sums, squares)
@@ -202,11 +203,8 @@ class ALS(RunParameters, Estimator):
         ndarray of float64 and shape (n,), or a dask Series that is aligned with X
         """
         score_pairs = partial(self._make_scorer().predict, self._index_users())
-        frame = open_interactions(X, [self.user, self.item])
-        if not is_dask_frame(frame):
-            return score_pairs(frame).to_numpy()
-        lazy_score_pairs = as_partition_argument(snapshot_function(score_pairs))
-        return frame.map_partitions(_call, lazy_score_pairs, meta=(None, "f8"))
+        pairs = open_interactions(X, [self.user, self.item])
+        return as_predictions(pairs.map_raw(score_pairs, np.empty(0)))
 
     @supervised
     def recommend(
@@ -250,9 +248,9 @@ class ALS(RunParameters, Estimator):
         if exclude is None:
             exclude = pd.DataFrame({self.user: [], self.item: []})
         excluded_pairs = open_interactions(exclude, ids_only_schema.columns, "exclude")
-        if users is not None and not is_dask_frame(excluded_pairs):
+        if users is not None and not excluded_pairs.is_lazy:
             # The pairs of other users need not go to the cluster.
-            excluded_pairs = filter_by_ids(excluded_pairs, self.user, ids)
+            excluded_pairs = LocalTable(filter_by_ids(excluded_pairs.values, self.user, ids))
 
         # One task ranks the items for each range of users.
         edges, excluded_by_range = scorer.shuffle(ids_only_schema, excluded_pairs, ids, k)
@@ -294,15 +292,15 @@ class ALS(RunParameters, Estimator):
         scorer = self._make_scorer().restrict_to(items)
         k = check_k(k)
         schema = self._table_schema
-        frame = open_interactions(X, schema.columns)
-        user_ids = _as_index(schema.find_ids(frame).users)
-        if not is_dask_frame(frame):
-            entries = schema.encode(frame, user_ids, scorer.items)
+        table = open_interactions(X, schema.columns)
+        user_ids = _as_index(schema.find_ids(table).users)
+        if not table.is_lazy:
+            entries = schema.encode(table.values, user_ids, scorer.items)
             matrix = schema.to_matrix([entries], shape=(len(user_ids), len(scorer.items)))
             return scorer.fold_in(user_ids, matrix, k)
 
         # For a lazy frame, one task does the same for each range of users.
-        edges, interactions = scorer.shuffle(schema, frame, user_ids, k)
+        edges, interactions = scorer.shuffle(schema, table, user_ids, k)
         shared = as_delayed(scorer)
         fold_in = delayed(_Scorer.fold_in, pure=False)
         parts = [
@@ -359,7 +357,7 @@ class ALS(RunParameters, Estimator):
     def _table_schema(self) -> Schema:
         return Schema(self.user, self.item, self.value, bool(self.implicit))
 
-    def _stack_sides(self, frame: Any, ids: Ids) -> Rows:
+    def _stack_sides(self, table: Table, ids: Ids) -> Rows:
         """Return the matrix with a row for each user and each item, and the rows' numbers as y.
 
         Rows are dealt out to the chunks in turn, so that each gets its share of the popular items.
@@ -374,20 +372,20 @@ class ALS(RunParameters, Estimator):
         encode = partial(
             _encode_both_sides, schema, _as_index(ids.users), _as_index(ids.items), edges
         )
-        chunks = schema.shuffle(frame, encode, edges.tolist(), width)
+        chunks = schema.shuffle(table, encode, edges.tolist(), width)
         X = join_chunks(chunks, csr_array, (lengths, (width,)), empty_csr(width, np.dtype("f8")))
         y = da.concatenate([da.arange(i, n_ids, n_chunks, chunks=-1) for i in range(n_chunks)])
         # Every chunk depends on the whole table, so it is computed once and kept.
-        X, y = dask.persist(X, y, scheduler=self._choose_scheduler(frame), optimize_graph=False)
+        X, y = dask.persist(X, y, scheduler=self._choose_scheduler(table), optimize_graph=False)
         return Rows(X, y)
 
-    def _choose_scheduler(self, frame: Any) -> object:
+    def _choose_scheduler(self, table: Table) -> object:
         """Return the Dask scheduler that computes the training matrix; None is Dask's default."""
         client = self._runtime()._cluster_client()
         if client is not None:
             return client
         # A Dask frame may hold data that only its cluster can compute.
-        return None if is_dask_frame(frame) else "threads"
+        return None if table.is_lazy else "threads"
 
     def _choose_objective(
         self, counts: NDArray[np.int64], sums: Array, squares: Array
@@ -523,7 +521,7 @@ class _Scorer:
             )
         return replace(self, allowed=np.unique(positions[positions >= 0]))
 
-    def predict(self, fitted_users: _Users, pairs: pd.DataFrame) -> pd.Series[float]:
+    def predict(self, fitted_users: _Users, pairs: pd.DataFrame) -> Array:
         """Score pairs of a user and an item. The last column of each vector is its bias."""
         positions = find_positions(self.items, pairs[self.schema.item])
         users = fitted_users.get_vectors(pairs[self.schema.user])
@@ -532,15 +530,16 @@ class _Scorer:
         products = np.einsum("ij,ij->i", users[:, :-1], items[:, :-1], dtype=np.float64)
         user_biases = users[:, -1]
         item_biases = items[:, -1]
-        return pd.Series(products + user_biases + item_biases + self.objective.mean, pairs.index)
+        scores: Array = products + user_biases + item_biases + self.objective.mean
+        return scores
 
     def shuffle(
-        self, schema: Schema, frame: Any, users: pd.Index, k: int
+        self, schema: Schema, table: Table, users: pd.Index, k: int
     ) -> tuple[list[int], list[Any]]:
         """Divide the users into ranges that are small enough for one task to rank ``k`` items.
 
         Returns the edges of the ranges, and for each a Delayed user-item matrix of its rows in
-        ``frame``.
+        ``table``.
         """
         n_items = len(self.items if self.allowed is None else self.allowed)
         # A task is limited both in the scores that it computes and in the rows that it returns.
@@ -549,7 +548,7 @@ class _Scorer:
         n_parts = min(n_needed, _MAX_PARTS, len(users)) if n_needed > 0 else 1
         edges = even_edges(len(users), n_parts)
         encode = partial(schema.encode, users=users, items=self.items)
-        return edges, schema.shuffle(frame, encode, edges, len(self.items))
+        return edges, schema.shuffle(table, encode, edges, len(self.items))
 
     def rank(
         self, users: pd.Index, vectors: NDArray[np.float32], excluded: csr_array, k: int
@@ -643,8 +642,3 @@ def _as_ids(given: object, argument: str) -> pd.Index:
     if not pd.api.types.is_list_like(values) or getattr(values, "ndim", 1) != 1:
         raise TypeError(f"{argument} must be a list of ids, got {type(given).__name__}")
     return _as_index(list(values)).unique()
-
-
-def _call(part: Any, function: Any) -> Any:
-    """Apply a function that `map_partitions` gets as an argument, so that it may be lazy."""
-    return function(part)

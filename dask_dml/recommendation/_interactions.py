@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import Any, NamedTuple, Self
+from typing import Any, NamedTuple, Self, cast
 
 import numpy as np
 import pandas as pd
@@ -15,10 +15,7 @@ from numpy.typing import NDArray
 from pandas.api.types import is_integer_dtype, is_numeric_dtype
 from scipy.sparse import csr_array
 
-from dask_dml._inputs.rows import open_rows
-from dask_dml._partitions.compute import compute_sum
-from dask_dml._partitions.conversion import is_any_frame
-from dask_dml._partitions.dask_frames import delayed_partitions, is_dask_frame
+from dask_dml._inputs.containers import Table, container_of, open_container
 from dask_dml._partitions.values.distinct_values import Values, concatenate_values, pack_values
 from dask_dml._utils.batches import split_by_lengths
 from dask_dml._utils.packing import in_one_layer
@@ -37,25 +34,21 @@ class Entries(NamedTuple):
     values: NDArray[Any]
 
 
-def open_interactions(table: Any, columns: Sequence[str], argument: str = "X") -> Any:
-    """Return some columns of a table or of table files, as a pandas or Dask DataFrame."""
-    frame = open_rows(table, argument=argument, reads_files=True).X
-    if not is_any_frame(frame) or frame.ndim != 2:
+def open_interactions(table: object, columns: Sequence[str], argument: str = "X") -> Table:
+    """Return some columns of a DataFrame or of table files."""
+    opened = open_container(table, argument, reads_files=True).table
+    if opened is None:
         raise DataError(
             f"{argument} is a {type(table).__name__}: pass a DataFrame with the columns {columns}"
         )
+    frame = opened.values
     missing = [name for name in columns if name not in frame.columns]
     if missing:
         raise DataError(
             f"{argument} has no column {missing[0]!r}, only {list(frame.columns)[:20]}: rename "
             "one, or pass its name as user=, item= or value="
         )
-    return frame[list(columns)]
-
-
-def list_partitions(frame: Any) -> list[Any]:
-    """Return a frame's partitions as Delayed objects. A pandas frame is a single partition."""
-    return delayed_partitions(frame) if is_dask_frame(frame) else [as_delayed(frame)]
+    return cast("Table", container_of(frame[list(columns)]))
 
 
 def as_delayed(value: object) -> Any:
@@ -144,13 +137,9 @@ class Schema:
         """The names of the columns."""
         return [name for name in (self.user, self.item, self.value) if name is not None]
 
-    def find_ids(self, frame: Any) -> Ids:
+    def find_ids(self, table: Table) -> Ids:
         """Check a table, and return its ids in sorted order."""
-        if is_dask_frame(frame):
-            check_and_read = delayed(self._check, pure=False)
-            ids = compute_sum([check_and_read(part) for part in list_partitions(frame)])
-        else:
-            ids = self._check(frame)
+        ids = table.sum(self._check)
         return Ids(_sort(np.asarray(ids.users)), _sort(np.asarray(ids.items)), ids.n_rows)
 
     def _check(self, part: pd.DataFrame) -> Ids:
@@ -215,19 +204,19 @@ class Schema:
 
     def shuffle(
         self,
-        frame: Any,
+        table: Table,
         encode: Callable[[pd.DataFrame], Entries],
         edges: Sequence[int],
         width: int,
     ) -> list[Any]:
         """Return a Delayed matrix for each range of rows between two ``edges``.
 
-        ``encode`` converts a partition of the frame to entries of the whole matrix.
+        ``encode`` converts a partition of the table to entries of the whole matrix.
         """
         split = delayed(_split, nout=len(edges) - 1, pure=False)
         shared_encode = as_delayed(encode)
         pieces_by_partition = [
-            split(shared_encode, part, tuple(edges)) for part in list_partitions(frame)
+            split(shared_encode, part, tuple(edges)) for part in table.list_partitions()
         ]
         join = delayed(self.to_matrix, pure=False)
         return [

@@ -134,8 +134,8 @@ def ranking_metrics(
     """
     k = None if k is None else check_k(k)
     best, relevant = _match_ids(
-        open_interactions(recommended, [user, item, "rank"], "recommended"),
-        open_interactions(test, [user, item], "test").dropna(),
+        open_interactions(recommended, [user, item, "rank"], "recommended").values,
+        open_interactions(test, [user, item], "test").values.dropna(),
     )
     relevant = relevant.drop_duplicates()
     test_users = relevant.groupby("user").size().rename("n_relevant").reset_index()

@@ -17,13 +17,10 @@ from numpy.typing import NDArray
 from dask_dml._compat.dask_arrays import replace_ellipsis
 from dask_dml._faults.scope import using_cluster
 from dask_dml._partitions.block_source import needs_cluster
-from dask_dml._partitions.dask_arrays import with_whole_samples
+from dask_dml._partitions.dask_arrays import PARTY_MARK, is_federated, with_whole_samples
 from dask_dml.errors import IncompatibleError
 
 Result = TypeVar("Result")
-
-# An empty layer that marks the graph of a `PartyArray`, and so of every array derived from it.
-_MARK = "dml-federated"
 
 
 class SummedRows(NamedTuple):
@@ -104,7 +101,8 @@ class PartyArray(da.Array):
     def wrap(cls, array: da.Array, placement: Placement) -> Self:
         """Return the same array as an instance of this class."""
         # An empty layer marks the graph as federated. Arrays derived from this one inherit it.
-        graph = HighLevelGraph.merge(array.dask, HighLevelGraph({_MARK: {}}, {_MARK: set()}))
+        mark = HighLevelGraph({PARTY_MARK: {}}, {PARTY_MARK: set()})
+        graph = HighLevelGraph.merge(array.dask, mark)
         wrapped = cls(graph, array.name, array.chunks, meta=array._meta)
         wrapped.placement = placement
         return wrapped
@@ -159,11 +157,6 @@ class PartyArray(da.Array):
         copied = self.wrap(self, self.placement)
         vars(copied).update(vars(self))
         return copied
-
-
-def is_federated(values: object) -> bool:
-    """Whether the values are a `PartyArray`, or a dask array that is derived from one."""
-    return isinstance(values, da.Array) and _MARK in values.dask.layers
 
 
 def is_held_by_parties(array: da.Array) -> bool:

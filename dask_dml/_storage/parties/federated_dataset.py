@@ -135,8 +135,14 @@ class JoinedDataset(DatasetView):
         stored = self.grid.row_chunks
         return merge_tiny_chunks(choose_row_chunks(np.sort(rows), stored, max(stored)))
 
+    def _fetch(self, values: object, placement: Placement) -> object:
+        """Read a lazy column at the parties that hold its rows. Other values are passed through."""
+        if not isinstance(values, da.Array):
+            return values
+        pieces = [(name, values[span.start : span.stop]) for name, span in self.party_rows.items()]
+        return np.concatenate([placement.reader.read(*piece) for piece in pieces])
+
     def _require_classes(self, y: object, operation: str) -> object:
-        """Return a target whose classes reveal no party's amounts, or raise DataError."""
         with_amounts = [
             party.name for party in self.owners if party.holds_target and party.dataset._has_amounts
         ]
@@ -243,6 +249,14 @@ class OwnedDataset(JoinedDataset):
     def target_party(self) -> Party:
         """The party of the first region that orders its rows and adds its scores."""
         return self.regions[0][self.target_part]
+
+    @property
+    def _target_store(self) -> BaseDataset:
+        return self.target_party.dataset
+
+    @property
+    def _party_columns(self) -> dict[str, tuple[int, int]]:
+        return {party.name: party.columns for party in self.owners}
 
     @property
     def chunk_parties(self) -> list[tuple[Party, ...]]:

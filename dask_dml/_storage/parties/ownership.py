@@ -8,13 +8,14 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.raw_columns import RawColumns
 from dask_dml._utils.objects import join_reprs
 from dask_dml._utils.serialization import Encoded, decode
 from dask_dml.errors import DataError, IncompatibleError, StoreFormatError
 
 if TYPE_CHECKING:
-    from dask_dml._storage.parties.federated_dataset import OwnedDataset
+    pass
 
 SLICE = "model-slice"
 # When a federated model is saved per party, every party gets these entries of the model's state,
@@ -45,18 +46,18 @@ class Ownership:
         """Describe a party and its columns for an error message."""
         return f"party {owner!r}, {_describe_columns(*self.columns[owner])}"
 
-    def check_columns(self, dataset: OwnedDataset) -> None:
+    def check_columns(self, dataset: BaseDataset) -> None:
         """Raise DataError unless each party holds the same range of columns as during the fit.
 
         Default feature names would match even if the parties were in a different order. A party
         whose name the fit did not know is not checked.
         """
-        for owner in dataset.owners:
-            fitted = self.all_columns.get(owner.name, owner.columns)  # (start, stop)
+        for party, columns in dataset._party_columns.items():
+            fitted = self.all_columns.get(party, columns)  # (start, stop)
             # Empty ranges are equal, so a party without columns may be anywhere in the list.
-            if range(*fitted) != range(*owner.columns):
+            if range(*fitted) != range(*columns):
                 raise DataError(
-                    f"party {owner.name!r} has {_describe_columns(*owner.columns)} of "
+                    f"party {party!r} has {_describe_columns(*columns)} of "
                     f"{dataset.url}, and had {_describe_columns(*fitted).removeprefix('columns ')} "
                     "in the fit: open the stores in the order of the fit"
                 )

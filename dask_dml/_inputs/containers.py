@@ -1,0 +1,656 @@
+"""The kinds of container that hold rows. `container_of` is the one place that tells them apart.
+
+    Container
+        InMemory            an array, a sparse matrix or a list
+            LocalTable      a pandas DataFrame
+            LocalCodes      what our encoders return for one
+        Lazy
+            LazyFrame       a Dask Series
+                LazyTable   a Dask DataFrame
+            LazyArray       a Dask array
+                LazyCodes       one that is computed from the partitions of a frame
+                PartyResults    one whose chunks belong to parties
+            Stored          a dataset
+                PartyRows       the stores of parties that hold different rows
+                PartyColumns    the stores of parties that hold different columns
+
+Callers say what they want done, and each class knows how to do it.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias, TypeVar, cast
+
+import dask.array as da
+import numpy as np
+import pandas as pd
+from dask.base import is_dask_collection
+from dask.delayed import Delayed, delayed
+from numpy.typing import DTypeLike, NDArray
+from sklearn.utils.validation import check_array
+
+from dask_dml._compat.sklearn import is_called_by_calibration
+from dask_dml._numerics.matrix.operations import BlockMatrix
+from dask_dml._partitions.base_dataset import BaseDataset, Parties
+from dask_dml._partitions.block_source import DaskSource
+from dask_dml._partitions.column_sums import ColumnSum
+from dask_dml._partitions.compute import compute_sum, compute_tasks, to_parts
+from dask_dml._partitions.conversion import (
+    as_standard,
+    column_names,
+    join_blocks,
+    lazy_arrays,
+    read_local_features,
+    unwrap_array,
+)
+from dask_dml._partitions.dask_arrays import (
+    WRAPPER_ADVICE,
+    align_row_chunks,
+    join_chunks,
+    map_row_blocks,
+    refuse_extra_dimensions,
+    with_known_chunks,
+    with_whole_samples,
+)
+from dask_dml._partitions.dask_frames import (
+    EncodedRows,
+    check_partition_sizes,
+    delayed_partitions,
+    freeze_frames,
+    is_dask_frame,
+    is_of_frame,
+    map_frame,
+    map_partitions,
+    open_blocks,
+    unchanged,
+)
+from dask_dml._partitions.integer_features import widen_integers
+from dask_dml._partitions.parties.access import access_error
+from dask_dml._partitions.parties.masked_sums import add_at_parties
+from dask_dml._partitions.parties.results import PartyArray, Placement, refuse_party_results
+from dask_dml._partitions.values.dtypes import float_type
+from dask_dml._partitions.values.masks import fill_masked, undo_filling, widen_and_fill
+from dask_dml._partitions.values.names import default_names
+from dask_dml._storage.parties.federated_dataset import (
+    JoinedRows,
+    OwnedDataset,
+    TransformedRows,
+    require_features,
+)
+from dask_dml._storage.parties.ownership import Ownership
+from dask_dml._tables.encoding.encoders import NamedBlock
+from dask_dml.errors import DataError, IncompatibleError
+
+if TYPE_CHECKING:
+    import dask.dataframe as dd
+
+Values = TypeVar("Values")
+ArrayT = TypeVar("ArrayT", bound=da.Array)
+DatasetT = TypeVar("DatasetT", bound=BaseDataset)
+Total = TypeVar("Total")
+Table: TypeAlias = "LocalTable | LazyTable"
+
+FLOATS = (np.float64, np.float32)
+# Arguments for scikit-learn's input validation. We skip its check for NaN and infinity, because
+# they are detected later, in the first pass over the data or during prediction.
+CHECKS: dict[str, Any] = {"accept_sparse": "csr", "dtype": FLOATS, "ensure_all_finite": False}
+
+
+def open_container(X: object, argument: str = "X", *, reads_files: bool = False) -> Container[Any]:
+    """Open the dataset, array or DataFrame that X is, names or wraps; see `open_rows`."""
+    if reads_files:
+        from dask_dml._tables.readers.read_frame import are_table_files, read_frame
+
+        if are_table_files(X):
+            X = read_frame(X)
+    # We recognize zarr types by their module name, to avoid importing zarr for plain arrays. A zarr
+    # object with a shape is an array of features rather than a store.
+    is_store = type(X).__module__.startswith("zarr.") and not hasattr(X, "shape")
+    if isinstance(X, str | os.PathLike) or is_store:
+        from dask_dml._storage.zarr.dataset import open_single_dataset
+
+        X = open_single_dataset(X)
+    container = container_of(X)
+    if container.dataset is None:
+        refuse_party_results(X, argument)
+        return container_of(unwrap_array(X, argument))
+    if container.dataset.owner is not None:  # A lazy result would fail only when it is computed.
+        raise access_error(container.dataset.owner)
+    require_features(container.dataset)
+    return container
+
+
+def open_if_lazy(values: object) -> Container[Any]:
+    """Open a Dask collection, a dataset or an array on disk. Other values keep their types."""
+    container = container_of(values)
+    if container.table is not None or not (container.is_lazy or hasattr(values, "chunks")):
+        return container
+    opened = open_container(values)
+    return opened if opened.is_lazy else container
+
+
+def container_of(values: Any) -> Container[Any]:
+    """Wrap a value in the class for its kind. Nothing is opened, converted or checked."""
+    if isinstance(values, np.ndarray):  # This comes first, so that one row is predicted quickly.
+        return InMemory(values)
+    if isinstance(values, pd.DataFrame):
+        return LocalTable(values)
+    if isinstance(values, TransformedRows):
+        return PartyRows(values.joined)
+    for kind, container in _CONTAINERS.items():
+        if isinstance(values, kind):
+            return container(values)
+    if is_dask_frame(values):
+        return LazyTable(values) if values.ndim == 2 else LazyFrame(values)
+    return Lazy(values) if is_dask_collection(values) else InMemory(values)
+
+
+@dataclass(frozen=True)
+class RowFunction:
+    """A function of blocks of numeric features, with what `Container.map` must know about it.
+
+    - ``dtype``, ``row_shape``: those of its result for one row.
+    - ``estimator``: whom errors name.
+    - ``check_width``: raises an error unless the function takes this number of columns.
+    - ``name_features``: names the result's columns. It is None unless these are new features.
+    - ``place``: says where parties compute. If it is None, their data is refused.
+    """
+
+    apply: Callable[[Any], Any]
+    dtype: DTypeLike
+    row_shape: tuple[int, ...]
+    estimator: object
+    check_width: Callable[[int], None]
+    name_features: Callable[[], Any] | None = None
+    place: Callable[[Parties], Placement] | None = None
+
+    def map_array(self, X: da.Array) -> Any:
+        """Apply the function lazily. Chunks of columns are joined, unless it is a `ColumnSum`."""
+        if X.ndim < 2:
+            raise DataError(
+                f"X must have 2 dimensions, found shape {X.shape}: select a single sample "
+                "with X[[i]] instead of X[i]"
+            )
+        self.check_width(X.shape[1])
+        if isinstance(self.apply, ColumnSum):
+            return self.apply.map(X, self.dtype, self.row_shape)
+        return map_row_blocks(self.apply, with_whole_samples(X), self.dtype, self.row_shape)
+
+    def map_frame(self, X: dd.DataFrame | EncodedRows) -> EncodedRows:
+        """Apply the function lazily to each partition, so that the result keeps their index."""
+        if self.name_features is None and is_of_frame(X) and is_called_by_calibration():
+            # It would fail on predictions of unknown length, with an error that names no remedy.
+            raise DataError(f"X is a Dask DataFrame, but {WRAPPER_ADVICE}")
+        columns = _number_columns(self.row_shape)
+        if self.row_shape and self.name_features is not None:
+            columns = self.name_features()
+        mapped = map_frame(self.apply, X, self.dtype, columns)
+        self.check_width(len(X.columns))
+        return mapped
+
+
+def _number_columns(row_shape: tuple[int, ...]) -> pd.RangeIndex | None:
+    return pd.RangeIndex(row_shape[0]) if row_shape else None
+
+
+class Container(Generic[Values]):
+    """Features, targets or results, with the operations whose way depends on what holds them."""
+
+    is_lazy: bool = True  # whether the values are computed block by block when they are needed
+
+    def __init__(self, values: Values) -> None:
+        self.values = values
+
+    @property
+    def table(self) -> Table | None:
+        """The container itself if it holds a pandas or Dask DataFrame, and otherwise None."""
+        return None
+
+    @property
+    def dataset(self) -> BaseDataset | None:
+        """The values if they are a `Dataset`, or a subset or join of datasets."""
+        return None
+
+    @property
+    def origin(self) -> BaseDataset | None:
+        """The dataset that the values are, or that a transformer has computed them from."""
+        return self.dataset
+
+    @property
+    def parties(self) -> Parties | None:
+        """The parties on whose workers the values must stay, or None if they may be pooled."""
+        return None
+
+    @property
+    def party_rows(self) -> JoinedRows | None:
+        """The dataset, if parties hold different rows of it which must stay with them."""
+        return None
+
+    @property
+    def names(self) -> list[str] | None:
+        """The column names, or None if the columns are unnamed."""
+        return column_names(self.values)
+
+    @property
+    def dtype(self) -> np.dtype[np.floating[Any]]:
+        """The float type of the features: float32 for float32 input, and otherwise float64."""
+        return _as_float_type(self.features().dtype)
+
+    def record_ownership(self, run_id: str) -> Ownership | None:
+        """Say which party holds which columns, or return None if the rows are whole."""
+        return None
+
+    def require_poolable(self, operation: str) -> None:
+        """Raise IncompatibleError, which names ``operation``, if the data must stay with parties.
+
+        This gives an early and specific error. Without it, the operation would fail when it reads
+        a party's store; see `require_access`.
+        """
+        if self.parties is not None:
+            raise IncompatibleError(
+                f"{operation} needs values of single rows, and those of {self.parties} must stay "
+                "with their parties: see the guide to federated learning for the calls that work "
+                "from sums, such as SimpleImputer, the scalers, searches and evaluate if the "
+                "parties hold whole rows"
+            )
+
+    def features(self, estimator: object = None) -> Any:
+        """Return the numeric features: a Dask array if they are lazy, and otherwise one block."""
+        raise NotImplementedError
+
+    def map(self, function: RowFunction) -> Any:
+        """Apply a function to the numeric features of whole rows, lazily if these are lazy."""
+        return function.map_array(self.features(function.estimator))
+
+    def map_raw(self, function: Callable[[Any], Any], empty: NDArray[Any]) -> Any:
+        """Apply a function to blocks or partitions as they are; ``empty`` is like its result."""
+        blocks = open_blocks(self.values)
+        if is_of_frame(self.values) and empty.ndim <= 2:
+            return map_frame(function, blocks, empty.dtype, _number_columns(empty.shape[1:]))
+        return map_row_blocks(function, blocks, empty.dtype, empty.shape[1:])
+
+    def to_dask_array(self) -> da.Array:
+        """Return the numeric features as a Dask array whose chunks have whole rows."""
+        refuse_extra_dimensions(self.values)
+        return with_whole_samples(self.features())
+
+    def mean(self) -> float:
+        """Compute the mean of a column."""
+        return float(cast(Any, self.values).mean())
+
+    def load(self) -> Any:
+        """Return the values as a pandas, NumPy or SciPy object."""
+        return self.join(*compute_tasks([self.parts.tolist()], is_local=False))
+
+    @property
+    def parts(self) -> NDArray[Any]:
+        """The chunks or partitions as Delayed objects, laid out like the chunks."""
+        return to_parts(self.values)
+
+    def join(self, blocks: list[Any]) -> Any:
+        """Put the computed `parts` together, as `load` returns them."""
+        return join_blocks(blocks)
+
+    @property
+    def parts_to_cache(self) -> NDArray[Any]:
+        """The `parts` in the form that takes least memory, which `from_cached` accepts."""
+        return self.parts
+
+    def from_cached(self, parts: NDArray[Any]) -> Any:
+        """Return a Dask collection like this one, made of copies of its `parts_to_cache`."""
+        raise NotImplementedError
+
+    def with_lengths(self) -> Container[Any]:
+        """Count the rows of each block, if that is cheaper now than by computing the blocks."""
+        return self
+
+    def to_arrays(self, **columns: object) -> dict[str, da.Array]:
+        """Convert the features ("X") and columns such as y to Dask arrays that share reads."""
+        return lazy_arrays(X=self.values, **columns)
+
+    def align(self, y: object, sample_weight: object) -> dict[str, da.Array]:
+        """Like `to_arrays`, but give all the same row chunks."""
+        return align_row_chunks(**self.to_arrays(y=y, sample_weight=sample_weight))
+
+    def divide_columns(self, X: da.Array) -> da.Array | Sequence[da.Array]:
+        """Return the features of `to_arrays` as one array for each party that holds columns."""
+        return X
+
+    def describe(self, source: DaskSource) -> DaskSource:
+        """Add to a source what is known here about the sizes and the owners of its chunks."""
+        return source
+
+
+def _as_float_type(dtype: DTypeLike) -> np.dtype[np.floating[Any]]:
+    return np.dtype(np.float32 if dtype == np.float32 else np.float64)
+
+
+class InMemory(Container[Values]):
+    """Values in this process, which count as a single block."""
+
+    is_lazy: Literal[False] = False
+
+    @property
+    def dtype(self) -> np.dtype[np.floating[Any]]:
+        if isinstance(self.values, list | tuple):
+            return np.dtype(np.float64)
+        return _as_float_type(self.values.dtype) if hasattr(self.values, "dtype") else super().dtype
+
+    def features(self, estimator: object = None) -> BlockMatrix:
+        X = read_local_features(self.values)
+        is_float_matrix = type(X) is np.ndarray and X.ndim == 2 and X.dtype in FLOATS
+        # `check_array` would pass such a matrix, but takes longer than predicting a row.
+        if not (is_float_matrix and X.size):
+            X = check_array(X, **CHECKS, estimator=estimator, input_name="X")
+        block: BlockMatrix = X
+        return block
+
+    def check_features(self, check: Callable[[Any], tuple[Any, Any]]) -> tuple[Any, Any]:
+        """Return the features and the target, which ``check(features)`` validates together."""
+        return check(read_local_features(self.values))
+
+    def map(self, function: RowFunction) -> Any:
+        X = self.features(function.estimator)
+        function.check_width(X.shape[1])
+        return function.apply(X)
+
+    def map_raw(self, function: Callable[[Any], Any], empty: NDArray[Any]) -> Any:
+        return function(self.values)
+
+    def to_dask_array(self) -> da.Array:
+        array: da.Array = da.from_array(self.features(), chunks=-1, asarray=False)
+        return array
+
+    def load(self) -> Any:
+        return widen_and_fill(self.values)
+
+
+class LocalTable(InMemory[pd.DataFrame]):
+    """A pandas DataFrame, which counts as a single partition."""
+
+    @property
+    def table(self) -> LocalTable:
+        return self
+
+    @property
+    def dtype(self) -> np.dtype[np.floating[Any]]:
+        return float_type(self.values.dtypes)
+
+    def list_partitions(self) -> list[Delayed]:
+        """Return the partitions as Delayed objects."""
+        return [delayed(self.values, traverse=False, pure=False)]
+
+    def sum(self, function: Callable[[pd.DataFrame], Total]) -> Total:
+        """Call a function on each partition, and add up the results."""
+        return function(self.values)
+
+    def map_partitions(
+        self, function: Callable[[pd.DataFrame], Any], lengths: tuple[int, ...] | None = None
+    ) -> Any:
+        """Apply a function that returns a pandas object with the same rows."""
+        return function(self.values)
+
+
+class LocalCodes(InMemory[NamedBlock]):
+    """The output of our encoders, which needs no validation."""
+
+    def features(self, estimator: object = None) -> BlockMatrix:
+        return self.values.plain
+
+    def check_features(self, check: Callable[[Any], tuple[Any, Any]]) -> tuple[Any, Any]:
+        # With a placeholder of the same length, the numbers of rows in X and y are still compared.
+        _, target = check(np.empty((len(self.values), 1)))
+        return self.values.plain, target
+
+
+class Lazy(Container[Values]):
+    """Any Dask collection."""
+
+    is_lazy: Literal[True] = True
+
+    def features(self, estimator: object = None) -> da.Array:
+        return self.to_arrays()["X"]
+
+
+class LazyFrame(Lazy["dd.DataFrame"]):
+    """A Dask DataFrame or Series."""
+
+    @property
+    def dtype(self) -> np.dtype[np.floating[Any]]:
+        return float_type(pd.DataFrame(self.values._meta).dtypes)
+
+    def map(self, function: RowFunction) -> Any:
+        fits_in_frame = len(function.row_shape) < 2
+        return function.map_frame(self.values) if fits_in_frame else super().map(function)
+
+    @cached_property
+    def _frozen(self) -> Any:
+        return freeze_frames(self.values)[0]
+
+    @property
+    def parts(self) -> NDArray[Any]:
+        check_partition_sizes(self.values)
+        return to_parts(self._frozen)
+
+    def join(self, blocks: list[Any]) -> Any:
+        from dask.dataframe.dispatch import concat
+
+        return concat(blocks)  # unlike pandas.concat, this merges the categories
+
+    def from_cached(self, parts: NDArray[Any]) -> Any:
+        from dask_dml._compat.dask import join_partitions
+
+        loaded = [delayed(unchanged)(part) for part in parts]
+        return join_partitions(loaded, self._frozen._meta, self._frozen.divisions)
+
+
+class LazyTable(LazyFrame):
+    """A Dask DataFrame."""
+
+    @property
+    def table(self) -> LazyTable:
+        return self
+
+    def list_partitions(self) -> list[Delayed]:
+        """Return the partitions as Delayed objects, which compute only the frame's columns."""
+        return delayed_partitions(self.values)
+
+    def sum(self, function: Callable[[pd.DataFrame], Total]) -> Total:
+        """Call a function on each partition, and add up the results in a fixed order."""
+        total: Total = compute_sum(list(map(delayed(function, pure=False), self.list_partitions())))
+        return total
+
+    def map_partitions(
+        self, function: Callable[[pd.DataFrame], Any], lengths: tuple[int, ...] | None = None
+    ) -> Any:
+        """Lazily apply a function that returns a pandas object with the same rows."""
+        return map_partitions(function, self.values, lengths)
+
+
+class LazyArray(Lazy[ArrayT]):
+    """A Dask array."""
+
+    @property
+    def dtype(self) -> np.dtype[np.floating[Any]]:
+        return _as_float_type(self.values.dtype)
+
+    @property
+    def parts_to_cache(self) -> NDArray[Any]:
+        # Filled copies of persisted chunks would count their memory twice.
+        return to_parts(undo_filling(self.values))
+
+    def from_cached(self, parts: NDArray[Any]) -> da.Array:
+        like = self.values
+        array = join_chunks(parts.ravel().tolist(), fill_masked, like.chunks, like._meta)
+        return with_known_chunks(array)[0]
+
+
+class LazyCodes(LazyArray[EncodedRows]):
+    """A Dask array that is computed from the partitions of a frame, such as by an encoder."""
+
+    @property
+    def origin(self) -> BaseDataset | None:
+        return self.values.dataset
+
+    def map(self, function: RowFunction) -> Any:
+        fits_in_frame = len(function.row_shape) < 2 and not self.values.is_persisted
+        return function.map_frame(self.values) if fits_in_frame else super().map(function)
+
+    def with_lengths(self) -> LazyCodes:
+        return LazyCodes(self.values.with_lengths())
+
+    def align(self, y: object, sample_weight: object) -> dict[str, da.Array]:
+        # The partitions of two frames are paired without counting their rows.
+        features = self.values if is_dask_frame(y) else self.values.with_lengths()
+        return LazyArray(features).align(y, sample_weight)
+
+    def describe(self, source: DaskSource) -> DaskSource:
+        encoding = self.values.encoding
+        if encoding.meta is not None:  # Sparse blocks have one, and rows of different sizes.
+            return source
+        # The array's shape does not reveal how many bytes a row takes after encoding.
+        nbytes = tuple(n_rows * encoding.row_nbytes for n_rows in source.parts[0].chunks[0])
+        return replace(source, known_nbytes=nbytes)
+
+
+class PartyResults(LazyArray[PartyArray]):
+    """Results for the rows of parties, which only this process may put together."""
+
+    def mean(self) -> float:
+        sums = self.values.placement.summarize(partial(np.sum, dtype=np.float64), self.values)
+        return float(sum(sums) / len(self.values))
+
+    def load(self) -> NDArray[Any]:
+        return self.values.compute()
+
+
+class Stored(Container[DatasetT]):
+    """A dataset, or a selection of its rows or columns."""
+
+    @property
+    def dataset(self) -> DatasetT:
+        return self.values
+
+    @property
+    def parties(self) -> Parties | None:
+        return self.values.parties
+
+    @property
+    def names(self) -> list[str] | None:
+        names = self.values.feature_names
+        return None if names == default_names(len(names)) else list(names)
+
+    @property
+    def dtype(self) -> np.dtype[np.floating[Any]]:
+        return _as_float_type(self.values.X.dtype)
+
+    def features(self, estimator: object = None) -> da.Array:
+        self.require_poolable("this function" if estimator is None else type(estimator).__name__)
+        return lazy_arrays(X=widen_integers(self.values.X))["X"]
+
+    @property
+    def parts(self) -> NDArray[Any]:
+        return to_parts(widen_integers(self.values.X))
+
+    def join(self, blocks: list[Any]) -> Any:
+        return as_standard(join_blocks(blocks), self.names)
+
+    def to_arrays(self, **columns: object) -> dict[str, da.Array]:
+        return {"X": self.values.X, **lazy_arrays(**columns)}
+
+    def describe(self, source: DaskSource) -> DaskSource:
+        # `block_nbytes` has the size of each row chunk, but `known_nbytes` that of each block.
+        has_whole_rows = len(self.values.grid.column_chunks) == 1
+        return replace(
+            source,
+            known_nbytes=self.values.block_nbytes if has_whole_rows else None,
+            chunk_parties=() if self.parties is None else self.parties.by_chunk,
+        )
+
+
+class PartyRows(Stored[JoinedRows]):
+    """The stores of parties that hold different rows."""
+
+    @property
+    def party_rows(self) -> JoinedRows | None:
+        return None if self.parties is None else self.values
+
+    def map(self, function: RowFunction) -> Any:
+        """Map at the parties. New features stay there, for the next step of a pipeline."""
+        if self.parties is None or function.place is None:
+            return super().map(function)
+        placement = function.place(self.parties)
+        # `features` refuses such data. Here it is safe, since the result is placed too.
+        mapped = function.map_array(widen_integers(self.values.X))
+        if function.name_features is None or not function.row_shape:
+            return placement.pin(mapped)
+        names = list(map(str, function.name_features())) if self.names else None
+        return self.values.with_features(mapped, placement, names)
+
+
+class PartyColumns(Stored[OwnedDataset]):
+    """The stores of parties that hold different columns."""
+
+    def record_ownership(self, run_id: str) -> Ownership:
+        first, *others = self.values.regions
+        columns = {owner.name: owner.columns for owner in first}
+        counterparts = {
+            owner.name: first[j].name for region in others for j, owner in enumerate(region)
+        }
+        return Ownership(run_id, columns, self.values.target_party.name, counterparts)
+
+    def map(self, function: RowFunction) -> Any:
+        """Have each party compute its part of a sum, which the holder of the target adds up."""
+        dataset = self.values
+        parties = self.parties
+        column_sum = function.apply
+        if not (isinstance(column_sum, ColumnSum) and column_sum.may_cross_parties):
+            if parties is not None and function.place is not None:
+                raise IncompatibleError(
+                    f"{type(function.estimator).__name__} needs all columns of a row, and those "
+                    f"of {dataset.url} may not be brought together: use a linear model"
+                )
+            return super().map(function)
+        terms = column_sum.split([part.shape[1] for part in dataset.parts])
+        contributions = [
+            map_row_blocks(term, part, np.float64, column_sum.n_sums)
+            for term, part in zip(terms, dataset.parts, strict=True)
+        ]
+        pooled = column_sum.add(contributions, function.dtype, function.row_shape)
+        if parties is None:
+            return pooled
+        assert function.place is not None
+        holders = [[party.name for party in region] for region in dataset.chunk_parties]
+        placement = function.place(parties)
+        return add_at_parties(contributions, holders, column_sum.finish, placement, like=pooled)
+
+    def divide_columns(self, X: da.Array) -> Sequence[da.Array]:
+        return self.values.parts
+
+    def describe(self, source: DaskSource) -> DaskSource:
+        regions = self.values.chunk_parties
+        return replace(
+            source,
+            chunk_parties=tuple(
+                party.name for region in regions for party in region if party.is_pinned
+            ),
+            target_part=self.values.target_part,
+            # To estimate the size of a sparse part, an arbitrary worker would have to read it.
+            known_nbytes=self.values.column_block_nbytes,
+        )
+
+
+# A subclass comes before its base.
+_CONTAINERS: dict[type, Callable[[Any], Container[Any]]] = {
+    NamedBlock: LocalCodes,
+    EncodedRows: LazyCodes,
+    PartyArray: PartyResults,
+    da.Array: LazyArray,
+    JoinedRows: PartyRows,
+    OwnedDataset: PartyColumns,
+    BaseDataset: Stored,
+}
