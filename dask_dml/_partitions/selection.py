@@ -252,16 +252,58 @@ def _select_positions(
     shares: Counts, is_chosen: NDArray[np.bool_], seed: tuple[int, int] | None, labels: ArrayLike
 ) -> NDArray[np.intp]:
     """Return the positions of one chunk's selected rows; see `Cells.select`."""
-    codes, classes = _factorize(labels)
+    codes, _ = _factorize(labels)
     if not np.array_equal(np.bincount(codes), shares.sum(axis=1)):
         raise DataError(
             "the column by which the rows were split has other values than when it was first "
             "read: persist the data, or write it to files, before you split it"
         )
-    codes = codes.astype(np.min_scalar_type(len(classes)))  # Short integers sort in linear time.
-    is_taken = np.repeat(np.tile(is_chosen, len(shares)), shares.ravel().astype(np.intp))
     if seed is None:
-        return np.sort(np.argsort(codes, kind="stable")[is_taken], kind="stable")
+        return np.sort(_deal(codes, shares, is_chosen), kind="stable")
     generator = np.random.default_rng(seed)
     rows = generator.permutation(len(codes))
-    return generator.permutation(rows[np.argsort(codes[rows], kind="stable")[is_taken]])
+    # Most rows go to the first part, so only the end of the permutation needs to be dealt.
+    start, late_shares = _find_later_parts(rows, codes, shares)
+    late = rows[start:][_deal(codes[rows[start:]], late_shares, is_chosen)]
+    early = rows[: start if is_chosen[0] else 0]
+    return _mix_in(late, early, generator)
+
+
+def _deal(
+    codes: NDArray[np.intp], shares: Counts, is_chosen: NDArray[np.bool_]
+) -> NDArray[np.intp]:
+    """Deal the rows of each class to the parts in order. Return the chosen ones, class by class."""
+    is_taken = np.repeat(np.tile(is_chosen, len(shares)), shares.ravel().astype(np.intp))
+    return order_by_code(codes, len(shares))[is_taken]
+
+
+def order_by_code(codes: NDArray[np.intp], n_codes: int) -> NDArray[np.intp]:
+    """Return the indices that sort class codes stably. Short integers sort in linear time."""
+    return np.argsort(codes.astype(np.min_scalar_type(n_codes)), kind="stable")
+
+
+def _find_later_parts(
+    rows: NDArray[np.intp], codes: NDArray[np.intp], shares: Counts
+) -> tuple[int, Counts]:
+    """Return an index before which all ``rows`` go to the first part, and the shares after it."""
+    n_later = shares[:, 1:].sum(axis=1)
+    n_last = int(n_later.sum())
+    while True:
+        n_last = min(2 * n_last, len(rows))
+        start = len(rows) - n_last
+        n_first = np.bincount(codes[rows[start:]], minlength=len(shares)) - n_later
+        if (n_first >= 0).all():
+            return start, np.column_stack([n_first, shares[:, 1:]])
+
+
+def _mix_in(
+    rows: NDArray[np.intp], shuffled: NDArray[np.intp], generator: np.random.Generator
+) -> NDArray[np.intp]:
+    """Return both sets of rows in random order, without shuffling the second again."""
+    mixed = np.empty(len(rows) + len(shuffled), np.intp)
+    places = generator.choice(len(mixed), len(rows), replace=False)
+    is_free = np.ones(len(mixed), bool)
+    is_free[places] = False
+    mixed[places] = rows
+    mixed[is_free] = shuffled
+    return mixed

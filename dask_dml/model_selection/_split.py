@@ -48,7 +48,7 @@ from dask_dml._partitions.indexing import (
     open_partitions,
     take,
 )
-from dask_dml._partitions.selection import RowSet
+from dask_dml._partitions.selection import RowSet, order_by_code
 from dask_dml._partitions.values.dtypes import SortKey
 from dask_dml._runtime.study import require_seed
 from dask_dml._utils.dask_ml_names import accepts_dask_ml_arguments
@@ -552,8 +552,9 @@ class _PartitionSplit:
 
 def _spread(labels: NDArray[np.intp], generator: np.random.Generator) -> NDArray[np.float64]:
     """Assign the rows of each label evenly spaced values in [0, 1), in random order."""
-    order = np.lexsort((generator.random(len(labels)), labels))
     counts = np.bincount(labels)
+    shuffled = np.argsort(generator.random(len(labels)))  # Equal draws are too rare to matter.
+    order = shuffled[order_by_code(labels[shuffled], len(counts))]
     label_starts = np.cumsum(counts) - counts
     values = np.empty(len(labels))
     # A random offset gives small partitions the right number of test rows on average.

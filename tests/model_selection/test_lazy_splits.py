@@ -15,7 +15,7 @@ from sklearn.model_selection import KFold, StratifiedKFold, TimeSeriesSplit
 from sklearn.pipeline import make_pipeline
 
 from dask_dml import compare_models, write_dataset
-from dask_dml._partitions.selection import Cells, Selection
+from dask_dml._partitions.selection import Cells, Selection, _select_positions
 from dask_dml.errors import DataError, DataWarning
 from dask_dml.linear_model import LogisticRegression
 from dask_dml.model_selection import (
@@ -32,6 +32,22 @@ from dask_dml.preprocessing import MinMaxScaler
 CHUNKS = ((70, 0, 1, 129, 100),)
 ROWS = np.arange(300)
 LAZY_ROWS = da.from_array(ROWS, CHUNKS)
+
+
+def test_a_seed_keeps_its_rows_and_every_order_is_equally_likely():
+    labels = np.repeat([0, 1], [36, 4])
+    shares = np.array([[30, 4, 2], [3, 1, 0]])
+    n_seeds = 400
+    places_of_rare = np.zeros(33)
+    for seed in range(n_seeds):
+        train = _select_positions(shares, np.array([True, False, False]), (seed, 1), labels)
+        test = _select_positions(shares, np.array([False, True, False]), (seed, 1), labels)
+        rows = np.random.default_rng((seed, 1)).permutation(len(labels))
+        common, rare = rows[labels[rows] == 0], rows[labels[rows] == 1]
+        assert sorted(train) == sorted([*common[:30], *rare[:3]])
+        assert sorted(test) == sorted([*common[30:34], *rare[3:]])
+        places_of_rare += labels[train]
+    assert scipy.stats.chisquare(places_of_rare).pvalue > 0.01
 
 
 def test_billions_of_rows_are_split_exactly():
