@@ -247,13 +247,17 @@ class BlockManager:
         self._register_inputs(source)
         self._replicate_scattered_inputs()
         # A block that is computed from persisted data prefers the workers that hold that data.
-        self.placement.reassign(self._get_holders(self._find_origins()))
+        chunks = source.loaded_chunks(is_local=False)
+        origins = self._find_origins(chunks, self._inputs | source.loaded.futures)
+        self.placement.reassign(self._get_holders(origins))
         if self._columns.is_owned:
             self._load_sealed(self.placed)
         else:
-            self._load_and_spread()
+            self._load_and_spread(chunks)
+        if not source.loaded.is_kept:
+            source.loaded.release()
 
-    def _load_and_spread(self) -> None:
+    def _load_and_spread(self, chunks: Sequence[tuple[Delayed, ...]]) -> None:
         """Load each chunk on one worker, and move its column blocks from there to their own."""
         chunk_workers = self._choose_chunk_workers(self.placed)
         # Chunks that were on the cluster before the fit may be on any worker.
@@ -262,20 +266,22 @@ class BlockManager:
         for chunk, holders in self._get_holders(persisted).items():
             if holders and chunk_workers[chunk] not in holders:
                 chunk_workers[chunk] = holders[0]
-        graph, keys = self._plan_loads(self.placed)
+        graph, keys = self._plan_loads(self.placed, chunks)
         workers = {keys[chunk]: chunk_workers[chunk] for chunk in keys}
         with packing_for_any_worker():
             futures = self._tasks.persist(graph, workers)
         self._record_loads(self.placed, dict(zip(keys, futures, strict=True)))
         self._move({number: (chunk_workers[self._chunk_of(number)],) for number in self.placed})
 
-    def _find_origins(self) -> dict[int, Future[Any]]:
+    def _find_origins(
+        self, chunks: Sequence[tuple[Delayed, ...]], futures: Mapping[Key, Future[Any]]
+    ) -> dict[int, Future[Any]]:
         """Map column blocks to the data on the cluster from which their X is computed, if any."""
-        if not self._inputs:
+        if not futures:
             return {}
-        X_chunks = [X for X, *_ in self._chunks]
+        X_chunks = [X for X, *_ in chunks]
         graph = merge_graphs([(X,) for X in X_chunks])
-        ancestors = [find_persisted_ancestor(graph, X.key, self._inputs) for X in X_chunks]
+        ancestors = [find_persisted_ancestor(graph, X.key, futures) for X in X_chunks]
         origins = {}
         for column_block in range(len(self._slices)):
             ancestor = ancestors[self._chunk_of(column_block)]
@@ -290,7 +296,7 @@ class BlockManager:
         """
         n_blocks_in_chunk = Counter(chunk for chunk, _ in self._slices)
         for worker, assigned in group_by(sorted(column_blocks), self.placed.__getitem__).items():
-            graph, keys = self._plan_loads(assigned)
+            graph, keys = self._plan_loads(assigned, self._chunks)
             by_chunk = group_by(assigned, self._chunk_of)
             blocks = {keys[chunk]: self._columns.block(by_chunk[chunk][0]) for chunk in keys}
             futures = self._tasks.persist_sealed(graph, blocks, worker)
@@ -300,10 +306,12 @@ class BlockManager:
                 if len(by_chunk[chunk]) < n_blocks_in_chunk[chunk]:
                     self._cut_out(number, name="cut", worker=worker)
 
-    def _plan_loads(self, column_blocks: Iterable[int]) -> tuple[dict[Key, Any], dict[int, Key]]:
+    def _plan_loads(
+        self, column_blocks: Iterable[int], chunks: Sequence[tuple[Delayed, ...]]
+    ) -> tuple[dict[Key, Any], dict[int, Key]]:
         """Return a graph that holds the chunks of column blocks, and each chunk's key in it."""
         by_chunk = group_by(sorted(column_blocks), self._chunk_of)
-        graph, loaders = split_graph([self._chunks[chunk] for chunk in by_chunk])
+        graph, loaders = split_graph([chunks[chunk] for chunk in by_chunk])
         keys: dict[int, Key] = {}
         for (chunk, numbers), loader in zip(by_chunk.items(), loaders, strict=True):
             key = self._tasks.key("load", self._columns.block(numbers[0]), next(self._serial))

@@ -9,6 +9,7 @@ from __future__ import annotations
 import pickle
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from copy import copy, deepcopy
 from dataclasses import replace
 from functools import partial
@@ -21,7 +22,7 @@ from dask.typing import Key
 from distributed import get_worker
 
 from dask_dml._compat.distributed import convert_legacy_graph, dask_deserialize, dask_serialize
-from dask_dml._engine.held_chunks import BlockRequest, ChunkSpec, HeldChunk
+from dask_dml._engine.held_chunks import BlockRequest, ChunkLostError, ChunkSpec, HeldChunk
 from dask_dml._engine.query import EVERYTHING
 from dask_dml._partitions.block_source import (
     WHOLE,
@@ -100,11 +101,16 @@ def _load_chunk(spec: ChunkSpec, loader: GraphLoader, *inputs: object) -> HeldCh
         chunk = HeldChunk(spec, partial(_reload_at_party, loader, _keep_recipes(inputs)))
     else:
         load = replace(loader, inputs=inputs)
-        # A loader would keep its inputs in memory, which it must not do if they are rows.
-        input_bytes = sum(sizeof(value) for value in inputs if not isinstance(value, HeldChunk))
-        chunk = HeldChunk(spec, load if input_bytes <= INLINE_BYTES else None)
-    chunk.fill(load)
+        chunk = HeldChunk(spec, load if can_keep_inputs(inputs) else None)
+    with suppress(ChunkLostError):  # If an input has lost its rows, a round will bring a loader.
+        chunk.fill(load)
     return chunk
+
+
+def can_keep_inputs(inputs: Sequence[object]) -> bool:
+    """Whether a loader may keep its inputs in memory, which it must not do if they are rows."""
+    input_bytes = sum(sizeof(value) for value in inputs if not isinstance(value, HeldChunk))
+    return bool(input_bytes <= INLINE_BYTES)
 
 
 def _keep_recipes(inputs: Sequence[object]) -> list[object]:

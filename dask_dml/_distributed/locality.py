@@ -140,7 +140,7 @@ def _has_chosen_workers(source: Source) -> bool:
 
 def _fetch_source(source: DaskSource, client: Client) -> Source | None:
     """Compute and fetch all blocks, or return None if that fails or takes too long."""
-    chunks = source.chunks()
+    chunks = source.loaded_chunks(is_local=False)
     parts = [part for chunk in chunks for part in chunk]
     futures = client.get(as_layered(pack_graph(parts)), [part.key for part in parts], sync=False)
     try:

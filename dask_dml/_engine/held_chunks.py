@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 from uuid import uuid4
 from weakref import WeakSet
 
@@ -29,6 +29,8 @@ from dask_dml._utils.context import set_within
 from dask_dml._utils.functions import CallOnLoad
 from dask_dml._utils.packing import packed_function, unpickle
 from dask_dml.errors import ClusterError
+
+T = TypeVar("T")
 
 # Some of a chunk's X, y and sample_weight, by these names.
 Fields = dict[str, Any]
@@ -83,15 +85,30 @@ class HeldChunk:
             buffer.companions = WeakSet(self._buffers.values())
         self._loading = threading.Lock()
 
-    def fill(self, load: BlockLoader) -> None:
-        """Read the chunk ahead of its first query, unless it would only be dropped again."""
+    def fill(self, load: BlockLoader, describe: Callable[[Fields], T] | None = None) -> T | None:
+        """Read the chunk ahead of its first query, and return what ``describe`` says of it.
+
+        If there is nothing to describe, a chunk that would only be dropped again is not read.
+        """
         store = self.store
-        if store.is_memory_short and self.load is not None and not store.writes_replaceable:
-            return
+        is_futile = store.is_memory_short and self.load is not None and not store.writes_replaceable
+        if is_futile and describe is None:
+            return None
         with store.manager.take_turn((store.settings.token, "load")):
             store.require_room()
-            self.read(self.spec.fields, load)
+            values = self.read(self.spec.fields, load)
+            description = None if describe is None else describe(values)
+        del values  # They could not be evicted.
         store.manager.make_room()
+        return description
+
+    def hand_over(self, is_kept: bool) -> tuple[Any, ...]:
+        """Return all fields. Unless the chunk ``is_kept``, its memory and its files are freed."""
+        values = self.read(self.spec.fields)
+        if not is_kept:
+            for buffer in self._buffers.values():
+                buffer.clear()
+        return tuple(values[name] for name in self.spec.fields)
 
     def put(self, values: Fields) -> None:
         """Hold the values of some fields."""

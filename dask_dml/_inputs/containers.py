@@ -304,10 +304,6 @@ class Container(Generic[Values]):
         """Return a Dask collection like this one, made of copies of its `parts_to_cache`."""
         raise NotImplementedError
 
-    def with_lengths(self) -> Container[Any]:
-        """Count the rows of each block, if that is cheaper now than by computing the blocks."""
-        return self
-
     def to_arrays(self, **columns: object) -> dict[str, da.Array]:
         """Convert the features ("X") and columns such as y to Dask arrays that share reads."""
         return lazy_arrays(X=self.values, **columns)
@@ -500,9 +496,6 @@ class LazyCodes(LazyArray[EncodedRows]):
         fits_in_frame = len(function.row_shape) < 2 and not self.values.is_persisted
         return function.map_frame(self.values) if fits_in_frame else super().map(function)
 
-    def with_lengths(self) -> LazyCodes:
-        return LazyCodes(self.values.with_lengths())
-
     def align(self, y: object, sample_weight: object) -> dict[str, da.Array]:
         # The partitions of two frames are paired without counting their rows.
         features = self.values if is_dask_frame(y) else self.values.with_lengths()
@@ -513,8 +506,7 @@ class LazyCodes(LazyArray[EncodedRows]):
         if encoding.meta is not None:  # Sparse blocks have one, and rows of different sizes.
             return source
         # The array's shape does not reveal how many bytes a row takes after encoding.
-        nbytes = tuple(n_rows * encoding.row_nbytes for n_rows in source.parts[0].chunks[0])
-        return replace(source, known_nbytes=nbytes)
+        return replace(source, row_nbytes=encoding.row_nbytes)
 
 
 class PartyResults(LazyArray[PartyArray]):

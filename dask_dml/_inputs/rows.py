@@ -220,8 +220,10 @@ class Rows:
 
     def without_target(self) -> Rows:
         """Return the rows with a dummy target of zeros, for unsupervised models."""
-        if self.dataset is not None and self.is_pinned:
-            X = self.dataset.X  # `features` would refuse, but only the row chunks are needed.
+        if self.is_lazy:
+            # X is converted together with lazy weights, and the zeros must share that read.
+            weight = self.sample_weight if container_of(self.sample_weight).is_lazy else None
+            X = self.container.to_arrays(sample_weight=weight)["X"]
         else:
             X = self.features()
         if lengths := known_lengths(X):
@@ -317,7 +319,7 @@ class Rows:
         if isinstance(self.container, InMemory):
             return self._local_source(self.container, y, weight, estimator)
 
-        container = self.container.with_lengths()
+        container = self.container
         arrays = container.to_arrays(y=y, sample_weight=weight, offset=self.offset)
         target = arrays["y"]
         if not _takes_target_columns(estimator):

@@ -16,9 +16,10 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from itertools import accumulate, chain, pairwise
+from operator import methodcaller
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 import dask
@@ -28,7 +29,7 @@ import scipy.sparse
 from dask.core import get_dependencies
 from dask.delayed import Delayed, delayed
 from dask.optimization import cull
-from dask.task_spec import DataNode
+from dask.task_spec import DataNode, Task, TaskRef
 from dask.typing import Key
 from numpy.typing import NDArray
 
@@ -42,18 +43,19 @@ from dask_dml._numerics.matrix.operations import (
     matrix_nbytes,
 )
 from dask_dml._partitions.chunking import MIN_PARTS, choose_grid, split_rows
-from dask_dml._partitions.compute import compute
+from dask_dml._partitions.compute import compute, to_parts
 from dask_dml._partitions.dask_arrays import (
     align_row_chunks,
     concatenate_columns,
     delayed_chunks,
+    known_lengths,
     with_known_chunks,
 )
 from dask_dml._partitions.values.masks import fill_masked, undo_filling
 from dask_dml._partitions.values.names import default_names
 from dask_dml._utils.batches import chunk_edges, iter_batches
 from dask_dml._utils.objects import without_keys, without_none
-from dask_dml._utils.packing import merge_layers
+from dask_dml._utils.packing import as_layered, merge_layers
 from dask_dml.errors import DataError
 
 T = TypeVar("T", bound=tuple[Any, ...])
@@ -312,14 +314,49 @@ def make_raw_block(values: Sequence[Any]) -> RawBlock:
 
 
 @dataclass(frozen=True, eq=False)
+class LoadedChunks:
+    """Chunks that have been read already, which take the place of some tasks of a source.
+
+    - ``chunks``: by the key of its task, a `HeldChunk` if ``is_local``, and else a future of one.
+    - ``is_kept``: whether a later pass needs them too. Otherwise each is freed as it is taken.
+    """
+
+    chunks: dict[Key, Any] = field(default_factory=dict)
+    is_local: bool = True
+    is_kept: bool = False
+
+    def make_tasks(self) -> dict[Key, Task]:
+        """Return tasks that give the same results as the source's own."""
+        hand_over = methodcaller("hand_over", self.is_kept)
+        return {
+            key: Task(key, hand_over, chunk if self.is_local else TaskRef(chunk.key))
+            for key, chunk in self.chunks.items()
+        }
+
+    @property
+    def futures(self) -> dict[Key, Any]:
+        """The futures by their own keys."""
+        return {} if self.is_local else {future.key: future for future in self.chunks.values()}
+
+    def release(self) -> None:
+        """Let the chunks go once the tasks that were made so far have run."""
+        for future in self.futures.values():
+            future.release()
+        self.chunks.clear()
+
+
+@dataclass(frozen=True, eq=False)
 class DaskSource:
     """Training data in dask arrays that have identical row chunks.
+
+    If their lengths are unknown, the source has no blocks until `load_source` has read it.
 
     - ``parts``: X, or several arrays that hold its columns side by side. If X has several column
       chunks, the blocks follow its row chunks. Otherwise, large chunks are split by rows into
       several blocks.
     - ``known_nbytes``: the size of each chunk of X in bytes, in row-major order, if it is known
       without computing X.
+    - ``row_nbytes``: the size of a row of X, if its width and dtype do not tell it.
     - ``target_part``: the index of the column chunk that holds y and the weights.
     - ``chunk_parties``: the party that owns each chunk of X, in row-major order; may be empty.
     - ``min_parts``: the number of blocks that `split_rows` aims for; 0 disables splitting.
@@ -327,6 +364,7 @@ class DaskSource:
     - ``mixes_all_chunks``: whether every chunk has rows from all over another source, so that
       computing one by itself takes a whole pass over that source.
     - ``max_block_rows``: longer chunks are split even if they have few bytes.
+    - ``loaded``: the chunks that `load_source` has read.
     """
 
     parts: tuple[da.Array, ...]
@@ -334,12 +372,14 @@ class DaskSource:
     sample_weight: da.Array | None
     feature_names: Sequence[str]
     known_nbytes: tuple[float, ...] | None = None
+    row_nbytes: float | None = None
     target_part: int = 0
     chunk_parties: tuple[str, ...] = ()
     min_parts: int = MIN_PARTS
     offset: da.Array | None = None
     mixes_all_chunks: bool = False
     max_block_rows: float = math.inf
+    loaded: LoadedChunks = field(default_factory=LoadedChunks)
 
     @cached_property
     def columns(self) -> ColumnLayout:
@@ -412,6 +452,8 @@ class DaskSource:
         """The size of each chunk of X, in row-major order."""
         if self.known_nbytes is not None:
             return self.known_nbytes
+        if self.row_nbytes is not None:
+            return tuple(n_rows * self.row_nbytes for n_rows in self._chunk_lengths)
         # The outer product of an array's heights and widths counts the values in each chunk.
         by_part = [np.outer(*part.chunks) * _estimate_value_nbytes(part) for part in self.parts]
         return tuple(np.hstack(by_part).ravel().tolist())
@@ -434,6 +476,35 @@ class DaskSource:
         weight = optional_weight[0] if optional_weight else None
         return replace(self, parts=tuple(arrays[:n_feature_arrays]), y=y, sample_weight=weight)
 
+    @property
+    def fields(self) -> dict[str, da.Array]:
+        """The arrays by name, including the offset. Of several parts, X is the first."""
+        given = {"y": self.y, "sample_weight": self.sample_weight, "offset": self.offset}
+        return {"X": self.parts[0], **without_none(given)}
+
+    def with_fields(self, fields: Mapping[str, da.Array]) -> DaskSource:
+        """Return a source in which some of the `fields` are replaced."""
+        per_row: dict[str, Any] = self.fields | dict(fields)
+        return replace(self, parts=(per_row.pop("X"), *self.parts[1:]), **per_row)
+
+    @property
+    def has_lengths(self) -> bool:
+        """Whether the number of rows in each chunk is known."""
+        return known_lengths(self.parts[0]) is not None
+
+    def with_lengths(self) -> DaskSource:
+        """Count any rows that are unknown, and rechunk the other arrays to match the rows of X.
+
+        Raises DataError if the lengths do not match, or if X is empty.
+        """
+        fields = self.fields
+        sized = dict(zip(fields, with_known_chunks(*fields.values()), strict=True))
+        source = self.with_fields(align_row_chunks(**sized))
+        shape = sized["X"].shape[0], sum(part.shape[1] for part in self.parts)
+        if 0 in shape:
+            raise DataError(f"X has shape {shape}: at least one row and one column are needed")
+        return source
+
     def take_first_chunks(self, n_chunks: int) -> DaskSource:
         """Return a source with the first chunks that have rows. Columns must not be split."""
         indices = np.flatnonzero(self._chunk_lengths)[:n_chunks].tolist()
@@ -449,7 +520,9 @@ class DaskSource:
         The tuple is ``(X, y)`` or ``(X, y, sample_weight)`` in the column chunk ``target_part``,
         and ``(X,)`` in the other column chunks. Pass the computed values to `make_raw_block`.
         """
-        grids = delayed_chunks(*map(undo_filling, self.arrays))
+        arrays = map(undo_filling, self.arrays)
+        # Optimizing would fuse the tasks that the loaded chunks are to replace.
+        grids = list(map(to_parts, arrays)) if self.loaded.chunks else delayed_chunks(*arrays)
         feature_grid = np.hstack(grids[: len(self.parts)])
         # y and the weights have a single column chunk, so `ravel` gives one chunk per row chunk.
         targets = zip(*(grid.ravel() for grid in grids[len(self.parts) :]), strict=True)
@@ -458,6 +531,15 @@ class DaskSource:
             for grid_row, target in zip(feature_grid, targets, strict=True)
             for part, chunk in enumerate(grid_row)
         ]
+
+    def loaded_chunks(self, is_local: bool) -> list[tuple[Delayed, ...]]:
+        """Like `chunks`, but from what is loaded in this process, or else on the cluster."""
+        chunks = self.chunks()
+        if not self.loaded.chunks or self.loaded.is_local != is_local:
+            return chunks
+        graph = as_layered(merge_graphs(chunks) | self.loaded.make_tasks())
+        (layer,) = graph.layers
+        return [tuple(Delayed(part.key, graph, layer=layer) for part in chunk) for chunk in chunks]
 
     @cached_property
     def is_on_cluster(self) -> bool:
@@ -479,7 +561,14 @@ class DaskSource:
         """Return one loader for each chunk, with only the tasks that the chunk needs."""
         if self.is_on_cluster:
             return [partial(fetch_block, chunk) for chunk in self.chunks()]
-        return list(make_graph_loaders(self.chunks()))
+        return list(make_graph_loaders(self.loaded_chunks(is_local=True)))
+
+
+def keep_loaded(source: Source) -> Source:
+    """Return the source for a pass that leaves its loaded chunks to a later one."""
+    if not isinstance(source, DaskSource):
+        return source
+    return replace(source, loaded=replace(source.loaded, is_kept=True))
 
 
 def has_csr_blocks(source: Source) -> bool:
@@ -547,9 +636,14 @@ def merge_column_blocks(source: DaskSource, is_recut: bool) -> DaskSource:
     )
 
 
+def has_varying_rows(X: da.Array) -> bool:
+    """Whether the shape of a chunk does not tell its size."""
+    return is_csr(X._meta) or isinstance(X._meta, CategoricalBlock)
+
+
 def _estimate_value_nbytes(part: da.Array) -> float:
     """Estimate the mean bytes per element of an array, which can be below 1 for sparse data."""
-    if not (is_csr(part._meta) or isinstance(part._meta, CategoricalBlock)):
+    if not has_varying_rows(part):
         return float(part.dtype.itemsize)
     # The number of stored values is unknown until a chunk is computed, so we extrapolate from the
     # first non-empty chunk.
@@ -575,7 +669,8 @@ def dask_source(
 
     X may be several arrays with identical row chunks, which hold the columns side by side. y has
     shape (n,), or (n, T) for multiple targets. Without ``feature_names``, the columns are named x0,
-    x1, ... Raises DataError if the dimensions or lengths do not match.
+    x1, ... Raises DataError if the dimensions or lengths do not match. If the length of X is
+    unknown, all that concerns lengths is left to `load_source`.
     """
     parts: tuple[da.Array, ...] = (X,) if isinstance(X, da.Array) else tuple(X)
     given = {"y": y, "sample_weight": sample_weight, "offset": offset}
@@ -585,21 +680,13 @@ def dask_source(
         if values.ndim != 1 and not is_multi_output:
             raise DataError(f"{name} must have 1 dimension, found {values.ndim}: {values.shape}")
 
-    n_parts = len(parts)
-    sized = with_known_chunks(*map(_as_numeric_matrix, parts), *per_row.values())
-    parts = tuple(sized[:n_parts])
-    per_row = dict(zip(per_row, sized[n_parts:], strict=True))
-    aligned = align_row_chunks(parts[0], **per_row)
-
-    n_rows = parts[0].shape[0]
-    n_columns = sum(part.shape[1] for part in parts)
-    names = default_names(n_columns) if feature_names is None else feature_names
-    if n_rows * n_columns == 0:
-        raise DataError(
-            f"X has shape {(n_rows, n_columns)}: at least one row and one column are needed"
-        )
-    weight = aligned.get("sample_weight")
-    return DaskSource(parts, aligned["y"], weight, names, offset=aligned.get("offset"))
+    parts = tuple(map(_as_numeric_matrix, parts))
+    if any(np.isnan(part.shape[1]) for part in parts):
+        parts = tuple(with_known_chunks(*parts))
+    if feature_names is None:
+        feature_names = default_names(sum(part.shape[1] for part in parts))
+    source = DaskSource(parts, y, sample_weight, feature_names, offset=offset)
+    return source.with_lengths() if source.has_lengths else source
 
 
 def _as_numeric_matrix(X: da.Array) -> da.Array:

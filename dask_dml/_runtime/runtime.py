@@ -13,6 +13,7 @@ import dask
 from distributed import Client, secede
 
 from dask_dml._compat.distributed import fetch_workers
+from dask_dml._distributed.first_read import Inspect, LoadedSource, load_source
 from dask_dml._distributed.load_balancer import USUAL_ROUNDS
 from dask_dml._engine.executor import Executor
 from dask_dml._engine.local_executor import LocalExecutor
@@ -184,9 +185,23 @@ class Runtime:
             state["client"] = None
         return state
 
-    def _create_cache(self, source: Source) -> FitCache:
-        """Return the disk cache for a fit on ``source``, which the caller has to close."""
-        return FitCache(self._cluster_client(), is_shared=not source.columns.is_owned)
+    def _create_cache(self, is_owned: bool) -> FitCache:
+        """Return the disk cache for a fit, which the caller has to close.
+
+        If the data ``is_owned`` by parties, workers do not read each other's files.
+        """
+        return FitCache(self._cluster_client(), is_shared=not is_owned)
+
+    def _load(
+        self,
+        source: Source,
+        cache: FitCache,
+        is_used_twice: bool = False,
+        inspect: Inspect | None = None,
+    ) -> AbstractContextManager[LoadedSource]:
+        """Return a context manager for a source whose lengths are known; see `load_source`."""
+        self._secede_if_waiting(source)
+        return load_source(source, cache, is_used_twice, inspect)
 
     def executor(
         self,

@@ -50,7 +50,9 @@ class Run:
     plan: TrainingPlan
     max_iter: int
     tol: float
-    # Opens an executor for a validation set, which is closed with the run.
+    # These read a validation set if its lengths are unknown, and open an executor for it. Both
+    # last as long as the run.
+    load_validation: Callable[[Source], Source]
     open_validation: Callable[[Source], Executor]
     # Only if the rows were shuffled: opens an executor for them in their stored order.
     open_stored: Callable[[], Executor] | None = None
@@ -185,17 +187,18 @@ def open_run(source: Source, settings: FitSettings) -> Iterator[Run]:
     history = settings.call.history
     with ExitStack() as resources:
         builder = _RunBuilder(source, settings, history.run_id, resources)
+        cache = settings.cache
+        if cache is None:
+            cache = settings.runtime._create_cache(source.columns.is_owned)
+            resources.callback(cache.close)
+        builder.load(cache)
         builder.arrange_columns()
         keeper = settings.resumption.open_keeper(builder.source, history)
         is_repeated = settings.rollback is not None and settings.rollback.is_repeated
         if keeper is not None and not is_repeated:
-            keeper.check_identity({})  # Other parameters are refused before any data is read.
+            keeper.check_identity({})  # Other parameters are refused before any round.
         builder.fetch_if_small()
 
-        cache = settings.cache
-        if cache is None:
-            cache = settings.runtime._create_cache(builder.source)
-            resources.callback(cache.close)
         shuffle_plan = settings.plan_shuffle(builder.source)
         if shuffle_plan is not None:
             builder.shuffle(shuffle_plan, cache)
@@ -213,12 +216,14 @@ def open_run(source: Source, settings: FitSettings) -> Iterator[Run]:
 
 @contextmanager
 def open_single_pass(source: Source, settings: FitSettings) -> Iterator[Run]:
-    """Like `open_run`, for one query, which needs neither checkpoints nor a cache or shuffle."""
+    """Like `open_run`, for one query, which needs neither checkpoints nor files or a shuffle."""
     with ExitStack() as resources:
         builder = _RunBuilder(source, settings, new_run_id(), resources)
+        cache = FitCache(settings.runtime._cluster_client(), is_shared=False, is_single_pass=True)
+        builder.load(resources.enter_context(closing(cache)))
         builder.arrange_columns()
         builder.fetch_if_small()
-        executor = builder.open_executor(expected_rounds=1, cache=None)
+        executor = builder.open_executor(expected_rounds=1, cache=cache)
         yield builder.start(executor, keeper=None)
 
 
@@ -237,6 +242,10 @@ class _RunBuilder:
         self._faulty = None if settings.rollback is None else settings.rollback.faulty
         self._local_copy: Source | None = None
         self._open_stored: Callable[[], Executor] | None = None
+
+    def load(self, cache: FitCache) -> None:
+        """Read the chunks if their lengths are unknown, and keep them for the executor."""
+        self.source = self._resources.enter_context(self._runtime._load(self.source, cache)).source
 
     def arrange_columns(self) -> None:
         """Merge chunks of columns into whole rows, if that is needed or faster."""
@@ -312,6 +321,20 @@ class _RunBuilder:
         self._history.slow_link = executor.slow_link
         return executor
 
+    def load_validation(self, source: Source) -> Source:
+        """Like `load`, for a validation set."""
+        runtime = self._choose_validation_runtime(source)
+        cache = self._resources.enter_context(
+            closing(runtime._create_cache(source.columns.is_owned))
+        )
+        return self._resources.enter_context(runtime._load(source, cache)).source
+
+    def _choose_validation_runtime(self, source: Source) -> Runtime:
+        # The workers of parties must not be given the caller's own rows.
+        is_private = self.source.columns.is_owned and not source.columns.is_owned
+        is_distributed = isinstance(source, DaskSource) and not is_private
+        return self._runtime if is_distributed else Runtime("local")
+
     def open_validation(self, source: Source) -> Executor:
         """Create an executor for a validation set. Unless it is small, it stays where it is."""
         return self._resources.enter_context(self._holding_validation_set(source))
@@ -320,18 +343,15 @@ class _RunBuilder:
     def _holding_validation_set(self, source: Source) -> Iterator[Executor]:
         if self._settings.may_fetch(source):
             source = load_into_this_process(source) or source
-        # The workers of parties must not be given the caller's own rows.
-        is_private = self.source.columns.is_owned and not source.columns.is_owned
-        is_distributed = isinstance(source, DaskSource) and not is_private
-        runtime = self._runtime if is_distributed else Runtime("local")
-        with closing(runtime._create_cache(source)) as cache:
+        runtime = self._choose_validation_runtime(source)
+        with closing(runtime._create_cache(source.columns.is_owned)) as cache:
             executor = runtime.executor(source, new_run_id(), cache=cache, faulty=self._faulty)
             try:
                 yield executor
                 executor.finish_run()
             except AuditError as error:
                 # A state counts as verified even if its validation scores have not been audited.
-                if is_distributed:
+                if runtime is self._runtime:
                     error.doubted = error.doubted.union(error.faulty)
                 raise
             finally:
@@ -368,6 +388,7 @@ class _RunBuilder:
             plan=self._runtime.plan,
             max_iter=settings.max_iter,
             tol=settings.tol,
+            load_validation=self.load_validation,
             open_validation=self.open_validation,
             open_stored=self._open_stored,
         )

@@ -16,14 +16,14 @@ from sklearn.utils import check_random_state
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._compat.sklearn import check_monotonic_cst
+from dask_dml._distributed.first_read import Inspect, LoadedSource
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.query import Block
 from dask_dml._inputs.rows import Rows, open_rows
 from dask_dml._numerics.loss.losses import LinkFunction, Loss
 from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense
 from dask_dml._partitions.base_dataset import BaseDataset
-from dask_dml._partitions.block_source import ArraySource, Source
-from dask_dml._partitions.cache.loaders import tee_source
+from dask_dml._partitions.block_source import ArraySource, Source, keep_loaded
 from dask_dml._partitions.conversion import lazy_arrays, unwrap_array
 from dask_dml._partitions.dask_arrays import align_row_chunks, map_row_blocks, with_whole_samples
 from dask_dml._partitions.dask_frames import (
@@ -40,6 +40,7 @@ from dask_dml._runtime.raw_input import read_like_training, remember_raw_columns
 from dask_dml._runtime.supervision import supervised
 from dask_dml._tables.encoding.category_codes import (
     FrameCategories,
+    UnknownCategories,
     detect_categorical_features,
     get_table_meta,
 )
@@ -268,18 +269,26 @@ class TreeEstimator(RunParameters, Estimator):
             seed = int(random_state.randint(np.iinfo(np.int32).max // 2))
             table_meta = get_table_meta(rows.X)
             previous = self._get_warm_start_ensemble()
-            encoded = self._encode_categories(rows, table_meta, previous)
+            self._check_columns(rows, table_meta, previous)
+            cache = resources.enter_context(closing(self._runtime()._create_cache(rows.is_pinned)))
 
-            # We need two passes: to learn the bins, and to apply them. Where it helps, the first
-            # leaves its chunks in a cache for the second. Otherwise, both sources are `encoded`.
-            cache = resources.enter_context(closing(self._runtime()._create_cache(encoded)))
-            to_sample, to_bin = tee_source(encoded, cache)
-            reads_cache = to_bin is not encoded
-            new_binner, n_outputs = self._learn_bins(to_sample, seed)
-            # In a warm start, `initial` keeps its old binner in place of the new one.
-            initial = self._get_initial_ensemble(rows, table_meta, previous, new_binner)
+            # We need two passes: to learn the bins, and to apply them. They share one read.
+            def load(X: object, inspect: Inspect | None = None) -> LoadedSource:
+                source = replace(rows, X=X).source(self)
+                if previous is not None:
+                    self._feature_schema.check_width(len(source.feature_names))
+                loading = self._runtime()._load(source, cache, is_used_twice=True, inspect=inspect)
+                return resources.enter_context(loading)
+
+            encoded, categories = self._load_encoded(rows.X, table_meta, previous, load)
+            new_binner, n_outputs = self._learn_bins(keep_loaded(encoded), seed)
+            if previous is None:
+                initial = self._start_ensemble(rows, table_meta, new_binner)
+            else:  # A warm start keeps its old bins and categories.
+                self._warn_of_new_values(previous.binner, new_binner, categories)
+                initial = previous
             self._has_offset = rows.offset is not None
-            binned = bin_source(to_bin, initial.binner, n_outputs)
+            binned = bin_source(encoded, initial.binner, n_outputs)
 
             inputs["the binning of X"] = get_fields(initial.binner)  # Blocks hold only the bins.
 
@@ -321,50 +330,52 @@ class TreeEstimator(RunParameters, Estimator):
         self.n_iter_ = state.n_iter
         self._ensemble = replace(initial, trees=state.trees, baseline=state.baseline)
         self._fitted_link = self._link
-        if reads_cache:
-            # The cache is closed now, so lazy out-of-bag predictions must read the input again.
-            binned = bin_source(encoded, initial.binner, n_outputs)
         return TrainedEnsemble(solver, state, binned)
 
-    def _encode_categories(self, rows: Rows, table: Any, previous: Ensemble | None) -> Source:
-        """Return the data with integer codes in place of its categories.
-
-        A first fit learns the categories. A warm start, which has a ``previous`` ensemble, keeps
-        the old ones and checks that the features are the same.
-        """
+    def _check_columns(self, rows: Rows, table: Any, previous: Ensemble | None) -> None:
+        """Find the categorical features, or in a warm start check that they are the same."""
         if previous is None:
             self.is_categorical_ = detect_categorical_features(
                 rows.X, rows.names, self.categorical_features
             )
-            self._categories = FrameCategories.learn(table, self.is_categorical_)
-            return replace(rows, X=self._categories.encode(rows.X)).source(self)
-
+            return
         self._feature_schema.check_names(table)
         if isinstance(table, BaseDataset):  # Its one-hot features may stand for other categories.
             self._feature_schema.check_dataset(table)
         self._check_offset(rows.offset, "fit with warm_start=True")
-        source = replace(rows, X=self._categories.encode(rows.X)).source(self)
-        self._feature_schema.check_width(len(source.feature_names))
-        return source
 
-    def _get_initial_ensemble(
-        self, rows: Rows, table: Any, previous: Ensemble | None, binner: Binner
-    ) -> Ensemble:
-        """Return the ensemble to add trees to: ``previous`` in a warm start, else an empty one.
+    def _load_encoded(
+        self, X: Any, table: Any, previous: Ensemble | None, load: Callable[..., LoadedSource]
+    ) -> tuple[Source, FrameCategories]:
+        """Return the data with integer codes in place of its categories, and these categories.
 
-        ``binner`` was learned from the data of this fit. A warm start keeps its old bins, and only
-        compares them with these. A first fit also records the schema of the features.
+        A warm start, which has a ``previous`` ensemble, uses the codes of the first fit.
         """
-        if previous is not None:
-            self._warn_of_new_values(table, previous.binner, binner)
-            return previous
+        unknown = UnknownCategories.find(table, self.is_categorical_)
+        if unknown is not None:  # They are listed as the partitions are read, and encoded later.
+            partitions, findings = load(unknown.open_partitions(), unknown.inspect)
+            table = unknown.complete_meta(findings)
+        categories = FrameCategories.learn(table, self.is_categorical_)
+        if previous is None:
+            self._categories = categories
+        if unknown is None:
+            return load(self._categories.encode(X)).source, categories
+        return self._categories.encode_partitions(partitions, table), categories
+
+    def _start_ensemble(self, rows: Rows, table: Any, binner: Binner) -> Ensemble:
+        """Record the schema of the features, and return an ensemble without trees."""
         self._feature_schema.record(Rows(table, coordinates=rows.coordinates), binner.n_features)
         remember_raw_columns(self, rows.dataset)
         return Ensemble(binner, Trees.none(), np.empty(0))
 
-    def _warn_of_new_values(self, table: Any, old_binner: Binner, new_binner: Binner) -> None:
-        """Warn if a warm start cannot learn from some features, because it keeps the old bins."""
-        columns = self._find_columns_with_new_values(table, old_binner, new_binner)
+    def _warn_of_new_values(
+        self, old_binner: Binner, new_binner: Binner, new_categories: FrameCategories
+    ) -> None:
+        """Warn of the columns that have many values outside the old bins, or a new category."""
+        columns = set(old_binner.find_new_values(new_binner).tolist())
+        for column, old_names in self._categories.names.items():
+            if set(new_categories.names.get(column, ())).difference(old_names):
+                columns.add(column)
         if columns:
             names = [self._feature_schema.display_names[column] for column in sorted(columns)]
             warn_at_call_site(
@@ -373,18 +384,6 @@ class TreeEstimator(RunParameters, Estimator):
                 "warm_start=False, and fit on the old and the new rows together",
                 DataWarning,
             )
-
-    def _find_columns_with_new_values(
-        self, table: Any, old_binner: Binner, new_binner: Binner
-    ) -> set[int]:
-        """Return the columns that have many values outside the old bins, or a new category."""
-        columns = set(old_binner.find_new_values(new_binner).tolist())
-        old_categories = self._categories.names
-        new_categories = FrameCategories.learn(table, self.is_categorical_).names
-        for column, categories in new_categories.items():
-            if column in old_categories and set(categories) - set(old_categories[column]):
-                columns.add(column)
-        return columns
 
     @property
     def _max_iter(self) -> int:

@@ -520,7 +520,8 @@ class BaseHistGradientBoosting(TreeEstimator):
             rows.require_poolable("X_val")
         rows.disclose_bins("X_val")
         binner = setup.initial.binner
-        source = bin_source(self._open_validation_source(rows), binner, self._get_loss().n_outputs)
+        unbinned = self._open_validation_source(rows, setup)
+        source = bin_source(unbinned, binner, self._get_loss().n_outputs)
         executor = setup.run.open_validation(source)
         with reading_validation_set("X_val, y_val, sample_weight_val, offset_val"):
             summary = executor.run_round(
@@ -538,13 +539,13 @@ class BaseHistGradientBoosting(TreeEstimator):
         executor.derive(step)
         return executor
 
-    def _open_validation_source(self, rows: Rows) -> Source:
+    def _open_validation_source(self, rows: Rows, setup: TrainingSetup) -> Source:
         """Encode the validation set like the training data, and check that their features match."""
         with reading_validation_set("X_val, y_val, sample_weight_val, offset_val"):
             opened = self._open_rows(rows.X, rows.y, rows.sample_weight)
             unbinned = replace(opened, offset=rows.offset).source(self)
             self._feature_schema.check_width(len(unbinned.feature_names))
-        return unbinned
+            return setup.run.load_validation(unbinned)
 
     def _check_validation_summary(
         self, val_summary: DataSummary, training_summary: DataSummary

@@ -475,7 +475,7 @@ class _TorchEstimator(RunParameters, Estimator):
         """Return a run that can also measure the loss on the validation set X, if there is one."""
         if X is None:
             return run
-        source = self._open_validation_set(X, y, training, recipe)
+        source = self._open_validation_set(run, X, y, training, recipe)
         executor = run.open_validation(source)
         query = DataSummaryQuery(self._target_kind, source.feature_names)
         with reading_validation_set():
@@ -490,7 +490,9 @@ class _TorchEstimator(RunParameters, Estimator):
         executor.derive(AddRecipeSlot())
         return replace(run, executor=WithValidationSet(run.executor, executor))
 
-    def _open_validation_set(self, X: Any, y: Any, training: Rows, recipe: Recipe) -> Source:
+    def _open_validation_set(
+        self, run: Run, X: Any, y: Any, training: Rows, recipe: Recipe
+    ) -> Source:
         """Open X_val and y_val, and check that they have the columns of the training set."""
         if isinstance(X, tuple):
             raise IncompatibleError("X_val is a tuple: pass the samples as X_val, and y_val apart")
@@ -500,7 +502,7 @@ class _TorchEstimator(RunParameters, Estimator):
         if rows.y is None:
             raise IncompatibleError("X_val is given without y_val: pass both, or neither")
         with reading_validation_set():
-            source = rows.source(self)
+            source = run.load_validation(rows.source(self))
             if isinstance(source, DaskSource) and source.columns.n_parts > 1:
                 source = merge_column_blocks(source, is_recut=False)
         shape = form.shape or (len(source.feature_names),)

@@ -194,7 +194,7 @@ class PrivateModel(Storable):
 
             def attempt() -> None:
                 with (
-                    closing(runtime._create_cache(source)) as cache,
+                    closing(runtime._create_cache(source.columns.is_owned)) as cache,
                     closing(
                         runtime.executor(source, run_id, cache=cache, faulty=rollback.faulty)
                     ) as executor,

@@ -163,7 +163,7 @@ def test_a_loader_carries_its_own_part_of_the_graph_only():
 def test_blocks_of_unknown_lengths_are_counted(rows):
     X, y, _ = rows
     keep = lazy(X)[:, 0] > 0.0
-    source = dask_source(lazy(X)[keep], lazy(y)[keep], None, None)
+    source = dask_source(lazy(X)[keep], lazy(y)[keep], None, None).with_lengths()
     assert sum(source.row_chunks) == int((X[:, 0] > 0.0).sum())
     assert_blocks(source, X[X[:, 0] > 0.0], y[X[:, 0] > 0.0], None)
 

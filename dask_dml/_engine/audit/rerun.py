@@ -26,7 +26,6 @@ from dask_dml._engine.audit.receipts import (
 )
 from dask_dml._engine.query import Block, Query, Receipt, Step
 from dask_dml._partitions.block_source import BlockLoader, RawBlock, read_ahead
-from dask_dml._partitions.cache.loaders import bypassing_cache
 from dask_dml._utils.stopwatch import Stopwatch
 
 # After this many seconds, a worker repeats a computation no more than `_MIN_REPEATS` times.
@@ -83,14 +82,13 @@ def rerun(
     groups = [list(group) for _, group in groupby(computations, attrgetter("block"))]
     block_numbers = [group[0].block for group in groups]
     reruns = []
-    with bypassing_cache():
-        raw_blocks = read_ahead((sources[number] for number in block_numbers), n_ahead=0)
-        for number, group in zip(block_numbers, groups, strict=True):
-            block = _FreshBlock(number, next(raw_blocks), n_blocks, worker)
-            for computation in group:
-                receipt = block.write_receipt(block.evaluate(computation))
-                reruns.append(Rerun([receipt]))
-            del block  # free the memory before the next read
+    raw_blocks = read_ahead((sources[number] for number in block_numbers), n_ahead=0)
+    for number, group in zip(block_numbers, groups, strict=True):
+        block = _FreshBlock(number, next(raw_blocks), n_blocks, worker)
+        for computation in group:
+            receipt = block.write_receipt(block.evaluate(computation))
+            reruns.append(Rerun([receipt]))
+        del block  # free the memory before the next read
     return reruns
 
 
@@ -103,13 +101,10 @@ def rerun_in_detail(
     max_repeats: int,
 ) -> list[Rerun]:
     """Do each computation up to ``max_repeats`` times, and return its answer too."""
-    with bypassing_cache():
-        return [
-            _repeat(
-                computation, sources[computation.block], n_blocks, worker, max_repeats=max_repeats
-            )
-            for computation in computations
-        ]
+    return [
+        _repeat(computation, sources[computation.block], n_blocks, worker, max_repeats=max_repeats)
+        for computation in computations
+    ]
 
 
 def _repeat(

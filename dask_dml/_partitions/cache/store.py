@@ -502,6 +502,11 @@ class Buffer:
         else:
             self._store.is_stuck = True
 
+    def clear(self) -> None:
+        """Free the memory and the file, since the values are no longer needed."""
+        self.values = None
+        self._store.release(self._name)
+
     def _drop(self) -> None:
         self.values = None
         self._store.count_evicted(self._name, self.nbytes)

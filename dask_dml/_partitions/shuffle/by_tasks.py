@@ -30,7 +30,7 @@ _MAX_PIECES = 32
 
 def shuffle_by_tasks(source: DaskSource, plan: ShufflePlan) -> DaskSource:
     """Return the shuffled source. Compute its chunks together, since each depends on all rows."""
-    chunks = source.chunks()
+    chunks = source.loaded_chunks(is_local=False)
     graph = _ShuffleGraph(plan)
     n_rows_by_task: dict[Key, float] = {}
     chunk_lengths = source.parts[0].chunks[0]

@@ -51,7 +51,7 @@ def shuffle_through_cache(
 
     ``source`` must not depend on data that is persisted on a cluster.
     """
-    loaders = make_graph_loaders(source.chunks())
+    loaders = make_graph_loaders(source.loaded_chunks(is_local=True))
     # What every chunk needs, such as a fitted encoder, is computed once and passed to `load`.
     shared = select_shared_tasks(loaders)
     reader = _ShuffleReader(

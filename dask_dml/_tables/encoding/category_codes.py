@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from copy import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from operator import call
 from typing import Any, Self
@@ -18,13 +18,14 @@ from numpy.typing import NDArray
 
 from dask_dml._compat.pandas import column_arrays
 from dask_dml._compat.sklearn import check_categorical_features
-from dask_dml._faults.scope import using_cluster
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
+from dask_dml._numerics.matrix.operations import BlockMatrix
 from dask_dml._partitions.base_dataset import BaseDataset
+from dask_dml._partitions.block_source import DaskSource, Source
 from dask_dml._partitions.chunking import BlockGrid
 from dask_dml._partitions.compute import snapshot_function
 from dask_dml._partitions.conversion import is_any_frame, is_frame
-from dask_dml._partitions.dask_frames import get_meta, is_dask_frame, map_partitions
+from dask_dml._partitions.dask_frames import get_meta, is_dask_frame, map_partitions, open_blocks
 from dask_dml._partitions.values.category_keys import ABSENT
 from dask_dml._partitions.values.distinct_values import CodeLookup
 from dask_dml._partitions.values.dtypes import (
@@ -32,6 +33,9 @@ from dask_dml._partitions.values.dtypes import (
     TEMPORAL_ADVICE,
     as_text,
     factorize,
+    float_type,
+    frame_block,
+    is_sparse,
     is_temporal,
     plain_names,
     read_categories,
@@ -137,10 +141,11 @@ def warn_of_temporal_categories(frame: pd.DataFrame) -> None:
 
 def _list_columns_to_encode(meta: pd.DataFrame, is_category: NDArray[np.bool_] | None) -> list[int]:
     """Return the categorical columns that are not plain numbers, and refuse text in the others."""
+    categorical = set() if is_category is None else set(np.flatnonzero(is_category).tolist())
     columns = []
     for column, name in enumerate(meta.columns):
         kind = type_of(meta.iloc[:, column])
-        if is_category is not None and is_category[column]:
+        if column in categorical:
             if kind not in NUMERIC or isinstance(meta.dtypes.iloc[column], pd.CategoricalDtype):
                 columns.append(column)
         elif kind in ("text", "mixed"):
@@ -150,6 +155,52 @@ def _list_columns_to_encode(meta: pd.DataFrame, is_category: NDArray[np.bool_] |
                 "TableVectorizer(for_trees=True) before the model"
             )
     return columns
+
+
+@dataclass(frozen=True)
+class UnknownCategories:
+    """The columns of a Dask DataFrame whose categories only its partitions can tell."""
+
+    frame: Any
+    columns: tuple[int, ...]
+
+    @classmethod
+    def find(cls, X: Any, is_category: NDArray[np.bool_] | None) -> Self | None:
+        """Return None if all categories can be learned without reading X."""
+        if not is_dask_frame(X):
+            return None
+        is_known = [dtype == "category" and X[name].cat.known for name, dtype in X.dtypes.items()]
+        columns = _list_columns_to_encode(X._meta, is_category)
+        unknown = tuple(column for column in columns if not is_known[column])
+        return cls(X, unknown) if unknown else None
+
+    def open_partitions(self) -> da.Array:
+        """Return an array of the pandas partitions, in which each has its own categories."""
+        return open_blocks(map_partitions(partial(_factorize_columns, self.columns), self.frame))
+
+    @property
+    def inspect(self) -> Callable[[pd.DataFrame], object]:
+        """The function that lists the categories of such a partition."""
+        return partial(_list_categories, self.columns)
+
+    def complete_meta(self, findings: Sequence[Sequence[pd.Series[Any]]]) -> pd.DataFrame:
+        """Return an empty frame with the sorted categories that `inspect` has found."""
+        meta: pd.DataFrame = self.frame._meta.copy()
+        for column, found in zip(self.columns, zip(*findings, strict=True), strict=True):
+            categories = pd.concat(found).drop_duplicates().sort_values()
+            meta.isetitem(column, pd.Categorical([], categories))
+        return meta
+
+
+def _factorize_columns(columns: Sequence[int], part: pd.DataFrame) -> pd.DataFrame:
+    part = part.copy(deep=False)
+    for column in columns:
+        part.isetitem(column, pd.Categorical.from_codes(*factorize(part.iloc[:, column])))
+    return part
+
+
+def _list_categories(columns: Sequence[int], part: pd.DataFrame) -> list[pd.Series[Any]]:
+    return [pd.Series(part.iloc[:, column].cat.categories) for column in columns]
 
 
 @dataclass(frozen=True)
@@ -166,22 +217,16 @@ class FrameCategories:
     def learn(cls, X: Any, is_category: NDArray[np.bool_] | None) -> Self:
         """Collect the categories of the categorical columns that are not already numeric.
 
-        A Dask DataFrame is read if its categories are unknown. Raises DataError if a column that is
-        not marked as categorical contains text.
+        Those of a Dask DataFrame must be known; see `UnknownCategories`. Raises DataError if a
+        column that is not marked as categorical contains text.
         """
         if not is_any_frame(X):
             # An array can have non-numeric categories only if it holds objects.
             if is_category is None or getattr(X, "dtype", None) != np.dtype(object):
                 return cls({})
             X = pd.DataFrame(X)
-        # The categories come from the values of a pandas frame. For a Dask frame, `categorize` puts
-        # them into the dtypes of its empty `_meta`.
         local_frame = get_meta(X)
         columns = _list_columns_to_encode(local_frame, is_category)
-        if is_dask_frame(X):
-            labels = [local_frame.columns[column] for column in columns]
-            with using_cluster():
-                local_frame = X.categorize(labels, index=False)._meta
         warn_of_temporal_categories(local_frame.iloc[:, columns])
         category_names = {}
         for column in columns:
@@ -242,6 +287,21 @@ class FrameCategories:
                 self._refuse_codes(frame.iloc[:, column], column)
             frame.isetitem(column, encoded)
         return frame
+
+    def encode_partitions(self, source: Source, meta: pd.DataFrame) -> Source:
+        """Return a source of numbers, given one of `UnknownCategories.open_partitions`."""
+        assert isinstance(source, DaskSource)
+        encoded_meta = self.encode(meta)
+        dtypes = list(encoded_meta.dtypes)
+        to_block = partial(frame_block, dtype=float_type(dtypes), is_sparse=is_sparse(dtypes))
+        convert = snapshot_function(partial(self._encode_partition, to_block))
+        X = da.map_blocks(call, convert, source.parts[0], meta=to_block(encoded_meta))
+        return replace(source, parts=(X,), row_nbytes=None)
+
+    def _encode_partition(
+        self, to_block: Callable[[pd.DataFrame], BlockMatrix], part: pd.DataFrame
+    ) -> BlockMatrix:
+        return to_block(self.encode(part))
 
     def encode_few_rows(self, X: Any) -> NDArray[np.float64] | None:
         """Like `encode`, but without the overhead of pandas.
