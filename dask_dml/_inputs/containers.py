@@ -50,6 +50,7 @@ from dask_dml._partitions.conversion import (
 from dask_dml._partitions.dask_arrays import (
     WRAPPER_ADVICE,
     align_row_chunks,
+    is_federated,
     join_chunks,
     map_row_blocks,
     refuse_extra_dimensions,
@@ -76,6 +77,7 @@ from dask_dml._partitions.values.dtypes import float_type
 from dask_dml._partitions.values.masks import fill_masked, undo_filling, widen_and_fill
 from dask_dml._partitions.values.names import default_names
 from dask_dml._storage.parties.federated_dataset import (
+    JoinedDataset,
     JoinedRows,
     OwnedDataset,
     TransformedRows,
@@ -224,6 +226,11 @@ class Container(Generic[Values]):
     def parties(self) -> Parties | None:
         """The parties on whose workers the values must stay, or None if they may be pooled."""
         return None
+
+    @property
+    def is_joined(self) -> bool:
+        """Whether the rows come from joined stores, whose rules for selections need row indices."""
+        return isinstance(self.dataset, JoinedDataset) or is_federated(self.values)
 
     @property
     def party_rows(self) -> JoinedRows | None:

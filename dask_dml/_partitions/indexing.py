@@ -22,6 +22,7 @@ from numpy.typing import ArrayLike, NDArray
 from dask_dml._numerics.matrix.operations import stack_rows, take_rows
 from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.chunking import BlockGrid, split_evenly
+from dask_dml._partitions.conversion import lazy_arrays
 from dask_dml._partitions.dask_arrays import with_known_chunks, with_whole_samples
 from dask_dml._partitions.dask_frames import (
     DaskFrame,
@@ -346,6 +347,49 @@ def _gather_parts(parts: Sequence[Any], order: NDArray[np.int32] | None) -> Any:
 
     joined = concat(parts)
     return joined if order is None else joined.iloc[order]
+
+
+def map_frames(function: Callable[[list[Any]], Iterable[Any]], values: Sequence[Any]) -> list[Any]:
+    """Replace the dask frames among the values by the results of one call with all of them."""
+    frames = list(filter(is_dask_frame, values))
+    results = iter(function(frames) if frames else ())
+    return [next(results) if is_dask_frame(value) else value for value in values]
+
+
+def are_partitioned_alike(values: Sequence[Any]) -> bool:
+    """Whether all values are dask frames from the same source."""
+    if not all(map(is_dask_frame, values)):
+        return False
+    from dask_dml._compat.dask import share_source
+
+    return share_source(values)
+
+
+def are_from_several_sources(values: Sequence[Any]) -> bool:
+    """Whether the dask frames among the values have more than one source."""
+    frames = list(filter(is_dask_frame, values))
+    return bool(frames) and not are_partitioned_alike(frames)
+
+
+def prepare_for_indexing(values: Sequence[Any]) -> list[Any]:
+    """Freeze the partitions of dask frames, and compute any unknown chunk sizes of dask arrays."""
+    values = freeze_together(values)
+    # If X is a dask array, its predictions will be arrays too. Convert any dask Series, such as y,
+    # to an array so that it can be compared with them.
+    if any(isinstance(value, da.Array) for value in values):
+        values = map_frames(partial(map, _series_as_array), values)
+    measured = iter(with_known_chunks(*(value for value in values if isinstance(value, da.Array))))
+    return [next(measured) if isinstance(value, da.Array) else value for value in values]
+
+
+def freeze_together(values: Sequence[Any]) -> list[Any]:
+    """Stop Dask from repartitioning the frames among the values. They keep a shared source."""
+    # A copy has not cached its lengths, which may have changed since an earlier call.
+    return map_frames(lambda frames: freeze_frames(*(frame.copy() for frame in frames)), values)
+
+
+def _series_as_array(frame: DaskFrame) -> Any:
+    return lazy_arrays(y=frame)["y"] if frame.ndim == 1 else frame
 
 
 def count_samples(X: Any) -> int:

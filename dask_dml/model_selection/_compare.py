@@ -29,6 +29,7 @@ from dask_dml._partitions.selection import (
 )
 from dask_dml._partitions.values.parse_warnings import warned_once
 from dask_dml._runtime.interop import takes_lazy_data, to_memory
+from dask_dml._storage.parties.federated_dataset import PartyColumn
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml.errors import DataError, DataWarning, IncompatibleError
 from dask_dml.metrics import evaluate
@@ -37,7 +38,7 @@ from dask_dml.metrics._labels import Label, check_pos_label, is_guess, is_known_
 from dask_dml.model_selection._cache import cache_data
 from dask_dml.model_selection._candidate_fits import as_row_set
 from dask_dml.model_selection._lazy_folds import count_classes
-from dask_dml.model_selection._party_splits import PartyColumn, resolve_cv
+from dask_dml.model_selection._party_splits import resolve_cv
 from dask_dml.wrappers import ParallelPostFit
 
 

@@ -13,6 +13,7 @@ from sklearn.base import BaseEstimator, is_classifier
 from sklearn.model_selection import KFold, StratifiedKFold, TimeSeriesSplit, check_cv
 from sklearn.utils import get_tags
 
+from dask_dml._inputs.containers import container_of
 from dask_dml._partitions.conversion import open_single_target, refuse_missing
 from dask_dml._partitions.indexing import measure_row_chunks, open_column
 from dask_dml._partitions.selection import Cells, Split
@@ -24,14 +25,13 @@ from dask_dml.linear_model._objective.folds import (
     deal_to_folds,
     warn_of_rare_class,
 )
-from dask_dml.model_selection._lazy_splits import is_of_parties
 
 
 def resolve_lazy_cv(cv: Any, estimator: BaseEstimator, X: object, y: object, groups: object) -> Any:
     """Return the splits of ``cv`` as selections, or ``cv`` itself if they need row indices."""
     is_number = isinstance(cv, Integral | None)
     is_unshuffled = type(cv) in (KFold, StratifiedKFold, TimeSeriesSplit) and not cv.shuffle
-    if not (is_number or is_unshuffled) or is_of_parties(X):
+    if not (is_number or is_unshuffled) or container_of(X).is_joined:
         return cv
     row_chunks = measure_row_chunks(X)
     if row_chunks is None or get_tags(estimator).input_tags.pairwise:

@@ -6,17 +6,14 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
-import dask.array as da
 import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 from sklearn.utils import check_random_state
 
 from dask_dml._compat.sklearn import apportion, resolve_split_sizes
-from dask_dml._partitions.dask_arrays import is_federated
 from dask_dml._partitions.indexing import open_column
 from dask_dml._partitions.selection import Cells, ChunkedColumn, Selection
-from dask_dml._storage.parties.federated_dataset import JoinedDataset
 from dask_dml.core._estimator import draw_seed
 from dask_dml.errors import DataError
 from dask_dml.model_selection._thresholds import (
@@ -27,14 +24,6 @@ from dask_dml.model_selection._thresholds import (
 )
 
 Sizes = Mapping[str, float | None]  # the arguments "test_size" and "train_size"
-
-
-def is_of_parties(data: object) -> bool:
-    """Whether data joins the stores of parties, whose rules for selections need row indices."""
-    return isinstance(data, JoinedDataset) or (isinstance(data, da.Array) and is_federated(data))
-
-
-# -- train_test_split -----------------------------------------------------------------------------
 
 
 def select_train_and_test(

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import chain, starmap
 from numbers import Integral
-from typing import Any, Self
+from typing import Any
 
 import dask.array as da
 import numpy as np
@@ -14,45 +13,20 @@ from sklearn.base import BaseEstimator, is_classifier
 from sklearn.model_selection import PredefinedSplit, StratifiedKFold, check_cv
 from sklearn.utils import check_random_state
 
+from dask_dml._inputs.containers import LazyArray, PartyRows, container_of
 from dask_dml._inputs.rows import open_rows
 from dask_dml._partitions.chunking import split_evenly
 from dask_dml._partitions.dask_arrays import cull_array
-from dask_dml._partitions.indexing import select_indices, take_chunked
 from dask_dml._partitions.parties.access import amounts_error, are_amounts
 from dask_dml._partitions.selection import Split
 from dask_dml._runtime.runtime import default_runtime
 from dask_dml._runtime.study import refuse_in_study
-from dask_dml._storage.parties.federated_dataset import JoinedDataset, JoinedRows
+from dask_dml._storage.parties.federated_dataset import JoinedDataset
 from dask_dml._utils.hashing import hash_value
 from dask_dml.core._estimator import draw_seed
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.model_selection._candidate_fits import as_indices
 from dask_dml.model_selection._lazy_folds import resolve_lazy_cv
-
-
-class PartyColumn(da.Array):
-    """A lazy value for each row of a joined dataset, whose selections are chunked like its own.
-
-    Dask's indexing would put the rows of two parties into one chunk, which neither may compute.
-    """
-
-    dataset: JoinedDataset
-
-    @classmethod
-    def wrap(cls, values: Any, dataset: JoinedDataset) -> Self | Any:
-        """Wrap an array with the dataset's row chunks, and return anything else as it is."""
-        if not (isinstance(values, da.Array) and values.chunks[:1] == (dataset.grid.row_chunks,)):
-            return values
-        column = cls(values.dask, values.name, values.chunks, meta=values._meta)
-        column.dataset = dataset
-        return column
-
-    def __getitem__(self, key: Any) -> Any:
-        if not isinstance(np.index_exp[key][0], np.ndarray):
-            return super().__getitem__(key)
-        rows = select_indices(key, np.arange(len(self)))
-        chunks = starmap(self.dataset._choose_chunks, self.dataset._divide(rows))
-        return take_chunked(rows, tuple(chain.from_iterable(chunks)), self)
 
 
 def resolve_cv(cv: Any, estimator: BaseEstimator, X: object, y: Any, groups: object) -> Any:
@@ -65,7 +39,7 @@ def resolve_cv(cv: Any, estimator: BaseEstimator, X: object, y: Any, groups: obj
     is_number = isinstance(cv, Integral | None)
     splitter = check_cv(cv)
     is_stratified = type(cv) is StratifiedKFold or (is_number and is_classifier(estimator))
-    if is_stratified and (is_number or isinstance(y, da.Array)):
+    if is_stratified and (is_number or isinstance(container_of(y), LazyArray)):
         sizes = split_evenly(len(y), splitter.n_splits)
         seed = splitter.random_state if splitter.shuffle else 0
         return _list_splits(stratify_at_parties(rows.X, y, sizes, seed))
@@ -86,13 +60,14 @@ def resolve_cv(cv: Any, estimator: BaseEstimator, X: object, y: Any, groups: obj
 
 
 def _leave_one_party_out(X: object) -> list[Split]:
-    if not (isinstance(X, JoinedRows) and len(X.owners) > 1):
-        given = repr(X) if isinstance(X, JoinedDataset) else f"a {type(X).__name__}"
+    container = container_of(X)
+    if not (isinstance(container, PartyRows) and len(container.values.owners) > 1):
+        given = repr(X) if container.is_joined else f"a {type(X).__name__}"
         raise IncompatibleError(
             f"cv='parties' needs two or more parties that hold different rows, but X is {given}: "
             "open their stores with join='rows' and owners=[...], or give a number of folds"
         )
-    lengths = [len(span) for span in X.party_rows.values()]
+    lengths = [len(span) for span in container.values.party_rows.values()]
     return _list_splits(np.repeat(np.arange(len(lengths)), lengths))
 
 
@@ -113,7 +88,7 @@ def stratify_at_parties(
     # In this order, any stretch has its share of each set.
     spread = np.concatenate([(np.arange(size) + 0.5) / max(size, 1) for size in sizes])
     turns = np.repeat(np.arange(len(sizes)), sizes)[np.argsort(spread, kind="stable")]
-    if not isinstance(labels, da.Array):
+    if not isinstance(container_of(labels), LazyArray):
         labels = da.from_array(np.ravel(labels), chunks=(dataset.grid.row_chunks,))
     own_labels = {
         party: cull_array(labels[span.start : span.stop])

@@ -46,6 +46,7 @@ from dask_dml._runtime.coordinates import check_coordinates, remember_coordinate
 from dask_dml._runtime.interop import arguments_to_memory, route_weights, takes_lazy_data
 from dask_dml._runtime.study import require_seed
 from dask_dml._runtime.supervision import supervised
+from dask_dml._storage.parties.federated_dataset import PartyColumn
 from dask_dml._utils.arrays import locate_largest
 from dask_dml._utils.batches import chunk_edges
 from dask_dml._utils.call_site import warn_at_call_site
@@ -70,7 +71,7 @@ from dask_dml.model_selection._cache import cache_data
 from dask_dml.model_selection._candidate_fits import as_row_set
 from dask_dml.model_selection._joblib_backend import CountedFolds, SharedPasses
 from dask_dml.model_selection._lazy_folds import count_classes
-from dask_dml.model_selection._party_splits import PartyColumn, resolve_cv
+from dask_dml.model_selection._party_splits import resolve_cv
 from dask_dml.model_selection._result_store import ResultStore
 from dask_dml.wrappers import ParallelPostFit
 

@@ -20,43 +20,46 @@ from numbers import Integral
 from operator import itemgetter
 from typing import Any
 
-import dask.array as da
 import numpy as np
 import pandas as pd
 import sklearn.model_selection
-from dask.base import is_dask_collection
 from numpy.typing import NDArray
 from sklearn.utils import check_consistent_length, check_random_state
 
 from dask_dml._compat.sklearn import resolve_split_sizes
 from dask_dml._compat.stdlib import ordering_catchers
 from dask_dml._faults.scope import Scope
-from dask_dml._inputs.rows import get_parties, open_rows
+from dask_dml._inputs.containers import LazyArray, LazyFrame, container_of, open_container
+from dask_dml._inputs.rows import get_parties
 from dask_dml._partitions.conversion import (
     compute_columns,
-    lazy_arrays,
     unwrap_array,
     warn_of_order,
 )
 from dask_dml._partitions.coordinates import check_same_rows, read_coordinates
-from dask_dml._partitions.dask_arrays import with_known_chunks
-from dask_dml._partitions.dask_frames import count_rows, freeze_frames, is_dask_frame
+from dask_dml._partitions.dask_frames import count_rows, freeze_frames
 from dask_dml._partitions.indexing import (
+    are_from_several_sources,
+    are_partitioned_alike,
     count_samples,
+    freeze_together,
+    map_frames,
     measure_row_chunks,
     open_column,
     open_partitions,
+    prepare_for_indexing,
     take,
 )
 from dask_dml._partitions.selection import RowSet, order_by_code
 from dask_dml._partitions.values.dtypes import SortKey
 from dask_dml._runtime.study import require_seed
+from dask_dml._storage.parties.federated_dataset import PartyColumn
 from dask_dml._utils.dask_ml_names import accepts_dask_ml_arguments
 from dask_dml._utils.objects import get_library, join_reprs, without_none
 from dask_dml.core._estimator import draw_seed
 from dask_dml.errors import DataError, IncompatibleError
-from dask_dml.model_selection._lazy_splits import is_of_parties, select_train_and_test
-from dask_dml.model_selection._party_splits import PartyColumn, stratify_at_parties
+from dask_dml.model_selection._lazy_splits import select_train_and_test
+from dask_dml.model_selection._party_splits import stratify_at_parties
 from dask_dml.model_selection._thresholds import compute_thresholds, hash_groups, infer_time_key
 
 
@@ -153,14 +156,14 @@ def train_test_split(
 
     # Fractions of dask frames from one source can be taken partition by partition.
     are_sizes_fractions = not any(isinstance(size, Integral) for size in (test_size, train_size))
-    if are_sizes_fractions and _are_partitioned_alike(_with_key(opened, key)):
+    if are_sizes_fractions and are_partitioned_alike(_with_key(opened, key)):
         seed = draw_seed(check_random_state(random_state))
         fractions = _resolve_fractions(test_size, train_size)
         return _split_frames(opened, rule, key, fractions=fractions, seed=seed)
 
     warn_of_order(*opened, key)
-    opened = _prepare_for_indexing(opened)
-    (key,) = _freeze_together([key])
+    opened = prepare_for_indexing(opened)
+    (key,) = freeze_together([key])
     sizes = {"test_size": test_size, "train_size": train_size}
     return _split_exactly(arrays, opened, rule, key, sizes=sizes, random_state=random_state)
 
@@ -189,12 +192,12 @@ def _split_exactly(
 
     sets: Sequence[RowSet]
     n_empty = [0, 0]
-    if any(chunks_by_input) and not any(map(is_of_parties, [*opened, key])):
+    if any(chunks_by_input) and not any(container_of(data).is_joined for data in (*opened, key)):
         row_chunks = _get_widest_chunks(opened, chunks_by_input)
         sets = select_train_and_test(row_chunks, rule, key, sizes=sizes, random_state=random_state)
         if rule in ("position", "time"):
             n_empty = [int(np.flatnonzero(rows.positions.lengths)[0]) for rows in sets]
-    elif joined is not None and rule == "stratify" and isinstance(key, da.Array):
+    elif joined is not None and rule == "stratify" and isinstance(container_of(key), LazyArray):
         n_train, n_test = resolve_split_sizes(n_rows, sizes)
         set_sizes = [n_train, n_test, n_rows - n_train - n_test]
         set_of_row = stratify_at_parties(joined, key, set_sizes, random_state)
@@ -206,10 +209,9 @@ def _split_exactly(
         sets = [_group_by_chunk(rows, row_chunks) for rows in indices]
     inputs = zip(originals, opened, strict=True)
     parts = [_take(original, array, rows) for original, array in inputs for rows in sets]
-    frames = list(filter(is_dask_frame, opened))
-    if frames and not _are_partitioned_alike(frames):
+    if are_from_several_sources(opened):
         # Dask would align them by their divisions, which may differ between sources.
-        parts = [part.clear_divisions() if is_dask_frame(part) else part for part in parts]
+        parts = map_frames(lambda frames: [frame.clear_divisions() for frame in frames], parts)
     return _skip_empty_partitions(parts, n_empty)
 
 
@@ -235,18 +237,6 @@ def _check_one_rule(names: Iterable[str], shuffle: bool) -> None:
         raise IncompatibleError(f"train_test_split: {' and '.join(given)} are mutually exclusive")
 
 
-def _prepare_for_indexing(arrays: list[Any]) -> list[Any]:
-    """Freeze the partitions of dask frames, and compute any unknown chunk sizes of dask arrays."""
-    arrays = _freeze_together(arrays)
-    # If X is a dask array, its predictions will be arrays too. Convert any dask Series, such as y,
-    # to an array so that it can be compared with them.
-    if any(isinstance(array, da.Array) for array in arrays):
-        arrays = [_as_array(array) for array in arrays]
-    dask_arrays = [array for array in arrays if isinstance(array, da.Array)]
-    measured = iter(with_known_chunks(*dask_arrays))
-    return [next(measured) if isinstance(array, da.Array) else array for array in arrays]
-
-
 def _count_common_rows(arrays: list[Any], chunk_lengths: list[tuple[int, ...] | None]) -> int:
     """Return the number of rows, after checking that it is the same for all arrays."""
     # A range stands in for a lazy input, which `len` might compute again.
@@ -267,34 +257,9 @@ def _open(data: Any) -> Any:
 
     A dask DataFrame is always returned unchanged.
     """
-    if is_dask_frame(data):
+    if isinstance(container_of(data), LazyFrame):
         return data
-    return open_rows(data, argument="arrays", reads_files=True).X
-
-
-def _are_partitioned_alike(given: Sequence[Any]) -> bool:
-    """Whether all inputs are dask frames from the same source."""
-    if not all(map(is_dask_frame, given)):
-        return False
-    from dask_dml._compat.dask import share_source
-
-    return share_source(given)
-
-
-def _freeze_together(arrays: Sequence[Any]) -> list[Any]:
-    """Stop Dask's optimizer from repartitioning the dask frames among the arrays.
-
-    They are frozen in one call, so that frames from the same source still share it.
-    """
-    # A copy has not cached its lengths, which may have changed since an earlier call.
-    frames = [array.copy() for array in arrays if is_dask_frame(array)]
-    frozen = iter(freeze_frames(*frames) if frames else ())
-    return [next(frozen) if is_dask_frame(array) else array for array in arrays]
-
-
-def _as_array(values: Any) -> Any:
-    """Convert a dask Series to a dask array, and return anything else unchanged."""
-    return lazy_arrays(y=values)["y"] if is_dask_frame(values) and values.ndim == 1 else values
+    return open_container(data, "arrays", reads_files=True).values
 
 
 def _split_indices(
@@ -346,7 +311,7 @@ def _get_column(first: Any, column: Any, argument: str) -> Any:
 
 def _read_column(column: Any, argument: str, n_rows: int) -> NDArray[Any]:
     """Load a column into memory, as integer codes for labels or as sortable values for times."""
-    if is_dask_collection(column):
+    if container_of(column).is_lazy:
         column = compute_columns(**{argument: column})[argument]
     values = pd.Series(column)
     chunked = open_column(values, (n_rows,), argument)
@@ -456,12 +421,10 @@ def _skip_empty_partitions(parts: Sequence[Any], n_empty: Sequence[int]) -> list
     """
     from dask_dml._compat.dask import guard_assignments, skip_partitions
 
-    results = dict(enumerate(parts))
+    results = list(parts)
     for side, n_skipped in enumerate(n_empty):
-        positions = [i for i in range(side, len(parts), 2) if is_dask_frame(parts[i])]
-        shortened = skip_partitions([parts[i] for i in positions], n_skipped)
-        results.update(zip(positions, map(guard_assignments, shortened), strict=True))
-    return list(results.values())
+        results[side::2] = map_frames(partial(skip_partitions, n_skipped=n_skipped), parts[side::2])
+    return map_frames(partial(map, guard_assignments), results)
 
 
 def _plan_by_position(n_rows: int, fractions: tuple[float, float], seed: int) -> _PartitionSplit:

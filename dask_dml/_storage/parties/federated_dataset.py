@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import accumulate, chain, pairwise
-from typing import TYPE_CHECKING, Any, NoReturn
+from itertools import accumulate, chain, pairwise, starmap
+from typing import TYPE_CHECKING, Any, NoReturn, Self
 
 import dask.array as da
 import numpy as np
@@ -22,6 +22,7 @@ from dask_dml._partitions.indexing import (
     choose_row_chunks,
     select_indices,
     select_rows,
+    take_chunked,
     take_view,
 )
 from dask_dml._partitions.parties.access import MIN_GROUP_ROWS, amounts_error, are_amounts
@@ -527,6 +528,31 @@ class TransformedRows(PartyArray):
     def is_locked(self) -> bool:
         """Whether ordinary Dask computations on the array fail; see `require_access`."""
         return any(party.dataset.owner is not None for party in self.joined.owners)
+
+
+class PartyColumn(da.Array):
+    """A lazy value for each row of a joined dataset, whose selections are chunked like its own.
+
+    Dask's indexing would put the rows of two parties into one chunk, which neither may compute.
+    """
+
+    dataset: JoinedDataset
+
+    @classmethod
+    def wrap(cls, values: Any, dataset: JoinedDataset) -> Self | Any:
+        """Wrap an array with the dataset's row chunks, and return anything else as it is."""
+        if not (isinstance(values, da.Array) and values.chunks[:1] == (dataset.grid.row_chunks,)):
+            return values
+        column = cls(values.dask, values.name, values.chunks, meta=values._meta)
+        column.dataset = dataset
+        return column
+
+    def __getitem__(self, key: Any) -> Any:
+        if not isinstance(np.index_exp[key][0], np.ndarray):
+            return super().__getitem__(key)
+        rows = select_indices(key, np.arange(len(self)))
+        chunks = starmap(self.dataset._choose_chunks, self.dataset._divide(rows))
+        return take_chunked(rows, tuple(chain.from_iterable(chunks)), self)
 
 
 def require_target(dataset: BaseDataset) -> da.Array:
