@@ -2,7 +2,8 @@
 
     python tests/benchmarks/click_peer.py TRAIN_FOLDER TEST_FOLDER TARGET
 
-Prints the CPU seconds from the folder to the fitted model, and the test log loss, as JSON.
+The training files are Parquet or CSV. Prints the CPU seconds from the folder to the fitted model,
+and the test log loss, as JSON.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 import json
 import sys
 import time
+from pathlib import Path
 
 import lightgbm
 import numpy as np
@@ -35,7 +37,8 @@ def encode(X: pl.DataFrame, categories: dict[str, pl.Enum]) -> NDArray[np.float3
 
 def main(train_folder: str, test_folder: str, target: str) -> None:
     started_s = time.process_time()
-    X = pl.read_parquet(train_folder)
+    is_csv = any(Path(train_folder).glob("*.csv"))
+    X = pl.read_csv(f"{train_folder}/*.csv") if is_csv else pl.read_parquet(train_folder)
     y = X.drop_in_place(target).to_numpy()
     categories = {each.name: select_categories(each) for each in X if each.dtype == pl.String}
     rows = lightgbm.Dataset(

@@ -21,6 +21,7 @@ import dask.dataframe as dd
 import numpy as np
 import pandas as pd
 import psutil
+import pyarrow.csv
 import pyarrow.parquet as pq
 from costs import PeakMemory
 from distributed import Client, Worker
@@ -47,6 +48,8 @@ N_WARM_UP_ROWS = 20_000
 FILE_ROWS = 100_000
 LIMIT_BYTES = 1_000_000_000
 TURNS = 3
+# The CPU time over the peer's, by the source (Parquet goes without saying) and the pipeline.
+PEER_TARGETS = {"": {"linear": 0.3, "trees": 0.6}, " from CSV": {"linear": 0.6}}
 PIPELINES: dict[str, Callable[[], Pipeline]] = {
     "linear": lambda: make_pipeline(TableVectorizer(), LogisticRegression()),
     "trees": lambda: make_pipeline(
@@ -66,6 +69,15 @@ def click_log(n_rows: int, n_files: int | None = None, seed: int = 0) -> Iterato
     """Write a click log to a temporary folder, by default in files of `FILE_ROWS`."""
     with temporary_folder() as folder:
         write_clicks(folder, n_rows, n_files or max(n_rows // FILE_ROWS, 2), seed)
+        yield folder
+
+
+@contextmanager
+def as_csv(log: Path) -> Iterator[Path]:
+    with temporary_folder() as folder:
+        options = pyarrow.csv.WriteOptions(quoting_style="none")
+        for path in log.iterdir():
+            pyarrow.csv.write_csv(pq.read_table(path), folder / f"{path.stem}.csv", options)
         yield folder
 
 
@@ -92,7 +104,7 @@ def measure_median_cpu_s(call: Callable[[Path], object], folder: Path) -> float:
 
 
 def fit(model: Pipeline | TableVectorizer, folder: Path) -> None:
-    log = dd.read_parquet(folder)
+    log = dml.read_frame(folder) if any(folder.glob("*.csv")) else dd.read_parquet(folder)
     model.fit(log.drop(columns=TARGET), log[TARGET])
 
 
@@ -121,22 +133,27 @@ def compare_cpu(what: str, cpu_s: float, reference_s: float, target: float) -> F
 
 
 def bench_peer(scale: float, python: str) -> Part:
-    """Fit both pipelines in this process, beside polars with LightGBM."""
+    """Fit the pipelines in this process, beside polars with LightGBM on the same files."""
     n_rows = int(scale * N_ROWS)
+    script = Path(__file__).with_name("click_peer.py")
     figures = []
-    with click_log(n_rows) as train, click_log(int(scale * N_TEST_ROWS), seed=1) as test:
-        command = [python, Path(__file__).with_name("click_peer.py"), train, test, TARGET]
-        peer = json.loads(subprocess.check_output(command))
-        for kind, make in PIPELINES.items():
-            warm_up(kind)
-            model = make()
-            cpu_s = measure_cpu_s(fit, model, train)
-            name = f"click log of {n_rows:,} rows, {kind}"
-            what = f"{name}, CPU time over polars with LightGBM"
-            figures.append(compare_cpu(what, cpu_s, peer["cpu_s"], target=0.8))
-            loss = compute_loss(model, test)
-            detail = f"{loss:.4f}; LightGBM has {peer['loss']:.4f}"
-            figures.append(Figure(f"{name}, test log loss", loss, "", 0.514, detail))
+    with (
+        click_log(n_rows) as parquet,
+        as_csv(parquet) as csv,
+        click_log(int(scale * N_TEST_ROWS), seed=1) as test,
+    ):
+        for suffix, train in {"": parquet, " from CSV": csv}.items():
+            peer = json.loads(subprocess.check_output([python, script, train, test, TARGET]))
+            for kind, target in PEER_TARGETS[suffix].items():
+                warm_up(kind)
+                model = PIPELINES[kind]()
+                cpu_s = measure_cpu_s(fit, model, train)
+                name = f"click log of {n_rows:,} rows, {kind}{suffix}"
+                what = f"{name}, CPU time over polars with LightGBM"
+                figures.append(compare_cpu(what, cpu_s, peer["cpu_s"], target))
+                loss = compute_loss(model, test)
+                detail = f"{loss:.4f}; LightGBM has {peer['loss']:.4f}"
+                figures.append(Figure(f"{name}, test log loss", loss, "", 0.514, detail))
     return Part(figures)
 
 

@@ -48,8 +48,7 @@ _MAX_PATTERNS = 1_000
 MAX_TEXT_BYTES = 40
 _LONG = "\N{HORIZONTAL ELLIPSIS}"
 # Lookup table that maps the byte of every digit to "9", and leaves all other bytes unchanged.
-_PATTERN_OF = np.arange(256, dtype=np.uint8)
-_PATTERN_OF[ord("0") : ord("9")] = ord("9")
+_PATTERN_OF = bytes.maketrans(b"012345678", b"999999999")
 _MINUS = "\N{MINUS SIGN}"
 # For each byte, whether a leading zero in front of it is kept in the value's pattern. This is true
 # for a digit (already replaced by 9), a point and a comma, as in "01067" and "0.5".
@@ -622,8 +621,9 @@ def _replace_digits(text: pa.Array) -> pa.Array:
     null_bitmap, offset_buffer, data_buffer = text.buffers()
     bounds = np.frombuffer(offset_buffer, np.int64)[text.offset : text.offset + len(text) + 1]
     characters = np.frombuffer(data_buffer or b"", np.uint8)
-    patterns = _PATTERN_OF.take(characters)
-    _keep_leading_zeros(patterns, characters, bounds)
+    patterns = np.frombuffer(bytearray(characters).translate(_PATTERN_OF), np.uint8)
+    if len(characters):
+        _keep_leading_zeros(patterns, characters, bounds)
     return pa.LargeStringArray.from_buffers(
         len(text),
         offset_buffer,
@@ -646,17 +646,15 @@ def _keep_leading_zeros(
     cursors = bounds[:-1]
     ends = bounds[1:]
     for _ in range(_BYTES_BEFORE_DIGITS + 1):
+        # A cursor may lie beyond the last byte, but then it has no next one.
+        current = characters.take(cursors, mode="clip")
         has_next = cursors + 1 < ends
-        cursors = cursors[has_next]
-        ends = ends[has_next]
-
-        current = characters[cursors]
-        zeros = cursors[current == ord("0")]
+        zeros = cursors[has_next & (current == ord("0"))]
         # The zero is kept before a digit, point or comma, as in "01" and "0.5".
         is_leading = _AFTER_ZERO[patterns[zeros + 1]]
         patterns[zeros[is_leading]] = ord("0")
 
-        is_before_digits = _PATTERN_OF[current] != ord("9")
+        is_before_digits = has_next & ((current < ord("0")) | (current > ord("9")))
         cursors = cursors[is_before_digits] + 1
         ends = ends[is_before_digits]
 

@@ -47,6 +47,8 @@ _HEAD_BYTES = 2**20
 _HEAD_ROWS = 100
 # The end of a line is looked for in steps of this size.
 _LINE_BYTES = 2**16
+# Arrow parses text faster in blocks of this size, which stay in the CPU cache.
+_BLOCK_BYTES = 2**21
 # In memory, a value takes at most this much more than its text.
 _VALUE_BYTES = 8
 _SEPARATORS = (",", ";", "\t", "|")
@@ -283,11 +285,12 @@ def _cut(whole: CsvPart, stream: IO[bytes]) -> Iterator[tuple[CsvPart, bytes]]:
         if end == file_bytes:
             yield replace(whole, start=start, end=start + len(content)), content
             return
-        row_ends = _locate_row_ends(content, whole.sep)
-        if len(row_ends) == 0:  # All line breaks are inside a quoted field.
-            wanted_bytes *= 2
-            continue
-        content = content[: row_ends[-1]]
+        if b'"' in content:  # The last line break may be inside a quoted field.
+            row_ends = _locate_row_ends(content, whole.sep)
+            if len(row_ends) == 0:
+                wanted_bytes *= 2
+                continue
+            content = content[: row_ends[-1]]
         yield replace(whole, start=start, end=start + len(content)), content
         start += len(content)
         wanted_bytes = part_bytes
@@ -411,7 +414,7 @@ def _parse_part(part: CsvPart, text: bytes, types: Mapping[str, ColumnType]) -> 
         value = pa.scalar(part.file.folders.get(name, ""), pa.string())
         table = table.append_column(name, pa.repeat(value, table.num_rows))
     labels = pd.RangeIndex(part.first_label, part.first_label + table.num_rows)
-    return _ParsedPart(part.file.url, table, labels)
+    return _ParsedPart(part.file.url, table.combine_chunks(), labels)
 
 
 def _convert_parts(pieces: Sequence[_ParsedPart], types: Mapping[str, ColumnType]) -> pd.DataFrame:
@@ -477,7 +480,7 @@ def _parse(text: bytes, part: CsvPart, types: Mapping[str, ColumnType]) -> pa.Ta
     return pyarrow.csv.read_csv(
         pa.BufferReader(text),
         pyarrow.csv.ReadOptions(
-            use_threads=False, block_size=len(text) + 1, column_names=part.names
+            use_threads=False, block_size=_choose_block_bytes(text), column_names=part.names
         ),
         pyarrow.csv.ParseOptions(delimiter=part.sep, newlines_in_values=True),
         pyarrow.csv.ConvertOptions(
@@ -490,9 +493,17 @@ def _parse(text: bytes, part: CsvPart, types: Mapping[str, ColumnType]) -> pa.Ta
     )
 
 
+def _choose_block_bytes(text: bytes) -> int:
+    """Return the size of Arrow's blocks. It fails on longer rows, and may alter quoted breaks."""
+    starts = range(0, len(text) - _BLOCK_BYTES, _BLOCK_BYTES)
+    has_short_lines = all(text.find(b"\n", start, start + _BLOCK_BYTES) >= 0 for start in starts)
+    return _BLOCK_BYTES if has_short_lines and b'"' not in text else len(text) + 1
+
+
 def _check_quotes_close(text: bytes, part: CsvPart) -> None:
     """Raise IngestError if the text ends inside a quoted field."""
-    if text.count(b'"') % 2 == 0:  # Counting is much faster than locating.
+    # Searching is faster than counting, and that is much faster than locating.
+    if b'"' not in text or text.count(b'"') % 2 == 0:
         return
     quotes = _locate_quotes(text, part.sep)
     if len(quotes) % 2 == 1:

@@ -30,6 +30,7 @@ from dask_dml._partitions.values.parse_text import (
     NumberFormat,
     TextSummary,
 )
+from dask_dml._utils.arrays import locate_largest
 from dask_dml.errors import IngestError
 
 # Integers with up to this many digits fit exactly in a float64 and in an int64, respectively.
@@ -38,6 +39,10 @@ _INTEGER_DIGITS = 18
 # If a column stays text although at least this fraction of its values are numbers or dates, the
 # user is warned.
 _MOSTLY = 0.5
+# A column's first rows are searched for words. One word proves that the column is text, so only the
+# most frequent get their patterns counted, as examples for that warning.
+_FIRST_ROWS = 100
+_MAX_WORDS = 50
 # This matches ranges such as "2-10", "100+", "3 or more" and "<5". When they occur among numbers,
 # we must not suggest treating them as missing values.
 _RANGE = re.compile(r"[<>≤≥]|(?i:under|over|up to|less than|more than) \d|\d[\d.,]*[-–+ ]")
@@ -376,7 +381,7 @@ def _explain_unread(
         return f"some {kind} are like {usual!r} and others like {odd!r}: write them alike"
 
     counts = list(summary.known.values())
-    n_unread = sum(counts[i] for i in unread)
+    n_unread = sum(counts[i] for i in unread) + summary.n_uncounted
     remedy = f"pass na_values=[{odd!r}] if that stands for a missing value"
     if kind == "numbers" and _RANGE.match(odd):
         if n_unread > (1.0 - NEARLY_ALL) * summary.n_known:
@@ -390,23 +395,46 @@ def _explain_unread(
     )
 
 
-def blank_missing(text: pa.Array, missing: frozenset[str]) -> pa.Array:
-    """Replace the strings that mark missing values, such as "-1", with empty strings."""
-    if missing == {""}:
-        return text
-    marks = pa.array(sorted(missing))
-    return pc.if_else(pc.is_in(pc.utf8_trim_whitespace(text), marks), "", text)
+def summarize_column(text: pa.ChunkedArray, missing: frozenset[str]) -> TextSummary:
+    """Summarize a column for `choose_types`. Strings in ``missing``, such as "-1", are blank."""
+    if missing != {""}:
+        text = pc.if_else(pc.is_in(_strip(text), pa.array(sorted(missing))), "", text)
+    if parse_text.may_parse(text[:_FIRST_ROWS].drop_null()).all():
+        return parse_text.summarize_text(text)
+    distinct, counts = text.drop_null().value_counts().flatten()
+    n_rows = counts.to_numpy()
+    is_counted = parse_text.may_parse(distinct)
+    is_counted[locate_largest(n_rows * ~is_counted, _MAX_WORDS)] = True
+    summary = parse_text.summarize_text(distinct.filter(is_counted), n_rows[is_counted])
+    summary.n_uncounted += int(n_rows[~is_counted].sum())
+    return summary
+
+
+def _strip(text: pa.Array | pa.ChunkedArray) -> pa.Array | pa.ChunkedArray:
+    """Remove surrounding whitespace. Most columns have none, and are not copied."""
+    # As signed numbers, the bytes of all characters beyond ASCII are negative.
+    buffers = (chunk.buffers()[-1] or b"" for chunk in getattr(text, "chunks", [text]))
+    may_have_spaces = any((np.frombuffer(data, np.int8) <= ord(" ")).any() for data in buffers)
+    return pc.utf8_trim_whitespace(text) if may_have_spaces else text
+
+
+def _mask_marks(text: pa.Array, marks: frozenset[str]) -> pa.Array:
+    """Replace the strings that mark missing values with nulls."""
+    if marks == {""}:
+        is_marked = pc.equal(pc.binary_length(text), 0)
+    else:
+        is_marked = pc.is_in(text, pa.array(sorted(marks)))
+    return pc.if_else(is_marked, None, text) if pc.any(is_marked).as_py() else text
 
 
 def convert_column(column: pa.Array, wanted: ColumnType, label: str) -> pd.Series[Any]:
     """Convert an Arrow column to a Series of the wanted type. ``label`` names it in errors."""
     dtype = pd.api.types.pandas_dtype(wanted.dtype)
     if wanted == VERBATIM:
-        column = pc.if_else(pc.equal(column, ""), None, column)
+        column = _mask_marks(column, frozenset([""]))
         return cast("pd.Series[Any]", column.to_pandas().astype("str"))
     if column.type == pa.string():  # Otherwise Arrow's reader has parsed it already.
-        text = pc.utf8_trim_whitespace(column)
-        text = pc.if_else(pc.is_in(text, pa.array(sorted(wanted.marks))), None, text)
+        text = _mask_marks(_strip(column), wanted.marks)
         if wanted.kind == "O":
             return cast("pd.Series[Any]", text.to_pandas())
         column = _parse_column(text, wanted)

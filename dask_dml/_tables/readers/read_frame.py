@@ -27,7 +27,6 @@ from dask_dml._partitions.values.parse_text import (
     MISSING_MARKS,
     NumberFormat,
     TextSummary,
-    summarize_text,
 )
 from dask_dml._partitions.values.parse_warnings import warn_of_data
 from dask_dml._tables.readers import csv as csv_files
@@ -36,10 +35,10 @@ from dask_dml._tables.readers.file_schema import (
     VERBATIM,
     ColumnType,
     CsvOptions,
-    blank_missing,
     choose_types,
     convert_column,
     keep_verbatim,
+    summarize_column,
 )
 from dask_dml._tables.readers.filters import ALL_ROWS, Filters, RowFilter, parse_filters
 from dask_dml._tables.readers.listing import (
@@ -304,8 +303,8 @@ def _check_headers(heads: Sequence[CsvPart]) -> None:
 
 def _summarize_folders(files: Iterable[File], name: str, missing: frozenset[str]) -> TextSummary:
     """Summarize a column that files do not store. Their directories give its value, or none."""
-    values = pa.array([file.folders.get(name, "") for file in files])
-    return summarize_text(blank_missing(values, missing))
+    values = pa.chunked_array([[file.folders.get(name, "") for file in files]])
+    return summarize_column(values, missing)
 
 
 def _select_files(
@@ -525,10 +524,7 @@ def _list_untyped(head: CsvPart, options: CsvOptions, dtype: object) -> set[str]
 def _summarize_tables(tables: Sequence[pa.Table], options: CsvOptions) -> _CsvScan:
     # A column that a table lacks is null, and nulls are not counted.
     text = pa.concat_tables(tables or [pa.table({})], promote_options="default")
-    summaries = {
-        name: summarize_text(blank_missing(text[name], options.missing))
-        for name in text.column_names
-    }
+    summaries = {name: summarize_column(text[name], options.missing) for name in text.column_names}
     return _CsvScan([], [], summaries)
 
 

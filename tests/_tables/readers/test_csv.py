@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import gzip
 import logging
+from itertools import product
 from zipfile import ZipFile
 
 import numpy as np
 import pandas as pd
+import pyarrow.csv
 import pytest
 from zarr.storage import MemoryStore
 
@@ -134,6 +136,42 @@ def test_only_the_columns_that_are_wanted_are_converted(tmp_path, monkeypatch):
     )
     assert frame.compute()["b"].tolist() == ["y"]
     assert converted == [f"column 'b' of {tmp_path / 'a.csv'}"]
+
+
+def test_a_file_is_parsed_once_for_its_types_and_once_for_each_read(tmp_path, monkeypatch):
+    n_parsed_rows = []
+    parse = pyarrow.csv.read_csv
+
+    def parse_and_count(*arguments):
+        table = parse(*arguments)
+        n_parsed_rows.append(len(table))
+        return table
+
+    monkeypatch.setattr(pyarrow.csv, "read_csv", parse_and_count)
+    (tmp_path / "a.csv").write_text("a,b\n" + "1,x\n" * 1_000)
+    frame = read_frame(tmp_path, partition_size="4 kB")
+    assert sum(n_parsed_rows) == 1_000
+    frame.compute()
+    assert sum(n_parsed_rows) == 2_000
+    read_frame(tmp_path, dtype={"a": int, "b": str}).compute()
+    assert sum(n_parsed_rows) == 3_000
+
+
+@pytest.mark.parametrize("are_words_first", [False, True])
+def test_words_are_found_and_counted_wherever_they_are(tmp_path, are_words_first):
+    words = ["closed"] * 5 + [f"closed {a}{b}" for a, b in product("abcdefghij", repeat=2)]
+    numbers = [str(number) for number in range(1_000)]
+    cells = words + numbers if are_words_first else numbers + words
+    with pytest.warns(UserWarning, match="105 of 1,105 values are not numbers.* such as 'closed':"):
+        assert read_column(tmp_path, cells).tolist() == cells
+
+
+@pytest.mark.parametrize("cell", ["x", "x" * 200, "a\r\nb", "\N{NO-BREAK SPACE}x", "x "])
+def test_the_blocks_of_the_parser_change_no_value(tmp_path, cell, monkeypatch):
+    monkeypatch.setattr(csv_files, "_BLOCK_BYTES", 64)
+    table = pd.DataFrame({"a": range(300), "b": cell})
+    table.to_csv(tmp_path / "a.csv", index=False)
+    assert read_frame(tmp_path).compute()["b"].tolist() == [cell.strip()] * 300
 
 
 def test_the_name_of_a_folder_may_give_a_column(tmp_path):

@@ -1,11 +1,13 @@
 """However a table is cut into files, each row has one label, and gets its own prediction."""
 
 from itertools import pairwise
+from unittest.mock import Mock
 
 import dask
 import fsspec
 import numpy as np
 import pandas as pd
+import pyarrow as pa
 import pytest
 from deltalake import WriterProperties, write_deltalake
 from sklearn.pipeline import make_pipeline
@@ -124,3 +126,13 @@ def test_the_requests_for_merged_files_overlap(kind):
         table = dml.read_frame(f"{bucket.url}/t")
         assert table.npartitions == 1
         assert bucket.count_round_trips(table.compute, delay_s=0.2) < 20
+
+
+@pytest.mark.parametrize("kind", ["csv", "parquet"])
+def test_arrow_gives_back_its_unused_memory_after_each_partition(tmp_path, kind, monkeypatch):
+    getattr(pd.DataFrame({"x": ["a", "b"]}), f"to_{kind}")(tmp_path / f"a.{kind}", index=False)
+    frame = dml.read_frame(tmp_path)
+    pool = Mock()
+    monkeypatch.setattr(pa, "default_memory_pool", lambda: pool)
+    frame.compute()
+    assert pool.release_unused.call_count == frame.npartitions
