@@ -78,7 +78,15 @@ def test_exact_models_equal_those_of_the_dense_columns(model):
     assert not np.delete(fitted.coef_, used, axis=-1).any()
 
 
-@pytest.mark.parametrize("consistency", ["sync", pytest.param("async", marks=pytest.mark.slow)])
+# Without a bound, the operating system decides how many epochs the blocks of one thread get.
+BOUNDED = dml.Runtime(consistency="bounded", staleness=2)
+
+
+@pytest.mark.parametrize(
+    "runtime",
+    [dml.Runtime(), pytest.param(BOUNDED, marks=pytest.mark.slow)],
+    ids=["sync", "server"],
+)
 @pytest.mark.parametrize(
     "options",
     [
@@ -92,12 +100,12 @@ def test_exact_models_equal_those_of_the_dense_columns(model):
     ],
     ids=str,
 )
-def test_sgd_gets_as_far_as_scikit_learn(options, consistency):
+def test_sgd_gets_as_far_as_scikit_learn(options, runtime):
     X, y = make_hashed(40_000, WIDTH, n_ids=WIDTH)
     name = "SGDRegressor" if options["loss"] == "squared_error" else "SGDClassifier"
     y = y if name == "SGDRegressor" else y > 0
     options = options | {"max_iter": 10, "tol": None, "random_state": 0}
-    ours = getattr(linear_model, name)(**options, runtime=dml.Runtime(consistency=consistency))
+    ours = getattr(linear_model, name)(**options, runtime=runtime)
     theirs = getattr(sklearn.linear_model, name)(**options).fit(X, y)
     ours.fit(*in_blocks(X, y, 5_000))
     assert compute_objective(ours, X, y) < 1.01 * compute_objective(theirs, X, y)

@@ -84,6 +84,15 @@ class ServerLayout:
         schedule = self.descent.schedule
         return np.array(schedule.row_chunks, np.float64) / float(schedule.n_rows)
 
+    @property
+    def needs_all_peers(self) -> bool:
+        """Whether training must wait while a block has no peer.
+
+        Otherwise the first peer would host all ranges, and the keys of the other blocks would miss
+        their epochs.
+        """
+        return self.n_ranges > 1 or self.descent.query.is_sparse
+
     def make_state(self, key_range: int) -> LeadingRange | KeyRange:
         """Return the state of a range whose parameters are 0."""
         return LeadingRange(self) if key_range == 0 else KeyRange(self, key_range)
@@ -240,7 +249,11 @@ class LeadingRange(ServerState):
         return self._keys.get_snapshot_mark()
 
     def is_ready(self, peer: int) -> bool:
-        return bool(self.progress.reason) or super().is_ready(peer)
+        if self.progress.reason:
+            return True
+        # The last peer to join would otherwise train alone until the others notice that it has.
+        is_early = self._layout.needs_all_peers and peer in self._holders and self._lacks_peers
+        return not is_early and super().is_ready(peer)
 
     def answer(self, message: Message) -> Message:
         if message.kind == "pull":

@@ -156,6 +156,11 @@ class ServerState(RangeState):
         self._holders[gained] = peer
         return bool(gained)
 
+    @property
+    def _lacks_peers(self) -> bool:
+        """Whether there is a block that no peer has announced yet."""
+        return _NO_PEER in self._holders
+
     def is_ready(self, peer: int) -> bool:
         """Whether a peer can proceed without waiting for slower peers."""
         if self.result is not None or peer not in self._holders or self._staleness is None:

@@ -105,9 +105,7 @@ class _DescendingWorker:
         yield from registration.join()
         task: Message | None = None
         while registration.result is None:
-            if len(self._servers) > 1 or self._layout.descent.query.is_sparse:
-                # Otherwise the first peer would host all ranges, and the keys of blocks that are
-                # being recovered would miss their epochs.
+            if self._layout.needs_all_peers:
                 yield from registration.wait_for_peers(n_blocks=len(self._layout.fractions))
             if task is not None and task.kind == "steps":
                 task = yield from self._train_block(task)

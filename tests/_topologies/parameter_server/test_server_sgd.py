@@ -82,7 +82,8 @@ class Rows:
         run.strike(seed, strikes, 1.0)
         run.play()
         snapshot = run.network.directory.handle(Message("snapshot", {"known_number": -1}))
-        parameters, _ = layout.assemble(snapshot.arrays)
+        parameters, leading = layout.assemble(snapshot.arrays)
+        self.n_passes = leading.clock / N_ROWS
         return self.objective(parameters[0, 0]) / self.least - 1.0, run.network.clock.now_s
 
 
@@ -101,6 +102,11 @@ def lose_datagrams(network, share, seed):
 @pytest.fixture(scope="module")
 def rows():
     return Rows()
+
+
+def test_the_last_peer_to_join_does_not_train_alone(rows):
+    rows.play(max_iter=1, n_ranges=2, block_s=1e-4, latency_s=1e-5)
+    assert rows.n_passes < 1.5
 
 
 @pytest.mark.slow
