@@ -57,9 +57,10 @@ def exchange_stores(exit: Exit, store: Dataset) -> tuple[dict[str, SiteStore], l
             "write it with ingest(table, store, target)"
         )
     exit.require_rows(exit.party, store.n_rows)
+    stored_columns = store._raw_columns
     # A store may also list values of rows that were dropped. Those are never named.
-    category_counts = _count_categories(store)
-    columns = store._raw_columns.with_categories(
+    category_counts = _count_categories(store, stored_columns)
+    columns = stored_columns.with_categories(
         {column: list(counts) for column, counts in category_counts.items()}
     )
     class_counts = Counter() if list_classes(store) is None else _count_classes(store.y)
@@ -96,7 +97,7 @@ def exchange_stores(exit: Exit, store: Dataset) -> tuple[dict[str, SiteStore], l
     weight = store.sample_weight
     stores[exit.party] = replace(
         stores[exit.party],
-        X=widen_integers(rearrange(store.X, store._raw_columns, columns)),
+        X=widen_integers(rearrange(store.X, stored_columns, columns)),
         y=store.y.astype(target_dtype),
         sample_weight=None if weight is None else weight.astype(np.float64),
     )
@@ -113,21 +114,18 @@ def require_rare(exit: Exit, rare: list[str]) -> None:
         )
 
 
-def _count_categories(store: Dataset) -> dict[str, dict[Category, int]]:
-    """Count the rows of each category that has any, by column."""
-    if not store._raw_columns.encoded:
+def _count_categories(store: Dataset, columns: RawColumns) -> dict[str, dict[Category, int]]:
+    """For each of a store's ``columns`` with categories, count the rows of those that have any."""
+    names = list(columns.encoded)
+    if not names:
         return {}
-    encoded = store.select(list(store._raw_columns.encoded))
-    counts = np.sum(compute(*map(delayed(_count_ones), encoded.X.to_delayed().ravel())), axis=0)
-    columns = encoded._raw_columns
-    return {
-        column: {
-            value: count
-            for value, count in zip(columns.encoded[column], counts[span], strict=True)
-            if count
-        }
-        for column, span in columns.locate_features().items()
-    }
+    blocks = store.select(names).X.to_delayed().ravel()
+    rows_by_feature = np.sum(compute(*map(delayed(_count_ones), blocks)), axis=0)
+    counts = {}
+    for name, features in columns.select(names).locate_features().items():
+        pairs = zip(columns.encoded[name], rows_by_feature[features], strict=True)
+        counts[name] = {category: n_rows for category, n_rows in pairs if n_rows}
+    return counts
 
 
 def _count_ones(block: BlockMatrix) -> NDArray[np.int64]:

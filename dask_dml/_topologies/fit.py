@@ -188,10 +188,11 @@ class _SweepReporter:
         self._bytes_per_s = 0.0
         self.is_answered = False  # whether the rendezvous replied to the last request
         self._n_fetched = 0
-        self._next_to_report = rounds.n_earlier_sweeps  # the number of a sweep
+        n_earlier = rounds.n_earlier_sweeps
+        self._last_reported = Sweep(n_earlier - 1, objective=np.nan, passes=n_earlier, ended_s=0.0)
         # These are the totals of the sweeps that have been reported.
         self._reported_s = 0.0
-        self._reported_passes = float(rounds.n_earlier_sweeps)
+        self._reported_passes = float(n_earlier)
         self._reported_bytes = 0
         self._reported_busy_s: defaultdict[str, float] = defaultdict(float)
 
@@ -237,36 +238,31 @@ class _SweepReporter:
             worker: busy_s / total_s for worker, busy_s in training_round.busy_s.items()
         }
         self._bytes_per_s = training_round.nbytes / total_s
-        n_sweeps = len(result.objectives)
-        last_number = max(n_sweeps - 1, 0)
-
-        def report(sweep: Sweep) -> None:
-            faults = training_round.faults if sweep.number == last_number else ()
+        remaining = self._list_remaining(result, total_s)
+        for sweep in remaining:
+            faults = training_round.faults if sweep is remaining[-1] else ()
             cost = replace(
                 self._take_cost(sweep), faults=faults, placement=training_round.placement
             )
             self._rounds.add_sweep(self._what, sweep, cost)
 
-        # The last sweep is always taken from `result`, even if a lost peer had got further.
-        for sweep in self._pending:
-            if sweep.number < last_number:
-                report(sweep)
-        # What remains is the last sweep, and any that no heartbeat has brought.
-        first_remaining = min(self._next_to_report, last_number)
-        for number in range(first_remaining, n_sweeps):
-            report(self._estimate_sweep(number, result, total_s))
+    def _list_remaining(self, result: TrainingResult, total_s: float) -> list[Sweep]:
+        """Return the sweeps that heartbeats have brought, followed by estimates of the others.
 
-    def _estimate_sweep(self, number: int, result: TrainingResult, total_s: float) -> Sweep:
-        """Give a sweep an equal share of the time and passes that have not been reported yet."""
-        n_sweeps_left = len(result.objectives) - number
-        passes_per_sweep = (result.passes - self._reported_passes) / n_sweeps_left
-        seconds_per_sweep = (total_s - self._reported_s) / n_sweeps_left
-        return Sweep(
-            number=number,
-            objective=float(result.objectives[number]),
-            passes=self._reported_passes + passes_per_sweep,
-            ended_s=self._reported_s + seconds_per_sweep,
-        )
+        The last sweep is always estimated from ``result``, even if a lost peer had got further.
+        The estimates share the remaining time and passes equally.
+        """
+        n_sweeps = len(result.objectives)
+        last_number = max(n_sweeps - 1, 0)
+        measured = [sweep for sweep in self._pending if sweep.number < last_number]
+        previous = measured[-1] if measured else self._last_reported
+        numbers = range(min(previous.number + 1, last_number), n_sweeps)
+        passes = np.linspace(previous.passes, result.passes, len(numbers) + 1).tolist()
+        ends_s = np.linspace(previous.ended_s, total_s, len(numbers) + 1).tolist()
+        return measured + [
+            Sweep(number, float(result.objectives[number]), passes[step], ends_s[step])
+            for step, number in enumerate(numbers, start=1)
+        ]
 
     def _take_cost(self, sweep: Sweep) -> RoundResult[None]:
         """Return the time, passes and traffic of a sweep, and mark them as reported.
@@ -282,7 +278,7 @@ class _SweepReporter:
             unreported_s = busy_fraction * sweep.ended_s - self._reported_busy_s[worker]
             busy_s[worker] = min(max(unreported_s, 0.0), seconds)
             self._reported_busy_s[worker] += busy_s[worker]
-        self._next_to_report = sweep.number + 1
+        self._last_reported = sweep
         self._reported_s += seconds
         self._reported_passes += passes
         self._reported_bytes += nbytes

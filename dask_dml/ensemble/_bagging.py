@@ -44,6 +44,8 @@ _BATCH_CELLS = 2**20
 _CELL_BYTES = 24
 # The search for splits runs on several threads. Each task handles about this many cells.
 _TASK_CELLS = 2**15
+# `build_sparse_histograms` notes each sample's row, weight, target and position.
+_N_SCRATCH_ROWS = 4
 _WRONG_HISTOGRAMS = (
     "the histograms of a node do not match its bins, so a worker has miscalculated: fit again with "
     "FaultPolicy(audit=1.0) to find out which"
@@ -284,7 +286,8 @@ class BuildSparseHistograms(HistogramQuery[SparseHistograms]):
             n_samples, self.nodes[:, _kernels.NODE_FEATURES], cells_per_feature
         ).sum()
         cell_width = 2 if objective.settings.n_classes else 3  # Only regression sums the targets.
-        scratch = pool.empty((4, sum(len(state.samples.target) for state in states)), np.int64)
+        n_rows = sum(len(state.samples.target) for state in states)
+        scratch = pool.empty((_N_SCRATCH_ROWS, n_rows), np.int64)
         # The kernel may write one empty cell past the last occupied one.
         cells = pool.empty((int(cell_capacity) + 1, cell_width), np.int64)
         starts = np.empty(len(self.nodes) + 1, np.int64)

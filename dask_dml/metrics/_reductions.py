@@ -477,27 +477,26 @@ class AreaUnderCurve(_ClassScores):
         """Combine the areas of the binary problems, as the metric's option ``average`` says."""
         examples = self.examples
         assert examples is not None
-        result_of_examples = self.from_rows(examples)  # This also gives scikit-learn's warnings.
+        # The examples have every class, so they draw the warnings that all rows would.
+        value_if_undefined = self.from_rows(examples)
         auc, precision, positive_weight, negative_weight = np.array(list(total.values())).T
-        values = auc if self._is_roc else precision
+        areas = auc if self._is_roc else precision
         average = self.options.get("average", "macro")
         if _is_one_column(examples.scores):
-            return float(values[0])
+            return float(areas[0])
         if average is None:
-            return values
+            return areas
 
+        is_weighted = average == "weighted"
         if self._is_one_vs_one(examples):
-            is_counted = (positive_weight > 0.0) & (negative_weight > 0.0)
-            weights = positive_weight + negative_weight
+            has_both_classes = (positive_weight > 0.0) & (negative_weight > 0.0)
+            shares = has_both_classes * (positive_weight + negative_weight if is_weighted else 1.0)
         else:
-            is_counted = np.ones(len(values), bool)
-            if average == "weighted":  # Skip the classes without samples, whose area may be NaN.
-                is_counted = positive_weight != 0.0
-            weights = positive_weight
-        if not is_counted.any():  # The average is undefined, so scikit-learn decides what it is.
-            return result_of_examples
-        weights = weights[is_counted] if average == "weighted" else None
-        return float(np.average(values[is_counted], weights=weights))
+            shares = positive_weight if is_weighted else np.ones(len(areas))
+        is_counted = shares != 0.0  # The area of a problem without samples may be NaN.
+        if not is_counted.any():
+            return value_if_undefined
+        return float(np.average(areas[is_counted], weights=shares[is_counted]))
 
 
 # -- regression metrics -------------------------------------------------------------------------
