@@ -115,6 +115,10 @@ class _NaiveBayes(Estimator):
             unwrap_if_array(y, "y"),
             unwrap_if_array(sample_weight, "sample_weight"),
         )
+        # scikit-learn updates these in place, but a model that joblib has mapped is read-only.
+        for name, value in vars(self).items():
+            if name.endswith("_") and isinstance(value, np.ndarray):
+                setattr(self, name, np.array(value))
         super().partial_fit(X, y, classes, sample_weight)
         remember_coordinates(self, coordinates)
         self.n_passes_ = 1.0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dask.array as da
 import dask.dataframe as dd
+import joblib
 import numpy as np
 import pandas as pd
 import pytest
@@ -150,6 +151,16 @@ def test_a_model_of_partial_fits_is_saved(tmp_path):
     y = np.arange(8) // 4
     dml.save(GaussianNB().partial_fit(X, y, classes=[0, 1]), tmp_path / "model.zarr")
     np.testing.assert_array_equal(dml.load_model(tmp_path / "model.zarr").predict(X), y)
+
+
+@pytest.mark.parametrize("model", [GaussianNB, MultinomialNB])
+def test_a_model_with_read_only_arrays_goes_on_learning(model, rows, tmp_path):
+    X, y, _ = rows
+    fitted = model().fit(X, y)
+    joblib.dump(fitted, tmp_path / "model")
+    mapped = joblib.load(tmp_path / "model", mmap_mode="r").partial_fit(X[:50], y[:50])
+    expected = fitted.partial_fit(X[:50], y[:50]).predict_proba(X)
+    np.testing.assert_array_equal(mapped.predict_proba(X), expected)
 
 
 @pytest.mark.parametrize("alpha", [-1.0, np.nan, [1.0], [1.0, -1.0]], ids=str)

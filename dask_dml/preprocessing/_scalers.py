@@ -11,6 +11,7 @@ from typing import Any, Self
 import numpy as np
 import pandas as pd
 import sklearn.preprocessing
+from scipy.sparse import csc_array, csc_matrix, csr_array, csr_matrix
 from scipy.special import ndtri
 from sklearn.utils.validation import FLOAT_DTYPES, check_array, validate_data
 
@@ -45,6 +46,12 @@ def _infer_float_dtype(X: object) -> str:
     return "float64"
 
 
+def _is_strided_sparse(X: object) -> bool:
+    if not isinstance(X, csr_array | csr_matrix | csc_array | csc_matrix):
+        return False
+    return not all(array.flags.c_contiguous for array in (X.data, X.indices, X.indptr))
+
+
 def _wrap_partial_fit(method: Callable[..., object]) -> Callable[..., Any]:
     """Make scikit-learn's `partial_fit` open and check its input like our other methods."""
 
@@ -59,6 +66,8 @@ def _wrap_partial_fit(method: Callable[..., object]) -> Callable[..., Any]:
         bound = signature(method).bind(self, X, *args, **options).arguments
         del bound["self"]
         arguments = {name: unwrap_if_array(value, name) for name, value in bound.items()}
+        if _is_strided_sparse(X):  # SciPy allows that, but scikit-learn's kernels do not.
+            arguments["X"] = X.copy()
         method(self, **arguments)
         # Keep a dtype that is already set: within `fit`, X may be only a surrogate of the data.
         if self._training_dtype is None:

@@ -211,6 +211,15 @@ def test_numbers_in_arrays_of_objects_are_scaled():
     )
 
 
+@pytest.mark.parametrize("name", ["data", "indices", "indptr"])
+def test_a_sparse_matrix_may_have_strided_arrays(name):
+    dense = np.array([[1.0, 0.0], [0.0, 2.0], [4.0, 3.0]])
+    X = csr_array(dense)
+    setattr(X, name, getattr(X, name).repeat(2)[::2])
+    scaled = StandardScaler(with_mean=False).fit_transform(X)
+    np.testing.assert_allclose(scaled.toarray(), dense / dense.std(axis=0))
+
+
 def test_sparse_arrays_are_refused_with_a_scaler_that_takes_them():
     X = np.random.default_rng(0).poisson(1.0, size=(40, 3)).astype(float)
     rows = da.from_array(X, chunks=(9, -1)).map_blocks(csr_array, meta=csr_array((0, 0)))
