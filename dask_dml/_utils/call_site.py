@@ -14,18 +14,19 @@ from dask_dml._utils.context import set_within
 _LIBRARY_PREFIXES = ("dask_dml.", "sklearn.", "joblib.", "contextlib.")
 
 _NAME_OR_NUMBER = re.compile(r"(?P<name>\B'[^']*')|\b\d[\d.,]*(e[-+]?\d+)?")
-_given_warnings: ContextVar[set[str] | None] = ContextVar("given_warnings", default=None)
+# The wordings of the warnings that were given, and the names of the columns that they were about.
+given_warnings: ContextVar[set[str] | None] = ContextVar("given_warnings", default=None)
 
 
 def without_repeated_warnings() -> AbstractContextManager[None]:
-    """Drop the warnings that differ from an earlier one in this context only by their numbers."""
-    outer = _given_warnings.get()
-    return set_within(_given_warnings, set() if outer is None else outer)
+    """In this context, warn once of each column, and once of what differs only by numbers."""
+    outer = given_warnings.get()
+    return set_within(given_warnings, set() if outer is None else outer)
 
 
 def warn_at_call_site(message: str, category: type[Warning]) -> None:
     """Issue a warning that points to the line from which the user called this package."""
-    given = _given_warnings.get()
+    given = given_warnings.get()
     wording = _NAME_OR_NUMBER.sub(r"\g<name>", message)
     if given is not None and wording in given:
         return

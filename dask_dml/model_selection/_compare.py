@@ -27,7 +27,6 @@ from dask_dml._partitions.selection import (
     ChunkedColumn,
     Split,
 )
-from dask_dml._partitions.values.parse_warnings import warned_once
 from dask_dml._runtime.interop import takes_lazy_data, to_memory
 from dask_dml._storage.parties.federated_dataset import PartyColumn
 from dask_dml._utils.call_site import warn_at_call_site
@@ -137,7 +136,7 @@ def compare_models(
         groups = X[groups]
     if groups is not None and isinstance(cv, Integral):
         cv = StratifiedGroupKFold(cv) if is_classification else GroupKFold(cv)
-    with track_fits(compare_models), warned_once(), cache_data(X, y, groups) as (X, y, groups):
+    with track_fits(compare_models), cache_data(X, y, groups) as (X, y, groups):
         return _compare(
             models, X, y, groups, cv=cv, pos_label=pos_label, is_classification=is_classification
         )

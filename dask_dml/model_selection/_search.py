@@ -41,7 +41,6 @@ from dask_dml._partitions.coordinates import read_coordinates
 from dask_dml._partitions.indexing import count_samples, take
 from dask_dml._partitions.selection import RowSet, Selection
 from dask_dml._partitions.values.masks import widen_and_fill
-from dask_dml._partitions.values.parse_warnings import warned_once
 from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
 from dask_dml._runtime.interop import arguments_to_memory, route_weights, takes_lazy_data
 from dask_dml._runtime.study import require_seed
@@ -102,7 +101,6 @@ def _open_data(
     rows = open_rows(X, y)
     stays_lazy = rows.is_lazy and takes_lazy_data([estimator, candidates])
     with ExitStack() as stack:
-        stack.enter_context(warned_once())
         if stays_lazy:
             X, y, *metadata = stack.enter_context(cache_data(X, y, *params.values()))
             params = dict(zip(params, metadata, strict=True))

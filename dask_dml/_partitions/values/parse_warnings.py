@@ -10,16 +10,13 @@ import threading
 import warnings
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
-from contextvars import ContextVar
 from typing import Any, TypeAlias
 from uuid import uuid4
 
 from distributed import Client, Worker, default_client, get_worker
 
 from dask_dml._compat.distributed import warn_clients
-from dask_dml._utils.call_site import get_call_site
-from dask_dml._utils.context import set_within
+from dask_dml._utils.call_site import get_call_site, given_warnings
 from dask_dml._utils.objects import without_keys
 from dask_dml.errors import DataWarning
 
@@ -32,14 +29,6 @@ _MAX_LISTED_COLUMNS = 20
 # column. Its argument has a pair (number of rows, problems by column name) for each partition.
 DescribeFindings: TypeAlias = Callable[[Sequence[tuple[int, Mapping[str, Any]]]], Mapping[str, str]]
 
-# The columns that the current search or cross-validation has already warned about.
-_warned_columns: ContextVar[set[str] | None] = ContextVar("warned_columns", default=None)
-
-
-def warned_once() -> AbstractContextManager[None]:
-    """Warn at most once per column, however many models are fitted inside this context."""
-    return set_within(_warned_columns, set())
-
 
 def warn_of_data(message: str) -> None:
     """Warn at the user's call site. Inside a task, forward the warning to the cluster's clients."""
@@ -48,7 +37,7 @@ def warn_of_data(message: str) -> None:
 
 def warn_of_columns(problems: Mapping[str, str], title: str = "") -> None:
     """Issue one warning from ``problems``, which maps column names to messages."""
-    _warn_of_columns(problems, title, get_call_site(), _warned_columns.get())
+    _warn_of_columns(problems, title, get_call_site(), given_warnings.get())
 
 
 def describe_columns(problems: Mapping[str, str], title: str) -> str:
@@ -119,7 +108,7 @@ class _Findings:
 
     def __init__(self, describe: DescribeFindings) -> None:
         self._caller = get_call_site()
-        self._warned = _warned_columns.get()
+        self._warned = given_warnings.get()
         self.describe = describe
         # `_parts[n_partitions][partition]` holds (n_rows, findings). The outer key is needed
         # because Dask may partition the same table differently in each computation.
