@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, Self
 
 import dask.array as da
 import numpy as np
-import pandas as pd
 import scipy.sparse
 from dask.delayed import Delayed, delayed
 from dask.utils import M
@@ -33,6 +32,7 @@ from dask_dml._distributed.tasks import new_run_id
 from dask_dml._engine.executor import Executor
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.query import Block
+from dask_dml._inputs.containers import container_of
 from dask_dml._inputs.rows import Rows, open_rows
 from dask_dml._jobs.placement import FitsNearWorkers
 from dask_dml._partitions.base_dataset import BaseDataset
@@ -50,8 +50,6 @@ from dask_dml._partitions.dask_arrays import (
 from dask_dml._partitions.dask_frames import (
     as_partition_argument,
     as_predictions,
-    is_of_frame,
-    map_frame,
     open_blocks,
 )
 from dask_dml._partitions.values.masks import widen_and_fill
@@ -280,9 +278,8 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
             rows = replace(rows, X=check_whole_frame(self._model, rows.X))
             for step in list_first_steps(model):
                 skip_batch_checks(step)
-        keeps_index = is_of_frame(rows.X) and not _are_files(X)
         return self._map_lazily(
-            model, method, rows, names=self._block_names(X), keeps_index=keeps_index
+            model, method, rows, names=self._block_names(X), keeps_index=not _are_files(X)
         )
 
     def _map_lazily(
@@ -311,9 +308,8 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
             shared_apply = as_partition_argument(snapshot_function(apply))
             # Each partition calls `partition.pipe(apply)`. As an argument, `apply` can be lazy.
             return input_frame.map_partitions(M.pipe, shared_apply, meta=meta)
-        if keeps_index and isinstance(meta, np.ndarray) and meta.ndim <= 2:
-            columns = pd.RangeIndex(meta.shape[1]) if meta.ndim == 2 else None
-            mapped = map_frame(apply, blocks, meta.dtype, columns)
+        if keeps_index and isinstance(meta, np.ndarray):
+            mapped = rows.container.map_raw(apply, meta)
             return as_predictions(mapped, self._model) if method == "predict" else mapped
         result = map_row_blocks(apply, blocks, meta.dtype, meta.shape[1:])
         if scipy.sparse.issparse(meta):  # Tell Dask that the chunks are sparse.
@@ -540,8 +536,7 @@ def _open_if_dataset(X: Any) -> BaseDataset | None:
 
 def _dataset_names(X: Any) -> list[str] | None:
     """Return the feature names if X is a dataset, and otherwise None."""
-    dataset = _open_if_dataset(X)
-    return None if dataset is None else Rows(dataset).names
+    return container_of(_open_if_dataset(X)).names
 
 
 def _default_scoring(model: BaseEstimator) -> Any:

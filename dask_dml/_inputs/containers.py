@@ -1,20 +1,18 @@
 """The kinds of container that hold rows. `container_of` is the one place that tells them apart.
 
-    Container
-        InMemory            an array, a sparse matrix or a list
-            LocalTable      a pandas DataFrame
-            LocalCodes      what our encoders return for one
-        Lazy
-            LazyFrame       a Dask Series
-                LazyTable   a Dask DataFrame
-            LazyArray       a Dask array
-                LazyCodes       one that is computed from the partitions of a frame
-                PartyResults    one whose chunks belong to parties
-            Stored          a dataset
-                PartyRows       the stores of parties that hold different rows
-                PartyColumns    the stores of parties that hold different columns
+    InMemory            an array, a sparse matrix or a list
+        LocalTable      a pandas DataFrame
+        LocalCodes      what our encoders return for one
+    Lazy                a Dask array
+        LazyTable       a Dask DataFrame or Series
+        LazyCodes       an array that is computed from the partitions of one
+        PartyResults    an array whose chunks belong to parties
+        Stored          a dataset
+            PartyRows       the stores of parties that hold different rows
+            PartyColumns    the stores of parties that hold different columns
 
-Callers say what they want done, and each class knows how to do it.
+Callers say what they want done, and each class knows how to do it. All have `features`, `map`,
+`map_raw`, `to_dask_array` and `load`, which `Lazy` describes.
 """
 
 from __future__ import annotations
@@ -91,9 +89,9 @@ if TYPE_CHECKING:
     import dask.dataframe as dd
 
 Values = TypeVar("Values")
-ArrayT = TypeVar("ArrayT", bound=da.Array)
 DatasetT = TypeVar("DatasetT", bound=BaseDataset)
 Total = TypeVar("Total")
+Container: TypeAlias = "InMemory[Any] | Lazy[Any]"
 Table: TypeAlias = "LocalTable | LazyTable"
 
 FLOATS = (np.float64, np.float32)
@@ -102,7 +100,7 @@ FLOATS = (np.float64, np.float32)
 CHECKS: dict[str, Any] = {"accept_sparse": "csr", "dtype": FLOATS, "ensure_all_finite": False}
 
 
-def open_container(X: object, argument: str = "X", *, reads_files: bool = False) -> Container[Any]:
+def open_container(X: object, argument: str = "X", *, reads_files: bool = False) -> Container:
     """Open the dataset, array or DataFrame that X is, names or wraps; see `open_rows`."""
     if reads_files:
         from dask_dml._tables.readers.read_frame import are_table_files, read_frame
@@ -126,7 +124,7 @@ def open_container(X: object, argument: str = "X", *, reads_files: bool = False)
     return container
 
 
-def open_if_lazy(values: object) -> Container[Any]:
+def open_if_lazy(values: object) -> Container:
     """Open a Dask collection, a dataset or an array on disk. Other values keep their types."""
     container = container_of(values)
     if container.table is not None or not (container.is_lazy or hasattr(values, "chunks")):
@@ -135,7 +133,7 @@ def open_if_lazy(values: object) -> Container[Any]:
     return opened if opened.is_lazy else container
 
 
-def container_of(values: Any) -> Container[Any]:
+def container_of(values: Any) -> Container:
     """Wrap a value in the class for its kind. Nothing is opened, converted or checked."""
     if isinstance(values, np.ndarray):  # This comes first, so that one row is predicted quickly.
         return InMemory(values)
@@ -147,13 +145,13 @@ def container_of(values: Any) -> Container[Any]:
         if isinstance(values, kind):
             return container(values)
     if is_dask_frame(values):
-        return LazyTable(values) if values.ndim == 2 else LazyFrame(values)
+        return LazyTable(values)
     return Lazy(values) if is_dask_collection(values) else InMemory(values)
 
 
 @dataclass(frozen=True)
 class RowFunction:
-    """A function of blocks of numeric features, with what `Container.map` must know about it.
+    """A function of blocks of numeric features, with what `Rows.map` must know about it.
 
     - ``dtype``, ``row_shape``: those of its result for one row.
     - ``estimator``: whom errors name.
@@ -199,10 +197,13 @@ def _number_columns(row_shape: tuple[int, ...]) -> pd.RangeIndex | None:
     return pd.RangeIndex(row_shape[0]) if row_shape else None
 
 
-class Container(Generic[Values]):
-    """Features, targets or results, with the operations whose way depends on what holds them."""
+class _Container(Generic[Values]):
+    """Features, targets or results, with what is known about them before any is read."""
 
-    is_lazy: bool = True  # whether the values are computed block by block when they are needed
+    dataset: BaseDataset | None = None  # the values, if they are a dataset or a view of some
+    origin: BaseDataset | None = None  # also the dataset that a transformer has computed them from
+    parties: Parties | None = None  # on whose workers the values must stay
+    has_party_rows = False  # whether these parties hold different rows
 
     def __init__(self, values: Values) -> None:
         self.values = values
@@ -213,29 +214,9 @@ class Container(Generic[Values]):
         return None
 
     @property
-    def dataset(self) -> BaseDataset | None:
-        """The values if they are a `Dataset`, or a subset or join of datasets."""
-        return None
-
-    @property
-    def origin(self) -> BaseDataset | None:
-        """The dataset that the values are, or that a transformer has computed them from."""
-        return self.dataset
-
-    @property
-    def parties(self) -> Parties | None:
-        """The parties on whose workers the values must stay, or None if they may be pooled."""
-        return None
-
-    @property
-    def is_joined(self) -> bool:
-        """Whether the rows come from joined stores, whose rules for selections need row indices."""
-        return isinstance(self.dataset, JoinedDataset) or is_federated(self.values)
-
-    @property
-    def party_rows(self) -> JoinedRows | None:
-        """The dataset, if parties hold different rows of it which must stay with them."""
-        return None
+    def collection(self) -> Any:
+        """The values themselves, or the Dask array of a dataset."""
+        return self.values
 
     @property
     def names(self) -> list[str] | None:
@@ -243,9 +224,9 @@ class Container(Generic[Values]):
         return column_names(self.values)
 
     @property
-    def dtype(self) -> np.dtype[np.floating[Any]]:
-        """The float type of the features: float32 for float32 input, and otherwise float64."""
-        return _as_float_type(self.features().dtype)
+    def is_joined(self) -> bool:
+        """Whether the rows come from joined stores, whose rules for selections need row indices."""
+        return isinstance(self.dataset, JoinedDataset) or is_federated(self.values)
 
     def record_ownership(self, run_id: str) -> Ownership | None:
         """Say which party holds which columns, or return None if the rows are whole."""
@@ -265,74 +246,16 @@ class Container(Generic[Values]):
                 "parties hold whole rows"
             )
 
-    def features(self, estimator: object = None) -> Any:
-        """Return the numeric features: a Dask array if they are lazy, and otherwise one block."""
-        raise NotImplementedError
-
-    def map(self, function: RowFunction) -> Any:
-        """Apply a function to the numeric features of whole rows, lazily if these are lazy."""
-        return function.map_array(self.features(function.estimator))
-
-    def map_raw(self, function: Callable[[Any], Any], empty: NDArray[Any]) -> Any:
-        """Apply a function to blocks or partitions as they are; ``empty`` is like its result."""
-        blocks = open_blocks(self.values)
-        if is_of_frame(self.values) and empty.ndim <= 2:
-            return map_frame(function, blocks, empty.dtype, _number_columns(empty.shape[1:]))
-        return map_row_blocks(function, blocks, empty.dtype, empty.shape[1:])
-
-    def to_dask_array(self) -> da.Array:
-        """Return the numeric features as a Dask array whose chunks have whole rows."""
-        refuse_extra_dimensions(self.values)
-        return with_whole_samples(self.features())
-
     def mean(self) -> float:
         """Compute the mean of a column."""
         return float(cast(Any, self.values).mean())
-
-    def load(self) -> Any:
-        """Return the values as a pandas, NumPy or SciPy object."""
-        return self.join(*compute_tasks([self.parts.tolist()], is_local=False))
-
-    @property
-    def parts(self) -> NDArray[Any]:
-        """The chunks or partitions as Delayed objects, laid out like the chunks."""
-        return to_parts(self.values)
-
-    def join(self, blocks: list[Any]) -> Any:
-        """Put the computed `parts` together, as `load` returns them."""
-        return join_blocks(blocks)
-
-    @property
-    def parts_to_cache(self) -> NDArray[Any]:
-        """The `parts` in the form that takes least memory, which `from_cached` accepts."""
-        return self.parts
-
-    def from_cached(self, parts: NDArray[Any]) -> Any:
-        """Return a Dask collection like this one, made of copies of its `parts_to_cache`."""
-        raise NotImplementedError
-
-    def to_arrays(self, **columns: object) -> dict[str, da.Array]:
-        """Convert the features ("X") and columns such as y to Dask arrays that share reads."""
-        return lazy_arrays(X=self.values, **columns)
-
-    def align(self, y: object, sample_weight: object) -> dict[str, da.Array]:
-        """Like `to_arrays`, but give all the same row chunks."""
-        return align_row_chunks(**self.to_arrays(y=y, sample_weight=sample_weight))
-
-    def divide_columns(self, X: da.Array) -> da.Array | Sequence[da.Array]:
-        """Return the features of `to_arrays` as one array for each party that holds columns."""
-        return X
-
-    def describe(self, source: DaskSource) -> DaskSource:
-        """Add to a source what is known here about the sizes and the owners of its chunks."""
-        return source
 
 
 def _as_float_type(dtype: DTypeLike) -> np.dtype[np.floating[Any]]:
     return np.dtype(np.float32 if dtype == np.float32 else np.float64)
 
 
-class InMemory(Container[Values]):
+class InMemory(_Container[Values]):
     """Values in this process, which count as a single block."""
 
     is_lazy: Literal[False] = False
@@ -341,7 +264,8 @@ class InMemory(Container[Values]):
     def dtype(self) -> np.dtype[np.floating[Any]]:
         if isinstance(self.values, list | tuple):
             return np.dtype(np.float64)
-        return _as_float_type(self.values.dtype) if hasattr(self.values, "dtype") else super().dtype
+        X = self.values if hasattr(self.values, "dtype") else self.features()
+        return _as_float_type(X.dtype)
 
     def features(self, estimator: object = None) -> BlockMatrix:
         X = read_local_features(self.values)
@@ -410,17 +334,87 @@ class LocalCodes(InMemory[NamedBlock]):
         return self.values.plain, target
 
 
-class Lazy(Container[Values]):
-    """Any Dask collection."""
+class Lazy(_Container[Values]):
+    """Values that are computed block by block when they are needed."""
 
     is_lazy: Literal[True] = True
 
+    @property
+    def dtype(self) -> np.dtype[np.floating[Any]]:
+        """The float type of the features: float32 for float32 input, and otherwise float64."""
+        return _as_float_type(self.collection.dtype)
+
     def features(self, estimator: object = None) -> da.Array:
-        return self.to_arrays()["X"]
+        """Return the numeric features, as a Dask array that any worker may compute."""
+        self.require_poolable("this function" if estimator is None else type(estimator).__name__)
+        return lazy_arrays(X=self.collection)["X"]
+
+    def map(self, function: RowFunction) -> Any:
+        """Apply a function to the numeric features of whole rows; see `Rows.map`."""
+        return function.map_array(self.features(function.estimator))
+
+    def map_raw(self, function: Callable[[Any], Any], empty: NDArray[Any]) -> Any:
+        """Apply a function to blocks or partitions as they are; ``empty`` is like its result."""
+        self.require_poolable("this function")
+        blocks = open_blocks(self.collection)
+        if is_of_frame(self.values) and empty.ndim <= 2:
+            return map_frame(function, blocks, empty.dtype, _number_columns(empty.shape[1:]))
+        return map_row_blocks(function, blocks, empty.dtype, empty.shape[1:])
+
+    def to_dask_array(self) -> da.Array:
+        """Return the numeric features as a Dask array whose chunks have whole rows."""
+        refuse_extra_dimensions(self.values)
+        return with_whole_samples(self.features())
+
+    def load(self) -> Any:
+        """Return the values as a pandas, NumPy or SciPy object."""
+        return self.join(*compute_tasks([self.parts.tolist()], is_local=False))
+
+    @property
+    def parts(self) -> NDArray[Any]:
+        """The chunks or partitions as Delayed objects, laid out like the chunks."""
+        self.require_poolable("this function")
+        return to_parts(self.collection)
+
+    def join(self, blocks: list[Any]) -> Any:
+        """Put the computed `parts` together, as `load` returns them."""
+        return join_blocks(blocks)
+
+    @property
+    def parts_to_cache(self) -> NDArray[Any]:
+        """The `parts` in the form that takes least memory, which `from_cached` accepts."""
+        # Filled copies of persisted chunks would count their memory twice.
+        return to_parts(undo_filling(self.collection))
+
+    def from_cached(self, parts: NDArray[Any]) -> Any:
+        """Return a Dask collection like this one, made of copies of its `parts_to_cache`."""
+        like = self.collection
+        array = join_chunks(parts.ravel().tolist(), fill_masked, like.chunks, like._meta)
+        return with_known_chunks(array)[0]
+
+    def to_arrays(self, **columns: object) -> dict[str, da.Array]:
+        """Convert the features ("X") and columns such as y to Dask arrays that share reads."""
+        return lazy_arrays(X=self.values, **columns)
+
+    def align(self, y: object, sample_weight: object) -> dict[str, da.Array]:
+        """Like `to_arrays`, but give all the same row chunks."""
+        return align_row_chunks(**self.to_arrays(y=y, sample_weight=sample_weight))
+
+    def divide_columns(self, X: da.Array) -> da.Array | Sequence[da.Array]:
+        """Return the features of `to_arrays` as one array for each party that holds columns."""
+        return X
+
+    def describe(self, source: DaskSource) -> DaskSource:
+        """Add to a source what is known here about the sizes and the owners of its chunks."""
+        return source
 
 
-class LazyFrame(Lazy["dd.DataFrame"]):
+class LazyTable(Lazy["dd.DataFrame"]):
     """A Dask DataFrame or Series."""
+
+    @property
+    def table(self) -> LazyTable | None:
+        return self if self.values.ndim == 2 else None
 
     @property
     def dtype(self) -> np.dtype[np.floating[Any]]:
@@ -439,6 +433,8 @@ class LazyFrame(Lazy["dd.DataFrame"]):
         check_partition_sizes(self.values)
         return to_parts(self._frozen)
 
+    parts_to_cache = parts
+
     def join(self, blocks: list[Any]) -> Any:
         from dask.dataframe.dispatch import concat
 
@@ -449,14 +445,6 @@ class LazyFrame(Lazy["dd.DataFrame"]):
 
         loaded = [delayed(unchanged)(part) for part in parts]
         return join_partitions(loaded, self._frozen._meta, self._frozen.divisions)
-
-
-class LazyTable(LazyFrame):
-    """A Dask DataFrame."""
-
-    @property
-    def table(self) -> LazyTable:
-        return self
 
     def list_partitions(self) -> list[Delayed]:
         """Return the partitions as Delayed objects, which compute only the frame's columns."""
@@ -474,30 +462,12 @@ class LazyTable(LazyFrame):
         return map_partitions(function, self.values, lengths)
 
 
-class LazyArray(Lazy[ArrayT]):
-    """A Dask array."""
-
-    @property
-    def dtype(self) -> np.dtype[np.floating[Any]]:
-        return _as_float_type(self.values.dtype)
-
-    @property
-    def parts_to_cache(self) -> NDArray[Any]:
-        # Filled copies of persisted chunks would count their memory twice.
-        return to_parts(undo_filling(self.values))
-
-    def from_cached(self, parts: NDArray[Any]) -> da.Array:
-        like = self.values
-        array = join_chunks(parts.ravel().tolist(), fill_masked, like.chunks, like._meta)
-        return with_known_chunks(array)[0]
-
-
-class LazyCodes(LazyArray[EncodedRows]):
+class LazyCodes(Lazy[EncodedRows]):
     """A Dask array that is computed from the partitions of a frame, such as by an encoder."""
 
-    @property
-    def origin(self) -> BaseDataset | None:
-        return self.values.dataset
+    def __init__(self, values: EncodedRows) -> None:
+        super().__init__(values)
+        self.origin = values.dataset
 
     def map(self, function: RowFunction) -> Any:
         fits_in_frame = len(function.row_shape) < 2 and not self.values.is_persisted
@@ -506,7 +476,7 @@ class LazyCodes(LazyArray[EncodedRows]):
     def align(self, y: object, sample_weight: object) -> dict[str, da.Array]:
         # The partitions of two frames are paired without counting their rows.
         features = self.values if is_dask_frame(y) else self.values.with_lengths()
-        return LazyArray(features).align(y, sample_weight)
+        return Lazy(features).align(y, sample_weight)
 
     def describe(self, source: DaskSource) -> DaskSource:
         encoding = self.values.encoding
@@ -516,7 +486,7 @@ class LazyCodes(LazyArray[EncodedRows]):
         return replace(source, row_nbytes=encoding.row_nbytes)
 
 
-class PartyResults(LazyArray[PartyArray]):
+class PartyResults(Lazy[PartyArray]):
     """Results for the rows of parties, which only this process may put together."""
 
     def mean(self) -> float:
@@ -527,33 +497,24 @@ class PartyResults(LazyArray[PartyArray]):
         return self.values.compute()
 
 
-class Stored(Container[DatasetT]):
+class Stored(Lazy[DatasetT]):
     """A dataset, or a selection of its rows or columns."""
 
-    @property
-    def dataset(self) -> DatasetT:
-        return self.values
+    def __init__(self, values: DatasetT) -> None:
+        super().__init__(values)
+        self.dataset = values
+        self.origin = values
+        self.parties = values.parties
 
     @property
-    def parties(self) -> Parties | None:
-        return self.values.parties
+    def collection(self) -> da.Array:
+        """The features, of which integers have become floats."""
+        return widen_integers(self.values.X)
 
     @property
     def names(self) -> list[str] | None:
         names = self.values.feature_names
         return None if names == default_names(len(names)) else list(names)
-
-    @property
-    def dtype(self) -> np.dtype[np.floating[Any]]:
-        return _as_float_type(self.values.X.dtype)
-
-    def features(self, estimator: object = None) -> da.Array:
-        self.require_poolable("this function" if estimator is None else type(estimator).__name__)
-        return lazy_arrays(X=widen_integers(self.values.X))["X"]
-
-    @property
-    def parts(self) -> NDArray[Any]:
-        return to_parts(widen_integers(self.values.X))
 
     def join(self, blocks: list[Any]) -> Any:
         return as_standard(join_blocks(blocks), self.names)
@@ -574,9 +535,9 @@ class Stored(Container[DatasetT]):
 class PartyRows(Stored[JoinedRows]):
     """The stores of parties that hold different rows."""
 
-    @property
-    def party_rows(self) -> JoinedRows | None:
-        return None if self.parties is None else self.values
+    def __init__(self, values: JoinedRows) -> None:
+        super().__init__(values)
+        self.has_party_rows = self.parties is not None
 
     def map(self, function: RowFunction) -> Any:
         """Map at the parties. New features stay there, for the next step of a pipeline."""
@@ -584,7 +545,7 @@ class PartyRows(Stored[JoinedRows]):
             return super().map(function)
         placement = function.place(self.parties)
         # `features` refuses such data. Here it is safe, since the result is placed too.
-        mapped = function.map_array(widen_integers(self.values.X))
+        mapped = function.map_array(self.collection)
         if function.name_features is None or not function.row_shape:
             return placement.pin(mapped)
         names = list(map(str, function.name_features())) if self.names else None
@@ -644,11 +605,10 @@ class PartyColumns(Stored[OwnedDataset]):
 
 
 # A subclass comes before its base.
-_CONTAINERS: dict[type, Callable[[Any], Container[Any]]] = {
+_CONTAINERS: dict[type, Callable[[Any], Container]] = {
     NamedBlock: LocalCodes,
     EncodedRows: LazyCodes,
     PartyArray: PartyResults,
-    da.Array: LazyArray,
     JoinedRows: PartyRows,
     OwnedDataset: PartyColumns,
     BaseDataset: Stored,

@@ -39,7 +39,6 @@ from dask_dml._partitions.dask_arrays import (
     refuse_extra_dimensions,
 )
 from dask_dml._partitions.indexing import PositionalIndexer
-from dask_dml._partitions.integer_features import widen_integers
 from dask_dml._partitions.values.dtypes import plain_values
 from dask_dml._partitions.values.names import default_names
 from dask_dml._partitions.values.targets import TargetKind, advise_on_text, check_offset
@@ -146,7 +145,7 @@ class Rows:
     continues_fit: bool = False  # whether a fitted model has made these features its own
 
     @cached_property
-    def container(self) -> Container[Any]:
+    def container(self) -> Container:
         """X, in the class for its kind."""
         return container_of(self.X)
 
@@ -173,7 +172,7 @@ class Rows:
     @property
     def has_party_rows(self) -> bool:
         """Whether parties hold different rows, which must stay with them."""
-        return self.container.party_rows is not None
+        return self.container.has_party_rows
 
     def disclose_bins(self, operation: str) -> None:
         """Declare that ``operation`` can reveal single values of parties.
@@ -202,11 +201,9 @@ class Rows:
         origin = self.origin
         if origin is None:
             return self
-        # An X that a transformer has computed from the dataset is a dask array already.
-        X = self.X if self.dataset is None else widen_integers(origin.X)
         y = origin.y if self.y is None else self.y
         weight = origin.sample_weight if self.sample_weight is None else self.sample_weight
-        return replace(self, X=X, y=y, sample_weight=weight)
+        return replace(self, X=self.container.collection, y=y, sample_weight=weight)
 
     @property
     def dtype(self) -> np.dtype[np.floating[Any]]:
@@ -294,7 +291,7 @@ class Rows:
         """
         y, weight = self.target_and_weight(estimator)
         X = self.X
-        if self.is_lazy:
+        if self.container.is_lazy:
             aligned = self.container.align(y, weight)
             y = aligned["y"]
             weight = aligned.get("sample_weight")
@@ -316,7 +313,7 @@ class Rows:
         if self.y is None and estimator._target_kind is TargetKind.NONE:
             return self.without_target().source(estimator)
         y, weight = self.target_and_weight(estimator)
-        if isinstance(self.container, InMemory):
+        if not self.container.is_lazy:
             return self._local_source(self.container, y, weight, estimator)
 
         container = self.container

@@ -200,8 +200,7 @@ class KMeans(
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
         """Return the negative inertia of X, so that higher is better."""
         rows = self._open_rows(X, sample_weight=sample_weight)
-        features = rows.X if rows.dataset is None else rows.dataset.X
-        if not has_column_chunks(features):
+        if not has_column_chunks(rows.container.collection):
             return -float(self._run_query(Inertia(self.cluster_centers_), X, None, sample_weight))
 
         # With chunks of columns, each distance has to be summed over several blocks.

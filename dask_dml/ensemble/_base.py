@@ -28,7 +28,6 @@ from dask_dml._partitions.conversion import lazy_arrays, unwrap_array
 from dask_dml._partitions.dask_arrays import align_row_chunks, map_row_blocks, with_whole_samples
 from dask_dml._partitions.dask_frames import (
     as_predictions,
-    is_dask_frame,
     map_frame,
     map_paired_partitions,
 )
@@ -581,8 +580,8 @@ class TreeEstimator(RunParameters, Estimator):
 
         rows = self._open_rows(X)
         offset = unwrap_array(offset, "offset")
-        X_shape = np.shape(rows.X._meta if is_dask_frame(rows.X) else rows.features(self))
-        self._feature_schema.check_width(X_shape[1])
+        features = rows.features(self)
+        self._feature_schema.check_width(features.shape[1])
 
         # A dask DataFrame whose partitions match the offset's carries it as one more column.
         joined = map_paired_partitions(_append_offset, rows.X, offset)
@@ -590,13 +589,12 @@ class TreeEstimator(RunParameters, Estimator):
             columns = range(width) if width else None
             return map_frame(partial(_apply_with_last_column, predict), joined, dtype, columns)
         if not rows.is_lazy:
-            return predict(rows.features(self), offset)
+            return predict(features, offset)
 
         # Other lazy data becomes a dask array, with the same row chunks as the offset.
         if np.ndim(offset) != 1:
             raise DataError(f"offset must have 1 dimension, found the shape {np.shape(offset)}")
-        features = rows.X if rows.dataset is None else rows.features(self)
-        aligned = align_row_chunks(**lazy_arrays(X=features, offset=offset))
+        aligned = align_row_chunks(**lazy_arrays(X=rows.container.collection, offset=offset))
         return map_row_blocks(
             predict, with_whole_samples(aligned["X"]), dtype, width, column=aligned["offset"]
         )

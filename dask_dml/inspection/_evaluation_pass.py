@@ -31,7 +31,6 @@ from dask_dml._numerics.matrix.operations import as_dense
 from dask_dml._partitions.conversion import as_standard, lazy_arrays
 from dask_dml._partitions.dask_arrays import align_row_chunks, known_lengths
 from dask_dml._partitions.dask_frames import open_blocks, unchanged
-from dask_dml._partitions.integer_features import widen_integers
 from dask_dml._partitions.values.dtypes import (
     NUMBER,
     TIME,
@@ -317,7 +316,7 @@ def _test_lazy(
     plan: GraphPlan, test_part: Callable[..., _Outcome], rows: Rows, y: Any, weight: Any
 ) -> list[Any]:
     """Add a task of ``test_part`` for each chunk to the plan, and return references to them."""
-    X = rows.X if rows.dataset is None else widen_integers(rows.dataset.X)
+    X = rows.container.collection
     arrays = align_row_chunks(**lazy_arrays(X=open_blocks(X), y=y, sample_weight=weight))
     chunks = dict(zip(arrays, plan.add_chunks(*arrays.values()), strict=True))
     n_parts = len(chunks["X"])

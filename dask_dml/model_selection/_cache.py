@@ -59,16 +59,17 @@ def cache_data(X: Any, *aligned: Any) -> Iterator[list[Any]]:
 def _cache_collections(inputs: list[Any], cleanup: ExitStack) -> list[Any]:
     """Replace the lazy inputs with cached ones. ``cleanup`` ends the cache."""
     warn_of_order(*inputs)
-    opened = list(map(open_if_lazy, inputs))
+    opened = enumerate(map(open_if_lazy, inputs))
+    lazy = {position: each for position, each in opened if each.is_lazy}
     # A grid is an array of one input's Delayed chunks or partitions.
-    grids = {position: each.parts_to_cache for position, each in enumerate(opened) if each.is_lazy}
+    grids = {position: each.parts_to_cache for position, each in lazy.items()}
     cached_parts = _cache_parts([grid.ravel() for grid in grids.values()], cleanup)
 
     cached = list(inputs)
     for position, grid in grids.items():
         for index, part in np.ndenumerate(grid):
             grid[index] = cached_parts.get(part.key, part)
-        cached[position] = opened[position].from_cached(grid)
+        cached[position] = lazy[position].from_cached(grid)
     return cached
 
 
