@@ -13,7 +13,7 @@ from sklearn.base import BaseEstimator, is_classifier
 from sklearn.model_selection import PredefinedSplit, StratifiedKFold, check_cv
 from sklearn.utils import check_random_state
 
-from dask_dml._inputs.containers import LazyArray, PartyRows, container_of
+from dask_dml._inputs.containers import container_of
 from dask_dml._inputs.rows import open_rows
 from dask_dml._partitions.chunking import split_evenly
 from dask_dml._partitions.dask_arrays import cull_array
@@ -21,7 +21,7 @@ from dask_dml._partitions.parties.access import amounts_error, are_amounts
 from dask_dml._partitions.selection import Split
 from dask_dml._runtime.runtime import default_runtime
 from dask_dml._runtime.study import refuse_in_study
-from dask_dml._storage.parties.federated_dataset import JoinedDataset
+from dask_dml._storage.parties.federated_dataset import JoinedDataset, JoinedRows
 from dask_dml._utils.hashing import hash_value
 from dask_dml.core._estimator import draw_seed
 from dask_dml.errors import DataError, IncompatibleError
@@ -39,7 +39,7 @@ def resolve_cv(cv: Any, estimator: BaseEstimator, X: object, y: Any, groups: obj
     is_number = isinstance(cv, Integral | None)
     splitter = check_cv(cv)
     is_stratified = type(cv) is StratifiedKFold or (is_number and is_classifier(estimator))
-    if is_stratified and (is_number or isinstance(container_of(y), LazyArray)):
+    if is_stratified and (is_number or container_of(y).is_lazy):
         sizes = split_evenly(len(y), splitter.n_splits)
         seed = splitter.random_state if splitter.shuffle else 0
         return _list_splits(stratify_at_parties(rows.X, y, sizes, seed))
@@ -60,14 +60,13 @@ def resolve_cv(cv: Any, estimator: BaseEstimator, X: object, y: Any, groups: obj
 
 
 def _leave_one_party_out(X: object) -> list[Split]:
-    container = container_of(X)
-    if not (isinstance(container, PartyRows) and len(container.values.owners) > 1):
-        given = repr(X) if container.is_joined else f"a {type(X).__name__}"
+    if not (isinstance(X, JoinedRows) and len(X.owners) > 1):
+        given = repr(X) if container_of(X).is_joined else f"a {type(X).__name__}"
         raise IncompatibleError(
             f"cv='parties' needs two or more parties that hold different rows, but X is {given}: "
             "open their stores with join='rows' and owners=[...], or give a number of folds"
         )
-    lengths = [len(span) for span in container.values.party_rows.values()]
+    lengths = [len(span) for span in X.party_rows.values()]
     return _list_splits(np.repeat(np.arange(len(lengths)), lengths))
 
 
@@ -88,7 +87,7 @@ def stratify_at_parties(
     # In this order, any stretch has its share of each set.
     spread = np.concatenate([(np.arange(size) + 0.5) / max(size, 1) for size in sizes])
     turns = np.repeat(np.arange(len(sizes)), sizes)[np.argsort(spread, kind="stable")]
-    if not isinstance(container_of(labels), LazyArray):
+    if not isinstance(labels, da.Array):
         labels = da.from_array(np.ravel(labels), chunks=(dataset.grid.row_chunks,))
     own_labels = {
         party: cull_array(labels[span.start : span.stop])

@@ -29,7 +29,7 @@ from sklearn.utils import check_consistent_length, check_random_state
 from dask_dml._compat.sklearn import resolve_split_sizes
 from dask_dml._compat.stdlib import ordering_catchers
 from dask_dml._faults.scope import Scope
-from dask_dml._inputs.containers import LazyArray, LazyFrame, container_of, open_container
+from dask_dml._inputs.containers import container_of, open_container
 from dask_dml._inputs.rows import get_parties
 from dask_dml._partitions.conversion import (
     compute_columns,
@@ -197,7 +197,7 @@ def _split_exactly(
         sets = select_train_and_test(row_chunks, rule, key, sizes=sizes, random_state=random_state)
         if rule in ("position", "time"):
             n_empty = [int(np.flatnonzero(rows.positions.lengths)[0]) for rows in sets]
-    elif joined is not None and rule == "stratify" and isinstance(container_of(key), LazyArray):
+    elif joined is not None and rule == "stratify" and container_of(key).is_lazy:
         n_train, n_test = resolve_split_sizes(n_rows, sizes)
         set_sizes = [n_train, n_test, n_rows - n_train - n_test]
         set_of_row = stratify_at_parties(joined, key, set_sizes, random_state)
@@ -255,9 +255,9 @@ def _with_key(arrays: Sequence[Any], key: Any) -> list[Any]:
 def _open(data: Any) -> Any:
     """Convert one input of `train_test_split`, such as a path, to an array or a DataFrame.
 
-    A dask DataFrame is always returned unchanged.
+    A DataFrame is always returned unchanged.
     """
-    if isinstance(container_of(data), LazyFrame):
+    if container_of(data).table is not None:
         return data
     return open_container(data, "arrays", reads_files=True).values
 
