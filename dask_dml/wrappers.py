@@ -391,6 +391,8 @@ class Incremental(FitsNearWorkers, ParallelPostFit):
     random_state: Any = None
     assume_equal_chunks: Any = no_effect(True)
 
+    _is_placed_by_size = True
+
     def fit(self, X: Any, y: Any = None, **options: Any) -> Self:
         """Train a fresh clone of the estimator in one pass over the data.
 

@@ -17,6 +17,7 @@ from distributed import Client
 from sklearn.base import BaseEstimator
 
 from dask_dml._compat.distributed import is_connected, runs_its_workers
+from dask_dml._compat.xarray import is_unread
 from dask_dml._distributed.link import measure_link
 from dask_dml._distributed.locality import is_worth_sending, read_small_bytes
 from dask_dml._engine.job_context import current_driver
@@ -33,6 +34,7 @@ from dask_dml._runtime.rollback import call_with_rollback
 from dask_dml._runtime.runtime import Runtime, get_runtime
 from dask_dml._runtime.supervision import open_scope
 from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.objects import get_library
 from dask_dml.errors import IncompatibleError, PerformanceWarning
 
 P = ParamSpec("P")
@@ -121,7 +123,7 @@ def _are_in_memory(data: Sequence[object]) -> bool:
     """Whether the arguments of a call, of which X is the first, are all in this process."""
     if not data or any(map(names_files, data)) or any(map(_is_lazy, data)):
         return False
-    return hasattr(data[0], "shape") or isinstance(data[0], Sequence)  # unlike a store
+    return hasattr(data[0], "shape") or isinstance(data[0], Sequence | dict)  # unlike a store
 
 
 def _measure_bytes(value: object) -> int:
@@ -236,7 +238,11 @@ def _needs_cluster(runtime: Runtime | None, estimator: object, data: Sequence[ob
 
 
 def _is_lazy(value: object) -> bool:
-    return container_of(value).is_lazy or hasattr(value, "chunks")
+    if container_of(value).is_lazy:
+        return True
+    if get_library(value) == "xarray":
+        return hasattr(value, "variable") and is_unread(value)
+    return hasattr(value, "chunks") and hasattr(value, "dtype")  # such as arrays of Zarr and HDF5
 
 
 def refuse_parties(data: Sequence[object], what: str) -> None:

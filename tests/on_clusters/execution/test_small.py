@@ -5,7 +5,9 @@ from __future__ import annotations
 import dask
 import numpy as np
 import pandas as pd
+import pyarrow as pa
 import pytest
+import xarray as xr
 from dask.delayed import delayed
 from distributed import Client
 from support.clusters import workers_of
@@ -50,7 +52,9 @@ def test_no_model_sends_data_in_memory_to_a_local_cluster(
     models = [
         LogisticRegression(solver="lbfgs").fit(*data),
         LogisticRegressionCV(Cs=2, cv=2).fit(X=problem.X, y=problem.two),
-        SGDClassifier(max_iter=2, tol=None).fit(*data),
+        SGDClassifier(max_iter=2, tol=None).fit(
+            xr.DataArray(problem.X), pa.chunked_array([problem.two])
+        ),
         HistGradientBoostingClassifier(max_iter=2).fit(*data),
         ALS(n_factors=2, max_iter=1).fit(table),
         KMeans(2).fit(problem.X),
