@@ -434,20 +434,11 @@ class Estimator(FitsNearWorkers, Storable):
         The result is a NumPy array for X in memory, and otherwise lazy: a Series or a DataFrame for
         a Dask DataFrame, federated rows if a transformer is given those, or else a dask array.
         """
-        return self._map_opened(function, self._open_rows(X), dtype, _as_row_shape(width))
-
-    def _map_opened(
-        self,
-        function: Callable[[Any], Any],
-        rows: Rows,
-        dtype: DTypeLike,
-        row_shape: tuple[int, ...],
-    ) -> Any:
-        """Like `_map_rows`, for the result of `_open_rows`."""
+        rows = self._open_rows(X)
         described = RowFunction(
             function,
             dtype,
-            row_shape,
+            row_shape=_as_row_shape(width),
             estimator=self,
             check_width=self._feature_schema.check_width,
             name_features=(lambda: self._names_out) if isinstance(self, RowTransformer) else None,

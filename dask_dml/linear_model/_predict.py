@@ -14,7 +14,6 @@ import numpy as np
 from numpy.typing import DTypeLike
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._compat.stdlib import ordering_catchers
 from dask_dml._partitions.dask_frames import as_predictions
 from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.supervision import supervised
@@ -70,14 +69,12 @@ class FittedLinearModel(Estimator):
             return squeeze_outputs, np.float64
         return np.asarray, np.float64
 
-    @ordering_catchers
     def _map_raw_predictions(self, X: Any, finish: Finish, dtype: DTypeLike) -> Any:
         """Compute ``finish(X coef + intercept)`` block by block, lazily if X is lazy."""
         self._check_whole("predict alone")
         coef = np.atleast_2d(self.coef_)
         intercept = np.atleast_1d(self.intercept_)
         output_shape = finish(np.zeros((1, len(coef)))).shape[1:]  # for one sample
-        rows = self._open_rows(X)
         predictor = LinearSum(
             contribution=multiply,
             parameters={"coef": coef},
@@ -85,7 +82,7 @@ class FittedLinearModel(Estimator):
             n_sums=len(coef),
             finish=partial(add_intercept, intercept=intercept, finish=finish),
         )
-        return self._map_opened(predictor, rows, dtype, output_shape)
+        return self._map_rows(predictor, X, dtype, output_shape)
 
     @supervised
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
