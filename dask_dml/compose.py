@@ -18,41 +18,39 @@ from sklearn.preprocessing import FunctionTransformer
 from sklearn.utils.metadata_routing import process_routing
 from sklearn.utils.validation import validate_data
 
+from dask_dml._compat.sklearn import get_output_library
 from dask_dml._monitoring.stages import track_call
 from dask_dml._numerics.matrix.categorical import CategoricalBlock, expand_codes
 from dask_dml._numerics.matrix.sampling import choose_rows, rank_rows
 from dask_dml._partitions.compute import snapshot_function
 from dask_dml._partitions.conversion import is_frame, open_single_target
 from dask_dml._partitions.dask_frames import (
-    FrameEncoding,
-    as_frame,
-    as_partition_argument,
     get_meta,
-    has_partitions,
     map_partitions,
     unchanged,
 )
-from dask_dml._partitions.values.dtypes import float_type
 from dask_dml._runtime.set_output import in_container, names_out
+from dask_dml._runtime.transformer_input import FrameInput, LazyInput, SummarizedInput
 from dask_dml._tables.encoding.branches import (
     BlockFormat,
     BranchOutput,
     has_integers,
     has_non_numeric_values,
-    join_features,
+    join_as_blocks,
+    join_as_table,
     stack_codes,
     stack_frames,
 )
 from dask_dml._tables.encoding.encoders import NamedBlock
-from dask_dml._tables.encoding.summarize import Summarizer, finish, sum_partitions
-from dask_dml._tables.encoding.surrogate import SurrogateSample, make_summarizer
+from dask_dml._tables.encoding.summarize import Summarizer, finish
 from dask_dml._tables.readers.file_schema import CsvOptions
 from dask_dml._tables.readers.read_frame import get_csv_options
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.objects import has_our_base, join_reprs, without_none
 from dask_dml._utils.pipelines import flatten_pipeline
 from dask_dml.errors import DataError, IncompatibleError
-from dask_dml.preprocessing._base import LazyTransformer, any_step, open_for_transformer
+from dask_dml.preprocessing._base import LazyTransformer
+from dask_dml.preprocessing._input import open_input
 
 if TYPE_CHECKING:
     import dask.dataframe as dd
@@ -72,9 +70,8 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
     arrays and DataFrames, files and datasets, the transformers must come from this package, alone
     or in pipelines, and only the columns that are used are read. Scalers, encoders, imputers, text
     vectorizers and `TableVectorizer` are all fitted in a single pass over the data. Models such as
-    `PCA` need additional passes. So does a later step of a pipeline, unless it can be fitted from
-    the statistics collected for the first step. The density that is compared with
-    ``sparse_threshold`` is estimated from up to 1,000 random rows.
+    `PCA` need additional passes, and so does each later step of a pipeline. The density that
+    is compared with ``sparse_threshold`` is estimated from up to 1,000 random rows.
 
     `dask_dml.preprocessing.OneHotEncoder` stores its output compactly, as integer category codes.
     If any transformer outputs such codes and none outputs a sparse matrix, the combined result also
@@ -115,20 +112,16 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
 
     @property
     def _needs_target(self) -> bool:  # type: ignore[override]
-        return any_step(self._list_steps(), "_needs_target")
+        return any(map(_needs_target, self._list_steps()))
 
     def _uses_target(self, source: pd.DataFrame) -> bool:
         return any(_uses_target(branch, source) for _, branch in self._named_branches())
 
-    def _get_target(self, table: FrameEncoding, y: Any) -> Any:
+    def _get_target(self, table: LazyInput, y: Any) -> Any:
         """Return the target for the pass that summarizes the columns, or None if it needs none."""
         if self._needs_target:
             return super()._get_target(table, y)
         return open_single_target(y) if self._uses_target(table.source) else None
-
-    @property
-    def _needs_counts(self) -> bool:  # type: ignore[override]
-        return any_step(self._list_steps(), "_needs_counts")
 
     def _csv_options(self) -> CsvOptions:
         # Transformers that were given no columns are never fitted, so we skip them.
@@ -155,7 +148,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         """List the pipeline steps of all branches."""
         return [step for _, branch in self._named_branches() for step in flatten_pipeline(branch)]
 
-    def _open_branches(self, table: FrameEncoding) -> list[_Branch]:
+    def _open_branches(self, table: LazyInput) -> list[_Branch]:
         """Validate the transformers and resolve their columns, as scikit-learn's ``fit`` does.
 
         Each branch gets a clone of its transformer, or a `FunctionTransformer` for "passthrough".
@@ -189,28 +182,17 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
                     "dask_dml.preprocessing.BlockTransformer for a custom function"
                 )
 
-    def _prepare_input(self, table: FrameEncoding, fitted: bool) -> tuple[Any, pd.Index[Any]]:
-        """Return the frame that the branches read, and the column names as in the fit."""
-        frame = table.frame
-        column_names = table.columns
-        if not table.is_raw:
-            # An earlier step's conversion is still pending. Apply it to get its output columns.
-            converter = as_partition_argument(table.converter)
-            frame = frame.map_partitions(
-                as_frame, converter, column_names, meta=table.source, enforce_metadata=False
-            )
-        if fitted:
-            frame = self._select(frame)
-            column_names = pd.Index(getattr(self, "feature_names_in_", column_names))
-        return frame, column_names
-
-    def _branches(self, table: FrameEncoding, fitted: bool) -> list[_Branch]:
+    def _branches(self, table: LazyInput, fitted: bool) -> list[_Branch]:
         """Pair each transformer that is used with its input columns of ``table``.
 
         With ``fitted``, these are the fitted transformers, and ``table`` may have its columns in
         another order than during the fit.
         """
-        frame, column_names = self._prepare_input(table, fitted)
+        frame = table.as_frame().frame
+        column_names = frame.columns
+        if fitted:
+            frame = self._select(frame)
+            column_names = pd.Index(getattr(self, "feature_names_in_", column_names))
         entries = self._list_used(fitted)
         if not entries:
             raise DataError(
@@ -225,11 +207,10 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         branches = []
         for entry in entries:
             positions = positions_by_branch[entry.name]
-            surrogate = None if fitted else _select_surrogate(table, positions)
             branch = _Branch(
                 name=entry.name,
                 transformer=entry.transformer,
-                table=_select_input(shared, column_names[positions], table.lengths, surrogate),
+                table=_select_input(shared, column_names[positions], table.lengths),
                 is_scalar=np.isscalar(entry.columns),
                 weight=entry.weight,
                 shared=shared,
@@ -237,18 +218,10 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
             branches.append(branch)
         return branches
 
-    def _summarizer(
-        self, table: FrameEncoding, later: Sequence[BaseEstimator] = ()
-    ) -> Summarizer | None:
+    def _summarizer(self, table: LazyInput) -> Summarizer | None:
         return _shared_summarizer(self._open_branches(table))
 
-    def _with_summary(
-        self, table: FrameEncoding, summary: Any, later: Sequence[BaseEstimator] = ()
-    ) -> FrameEncoding:
-        """Attach an enclosing transformer's summary, where `_get_shared_summary` will find it."""
-        return replace(table, lengths=summary.lengths, surrogate=summary)
-
-    def _check_fit_options(self, options: dict[str, Any]) -> dict[str, Any]:
+    def _check_routing(self, options: dict[str, Any]) -> dict[str, Any]:
         given = without_none(options)
         if given and not sklearn.get_config()["enable_metadata_routing"]:
             raise IncompatibleError(
@@ -257,20 +230,27 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
             )
         return given
 
-    def _fit_table(self, table: FrameEncoding, y: Any, **options: object) -> FrameEncoding:
+    def _fit_table(self, table: LazyInput, y: Any, **options: object) -> LazyInput:
         self._fit_transform_table(table, y, **options)
         return table
 
-    def _fit_transform_table(self, table: FrameEncoding, y: Any, **options: object) -> Any:
+    def _fit_transform_table(self, table: LazyInput, y: Any, **options: object) -> Any:
         """Fit the branches, which share a pass over the data, and return their joined features."""
+        options = self._check_routing(options)
+        table = table.as_frame()
         branches = self._open_branches(table)
         target = self._get_target(table, y)  # None unless the shared pass reads the target
         routes = process_routing(self, "fit_transform", **options)
         routed = {branch.name: routes[branch.name].get("fit_transform", {}) for branch in branches}
         # The shared pass reads no metadata, so a branch that gets weights makes its own.
         sharing = [branch for branch in branches if not routed[branch.name]]
-        summary = self._get_shared_summary(table, sharing, target)
-        if summary is not None:
+        summarize = _shared_summarizer(sharing)
+        shared = replace(table, frame=branches[0].shared)  # only the columns that are used
+        summary: _SharedSummary | None = None
+        if summarize is not None:
+            with track_call(self) as call:
+                call.begin("learning the columns")
+                summary = shared.sum(summarize, target)
             table = replace(table, lengths=summary.lengths)
             branches = self._open_branches(table)  # again, now with the partitions' lengths
 
@@ -290,7 +270,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
             # The density is estimated from a sample of the rows, so a pass is needed after all.
             if summary is None:
                 draw_sample_only = partial(_summarize, {})
-                summary = sum_partitions(draw_sample_only, branches[0].shared)
+                summary = shared.sum(draw_sample_only)
                 table = replace(table, lengths=summary.lengths)
             blocks = [
                 branch.transform_rows(summary.sample) if issparse(meta) else meta
@@ -299,41 +279,42 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
             self._choose_sparsity(blocks)
         return self._join(outputs, table)
 
-    def _get_shared_summary(
-        self, table: FrameEncoding, branches: Sequence[_Branch], target: Any
-    ) -> _SharedSummary | None:
-        """Summarize the columns for all branches in one pass; None if no branch needs that."""
-        if isinstance(table.surrogate, _SharedSummary):
-            return table.surrogate  # An enclosing ColumnTransformer has made the pass already.
-        summarizer = _shared_summarizer(branches)
-        if summarizer is None:
-            return None
-        with track_call(self) as call:
-            call.begin("learning the columns")
-            summary: _SharedSummary = sum_partitions(summarizer, branches[0].shared, target)
-        return summary
-
-    def _transform_table(self, before: FrameEncoding) -> Any:
-        branches = self._branches(before, fitted=True)
+    def _transform_table(self, table: LazyInput) -> Any:
+        table = table.as_frame()
+        branches = self._branches(table, fitted=True)
         positions = np.arange(len(self._names_out))
         outputs = []
         for branch in branches:
             # Count the branch's output columns, whether their indices are a slice or an array.
             n_features = len(positions[self.output_indices_[branch.name]])
             outputs.append(branch.transform(n_features).weighted(branch.weight))
-        return self._join(outputs, before)
+        return self._join(outputs, table)
 
-    def _join(self, outputs: Sequence[BranchOutput], table: FrameEncoding) -> Any:
+    def _join(self, outputs: Sequence[BranchOutput], table: FrameInput) -> Any:
+        """Lazily put the outputs side by side, such that ``table`` is read once."""
+        metas = [output.meta for output in outputs]
         layout: BlockFormat = "sparse" if self.sparse_output_ else "dense"
         had_codes_in_fit = self._order is not None
-        if had_codes_in_fit and _have_codes([output.meta for output in outputs]):
+        if had_codes_in_fit and _have_codes(metas):
             layout = "codes"
-        return join_features(outputs, table, self._names_out, layout)
+        names = self._names_out
+        # An array would lose text, and round long integers on the way to a DataFrame.
+        returns_frame = table.given_as == "frame" or get_output_library(self) != "default"
+        keeps_integers = returns_frame and any(map(has_integers, metas))
+        if layout == "dense" and (keeps_integers or any(map(has_non_numeric_values, metas))):
+            from dask_dml._compat.dask import mark_features
+
+            return mark_features(join_as_table(outputs, names), table.lengths, table.dataset)
+        joined = join_as_blocks(outputs, layout)
+        # Sparse output has no column names, just as for in-memory input.
+        columns = pd.RangeIndex(len(names)) if layout == "sparse" else names
+        return replace(table, frame=joined.frame).map(joined.converter, joined.meta, columns)
 
     def _select(self, frame: Any) -> Any:
         """Select the columns that the fitted transformers use; X may have them in any order."""
         if not hasattr(self, "feature_names_in_"):
-            return super()._select(frame)
+            validate_data(self, frame._meta, reset=False, skip_check_array=True)
+            return frame
         used = set()
         for branch_name, transformer, _ in self.transformers_:
             if transformer != "drop":
@@ -410,7 +391,7 @@ class _Branch(NamedTuple):
 
     name: str
     transformer: BaseEstimator
-    table: FrameEncoding
+    table: FrameInput
     is_scalar: bool  # whether one column was given without a list, so that the input is a Series
     weight: float | None
     shared: dd.DataFrame
@@ -423,26 +404,10 @@ class _Branch(NamedTuple):
         steps = flatten_pipeline(self.transformer)
         if not steps:
             return None
-        first, *later = steps
-        if self.is_scalar and isinstance(first, LazyTransformer):
-            open_for_transformer(self._input)  # raises, since this step needs 2D input
-        return first._summarizer(self.table, later) if hasattr(first, "_summarizer") else None
-
-    @property
-    def keeps_surrogate(self) -> bool:
-        """Whether to collect column statistics even though the first step does not need them.
-
-        They are passed on as a `SurrogateSample`, a small table with the same statistics as the
-        data, so that later pipeline steps can be fitted without another pass.
-        """
-        steps = flatten_pipeline(self.transformer)
-        if not steps or self.table.surrogate is not None:
-            return False
         first = steps[0]
-        if isinstance(first, ColumnTransformer):
-            return False
-        is_passed_on = isinstance(first, FunctionTransformer | LazyTransformer)
-        return is_passed_on and not has_non_numeric_values(self.table.source)
+        if self.is_scalar and isinstance(first, LazyTransformer):
+            open_input(first, self._input)  # raises, since this step needs 2D input
+        return first._summarizer(self.table) if hasattr(first, "_summarizer") else None
 
     def fit_transform(self, summary: Any, y: Any, options: dict[str, object]) -> BranchOutput:
         """Fit and apply the transformer's pipeline steps in order.
@@ -452,32 +417,20 @@ class _Branch(NamedTuple):
         if options:  # A pipeline routes them to its steps.
             features = self.transformer.fit_transform(self._input, y, **options)
             return self._wrap_result(features, features.shape[1])
-        steps = flatten_pipeline(self.transformer)
-        table = self.table if summary is None else self._attach_summary(summary)
         if _passes_through(self.transformer):
-            return BranchOutput(table.frame, unchanged, table.source, table.surrogate)
-
-        accepts_table = summary is not None or isinstance(steps[0], LazyTransformer)
-        X: Any = table if accepts_table else self._input
-        for step in steps:
+            return BranchOutput(self.table.frame, unchanged, self.table.source)
+        X = self._input
+        if summary is not None:
+            X = SummarizedInput(self.table.frame, lengths=self.table.lengths, summary=summary)
+        for step in flatten_pipeline(self.transformer):
             if hasattr(step, "fit_transform"):
                 X = step.fit_transform(X, y)
             else:
                 X = step.fit(X, y).transform(X)
             # Give the next step a DataFrame, as it would get if the data were in memory.
             if isinstance(step, LazyTransformer):
-                X = in_container(X, table.frame, step)
+                X = in_container(X, self.table.frame, step)
         return self._wrap_result(X, X.shape[1])
-
-    def _attach_summary(self, summary: Any) -> FrameEncoding:
-        """Return the branch's input, along with its precomputed column statistics."""
-        first, *later = flatten_pipeline(self.transformer)
-        if hasattr(first, "_with_summary"):
-            table: FrameEncoding = first._with_summary(self.table, summary, later)
-            return table
-        # The first step needs no statistics. These are for later ones; see `keeps_surrogate`.
-        surrogate = SurrogateSample.of_summary(summary, self.table.source, was_counted=False)
-        return replace(self.table, surrogate=surrogate)
 
     def transform(self, n_features: int) -> BranchOutput:
         """Apply the fitted transformer lazily."""
@@ -491,7 +444,7 @@ class _Branch(NamedTuple):
     def transform_rows(self, rows: pd.DataFrame) -> Any:
         """Apply the fitted transformer to in-memory rows."""
         return _transform_part(
-            self.transformer, self.is_scalar, meta=None, part=rows[self.table.columns]
+            self.transformer, self.is_scalar, meta=None, part=rows[self.table.source.columns]
         )
 
     @property
@@ -505,11 +458,7 @@ class _Branch(NamedTuple):
         If the result is not made of a DataFrame's partitions, it is discarded, and the transformer
         is applied to each partition instead.
         """
-        if not has_partitions(result):
-            return self._transform_by_partition(n_features)
-        last_step = flatten_pipeline(self.transformer)[-1]
-        is_sparse = getattr(last_step, "sparse_output", False) is True
-        return BranchOutput.of_result(result, is_sparse)
+        return BranchOutput.of_result(result) or self._transform_by_partition(n_features)
 
     def _transform_by_partition(self, n_features: int) -> BranchOutput:
         """Apply a transformer that does not support lazy data to each partition."""
@@ -518,36 +467,16 @@ class _Branch(NamedTuple):
         return BranchOutput(self.table.frame, snapshot_function(converter), meta)
 
 
-def _select_surrogate(table: FrameEncoding, positions: list[int]) -> SurrogateSample | None:
-    """Return the columns at ``positions`` of the table's surrogate sample, if it has one."""
-    if not isinstance(table.surrogate, SurrogateSample):
-        return None
-    surrogate: SurrogateSample = table.surrogate.iloc[:, positions]
-    # Discard the target statistics. They were computed per cross-fitting fold, and a row's fold
-    # depends on all input columns, of which a branch sees a subset.
-    surrogate.targets = {}
-    return surrogate
-
-
 def _select_input(
     shared: dd.DataFrame,
     columns: pd.Index[Any],
     lengths: tuple[int, ...] | None,
-    surrogate: SurrogateSample | None,
-) -> FrameEncoding:
+) -> FrameInput:
     """Return the input of one branch: its ``columns`` of the frame that all branches share."""
     # We select the columns inside a function to hide the selection from Dask's optimizer.
     # Otherwise, Dask would push it into the reader and read the data once per transformer.
     selection = map_partitions(partial(_take, columns), shared, lengths)
-    return FrameEncoding(
-        frame=selection,
-        converter=unchanged,
-        columns=columns,
-        dtype=float_type(selection.dtypes),
-        row_nbytes=np.nan,
-        lengths=lengths,
-        surrogate=surrogate,
-    )
+    return FrameInput(selection, lengths=lengths)
 
 
 def _take(columns: pd.Index[Any], part: pd.DataFrame) -> pd.DataFrame:
@@ -608,19 +537,13 @@ def _shared_summarizer(branches: Sequence[_Branch]) -> Summarizer | None:
 
     Returns None if no transformer needs statistics.
     """
-    summarizers = [branch.summarizer() for branch in branches]
-    if not any(summarizers):
-        return None
     tasks = {}
-    for branch, summarize in zip(branches, summarizers, strict=True):
-        if summarize is not None:
-            uses_target = _uses_target(branch.transformer, branch.table.source)
-            tasks[branch.name] = _BranchTask(summarize, branch.table.columns, uses_target)
-        elif branch.keeps_surrogate:
-            # The pass is made anyway, and these statistics may spare later steps their own.
-            for_surrogate = make_summarizer(branch.table, counts=False)
-            tasks[branch.name] = _BranchTask(for_surrogate, branch.table.columns, uses_target=False)
-    return partial(_summarize, tasks)
+    for branch in branches:
+        if (summarize := branch.summarizer()) is not None:
+            source = branch.table.source
+            uses_target = _uses_target(branch.transformer, source)
+            tasks[branch.name] = _BranchTask(summarize, source.columns, uses_target)
+    return partial(_summarize, tasks) if tasks else None
 
 
 def _summarize(
@@ -655,12 +578,16 @@ def _is_nested(transformer: BaseEstimator) -> bool:
     )
 
 
+def _needs_target(step: BaseEstimator) -> bool:
+    return getattr(step, "_needs_target", False)
+
+
 def _uses_target(transformer: BaseEstimator, source: pd.DataFrame) -> bool:
     """Whether the pass over ``source`` that fits a branch's first step should read the target."""
-    steps = flatten_pipeline(transformer)
-    if any_step(steps, "_needs_target"):
-        return True
-    return bool(steps) and hasattr(steps[0], "_uses_target") and steps[0]._uses_target(source)
+    return any(
+        _needs_target(first) or (hasattr(first, "_uses_target") and first._uses_target(source))
+        for first in flatten_pipeline(transformer)[:1]
+    )
 
 
 def _foreign_steps(transformer: BaseEstimator) -> Iterator[BaseEstimator]:

@@ -17,7 +17,8 @@ from dask_dml._partitions.raw_columns import Category, RawColumns, drop_blank
 from dask_dml._partitions.values.dtypes import as_pandas, check_numeric, float_type
 from dask_dml._tables.encoding.surrogate import SurrogateSample, reduce_known
 from dask_dml.errors import IncompatibleError
-from dask_dml.preprocessing._base import LazyTransformer, as_matrix, plain_text
+from dask_dml.preprocessing._base import LazyTransformer, plain_text
+from dask_dml.preprocessing._input import as_matrix
 
 __all__ = ["SimpleImputer"]
 
@@ -48,6 +49,7 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
     """
 
     _column_attributes = ("statistics_",)
+    _expands_codes = True
     _learns_from_sums = True
 
     def _is_columnwise(self, dtype: np.dtype[Any]) -> bool:
@@ -127,10 +129,6 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
         self.statistics_: NDArray[Any] = fitted.statistics_.astype(np.float64)
         self.statistics_[non_empty] = X.compute_modes(non_empty)
 
-    def _is_affine(self, X: SurrogateSample) -> bool:
-        """Whether only NaN is replaced, so that all other values stay as they are."""
-        return bool(pd.isna(self.missing_values))
-
     def _check_types(self, source: pd.DataFrame) -> None:
         if self.strategy in ("mean", "median"):
             check_numeric(source)
@@ -155,13 +153,9 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
         return super()._empty_output(dtype if is_float else self._fit_dtype)
 
     @property
-    def _sources(self) -> list[int]:
-        """For each output column, the index of the input column that it is computed from."""
+    def _kept_columns(self) -> NDArray[np.intp]:
         # A column that was empty in `fit` has no statistic, and is dropped.
-        sources: list[int] = np.flatnonzero(~pd.isna(self.statistics_)).tolist()
-        if self.add_indicator:
-            sources += self.indicator_.features_.tolist()
-        return sources
+        return np.flatnonzero(~pd.isna(self.statistics_))
 
 
 def _rename_blanks(columns: RawColumns, value: Category) -> dict[str, list[Category]]:

@@ -21,6 +21,7 @@ from typing import Any
 import dask.dataframe as dd
 import numpy as np
 import pandas as pd
+from dask.dataframe.dask_expr._expr import MapPartitions
 from dask.delayed import Delayed
 from dask.highlevelgraph import HighLevelGraph
 from dask.task_spec import DataNode, GraphNode, Task, TaskRef
@@ -276,6 +277,12 @@ def share_source(frames: Sequence[Any]) -> bool:
     return bool(are_co_aligned(*(frame.expr for frame in frames)))
 
 
+def has_ever_had(frame: Any, column: str) -> bool:
+    """Whether a ``map_partitions`` on the way to a frame has given it this column."""
+    steps = frame.expr.find_operations(MapPartitions)
+    return any(column in getattr(step._meta, "columns", ()) for step in steps)
+
+
 def have_same_rows(frames: Sequence[Any]) -> bool:
     """Whether frames from `freeze_partitions` have the same rows even if computed separately.
 
@@ -448,6 +455,20 @@ def guard_assignments(frame: Any) -> Any:
     Series and further assignments. ``persist`` renews it after any steps within partitions.
     """
     return new_collection(_AssignmentGuard(frame.expr))
+
+
+class Features(_AssignmentGuard):
+    """Marks a frame as a transformer's output, and holds what its fit found out about the rows.
+
+    Any change to the frame gives it another expression, so this cannot go stale.
+    """
+
+    _parameters = ["frame", "lengths", "dataset"]  # noqa: RUF012 - as in Dask
+
+
+def mark_features(frame: Any, lengths: tuple[int, ...] | None, dataset: object = None) -> Any:
+    """Like `guard_assignments`, and record the partitions' lengths and the rows' dataset."""
+    return new_collection(Features(frame.expr, lengths, dataset))
 
 
 def _has_guard(frame: FrameBase) -> bool:

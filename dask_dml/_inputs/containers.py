@@ -48,11 +48,13 @@ from dask_dml._partitions.conversion import (
 from dask_dml._partitions.dask_arrays import (
     WRAPPER_ADVICE,
     align_row_chunks,
+    has_origin,
     is_federated,
     join_chunks,
     map_row_blocks,
     refuse_extra_dimensions,
     with_known_chunks,
+    with_origin,
     with_whole_samples,
 )
 from dask_dml._partitions.dask_frames import (
@@ -60,6 +62,7 @@ from dask_dml._partitions.dask_frames import (
     check_partition_sizes,
     delayed_partitions,
     freeze_frames,
+    get_dataset,
     is_dask_frame,
     is_of_frame,
     map_frame,
@@ -180,7 +183,7 @@ class RowFunction:
             return self.apply.map(X, self.dtype, self.row_shape)
         return map_row_blocks(self.apply, with_whole_samples(X), self.dtype, self.row_shape)
 
-    def map_frame(self, X: dd.DataFrame | EncodedRows) -> EncodedRows:
+    def map_frame(self, X: dd.DataFrame | EncodedRows) -> da.Array:
         """Apply the function lazily to each partition, so that the result keeps their index."""
         if self.name_features is None and is_of_frame(X) and is_called_by_calibration():
             # It would fail on predictions of unknown length, with an error that names no remedy.
@@ -339,6 +342,10 @@ class Lazy(_Container[Values]):
 
     is_lazy: Literal[True] = True
 
+    def __init__(self, values: Values) -> None:
+        super().__init__(values)
+        self.origin = get_dataset(values)
+
     @property
     def dtype(self) -> np.dtype[np.floating[Any]]:
         """The float type of the features: float32 for float32 input, and otherwise float64."""
@@ -351,7 +358,10 @@ class Lazy(_Container[Values]):
 
     def map(self, function: RowFunction) -> Any:
         """Apply a function to the numeric features of whole rows; see `Rows.map`."""
-        return function.map_array(self.features(function.estimator))
+        mapped = function.map_array(self.features(function.estimator))
+        if function.name_features is None or not (function.row_shape and has_origin(self.values)):
+            return mapped
+        return with_origin(mapped, function.name_features(), self.origin)
 
     def map_raw(self, function: Callable[[Any], Any], empty: NDArray[Any]) -> Any:
         """Apply a function to blocks or partitions as they are; ``empty`` is like its result."""
@@ -464,10 +474,6 @@ class LazyTable(Lazy["dd.DataFrame"]):
 
 class LazyCodes(Lazy[EncodedRows]):
     """A Dask array that is computed from the partitions of a frame, such as by an encoder."""
-
-    def __init__(self, values: EncodedRows) -> None:
-        super().__init__(values)
-        self.origin = values.dataset
 
     def map(self, function: RowFunction) -> Any:
         fits_in_frame = len(function.row_shape) < 2 and not self.values.is_persisted

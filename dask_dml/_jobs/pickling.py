@@ -28,15 +28,13 @@ from distributed import Client, Future, futures_of
 from dask_dml._engine.checkpoint import RecordStore
 from dask_dml._engine.job_context import ignore_event
 from dask_dml._engine.loop import Callback
-from dask_dml._partitions.dask_arrays import LazyRows
+from dask_dml._partitions.dask_arrays import LazyRows, has_origin
 from dask_dml._partitions.dask_frames import EncodedRows, is_dask_frame
 from dask_dml._partitions.parties.access import packing_for_any_worker
 from dask_dml._utils.packing import SafeImportUnpickler
 from dask_dml._utils.serialization import from_bytes, to_bytes
 
 RANDOM_STATE_KEY = "random-state"
-# The attributes in which this package keeps what it knows about a dask frame.
-_FRAME_NOTES = ("_lengths", "_transformed")
 
 
 class PickledCall(NamedTuple):
@@ -83,13 +81,9 @@ class _Pickler(cloudpickle.Pickler):
         if isinstance(value, EncodedRows) and value.is_rebuildable:
             # The task graph is left out, because it may hold all partitions of an in-memory frame.
             return _reduce(EncodedRows.of_frame, (value.encoding,), dict(vars(value)))
-        if isinstance(value, LazyRows):
+        if isinstance(value, LazyRows) or has_origin(value):
             parts = type(value), value.dask, value.name, value.chunks, value._meta
             return _reduce(_rebuild_array, parts, dict(vars(value)))
-        if is_dask_frame(value):
-            notes = {name: vars(value)[name] for name in _FRAME_NOTES if name in vars(value)}
-            rebuild, arguments = value.__reduce__()
-            return _reduce(rebuild, arguments, notes)
         return super().reducer_override(value)
 
 

@@ -21,7 +21,6 @@ from dask_dml._partitions.chunking import BLOCK_BYTES, split_rows
 from dask_dml._partitions.compute import REDUCTION_FAN_IN, TaskGraph, reduce_in_tree
 from dask_dml._partitions.conversion import check_finite
 from dask_dml._partitions.dask_arrays import (
-    LazyRows,
     has_column_chunks,
     known_lengths,
     map_row_blocks,
@@ -147,7 +146,7 @@ class ColumnSum:
             key: Key = (name, i, *column_index)
             sums.tasks[key] = Task(key, self.finish, total)
         graph = HighLevelGraph.from_collections(name, sums.tasks, sums.sources)
-        return LazyRows(graph, name, (row_chunks, *column_chunks), dtype=dtype)
+        return da.Array(graph, name, (row_chunks, *column_chunks), dtype=dtype)
 
     def _choose_fan_in(self, n_rows: float) -> int:
         """Return how many contributions one task adds up. ``n_rows`` is NaN if it is unknown."""

@@ -14,7 +14,7 @@ from typing import Any, cast
 import dask.array as da
 import numpy as np
 import scipy.sparse
-from dask.base import is_dask_collection, tokenize
+from dask.base import is_dask_collection
 from dask.delayed import Delayed, delayed
 from numpy.typing import NDArray
 
@@ -27,8 +27,11 @@ from dask_dml._partitions.dask_arrays import (
     align_row_chunks,
     as_chunked_array,
     delayed_chunks,
+    get_origin,
+    has_origin,
     is_federated,
     ravel_column,
+    with_origin,
 )
 from dask_dml._partitions.dask_frames import (
     DaskFrame,
@@ -67,7 +70,6 @@ def unwrap_array(values: Any, argument: str) -> Any:
     - Zarr, HDF5 and other chunked arrays become dask arrays aligned with their chunks.
     - Masked values become missing values.
     - polars data, PyArrow data and dicts become pandas data.
-    - A dask DataFrame from `EncodedRows.to_frame` is replaced by the array it was made from.
 
     Everything else is returned unchanged. For inputs that the user must convert first, a DataError
     explains how.
@@ -85,12 +87,10 @@ def unwrap_array(values: Any, argument: str) -> Any:
         return widen_and_fill(values)
     # Dask could run a further task of federated data on another party's worker.
     if type(values) in (da.Array, LazyRows) and not is_federated(values):
-        return fill_masked_chunks(values, argument)
+        filled = fill_masked_chunks(values, argument)
+        return with_origin(filled, *get_origin(values)) if has_origin(values) else filled
     if is_dask_frame(values):
-        # A frame made by `EncodedRows.to_frame` remembers its source array. That array is valid
-        # only if neither has been modified in place since, which changes a frame's token.
-        token, source_array = vars(values).get("_transformed", ("", None))
-        return source_array if token == tokenize(values) and source_array.is_rebuildable else values
+        return values
     if isinstance(values, EncodedRows) and values.name != values.encoded_name:
         # The array was modified in place, so it can no longer be rebuilt from its source DataFrame.
         modified = LazyRows(values.dask, values.name, values.chunks, meta=values._meta)

@@ -309,7 +309,9 @@ def map_row_blocks(
         dtype=dtype,
         meta=np.empty((0,) * len(output_axes), dtype=dtype),
     )
-    return LazyRows(mapped.dask, mapped.name, mapped.chunks, meta=mapped._meta)
+    if isinstance(X, LazyRows) and known_lengths(X) is None:
+        return LazyRows(mapped.dask, mapped.name, mapped.chunks, meta=mapped._meta)
+    return mapped
 
 
 def _apply_to_single_block(
@@ -318,6 +320,30 @@ def _apply_to_single_block(
     while isinstance(block, list):  # Dask nests the block in one list for each axis but the first.
         (block,) = block
     return function(block, *others)
+
+
+def with_origin(array: da.Array, columns: Any, dataset: object) -> da.Array:
+    """Return a plain dask array that has ``columns`` and ``dataset`` as attributes, if it has any.
+
+    A pipeline hands its next step nothing but this array, and that step needs the names of the
+    features and the dataset's target. Assigning to the array's values changes neither.
+    """
+    plain = da.Array(array.dask, array.name, array.chunks, meta=array._meta)
+    if any(isinstance(name, str) for name in columns[:1]):
+        vars(plain)["columns"] = columns
+    if dataset is not None:
+        vars(plain)["dataset"] = dataset
+    return plain
+
+
+def get_origin(array: da.Array) -> tuple[Any, Any]:
+    """Return the arguments of `with_origin`, which are ``(), None`` for any other array."""
+    return vars(array).get("columns", ()), vars(array).get("dataset")
+
+
+def has_origin(values: object) -> bool:
+    """Whether `with_origin` has given the values names or a dataset."""
+    return type(values) is da.Array and not vars(values).keys().isdisjoint(("columns", "dataset"))
 
 
 def known_lengths(rows: object) -> tuple[int, ...] | None:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
 
 import dask.array as da
 import numpy as np
@@ -25,7 +25,13 @@ from dask_dml._numerics.matrix.categorical import CodedMatrix
 from dask_dml._numerics.matrix.operations import as_dense, empty_csr, is_csr
 from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.compute import compute, compute_tasks, snapshot_function
-from dask_dml._partitions.dask_arrays import LazyRows, known_lengths, with_whole_samples
+from dask_dml._partitions.dask_arrays import (
+    LazyRows,
+    get_origin,
+    known_lengths,
+    with_origin,
+    with_whole_samples,
+)
 from dask_dml._partitions.values.dtypes import (
     check_numeric,
     float_type,
@@ -41,6 +47,8 @@ if TYPE_CHECKING:
     import pandas as pd
 
 DaskFrame: TypeAlias = "dd.DataFrame | dd.Series"
+# What the user gave. Bags count as files, since they have partitions but no index.
+GivenAs: TypeAlias = Literal["frame", "files", "array"]
 
 
 def is_dask_frame(values: object) -> bool:
@@ -90,10 +98,10 @@ def map_partitions(
 ) -> Any:
     """Apply a function to each partition of a dask DataFrame, and record the partition lengths.
 
-    The lengths are stored on the result, so that `lazy_arrays` can later build arrays with known
-    chunk sizes. ``lengths`` defaults to any lengths that were stored on ``frame`` in the same way.
+    They spare a later step the pass that counts the rows. ``lengths`` defaults to those of
+    ``frame``; see `get_lengths`.
     """
-    from dask_dml._compat.dask import guard_assignments
+    from dask_dml._compat.dask import guard_assignments, mark_features
 
     check_partition_sizes(frame)
     meta = function(frame._meta)
@@ -106,10 +114,8 @@ def map_partitions(
         )
     else:
         mapped = frame.map_partitions(sendable, meta=meta)
-    mapped = guard_assignments(mapped)
-    # The token reveals later whether the frame was modified in place.
-    mapped._lengths = (tokenize(mapped), lengths or _get_stored_lengths(frame))
-    return mapped
+    lengths = lengths or get_lengths(frame)
+    return guard_assignments(mapped) if lengths is None else mark_features(mapped, lengths)
 
 
 def convert_partition(part: Any, converter: Callable[[Any], Any]) -> Any:
@@ -133,11 +139,30 @@ def map_paired_partitions(function: Callable[[Any, Any], Any], frame: Any, other
     return first.map_partitions(function, second, meta=meta, align_dataframes=False)
 
 
-def _get_stored_lengths(frame: DaskFrame) -> tuple[int, ...] | None:
-    """Return the partition lengths that `map_partitions` stored on a frame, if any."""
-    token, lengths = vars(frame).get("_lengths", ("", None))
-    # The stored lengths are stale if the frame was modified in place, which changes its token.
-    return lengths if token == tokenize(frame) else None
+def is_transformed(X: Any) -> bool:
+    """Whether X is a dask frame that a fitted transformer has returned, and is unchanged since."""
+    if not is_dask_frame(X):
+        return False
+    from dask_dml._compat.dask import Features
+
+    return isinstance(X.expr, Features)
+
+
+def get_lengths(frame: DaskFrame) -> tuple[int, ...] | None:
+    """Return the partition lengths of a transformer's output, if its fit has counted them."""
+    return frame.expr.operand("lengths") if is_transformed(frame) else None
+
+
+def get_dataset(X: Any) -> BaseDataset | None:
+    """Return the dataset from which a transformer has computed X, if any."""
+    dataset: BaseDataset | None = None
+    if isinstance(X, EncodedRows):
+        dataset = X.encoding.dataset
+    elif type(X) is da.Array:
+        _, dataset = get_origin(X)
+    elif is_transformed(X):
+        dataset = X.expr.operand("dataset")
+    return dataset
 
 
 @dataclass(frozen=True, eq=False)
@@ -150,14 +175,11 @@ class FrameEncoding:
     - ``row_nbytes``: the size in bytes of one converted row. It is less than that of a dense row
       if, for example, one-hot features are stored as category codes.
     - ``lengths``: the number of rows in each partition, if known.
-    - ``surrogate``: a summary or small sample that stands in for the data, so that a later
-      transformer can be fitted without reading the frame; see
-      `dask_dml._tables.encoding.surrogate`.
     - ``dataset``: the dataset that these rows come from, if any.
     - ``has_codes``: whether the blocks are `CategoricalBlock` objects, which hold category codes.
+    - ``is_one_hot``: whether they are the output of `OneHotEncoder`, which may be very wide.
     - ``meta``: an empty example of a block, or None if the blocks are dense matrices.
-    - ``is_of_frame``: True if the user passed a dask DataFrame, and False if we built ``frame``
-      from the user's array or files.
+    - ``given_as``: what the user passed. Unless that is a frame, we built ``frame`` from it.
     """
 
     frame: Any
@@ -166,37 +188,24 @@ class FrameEncoding:
     dtype: Any
     row_nbytes: float
     lengths: tuple[int, ...] | None = None
-    surrogate: Any = None
     dataset: BaseDataset | None = None
     has_codes: bool = False
+    is_one_hot: bool = False
     meta: Any = None
-    is_of_frame: bool = True
+    given_as: GivenAs = "frame"
 
     def __post_init__(self) -> None:
         # The user's frame may later be changed in place, as by `frame["a"] = ...`.
-        own = self.frame.copy()
-        vars(own).update(vars(self.frame))
-        object.__setattr__(self, "frame", own)
+        object.__setattr__(self, "frame", self.frame.copy())
 
     @property
     def is_raw(self) -> bool:
         """Whether the partitions are still untransformed."""
         return self.converter is unchanged
 
-    @property
-    def source(self) -> Any:
-        """An empty DataFrame with the columns and dtypes that the converted partitions have."""
-        if self.is_raw:
-            return self.frame._meta
-        import pandas as pd
-
-        return pd.DataFrame(np.empty((0, len(self.columns)), self.dtype), columns=self.columns)
-
 
 def get_meta(table: Any) -> Any:
     """Return an empty pandas table with the dtypes of a lazy one, and any other value as it is."""
-    if isinstance(table, FrameEncoding):
-        return table.source
     return table._meta if is_dask_frame(table) else table
 
 
@@ -217,9 +226,6 @@ class EncodedRows(LazyRows):
     encoding: FrameEncoding
     encoded_name: str
     is_persisted: bool = False
-    # The same rows as a dask DataFrame that preserves integer dtypes. It is set only if some
-    # columns are integers.
-    typed_frame: Any = None
 
     @classmethod
     def of_frame(cls, encoding: FrameEncoding) -> EncodedRows:
@@ -238,10 +244,13 @@ class EncodedRows(LazyRows):
         """Names of the features."""
         return self.encoding.columns
 
-    @property
-    def dataset(self) -> BaseDataset | None:
-        """The dataset that these rows come from, if any."""
-        return self.encoding.dataset
+    def as_result_of(self, given_as: GivenAs) -> da.Array:
+        """Record what the user gave. Dense results for an array become a plain dask array."""
+        encoding = self.encoding
+        if given_as == "array" and isinstance(self._meta, np.ndarray):
+            return with_origin(self, encoding.columns, encoding.dataset)
+        self.encoding = replace(encoding, given_as=given_as)
+        return self
 
     @property
     def is_rebuildable(self) -> bool:
@@ -272,7 +281,7 @@ class EncodedRows(LazyRows):
         columns : sequence, optional
             Column names. The default is the feature names, or 0, 1, ... for probabilities.
         """
-        from dask_dml._compat.dask import guard_assignments
+        from dask_dml._compat.dask import mark_features
 
         if not self.is_rebuildable:
             raise DataError(
@@ -282,17 +291,9 @@ class EncodedRows(LazyRows):
         frame = self.encoding.frame
         columns = list(self.columns if columns is None else columns)
         meta = as_frame(frame._meta, lambda part: np.empty((0, len(columns)), self.dtype), columns)
-        if self.typed_frame is None:
-            converter = as_partition_argument(self.encoding.converter)
-            result = frame.map_partitions(as_frame, converter, columns, meta=meta)
-        else:  # The rows already exist as a DataFrame, which keeps their integer dtypes.
-            result = self.typed_frame.copy()
-            result.columns = columns
-        result = guard_assignments(result)
-        if self.ndim == 2:
-            # Remember this array, so that `unwrap_array` can recover it from the DataFrame.
-            result._transformed = (tokenize(result), self)
-        return result
+        converter = as_partition_argument(self.encoding.converter)
+        result = frame.map_partitions(as_frame, converter, columns, meta=meta)
+        return mark_features(result, self.encoding.lengths, self.encoding.dataset)
 
     def __dask_postpersist__(self) -> tuple[Callable[..., EncodedRows], tuple[object, ...]]:
         """Return a function that rebuilds an `EncodedRows` from the persisted blocks."""
@@ -316,7 +317,7 @@ def as_frame(part: pd.DataFrame, converter: Callable[[Any], Any], columns: Any) 
     import pandas as pd
 
     rows = np.asarray(as_dense(converter(part)))
-    return pd.DataFrame(rows, part.index, columns)
+    return pd.DataFrame(rows, part.index, columns, copy=False)
 
 
 def as_predictions(rows: Any, model: object = None) -> Any:
@@ -356,14 +357,21 @@ def has_partitions(X: object) -> bool:
     return is_dask_frame(X) or (isinstance(X, EncodedRows) and not X.is_persisted)
 
 
+def get_given_as(X: object) -> GivenAs:
+    """Return what the user gave, for lazy rows or the output of a transformer."""
+    if isinstance(X, EncodedRows):
+        return X.encoding.given_as
+    if is_dask_frame(X):
+        return "frame"
+    return "array" if hasattr(X, "chunks") else "files"
+
+
 def is_of_frame(X: Any) -> bool:
     """Whether X is a dask frame that the user passed, or the result of transforming one."""
-    return is_dask_frame(X) or (has_partitions(X) and X.encoding.is_of_frame)
+    return has_partitions(X) and get_given_as(X) == "frame"
 
 
-def map_frame(
-    function: Callable[[Any], Any], X: Any, dtype: DTypeLike, columns: Any
-) -> EncodedRows:
+def map_frame(function: Callable[[Any], Any], X: Any, dtype: DTypeLike, columns: Any) -> da.Array:
     """Apply a function lazily to the numeric block of each partition of X.
 
     X must be a dask frame or be computed from one; see `has_partitions`. Unlike the result of
@@ -379,11 +387,10 @@ def map_frame(
         dtype=np.dtype(dtype),
         row_nbytes=np.dtype(dtype).itemsize * len(names),
         lengths=parts.lengths,
-        dataset=X.dataset if isinstance(X, EncodedRows) else None,
+        dataset=get_dataset(X),
         meta=np.empty(0, dtype) if columns is None else None,
-        is_of_frame=is_of_frame(X),
     )
-    return EncodedRows.of_frame(encoding)
+    return EncodedRows.of_frame(encoding).as_result_of(get_given_as(X))
 
 
 def compose_converters(first: Any, second: Any) -> Any:
@@ -453,7 +460,7 @@ def partitions_of(frame: Any, name: str) -> FramePartitions:
     sparse = is_sparse(dtypes)
     meta = empty_csr(len(dtypes), dtype) if sparse else np.empty((0, len(dtypes)), dtype)
     converter = partial(frame_block, dtype=dtype, is_sparse=sparse)
-    return FramePartitions(frame, converter, meta, _get_stored_lengths(frame))
+    return FramePartitions(frame, converter, meta, get_lengths(frame))
 
 
 def arrays_from_partitions(given: dict[str, FramePartitions]) -> dict[str, da.Array]:
@@ -501,7 +508,7 @@ def _group_by_partitioning(given: dict[str, FramePartitions]) -> list[dict[str, 
     return list(groups.values())
 
 
-def _get_lengths(group: dict[str, FramePartitions]) -> tuple[int, ...] | None:
+def _get_common_lengths(group: dict[str, FramePartitions]) -> tuple[int, ...] | None:
     """Return the partition lengths of a group of frames, if any of them knows them."""
     return next((parts.lengths for parts in group.values() if parts.lengths), None)
 
@@ -521,7 +528,7 @@ def _convert_together(group: dict[str, FramePartitions]) -> DaskFrame:
         *frames,
         converters=converters,
         # Lengths that one frame knows are used for all, so the tasks must check that they agree.
-        names=None if _get_lengths(group) is None else list(group),
+        names=None if _get_common_lengths(group) is None else list(group),
         align_dataframes=False,
         enforce_metadata=False,
         meta=UNUSED_META,
@@ -537,7 +544,7 @@ def _split_into_arrays(
     ``keys`` names one task per partition, whose result is a list with a block for each frame.
     ``tasks`` is their graph, which all arrays share under the name ``layer``.
     """
-    lengths: tuple[float, ...] | None = _get_lengths(group)
+    lengths: tuple[float, ...] | None = _get_common_lengths(group)
     if lengths is None or len(lengths) != len(keys):
         lengths = (np.nan,) * len(keys)
     prefix, _ = keys[0]

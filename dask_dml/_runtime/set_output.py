@@ -7,7 +7,6 @@ is lazy if the input is.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from functools import wraps
 from typing import Any
 
@@ -22,7 +21,15 @@ from dask_dml._compat.stdlib import ordering_catchers
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
 from dask_dml._numerics.matrix.operations import as_dense
 from dask_dml._partitions.conversion import is_any_frame, is_frame
-from dask_dml._partitions.dask_frames import EncodedRows, is_dask_frame, is_of_frame
+from dask_dml._partitions.dask_arrays import (
+    known_lengths,
+)
+from dask_dml._partitions.dask_frames import (
+    EncodedRows,
+    get_dataset,
+    get_given_as,
+    is_dask_frame,
+)
 from dask_dml._partitions.values.dtypes import as_pandas
 from dask_dml._storage.parties.federated_dataset import TransformedRows
 from dask_dml._utils.objects import get_library
@@ -59,7 +66,10 @@ def _wrap_output(method: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(method)
     @ordering_catchers
     def call(self: RowTransformer, X: object, *args: object, **options: object) -> Any:
-        return in_container(method(self, X, *args, **options), X, self)
+        output = method(self, X, *args, **options)
+        if isinstance(output, EncodedRows):
+            output = output.as_result_of(get_given_as(X))
+        return in_container(output, X, self)
 
     return call
 
@@ -83,9 +93,6 @@ def in_container(output: Any, X: Any, transformer: TransformerMixin) -> Any:
         return output
     if is_frame(output) and is_frame(X) and not is_frame_requested:
         return output
-    if isinstance(output, EncodedRows) and X is not None:
-        # Record whether later steps should treat these lazy rows as a Dask DataFrame.
-        output.encoding = replace(output.encoding, is_of_frame=is_of_frame(X) or is_frame_requested)
     if is_frame_requested:
         return _to_frame(output, X, library, transformer.get_feature_names_out())
     if _is_sparse(output) or getattr(transformer, "sparse_output", False) is True:
@@ -135,7 +142,10 @@ def _to_frame(output: Any, X: Any, library: str, names: Any) -> Any:
     if isinstance(output, da.Array):
         import dask.dataframe as dd
 
-        return dd.from_dask_array(output, columns=names)
+        from dask_dml._compat.dask import keep_objects, mark_features
+
+        frame = keep_objects(dd.from_dask_array(output, columns=names))
+        return mark_features(frame, known_lengths(output), get_dataset(output))
     rows: Any = output
     if not is_frame(output):
         rows = np.asarray(as_dense(output))

@@ -1,40 +1,34 @@
 """Input handling for text documents, and lazy encoding of documents into blocks of features.
 
-Documents in a Dask collection ("lazy" documents) are wrapped in a `FrameEncoding`, which pairs a
-Dask DataFrame with a function to apply to each partition. That function is sent to the workers only
-once, since it may hold a vocabulary of millions of words.
+Documents in a Dask collection ("lazy" documents) become a `FrameInput` with one column.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import replace
 from functools import partial
 from operator import call
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import cloudpickle
 import dask.array as da
-import numpy as np
 import pandas as pd
 from dask.delayed import Delayed, delayed
 
-from dask_dml._numerics.matrix.operations import max_row_nbytes
+from dask_dml._inputs.rows import Rows
+from dask_dml._numerics.matrix.operations import BlockMatrix
 from dask_dml._partitions.conversion import unwrap_array
 from dask_dml._partitions.dask_arrays import known_lengths, with_whole_samples
 from dask_dml._partitions.dask_frames import (
     EncodedRows,
-    FrameEncoding,
+    GivenAs,
     compose_converters,
     is_dask_frame,
-    unchanged,
 )
 from dask_dml._partitions.values.dtypes import is_missing_value, value_type
+from dask_dml._runtime.transformer_input import FrameInput, LazyInput, MemoryInput
 from dask_dml._utils.packing import unpickle
 from dask_dml.errors import DataError
-
-if TYPE_CHECKING:
-    import dask.dataframe as dd
 
 Converter = Callable[[Any], Any]
 DocumentTypes = type | tuple[type, ...]
@@ -42,51 +36,47 @@ DocumentTypes = type | tuple[type, ...]
 _ADVICE = "choose a column with text, or convert this one with astype(str)"
 
 
-def open_documents(X: Any, kinds: DocumentTypes = (str, bytes)) -> FrameEncoding | list[Any]:
-    """Return Dask input as a one-column `FrameEncoding`, and in-memory input as a list.
+def open_documents(X: Any, kinds: DocumentTypes = (str, bytes)) -> FrameInput | MemoryInput:
+    """Return Dask input as a one-column table, and in-memory input as a list.
 
     ``kinds`` are the accepted types of a document. Raises DataError for a single string, for
     several columns, and for values that are not text.
     """
-    if isinstance(X, FrameEncoding):
+    if isinstance(X, FrameInput):
         return X
     if isinstance(X, str):
         raise DataError(
             "Iterable over raw text documents expected, string object received: give a list, [X]"
         )
     if type(X).__module__.startswith("dask.bag"):
-        return _open_parts(X.to_delayed(), lengths=None)
+        return _open_parts(X.to_delayed(), "files", lengths=None)
 
     # With a custom analyzer, a list may hold dicts as documents; do not read them as table rows.
     if kinds is object and isinstance(X, list | tuple):
-        return read_documents(X, kinds)
+        return MemoryInput(read_documents(X, kinds))
     X = unwrap_array(X, "X")
     if isinstance(X, EncodedRows) and not X.is_persisted:  # e.g. the output of an imputer
-        X = X.to_frame(list(X.columns))
+        X = X.to_frame()
     X = _take_column(X)
 
     if isinstance(X, da.Array):
-        return _open_parts(X.to_delayed().tolist(), known_lengths(X))
+        return _open_parts(X.to_delayed().tolist(), "array", known_lengths(X))
     if not is_dask_frame(X):
-        return read_documents(X, kinds)
+        return MemoryInput(read_documents(X, kinds))
     dtype = value_type(X.dtype)
     if dtype.kind in "biufcmM" and kinds is not object:
         raise DataError(f"{_name(X)} has {dtype} values, where text is needed: {_ADVICE}")
-    return _open_series(X)
+    return FrameInput(X.to_frame())
 
 
-def _open_series(documents: dd.Series) -> FrameEncoding:
-    frame = documents.to_frame()
-    return FrameEncoding(frame, unchanged, frame.columns, dtype=np.dtype(object), row_nbytes=np.nan)
-
-
-def _open_parts(parts: Iterable[Delayed], lengths: tuple[int, ...] | None) -> FrameEncoding:
+def _open_parts(
+    parts: Iterable[Delayed], given_as: GivenAs, lengths: tuple[int, ...] | None
+) -> FrameInput:
     """Open the partitions of a Dask Bag, or the chunks of an array."""
     from dask_dml._compat.dask import join_partitions
 
     frames = [delayed(_as_frame, pure=True)(part) for part in parts]
-    documents = join_partitions(frames, meta=_as_frame([]))[0]
-    return replace(_open_series(documents), lengths=lengths, is_of_frame=False)
+    return FrameInput(join_partitions(frames, meta=_as_frame([])), given_as, lengths=lengths)
 
 
 def _name(column: object) -> str:
@@ -108,7 +98,7 @@ def _take_column(X: Any) -> Any:
         raise DataError(
             f"Expected a 1-dimensional array of text, got {actual}: give one column{example}"
         )
-    return X[X.columns[0]] if hasattr(X, "columns") else X[:, 0]
+    return X[X.columns[0]] if hasattr(X, "iloc") else X[:, 0]
 
 
 def _as_frame(documents: Iterable[object]) -> pd.DataFrame:
@@ -131,35 +121,33 @@ def read_documents(values: Any, kinds: DocumentTypes = (str, bytes)) -> list[Any
     return documents
 
 
-def encode_blocks(rows: FrameEncoding | da.Array, converter: Converter, empty: Any) -> Any:
-    """Lazily apply ``converter`` to each block of ``rows``.
+def encode_documents(documents: LazyInput, converter: Converter, empty: BlockMatrix) -> da.Array:
+    """Lazily apply ``converter`` to each partition.
 
     ``empty`` is an output block with zero rows. It defines the output's type and number of columns,
     and is the result for any block without rows.
     """
-    step: Any = partial(_encode_block, converter, empty)
-    is_sparse = not isinstance(empty, np.ndarray)
-    if is_sparse:
-        # A converter with sparse output may hold a large vocabulary. Make it the result of a task
-        # that all blocks depend on, so that the graph contains it only once.
-        step = delayed(unpickle, pure=True)(cloudpickle.dumps(step))
-    if isinstance(rows, da.Array):
-        chunks = rows.chunks[0], (empty.shape[1],)
-        blocks = with_whole_samples(rows)
-        return da.map_blocks(call, step, blocks, dtype=empty.dtype, chunks=chunks, meta=empty)
-    if not rows.is_raw:
-        step = compose_converters(rows.converter, step)
-    encoding = FrameEncoding(
-        frame=rows.frame,
-        converter=step,
-        columns=pd.RangeIndex(empty.shape[1]),
-        dtype=empty.dtype,
-        row_nbytes=max_row_nbytes(empty),
-        lengths=rows.lengths,
-        meta=empty if is_sparse else None,
-        is_of_frame=rows.is_of_frame,
-    )
-    return EncodedRows.of_frame(encoding)
+    return documents.map(_share(converter, empty), empty, pd.RangeIndex(empty.shape[1]))
+
+
+def encode_counts(rows: Rows, converter: Converter, empty: BlockMatrix) -> Any:
+    """Like `encode_documents`, for the blocks of a lazy matrix."""
+    step = _share(converter, empty)
+    if isinstance(rows.X, EncodedRows) and not rows.X.is_persisted:
+        # A vectorizer's lazy output is weighted in the same task that computes it.
+        counts = rows.X.encoding
+        table = FrameInput(counts.frame, counts.given_as, lengths=counts.lengths)
+        weigh = compose_converters(counts.converter, step)
+        return table.map(weigh, empty, pd.RangeIndex(empty.shape[1]))
+    blocks = with_whole_samples(rows.features())
+    chunks = blocks.chunks[0], (empty.shape[1],)
+    return da.map_blocks(call, step, blocks, dtype=empty.dtype, chunks=chunks, meta=empty)
+
+
+def _share(converter: Converter, empty: BlockMatrix) -> Any:
+    """Make a converter, which may hold a large vocabulary, a task that all blocks depend on."""
+    step = partial(_encode_block, converter, empty)
+    return delayed(unpickle, pure=True)(cloudpickle.dumps(step))
 
 
 def _encode_block(converter: Converter, empty: Any, block: Any) -> Any:

@@ -23,9 +23,9 @@ from sklearn.base import BaseEstimator, ClassNamePrefixFeaturesOutMixin, Transfo
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._compat.sklearn import enable_set_output
-from dask_dml._partitions.dask_frames import FrameEncoding
 from dask_dml._runtime.persistence import SavedWhole
 from dask_dml._runtime.set_output import in_container
+from dask_dml._runtime.transformer_input import LazyInput
 from dask_dml._utils.batches import iter_batches
 from dask_dml._utils.param_validation import (
     Count,
@@ -35,7 +35,7 @@ from dask_dml._utils.param_validation import (
 )
 from dask_dml._utils.resources import n_cores
 from dask_dml.errors import ModelError
-from dask_dml.feature_extraction._documents import encode_blocks, open_documents, read_documents
+from dask_dml.feature_extraction._documents import encode_documents, open_documents, read_documents
 
 Vectors = NDArray[np.float32]
 
@@ -138,14 +138,16 @@ class TextEmbedder(  # type: ignore[call-arg]
             input gives an array.
         """
         check_is_fitted(self)
-        documents = open_documents(X)
-        if isinstance(documents, FrameEncoding):
-            empty = np.empty((0, self._n_features_out), np.float32)
-            embeddings: Any = encode_blocks(documents, self._embed_partition, empty)
-        else:
-            embeddings = self._load().embed(documents, n_cores())
+        embeddings = open_documents(X).transform(self)
         is_table = len(getattr(X, "shape", ())) == 2
         return in_container(embeddings, X if is_table else None, self)
+
+    def _transform_in_memory(self, documents: Sequence[str | bytes]) -> Vectors:
+        return self._load().embed(documents, n_cores())
+
+    def _transform_table(self, documents: LazyInput) -> Any:
+        empty = np.empty((0, self._n_features_out), np.float32)
+        return encode_documents(documents, self._embed_partition, empty)
 
     def _load(self) -> EmbeddingModel:
         with _loading:  # The lock stops a worker's threads from each loading the model.

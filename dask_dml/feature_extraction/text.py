@@ -7,7 +7,6 @@ partition at a time, and its terms are counted and looked up in arrays; see `_te
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from copy import copy
 from dataclasses import replace
 from functools import partial
@@ -38,18 +37,19 @@ from dask_dml._partitions.dask_arrays import (
     refuse_extra_dimensions,
     with_whole_samples,
 )
-from dask_dml._partitions.dask_frames import EncodedRows, FrameEncoding
 from dask_dml._partitions.values.distinct_values import CodeLookup
 from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
 from dask_dml._runtime.persistence import SavedWhole
 from dask_dml._runtime.supervision import supervised
-from dask_dml._tables.encoding.summarize import Summarizer, sum_partitions
+from dask_dml._runtime.transformer_input import FrameInput
+from dask_dml._tables.encoding.summarize import Summarizer
 from dask_dml._utils.dask_ml_names import refuse_dask_ml_name
 from dask_dml._utils.objects import index_by_value
 from dask_dml.errors import DataError
 from dask_dml.feature_extraction._documents import (
     DocumentTypes,
-    encode_blocks,
+    encode_counts,
+    encode_documents,
     open_documents,
     read_documents,
 )
@@ -90,19 +90,12 @@ class _Vectorizer(FitsNearWorkers, SavedWhole, BaseEstimator):
         DataError
             If the values are not text, or if the vocabulary is empty.
         """
-        documents = open_documents(raw_documents, self._kinds)
-        if isinstance(documents, FrameEncoding):
-            self._learn(documents)
-        else:
-            super().fit(documents, y)
+        open_documents(raw_documents, self._kinds).fit(self, y)
         return self
 
     def fit_transform(self, raw_documents: Any, y: object = None) -> Any:
         """Learn the vocabulary and return the document-term matrix; see `fit` and `transform`."""
-        documents = open_documents(raw_documents, self._kinds)
-        if isinstance(documents, FrameEncoding):
-            return self._encode(self._learn(documents))
-        return super().fit_transform(documents, y)
+        return open_documents(raw_documents, self._kinds).fit_transform(self, y)
 
     def transform(self, raw_documents: Any) -> Any:
         """Return the document-term matrix.
@@ -113,10 +106,19 @@ class _Vectorizer(FitsNearWorkers, SavedWhole, BaseEstimator):
             Lazy documents give a Dask array of CSR blocks, which all estimators of this package
             accept.
         """
-        documents = open_documents(raw_documents, self._kinds)
-        if isinstance(documents, FrameEncoding):
-            return self._encode(documents)
+        return open_documents(raw_documents, self._kinds).transform(self)
+
+    def _fit_in_memory(self, documents: list[Any], y: object) -> None:
+        super().fit(documents, y)
+
+    def _fit_transform_in_memory(self, documents: list[Any], y: object) -> Any:
+        return super().fit_transform(documents, y)
+
+    def _transform_in_memory(self, documents: list[Any]) -> Any:
         return super().transform(documents)
+
+    def _fit_transform_table(self, documents: FrameInput, y: object) -> Any:
+        return self._transform_table(self._fit_table(documents, y))
 
     @property
     def _kinds(self) -> DocumentTypes:
@@ -128,7 +130,7 @@ class _Vectorizer(FitsNearWorkers, SavedWhole, BaseEstimator):
         has_callable = self.preprocessor or self.tokenizer or callable(self.analyzer)
         return object if has_callable or self.input != "content" else (str, bytes)
 
-    def _learn(self, documents: FrameEncoding) -> FrameEncoding:
+    def _fit_table(self, documents: FrameInput, y: object) -> FrameInput:
         """Fit to documents in a Dask collection, and return the documents.
 
         Subclasses that read the documents also record each partition's length in the result.
@@ -137,9 +139,9 @@ class _Vectorizer(FitsNearWorkers, SavedWhole, BaseEstimator):
         self.build_analyzer()  # warns about stop words that can never match
         return documents
 
-    def _encode(self, documents: FrameEncoding) -> Any:
+    def _transform_table(self, documents: FrameInput) -> Any:
         empty = csr_matrix((0, self.n_features), dtype=self.dtype)
-        return encode_blocks(documents, self._encode_partition, empty)
+        return encode_documents(documents, self._encode_partition, empty)
 
     def _encode_partition(self, part: pd.DataFrame) -> Any:
         return super().transform(read_documents(part.iloc[:, 0], self._kinds))
@@ -167,13 +169,12 @@ class _WordCounter(_Vectorizer):
 
     inverse_transform = supervised(sklearn_text.CountVectorizer.inverse_transform)
 
-    def _learn(self, documents: FrameEncoding) -> FrameEncoding:
+    def _fit_table(self, documents: FrameInput, y: object) -> FrameInput:
         summarize = self._summarizer(documents)
         if summarize is None:  # The vocabulary is fixed, and there are no IDF weights to learn.
             return documents
-        counts = documents.surrogate  # A ColumnTransformer may have made the pass already.
-        if not isinstance(counts, TermCounts):
-            counts = sum_partitions(summarize, documents.frame)
+        counts: TermCounts = documents.sum(summarize)
+        document_frequencies: NDArray[np.integer]
         if self.fixed_vocabulary_:
             document_frequencies = counts.get_documents_by_column(len(self.vocabulary_))
         else:
@@ -184,9 +185,7 @@ class _WordCounter(_Vectorizer):
         self._fit_idf(document_frequencies, sum(counts.lengths))
         return replace(documents, lengths=counts.lengths)
 
-    def _summarizer(
-        self, documents: FrameEncoding, later: Sequence[BaseEstimator] = ()
-    ) -> Summarizer | None:
+    def _summarizer(self, documents: FrameInput) -> Summarizer | None:
         """Return a function that counts the words in a partition.
 
         Returns None if no counts are needed, because the vocabulary is fixed and there are no IDF
@@ -229,11 +228,11 @@ class _WordCounter(_Vectorizer):
             return count_terms(self._tokenize(part))
         return count_columns(encode_terms(self._tokenize(part), vocabulary))
 
-    def _encode(self, documents: FrameEncoding) -> Any:
+    def _transform_table(self, documents: FrameInput) -> Any:
         empty = self._empty_block()
         vocabulary = CodeLookup.from_mapping(self.vocabulary_)
         encode = partial(self._copy_for_workers()._apply_vocabulary, vocabulary)
-        return encode_blocks(documents, encode, empty)
+        return encode_documents(documents, encode, empty)
 
     def _apply_vocabulary(self, vocabulary: CodeLookup, part: pd.DataFrame) -> csr_matrix:
         counts = encode_terms(self._tokenize(part), vocabulary)
@@ -241,12 +240,6 @@ class _WordCounter(_Vectorizer):
             counts.data.fill(1)
         counts.data = counts.data.astype(self.dtype, copy=False)
         return counts
-
-    def _with_summary(
-        self, documents: FrameEncoding, counts: TermCounts, later: Sequence[BaseEstimator] = ()
-    ) -> FrameEncoding:
-        """Attach word counts to the documents, so that `fit` need not read the documents again."""
-        return replace(documents, surrogate=counts)
 
     def _select_terms(self, counts: TermCounts) -> NDArray[np.intp]:
         """Prune the vocabulary as scikit-learn does, and return the positions of the kept terms."""
@@ -314,7 +307,7 @@ class TfidfVectorizer(_WordCounter, sklearn_text.TfidfVectorizer):
 
     _has_weights = True
 
-    def _learn(self, documents: FrameEncoding) -> FrameEncoding:
+    def _fit_table(self, documents: FrameInput, y: object) -> FrameInput:
         transformer = TfidfTransformer(
             norm=self.norm,
             use_idf=self.use_idf,
@@ -322,7 +315,7 @@ class TfidfVectorizer(_WordCounter, sklearn_text.TfidfVectorizer):
             sublinear_tf=self.sublinear_tf,
         )
         set_tfidf_transformer(self, transformer)
-        return super()._learn(documents)
+        return super()._fit_table(documents, y)
 
     def _fit_idf(self, frequencies: NDArray[np.integer], n_documents: int) -> None:
         get_tfidf_transformer(self)._fit_idf(frequencies, n_documents, self._empty_block().dtype)
@@ -380,13 +373,10 @@ class TfidfTransformer(  # type: ignore[call-arg]
         check_coordinates(self, X)
         if not rows.is_lazy:
             return super().transform(rows.X, copy)
-        # A vectorizer's lazy output is weighted in the same task that computes it.
-        is_encoded = isinstance(rows.X, EncodedRows) and not rows.X.is_persisted
-        counts: Any = rows.X.encoding if is_encoded else rows.features()
         # `idf_` may have been assigned without a fit, in which case `n_features_in_` is not set.
         n_features = len(self.idf_) if hasattr(self, "idf_") else self.n_features_in_
-        empty = csr_matrix((0, n_features), dtype=_float_type(counts.dtype))
-        return encode_blocks(counts, partial(sklearn_text.TfidfTransformer.transform, self), empty)
+        empty = csr_matrix((0, n_features), dtype=rows.dtype)
+        return encode_counts(rows, partial(sklearn_text.TfidfTransformer.transform, self), empty)
 
     def _fit_idf(self, frequencies: NDArray[Any], n_documents: int, dtype: DTypeLike) -> None:
         """Set the IDF weights, given the document frequency of each word."""

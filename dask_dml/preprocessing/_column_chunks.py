@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate, pairwise
 from typing import Any, Protocol, TypeVar, cast
@@ -22,7 +23,7 @@ from dask_dml._monitoring.stages import track_call
 from dask_dml._partitions.compute import add_in_tree, compute_tasks
 from dask_dml._partitions.values.dtypes import float_type
 from dask_dml._runtime.coordinates import remember_coordinates
-from dask_dml._tables.encoding.summaries import SummaryOptions
+from dask_dml._runtime.transformer_input import TransformerInput, reject_options, summarize_block
 from dask_dml._tables.encoding.summarize import PartialSummary, summarize_partition
 from dask_dml._tables.encoding.surrogate import SurrogateSample, choose_options
 from dask_dml._utils.batches import chunk_edges
@@ -37,7 +38,7 @@ class ColumnwiseStep(Protocol):
     _needs_quantiles: bool
 
     @property
-    def _sources(self) -> list[int] | None: ...
+    def _kept_columns(self) -> NDArray[np.intp]: ...
     def get_params(self, deep: bool) -> dict[str, object]: ...
     def _fit_surrogate(self, X: SurrogateSample) -> None: ...
     def _transform_rows(self, X: NDArray[Any]) -> NDArray[Any]: ...
@@ -48,7 +49,30 @@ _StepT = TypeVar("_StepT", bound=ColumnwiseStep)
 _Method = Callable[[_StepT, NDArray[Any]], NDArray[Any]]
 
 
-def fit_chunks(step: ColumnwiseStep, X: da.Array) -> None:
+@dataclass(frozen=True, eq=False)
+class WideInput(TransformerInput):
+    """A Dask array that keeps its column chunks, since whole rows would make too large blocks."""
+
+    array: da.Array
+
+    @property
+    def dtypes(self) -> set[object]:
+        return {self.array.dtype}
+
+    def fit(self, step: ColumnwiseStep, y: object, **options: object) -> None:
+        reject_options(step, options)
+        _fit_chunks(step, self.array)
+
+    def transform(self, step: ColumnwiseStep, **options: object) -> da.Array:
+        """Transform lazily. The result has the same chunks, less any columns that are dropped."""
+        reject_options(step, options)
+        X = self.array
+        validate_data(step, np.empty((0, X.shape[1])), reset=False, skip_check_array=True)
+        dtype = step._empty_output(float_type([X.dtype])).dtype
+        return map_chunks(type(step)._transform_rows, step, X, dtype)
+
+
+def _fit_chunks(step: ColumnwiseStep, X: da.Array) -> None:
     """Fit a copy of ``step`` to each column chunk, and give ``step`` their joined attributes."""
     fit = delayed(partial(_fit_summary, clone(step), X.dtype), name="fit-columns", pure=False)
     first_rows = [0, *accumulate(X.chunks[0])]
@@ -58,7 +82,10 @@ def fit_chunks(step: ColumnwiseStep, X: da.Array) -> None:
             continue
         empty_frame = pd.DataFrame(np.empty((0, width), X.dtype))
         options = choose_options(empty_frame, step._needs_counts, step._needs_quantiles)
-        summarize = delayed(partial(_summarize_chunk, options), pure=False)
+        summarize = delayed(
+            partial(summarize_block, partial(summarize_partition, options=options), None),
+            pure=False,
+        )
         summaries = [summarize(chunk, i, first_rows[i]) for i, chunk in enumerate(stacked_chunks)]
         tasks.append(fit(add_in_tree(summaries)))
     with track_call(step) as call:
@@ -70,13 +97,6 @@ def fit_chunks(step: ColumnwiseStep, X: da.Array) -> None:
         if name not in parameters:
             setattr(step, name, _join_attribute(fitted_copies, name))
     validate_data(step, np.empty((0, X.shape[1])), skip_check_array=True)  # sets `n_features_in_`
-
-
-def _summarize_chunk(
-    options: SummaryOptions, chunk: NDArray[Any], number: int, start: int
-) -> PartialSummary:
-    frame = pd.DataFrame(chunk, pd.RangeIndex(start, start + len(chunk)), copy=False)
-    return summarize_partition(frame, number, options=options)
 
 
 def _fit_summary(step: ColumnwiseStep, dtype: DTypeLike, total: PartialSummary) -> ColumnwiseStep:
@@ -103,20 +123,12 @@ def _join_attribute(parts: Sequence[ColumnwiseStep], name: str) -> object:
     return np.concatenate(arrays, axis=-1)
 
 
-def transform_chunks(step: ColumnwiseStep, X: da.Array) -> da.Array:
-    """Transform X lazily. The result has the chunks of X, less any columns that are dropped."""
-    validate_data(step, np.empty((0, X.shape[1])), reset=False, skip_check_array=True)
-    dtype = step._empty_output(float_type([X.dtype])).dtype
-    return map_chunks(type(step)._transform_rows, step, X, dtype)
-
-
 def map_chunks(method: _Method[_StepT], step: _StepT, X: da.Array, dtype: DTypeLike) -> da.Array:
     """Lazily call ``method`` on each chunk, with a copy of ``step`` for the chunk's columns.
 
     Columns that the step drops are left out. A chunk disappears if all its columns are dropped.
     """
-    sources = step._sources  # the input column of each output column
-    kept = np.arange(X.shape[1]) if sources is None else np.array(sources, np.intp)
+    kept = step._kept_columns
     if not len(kept):
         empty: da.Array = X[:, :0].astype(dtype)
         return empty

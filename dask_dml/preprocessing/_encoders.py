@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from copy import copy
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -17,10 +18,10 @@ from dask_dml._compat.sklearn import with_default_output
 from dask_dml._compat.stdlib import filtering_warnings
 from dask_dml._numerics.matrix.categorical import NO_CATEGORY, CategoricalBlock
 from dask_dml._numerics.matrix.operations import as_dense
-from dask_dml._partitions.conversion import is_frame
 from dask_dml._partitions.dask_frames import compose_converters
 from dask_dml._partitions.values.category_keys import ABSENT
 from dask_dml._partitions.values.dtypes import as_pandas, category_name
+from dask_dml._runtime.transformer_input import LazyInput
 from dask_dml._tables.encoding.category_codes import warn_of_temporal_categories
 from dask_dml._tables.encoding.encoders import NamedBlock
 from dask_dml._tables.encoding.summaries import MAX_COUNTED_CATEGORIES
@@ -31,6 +32,7 @@ from dask_dml._utils.objects import join_reprs
 from dask_dml.errors import DataError, DataWarning
 from dask_dml.preprocessing._base import LazyTransformer, plain_text
 from dask_dml.preprocessing._category_lookup import CategoryLookup, resolve_float_aliases
+from dask_dml.preprocessing._input import open_in_memory
 
 
 class BaseEncoder(LazyTransformer):
@@ -40,7 +42,7 @@ class BaseEncoder(LazyTransformer):
 
     def _fit_surrogate(self, X: SurrogateSample) -> None:
         """Fit, but raise if a column has too many categories and rare ones are not grouped."""
-        uncounted = [name for name, is_counted in X.selected_is_counted.items() if not is_counted]
+        uncounted = [name for name, is_counted in X.is_counted.items() if not is_counted]
         is_grouped = self.min_frequency is not None or self.max_categories is not None
         # `transform` will find the rare values of uncounted columns unknown, and must accept them.
         may_lack_rare_values = is_grouped and self.handle_unknown != "error"
@@ -53,7 +55,7 @@ class BaseEncoder(LazyTransformer):
                 f"values, with {encoder}(min_frequency=..., handle_unknown={advised!r}) or "
                 "TableVectorizer()"
             )
-        super()._fit_surrogate(X.counted)
+        self._fit_in_memory(X.counted)
 
     def _fit(self, X: Any, **options: Any) -> Any:
         """Learn the categories with scikit-learn.
@@ -62,8 +64,7 @@ class BaseEncoder(LazyTransformer):
         often each category occurs. Infrequent categories are then found from its stored counts.
         """
         X = as_pandas(X)
-        if is_frame(X):  # Lazy data is checked earlier, in `_summarizer`.
-            self._check_types(X)
+        self._check_types(open_in_memory(X).source)  # `_summarizer` checks lazy data earlier.
         fit_results = super()._fit(plain_text(X), **options)
         if isinstance(X, SurrogateSample) and self._infrequent_enabled:
             counts = [
@@ -74,13 +75,18 @@ class BaseEncoder(LazyTransformer):
             self._fit_infrequent_category_mapping(X.n_rows, counts, missing)
         return fit_results
 
+    @property
+    def _sources(self) -> list[int]:
+        """For each output column, the index of the input column that it is computed from."""
+        return list(range(self.n_features_in_))
+
     def _check_types(self, source: pd.DataFrame) -> None:
         warn_of_temporal_categories(source)
 
     def _empty_output(self, dtype: DTypeLike) -> Any:
         return super()._empty_output(self.dtype)
 
-    def _inverse_type(self, X: Any) -> DTypeLike:
+    def _inverse_type(self, dtype: DTypeLike) -> DTypeLike:
         types = {categories.dtype for categories in self.categories_}
         # Unknown categories are restored as None, which needs the object dtype.
         return np.result_type(*types) if self.handle_unknown == "error" else object
@@ -213,6 +219,12 @@ class OneHotEncoder(BaseEncoder, sklearn.preprocessing.OneHotEncoder):
     [[0.0, 1.0], [1.0, 0.0], [0.0, 1.0]]
     """
 
+    def _fit_transform_table(self, table: LazyInput, y: Any, **options: object) -> Any:
+        rows = super()._fit_transform_table(table, y, **options)
+        if self.sparse_output:
+            rows.encoding = replace(rows.encoding, is_one_hot=True)
+        return rows
+
     def _transform_rows(self, X: Any, **options: Any) -> Any:
         if not self.sparse_output:
             return super()._transform_rows(self._as_fitted(X) if hasattr(X, "iloc") else X)
@@ -328,13 +340,12 @@ class CategoryLocator:
         with filtering_warnings("ignore", category=DataWarning):
             sklearn.preprocessing.OneHotEncoder.fit(self._checker, first_categories)
 
-    def locate(self, rows: Any) -> list[NDArray[np.int32]]:
+    def locate(self, rows: pd.DataFrame) -> list[NDArray[np.int32]]:
         """For each column, return the index of each row's category, or `ABSENT` if unknown."""
         if not len(rows):
             return [np.empty(0, np.int32)] * len(self._lookups)
-        frame = rows if is_frame(rows) else pd.DataFrame(as_dense(rows))
-        validate_data(self._checker, frame, reset=False, skip_check_array=True)
-        columns = [column for _, column in frame.items()]
+        validate_data(self._checker, rows, reset=False, skip_check_array=True)
+        columns = [column for _, column in rows.items()]
         positions = [lookup.locate(columns[j]) for j, lookup in enumerate(self._lookups)]
         if any(ABSENT in column_positions for column_positions in positions):
             # Show the unknown values to scikit-learn, which raises or warns as configured.

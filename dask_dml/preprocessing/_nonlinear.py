@@ -1,12 +1,8 @@
-"""Non-linear transformers: polynomials, splines, quantiles and user-defined functions.
-
-The mean and variance of their output cannot be derived from the statistics of their input. A later
-pipeline step that needs them therefore makes another pass over Dask data, unless the data is small.
-"""
+"""Non-linear transformers: polynomials, splines, quantiles and user-defined functions."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any, Self
 
 import dask.array as da
@@ -20,8 +16,9 @@ from dask_dml._numerics.matrix.operations import empty_csr
 from dask_dml._partitions.conversion import unwrap_if_array
 from dask_dml._partitions.coordinates import is_data_array, read_coordinates
 from dask_dml._partitions.dask_arrays import map_row_blocks, with_whole_samples
-from dask_dml._partitions.dask_frames import FrameEncoding, is_dask_frame, map_partitions
+from dask_dml._partitions.dask_frames import is_dask_frame, map_partitions
 from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
+from dask_dml._runtime.transformer_input import LazyInput
 from dask_dml._tables.encoding.surrogate import SurrogateSample
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml.preprocessing._base import NumberTransformer
@@ -42,17 +39,14 @@ class PolynomialFeatures(NumberTransformer, sklearn.preprocessing.PolynomialFeat
     [[1.0, 2.0, 3.0, 4.0, 6.0, 9.0]]
     """
 
-    _sources = None
+    _learns_from_sums = True
 
-    def _summarizer(self, table: FrameEncoding, later: Sequence[BaseEstimator] = ()) -> None:
+    def _summarizer(self, table: LazyInput) -> None:
         """Ask for no pass, since fitting needs only the number of features."""
-        super()._summarizer(table, later)  # raises on non-numeric columns
+        self._check_types(table.source)
 
-    def _fit_table(self, table: FrameEncoding, y: Any) -> FrameEncoding:
-        """Fit to one row of zeros, since only the columns matter."""
-        table = self._learn(table, y)
-        self._fit_surrogate(SurrogateSample(0.0, index=[0], columns=table.columns))
-        return table
+    def _fit_surrogate(self, X: SurrogateSample) -> None:
+        self._fit_matrix(X)
 
 
 class SplineTransformer(NumberTransformer, sklearn.preprocessing.SplineTransformer):
@@ -72,7 +66,7 @@ class SplineTransformer(NumberTransformer, sklearn.preprocessing.SplineTransform
     [[1.0, 0.0, 0.0], [0.5, 0.5, 0.0], [0.0, 0.0, 1.0]]
     """
 
-    _sources = None
+    _learns_from_sums = True
 
     @property
     def _needs_quantiles(self) -> bool:  # type: ignore[override]
@@ -112,7 +106,7 @@ class QuantileTransformer(NumberTransformer, sklearn.preprocessing.QuantileTrans
     [[0.0], [0.5], [1.0]]
     """
 
-    _sources = None
+    _learns_from_sums = True
     _column_attributes = ("quantiles_",)
     _needs_quantiles = True
 

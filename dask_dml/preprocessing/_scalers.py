@@ -18,28 +18,29 @@ from sklearn.utils.validation import FLOAT_DTYPES, check_array, validate_data
 from dask_dml._partitions.conversion import compute_known_columns, unwrap_if_array
 from dask_dml._partitions.coordinates import read_coordinates
 from dask_dml._partitions.dask_arrays import refuse_extra_dimensions
-from dask_dml._partitions.dask_frames import get_meta
 from dask_dml._partitions.values.dtypes import is_numpy_number
 from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
 from dask_dml._runtime.supervision import supervised
+from dask_dml._runtime.transformer_input import TransformerInput
 from dask_dml._tables.encoding.surrogate import SurrogateSample, reduce_known
-from dask_dml.preprocessing._base import NumberTransformer, as_matrix
+from dask_dml.preprocessing._base import NumberTransformer
+from dask_dml.preprocessing._input import as_matrix, name_features, open_in_memory
 
 
 class _Scaler(NumberTransformer):
     """Remembers the precision in which the training data is scaled, which an export must match."""
 
+    _learns_from_sums = True
     _training_dtype: str | None = None
 
-    def _open_training(self, X: Any) -> Any:
-        X = super()._open_training(X)
-        self._training_dtype = _infer_float_dtype(get_meta(X))
-        return X
+    def _open_training(self, X: Any) -> TransformerInput:
+        opened = super()._open_training(X)
+        self._training_dtype = _infer_float_dtype(opened.dtypes)
+        return opened
 
 
-def _infer_float_dtype(X: object) -> str:
+def _infer_float_dtype(dtypes: set[Any]) -> str:
     """Return the name of the dtype to which scikit-learn's scalers convert their input."""
-    dtypes = set(X.dtypes) if isinstance(X, pd.DataFrame) else {getattr(X, "dtype", None)}
     if dtypes and all(map(is_numpy_number, dtypes)):
         common = np.result_type(*dtypes)
         return common.name if common in FLOAT_DTYPES else "float64"
@@ -62,7 +63,7 @@ def _wrap_partial_fit(method: Callable[..., object]) -> Callable[..., Any]:
         check_coordinates(self, X)
         is_first_call = not hasattr(self, "n_features_in_")
         if is_first_call or hasattr(self, "feature_names_in_"):
-            X = self._name_features(X)
+            X = name_features(self, X)
         bound = signature(method).bind(self, X, *args, **options).arguments
         del bound["self"]
         arguments = {name: unwrap_if_array(value, name) for name, value in bound.items()}
@@ -71,7 +72,7 @@ def _wrap_partial_fit(method: Callable[..., object]) -> Callable[..., Any]:
         method(self, **arguments)
         # Keep a dtype that is already set: within `fit`, X may be only a surrogate of the data.
         if self._training_dtype is None:
-            self._training_dtype = _infer_float_dtype(arguments["X"])
+            self._training_dtype = _infer_float_dtype(open_in_memory(arguments["X"]).dtypes)
         remember_coordinates(self, self._coordinates or read_coordinates(X))
         return self
 
@@ -102,12 +103,9 @@ class StandardScaler(_Scaler, sklearn.preprocessing.StandardScaler):
             sample_weight = compute_known_columns(sample_weight=sample_weight)["sample_weight"]
         return super().fit(X, y, sample_weight=sample_weight, **params)
 
-    def _is_affine(self, X: SurrogateSample) -> bool:
-        return True
-
     def _fit_surrogate(self, X: SurrogateSample) -> None:
         """Let scikit-learn set all attributes, and then put in the moments of the whole table."""
-        super()._fit_surrogate(X.counted)
+        self._fit_matrix(X.counted)
         n, mean, variance = X.moments()
         # As in scikit-learn, this is one number unless missing values make the counts differ.
         self.n_samples_seen_ = n[0] if n.min() == n.max() else n
@@ -141,16 +139,8 @@ class MinMaxScaler(_Scaler, sklearn.preprocessing.MinMaxScaler):
     partial_fit = _wrap_partial_fit(sklearn.preprocessing.MinMaxScaler.partial_fit)
 
     def _fit_surrogate(self, X: SurrogateSample) -> None:
-        super()._fit_surrogate(X.counted)
+        self._fit_matrix(X.counted)
         self.n_samples_seen_ = X.n_rows
-
-    def _is_affine(self, X: SurrogateSample) -> bool:
-        """Whether no value of X is clipped."""
-        values = X.counted.to_numpy(np.float64)
-        if not self.clip:
-            return True
-        is_clipped = (values < self.data_min_) | (values > self.data_max_)
-        return not is_clipped.any()
 
 
 class RobustScaler(_Scaler, sklearn.preprocessing.RobustScaler):
@@ -199,6 +189,3 @@ class RobustScaler(_Scaler, sklearn.preprocessing.RobustScaler):
                 # The distance between the same two quantiles of a standard normal distribution.
                 normal_range = np.diff(ndtri(np.divide(self.quantile_range, 100.0)))
                 self.scale_ = self.scale_ / normal_range
-
-    def _is_affine(self, X: SurrogateSample) -> bool:
-        return True

@@ -9,6 +9,7 @@ from functools import partial
 from numbers import Real
 from typing import Any, ClassVar, Literal, NamedTuple, Self
 
+import dask.array as da
 import numpy as np
 import pandas as pd
 from dask.base import is_dask_collection
@@ -40,7 +41,7 @@ from dask_dml._partitions.dask_arrays import (
     refuse_extra_dimensions,
     with_whole_samples,
 )
-from dask_dml._partitions.dask_frames import EncodedRows, FrameEncoding, get_meta, is_dask_frame
+from dask_dml._partitions.dask_frames import get_meta, is_dask_frame
 from dask_dml._partitions.values.dtypes import CATEGORY, are_named_rows, kind_of
 from dask_dml._partitions.values.names import default_names
 from dask_dml._partitions.values.notation import get_decimals, get_notations
@@ -49,6 +50,7 @@ from dask_dml._partitions.values.parse_warnings import warn_of_columns
 from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
 from dask_dml._runtime.persistence import SavedWhole
 from dask_dml._runtime.set_output import RowTransformer
+from dask_dml._runtime.transformer_input import LazyInput, SummarizedInput
 from dask_dml._tables.encoding.added_means import add_means, may_add_means
 from dask_dml._tables.encoding.cross_fitting import choose_folds, cross_fit, guess_folds, list_folds
 from dask_dml._tables.encoding.encoders import (
@@ -461,8 +463,8 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
                 call.begin("reading the files")
                 X = open_tables(*list_files(X, None), CsvOptions(warns=False)).frame
             summary = None
-            if isinstance(X, FrameEncoding):  # A ColumnTransformer has already made the pass.
-                summary = X.surrogate
+            if isinstance(X, SummarizedInput):  # A ColumnTransformer has already made the pass.
+                summary = X.summary
                 X = X.frame
             table = _as_table(X)
             names = column_names(table)
@@ -635,7 +637,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             possible_ids=frozenset(undecided),
         )
 
-    def _summarizer(self, table: FrameEncoding, later: Sequence[BaseEstimator] = ()) -> Summarizer:
+    def _summarizer(self, table: LazyInput) -> Summarizer:
         """Return the function that summarizes one partition.
 
         `ColumnTransformer` calls it during the single pass that fits all of its transformers.
@@ -644,14 +646,8 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         return partial(
             summarize_partition,
             options=self._make_summary_options(table.source),
-            columns=table.columns,
+            columns=table.source.columns,
         )
-
-    def _with_summary(
-        self, table: FrameEncoding, summary: TableSummary, later: Sequence[BaseEstimator] = ()
-    ) -> FrameEncoding:
-        """Attach ``summary`` to the table, so that `fit` needs no further pass."""
-        return replace(table, surrogate=summary)
 
     def _open_target(self, table: Any, y: Any) -> Any:
         """Return the validated target if it is of use, and otherwise None."""
@@ -862,7 +858,7 @@ def _as_table(X: Any) -> Any:
         )
     refuse_extra_dimensions(rows.X)
     X = X if is_dask_frame(X) else rows.X
-    if hasattr(X, "columns") and not isinstance(X, EncodedRows):
+    if hasattr(X, "columns") and not isinstance(X, da.Array):
         return X
     if is_dask_collection(X):
         import dask.dataframe as dd

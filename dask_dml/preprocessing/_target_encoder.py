@@ -16,16 +16,11 @@ from sklearn.model_selection import KFold, StratifiedKFold
 from sklearn.utils.multiclass import type_of_target
 
 from dask_dml._compat.sklearn import validate_params
-from dask_dml._partitions.dask_frames import (
-    EncodedRows,
-    FrameEncoding,
-    as_frame,
-    unchanged,
-)
 from dask_dml._partitions.values.parse_warnings import warn_of_columns
+from dask_dml._runtime.transformer_input import LazyInput, reject_options
 from dask_dml._tables.encoding.cross_fitting import with_random_groups
 from dask_dml._tables.encoding.encoders import GROUP_COLUMN
-from dask_dml._tables.encoding.surrogate import ColumnValues, SurrogateSample
+from dask_dml._tables.encoding.surrogate import SurrogateSample
 from dask_dml._tables.encoding.target_sums import (
     MAX_TARGET_CLASSES,
     N_GROUPS,
@@ -36,7 +31,6 @@ from dask_dml._tables.encoding.target_sums import (
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError, DataWarning, IncompatibleError
-from dask_dml.preprocessing._base import bind_step
 from dask_dml.preprocessing._encoders import BaseEncoder, CategoryLocator
 
 _OPTIONS = {"handle_unknown": "ignore", "ensure_all_finite": "allow-nan"}
@@ -110,7 +104,7 @@ class TargetEncoder(BaseEncoder, sklearn.preprocessing.TargetEncoder):
     def _warn_of_uncounted(self, X: SurrogateSample) -> None:
         problems = {
             str(name): f"only its {X.counted[name].nunique():,} most frequent values were counted"
-            for name, is_counted in X.selected_is_counted.items()
+            for name, is_counted in X.is_counted.items()
             if not is_counted
         }
         warn_of_columns(
@@ -179,12 +173,13 @@ class TargetEncoder(BaseEncoder, sklearn.preprocessing.TargetEncoder):
         self.target_mean_ = mean_by_label if self.target_type_ == "multiclass" else mean_by_label[0]
         return self
 
-    def _fit_transform_table(self, table: FrameEncoding, y: Any) -> Any:
+    def _fit_transform_table(self, table: LazyInput, y: Any, **options: object) -> Any:
         """Fit, and lazily encode each row with the target means of the other folds."""
+        reject_options(self, options)
         n_folds = self._count_folds()
         y = self._get_target(table, y)
-        table = self._fit_table(table, y)
-        surrogate = table.surrogate
+        table, surrogate = self._learn(table, y)
+        self._fit_surrogate(surrogate)
         if self.classes_ is not None:
             _warn_of_small_class(surrogate, n_folds)
 
@@ -192,18 +187,10 @@ class TargetEncoder(BaseEncoder, sklearn.preprocessing.TargetEncoder):
         fold_means = _stack_encodings(
             [copy(self)._set_encodings(sums, fold, n_folds) for fold in range(n_folds)]
         )
-        locator = CategoryLocator(self)
-        encoding = replace(
-            table,
-            frame=with_random_groups(table.frame, y, table.lengths or ()),
-            converter=bind_step(partial(_cross_fit, locator, fold_means), table),
-            columns=self._names_out,
-            dtype=np.dtype(np.float64),
-            row_nbytes=np.dtype(np.float64).itemsize * len(self._sources),
-            surrogate=self._cross_fit_surrogate(surrogate, locator, fold_means),
-            has_codes=False,
-        )
-        return EncodedRows.of_frame(encoding)
+        table = table.as_frame()
+        grouped = replace(table, frame=with_random_groups(table.frame, y, table.lengths or ()))
+        converter = partial(_cross_fit, CategoryLocator(self), fold_means)
+        return grouped.map(converter, self._empty_output(np.float64), self._names_out)
 
     def _count_folds(self) -> int:
         """Return the number of folds that `cv` asks for, and refuse what lazy data cannot do."""
@@ -222,31 +209,6 @@ class TargetEncoder(BaseEncoder, sklearn.preprocessing.TargetEncoder):
                 f"data, pass a number of folds from 2 to {N_GROUPS}"
             )
         return int(n_folds)
-
-    def _cross_fit_surrogate(
-        self, X: SurrogateSample, locator: CategoryLocator, tables: Sequence[Array]
-    ) -> SurrogateSample:
-        """Return the column statistics of `fit_transform`'s output, for the next pipeline step.
-
-        Each fold has its own encoder, so an output column has one value per category and fold.
-
-        ``tables[output][fold, category]`` holds that value. Here we count the rows that get it.
-        """
-        by_category = self._pool_targets(X, np.column_stack(locator.locate(X.counted)))
-        n_folds = len(tables[0])
-        # The targets were summed by random groups of rows. These masks select each fold's groups.
-        fold_groups = [~select_training_groups(fold, n_folds) for fold in range(n_folds)]
-        label = self._encoded_labels[0]  # Any label will do, since only row counts are used.
-        columns = []
-        for output, source in enumerate(self._sources):
-            sums = by_category[source]
-            counts = np.concatenate(
-                [sums.compute_moments(label, groups).weight for groups in fold_groups]
-            )
-            columns.append(
-                ColumnValues.of_counts(output, tables[output].ravel(), counts, X.n_sampled)
-            )
-        return SurrogateSample.of_columns(self._names_out, columns, X.n_rows)
 
     def _transform_rows(self, X: Any, **options: Any) -> Any:
         """Encode each distinct value once, and then copy the results to the rows that have it."""
@@ -313,19 +275,8 @@ def _encode(
     return encoded
 
 
-def _cross_fit(
-    locator: CategoryLocator,
-    tables: Sequence[Array],
-    columns: pd.Index[Any],
-    before: Callable[[Any], Any],
-    part: pd.DataFrame,
-) -> Array:
-    """Encode each row of a partition with the encodings that were fitted without its fold.
-
-    ``before`` applies the pipeline's earlier steps, and ``columns`` names their output.
-    """
+def _cross_fit(locator: CategoryLocator, tables: Sequence[Array], part: pd.DataFrame) -> Array:
+    """Encode each row of a partition with the encodings that were fitted without its fold."""
     n_folds = len(tables[0])
     folds = part[GROUP_COLUMN].to_numpy() % n_folds  # as in `select_training_groups`
-    X = part.drop(columns=GROUP_COLUMN)
-    X = X if before is unchanged else as_frame(X, before, columns)
-    return _encode(locator, tables, folds, X)
+    return _encode(locator, tables, folds, part.drop(columns=GROUP_COLUMN))

@@ -24,7 +24,7 @@ from dask_dml._partitions.block_source import ArraySource, DaskSource, Source
 from dask_dml._partitions.chunking import choose_grid
 from dask_dml._partitions.conversion import is_any_frame, is_frame, unwrap_array
 from dask_dml._partitions.dask_arrays import join_chunks, with_known_chunks
-from dask_dml._partitions.dask_frames import EncodedRows, delayed_partitions, is_dask_frame
+from dask_dml._partitions.dask_frames import delayed_partitions, is_dask_frame, is_transformed
 from dask_dml._utils.paths import as_local_path, refuse_url, without_secrets
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError
@@ -282,7 +282,7 @@ def _as_frame_or_paths(source: Any) -> Any:
     if paths and all(isinstance(path, str | os.PathLike) for path in paths):
         return [_make_absolute(path) for path in paths]
     frame = unwrap_array(source, "source")
-    if isinstance(frame, EncodedRows) or not is_any_frame(frame):
+    if is_transformed(frame) or not is_any_frame(frame):
         raise IncompatibleError(
             f"source must be a DataFrame of raw rows, or the path of table files, found "
             f"{type(frame).__name__}. If it is the output of a transformer, pass that step's input "

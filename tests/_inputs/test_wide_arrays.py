@@ -45,7 +45,7 @@ def tiny_memory(monkeypatch):
     workers = [Worker("a worker", n_threads=1, memory=MemoryBudget(2_000))]
     monkeypatch.setattr("dask_dml._partitions.dask_arrays.current_workers", lambda: workers)
     monkeypatch.setattr("dask_dml._partitions.dask_arrays.BLOCK_BYTES", 1_000)
-    monkeypatch.setattr("dask_dml.preprocessing._base.BLOCK_BYTES", 1_000)
+    monkeypatch.setattr("dask_dml.preprocessing._input.BLOCK_BYTES", 1_000)
     monkeypatch.setattr("dask_dml._partitions.column_sums._TASK_BYTES", 1)
     monkeypatch.setattr("dask_dml._partitions.chunking.PART_BYTES", 400)
 

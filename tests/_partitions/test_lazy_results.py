@@ -225,8 +225,8 @@ def test_persisted_predictions_are_refused_only_where_the_index_repeats(folder):
 
 
 def test_a_frame_of_features_does_not_follow_the_array_that_it_came_from():
-    _, lazy = to_lazy("array")
-    features = StandardScaler().fit_transform(lazy)
+    _, lazy = to_lazy("frame")
+    features = CLASSIFIER.predict_proba(StandardScaler().fit_transform(lazy))
     frame = features.to_frame()
     expected = Ridge().fit(frame.compute(), LABELS).coef_
     features[:, 0] = 0.0

@@ -108,6 +108,8 @@ def test_results_have_the_container_of_the_rows(name, container, tmp_path):
     else:
         assert isinstance(found, da.Array)
         assert len(found) == 40
+        is_plain = container != "file" and name not in WITH_CODES
+        assert (type(found) is da.Array) == is_plain
         if container in ("dask array", "dataset"):
             assert found.chunks[0] == mine.transform(X).chunks[0] == CHUNKS
         sparse = scipy.sparse.csr_matrix
@@ -234,3 +236,34 @@ def test_residuals_of_lazy_rows_are_lazy():
     residuals = y - model.predict(rows)
     assert residuals.chunks == y.chunks
     assert not calls
+
+
+@pytest.mark.parametrize("container", ["dask array", "dataset"])
+def test_results_for_arrays_are_plain_dask_arrays(container, tmp_path):
+    """Other libraries, such as anndata, choose what to do by the exact class."""
+    X = put_into(container, tmp_path)
+    steps = impute.SimpleImputer(), decomposition.PCA(2), preprocessing.OneHotEncoder()
+    model = make_pipeline(*steps, LogisticRegression()).fit(X, ROWS["a"].to_numpy() > 0)
+    for result in (model[:1].transform(X), model[:2].transform(X), model.predict_proba(X)):
+        assert type(result) is da.Array
+        assert result.chunks[0] == CHUNKS
+
+
+@pytest.mark.parametrize("output", ["default", "pandas"])
+def test_a_dataset_hands_its_target_and_names_through_all_steps(output, tmp_path):
+    dataset = put_into("dataset", tmp_path)
+    steps = impute.SimpleImputer(), preprocessing.StandardScaler(), decomposition.PCA(3)
+    model = make_pipeline(*steps, LinearRegression()).set_output(transform=output).fit(dataset)
+    assert model[-1].feature_names_in_.tolist() == ["pca0", "pca1", "pca2"]
+    expected = LinearRegression().fit(ROWS, np.arange(40)).predict(ROWS)
+    np.testing.assert_allclose(model.predict(ROWS), expected, atol=1e-4)
+
+
+def test_a_scaled_frame_that_was_changed_forgets_its_lengths():
+    frame = dd.from_pandas(ROWS, npartitions=3)
+    scaled = preprocessing.StandardScaler().fit_transform(frame)
+    assert not set(vars(scaled)) - set(vars(frame))
+    kept = ROWS["c"] > 0
+    chosen = scaled[scaled["c"] > -1]
+    found = LinearRegression().fit(chosen, ROWS["a"][kept].to_numpy())
+    np.testing.assert_allclose(found.predict(chosen).compute(), ROWS["a"][kept], atol=1e-6)

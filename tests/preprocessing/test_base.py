@@ -16,7 +16,8 @@ from dask_dml.preprocessing._base import NumberTransformer
 
 
 class UnitRows(NumberTransformer, sklearn.preprocessing.Normalizer):
-    _sources = None
+    def _fit_surrogate(self, X):
+        self._fit_matrix(X.counted)
 
 
 class InMemoryCenterer(OneToOneFeatureMixin, TransformerMixin, BaseEstimator):
@@ -35,9 +36,6 @@ class Centerer(NumberTransformer, InMemoryCenterer):
         self._fit_matrix(X.counted)
         self.mean_ = X.moments().mean
 
-    def _is_affine(self, X):
-        return True
-
 
 @pytest.mark.parametrize(
     ("lazy_class", "plain_class"),
@@ -49,3 +47,21 @@ def test_a_new_transformer_and_the_step_after_it_are_fitted_as_in_memory(lazy_cl
     plain = make_pipeline(plain_class(), sklearn.preprocessing.StandardScaler(with_mean=False))
     result = lazy.fit_transform(dd.from_pandas(frame, npartitions=3))
     np.testing.assert_allclose(result.compute(), plain.fit_transform(frame))
+
+
+def test_a_transformer_that_does_not_say_how_it_learns_is_refused():
+    class Forgetful(NumberTransformer, InMemoryCenterer):
+        pass
+
+    frame = dd.from_pandas(pd.DataFrame({"a": [1.0, 2.0, 6.0]}), npartitions=2)
+    with pytest.raises(NotImplementedError, match=r"Forgetful .* defines _fit_surrogate"):
+        Forgetful().fit(frame)
+
+
+def test_counts_that_were_not_asked_for_are_refused():
+    class Mode(NumberTransformer, InMemoryCenterer):
+        def _fit_surrogate(self, X):
+            self.mean_ = X.totals(0).idxmax()
+
+    with pytest.raises(ValueError, match="set _needs_counts"):
+        Mode().fit(dd.from_pandas(pd.DataFrame({"a": np.arange(5000.0)}), npartitions=2))

@@ -125,7 +125,7 @@ def test_one_hot_features_are_scaled_only_if_they_are_dense():
         make_pipeline(OneHotEncoder(), StandardScaler()).fit(frame)
     reads.clear()
     dense = make_pipeline(OneHotEncoder(sparse_output=False), StandardScaler()).fit(frame)
-    assert len(reads) == 4
+    assert len(reads) == 4 + 4
     shares = VISITS["country"].value_counts(dropna=False, normalize=True)
     np.testing.assert_allclose(dense[1].mean_, shares[["DE", "NL", None]])
 

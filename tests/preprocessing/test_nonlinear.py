@@ -93,12 +93,12 @@ def test_the_next_step_is_fitted_on_the_transformed_data():
     np.testing.assert_allclose(found.compute(), theirs.fit_transform(NUMBERS), atol=1e-9)
 
 
-def test_a_branch_scales_products_with_one_reading():
+def test_a_branch_scales_products_with_one_more_reading():
     frame, reads = count_reads(NUMBERS)
     branch = make_pipeline(PolynomialFeatures(include_bias=False), StandardScaler())
     columns = make_column_transformer((branch, ["amount", "items"]), (OneHotEncoder(), ["shop"]))
     found = columns.fit_transform(frame)
-    assert len(reads) == 4
+    assert len(reads) == 4 + 4
     products = sklearn.preprocessing.PolynomialFeatures(include_bias=False)
     products = products.fit_transform(NUMBERS[["amount", "items"]])
     expected = sklearn.preprocessing.StandardScaler().fit_transform(products)

@@ -11,25 +11,24 @@ import numpy as np
 import pandas as pd
 from dask.delayed import Delayed, delayed
 from numpy.typing import DTypeLike, NDArray
-from scipy.sparse import csr_matrix, hstack, issparse
+from scipy.sparse import csr_matrix, hstack
 
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
-from dask_dml._numerics.matrix.operations import BlockMatrix, Csr, as_dense, max_row_nbytes
-from dask_dml._partitions.conversion import read_local_features, unwrap_array
+from dask_dml._numerics.matrix.operations import BlockMatrix, Csr, as_dense
+from dask_dml._partitions.conversion import read_local_features
 from dask_dml._partitions.dask_frames import (
-    EncodedRows,
-    FrameEncoding,
     as_partition_argument,
     bind_converter,
     compose_converters,
     convert_partition,
     freeze_frames,
+    has_partitions,
     is_dask_frame,
+    partitions_of,
     unchanged,
 )
 from dask_dml._partitions.values.dtypes import check_numeric, non_numeric_kind
 from dask_dml._tables.encoding.encoders import GROUP_COLUMN
-from dask_dml._tables.encoding.surrogate import SurrogateSample
 
 if TYPE_CHECKING:
     import dask.dataframe as dd
@@ -50,42 +49,32 @@ class BranchOutput:
     frame: dd.DataFrame
     converter: Callable[[Any], Any] | Delayed
     meta: Any
-    surrogate: object = None
 
     @classmethod
-    def of_result(cls, result: Any, is_sparse: bool) -> BranchOutput:
-        """Wrap the Dask DataFrame or `EncodedRows` that a transformer returned."""
-        rows = unwrap_array(result, "X")
-        if not isinstance(rows, EncodedRows):
+    def of_result(cls, result: Any) -> BranchOutput | None:
+        """Wrap a transformer's lazy result, or return None unless it has a frame's partitions."""
+        if is_dask_frame(result):
             return cls(result, unchanged, result._meta)
-        encoding = rows.encoding
+        if not has_partitions(result):
+            return None
+        encoding = result.encoding
         converter = encoding.converter
         # An empty block shows the type of the output: dense, category codes or sparse.
-        meta: Any = np.empty((0, len(encoding.columns)), encoding.dtype)
-        if is_dask_frame(result):  # `set_output` asked for a DataFrame, so blocks must be dense
-            converter = compose_converters(converter, as_dense)
-        elif encoding.has_codes:
+        meta = partitions_of(encoding, "X").meta
+        if encoding.has_codes:
             local_converter = converter
             if isinstance(converter, Delayed):
                 local_converter = converter.compute(scheduler="sync")
             meta = local_converter(encoding.frame._meta)
-        elif is_sparse or encoding.meta is not None:  # Dense blocks have no `meta`.
-            meta = csr_matrix(meta)
-        return cls(encoding.frame, converter, meta, encoding.surrogate)
+        return cls(encoding.frame, converter, meta)
 
     def weighted(self, weight: float | None) -> BranchOutput:
         """Return the features multiplied by ``weight``, or unchanged if it is None."""
         if weight is None:
             return self
         weigh = partial(_weigh, weight)
-        surrogate = self.surrogate
-        if isinstance(surrogate, SurrogateSample):
-            values = surrogate.to_numpy() * weight
-            all_columns = list(range(surrogate.shape[1]))
-            # `rounded` changes no values. It marks them as inexact, which products may be.
-            surrogate = surrogate.derive(values, all_columns, surrogate.columns).rounded()
         converter = compose_converters(self.converter, weigh)
-        return BranchOutput(self.frame, converter, weigh(self.meta), surrogate)
+        return BranchOutput(self.frame, converter, weigh(self.meta))
 
 
 def _weigh(weight: float, block: Any) -> Any:
@@ -144,61 +133,37 @@ def _as_numbers(block: BlockMatrix | pd.DataFrame) -> Any:
     return block.to_csr() if isinstance(block, CategoricalBlock) else read_local_features(block)
 
 
-def join_features(
-    branches: Sequence[BranchOutput],
-    table: FrameEncoding,
-    names: pd.Index[Any],
-    layout: BlockFormat,
-) -> EncodedRows | dd.DataFrame:
-    """Lazily stack the outputs of a `ColumnTransformer`'s transformers, reading ``table`` once.
-
-    The result is a Dask DataFrame if the layout is dense and some features are not numeric.
-    """
+def join_as_table(branches: Sequence[BranchOutput], names: pd.Index[Any]) -> dd.DataFrame:
+    """Lazily stack the outputs of a `ColumnTransformer`'s transformers, keeping their dtypes."""
     inputs = _join_inputs([branch.frame for branch in branches])
-    input_columns = [branch.frame.columns for branch in branches]
+    frame: dd.DataFrame = inputs.map_partitions(
+        convert_partition,
+        as_partition_argument(_bind_branches(partial(_as_table, names), branches)),
+        meta=stack_frames([branch.meta for branch in branches], inputs._meta.index, names),
+        enforce_metadata=False,
+    )
+    return frame
+
+
+def join_as_blocks(branches: Sequence[BranchOutput], layout: BlockFormat) -> BranchOutput:
+    """Lazily stack numeric outputs into one block for each partition."""
     metas = [branch.meta for branch in branches]
-    converters: Any = [branch.converter for branch in branches]
-    if any(isinstance(converter, Delayed) for converter in converters):
-        converters = delayed(converters, pure=True)
-
-    # An array would lose the dtypes of text and integers. With text, the result is a DataFrame.
-    # With integers, it is an array that carries that DataFrame as `typed_frame`.
-    typed_frame = None
-    has_non_numbers = any(map(has_non_numeric_values, metas))
-    if layout == "dense" and (has_non_numbers or any(map(has_integers, metas))):
-        to_table = bind_converter(partial(_as_table, input_columns, names), converters)
-        frame: dd.DataFrame = inputs.map_partitions(
-            convert_partition,
-            as_partition_argument(to_table),
-            meta=stack_frames(metas, inputs._meta.index, names),
-            enforce_metadata=False,
-        )
-        if has_non_numbers:
-            return frame
-        typed_frame = frame
-
     for meta in metas:
         if isinstance(meta, pd.DataFrame):
             check_numeric(meta)
     stack = _STACKERS[layout]
-    empty_block = stack(metas)
-    dtype = empty_block.dtype
-    to_block = bind_converter(partial(_as_block, input_columns, stack, dtype), converters)
-    encoding = replace(
-        table,
-        frame=inputs,
-        converter=to_block,
-        # Sparse output has no column names, just as for in-memory input.
-        columns=pd.RangeIndex(len(names)) if layout == "sparse" else names,
-        dtype=dtype,
-        row_nbytes=max_row_nbytes(empty_block),
-        surrogate=_join_surrogates(branches, names, dtype) if layout == "dense" else None,
-        has_codes=layout == "codes",
-        meta=empty_block if issparse(empty_block) else None,
-    )
-    rows = EncodedRows.of_frame(encoding)
-    rows.typed_frame = typed_frame
-    return rows
+    empty = stack(metas)
+    converter = _bind_branches(partial(_as_block, stack, empty.dtype), branches)
+    return BranchOutput(_join_inputs([branch.frame for branch in branches]), converter, empty)
+
+
+def _bind_branches(function: Callable[..., Any], branches: Sequence[BranchOutput]) -> Any:
+    """Give a function the input columns and the converter of each branch."""
+    input_columns = [branch.frame.columns for branch in branches]
+    converters: Any = [branch.converter for branch in branches]
+    if any(isinstance(converter, Delayed) for converter in converters):
+        converters = delayed(converters, pure=True)
+    return bind_converter(partial(function, input_columns), converters)
 
 
 _STACKERS: dict[BlockFormat, Callable[[Sequence[Any]], Any]] = {
@@ -208,23 +173,13 @@ _STACKERS: dict[BlockFormat, Callable[[Sequence[Any]], Any]] = {
 }
 
 
-def _join_surrogates(
-    branches: Sequence[BranchOutput], names: pd.Index[Any], dtype: DTypeLike
-) -> SurrogateSample | None:
-    """Put the surrogate samples side by side, or return None if a branch has none."""
-    surrogates = []
-    for branch in branches:
-        if not isinstance(branch.surrogate, SurrogateSample):
-            return None
-        surrogates.append(branch.surrogate)
-    return SurrogateSample.side_by_side(surrogates, names, dtype)
-
-
 def _join_inputs(frames: Sequence[dd.DataFrame]) -> dd.DataFrame:
     """Lazily put the branches' input frames side by side, partition by partition."""
     import dask.dataframe as dd
 
-    if any(GROUP_COLUMN in frame.columns for frame in frames):
+    from dask_dml._compat.dask import has_ever_had
+
+    if any(has_ever_had(frame, GROUP_COLUMN) for frame in frames):
         # Target encoding assigns cross-validation folds by partition, so its partitions are
         # fixed. We fix those of the other transformers too, so that all outputs still line up.
         frames = freeze_frames(*frames)
@@ -263,8 +218,8 @@ def _apply_branches(
 
 
 def _as_table(
-    input_columns: Sequence[pd.Index[Any]],
     output_names: pd.Index[Any],
+    input_columns: Sequence[pd.Index[Any]],
     converters: _Converters,
     joined: pd.DataFrame,
 ) -> pd.DataFrame:
@@ -275,9 +230,9 @@ def _as_table(
 
 
 def _as_block(
-    input_columns: Sequence[pd.Index[Any]],
     stack: Callable[[Sequence[Any]], Any],
     dtype: DTypeLike,
+    input_columns: Sequence[pd.Index[Any]],
     converters: _Converters,
     joined: pd.DataFrame,
 ) -> Any:

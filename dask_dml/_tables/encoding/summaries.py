@@ -496,8 +496,3 @@ def draw_rows(
     n_fitting = _SAMPLE_VALUES // max(n_columns, 1)
     n_sampled = min(max(n_fitting, min_rows), _MAX_SAMPLE_ROWS)
     return choose_rows(ranks, n_sampled)
-
-
-def is_enough_for_quantiles(n_sampled: int, n_rows: int) -> bool:
-    """Whether a sample of a table gives quantiles with the documented accuracy."""
-    return n_sampled >= min(n_rows, _MIN_SAMPLE_ROWS)

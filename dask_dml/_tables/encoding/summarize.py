@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias, runtime_
 import numpy as np
 import pandas as pd
 import pyarrow as pa
-from dask.delayed import delayed
+from dask.delayed import Delayed, delayed
 from dask.sizeof import sizeof
 from numpy.typing import NDArray
 from pandas.api.types import union_categoricals
@@ -107,7 +107,11 @@ def sum_partitions(
 ) -> Any:
     """Call ``summarize(partition, index, y=...)`` on every partition, and `finish` their sum."""
     summarize = snapshot_function(summarize)
-    summaries = call_on_partitions(summarize, frame, y, sample_weight)
+    return sum_summaries(call_on_partitions(summarize, frame, y, sample_weight), is_local)
+
+
+def sum_summaries(summaries: list[Delayed], is_local: bool = False) -> Any:
+    """Compute the summaries of a table's parts, and `finish` their sum."""
     # A worker holds all inputs of a task at once, and a summary can take tens of MB.
     total = add_in_tree(summaries, additions_per_task=1)
     return compute_tasks([delayed(finish, pure=False)(total)], is_local)[0]

@@ -1,13 +1,6 @@
 """Surrogate samples: small tables that have the same column statistics as a large table.
 
-A transformer is fitted on a surrogate sample, transforms it, and passes the result to the next
-pipeline step. That step can then be fitted without another pass over the data. The sample is passed
-on only if fitting on it gives the same result as another pass would, which holds in three cases:
-
-- The transform is element-wise, and all distinct values of the column and their counts are known.
-- The transform is affine, apart from imputing missing values, so the mean, variance and range of
-  its output are known exactly.
-- The sample contains all rows of the table, so any row-wise transform can be applied to it.
+A transformer reads lazy data once, and fits scikit-learn's class on such a sample.
 """
 
 from __future__ import annotations
@@ -21,11 +14,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import pandas as pd
-from numpy.typing import ArrayLike, DTypeLike, NDArray
+from numpy.typing import NDArray
 
 from dask_dml._numerics.matrix.statistics import ColumnStatistics, Moments
 from dask_dml._partitions.conversion import refuse_missing
-from dask_dml._partitions.dask_frames import FrameEncoding, as_frame, bind_converter, unchanged
 from dask_dml._partitions.values.dtypes import INEXACT_INTEGER, cast_categories, plain_decimals
 from dask_dml._tables.encoding import summaries, target_sums
 from dask_dml._tables.encoding.category_counts import N_EXTRA_SETS
@@ -57,21 +49,6 @@ class ColumnValues(NamedTuple):
     is_counted: NDArray[np.bool_]  # whether `values` holds all distinct values of the column
     sample: NDArray[Any]
 
-    @classmethod
-    def of_counts(cls, position: int, values: Array, counts: Array, n_sampled: int) -> ColumnValues:
-        """Create one column from all of its distinct numeric values and their counts."""
-        order = np.argsort(values, kind="stable")
-        order = order[counts[order] > 0]
-        values = values[np.newaxis, order]
-        counts = counts[np.newaxis, order]
-        return cls(
-            positions=np.array([position]),
-            values=values,
-            counts=counts,
-            is_counted=np.ones(1, bool),
-            sample=_repeat_by_counts(values, counts, n_sampled),
-        )
-
 
 class SurrogateMoments(NamedTuple):
     """The number of non-missing values, the mean and the variance of each column."""
@@ -88,7 +65,6 @@ class SurrogateSample(pd.DataFrame):
     rows. The remaining rows list representative values of each column, and each of these values has
     a weight.
 
-    - ``is_whole``: whether the random sample is the entire table.
     - ``counts``: the weights, that is, how many rows each representative value stands for.
     - ``is_counted``: for each column, whether all its distinct values are listed.
     - ``was_counted``: whether value counts were requested. If so, a column with too many distinct
@@ -98,11 +74,10 @@ class SurrogateSample(pd.DataFrame):
     """
 
     _metadata = [  # noqa: RUF012 (pandas defines this attribute)
-        "n_sampled", "n_rows", "is_whole", "counts", "is_counted", "was_counted", "targets",
+        "n_sampled", "n_rows", "counts", "is_counted", "was_counted", "targets",
     ]  # fmt: skip
     n_sampled: int
     n_rows: int
-    is_whole: bool
     counts: pd.DataFrame
     is_counted: pd.Series[bool]
     was_counted: bool
@@ -114,7 +89,7 @@ class SurrogateSample(pd.DataFrame):
 
     @classmethod
     def of_columns(
-        cls, names: pd.Index[Any], parts: Sequence[ColumnValues], n_rows: int
+        cls, names: pd.Index[Any], parts: Sequence[ColumnValues], n_rows: int, was_counted: bool
     ) -> SurrogateSample:
         """Assemble a `SurrogateSample` from columns whose ``sample`` arrays are equally long."""
         n_values = max(part.values.shape[1] for part in parts)
@@ -136,22 +111,7 @@ class SurrogateSample(pd.DataFrame):
         surrogate.n_sampled = parts[0].sample.shape[1]
         surrogate.n_rows = n_rows
         surrogate.targets = {}
-        surrogate.is_whole = False
-        surrogate.was_counted = False
-        return surrogate
-
-    @classmethod
-    def of_rows(cls, rows: NDArray[Any], names: pd.Index[Any]) -> SurrogateSample:
-        """Build a `SurrogateSample` that contains all rows of a small numeric table."""
-        columns = ColumnValues(
-            positions=np.arange(len(names)),
-            values=rows.T,
-            counts=np.ones(rows.T.shape),
-            is_counted=np.ones(len(names), bool),
-            sample=rows.T,
-        )
-        surrogate = cls.of_columns(names, [columns], len(rows))
-        surrogate.is_whole = True
+        surrogate.was_counted = was_counted
         return surrogate
 
     @classmethod
@@ -172,7 +132,7 @@ class SurrogateSample(pd.DataFrame):
             values, counts = _append_value(values, counts, special, n_special)
         is_counted = np.zeros(len(names), bool)
         columns = ColumnValues(np.arange(len(names)), values, counts, is_counted, sample.T)
-        return cls.of_columns(names, [columns], n_rows)
+        return cls.of_columns(names, [columns], n_rows, was_counted)
 
     @classmethod
     def of_summary(
@@ -188,10 +148,7 @@ class SurrogateSample(pd.DataFrame):
                 "column are needed"
             )
         column_groups = list(_describe_columns(summary, source, was_counted))
-        surrogate = cls.of_columns(source.columns, column_groups, summary.n_rows)
-        surrogate.was_counted = was_counted
-        if surrogate.n_sampled == surrogate.n_rows:
-            surrogate.is_whole = all(_has_real_sample(summary, group) for group in column_groups)
+        surrogate = cls.of_columns(source.columns, column_groups, summary.n_rows, was_counted)
         # Attach the target sums of the columns that have them.
         for group in column_groups:
             j = group.positions[0]  # A column with categories is a group by itself.
@@ -203,90 +160,6 @@ class SurrogateSample(pd.DataFrame):
                     n_padded=len(surrogate.counts),
                 )
         return surrogate
-
-    @classmethod
-    def side_by_side(
-        cls, parts: Sequence[SurrogateSample], names: pd.Index[Any], dtype: DTypeLike
-    ) -> SurrogateSample:
-        """Join the columns of several numeric `SurrogateSample` objects for the same rows.
-
-        Their random samples are thinned out to the length of the shortest.
-        """
-        n_sampled = min(part.n_sampled for part in parts)
-        columns = []
-        start = 0
-        for part in parts:
-            sample = part.sampled_rows.to_numpy(dtype)
-            if part.n_sampled > n_sampled:
-                # Evenly spaced quantiles keep the distribution and the range.
-                ranks = np.linspace(0, part.n_sampled - 1, n_sampled).round().astype(np.intp)
-                sample = np.sort(sample, axis=0)[ranks]
-            part_columns = ColumnValues(
-                positions=start + np.arange(part.shape[1]),
-                values=part.counted.to_numpy(dtype).T,
-                counts=part.selected_counts.to_numpy().T,
-                is_counted=part.selected_is_counted.to_numpy(),
-                sample=sample.T,
-            )
-            columns.append(part_columns)
-            start += part.shape[1]
-        surrogate = cls.of_columns(names, columns, parts[0].n_rows)
-        surrogate.is_whole = all(part.is_whole for part in parts)
-        return surrogate
-
-    def derive(
-        self, values: ArrayLike, columns: list[int], names: pd.Index[Any]
-    ) -> SurrogateSample:
-        """Wrap the output of an element-wise transform of this sample in a new `SurrogateSample`.
-
-        ``values`` are the transformed rows. Output column ``j`` was computed from input column
-        ``columns[j]``, and inherits its weights.
-        """
-        surrogate = SurrogateSample(pd.DataFrame(np.asarray(values), columns=names).infer_objects())
-        surrogate.counts = self.selected_counts.take(columns, axis=1).set_axis(names, axis=1)
-        surrogate.is_counted = self.selected_is_counted.take(columns).set_axis(names)
-        surrogate.n_sampled = self.n_sampled
-        surrogate.n_rows = self.n_rows
-        surrogate.is_whole = self.is_whole
-        surrogate.was_counted = self.was_counted
-        surrogate.targets = {}
-        if self.targets:
-            sources = zip(names, self.columns[columns], strict=True)
-            surrogate.targets = {name: self.targets[source] for name, source in sources}
-        return surrogate
-
-    def rounded(self) -> SurrogateSample:
-        """Return a copy whose values are marked as inexact because of rounding.
-
-        A categorical encoder needs the exact distinct values. When it receives such a copy, it
-        therefore reads the full data instead.
-        """
-        surrogate = self.copy(deep=False)
-        surrogate.is_counted = pd.Series(False, index=self.is_counted.index)
-        surrogate.was_counted = False
-        return surrogate
-
-    @property
-    def has_moments(self) -> bool:
-        """Whether `moments` is exact: in every numeric column, the weights sum to ``n_rows``."""
-        is_number = [dtype.kind in "biuf" for dtype in self.dtypes]
-        totals = self.selected_counts.sum().to_numpy()[is_number]
-        return bool(np.all(totals > self.n_rows - 0.5))  # The weights have rounding errors.
-
-    @property
-    def has_quantiles(self) -> bool:
-        """Whether `sampled_rows` is large enough to estimate quantiles."""
-        return summaries.is_enough_for_quantiles(self.n_sampled, self.n_rows)
-
-    @property
-    def selected_counts(self) -> pd.DataFrame:
-        """The weights in `counts`, without any columns that were dropped from this DataFrame."""
-        return self.counts[self.columns]
-
-    @property
-    def selected_is_counted(self) -> pd.Series[bool]:
-        """The flags in `is_counted`, without any columns that were dropped from this DataFrame."""
-        return self.is_counted[self.columns]
 
     @property
     def sampled_rows(self) -> pd.DataFrame:
@@ -301,6 +174,8 @@ class SurrogateSample(pd.DataFrame):
 
     def totals(self, column: int) -> pd.Series[float]:
         """Return the number of rows per distinct value of a column, sorted by value (NaN last)."""
+        if not (self.was_counted or self.is_counted.iloc[column]):
+            raise ValueError("the values were not counted: set _needs_counts in the transformer")
         counts = self.counts[self.columns[column]]
         values = pd.Series(self.counted.iloc[:, column].to_numpy())
         return counts.groupby(values, dropna=False).sum()
@@ -308,7 +183,7 @@ class SurrogateSample(pd.DataFrame):
     def compute_modes(self, columns: NDArray[np.intp]) -> Array:
         """Return the mode of some float columns, which must have a value. Ties go to the lowest."""
         values = self.counted.iloc[:, columns].to_numpy(np.float64).T
-        counts = self.selected_counts.iloc[:, columns].to_numpy(np.int64).T
+        counts = self.counts.iloc[:, columns].to_numpy(np.int64).T
         is_known = ~np.isnan(values)
         column_of_value, _ = np.nonzero(is_known)
         # A value may be listed several times, so we add up its counts first.
@@ -319,7 +194,7 @@ class SurrogateSample(pd.DataFrame):
         """Compute each column's moments in the large table, from the weighted values."""
         values = self.counted.to_numpy(np.float64)
         is_known = ~np.isnan(values)
-        counts = self.selected_counts.to_numpy() * is_known  # The mask zeroes missing values.
+        counts = self.counts.to_numpy() * is_known  # The mask zeroes missing values.
         values = np.where(is_known, values, 0.0)
         n_values, n_columns = values.shape
         column_of_cell = np.tile(np.arange(n_columns), n_values)
@@ -327,17 +202,6 @@ class SurrogateSample(pd.DataFrame):
         # An all-missing column gets NaN, as in scikit-learn.
         mean, variance = np.where(pooled.weight > 0.0, [pooled.mean, pooled.variance], np.nan)
         return SurrogateMoments(np.rint(pooled.weight).astype(np.int64), mean, variance)
-
-
-def _has_real_sample(summary: TableSummary, columns: ColumnValues) -> bool:
-    """Whether the sample of some columns consists of real rows.
-
-    That of a non-numeric column is generated from its value counts, regardless of other columns.
-    """
-    if columns.values.dtype.kind not in "biuf":
-        return False
-    is_empty = np.isnan(_read_sample(summary, columns.positions)).all(axis=1)
-    return not is_empty.any()
 
 
 def reduce_known(reduce: Callable[..., Array], rows: Array) -> Array:
@@ -379,40 +243,25 @@ def choose_options(source: pd.DataFrame, counts: bool, quantiles: bool) -> Summa
     )
 
 
-def make_summarizer(table: FrameEncoding, counts: bool, quantiles: bool = False) -> Summarizer:
-    """Return a function that computes the `TableSummary` of one partition, for `sum_partitions`.
+def make_summarizer(source: pd.DataFrame, counts: bool, quantiles: bool) -> Summarizer:
+    """Return a function that computes the `TableSummary` of one partition of a table.
 
     If ``counts`` is set, the function also counts the distinct values of every column, even numeric
     ones, and computes target statistics for each value. If ``quantiles`` is set, the sample is
     large enough for them however wide the table is.
     """
-    options = choose_options(table.source, counts, quantiles)
-    summarize = partial(_summarize, table.columns, options, counts)
-    bound: Summarizer = bind_converter(summarize, table.converter)
-    return bound
+    return partial(_summarize, source.columns, choose_options(source, counts, quantiles))
 
 
 def _summarize(
-    columns: pd.Index[Any],
-    options: SummaryOptions,
-    needs_counts: bool,
-    converter: Callable[[Any], Any],
-    part: pd.DataFrame,
-    number: int,
-    y: Any,
+    columns: pd.Index[Any], options: SummaryOptions, part: pd.DataFrame, number: int, y: Any
 ) -> PartialSummary:
-    """Convert partition ``number`` to features, and summarize these.
-
-    With ``needs_counts`` and a target y, the target is also summed for each distinct value.
-    """
-    groups = None if y is None else target_sums.group_rows(part, refuse_missing(y, "y"), number)
-    features = part if converter is unchanged else as_frame(part, converter, columns)
-    target = y if needs_counts else None
-    if target is not None:  # Only values that are counted by name get target sums.
+    """Summarize partition ``number``. A target y is summed for each distinct value."""
+    groups = None
+    if y is not None:  # Only values that are counted by name get target sums.
+        groups = target_sums.group_rows(part, refuse_missing(y, "y"), number)
         options = replace(options, counted=set(map(str, columns)), count_limit=CountLimit())
-    return summarize_partition(
-        features, number, options=options, columns=columns, y=target, groups=groups
-    )
+    return summarize_partition(part, number, options=options, columns=columns, y=y, groups=groups)
 
 
 def _align_target(target: TargetSums, n_values: int, n_padded: int) -> TargetSums:

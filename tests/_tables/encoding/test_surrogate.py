@@ -1,4 +1,4 @@
-"""The few values of a stand-in keep what is known of a column, also after changes by algebra."""
+"""The few values of a stand-in keep what is known of a column."""
 
 from __future__ import annotations
 
@@ -35,12 +35,9 @@ def surrogate_of(values):
 @pytest.mark.slow
 @given(
     values=st.lists(finite | st.just(np.nan), min_size=2, max_size=60).map(np.array),
-    scale=st.floats(0.1, 10.0),
-    shift=finite,
-    fill=finite,
     repeats=st.sampled_from([1, 7]),
 )
-def test_moments_follow_from_those_of_the_column(values, scale, shift, fill, repeats):
+def test_moments_follow_from_those_of_the_column(values, repeats):
     # Values that are all different are not counted, and two points stand in for them.
     spread = np.arange(200.0) * repeats
     column = np.append(np.where(np.isnan(values), np.nan, values), spread)
@@ -51,10 +48,6 @@ def test_moments_follow_from_those_of_the_column(values, scale, shift, fill, rep
     np.testing.assert_allclose([mean[0], variance[0]], [known.mean(), known.var()], rtol=1e-9)
     assert found["x"].max() == known.max()
     assert found["x"].min() == known.min()
-    changed = found.derive(found.fillna(fill) * scale + shift, [0], found.columns)
-    expected = np.where(np.isnan(column), fill, column) * scale + shift
-    np.testing.assert_allclose(changed.moments()[1], expected.mean(), rtol=1e-9, atol=1e-9)
-    np.testing.assert_allclose(changed.moments()[2], expected.var(), rtol=1e-9)
 
 
 @pytest.mark.slow
@@ -63,7 +56,7 @@ def test_categories_have_their_counts(values):
     found = surrogate_of(pd.Series(values, dtype=object))
     expected = pd.Series(values).value_counts(dropna=False)
     totals = found.totals(0)
-    assert found.selected_is_counted.all()
+    assert found.is_counted.all()
     assert {str(k): v for k, v in totals[totals > 0].items()} == {
         str(k): v for k, v in expected.rename({None: np.nan}).items()
     }

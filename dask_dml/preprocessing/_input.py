@@ -1,0 +1,273 @@
+"""The way in for transformers: the only module here that tells the kinds of container apart."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import dask.array as da
+import numpy as np
+import pandas as pd
+from numpy.typing import NDArray
+from scipy.sparse import issparse
+from sklearn.base import BaseEstimator
+from sklearn.utils.validation import validate_data
+
+from dask_dml._compat.sklearn import with_default_output
+from dask_dml._engine.query import Block
+from dask_dml._inputs.rows import Rows, get_parties, open_rows
+from dask_dml._numerics.matrix.categorical import expand_codes
+from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense
+from dask_dml._partitions.base_dataset import BaseDataset
+from dask_dml._partitions.chunking import BLOCK_BYTES
+from dask_dml._partitions.conversion import column_names, is_frame
+from dask_dml._partitions.coordinates import is_data_array, read_coordinates
+from dask_dml._partitions.dask_arrays import (
+    count_joined_bytes,
+    has_column_chunks,
+    known_lengths,
+    map_row_blocks,
+    refuse_extra_dimensions,
+    with_origin,
+    with_whole_samples,
+)
+from dask_dml._partitions.dask_frames import EncodedRows, get_lengths, is_dask_frame
+from dask_dml._partitions.integer_features import widen_integers
+from dask_dml._partitions.values.dtypes import is_numpy_number
+from dask_dml._runtime.coordinates import check_coordinates
+from dask_dml._runtime.party_sums import open_party_sums
+from dask_dml._runtime.raw_input import read_like_training
+from dask_dml._runtime.runtime import default_runtime
+from dask_dml._runtime.transformer_input import (
+    ArrayInput,
+    Converter,
+    FrameInput,
+    MemoryInput,
+    PandasInput,
+    TransformerInput,
+    reject_options,
+    transform_block,
+)
+from dask_dml._storage.parties.federated_dataset import JoinedRows, TransformedRows
+from dask_dml._tables.block_statistics import count_sample_rows
+from dask_dml._tables.encoding.encoders import NamedBlock
+from dask_dml._tables.encoding.surrogate import SurrogateSample
+from dask_dml._tables.readers.read_frame import are_table_files, open_for_model
+from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.preprocessing._column_chunks import WideInput
+
+
+def open_input(step: BaseEstimator, X: object) -> TransformerInput:
+    """Open X for a `LazyTransformer`, without reading it."""
+    if isinstance(X, TransformerInput):
+        return X
+    rows = open_rows(X, reads_files=True)
+    if rows.is_pinned:
+        return PartyInput.open(step, rows)
+    refuse_extra_dimensions(rows.X)
+    features = rows.collections("this transformer").X
+    if isinstance(features, EncodedRows) and features.encoding.meta is None:
+        encoding = features.encoding
+        if features.is_rebuildable:  # Its frame may also hold the target.
+            return FrameInput(
+                features.to_frame(),
+                encoding.given_as,
+                lengths=encoding.lengths,
+                dataset=encoding.dataset,
+            )
+        features = _expand_codes(features)
+    if isinstance(features, da.Array):
+        is_wide = rows.dataset is None and rows.names is None and is_too_wide(step, features)
+        return WideInput(features) if is_wide else _open_array(features, rows)
+    if not is_dask_frame(features):
+        return open_in_memory(features)
+    if features.ndim != 2:
+        raise DataError(
+            f"Expected 2D array, got 1D array instead: X is the column {features.name!r}; give a "
+            f"frame with that column, frame[[{features.name!r}]]"
+        )
+    column_names(features)  # raises on duplicate column names
+    return FrameInput(
+        features,
+        "files" if are_table_files(X) else "frame",
+        lengths=get_lengths(features),
+        dataset=rows.origin,
+    )
+
+
+def open_in_memory(X: object) -> MemoryInput:
+    """Open data that scikit-learn is to handle."""
+    return PandasInput(X) if is_frame(X) else MemoryInput(X)
+
+
+def open_dataset_of(X: object) -> BaseDataset | None:
+    """Return the dataset that X is or names, if any."""
+    return None if isinstance(X, TransformerInput) or are_table_files(X) else open_rows(X).dataset
+
+
+def is_too_wide(step: BaseEstimator, X: da.Array) -> bool:
+    """Whether whole rows would make too large blocks, and the step can do without them."""
+    if not has_column_chunks(X) or X.ndim != 2:
+        return False
+    return count_joined_bytes(X) > BLOCK_BYTES and step._is_columnwise(X.dtype)
+
+
+def _open_array(X: da.Array, rows: Rows) -> ArrayInput:
+    if X.ndim != 2:
+        raise DataError(f"Expected 2D array, got {X.ndim}D array instead: reshape X")
+    if rows.dataset is not None and rows.dataset.categories:
+        X = X.map_blocks(as_dense, meta=X._meta)
+    if not isinstance(X._meta, np.ndarray):
+        raise DataError(
+            f"X is a dask array of {type(X._meta).__name__}, but dense blocks are required: "
+            "scale sparse rows with Incremental(sklearn.preprocessing.MaxAbsScaler()), or "
+            "convert them with X.map_blocks(lambda rows: rows.toarray())"
+        )
+    # Every task carries the labels, and a range takes no space.
+    columns = pd.Index(rows.names or range(X.shape[1]))
+    return ArrayInput(with_whole_samples(X), columns, lengths=known_lengths(X), dataset=rows.origin)
+
+
+def _expand_codes(X: da.Array) -> da.Array:
+    dense: da.Array = X.map_blocks(as_dense, meta=np.empty((0, 0), X.dtype))
+    return dense
+
+
+def name_features(step: BaseEstimator, X: object) -> object:
+    """Turn encoded rows into a DataFrame, so that their names reach the next step."""
+    if (step._expands_codes or step._raw_columns) and isinstance(X, NamedBlock):
+        return pd.DataFrame(X.toarray(), columns=X.columns)
+    return X
+
+
+def as_matrix(X: object) -> NDArray[Any] | None:
+    """Return a DataFrame of NumPy numbers as one array, and None for anything else.
+
+    scikit-learn would make the same array, after inspecting each column in Python.
+    """
+    if not isinstance(X, pd.DataFrame):
+        return None
+    dtypes = set(X.dtypes.tolist())
+    if dtypes and all(map(is_numpy_number, dtypes)):
+        return X.to_numpy(np.result_type(*dtypes))
+    return None
+
+
+def refuse_one_hot(step: BaseEstimator, X: object) -> None:
+    """Raise IncompatibleError for lazy one-hot features, which may not fit in memory if dense."""
+    if isinstance(X, EncodedRows) and X.encoding.is_one_hot:
+        raise IncompatibleError(
+            f"{type(step).__name__} follows a step that outputs category codes, on which it "
+            "cannot be fitted: put it before that step, or into another branch of a "
+            "ColumnTransformer"
+        )
+
+
+def open_like_training(step: BaseEstimator, given: object) -> tuple[TransformerInput, object]:
+    """Open the input of `transform`. Also return the container that the result is to be like."""
+    X = read_like_training(step, given)
+    if get_parties(X) is not None:
+        return open_input(step, X), X
+    if hasattr(step, "feature_names_in_"):
+        X = name_features(step, X)
+    like = given if is_dask_frame(given) or is_frame(given) else X
+    if are_table_files(X):
+        frame = open_for_model(step, X).frame
+        check_coordinates(step, frame)
+        return FrameInput(frame, "files"), like
+    if step._coordinates or is_data_array(X):
+        X = _match_labels(step, X)
+        like = X if is_frame(X) else like  # The next step of a pipeline expects names too.
+    opened = open_input(step, X)
+    if isinstance(opened, WideInput) and hasattr(step, "feature_names_in_"):
+        opened = _open_array(opened.array, open_rows(X))
+    return opened, like
+
+
+def _match_labels(step: BaseEstimator, X: object) -> object:
+    """Compare coordinates with names, and label the columns of X as in the training data."""
+    # A dataset that was written from a DataArray has its coordinates as column names. Once they
+    # are compared, scikit-learn need not warn that only one of the two has names.
+    rows = open_rows(X)
+    check_coordinates(step, X if is_data_array(X) else rows.X)
+    if rows.dataset is not None:
+        features = rows.collections("this transformer").X
+        features = _expand_codes(features) if rows.dataset.categories else features
+        return with_origin(features, (), rows.dataset)
+    if not (hasattr(step, "feature_names_in_") and read_coordinates(X)):
+        return X
+    names = pd.Index(step.feature_names_in_)
+    return with_origin(rows.X, names, None) if rows.is_lazy else pd.DataFrame(rows.X, None, names)
+
+
+@dataclass(frozen=True, eq=False)
+class PartyInput(TransformerInput):
+    """Rows that stay with their parties, of which a transformer sees only sums."""
+
+    rows: Rows
+
+    @classmethod
+    def open(cls, step: BaseEstimator, rows: Rows) -> PartyInput:
+        """Raise IncompatibleError unless the step can work on these rows."""
+        if not (rows.has_party_rows and step._learns_from_sums):
+            rows.require_poolable(type(step).__name__)
+        if issparse(rows.X.X._meta):
+            raise IncompatibleError(
+                f"{type(step).__name__} needs dense blocks, but the stores of the parties "
+                f"{rows.parties} are sparse: leave out this step, or write dense stores"
+            )
+        return cls(rows)
+
+    @property
+    def dtypes(self) -> set[object]:
+        return {self.rows.dtype}
+
+    @property
+    def _columns(self) -> pd.Index[Any]:
+        return pd.Index(self.rows.names or range(self.rows.X.n_columns))
+
+    def fit(self, step: BaseEstimator, y: object, **options: object) -> None:
+        reject_options(step, options)
+        columns = self._columns
+        needs_bins = step._needs_quantiles or step._needs_counts
+        if needs_bins:
+            self.rows.disclose_bins(repr(step))
+        with open_party_sums(self.rows.source()) as sums:
+            statistics = sums.describe_columns(_select_one_hot)
+            sample = np.empty((0, len(columns)))
+            if needs_bins:
+                n_sampled = count_sample_rows(len(columns))
+                sample = sums.make_sample(statistics, n_sampled, _select_one_hot).toarray()
+        step._fit_surrogate(
+            SurrogateSample.of_statistics(columns, statistics, sample, step._needs_counts)
+        )
+
+    def transform(self, step: BaseEstimator, **options: object) -> TransformedRows:
+        reject_options(step, options)
+        dataset: JoinedRows = self.rows.X
+        assert dataset.parties is not None
+        X = widen_integers(dataset.X)
+        columns = self._columns
+        validate_data(step, pd.DataFrame(columns=columns), reset=False, skip_check_array=True)
+        converter = with_default_output(step)._make_transform(X.dtype)
+        names = step._names_out
+        transformed = map_row_blocks(
+            partial(_transform_densely, converter, columns), X, X.dtype, len(names)
+        )
+        placement = default_runtime().place(dataset.parties)
+        return dataset.with_features(
+            transformed, placement, list(map(str, names)) if self.rows.names else None
+        )
+
+
+def _select_one_hot(block: Block) -> BlockMatrix:
+    """Return the features as `transform` gets them."""
+    expanded: BlockMatrix = expand_codes(block.X)
+    return expanded
+
+
+def _transform_densely(
+    converter: Converter, columns: pd.Index[Any], X: BlockMatrix
+) -> NDArray[Any]:
+    return np.asarray(as_dense(transform_block(converter, columns, as_dense(X))), X.dtype)
