@@ -79,10 +79,9 @@ def _hash_piece(data: NDArray[np.uint8], offsets: NDArray[np.int64]) -> Keys:
     first_words = np.cumsum(n_words) - n_words
 
     # From here on, the arrays have an entry for each word.
-    name_of_word = np.repeat(np.arange(len(n_words)), n_words)
-    index_in_name = np.arange(len(name_of_word)) - first_words[name_of_word]
-    starts = offsets[name_of_word] + _WORD_BYTES * index_in_name
-    n_bytes_left = offsets[1:][name_of_word] - starts
+    shifts = np.repeat(offsets[:-1] - _WORD_BYTES * first_words, n_words)
+    starts = shifts + _WORD_BYTES * np.arange(len(shifts))
+    n_bytes_left = np.repeat(offsets[1:], n_words) - starts
     # A name's last word may reach into the next name. The mask clears those bytes.
     words = word_at_byte[starts] & _BYTE_MASKS.take(n_bytes_left, mode="clip")
     salts = (n_bytes_left + 1).view(np.uint64) * GOLDEN_RATIO

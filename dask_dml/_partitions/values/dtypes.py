@@ -731,12 +731,14 @@ def read_categories(column: pd.Series[Any]) -> tuple[NDArray[np.int32], pa.Large
         used = np.flatnonzero(counts)
     else:
         used = np.arange(len(categories))
-    # Several categories can have the same name, such as 1 and "1".
     names = as_text(categories.take(used)).cast(pa.large_string())
-    code_of_used, distinct_names = _encode_names(pa.chunked_array([names]))
+    code_of_used = np.arange(len(used), dtype=np.int32)
+    # Among other types, several categories can have the same name, such as 1 and "1".
+    if categories.inferred_type not in ("string", "integer") or names.null_count:
+        code_of_used, names = _encode_names(pa.chunked_array([names]))
     code_of_category = np.full(len(categories) + 1, -1, np.int32)  # The last entry maps -1 to -1.
     code_of_category[used] = code_of_used
-    return code_of_category.take(category_of_row), distinct_names
+    return code_of_category.take(category_of_row), names
 
 
 def _encode_names(text: pa.ChunkedArray) -> tuple[NDArray[np.int32], pa.LargeStringArray]:
