@@ -18,7 +18,7 @@ from dask.tokenize import tokenize
 from distributed import Client
 
 from dask_dml._compat.distributed import fetch_workers, is_connected
-from dask_dml._distributed.corruption import (
+from dask_dml._distributed.audit.corruption import (
     Corruption,
     end_corruption,
     extend_corruption,
@@ -118,7 +118,8 @@ class Chaos:
     kinds : collection of {"kill", "stop", "slow", "corrupt"}
         Kinds of fault to draw from. A stopped worker is frozen, and a slow worker runs only a tenth
         of the time. A corrupt worker returns wrong answers to synchronous fits until the context is
-        left. Only one worker is corrupt at a time, so that the others can outvote it.
+        left, which they notice only with ``FaultPolicy(audit=...)``. Only one worker is corrupt at
+        a time, so that the others can outvote it.
     n_faults : int
         Number of faults in the schedule.
     corrupt_rate : float

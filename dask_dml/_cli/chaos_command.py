@@ -24,6 +24,8 @@ from dask_dml.chaos import DEFAULT_KINDS, KINDS, compare
 from dask_dml.linear_model import LinearRegression, LogisticRegression
 
 # This is the format of a row of the table.
+# Any share catches a worker that is always wrong.
+_PERMANENT_FAULT_AUDIT = 0.02
 _TRIAL = "{:<6}{:<32}{:>8}{:>6}  {}"
 
 
@@ -64,13 +66,15 @@ def _parse_kinds(value: str) -> tuple[str, ...]:
     "--corrupt-rate",
     type=click.FloatRange(0.0, 1.0, min_open=True),
     default=1.0,
-    help="Fraction of a corrupt worker's answers that are wrong; below 1, use --audit 1.",
+    help="Fraction of a corrupt worker's answers that are wrong.",
 )
 @click.option(
     "--audit",
     type=click.FloatRange(0.0, 1.0),
-    default=FaultPolicy.audit,
-    help="Fraction of the work that a second worker does again.",
+    help=(
+        "Share of the work that a second worker does again. By default none; with --kinds "
+        f"corrupt, {_PERMANENT_FAULT_AUDIT}, or all if --corrupt-rate is below 1."
+    ),
 )
 @click.option(
     "--seconds",
@@ -89,7 +93,7 @@ def chaos_command(
     seeds: range,
     kinds: tuple[str, ...],
     corrupt_rate: float,
-    audit: float,
+    audit: float | None,
     seconds: float,
     store: str | None,
 ) -> None:
@@ -102,6 +106,8 @@ def chaos_command(
     which the model is refitted repeatedly. Prints one row per seed, or one object per line with
     --json. The exit status is 1 if a fit fails or is not bit-for-bit identical to the first fit.
     """
+    if audit is None:
+        audit = _choose_audit(kinds, corrupt_rate)
     client: Any = use_cluster(default_workers=3)
     with TemporaryDirectory("-dml-chaos") as folder:
         fit_model = partial(_fit, store or _write_random_dataset(folder), FaultPolicy(audit=audit))
@@ -122,6 +128,13 @@ def chaos_command(
             click.echo(json.dumps(asdict(trial)) if wants_json() else row)
     if not are_all_same:
         sys.exit(1)
+
+
+def _choose_audit(kinds: tuple[str, ...], corrupt_rate: float) -> float:
+    """Return a share of audits that is sure to catch the corrupt worker, if there is one."""
+    if "corrupt" not in kinds:
+        return 0.0
+    return _PERMANENT_FAULT_AUDIT if corrupt_rate == 1.0 else 1.0
 
 
 def _write_random_dataset(folder: str) -> str:

@@ -4,7 +4,6 @@ Each of these modules uses only those below it:
 
 - `executor`: `ClusterExecutor` turns each query into a *round*, which evaluates it on every block.
 - `rebalancer`: after a round, reassigns blocks if workers have left, joined or slowed down.
-- `audits`: has a sample of the answers computed again by other workers.
 - `round`: runs one round to completion. `_faults.recovery` decides what to repeat.
 - `block_manager` and `vertical_partitions`: load, move and recompute blocks, and submit tasks.
 - `placement`: decides which worker holds which block, within the limits of `memory`.

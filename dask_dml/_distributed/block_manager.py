@@ -45,10 +45,8 @@ from dask_dml._distributed.placement import BlockPlacement, Holders
 from dask_dml._distributed.rpc import pack_inputs
 from dask_dml._distributed.shards import ShardInputs, evaluate_as_task
 from dask_dml._distributed.tasks import Shard, TaskRecord, keep_value
-from dask_dml._engine.audit.receipts import ReceiptRequest
-from dask_dml._engine.audit.rerun import Computation
 from dask_dml._engine.held_chunks import BlockRequest, ChunkSpec, HeldChunk
-from dask_dml._engine.query import EVERYTHING, Query, Receipt, Step
+from dask_dml._engine.query import EVERYTHING, Query, Step
 from dask_dml._engine.sums import Node
 from dask_dml._engine.working_set import list_needed_fields
 from dask_dml._faults.client import wait_for_futures
@@ -152,7 +150,7 @@ class BlockManager:
             self._chunks = source.chunks()
             self._slices = source.chunk_slices
         self._is_lazy = isinstance(source, DaskSource) and not source.is_on_cluster
-        self._token = uuid4().hex[:8]  # A fit that is rolled back must not find its old files.
+        self._token = uuid4().hex[:8]  # A fit that starts again must not find its old files.
         self._data: dict[int, _BlockData] = {}
         # The results of `pack_for_rpc` by `Query.reads`, until the blocks or these shards change.
         self._packed: dict[frozenset[str], Mapping[str, bytes]] = {}
@@ -685,27 +683,7 @@ class BlockManager:
         )
         self._set_data(column_block, _BlockData(held))
 
-    # -- audits -----------------------------------------------------------------------------
-
-    def count_answers(self, query: Query[Any], n_column_blocks: int) -> int:
-        """Return how many answers of a round on this many column blocks could be audited."""
-        return n_column_blocks
-
-    def match_receipts(
-        self, query: Query[Any], receipts: Sequence[Receipt]
-    ) -> list[tuple[Receipt, Computation]]:
-        """Pair the receipts of the round that has just ended with what the workers computed."""
-        if not receipts:
-            return []
-        snapshot = query._snapshot()
-        steps = tuple(self._steps)
-        return [
-            (
-                receipt,
-                Computation(snapshot, receipt.block, steps, shows_only_totals=self.has_owned_rows),
-            )
-            for receipt in receipts
-        ]
+    # -- reading a block a second time ------------------------------------------------------
 
     def get_source_loader(self, column_block: int) -> BlockLoader | None:
         """Return a function that reads a column block, or None if it cannot be read singly."""
@@ -783,7 +761,6 @@ class BlockManager:
         query: Query[Any],
         payload: Query[Any] | Future[Query[Any]],
         submit: SubmitTask,
-        receipt_request: ReceiptRequest | None,
     ) -> list[Future[Any]]:
         """Submit the tasks that evaluate a query on some blocks; see `read_results`.
 
@@ -795,7 +772,7 @@ class BlockManager:
         evaluate: Callable[..., object] = evaluate_as_task
         if self.has_owned_rows:
             evaluate = partial(call_in_envelope, evaluate)
-        return [submit(evaluate, payload, inputs, receipt_request, is_owned=self.has_owned_rows)]
+        return [submit(evaluate, payload, inputs, is_owned=self.has_owned_rows)]
 
     def pack_for_rpc(self, shards: Sequence[Shard], query: Query[Any]) -> Mapping[str, bytes]:
         """Return the pickled `ShardInputs` of each worker, with the driver's own worker first."""
@@ -858,7 +835,6 @@ class BlockManager:
             busy_s=result.busy_s,
             blas=result.blas,
             cache_report=result.cache_report,
-            receipts=result.receipts,
         )
         return result.nodes, [record], result.nbytes
 

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from functools import partial
 from typing import Any, TypeVar
 
 from distributed import Client, Future
 
-from dask_dml._distributed.audits import ClusterAudits
 from dask_dml._distributed.block_manager import BlockManager
 from dask_dml._distributed.context import get_driver_host, open_context
 from dask_dml._distributed.load_balancer import MAX_SHARDS, USUAL_ROUNDS
@@ -23,7 +22,6 @@ from dask_dml._distributed.tasks import Shard, new_run_id
 from dask_dml._distributed.timings import RoundTimings
 from dask_dml._distributed.vertical_partitions import VerticalBlockManager
 from dask_dml._distributed.worker_registry import WorkerRegistry
-from dask_dml._engine.audit.receipts import ReceiptRequest
 from dask_dml._engine.executor import ChainQuery, Executor, RoundResult, check_aggregate
 from dask_dml._engine.query import Block, Query, Step, list_needed_blocks
 from dask_dml._engine.sums import Summable, count_bytes
@@ -60,8 +58,6 @@ class ClusterExecutor(Executor):
     - ``policy``: how to handle workers that stop responding, die or leave.
     - ``expected_rounds``: blocks are only moved if the move pays off within this many rounds.
     - ``cache``: keeps the blocks that do not fit in memory. Without it, they are read again.
-    - ``faulty``: the workers that audits of this fit have found faulty so far. If it is None, the
-      caller cannot roll back, and nothing is audited.
 
     See `WorkerRegistry` for the errors raised if the cluster has no suitable workers.
     """
@@ -74,7 +70,6 @@ class ClusterExecutor(Executor):
         policy: FaultPolicy | None = None,
         expected_rounds: int = USUAL_ROUNDS,
         cache: FitCache | None = None,
-        faulty: Collection[str] | None = None,
     ) -> None:
         run_id = run_id or new_run_id()
         policy = policy or current_policy()
@@ -86,9 +81,9 @@ class ClusterExecutor(Executor):
         self._are_blocks_moving = False
         self._timings = defaultdict[str, RoundTimings](RoundTimings)  # by `Query.label`
         with ExitStack() as opened:
-            self._scope = opened.enter_context(Scope(policy))
+            self.scope = opened.enter_context(Scope(policy))
             n_column_blocks = len(layout.column_block_nbytes)
-            opened.enter_context(claim_cluster(client, n_column_blocks, self._scope.age_s))
+            opened.enter_context(claim_cluster(client, n_column_blocks, self.scope.age_s))
             self._rpc = RPCClient(client, run_id, layout.n_blocks, get_driver_host())
             opened.callback(self._rpc.close)
             workers = WorkerRegistry(
@@ -97,7 +92,6 @@ class ClusterExecutor(Executor):
                 parties=[party for party in layout.blocks_by_party if party],
                 data_bytes=sum(layout.block_nbytes),
                 prepare=partial(serve_rpcs, run_id=run_id),
-                faulty=faulty or (),
             )
             opened.callback(workers.close)
             if cache is None:
@@ -105,7 +99,7 @@ class ClusterExecutor(Executor):
                 cache = opened.enter_context(closing(own_cache))
 
             context = opened.enter_context(
-                open_context(client, run_id, self._scope, workers, source.columns.all_parties)
+                open_context(client, run_id, self.scope, workers, source.columns.all_parties)
             )
             self.context = context
             self.slow_link = "" if context.link.is_near else str(context.link)
@@ -118,9 +112,6 @@ class ClusterExecutor(Executor):
             self.parts = self.blocks if isinstance(self.blocks, VerticalBlockManager) else None
 
             self._rebalancer = Rebalancer(context, self.blocks)
-            can_roll_back = faulty is not None  # Audits are of use only if the fit can roll back.
-            audited_fraction = policy.audit if can_roll_back else 0.0
-            self._audits = ClusterAudits(context, self.blocks, audited_fraction)
             self.blocks.load()
             self._opened = opened.pop_all()
 
@@ -166,12 +157,10 @@ class ClusterExecutor(Executor):
         self.context.monitor.publish(event)
 
     def finish_run(self) -> tuple[str, tuple[FaultEvent, ...]]:
-        """Run a last audit. Return a summary of all audits, and the remaining fault events."""
-        self._audits.audit()
         self.context.log.read_monitor()
         self._rebalancer.report_latecomers()
         faults = self.context.log.take_events(extra_s=0.0, newcomers=())
-        return self._audits.describe(), faults
+        return "none", faults
 
     def close(self) -> None:
         """Release this run's resources on the cluster. Data referenced elsewhere is unaffected."""
@@ -186,24 +175,10 @@ class ClusterExecutor(Executor):
         placed_before = dict(self.placement.placed)
         shards = self._choose_shards(query)
         sums_on_workers = self._should_sum_on_workers(query, len(shards))
-        receipt_request = self._audits.request_receipts(query, round_number, shards)
-        rpc = self._prepare_rpc(query, shards, receipt_request)
+        rpc = self._prepare_rpc(query, shards)
 
-        with self._open_round(
-            query, round_number, sums_on_workers, receipt_request
-        ) as cluster_round:
-            try:
-                has_run_before = bool(timings.busy_s)
-                cluster_round.run(shards, rpc, is_repeated=has_run_before, poll=poll)
-            finally:  # A failed round is audited too.
-                self._audits.add(
-                    query,
-                    round_number,
-                    request=receipt_request,
-                    receipts=cluster_round.receipts,
-                    query_s=watch.seconds,
-                    query_bytes=cluster_round.nbytes,
-                )
+        with self._open_round(query, round_number, sums_on_workers) as cluster_round:
+            cluster_round.run(shards, rpc, is_repeated=bool(timings.busy_s), poll=poll)
             self.blocks.record_round(cluster_round.records)
             busy_s_by_worker = self.placement.update_speeds(
                 cluster_round.records, cluster_round.overtaken
@@ -215,11 +190,10 @@ class ClusterExecutor(Executor):
             seconds = watch.seconds
             faults = self._rebalancer.adapt(cluster_round, seconds, timings)
 
-        self._scope.record_round(faults, round_number)
+        self.scope.record_round(faults, round_number)
         self._are_blocks_moving = self.placement.placed != placed_before
         if self._are_blocks_moving:
             self.placement.note_move()
-        is_verified = self._audits.audit_if_due()
 
         total = cluster_round.total.value
         timings.result_nbytes = count_bytes(total)
@@ -231,7 +205,6 @@ class ClusterExecutor(Executor):
             faults=faults,
             passes=query.share,
             placement=self.placement.placed,
-            is_verified=is_verified,
         )
 
     @contextmanager
@@ -240,7 +213,6 @@ class ClusterExecutor(Executor):
         query: Query[A],
         number: int,
         sums_on_workers: bool = False,
-        receipt_request: ReceiptRequest | None = None,
     ) -> Iterator[ClusterRound[A]]:
         """Open a round, and wrap unexpected exceptions in a `FitError` that identifies it."""
         check_aggregate(query, self.source)
@@ -252,7 +224,6 @@ class ClusterExecutor(Executor):
             serial=self._n_rounds_so_far,
             number=number,
             sums_on_workers=sums_on_workers,
-            receipt_request=receipt_request,
         )
         self._n_rounds_so_far += 1
         self.placement.note_round()
@@ -316,7 +287,7 @@ class ClusterExecutor(Executor):
         return query.is_bulky or self._estimate_result_nbytes(query) * n_shards > _LARGE_BYTES
 
     def _prepare_rpc(
-        self, query: Query[A], shards: Sequence[Shard], receipt_request: ReceiptRequest | None
+        self, query: Query[A], shards: Sequence[Shard]
     ) -> Callable[[], RPCResult] | None:
         """Return a function that runs the round by calling the workers instead of using Dask tasks.
 
@@ -349,5 +320,4 @@ class ClusterExecutor(Executor):
             is_confidential=self.blocks.has_owned_rows,
             limit_s=limit_s,
             inputs=inputs,
-            receipt_request=receipt_request,
         )

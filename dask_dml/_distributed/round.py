@@ -30,10 +30,9 @@ from dask_dml._distributed.context import ClusterContext
 from dask_dml._distributed.fetch import Outcome, start_fetch
 from dask_dml._distributed.rpc import RPCResult
 from dask_dml._distributed.tasks import Shard, TaskRecord, keep_value
-from dask_dml._engine.audit.receipts import ReceiptRequest, get_receipts
 from dask_dml._engine.executor import ChainQuery
 from dask_dml._engine.held_chunks import ChunkLostError
-from dask_dml._engine.query import Query, Receipt, ShardResult
+from dask_dml._engine.query import Query, ShardResult
 from dask_dml._engine.sums import Summable, TreeSum, count_bytes
 from dask_dml._faults.client import require_connection
 from dask_dml._faults.recovery.retries import (
@@ -85,7 +84,6 @@ class ClusterRound(Generic[A]):
       the initial pass over the data and for any passes after training.
     - ``sums_on_workers``: whether the results are so large that they should be summed on the
       workers, so that only the total is sent to the driver.
-    - ``receipt_request``: the receipts that the workers should return, if the fit is audited.
     """
 
     def __init__(
@@ -96,12 +94,10 @@ class ClusterRound(Generic[A]):
         serial: int,
         number: int,
         sums_on_workers: bool = False,
-        receipt_request: ReceiptRequest | None = None,
     ) -> None:
         self.query = query
         self.total: TreeSum[A] = TreeSum(blocks.layout.n_blocks)  # sum of the results
         self.records: list[TaskRecord] = []  # what each task evaluated
-        self.receipts: list[Receipt] = []
         self.nbytes = 0  # bytes transferred, including the queries
         # The future of the result, if the query keeps its result on a worker. Otherwise None.
         self.remote_result: Future[Any] | None = None
@@ -110,7 +106,6 @@ class ClusterRound(Generic[A]):
         self.overtaken: list[tuple[str, float]] = []
         self._context = context
         self._block_manager = blocks
-        self._receipt_request = receipt_request
         # The payload of first attempts: the query or its delta, or a future of it if it is large.
         self._payload: Query[A] | Future[Query[A]] = query
         self._payload_nbytes = 0
@@ -255,7 +250,6 @@ class ClusterRound(Generic[A]):
             blocks_by_worker[worker] = blocks_by_worker.get(worker, ()) + blocks
         for worker, busy_s, blas, report in result.done:
             self.records.append(TaskRecord(worker, blocks_by_worker[worker], busy_s, blas, report))
-        self.receipts += map(Receipt._make, result.receipts)
         self.total.update(result.nodes)
         # The traffic is estimated: each worker received the query and sent one sum.
         sum_nbytes = max((count_bytes(value) for _, value in result.nodes), default=0)
@@ -340,8 +334,6 @@ class ClusterRound(Generic[A]):
             self.remote_result = Future(results[0].key, self._context.client)
             return
         nodes, records, nbytes = self._block_manager.read_results(blocks, self.query, results)
-        for record in records:
-            self.receipts.extend(record.receipts)
         self.total.update(nodes)
         self.records += records
         self.nbytes += nbytes
@@ -412,7 +404,6 @@ class ClusterRound(Generic[A]):
             self._repeat_in_full(key)
             return
         if not isinstance(error, KilledWorker | MemoryError | ResultLostError):
-            self.receipts += get_receipts(error)
             raise error
         if key == _SUM:
             self._fetch_separately()
@@ -568,38 +559,13 @@ class ClusterRound(Generic[A]):
         # A second try needs a task key of its own.
         repeat = (next(self._repeats),) if is_second_try else ()
         submit_task = partial(self._submit_task, (*attempt.key, *repeat), attempt)
-        receipt_request = self._request_receipts(attempt)
-        futures = manager.submit(
-            attempt.blocks,
-            self.query,
-            payload,
-            submit=submit_task,
-            receipt_request=receipt_request,
-        )
+        futures = manager.submit(attempt.blocks, self.query, payload, submit=submit_task)
         self._required_workers[attempt.key] = manager.list_required_workers(attempt.blocks)
         keep_remote = self._sums_on_workers or self.query.is_kept_on_worker
         self._attempt_tasks[attempt.key] = self._start_fetch(futures, keep_remote)
         # Drop our futures of the intermediate tasks. Dask keeps those tasks alive for as long as
         # the final tasks depend on them.
         del self._submitting[attempt.key]
-
-    def _request_receipts(self, attempt: Attempt) -> ReceiptRequest | None:
-        """Narrow the round's request for receipts to the blocks of an attempt.
-
-        If that leaves none, the first block is requested instead, provided that the round asks for
-        any receipts, or that the attempt is a retry or copy.
-        """
-        request = self._receipt_request
-        if request is None:
-            return None
-        columns = self._block_manager.layout.columns
-        evaluated = {number for block in attempt.blocks for number in columns.in_block(block)}
-        audited = evaluated.intersection(request.blocks)
-        # Any task may end up on a worker that would otherwise write no receipt.
-        needs_receipt = bool(request.blocks) or attempt.is_retry_or_copy
-        if needs_receipt and not audited:
-            audited = set(columns.in_block(attempt.blocks[0]))
-        return request._replace(blocks=audited)
 
     def _revive_state(self) -> None:
         """In a round of `chain`, have Dask retry the task of the incoming state if it has failed.

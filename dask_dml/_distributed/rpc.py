@@ -40,7 +40,6 @@ from dask_dml._compat.stdlib import wait
 from dask_dml._distributed.shards import ShardInputs, evaluate_on_threads
 from dask_dml._distributed.tasks import FAN_OUT, FAN_OUT_BULKY, keep_value, split_branches
 from dask_dml._distributed.threads import call_like_task
-from dask_dml._engine.audit.receipts import ReceiptRequest
 from dask_dml._engine.held_chunks import HeldChunk
 from dask_dml._engine.query import Query, ShardResult
 from dask_dml._engine.sums import TreeSum, count_bytes
@@ -78,7 +77,6 @@ class RoundRequest(NamedTuple):
     # can be added up before they are sent; see `TreeSum`.
     subtree: Mapping[str, bytes]
     inputs: bytes = b""  # the recipient's own; see `pack_inputs`
-    receipt_request: tuple[Any, ...] | None = None  # a `ReceiptRequest`
 
 
 @dataclass(frozen=True)
@@ -89,7 +87,6 @@ class RPCResult:
     # (worker, compute time, BLAS library, cache report) for each worker included in the sum.
     done: Sequence[tuple[str, float, str, CacheReport | None]]
     undone: Sequence[tuple[str, str]]  # (worker, reason) for each failure
-    receipts: Sequence[tuple[Any, ...]] = ()  # as plain tuples, whose pickles are shorter
 
     @classmethod
     def failed(cls, worker: str, reason: str) -> RPCResult:
@@ -136,7 +133,6 @@ class RPCClient:
         is_bulky: bool,
         limit_s: float,
         inputs: Mapping[str, bytes],
-        receipt_request: ReceiptRequest | None,
         is_confidential: bool = False,
     ) -> RPCResult:
         """Evaluate a query on the shards of every worker, with a timeout of ``limit_s`` seconds.
@@ -150,7 +146,6 @@ class RPCClient:
             limit_s=limit_s,
             is_bulky=is_bulky,
             subtree=inputs,
-            receipt_request=receipt_request,
         )
         # The driver talks to the first worker of each branch, and `pack_for_rpc` lists its host
         # first. With a single branch, that machine gets each sum once, as the root of the tree.
@@ -224,7 +219,6 @@ def merge_rpc_results(results: Iterable[RPCResult], n_blocks: int) -> RPCResult:
         nodes=total.nodes,
         done=[worker for result in results for worker in result.done],
         undone=[failure for result in results for failure in result.undone],
-        receipts=[receipt for result in results for receipt in result.receipts],
     )
 
 
@@ -265,13 +259,12 @@ async def evaluate_own_blocks(worker: Worker, request: RoundRequest) -> RPCResul
     address = worker.address
     if worker.status != Status.running:
         return RPCResult.failed(address, f"is {worker.status.name}")
-    receipt_request = ReceiptRequest(*request.receipt_request) if request.receipt_request else None
 
     def evaluate() -> ShardResult[Any]:
         query: Query[Any] = unpickle(request.query)  # This may import modules, which is slow.
         packed, keys = loads(request.inputs)
         values = [_get_input(worker, key) for key in keys]
-        return evaluate_on_threads(query, call_packed(packed, values), receipt_request)
+        return evaluate_on_threads(query, call_packed(packed, values))
 
     pool, _ = task_pool(worker)
     abandoned = Event()
@@ -287,5 +280,4 @@ async def evaluate_own_blocks(worker: Worker, request: RoundRequest) -> RPCResul
         nodes=result.nodes,
         done=[(address, result.busy_s, result.blas, result.cache_report)],
         undone=[],
-        receipts=[tuple(receipt) for receipt in result.receipts],
     )

@@ -9,7 +9,6 @@ from typing import NamedTuple
 from distributed import get_worker
 
 from dask_dml._distributed.threads import map_on_threads, stop_if_abandoned
-from dask_dml._engine.audit.receipts import ReceiptRequest, evaluate_with_receipts
 from dask_dml._engine.held_chunks import BlockRequest, get_store, stream_blocks
 from dask_dml._engine.query import A, Query, ShardResult, StaleBlockError
 from dask_dml._engine.sums import TreeSum
@@ -22,9 +21,7 @@ class ShardInputs(NamedTuple):
     by_thread: Sequence[Mapping[int, BlockRequest]]
 
 
-def evaluate_on_threads(
-    query: Query[A], inputs: ShardInputs, receipt_request: ReceiptRequest | None
-) -> ShardResult[A]:
+def evaluate_on_threads(query: Query[A], inputs: ShardInputs) -> ShardResult[A]:
     """Evaluate a query on a shard, and add up the answers as far as `TreeSum` allows."""
     address = get_worker().address
     total: TreeSum[A] = TreeSum(inputs.n_blocks)
@@ -32,9 +29,7 @@ def evaluate_on_threads(
     def evaluate(requests: Mapping[int, BlockRequest]) -> ShardResult[A]:
         label = None if query.is_collective else query.label
         with stream_blocks(requests, query.reads, label, stop_if_abandoned) as blocks:
-            result = evaluate_with_receipts(
-                query, inputs.n_blocks, blocks, address, receipt_request
-            )
+            result = query.evaluate_shard(inputs.n_blocks, blocks, address)
             if query.is_kept_on_worker:  # The result is then the state of a chain.
                 return result
             total.update(result.nodes)
@@ -49,15 +44,12 @@ def evaluate_on_threads(
         worker=address,
         blas=max(result.blas for result in results),
         cache_report=get_store(inputs.by_thread[0]).report,
-        receipts=[receipt for result in results for receipt in result.receipts],
     )
 
 
-def evaluate_as_task(
-    query: Query[A], inputs: ShardInputs, receipt_request: ReceiptRequest | None
-) -> ShardResult[A] | None:
+def evaluate_as_task(query: Query[A], inputs: ShardInputs) -> ShardResult[A] | None:
     """Evaluate a shard. Returns None if it has to be repeated in full; see `StaleBlockError`."""
     try:
-        return evaluate_on_threads(query, inputs, receipt_request)
+        return evaluate_on_threads(query, inputs)
     except StaleBlockError:
         return None

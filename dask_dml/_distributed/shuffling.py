@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 import dask
@@ -12,7 +12,7 @@ from distributed.comm import get_address_host
 
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._faults.policy import annotations_of
-from dask_dml._faults.scope import current_policy, using_cluster
+from dask_dml._faults.scope import current_policy, list_faulty_workers, using_cluster
 from dask_dml._numerics.matrix.operations import is_memory_mapped
 from dask_dml._partitions.block_source import ArraySource, DaskSource, Source, dask_source
 from dask_dml._partitions.cache.fit_cache import FitCache
@@ -31,12 +31,11 @@ _COPIES_EXCHANGED = 2
 
 
 def open_shuffled(
-    source: Source, plan: ShufflePlan, cache: FitCache, faulty: Collection[str]
+    source: Source, plan: ShufflePlan, cache: FitCache
 ) -> AbstractContextManager[Source]:
     """Shuffle the rows for a fit that runs on ``cache.client``, or else in this process.
 
-    Persisted data is shuffled on the cluster that holds it, wherever the fit runs. The ``faulty``
-    workers take no part in the shuffle.
+    Persisted data is shuffled on the cluster that holds it, wherever the fit runs.
     """
     client = cache.client
     exceeds_local_memory = sum(source.block_nbytes) > MemoryBudget.of_this_process().copyable_bytes
@@ -47,26 +46,26 @@ def open_shuffled(
         return nullcontext(shuffle_in_memory(source, plan))
     if source.is_on_cluster:
         data_client = next((future.client for future in futures_of(source.arrays)), client)
-        return _persist(shuffle_by_tasks(source, plan), data_client, faulty)
+        return _persist(shuffle_by_tasks(source, plan), data_client)
     if client is None:
         if exceeds_local_memory:
             _warn_if_no_disk(cache, source, plan)
         return nullcontext(shuffle_through_cache(source, plan, cache.open(), n_machines=1))
-    return _shuffle_on_workers(source, plan, cache, faulty)
+    return _shuffle_on_workers(source, plan, cache)
 
 
 def _shuffle_on_workers(
-    source: DaskSource, plan: ShufflePlan, cache: FitCache, faulty: Collection[str]
+    source: DaskSource, plan: ShufflePlan, cache: FitCache
 ) -> AbstractContextManager[Source]:
     """Shuffle lazy data in the workers' memory if it fits, and otherwise through their disks."""
     client = cache.client
     assert client is not None
     annotations = annotations_of(source.arrays)
     with dask.annotate(**annotations):
-        workers = WorkerRegistry(client, current_policy().wait_for_workers_s, faulty=faulty)
+        workers = WorkerRegistry(client, current_policy().wait_for_workers_s)
         # Annotated data is not persisted, since the executor would no longer see its annotations.
         if not annotations and _has_room_to_exchange(source, workers):
-            return _persist(shuffle_by_tasks(source, plan), client, faulty)
+            return _persist(shuffle_by_tasks(source, plan), client)
         _warn_if_no_disk(cache, source, plan)
         n_machines = len(set(map(get_address_host, workers.threads)))
         return nullcontext(shuffle_through_cache(source, plan, cache.open(), n_machines))
@@ -98,19 +97,15 @@ def _has_room_to_exchange(source: DaskSource, workers: WorkerRegistry) -> bool:
 
 
 @contextmanager
-def _persist(
-    source: DaskSource, client: Client | None, faulty: Collection[str]
-) -> Iterator[DaskSource]:
+def _persist(source: DaskSource, client: Client | None) -> Iterator[DaskSource]:
     """Compute a source's chunks together, and keep them on the cluster until the context exits."""
     futures = []
     try:
         with using_cluster(client) as active_client:
             assert active_client is not None
             annotations = {}
-            if faulty:
-                healthy = WorkerRegistry(
-                    active_client, current_policy().wait_for_workers_s, faulty=faulty
-                )
+            if list_faulty_workers():
+                healthy = WorkerRegistry(active_client, current_policy().wait_for_workers_s)
                 annotations = {"workers": list(healthy.threads), "allow_other_workers": False}
             with dask.annotate(**annotations):
                 arrays = active_client.persist(packed_tasks(source.arrays), optimize_graph=False)

@@ -7,7 +7,7 @@ import math
 import uuid
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import dask
 from dask.task_spec import GraphNode
@@ -29,9 +29,6 @@ from dask_dml._utils.packing import (
     pack_node,
     pack_tasks,
 )
-
-if TYPE_CHECKING:
-    from dask_dml._engine.query import Receipt
 
 T = TypeVar("T")
 
@@ -57,7 +54,6 @@ class TaskRecord(NamedTuple):
     busy_s: float
     blas: str
     cache_report: CacheReport | None = None
-    receipts: Sequence[Receipt] = ()
 
 
 def new_run_id() -> str:

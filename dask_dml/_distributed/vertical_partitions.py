@@ -24,15 +24,13 @@ from distributed import Future, get_worker
 from dask_dml._distributed.block_manager import RECOMPUTE_S, BlockManager, SubmitTask
 from dask_dml._distributed.context import ClusterContext
 from dask_dml._distributed.load_balancer import split_blocks
-from dask_dml._distributed.phase_queries import PhaseRunner, ScoresQuery, SumsQuery, TargetQuery
 from dask_dml._distributed.placement import BlockPlacement
 from dask_dml._distributed.tasks import TaskRecord
 from dask_dml._distributed.threads import map_on_threads, stop_if_abandoned
-from dask_dml._engine.audit.receipts import ReceiptRequest
-from dask_dml._engine.audit.rerun import Computation
+from dask_dml._engine.flatten import has_nan, is_finite
 from dask_dml._engine.held_chunks import BlockRequest, get_store, stream_blocks
-from dask_dml._engine.phases import Phases
-from dask_dml._engine.query import Block, Query, Receipt
+from dask_dml._engine.phases import Phases, TargetResult
+from dask_dml._engine.query import Block, Query
 from dask_dml._engine.sums import Node, Summable, TreeSum, count_bytes
 from dask_dml._faults.client import wait_for_futures
 from dask_dml._partitions.block_source import Source
@@ -40,7 +38,7 @@ from dask_dml._partitions.cache.fit_cache import FitCache
 from dask_dml._partitions.parties.region_key import RegionKey, draw_region_keys
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.typing import Array
-from dask_dml.errors import PreconditionerLostError
+from dask_dml.errors import FitError, PreconditionerLostError
 
 S = TypeVar("S", bound=Summable)
 
@@ -54,17 +52,6 @@ _SCORES_TASK = 0
 _TARGETS_TASK = 1
 _SUMS_TASK = 2
 _DROP_TASK = 3
-
-
-@dataclass
-class _PhaseInputs:
-    """What the tasks of one attempt were given, so that an audit can repeat each phase alone."""
-
-    scores_phases: dict[int, Any] = field(default_factory=dict)  # by column part
-    scored: list[Future[PhaseResult]] = field(default_factory=list)
-    target_phase: Any = None
-    target_result: Future[PhaseResult] | None = None
-    sums_phases: dict[int, Any] = field(default_factory=dict)
 
 
 class VerticalBlockManager(BlockManager):
@@ -96,9 +83,6 @@ class VerticalBlockManager(BlockManager):
         self._submitted_sums: dict[Hashable, Future[PhaseResult]] = {}
         self._accepted_sums: dict[int, list[Future[PhaseResult]]] = {}
         self._accepted_workers: set[str] = set()  # those that took part in `_accepted_sums`
-        # For audits: the inputs of this round's attempts, and the receipts of the accepted ones.
-        self._attempt_inputs: list[_PhaseInputs] = []
-        self._matched_receipts: list[tuple[Receipt, Computation]] = []
 
     def submit(
         self,
@@ -106,7 +90,6 @@ class VerticalBlockManager(BlockManager):
         query: Query[Any],
         payload: Query[Any] | Future[Query[Any]],
         submit: SubmitTask,
-        receipt_request: ReceiptRequest | None,
     ) -> list[Future[Any]]:
         """Submit the three phases of a query, and return the future of each worker's sums.
 
@@ -114,16 +97,16 @@ class VerticalBlockManager(BlockManager):
         """
         phases: Phases[Any] = query.phases(self._columns.edges)
         by_worker = self._group_by_worker(numbers)
-        inputs = _PhaseInputs()
 
         # 1. Every worker computes its columns' part of the scores.
+        scored = []
         if phases.has_scores:
-            inputs.scored, inputs.scores_phases = self._submit_scores(
-                by_worker, phases, submit, receipt_request
-            )
+            for index, (worker, column_blocks) in enumerate(by_worker.items()):
+                task, options = self._prepare(worker, column_blocks, phases.scores_phase)
+                scored.append(submit(evaluate_scores, task, name=(_SCORES_TASK, index), **options))
 
         # 2. The worker with the targets evaluates the loss.
-        inputs.target_phase = phases.target_phase()
+        target_phase: Any = phases.target_phase()
         get_target = self.layout.get_target_column_block
         reads = query.reads - {"X"}
         target_worker = self.placed[get_target(numbers[0])]
@@ -131,49 +114,19 @@ class VerticalBlockManager(BlockManager):
             {block: self._request(get_target(block), reads, n_earlier_steps=0) for block in share}
             for share in self._share_out(numbers, self.placement.count_task_threads(target_worker))
         ]
-        # The results carry this index, so that an audit can find the `inputs` behind a receipt.
-        attempt_index = len(self._attempt_inputs)
         key = self._region_keys[numbers[0]]
-        inputs.target_result = submit(
+        target_result = submit(
             evaluate_targets,
-            TargetQuery(inputs.target_phase, inputs.scored, self._columns.n_parts, key),
-            targets,
-            reads,
-            self._columns.target_part,
-            self._n_blocks,
-            receipt_request,
-            attempt_index,
+            TargetTask(targets, reads, target_phase, self._columns.n_parts, self._n_blocks, key),
+            scored,
             name=(_TARGETS_TASK, 0),
             worker=target_worker,
             is_owned=self._columns.is_owned,
-            nbytes=inputs.target_phase.nbytes,
+            nbytes=target_phase.nbytes,
         )
-        if receipt_request is not None:
-            self._attempt_inputs.append(inputs)
-            self._run_futures.update([*inputs.scored, inputs.target_result])
 
         # 3. Every worker computes its columns' sums.
-        futures, inputs.sums_phases = self._submit_sums(
-            by_worker, phases, inputs.target_result, submit, receipt_request, query.keeps_parts
-        )
-        return futures
-
-    def _submit_scores(
-        self,
-        by_worker: Mapping[str, Sequence[ColumnBlock]],
-        phases: Phases[Any],
-        submit: SubmitTask,
-        receipt_request: ReceiptRequest | None,
-    ) -> tuple[list[Future[Any]], dict[int, Any]]:
-        """Return the future of each worker's scores, and the phase sent for each column part."""
-        futures = []
-        sent_phases: dict[int, Any] = {}
-        for index, (worker, column_blocks) in enumerate(by_worker.items()):
-            task, options = self._prepare(worker, column_blocks, phases.scores_phase)
-            sent_phases |= task.phases
-            name = (_SCORES_TASK, index)
-            futures.append(submit(evaluate_scores, task, receipt_request, name=name, **options))
-        return futures, sent_phases
+        return self._submit_sums(by_worker, phases, target_result, submit, query.keeps_parts)
 
     def _submit_sums(
         self,
@@ -181,33 +134,22 @@ class VerticalBlockManager(BlockManager):
         phases: Phases[Any],
         target_result: Future[PhaseResult],
         submit: SubmitTask,
-        receipt_request: ReceiptRequest | None,
         keeps_parts: bool,
-    ) -> tuple[list[Future[Any]], dict[int, Any]]:
-        """Return the future of each worker's sums, and the phase sent for each column part."""
+    ) -> list[Future[Any]]:
+        """Return the future of each worker's sums."""
         futures = []
-        sent_phases: dict[int, Any] = {}
         for index, (worker, column_blocks) in enumerate(by_worker.items()):
             task, options = self._prepare(worker, column_blocks, phases.sums_phase)
-            sent_phases |= task.phases
             with_target = index == 0  # Just one task passes on the loss.
             name = (_SUMS_TASK, index)
-            sums = submit(
-                evaluate_sums,
-                task,
-                target_result,
-                with_target,
-                receipt_request,
-                name=name,
-                **options,
-            )
+            sums = submit(evaluate_sums, task, target_result, with_target, name=name, **options)
             if keeps_parts:  # The columns' sums stay on the worker, for `reduce_parts`.
                 self._submitted_sums[sums.key] = sums
                 self._run_futures.add(sums)
                 options["nbytes"] = 0  # This task is sent no phases.
                 sums = submit(drop_part_sums, sums, sums.key, name=(_DROP_TASK, index), **options)
             futures.append(sums)
-        return futures, sent_phases
+        return futures
 
     def _group_by_worker(self, blocks: Sequence[int]) -> dict[str, list[ColumnBlock]]:
         by_worker: dict[str, list[ColumnBlock]] = {}
@@ -258,66 +200,16 @@ class VerticalBlockManager(BlockManager):
     ) -> tuple[Sequence[tuple[Node, Any]], Sequence[TaskRecord], int]:
         """Join the workers' sums, and return them with the tasks' records and the bytes sent.
 
-        Sums that stay on the workers are noted for `reduce_parts`, and receipts for
-        `match_receipts`.
+        Sums that stay on the workers are noted for `reduce_parts`.
         """
         for result in results:
             for part, key in result.kept.items():
                 self._accepted_sums.setdefault(part, []).append(self._submitted_sums[key])
         nodes = join_sums(self._n_blocks, query.phases(self._columns.edges), results)
         records = [record for result in results for record in result.records]
-        holders = frozenset(record.worker for record in records)
         if query.keeps_parts:
-            self._accepted_workers |= holders
-        for result in results:
-            self._keep_receipts(result, holders)
+            self._accepted_workers.update(record.worker for record in records)
         return nodes, records, sum(result.nbytes + result.moved_nbytes for result in results)
-
-    def _keep_receipts(self, result: PhaseResult, input_holders: frozenset[str]) -> None:
-        """Pair each receipt of a result with the computation that an audit would repeat."""
-        for query_class, receipt in result.receipts:
-            inputs = self._attempt_inputs[result.attempt]
-            computation = Computation(
-                self._rebuild_query(query_class, receipt.block, inputs),
-                receipt.block,
-                steps=(),
-                input_holders=input_holders,
-                shows_only_totals=self._columns.is_owned,
-            )
-            self._matched_receipts.append((receipt, computation))
-
-    def _rebuild_query(
-        self, query_class: type, column_block: int, inputs: _PhaseInputs
-    ) -> Query[Any]:
-        """Return the query that one phase ran on a column block, for an audit to repeat."""
-        n_parts = self._columns.n_parts
-        block, part = divmod(column_block, n_parts)
-        key = self._region_keys[block]
-        if query_class is ScoresQuery:
-            return ScoresQuery(inputs.scores_phases[part])
-        if query_class is SumsQuery:
-            return SumsQuery(inputs.sums_phases[part], inputs.target_result, n_parts, key)
-        steps = [step.for_block(block) for step in self._steps]
-        return TargetQuery(inputs.target_phase, inputs.scored, n_parts, key, steps)
-
-    def count_answers(self, query: Query[Any], n_column_blocks: int) -> int:
-        """Count the answers of all three phases, since each is audited by itself."""
-        n_scores = n_column_blocks if query.phases(self._columns.edges).has_scores else 0
-        n_targets = n_column_blocks // self._columns.n_parts
-        n_sums = n_column_blocks
-        return n_scores + n_targets + n_sums
-
-    def match_receipts(
-        self, query: Query[Any], receipts: Sequence[Receipt]
-    ) -> list[tuple[Receipt, Computation]]:
-        """Return and forget the receipts that `read_results` has paired with computations.
-
-        The arguments are not needed, since each phase has a query and receipts of its own.
-        """
-        answers = self._matched_receipts
-        self._matched_receipts = []
-        self._attempt_inputs = []
-        return answers
 
     def reduce_parts(self, name: str, functions: Sequence[Callable[[Any], Any]]) -> None:
         """Total the sums kept for each column part, and apply that part's function to the total.
@@ -393,6 +285,18 @@ class ColumnTask:
         return sum(map_on_threads(run, self.by_thread))
 
 
+@dataclass(frozen=True, slots=True)
+class TargetTask:
+    """The blocks whose targets one task evaluates, and the function that it applies to them."""
+
+    by_thread: Sequence[Mapping[int, BlockRequest]]
+    reads: Collection[str]  # the fields that the function needs, which never include X
+    phase: Callable[[Block, Array | None], TargetResult]
+    n_parts: int
+    n_blocks: int
+    key: RegionKey
+
+
 def _list_nodes(totals: Mapping[int, TreeSum[Any]]) -> dict[int, list[tuple[Node, Any]]]:
     return {key: totals[key].nodes for key in sorted(totals)}
 
@@ -412,9 +316,7 @@ class PhaseResult:
     # For each column part whose sums were left on the worker, the Dask key under which they are
     # stored.
     kept: Mapping[int, Hashable] = field(default_factory=dict)
-    # For audits: each receipt with the class of its query, and the index of their `_PhaseInputs`.
-    receipts: Sequence[tuple[type, Receipt]] = ()
-    attempt: int = 0
+    has_scores: bool = False  # whether `row_values` were computed from raw predictions
 
     @property
     def worker(self) -> str:
@@ -431,13 +333,14 @@ class PhaseResult:
         return self.nbytes
 
 
-def evaluate_scores(task: ColumnTask, request: ReceiptRequest | None) -> PhaseResult:
+def evaluate_scores(task: ColumnTask) -> PhaseResult:
     """Compute the contribution of this worker's columns to each row's raw prediction."""
-    runner = PhaseRunner(task.n_blocks * task.n_parts, request)
     totals = {block: TreeSum[Any](task.n_parts) for block, _ in task.column_blocks}
 
     def add_scores(block: int, part: int, data: Block) -> None:
-        totals[block].add((0, part), runner.run(ScoresQuery(task.phases[part]), data))
+        scores = task.phases[part](data.X)
+        _refuse_own_nan(scores, task.phases[part], block)
+        totals[block].add((0, part), scores)
 
     busy_s = task.run_on_threads(add_scores)
     records = [TaskRecord(get_worker().address, column_blocks=(), busy_s=busy_s, blas="")]
@@ -445,66 +348,62 @@ def evaluate_scores(task: ColumnTask, request: ReceiptRequest | None) -> PhaseRe
         block: [(node, task.key.mask(scores)) for node, scores in nodes]
         for block, nodes in _list_nodes(totals).items()
     }
-    return PhaseResult(masked, records, receipts=runner.receipts)
+    return PhaseResult(masked, records)
 
 
-def evaluate_targets(
-    query: TargetQuery,
-    targets: Sequence[Mapping[int, BlockRequest]],
-    reads: Collection[str],
-    target_part: int,
-    n_blocks: int,
-    request: ReceiptRequest | None,
-    attempt: int,
-) -> PhaseResult:
-    """Add up the column parts' contributions to the raw predictions, and evaluate the loss.
+def _refuse_own_nan(result: object, inputs: object, block: int) -> None:
+    """Name this worker if it has made NaN of finite inputs. Later phases spread it to all."""
+    if has_nan(result) and is_finite(inputs):
+        worker = get_worker().address
+        raise FitError(
+            f"{worker} has computed NaN from finite inputs for its columns of block {block}: check "
+            "its memory, its libraries and its copy of the data, or retire it and fit again",
+            blocks=(block,),
+            worker=worker,
+        )
 
-    - ``targets``: each thread's blocks, of which the query ``reads`` some fields other than X.
-    - ``target_part``: the column part that has the target.
-    - ``n_blocks``: the number of blocks in the whole dataset.
-    - ``attempt``: is handed back, so that the driver can match the receipts with their inputs.
+
+def evaluate_targets(task: TargetTask, scored: Sequence[PhaseResult]) -> PhaseResult:
+    """Add up the results of `evaluate_scores`, if there are any, and evaluate the loss.
 
     Returns the sums over the rows, and the per-row values that `evaluate_sums` needs.
     """
     address = get_worker().address
-    runner = PhaseRunner(n_blocks * query.n_parts, request)
-    total = TreeSum[Any](n_blocks)
+    total = TreeSum[Any](task.n_blocks)
     row_values: dict[int, Array | None] = {}
+
+    def add_scores(block: int) -> Array:
+        scores: TreeSum[Array] = TreeSum(task.n_parts)
+        for worker_scores in scored:
+            for node, masked in worker_scores.nodes.get(block, ()):
+                scores.add(node, task.key.unmask(masked))
+        return scores.value
 
     def evaluate(share: Mapping[int, BlockRequest]) -> float:
         watch = Stopwatch()
-        with stream_blocks(share, reads, "targets", stop_if_abandoned) as blocks:
+        with stream_blocks(share, task.reads, "targets", stop_if_abandoned) as blocks:
             for block in blocks:
-                column_block = block._replace(number=block.number * query.n_parts + target_part)
-                sums, values = runner.run(query, column_block)
-                row_values[block.number] = query.key.mask(values)
+                scores = add_scores(block.number) if scored else None
+                sums, values = task.phase(block._replace(X=None), scores)
+                row_values[block.number] = task.key.mask(values)
                 total.add((0, block.number), sums)
         return watch.seconds
 
-    busy_s = sum(map_on_threads(evaluate, targets))
+    busy_s = sum(map_on_threads(evaluate, task.by_thread))
 
-    # The driver never fetches the scores, so their receipts and records travel with this result.
-    receipts = runner.receipts
+    # The driver never fetches the scores, so their records travel with this result.
     records = [TaskRecord(address, column_blocks=(), busy_s=busy_s, blas="")]
     moved_nbytes = 0
-    for worker_scores in query.scored:
-        receipts += worker_scores.receipts
+    for worker_scores in scored:
         records += worker_scores.records
         if worker_scores.worker != address:
             moved_nbytes += worker_scores.nbytes
     return PhaseResult(
-        nodes={_TARGET: total.nodes},
-        records=records,
-        moved_nbytes=moved_nbytes,
-        row_values=row_values,
-        receipts=receipts,
-        attempt=attempt,
+        {_TARGET: total.nodes}, records, moved_nbytes, row_values, has_scores=bool(scored)
     )
 
 
-def evaluate_sums(
-    task: ColumnTask, target_result: PhaseResult, with_target: bool, request: ReceiptRequest | None
-) -> PhaseResult:
+def evaluate_sums(task: ColumnTask, target_result: PhaseResult, with_target: bool) -> PhaseResult:
     """Compute sums over rows, such as the gradient, for the column blocks on this worker.
 
     ``target_result`` comes from `evaluate_targets`. If ``with_target`` is true, its sums (such as
@@ -512,12 +411,14 @@ def evaluate_sums(
     those sums are counted once.
     """
     address = get_worker().address
-    runner = PhaseRunner(task.n_blocks * task.n_parts, request)
     totals = {part: TreeSum[Any](task.n_blocks) for part in task.phases}
 
     def add_sums(block: int, part: int, data: Block) -> None:
-        query = SumsQuery(task.phases[part], target_result, task.n_parts, task.key)
-        totals[part].add((0, block), runner.run(query, data))
+        row_values = task.key.unmask(target_result.row_values[block])
+        sums = task.phases[part](block, data.X, row_values)
+        if target_result.has_scores:  # Otherwise, this may be the pass that validates the data.
+            _refuse_own_nan(sums, (task.phases[part], row_values), block)
+        totals[part].add((0, block), sums)
 
     busy_s = task.run_on_threads(add_sums)
     nodes = _list_nodes(totals)
@@ -535,15 +436,11 @@ def evaluate_sums(
     if target_result.worker != address:
         blocks = {block for block, _ in task.column_blocks}
         moved_nbytes = count_bytes([target_result.row_values[block] for block in blocks])
-    receipts = runner.receipts
     if with_target:
-        receipts += target_result.receipts
         nodes |= target_result.nodes
         records += target_result.records
         moved_nbytes += target_result.moved_nbytes
-    return PhaseResult(
-        nodes, records, moved_nbytes, receipts=receipts, attempt=target_result.attempt
-    )
+    return PhaseResult(nodes, records, moved_nbytes)
 
 
 def drop_part_sums(sums: PhaseResult, key: Hashable) -> PhaseResult:

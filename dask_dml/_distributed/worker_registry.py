@@ -17,6 +17,7 @@ from dask_dml._compat.distributed import address_of, fetch_workers, in_loop
 from dask_dml._faults.client import require_synchronous
 from dask_dml._faults.policy import Restriction
 from dask_dml._faults.python_versions import check_cluster_python
+from dask_dml._faults.scope import list_faulty_workers
 from dask_dml._faults.shortage import (
     USABLE_STATUSES,
     WORKER_WAIT_S,
@@ -45,7 +46,8 @@ class WorkerRegistry:
     - ``data_bytes``: the size of the data. It is only used to suggest a worker memory size in
       messages.
     - ``prepare``: a function that each worker calls once it has imported the package.
-    - ``faulty``: workers that an audit has found faulty, and that must not be used.
+
+    Workers that the enclosing call has found faulty are left out.
 
     Raises `ClusterError` if the client is asynchronous, and `WorkerPackageError` if workers lack
     this version of Python or of the package. Raises `NoWorkersError` if no worker starts in time,
@@ -59,10 +61,9 @@ class WorkerRegistry:
         parties: Sequence[str] = (),
         data_bytes: float = 0.0,
         prepare: Callable[[Worker], None] | None = None,
-        faulty: Collection[str] = (),
     ) -> None:
         require_synchronous(client)
-        self.faulty = faulty
+        self.faulty = list_faulty_workers()
         self._client = client
         self._data_bytes = data_bytes
         self._prepare = prepare

@@ -6,8 +6,7 @@ estimator, parameters and hashes of the data. Nothing is pickled. `checkpoint_ma
 A fit resumes only if that description equals its own; see `dask_dml._engine.identity`.
 
 A *replica* is the same record, handed to the job that the fit is a part of. It lets the fit survive
-the loss of the worker that hosts its driver. The last record that an audit has verified is kept in
-memory, in case a later audit fails.
+the loss of the worker that hosts its driver.
 """
 
 from __future__ import annotations
@@ -15,9 +14,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
-from copy import deepcopy
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol, Self
@@ -129,24 +126,15 @@ class Progress(NamedTuple):
     passes: float  # passes over the full data so far
 
 
-class _WorkerList(Protocol):
-    @property
-    def addresses(self) -> Sequence[str]: ...
-
-
 class FitLog(Protocol):
     """The parts of a fit's `History` that are saved with its state."""
 
     rows: list[dict[str, object]]
     faults: list[dict[str, object]]
 
-    @property
-    def workers(self) -> _WorkerList:
-        """The workers that have contributed to the fit."""
-
 
 class StateKeeper:
-    """Keeps a fit's last verified state in memory. Subclasses also save checkpoints or replicas.
+    """Saves the state of a fit, as checkpoints or as replicas, and restores it.
 
     The training loop updates ``progress`` after each completed round.
 
@@ -154,100 +142,38 @@ class StateKeeper:
     - ``log``: the fit's `History`, whose rows are saved with the state and restored on resume.
     """
 
-    is_stored = False  # whether states outlive the call, and so need the hashes of the data
-
     def __init__(self, identity: FitIdentity, run_id: str, log: FitLog) -> None:
         self.progress: Progress | None = None
         self._identity = identity
-        self._summary_hash = ""
         self._run_id = run_id
         self._log = log
         # The saved state to resume from, if any. It is released once the fit has resumed.
         self._loaded: Record | None = None
-        self._verified: Record | None = None  # at first, the state that the fit has resumed from
-        self._is_rollback = False  # whether it resumes from the state of an earlier attempt
-        self._faulty: Collection[str] = ()
-        # Whether the saved states are known to be this fit's, so that a rollback may replace them.
-        self._owns_saved_states = False
-        self._earlier_workers: Sequence[str] = ()  # those that have computed the restored state
-
-    def return_to(self, record: Record | None, faulty: Collection[str]) -> None:
-        """Prepare to resume from ``record``, which `roll_back` returned in the previous attempt.
-
-        If it is None, a loaded state is used as usual, unless a ``faulty`` worker has contributed
-        to it.
-        """
-        self._faulty = faulty
-        if record is not None:
-            self._loaded = None
-            self._verified = record
-            self._is_rollback = True
-            self._owns_saved_states = True
-
-    def mark_verified(self) -> None:
-        """Keep a copy of the last round's state to roll back to, since it has passed an audit."""
-        if self.progress is None:
-            return
-        # If the state is not plain data, a rollback goes back to the start.
-        with suppress(TypeError, DaskDMLError):
-            record = self._make_record(self.progress)
-            self._verified = record | {"state": deepcopy(record["state"])}
-
-    def roll_back(self, doubted: Collection[str]) -> Record | None:
-        """Return the last verified state, and discard the saved states that came after it.
-
-        The result is None if a ``doubted`` worker has contributed to that state.
-        """
-        record = self._verified
-        if record is not None and _has_work_of(doubted, record):
-            record = None
-        self.progress = None
-        if self._owns_saved_states:
-            self._replace_saved_states(record)
-        return record
-
-    def _choose_record(self) -> Record | None:
-        """Return the state to resume from, unless a faulty worker may have spoiled it.
-
-        That is the last verified state after a rollback, and otherwise the one that was loaded. If
-        it is spoiled, all saved states are deleted. Later rollbacks return to the result.
-        """
-        self._owns_saved_states = True
-        record = self._verified if self._is_rollback else self._loaded
-        if record is None:
-            return None
-        if self._is_rollback:
-            is_spoiled = record["summary"] != self._summary_hash  # The data summary was wrong.
-        else:
-            is_spoiled = _has_work_of(self._faulty, record)
-        if is_spoiled:
-            self._replace_saved_states(None)
-            record = None
-        self._verified = record
-        return record
+        self._owns_saved_states = False  # whether they are known to be this fit's
 
     def identify_data(self, summary: DataSummary) -> None:
         """Add the hashes of the data to the fit's identity, which a saved state has to match."""
-        moments = [summary.feature_moments, summary.target_moments, summary.lower, summary.upper]
-        self._summary_hash = hash_value([moments, summary.classes, summary.class_weight])
-        if self.is_stored:
-            y, weight, *columns = summary.hashes
-            self._identity = self._identity | {
-                "the hash of X": hash_value([part.digits for part in columns]),
-                "the hash of y": y.digits,
-                "the hash of sample_weight": weight.digits,
-            }
+        y, weight, *columns = summary.hashes
+        self._identity = self._identity | {
+            "the hash of X": hash_value([part.digits for part in columns]),
+            "the hash of y": y.digits,
+            "the hash of sample_weight": weight.digits,
+        }
 
     def check_identity(self, further_entries: FitIdentity) -> None:
         """Raise `IncompatibleError` if the user's checkpoint belongs to another fit."""
 
     def restore(self, solver: Solver[S]) -> Progress | None:
         """Restore the solver state and the history, or return None if no state was saved."""
-        if (record := self._choose_record()) is None:
+        self._owns_saved_states = True
+        # An earlier call may have saved the wrong answers of a worker that this one has caught.
+        if any(row["kind"] == FAULTY for row in self._log.faults):
+            self._remove_saved_states()
+            self._loaded = None
+        if (record := self._loaded) is None:
             return None
         try:
-            # The solver gets a copy, since a rollback may need the record again.
-            state = solver.restore(Encoded(*deepcopy(record["state"])))
+            state = solver.restore(Encoded(*record["state"]))
         except MALFORMED_CONTENT_ERRORS as error:
             self._reject_state(
                 f"its state does not have the fields and types of the solver's first ({error!r})"
@@ -257,11 +183,9 @@ class StateKeeper:
         import pandas as pd
 
         self._log.rows[:] = record["history"]
-        self._earlier_workers = record["workers"]
-        if not self._is_rollback:  # After a rollback, the log already has the earlier faults.
-            saved_faults = [{**row, "when": pd.Timestamp(row["when"])} for row in record["faults"]]
-            failed_audits = [row for row in self._log.faults if row["kind"] == FAULTY]
-            self._log.faults[:] = saved_faults + failed_audits
+        self._log.faults[:] = [
+            {**row, "when": pd.Timestamp(row["when"])} for row in record["faults"]
+        ]
         return Progress(state, record["n_rounds"], record["passes"])
 
     def trim_history(self, n_rounds: int) -> int:
@@ -279,25 +203,22 @@ class StateKeeper:
             action = f"nothing left to do: {progress.state.reason} in round {last_round}"
         else:
             action = f"resumed after round {last_round}"
-        if not self._is_rollback:
-            event = self._describe_resumption(action, cost_s)
-            self._loaded = None
-            return replace(event, run=self._run_id)
-        return FaultEvent(
-            time_s=time.time(),
-            kind="state-restored",
-            worker="",
-            evidence="an audit had verified that state",
-            run=self._run_id,
-            action=action,
-            cost_s=cost_s,
-        )
+        event = self._describe_resumption(action, cost_s)
+        self._loaded = None
+        return replace(event, run=self._run_id)
+
+    def discard_states(self) -> None:
+        """Forget the fit's progress, and remove its saved states, which cannot be trusted."""
+        self.progress = None
+        if self._owns_saved_states:
+            self._remove_saved_states()
 
     def write_if_due(self) -> None:
         """Save the state after the last completed round, if it is time to do so."""
+        raise NotImplementedError
 
-    def _replace_saved_states(self, record: Record | None) -> None:
-        """Make ``record`` the newest saved state. If it is None, remove all saved states."""
+    def _remove_saved_states(self) -> None:
+        raise NotImplementedError
 
     def __enter__(self) -> Self:
         return self
@@ -313,8 +234,6 @@ class StateKeeper:
             "passes": progress.passes,
             "run": self._run_id,
             "identity": self._identity,
-            "summary": self._summary_hash,
-            "workers": sorted({*self._earlier_workers, *self._log.workers.addresses}),
             "history": list(self._log.rows),
             "faults": [{**row, "when": str(row["when"])} for row in self._log.faults],
         }
@@ -322,15 +241,10 @@ class StateKeeper:
     def _reject_state(self, difference: str) -> None:
         """Drop a state that the fit cannot resume from."""
         logger.warning("the fit starts afresh, since %s", difference)
-        self._verified = None
-        self._replace_saved_states(None)
+        self._remove_saved_states()
 
     def _describe_resumption(self, action: str, cost_s: float) -> FaultEvent:
         raise NotImplementedError
-
-
-def _has_work_of(workers: Collection[str], record: Record) -> bool:
-    return not set(workers).isdisjoint(record["workers"])
 
 
 class RecordStore(Protocol):
@@ -362,8 +276,6 @@ def describe_restart(restart: FaultEvent, action: str, cost_s: float = 0.0) -> F
 
 class Replicator(StateKeeper):
     """Keeps the state of a fit whose driver is on a worker, in case that worker is lost."""
-
-    is_stored = True
 
     def __init__(
         self,
@@ -400,17 +312,13 @@ class Replicator(StateKeeper):
         cost_s = self._clock() - begun_s
         self._due_s = self._clock() + max(_REPLICA_S, cost_s / MAX_COST_FRACTION)
 
-    def roll_back(self, doubted: Collection[str]) -> Record | None:
-        record = super().roll_back(doubted)
-        if self._key:
-            # This lets the next attempt get the same key.
+    def discard_states(self) -> None:
+        super().discard_states()
+        if self._key:  # The next attempt must get the key that a successor would look for.
             self._store.release_state_key(self._key)
-        return record
 
-    def _replace_saved_states(self, record: Record | None) -> None:
+    def _remove_saved_states(self) -> None:
         self._store.remove(self._key)
-        if record is not None and self._key:
-            self._store.put(self._key, to_bytes(record))
 
     def _describe_resumption(self, action: str, cost_s: float) -> FaultEvent:
         # The store hands out only the records of an earlier driver, so the job has restarted.

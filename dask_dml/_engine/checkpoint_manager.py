@@ -15,7 +15,14 @@ from collections.abc import Callable, Mapping
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._engine.checkpoint import MAX_COST_FRACTION, Checkpoint, FitLog, Record, StateKeeper
+from dask_dml._engine.checkpoint import (
+    MAX_COST_FRACTION,
+    Checkpoint,
+    FitLog,
+    Progress,
+    Record,
+    StateKeeper,
+)
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.identity import FitIdentity, describe_differences
 from dask_dml._faults.fault_events import FaultEvent
@@ -62,8 +69,6 @@ class CheckpointManager(StateKeeper):
     `StoreError` if the directory or URL is not usable.
     """
 
-    is_stored = True
-
     def __init__(
         self,
         checkpoint: Checkpoint,
@@ -94,6 +99,7 @@ class CheckpointManager(StateKeeper):
         self._n_rounds_tried = self._n_rounds_written
         self._last_try_s = clock()
         self._cost_s = 0.0
+        self._has_first_write_failed = False
 
     # -- resuming ---------------------------------------------------------------------------
 
@@ -180,8 +186,6 @@ class CheckpointManager(StateKeeper):
             self._reject_state(difference)
 
     def _reject_state(self, difference: str) -> None:
-        if self._is_rollback:
-            return super()._reject_state(difference)
         raise IncompatibleError(
             f"the checkpoint in {self._folder.url} belongs to another fit: {difference}. Give "
             "checkpoint= another location, or remove this checkpoint if it is no longer needed"
@@ -194,9 +198,30 @@ class CheckpointManager(StateKeeper):
 
         Raises `StoreError` if the first checkpoint cannot be written. Later failures only warn.
         """
+        progress = self._get_unwritten()
+        if progress is None or not (progress.state.reason or self._is_due(progress.n_rounds)):
+            return
+        begun_s = self._clock()
+        try:
+            self._write(progress)
+        except StoreError as failure:
+            if not self._written_names:
+                self._has_first_write_failed = True
+                raise
+            warn_at_call_site(
+                f"{failure}. The fit continues; the last checkpoint is that of round "
+                f"{self._n_rounds_written - 1}",
+                FaultWarning,
+            )
+        self._n_rounds_tried = progress.n_rounds
+        self._last_try_s = self._clock()
+        self._cost_s = self._last_try_s - begun_s
+
+    def _get_unwritten(self) -> Progress | None:
+        """Return the state after the last completed round, unless a checkpoint has it."""
         progress = self.progress
-        if progress is not None and (progress.state.reason or self._is_due(progress.n_rounds)):
-            self._write()
+        is_new = progress is not None and progress.n_rounds > self._n_rounds_written
+        return progress if is_new else None
 
     def _is_due(self, n_rounds: int) -> bool:
         """Whether `every_rounds` or `every_s` has passed since the last attempt to write.
@@ -215,10 +240,12 @@ class CheckpointManager(StateKeeper):
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if error is None:
             return
-        try:
-            self._write()
-        except StoreError as failure:
-            error.add_note(str(failure))
+        progress = self._get_unwritten()
+        if progress is not None and not self._has_first_write_failed:
+            try:
+                self._write(progress)
+            except StoreError as failure:
+                error.add_note(str(failure))
         if self._written_names:
             self._add_resume_hint(error)
 
@@ -235,48 +262,23 @@ class CheckpointManager(StateKeeper):
             # This is Ctrl-C, or an error of other code, whose message we leave alone.
             error.add_note(hint)
 
-    def _write(self) -> None:
-        """Write a checkpoint of the last completed round, unless it has already been written.
-
-        A failure raises `StoreError` if there is no earlier checkpoint, and otherwise only warns.
-        """
-        progress = self.progress
-        begun_s = self._clock()
-        if progress is None or progress.n_rounds <= self._n_rounds_written:
-            return
-        name = _name_checkpoint(progress.n_rounds)
+    def _write(self, progress: Progress) -> None:
+        """Write a checkpoint, or raise a `StoreError` that says why it could not be written."""
         try:
             self._save(self._make_record(progress))
         except Exception as error:
-            failure = (
-                f"run {self._run_id} cannot write the checkpoint {name} to {self._folder.url}: "
+            raise StoreError(
+                f"run {self._run_id} cannot write the checkpoint "
+                f"{_name_checkpoint(progress.n_rounds)} to {self._folder.url}: "
                 f"{type(error).__name__}: {error}"
-            )
-            if not self._written_names:
-                self.progress = None  # prevents a second attempt in `__exit__`
-                raise StoreError(failure) from error
-            warn_at_call_site(
-                f"{failure}. The fit continues; the last checkpoint is that of round "
-                f"{self._n_rounds_written - 1}",
-                FaultWarning,
-            )
-        self._n_rounds_tried = progress.n_rounds
-        self._last_try_s = self._clock()
-        self._cost_s = self._last_try_s - begun_s
+            ) from error
 
-    def _replace_saved_states(self, record: Record | None) -> None:
-        """Make ``record`` the newest checkpoint. If it is None, remove all checkpoints."""
-        n_rounds = 0 if record is None else record["n_rounds"]
+    def _remove_saved_states(self) -> None:
         for name in reversed(self._list_checkpoints()):
-            if int(name.removeprefix("round-")) > n_rounds:
-                self._remove(name)
-        self._written_names = [
-            name for name in self._list_checkpoints() if name in self._written_names
-        ]
-        self._n_rounds_written = n_rounds
-        self._n_rounds_tried = n_rounds
-        if record is not None and _name_checkpoint(n_rounds) not in self._written_names:
-            self._save(record)
+            self._remove(name)
+        self._written_names = []
+        self._n_rounds_written = 0
+        self._n_rounds_tried = 0
 
     def _save(self, record: Record) -> None:
         """Write a checkpoint, and then remove all but the last `_N_KEPT`."""

@@ -32,7 +32,6 @@ class RoundResult(Generic[T_co]):
     faults: tuple[FaultEvent, ...] = ()  # fault events during this round
     passes: float = 1.0  # passes over the full data
     placement: Mapping[int, str] | None = None  # maps block to worker; None for a local fit
-    is_verified: bool = False  # whether the latest answers have just passed all possible audits
 
 
 class Executor:
@@ -90,10 +89,9 @@ class Executor:
         self.inner.publish(event)
 
     def finish_run(self) -> tuple[str, tuple[FaultEvent, ...]]:
-        """Audit the last answers, and collect the events since the last round.
+        """Return what was computed twice to check the workers, and the events since the last round.
 
-        Returns a description of what the run has audited, and those events. Raises `AuditError` if
-        an answer is wrong.
+        Raises `MiscalculationError` if one of the last answers proves wrong.
         """
         return self.inner.finish_run()
 

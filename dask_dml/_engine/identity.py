@@ -33,7 +33,6 @@ class ContentHash:
     """The hash of an array in consecutive blocks.
 
     It depends on the order of the rows, so the hashes of X, y and the weights tie them together.
-    Audits ignore it, since they must allow for lazy data that rounds differently on another CPU.
     """
 
     digits: str

@@ -205,11 +205,6 @@ def run_solver(
         driven.run_new_steps(state)
         query = driven.ask(state)
         query_results.append(executor.run_round(query, n_rounds))
-        is_first_query = len(query_results) == 1
-        # An audit verifies the previous round's state. That state is kept only at the first query,
-        # since `tell` may go on to change it in place.
-        if checkpoints is not None and is_first_query and query_results[-1].is_verified:
-            checkpoints.mark_verified()
 
         # 3. Tell the solver the total. It may need more queries to complete the round.
         state = driven.tell(state, query, query_results[-1].total, n_rounds)

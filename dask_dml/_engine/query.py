@@ -8,8 +8,9 @@ then cached with each block. If a worker is lost, its replacement recomputes the
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
+from operator import attrgetter
 from typing import Any, Generic, NamedTuple, Self, TypeVar
 
 from dask_dml._engine.blas import blas_name, blas_uses
@@ -108,26 +109,6 @@ class Step:
         return self
 
 
-class Receipt(NamedTuple):
-    """The evidence of what a worker has answered for one block; see `dask_dml._engine.audit`."""
-
-    worker: str
-    block: int
-    # The fields of the answer's `Digest`.
-    checksum: int
-    magnitude: float
-    is_finite: bool
-    # What may change the last bits of an answer; see `identify_kernels`.
-    kernels: int
-    memory_order: str  # of X: "C", "F", or "" if it is a strided view
-    # If all rows have the weight 0, even a faulty worker is likely to get the answer right.
-    is_weightless: bool = False
-
-    def rounds_like(self, other: Receipt) -> bool:
-        """Whether the two answers would be identical if both were right."""
-        return self.kernels == other.kernels and self.memory_order == other.memory_order
-
-
 @dataclass(frozen=True, slots=True)
 class ShardResult(Payload, Generic[A]):
     """The partial sums of a query over one shard, which is a group of neighboring blocks."""
@@ -137,7 +118,6 @@ class ShardResult(Payload, Generic[A]):
     worker: str
     blas: str = ""  # name of the BLAS library; empty if the query did not use BLAS
     cache_report: CacheReport | None = None
-    receipts: Sequence[Receipt] = ()
 
     def __sizeof__(self) -> int:
         """Report the size to Dask's memory accounting."""
@@ -166,6 +146,7 @@ class Query(Payload, Generic[A]):
     - ``is_kept_on_worker``: whether the result stays on its worker for use by a later query.
     - ``keeps_parts``: whether each worker keeps the sums for its own columns instead of sending
       them to the driver. This only applies if the features are split across workers.
+    - ``returns_missing_values``: whether NaN in a result is data, and no sign of a faulty worker.
 
     Examples
     --------
@@ -191,6 +172,7 @@ class Query(Payload, Generic[A]):
     is_bulky = False
     is_kept_on_worker = False
     keeps_parts = False
+    returns_missing_values = False
     is_aggregate = False
 
     def __init_subclass__(cls, **options: object) -> None:
@@ -254,7 +236,7 @@ class Query(Payload, Generic[A]):
         return total
 
     def _snapshot(self) -> Self:
-        """Return the query as it is now, for a later audit. Built-in queries never change."""
+        """Return the query as it is now, to be asked again later. Built-in queries never change."""
         return self
 
     def phases(self, edges: tuple[int, ...]) -> Phases[A]:
@@ -285,6 +267,34 @@ class Query(Payload, Generic[A]):
         # The BLAS library is reported only if it was used, and so may have affected the rounding.
         blas = blas_name() if blas_uses() > blas_uses_before else ""
         return ShardResult(total.nodes, watch.seconds, worker, blas)
+
+
+def of_inner(name: str) -> Any:
+    """Return a property that reads an attribute of the query or step that a wrapper holds."""
+    return property(attrgetter(f"inner.{name}"))
+
+
+@dataclass(frozen=True)
+class QueryWrapper(Query[A]):
+    """Base class for a query that evaluates an ``inner`` one, and is scheduled like it."""
+
+    inner: Query[Any]
+
+    reads = of_inner("reads")
+    is_bulky = of_inner("is_bulky")
+    label = of_inner("label")
+    what = of_inner("what")
+    order = of_inner("order")
+    share = of_inner("share")
+    class_name = of_inner("class_name")
+    result_nbytes = of_inner("result_nbytes")
+
+    @property
+    def delta(self) -> Self:
+        return replace(self, inner=self.inner.delta)
+
+    def needed_blocks(self) -> Collection[int] | None:
+        return self.inner.needed_blocks()
 
 
 def list_needed_blocks(query: Query[A], n_blocks: int) -> list[int] | None:

@@ -62,7 +62,6 @@ KINDS = {
     "driver-lost": "the worker that hosted the driver was lost, and another one took over",
     "checkpoint-resumed": "the fit resumed from a checkpoint",
     FAULTY: "an audit has shown that a worker miscalculates: it gets no more blocks",
-    "state-restored": "the fit resumed from its last state that an audit had verified",
     NOT_DETERMINISTIC: "workers cannot reproduce an answer, so audits were stopped",
 }
 

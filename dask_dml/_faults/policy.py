@@ -61,10 +61,10 @@ class FaultPolicy:
         Seconds that a call waits if the cluster has no workers or all of them are paused. It waits
         as long for a scheduler that does not answer, but at least `unreachable_s`.
     audit : float
-        Fraction of a fit's work that a second worker does again, in order to catch a worker that
-        miscalculates: 0 for none, and 1.0 for every block of every round. Up to 0.05, the time and
-        traffic for reading or copying the blocks count too. One more block of each worker is
-        audited at the end.
+        Share of a fit's answers that a second worker computes again, in order to catch a worker
+        that miscalculates: 1.0 for every block of every round. Above 0, each worker's last answers
+        are audited too. The fit then starts again without a faulty worker. Even at 0, a worker is
+        caught if it alone returns NaN.
 
     Raises
     ------
@@ -101,7 +101,7 @@ class FaultPolicy:
     poison_deaths: int = 3
     replicas: int = 1
     wait_for_workers_s: float = 300.0
-    audit: float = 0.02
+    audit: float = 0.0
 
     def __post_init__(self) -> None:
         for name in ("monitor", "restart"):

@@ -42,7 +42,7 @@ from dask_dml._faults.client import (
     wait_for_reply,
 )
 from dask_dml._faults.cluster_upkeep import keep_planned_workers
-from dask_dml._faults.fault_events import REPLACEMENT_FAILED, FaultEvent
+from dask_dml._faults.fault_events import FAULTY, REPLACEMENT_FAILED, FaultEvent
 from dask_dml._faults.monitor_client import MonitorClient
 from dask_dml._faults.policy import FaultPolicy, Restriction
 from dask_dml._faults.python_versions import check_cluster_python
@@ -311,6 +311,15 @@ def current_owner() -> object:
     current = _current_scope()
     scopes = () if current is None else current._outwards()
     return next((scope._owner for scope in scopes if scope._owner is not None), None)
+
+
+def list_faulty_workers() -> set[str]:
+    """Return the workers found faulty since the outermost call on an estimator began."""
+    current = _current_scope()
+    scopes = () if current is None else current._outwards()
+    calls = [scope for scope in scopes if scope._owner is not None]
+    faults = calls[-1].list_faults() if calls else []
+    return {event.worker for event, _ in faults if event.kind == FAULTY}
 
 
 def record_large_input(name: str, explanation: str) -> None:

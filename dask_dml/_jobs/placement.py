@@ -30,7 +30,7 @@ from dask_dml._inputs.rows import get_parties
 from dask_dml._jobs.call import Call, ResultParts, names_files
 from dask_dml._jobs.messages import CannotDriveError
 from dask_dml._partitions.coordinates import check_same_rows
-from dask_dml._runtime.rollback import call_with_rollback
+from dask_dml._runtime.restart import call_with_restarts
 from dask_dml._runtime.runtime import Runtime, get_runtime
 from dask_dml._runtime.supervision import open_scope
 from dask_dml._utils.call_site import warn_at_call_site
@@ -97,8 +97,8 @@ def _wrap_fit(cls: type, name: str, method: Callable[..., object]) -> Callable[.
                 _adopt_fitted_state(self, fitted)
                 return self if returned is fitted else returned
 
-            # 3. Otherwise fit here, and again if an audit finds a faulty worker.
-            return call_with_rollback(self, partial(method, self, *args, **kwargs))
+            # 3. Otherwise fit here, and again without any worker that proves faulty.
+            return call_with_restarts(self, partial(method, self, *args, **kwargs))
 
     return fit
 

@@ -81,11 +81,6 @@ class WorkerTimes:
         self._placement: Mapping[int, str] = {}
         self._block_ranges: dict[str, str] = {}
 
-    @property
-    def addresses(self) -> list[str]:
-        """The workers that have taken part so far."""
-        return list(self._row_of)
-
     def add(self, result: RoundResult[Any]) -> NDArray[np.float64]:
         """Record a round, and return the compute time of each worker in it."""
         workers = list(result.busy_s)

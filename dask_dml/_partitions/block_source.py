@@ -505,15 +505,6 @@ class DaskSource:
             raise DataError(f"X has shape {shape}: at least one row and one column are needed")
         return source
 
-    def take_first_chunks(self, n_chunks: int) -> DaskSource:
-        """Return a source with the first chunks that have rows. Columns must not be split."""
-        indices = np.flatnonzero(self._chunk_lengths)[:n_chunks].tolist()
-        return replace(
-            self.with_arrays([array.blocks[indices] for array in self.arrays]),
-            known_nbytes=tuple(self._chunk_nbytes[index] for index in indices),
-            min_parts=0,  # Each chunk stays one block.
-        )
-
     def chunks(self) -> list[tuple[Delayed, ...]]:
         """Return a tuple of Delayed for each chunk of X, in row-major order.
 

@@ -1,1 +1,1 @@
-"""What surrounds a call on any estimator: `Runtime`, scopes, rollbacks, saving and loading."""
+"""What surrounds a call on any estimator: `Runtime`, scopes, restarts, saving and loading."""

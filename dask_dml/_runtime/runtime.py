@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field, fields
 from enum import Enum, auto
@@ -209,16 +209,15 @@ class Runtime:
         run_id: str,
         expected_rounds: int = USUAL_ROUNDS,
         cache: FitCache | None = None,
-        faulty: Collection[str] | None = None,
     ) -> Executor:
         """Create the executor that runs a fit on ``source``, in this process or on the cluster.
 
         ``expected_rounds`` is an estimate of how many rounds the fit will take. Blocks that do not
-        fit in memory go to ``cache``, if there is one. ``faulty`` lists the workers that have
-        failed an audit in this fit; None turns audits off.
+        fit in memory go to ``cache``, if there is one.
+
+        Raises `IncompatibleError` if audits are asked for, but the columns are split.
         """
         if source.columns.is_owned and (site := get_site()) is not None:
-            # There are no audits, since one site cannot go back to an earlier round alone.
             open_own = partial(
                 self.executor, run_id=run_id, expected_rounds=expected_rounds, cache=cache
             )
@@ -229,45 +228,35 @@ class Runtime:
             check_groups(self.groups, _fetch_worker_addresses(client))
         if client is None:
             return LocalExecutor(source, cache=cache)
+        has_whole_rows = source.columns.n_parts == 1
+        if self.faults.audit and not has_whole_rows:
+            raise IncompatibleError(
+                f"FaultPolicy(audit={self.faults.audit}) has a second worker evaluate whole rows, "
+                f"but this fit keeps the columns of X in {source.columns.n_parts} parts: set "
+                "audit=0 or, unless they belong to parties, join them with X.rechunk({1: -1})"
+            )
         # The fit inherits the Dask annotations of its input, unless that is already on the cluster.
         lazy_arrays = (
             source.arrays if isinstance(source, DaskSource) and not source.is_on_cluster else ()
         )
         # Imported lazily: this loads a quarter of the package, which local fits do not need.
+        from dask_dml._distributed.audit.executor import AuditedExecutor
         from dask_dml._distributed.executor import ClusterExecutor
 
         with dask.annotate(**annotations_of(lazy_arrays)):
-            return ClusterExecutor(
-                client,
-                source,
-                run_id,
-                self.faults,
-                expected_rounds=expected_rounds,
-                cache=cache,
-                faulty=faulty,
+            executor = ClusterExecutor(
+                client, source, run_id, self.faults, expected_rounds=expected_rounds, cache=cache
             )
+        return AuditedExecutor(executor) if has_whole_rows else executor
 
     def _shuffle(
-        self, source: Source, plan: ShufflePlan, cache: FitCache, faulty: Collection[str]
+        self, source: Source, plan: ShufflePlan, cache: FitCache
     ) -> AbstractContextManager[Source]:
-        """Return a context manager for the shuffled rows. ``faulty`` workers take no part."""
+        """Return a context manager for the shuffled rows."""
         from dask_dml._distributed.shuffling import open_shuffled
 
         self._secede_if_waiting(source)
-        return open_shuffled(source, plan, cache, faulty)
-
-    def _sample_chunks(self, source: Source) -> DaskSource | None:
-        """Return a source of the first chunks, one per worker, to audit how the workers read.
-
-        Returns None if no such audit is wanted or possible.
-        """
-        client = self._cluster_client()
-        if client is None or not self.faults.audit:
-            return None
-        if not isinstance(source, DaskSource) or source.is_on_cluster:  # There is nothing to read.
-            return None
-        n_workers = len(fetch_workers(client))
-        return source.take_first_chunks(n_workers) if n_workers > 1 else None
+        return open_shuffled(source, plan, cache)
 
     def _secede_if_waiting(self, source: Source) -> None:
         """Leave the worker's thread pool if this task will wait for others, which need a thread."""

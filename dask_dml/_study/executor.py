@@ -17,6 +17,7 @@ from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.executor import Executor, RoundResult, check_aggregate
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.query import A, Block, Query, ShardResult, Step
+from dask_dml._faults.fault_events import FaultEvent
 from dask_dml._faults.scope import current_owner
 from dask_dml._partitions.block_source import DaskSource, Source
 from dask_dml._partitions.compute import compute
@@ -126,6 +127,10 @@ class StudyExecutor(Executor):
     def derive(self, step: Step) -> None:
         with self._reading():
             self.inner.derive(_SiteStep(step, self._first_block))
+
+    def finish_run(self) -> tuple[str, tuple[FaultEvent, ...]]:
+        with self._exit.failing_together():
+            return self.inner.finish_run()
 
     def _refuse(self, *arguments: object, **options: object) -> NoReturn:
         topic = make_topic("asynchronous or sequential training", self._n_rows)

@@ -99,7 +99,7 @@ class _ServerDriver:
         self._plan = plan
         self._state = state
         self._keeper = keeper
-        self.wants_all = keeper is not None and keeper.is_stored
+        self.wants_all = keeper is not None
 
     def train(self, executor: Executor, rounds: Rounds) -> DescentState:
         plan = self._plan

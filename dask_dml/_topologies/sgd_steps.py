@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from dask_dml._engine.audit.answers import is_finite
+from dask_dml._engine.flatten import is_finite
 from dask_dml._engine.sgd.local_sgd import LocalSteps
 from dask_dml.errors import FitError
 

@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml._engine.data_summary import aligned_weight
-from dask_dml._engine.malformed import check_sampled_rows, is_malformed
+from dask_dml._engine.miscalculation import check_sampled_rows, is_malformed
 from dask_dml._engine.query import Block, Query
 from dask_dml._engine.solver import Solver, State, check_convergence
 from dask_dml._engine.sums import SumRecord
@@ -190,13 +190,15 @@ class SelectedRows:
     # Sum of the unnormalized sampling probabilities of all samples, whether selected or not.
     total: float
 
+    @property
+    def is_malformed(self) -> bool:
+        return is_malformed(self.rows)
+
     def __add__(self, other: Self) -> Self:
         """Merge two selections, keeping the ``n_rows`` rows with the largest keys."""
         # Like NaN, malformed rows spread to the total, where the query's `finish` reports them.
-        if is_malformed(self.rows):
-            return self
-        if is_malformed(other.rows):
-            return other
+        if self.is_malformed or other.is_malformed:
+            return self if self.is_malformed else other
         keys = np.concatenate([self.keys, other.keys])
         best = locate_largest(keys, self.n_rows)
         rows = stack_mixed_rows([self.rows, other.rows])[best]

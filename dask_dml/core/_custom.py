@@ -6,7 +6,7 @@ gets blocks in one format, whichever container the data came in, and cannot modi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from copy import copy, deepcopy
 from dataclasses import dataclass, fields, is_dataclass, replace
 from functools import partial
@@ -18,7 +18,7 @@ from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
 from dask_dml._engine.executor import Executor, RoundResult
-from dask_dml._engine.query import A, Block, Query, Step
+from dask_dml._engine.query import A, Block, Query, QueryWrapper, Step, of_inner
 from dask_dml._engine.solver import S, Solver
 from dask_dml._engine.sums import rebuild_sequence
 from dask_dml._inputs.rows import Rows, open_rows
@@ -28,7 +28,7 @@ from dask_dml._partitions.dask_frames import as_predictions
 from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.coordinates import check_coordinates
 from dask_dml._runtime.fit_identity import identify_fit
-from dask_dml._runtime.rollback import call_with_rollback
+from dask_dml._runtime.restart import call_with_restarts
 from dask_dml.core._estimator import Estimator
 from dask_dml.errors import DataError, IncompatibleError
 
@@ -96,7 +96,7 @@ def train(
     """
     estimator._check_arguments()
     rows, block_format = open_samples(estimator, X, y, sample_weight)
-    return call_with_rollback(estimator, lambda: _train(estimator, make_solver, rows, block_format))
+    return call_with_restarts(estimator, lambda: _train(estimator, make_solver, rows, block_format))
 
 
 def _train(
@@ -351,37 +351,17 @@ def call_guarded(function: Callable[..., T], *arguments: object) -> T:
         ) from error
 
 
-def _of_inner(name: str) -> Any:
-    """Return a property that reads an attribute of the wrapped query or step."""
-    return property(lambda guard: getattr(guard.inner, name))
-
-
 @dataclass(frozen=True)
-class _GuardedQuery(Query[A]):
+class _GuardedQuery(QueryWrapper[A]):
     """Runs a custom query on a formatted block, with all shared arrays read-only."""
 
     inner: Query[A]
     block_format: BlockFormat
 
-    reads = _of_inner("reads")
-    is_aggregate = _of_inner("is_aggregate")
-    is_bulky = _of_inner("is_bulky")
-    label = _of_inner("label")
-    what = _of_inner("what")
-    order = _of_inner("order")
-    share = _of_inner("share")
-    class_name = _of_inner("class_name")
-    result_nbytes = _of_inner("result_nbytes")
+    is_aggregate = of_inner("is_aggregate")
 
     def __call__(self, block: Block) -> A:
         return call_guarded(make_read_only(self.inner), self.block_format(block))
-
-    @property
-    def delta(self) -> Self:
-        return replace(self, inner=self.inner.delta)
-
-    def needed_blocks(self) -> Collection[int] | None:
-        return self.inner.needed_blocks()
 
     def finish(self, total: A) -> A:
         return self.inner.finish(total)
@@ -397,9 +377,9 @@ class _GuardedStep(Step):
     inner: Step
     block_format: BlockFormat
 
-    name = _of_inner("name")
-    reads = _of_inner("reads")
-    is_stateful = _of_inner("is_stateful")
+    name = of_inner("name")
+    reads = of_inner("reads")
+    is_stateful = of_inner("is_stateful")
 
     def __call__(self, block: Block) -> object:
         return call_guarded(make_read_only(self.inner), self.block_format(block))

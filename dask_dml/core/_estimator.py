@@ -42,7 +42,6 @@ from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.coordinates import check_coordinates
 from dask_dml._runtime.persistence import Storable
 from dask_dml._runtime.raw_input import read_like_training
-from dask_dml._runtime.rollback import get_rollback
 from dask_dml._runtime.runtime import (
     Arrange,
     ColumnRequest,
@@ -336,9 +335,7 @@ class Estimator(FitsNearWorkers, Storable):
                 runtime=runtime,
                 call=call,
                 scope=scope,
-                rollback=get_rollback(self),
                 resumption=resumption,
-                target_kind=self._target_kind,
                 max_iter=self._max_iter,
                 tol=-math.inf if tol is None else tol,
                 columns=ColumnRequest(Arrange.WHOLE_ROWS, type(self).__name__),

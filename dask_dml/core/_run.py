@@ -3,38 +3,35 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
 from dask_dml._distributed.locality import load_into_this_process
 from dask_dml._distributed.tasks import new_run_id
-from dask_dml._engine.audit.auditor import AuditError
 from dask_dml._engine.checkpoint import StateKeeper
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
 from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.loop import Callback, RunSpec, run_solver
+from dask_dml._engine.miscalculation import MiscalculationError
 from dask_dml._engine.query import A, Query
 from dask_dml._engine.sgd.local_sgd import DescentState, LocalSGD, Q
 from dask_dml._engine.solver import S, Solver
 from dask_dml._faults.scope import Scope
 from dask_dml._monitoring.history import History
 from dask_dml._monitoring.stages import TrackedCall
-from dask_dml._partitions.block_source import DaskSource, Source, has_csr_blocks
+from dask_dml._partitions.block_source import DaskSource, Source
 from dask_dml._partitions.cache.fit_cache import FitCache
 from dask_dml._partitions.shuffle.in_memory import shuffle_in_memory
 from dask_dml._partitions.shuffle.plan import ShufflePlan
-from dask_dml._partitions.values.targets import TargetKind
-from dask_dml._runtime.rollback import Rollback
+from dask_dml._runtime.restart import finishing_run
 from dask_dml._runtime.runtime import ColumnRequest, Runtime
 from dask_dml._runtime.study import get_site
 from dask_dml._topologies.topology import TrainingPlan
 from dask_dml.core._resumption import Resumption
 from dask_dml.errors import DataError
-
-_NO_ROLLBACK = "An asynchronous fit has no verified state: retire that worker, and fit again"
 
 
 @dataclass(frozen=True)
@@ -78,7 +75,7 @@ class Run:
         """
         query = replace(query, block_parties=self.source.columns.target_parties)
         if self.checkpoints is not None:
-            query = replace(query, with_hashes=self.checkpoints.is_stored)
+            query = replace(query, with_hashes=True)
         try:
             summary = self.executor.run_round(query)
         except DataError as error:
@@ -167,9 +164,7 @@ class FitSettings:
     runtime: Runtime
     call: TrackedCall
     scope: Scope
-    rollback: Rollback | None  # None if a failed audit cannot repeat the call
     resumption: Resumption
-    target_kind: TargetKind
     max_iter: int
     tol: float
     columns: ColumnRequest
@@ -194,8 +189,7 @@ def open_run(source: Source, settings: FitSettings) -> Iterator[Run]:
         builder.load(cache)
         builder.arrange_columns()
         keeper = settings.resumption.open_keeper(builder.source, history)
-        is_repeated = settings.rollback is not None and settings.rollback.is_repeated
-        if keeper is not None and not is_repeated:
+        if keeper is not None:
             keeper.check_identity({})  # Other parameters are refused before any round.
         builder.fetch_if_small()
 
@@ -204,12 +198,8 @@ def open_run(source: Source, settings: FitSettings) -> Iterator[Run]:
             builder.shuffle(shuffle_plan, cache)
 
         executor = builder.open_executor(settings.expected_rounds(builder.source), cache)
-        is_on_cluster = not isinstance(executor, LocalExecutor)
         if keeper is not None:
             resources.enter_context(keeper)
-        elif is_on_cluster and settings.resumption.is_possible(builder.source):
-            # Nothing is saved, but a failed audit can return to a state in memory.
-            keeper = StateKeeper({}, history.run_id, history)
         yield builder.start(executor, keeper)
         history.beyond_memory = cache.describe_evictions()
 
@@ -239,7 +229,6 @@ class _RunBuilder:
         self._resources = resources
         self._runtime = settings.runtime
         self._history = settings.call.history
-        self._faulty = None if settings.rollback is None else settings.rollback.faulty
         self._local_copy: Source | None = None
         self._open_stored: Callable[[], Executor] | None = None
 
@@ -271,48 +260,16 @@ class _RunBuilder:
         self._open_stored = partial(
             self._runtime.executor, self.source, new_run_id(), expected_rounds=1
         )
-        if self._settings.rollback is not None:
-            self._audit_reading(self._settings.rollback)
-        shuffled = self._runtime._shuffle(self.source, plan, cache, self._faulty or ())
-        self.source = self._resources.enter_context(shuffled)
-
-    def _audit_reading(self, rollback: Rollback) -> None:
-        """Check on a few chunks that the workers read the data correctly.
-
-        This must precede the shuffle: later audits see only the shuffled copy, errors included.
-        """
-        sample = self._runtime._sample_chunks(self.source)
-        if sample is None:
-            return
-        executor = self._runtime.executor(
-            sample, new_run_id(), expected_rounds=1, faulty=rollback.faulty
+        self.source = self._resources.enter_context(
+            self._runtime._shuffle(self.source, plan, cache)
         )
-        with (
-            closing(executor),
-            suppress(DataError),  # The fit's own summary describes it better.
-            rollback.auditing(
-                executor,
-                keeper=None,
-                history=self._history,
-                scope=self._settings.scope,
-                get_obstacle=lambda _: "",  # Nothing prevents another attempt.
-            ),
-        ):
-            query = DataSummaryQuery(
-                self._settings.target_kind,
-                sample.feature_names,
-                is_narrowed=has_csr_blocks(sample),
-            )
-            executor.run_round(query)
 
     def open_executor(self, expected_rounds: int, cache: FitCache | None) -> Executor:
         """Create the executor, and note in the history where it computes."""
-        # Copy the faults of this call so far. The executor reports the later ones.
-        for fault in self._settings.scope.list_owners_faults():
-            self._history.add_fault_if_new(fault.event, fault.round)
+        self._copy_faults()  # The executor reports the later ones.
         if self._local_copy is None:
             executor = self._runtime.executor(
-                self.source, self._run_id, expected_rounds, cache=cache, faulty=self._faulty
+                self.source, self._run_id, expected_rounds, cache=cache
             )
         else:
             executor = LocalExecutor(self._local_copy)
@@ -320,6 +277,11 @@ class _RunBuilder:
         self._history.where = self._describe_location(executor)
         self._history.slow_link = executor.slow_link
         return executor
+
+    def _copy_faults(self) -> None:
+        """Add the faults of this call so far to the history."""
+        for fault in self._settings.scope.list_owners_faults():
+            self._history.add_fault_if_new(fault.event, fault.round)
 
     def load_validation(self, source: Source) -> Source:
         """Like `load`, for a validation set."""
@@ -344,18 +306,12 @@ class _RunBuilder:
         if self._settings.may_fetch(source):
             source = load_into_this_process(source) or source
         runtime = self._choose_validation_runtime(source)
-        with closing(runtime._create_cache(source.columns.is_owned)) as cache:
-            executor = runtime.executor(source, new_run_id(), cache=cache, faulty=self._faulty)
-            try:
-                yield executor
-                executor.finish_run()
-            except AuditError as error:
-                # A state counts as verified even if its validation scores have not been audited.
-                if runtime is self._runtime:
-                    error.doubted = error.doubted.union(error.faulty)
-                raise
-            finally:
-                executor.close()
+        with (
+            closing(runtime._create_cache(source.columns.is_owned)) as cache,
+            closing(runtime.executor(source, new_run_id(), cache=cache)) as executor,
+        ):
+            yield executor
+            executor.finish_run()
 
     def _describe_location(self, executor: Executor) -> str:
         if self._local_copy is not None or self._settings.scope.is_local:
@@ -365,16 +321,22 @@ class _RunBuilder:
             return "at the sites of a study"
         return "in this process" if isinstance(executor, LocalExecutor) else "on a cluster"
 
+    @contextmanager
+    def _finishing(self, executor: Executor, keeper: StateKeeper | None) -> Iterator[None]:
+        """End the run. If a worker has miscalculated, none of its states may be resumed."""
+        try:
+            with finishing_run(executor, self._history):
+                yield
+        except MiscalculationError:
+            self._copy_faults()
+            if keeper is not None:
+                keeper.discard_states()
+            raise
+
     def start(self, executor: Executor, keeper: StateKeeper | None) -> Run:
-        """Begin to audit the executor, and return the run."""
+        """Return the run, which ends when the resources are closed."""
         settings = self._settings
-        if settings.rollback is not None:
-            # The reason, if any, why the fit cannot go back to an earlier state if an audit fails.
-            obstacle = "" if self._runtime.plan.is_synchronous else _NO_ROLLBACK
-            auditing = settings.rollback.auditing(
-                executor, keeper, self._history, settings.scope, get_obstacle=lambda _: obstacle
-            )
-            self._resources.enter_context(auditing)
+        self._resources.enter_context(self._finishing(executor, keeper))
         n_rows = sum(self.source.row_chunks)
         n_blocks = len(self.source.row_chunks)
         settings.call.size = n_rows, len(self.source.feature_names), n_blocks

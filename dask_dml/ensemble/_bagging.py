@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml import _kernels
+from dask_dml._engine.miscalculation import MISCALCULATED
 from dask_dml._engine.query import Block, Query
 from dask_dml._engine.solver import check_convergence
 from dask_dml._engine.sums import Payload, SumRecord
@@ -46,10 +47,7 @@ _CELL_BYTES = 24
 _TASK_CELLS = 2**15
 # `build_sparse_histograms` notes each sample's row, weight, target and position.
 _N_SCRATCH_ROWS = 4
-_WRONG_HISTOGRAMS = (
-    "the histograms of a node do not match its bins, so a worker has miscalculated: fit again with "
-    "FaultPolicy(audit=1.0) to find out which"
-)
+_WRONG_HISTOGRAMS = f"the histograms of a node do not match its bins, so {MISCALCULATED}"
 
 
 class CellFormat(NamedTuple):
@@ -259,6 +257,8 @@ class SparseHistograms(Payload):
     def is_malformed(self) -> bool:
         """Whether ``starts`` is corrupt: it must run from 0 to ``len(cells)`` and never fall."""
         starts = self.starts
+        if not len(starts):
+            return len(self.cells) > 0
         spans_cells = starts[0] == 0 and starts[-1] == len(self.cells)
         return not spans_cells or bool(np.count_nonzero(starts[1:] < starts[:-1]))
 

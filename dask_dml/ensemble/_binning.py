@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from dask_dml import _kernels
 from dask_dml._distributed.locality import read_small_bytes
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery, TargetSummaryPhase
-from dask_dml._engine.malformed import check_sampled_rows, is_malformed
+from dask_dml._engine.miscalculation import check_sampled_rows, is_malformed
 from dask_dml._engine.query import Block, Query
 from dask_dml._numerics.matrix.operations import (
     BlockMatrix,
@@ -82,10 +82,14 @@ class BinningSample:
     n_rows: int  # number of samples with a positive weight, whether drawn or not
     classes: NDArray[np.generic]  # those of all samples; empty for regression
 
+    @property
+    def is_malformed(self) -> bool:
+        return is_malformed(self.rows)
+
     def __add__(self, other: Self) -> Self:
         # Like NaN, malformed rows spread to the total, where `SampleRows.finish` reports them.
-        if is_malformed(self.rows) or is_malformed(other.rows):
-            return self if is_malformed(self.rows) else other
+        if self.is_malformed or other.is_malformed:
+            return self if self.is_malformed else other
         rows = stack_mixed_rows([self.rows, other.rows])
         pairs = zip(self.categories, other.categories, strict=True)
         categories = tuple(np.union1d(first, second) for first, second in pairs)
@@ -117,6 +121,7 @@ class SampleRows(Query[BinningSample]):
 
     reads = frozenset({"X", "y", "sample_weight"})
     is_bulky = True
+    returns_missing_values = True
 
     def __call__(self, block: Block) -> BinningSample:
         X = _check_sparse(block.X)

@@ -24,7 +24,7 @@ from dask_dml._engine.data_summary import EncodeTarget
 from dask_dml._engine.executor import Executor, PrecomputedSums, RoundResult
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.loop import RunSpec
-from dask_dml._engine.malformed import check_sampled_rows
+from dask_dml._engine.miscalculation import check_sampled_rows
 from dask_dml._numerics.matrix.operations import stack_rows
 from dask_dml._partitions.block_source import ArraySource
 from dask_dml._solvers.linear_sums.request import Request

@@ -38,7 +38,7 @@ from dask_dml._partitions.indexing import (
 )
 from dask_dml._partitions.selection import RowSet, Split
 from dask_dml._runtime.interop import takes_lazy_data
-from dask_dml._runtime.rollback import call_with_rollback
+from dask_dml._runtime.restart import call_with_restarts
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DaskDMLError
 from dask_dml.feature_extraction import text
@@ -134,7 +134,7 @@ def fit_together(fits: Sequence[CandidateFit]) -> list[dict[str, Any]] | None:
             score=score,
             scale=scale,
         )
-        scores = call_with_rollback(models[0], search)
+        scores = call_with_restarts(models[0], search)
     except (ValueError, DaskDMLError):
         # The caller falls back to separate fits, which report an error for each candidate.
         return None

@@ -175,7 +175,7 @@ class WithValidationSet(Executor):
             self._workers = list(result.busy_s)
             return result
         result = self._validation.run_round(query)
-        # Placement, faults and audits are reported by the executor of the training set.
+        # Placement and faults are reported by the executor of the training set.
         return RoundResult(
             total=result.total,
             seconds=result.seconds,

@@ -17,10 +17,10 @@ from sklearn.base import ClassifierMixin, RegressorMixin
 from sklearn.utils import Bunch
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._engine.audit.auditor import AuditError
 from dask_dml._engine.environment import describe_environment
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.loop import Callback, RunSpec, run_solver
+from dask_dml._engine.miscalculation import MiscalculationError
 from dask_dml._inputs.containers import container_of, open_container
 from dask_dml._inputs.rows import open_with_target
 from dask_dml._jobs.placement import keep_with_data
@@ -29,7 +29,7 @@ from dask_dml._partitions.dask_frames import (
     as_predictions,
 )
 from dask_dml._runtime.persistence import Storable
-from dask_dml._runtime.rollback import Rollback
+from dask_dml._runtime.restart import finishing_run
 from dask_dml._runtime.runtime import Runtime, check_runtime_and_callbacks, default_runtime
 from dask_dml._runtime.supervision import open_scope, supervised
 from dask_dml._utils.call_site import warn_at_call_site
@@ -68,30 +68,22 @@ _MIN_RARE_SIGNAL = 15.0  # A class then has three times as many people as its co
 _BATCH_VALUES = 1_000_000  # A prediction computes about this many values of features at a time.
 
 
-def _give_up_if_released(
-    table: PrivateTable, fit: FitRecord, audited_fraction: float, error: AuditError
-) -> str:
-    """After a failed audit, give the fit up if wrong answers may already be in the ledger.
-
-    Returns the explanation for the user, or "" if the fit may be repeated.
-    """
-    were_released_answers_audited = audited_fraction == 1.0 and not error.doubted
-    if were_released_answers_audited:
-        return ""
-    table._ledger.finish(fit.number)  # The next call must not resume it.
-    return (
-        f"The ledger may hold wrong answers of fit {fit.number}, whose budget is spent: do not "
-        "rebuild its model. With FaultPolicy(audit=1.0), answers are audited before their release"
-    )
-
-
 @contextmanager
-def _naming_unfinished_fit(table: PrivateTable, fit: FitRecord) -> Iterator[None]:
-    """Add a note to any error or interrupt, on how to resume the fit without paying again."""
+def _explaining_unfinished_fit(table: PrivateTable, fit: FitRecord) -> Iterator[None]:
+    """Say in any error or interrupt whether the fit can be resumed without paying again."""
     try:
         yield
     except BaseException as error:
-        if not isinstance(error, AuditError):  # Such a fit is repeated, or must not be resumed.
+        if isinstance(error, MiscalculationError):
+            error.make_fatal("A private fit cannot start again: retire the faulty worker")
+        if isinstance(error, MiscalculationError) and not error.is_contained:
+            table._ledger.finish(fit.number)  # The next call must not resume it.
+            error.make_fatal(
+                f"The ledger may hold wrong answers of fit {fit.number}, whose budget is spent: do "
+                "not rebuild its model. With FaultPolicy(audit=1.0), answers are audited before "
+                "their release"
+            )
+        else:
             error.add_note(
                 f"Fit {fit.number} in {table._ledger.path} is paid for. To resume it on the same "
                 f"rows, repeat the call with fit(..., name={fit.description['name']!r})"
@@ -185,38 +177,21 @@ class PrivateModel(Storable):
         if rho < _MIN_FIT_RHO:
             raise wrong_argument(self, "epsilon", "larger, since it would buy nothing but noise")
         X._ledger.check_budget(description, rho)
-        rollback = Rollback(self)
         with open_scope(self) as scope, track_call(self, runtime.client, self.callbacks) as call:
             call.begin("reading the rows")
             keep_with_data(scope, self, [X._source])
             source = X._open(schema, runtime._client())
             run_id = call.history.run_id
-
-            def attempt() -> None:
-                with (
-                    closing(runtime._create_cache(source.columns.is_owned)) as cache,
-                    closing(
-                        runtime.executor(source, run_id, cache=cache, faulty=rollback.faulty)
-                    ) as executor,
-                ):
-                    # We charge only now, so that a missing column or cluster costs nothing.
-                    record = X._ledger.charge(description, rho)
-                    gate = PrivacyGate(executor, X._ledger, record.number)
-                    get_obstacle = partial(_give_up_if_released, X, record, runtime.faults.audit)
-                    with (
-                        _naming_unfinished_fit(X, record),
-                        rollback.auditing(
-                            executor,
-                            keeper=None,
-                            history=call.history,
-                            scope=scope,
-                            get_obstacle=get_obstacle,
-                        ),
-                    ):
-                        self._solve(X, record, gate, run_id=run_id, callbacks=call.callbacks)
-                    X._ledger.finish(record.number)
-
-            rollback.call(attempt)
+            with (
+                closing(runtime._create_cache(source.columns.is_owned)) as cache,
+                closing(runtime.executor(source, run_id, cache=cache)) as executor,
+            ):
+                # We charge only now, so that a missing column or cluster costs nothing.
+                record = X._ledger.charge(description, rho)
+                gate = PrivacyGate(executor, X._ledger, record.number)
+                with _explaining_unfinished_fit(X, record), finishing_run(executor, call.history):
+                    self._solve(X, record, gate, run_id=run_id, callbacks=call.callbacks)
+                X._ledger.finish(record.number)
         return self
 
     @property

@@ -113,7 +113,7 @@ class Ledger:
             return _select_answer(database, fit, number)
 
     def record(self, fit: int, number: int, query: str, rho: float, answer: Sums) -> Sums:
-        """Commit an answer with its cost and, for auditors, the query's name; return the answer.
+        """Commit an answer with its cost and, for reviewers, the query's name; return the answer.
 
         If another process has answered first, its answer is returned, and ours is discarded unused.
         """

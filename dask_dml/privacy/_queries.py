@@ -294,7 +294,7 @@ class Residuals(BoundedQuery):
         return float(answer[0] / SENSITIVITY)
 
 
-# The name under which a ledger stores each query's answers, for auditors.
+# The name under which a ledger stores each query's answers, for reviewers.
 LEDGER_NAMES: dict[type[BoundedQuery], str] = {
     ColumnHistograms: "Histograms",
     SecondMoments: "Moments",

@@ -11,8 +11,6 @@ from support.simulation.machines import BLOCK_S
 from support.simulation.schedule import Fault, Schedule, add_corruption, draw_schedule
 from support.tiers import soak
 
-from dask_dml._faults.policy import FaultPolicy
-
 BLOCKS_A_WORKER = 4
 
 
@@ -40,7 +38,7 @@ class Setting(NamedTuple):
         return simulate(schedule, n_blocks=n_blocks, n_rounds=self.n_rounds, audit=self.audit)
 
 
-PERMANENT = Setting("permanent", corrupt_rate=1.0, audit=FaultPolicy.audit, n_rounds=20)
+PERMANENT = Setting("permanent", corrupt_rate=1.0, audit=0.02, n_rounds=20)
 INTERMITTENT = Setting("intermittent", corrupt_rate=0.1, audit=1.0, n_rounds=6)
 
 each_setting = pytest.mark.parametrize("setting", [PERMANENT, INTERMITTENT], ids=str)
@@ -113,7 +111,7 @@ def test_a_corrupt_worker_is_named_if_workers_are_lost_at_a_bad_moment(setting, 
     assert is_right(setting.fit(setting.corrupt(setting.draw(seed, n_workers))))
 
 
-@pytest.mark.parametrize("setting", [PERMANENT, INTERMITTENT], ids=["default", "every answer"])
+@pytest.mark.parametrize("setting", [PERMANENT, INTERMITTENT], ids=["sample", "every answer"])
 @each_fleet
 def test_nobody_is_accused_without_corruption(setting, n_workers, seeds):
     fits = [setting.fit(setting.draw(seed, n_workers)) for seed in seeds]
@@ -126,13 +124,6 @@ def test_without_audits_a_corrupt_worker_changes_the_model():
     assert fit.ended
     assert fit.was_misled
     assert not fit.same_bits
-
-
-def test_a_fault_that_begins_late_does_not_cost_the_verified_rounds():
-    fit = simulate(Schedule(0, 4, (Fault("corrupt", 40.0, math.inf, 1),)), n_rounds=50, audit=0.02)
-    assert is_right(fit)
-    (round_number,) = fit.returned_to
-    assert round_number > 0
 
 
 def test_an_intermittent_fault_repeats_from_its_seed():

@@ -50,14 +50,13 @@ void install(void) { signal(SIGPROF, count); }
 
 def ignore_wall_time() -> None:
     """Keep an overloaded machine from causing speculation, rebalancing and rounds by tasks."""
-    from dask_dml._distributed import audit_tasks, load_balancer, rpc
+    from dask_dml._distributed import load_balancer, rpc
     from dask_dml._faults.recovery import retries
 
     rpc.MAX_ROUND_S = 1e3
     retries._STRAGGLER_S = 1e3
     load_balancer._SHARD_S = 1e3
     load_balancer.UNEVEN_S = 1e3
-    audit_tasks._LATE_S = 1e3
 
 
 def make_model(program: str) -> Any:

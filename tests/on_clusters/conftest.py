@@ -29,7 +29,6 @@ import dask_dml as dml
 # Imported before any test, since it would keep the limit that `ignored_stragglers` patches.
 import dask_dml._distributed.executor
 from dask_dml._compat.distributed import fetch_workers
-from dask_dml._distributed.audits import ClusterAudits
 from dask_dml._distributed.load_balancer import WorkerSpeeds
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._engine.loop import RoundEnded
@@ -195,15 +194,6 @@ def quiet(client: Client) -> Iterator[list[str]]:
     yield handler.messages
     logger.removeHandler(handler)
     assert handler.messages == []
-
-
-@pytest.fixture
-def unaudited(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Turn audits off, which do not count towards the limits on reads and transfers."""
-    monkeypatch.setattr(
-        "dask_dml._distributed.executor.ClusterAudits",
-        lambda context, blocks, fraction: ClusterAudits(context, blocks, 0.0),
-    )
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from distributed import Client, LocalCluster, get_worker
 from sklearn.exceptions import ConvergenceWarning
 
 import dask_dml as dml
-from dask_dml._distributed.corruption import Corruption, end_corruption, start_corruption
+from dask_dml._distributed.audit.corruption import Corruption, end_corruption, start_corruption
 from dask_dml.callbacks import RoundEnded
 from dask_dml.cluster import KMeans
 from dask_dml.decomposition import PCA
@@ -33,6 +33,7 @@ cloudpickle.register_pickle_by_value(sys.modules[__name__])
 N_BLOCKS = 12
 BLOCK_ROWS = 300
 N_COLUMNS = 6
+A_SAMPLE = dml.FaultPolicy(audit=0.02)
 
 
 def list_accused(model):
@@ -104,8 +105,8 @@ MODELS = {
 
 
 def fit(name, client, data=None, policy=None, driver="auto", **parameters):
-    """Fit one of the `MODELS`."""
-    runtime = dml.Runtime(client, faults=policy or dml.FaultPolicy(), driver=driver)
+    """Fit one of the `MODELS`, by default with audits of `A_SAMPLE`."""
+    runtime = dml.Runtime(client, faults=policy or A_SAMPLE, driver=driver)
     model = MODELS[name]().set_params(runtime=runtime, **parameters)
     if name == "als":
         with patch("dask_dml.recommendation._als._CHUNK_ENTRIES", 500):  # for `N_BLOCKS` blocks

@@ -5,17 +5,12 @@ from __future__ import annotations
 import math
 import pickle
 import zlib
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import is_dataclass
-from types import BuiltinFunctionType, FunctionType, ModuleType
+from collections.abc import Sequence
 from typing import Any, NamedTuple, TypeVar
 
 import cloudpickle
 import numpy as np
 from numpy.typing import NDArray
-
-from dask_dml._engine.identity import ContentHash
-from dask_dml._engine.sums import values_of
 
 T = TypeVar("T")
 Arrays = Sequence[NDArray[Any]]
@@ -35,62 +30,6 @@ class Digest(NamedTuple):
     checksum: int
     magnitude: float  # the sum of the absolute values of its finite numbers
     is_finite: bool
-
-
-def flatten(answer: object) -> list[NDArray[Any]]:
-    """Return the content of an answer as arrays, in an order that is the same in all processes.
-
-    A pickle would not do, since it also depends on memory layout and on which objects are shared.
-    """
-    return list(_iter_arrays(answer, ancestors=()))
-
-
-def _iter_arrays(value: Any, ancestors: tuple[int, ...]) -> Iterator[NDArray[Any]]:
-    """Yield the arrays in a value. ``ancestors`` has the IDs of its containers, to end cycles."""
-    if value is None or id(value) in ancestors or isinstance(value, ContentHash):
-        return
-    if isinstance(value, np.ndarray | np.generic | float | int | complex | str | bytes):
-        array = np.asarray(np.ma.filled(value, 0) if np.ma.isMaskedArray(value) else value)
-        has_parts = array.dtype.hasobject or array.dtype.names
-        if not has_parts:
-            yield array
-            return
-    for part in _list_parts(value):
-        yield from _iter_arrays(part, (*ancestors, id(value)))
-
-
-def _list_parts(value: Any) -> Sequence[object]:
-    """Return what a container or object consists of, in an order that never varies.
-
-    Code, and objects that cannot be pickled, have no parts.
-    """
-    if isinstance(value, list | tuple):
-        return value
-    if isinstance(value, type | FunctionType | BuiltinFunctionType | ModuleType):
-        return ()
-    if is_dataclass(value):
-        return values_of(value)
-    if isinstance(value, Mapping):
-        return sorted(value.items(), key=lambda item: repr(item[0]))
-    if isinstance(value, set | frozenset):
-        return sorted(value, key=repr)
-    if isinstance(value, int):  # too large for NumPy
-        return [hex(value)]
-    if hasattr(value, "tocsr"):
-        matrix = value.tocsr()
-        return [matrix.data, matrix.indices.astype(np.int64), matrix.indptr.astype(np.int64)]
-    if isinstance(value, np.ndarray | np.generic):
-        array: NDArray[Any] = np.asarray(value)
-        if array.dtype.names:  # The padding between the fields of a record holds arbitrary bytes.
-            return [array[name] for name in array.dtype.names]
-        return list(array.ravel().tolist())
-    if hasattr(value, "__array__"):  # a frame or a tensor
-        return [np.asarray(value.detach().double() if hasattr(value, "detach") else value)]
-    try:  # Any other object consists of what pickle would store, apart from its constructor.
-        _, *content = value.__reduce_ex__(pickle.DEFAULT_PROTOCOL)
-    except TypeError:
-        return ()
-    return [list(part) if isinstance(part, Iterator) else part for part in content]
 
 
 def compute_digest(arrays: Arrays) -> Digest:
@@ -115,11 +54,6 @@ def compute_digest(arrays: Arrays) -> Digest:
 
 def _as_bytes(array: NDArray[np.generic]) -> memoryview:
     return np.ascontiguousarray(array).ravel().view(np.uint8).data
-
-
-def is_finite(answer: object) -> bool:
-    """Whether an answer holds neither NaN nor infinity."""
-    return all(np.isfinite(array).all() for array in flatten(answer) if array.dtype.kind in "fc")
 
 
 def jitter(value: T) -> T:

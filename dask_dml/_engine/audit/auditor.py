@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import groupby, zip_longest
 from operator import attrgetter
 from typing import NamedTuple, Protocol
 
+from dask_dml._engine.audit.receipts import Receipt
 from dask_dml._engine.audit.rerun import Computation, Rerun, Sources, rerun, rerun_in_detail
 from dask_dml._engine.audit.schedule import Entry
 from dask_dml._engine.audit.verdict import QUORUM, NoVerdict, Verdict, reach_verdict
-from dask_dml._engine.query import Receipt
+from dask_dml._engine.miscalculation import MiscalculationError
 from dask_dml._utils.batches import iter_batches
-from dask_dml.errors import FitError
 
 # The driver's own process takes part under this name.
 DRIVER = "the driver"
@@ -57,21 +57,6 @@ class Workers(Protocol):
         self, function: RerunFunction, requests: Sequence[RerunRequest]
     ) -> Sequence[Sequence[Rerun]]:
         """Return the reruns of each request, which are empty if no worker could do them."""
-
-
-class AuditError(FitError):
-    """Wrong answers may have gone into the state of a fit."""
-
-    # The evidence against each worker that has been found faulty.
-    faulty: Mapping[str, str] = {}
-    # These workers may have been wrong even before the last audit that they passed.
-    doubted: frozenset[str] = frozenset()
-    is_fatal = False  # whether repeating the fit would not help
-
-    def make_fatal(self, reason: str) -> None:
-        """End the fit with this error, and add a sentence that says why."""
-        self.is_fatal = True
-        self.args = (f"{self}. {reason}", *self.args[1:])
 
 
 class NotDeterministicError(Exception):
@@ -122,21 +107,27 @@ class Auditor:
         self._last_resort = [DRIVER] if has_excluded_workers else []
         self._n_audits = 0
         self._kernels: set[int] = set()  # the `identify_kernels` of all audited workers
-        self._passed_block: dict[str, int] = {}  # of each worker, in the latest audit
 
-    def audit(self, entries: Sequence[Entry]) -> None:
-        """Return if the answers are right. Raises `AuditError` or `NotDeterministicError`."""
-        self._kernels.update(entry.receipt.kernels for entry in entries)
-        mismatches: list[_Mismatch] = []
-        for wave in self._cut_waves(entries):
-            mismatches.extend(self._compare(wave))
+    def audit(self, entries: Sequence[Entry], take_more: Callable[[], Sequence[Entry]]) -> None:
+        """Raise `MiscalculationError` or `NotDeterministicError` unless the answers are right.
+
+        After a mismatch, ``take_more`` is asked for answers of the other workers. These tell a
+        worker's own fault from a corrupt block that it has inherited, or a source that has changed.
+        """
+        mismatches = self._find_mismatches(entries)
+        if mismatches:
+            mismatches += self._find_mismatches(take_more())
         # Departed workers are judged first, since others may have inherited their corrupt blocks.
         mismatches.sort(key=self._is_worker_present)
-        self._settle(self._drop_rounding_errors(mismatches))
-        self._passed_block |= {entry.receipt.worker: entry.receipt.block for entry in entries}
+        self._settle(mismatches)
         self._n_audits += 1
 
     # -- comparing --------------------------------------------------------------------------
+
+    def _find_mismatches(self, entries: Sequence[Entry]) -> list[_Mismatch]:
+        self._kernels.update(entry.receipt.kernels for entry in entries)
+        mismatches = [each for wave in self._cut_waves(entries) for each in self._compare(wave)]
+        return list(self._drop_rounding_errors(mismatches))
 
     def _cut_waves(self, entries: Sequence[Entry]) -> Iterator[list[list[Entry]]]:
         """Divide the entries into waves, whose batches can be audited in parallel.
@@ -301,7 +292,7 @@ class Auditor:
             self._workers.await_workers(computation.block, QUORUM)
         return [vote for reruns in reruns_by_voter.values() for vote in reruns]
 
-    def _settle(self, mismatches: Iterator[_Mismatch]) -> None:
+    def _settle(self, mismatches: Sequence[_Mismatch]) -> None:
         """Put the mismatches to the vote, and raise an error unless all are rounding errors.
 
         A worker whose reruns are right may only have inherited a corrupt block. It is accused only
@@ -317,17 +308,14 @@ class Auditor:
             faulty = [worker for worker in verdict.faulty if worker != DRIVER]
             proven = [worker for worker in faulty if verdict.faulty[worker].is_proven]
             if proven:
-                accusation = self._accuse(dict.fromkeys(proven, _Case(entry, verdict)))
-                other_suspects = {*unproven, *faulty}.difference(proven)
-                accusation.doubted |= self._select_doubted(other_suspects)
-                raise accusation
+                raise _accuse(dict.fromkeys(proven, _Case(entry, verdict)))
             unproven |= dict.fromkeys(faulty, _Case(entry, verdict))
             if self._are_most_voters(len(unproven), entry.receipt.block):
                 raise NotDeterministicError(
                     f"most workers now give other answers than they did, as on {_describe(entry)}"
                 )
         if unproven:
-            raise self._accuse(unproven)
+            raise _accuse(unproven)
 
     def _are_most_voters(self, n_workers: int, block: int) -> bool:
         """Whether ``n_workers`` are several, and more than half of those who vote on a block."""
@@ -340,75 +328,26 @@ class Auditor:
         votes = self._collect_votes(entry.computation, mismatch.workers)
         verdict = reach_verdict(mismatch.receipts, votes, self._kernels)
         if verdict is NoVerdict.TIED:
-            raise _report_tie(mismatch, self._select_doubted(mismatch.workers, votes))
+            raise _report_tie(mismatch)
         if verdict is NoVerdict.NOT_DETERMINISTIC:
             voters = ", ".join(vote.receipt.worker for vote in votes)
             raise NotDeterministicError(f"{voters} do not agree on {_describe(entry)}")
         return verdict
 
-    def _select_doubted(
-        self, suspects: Iterable[str], votes: Sequence[Rerun] = ()
-    ) -> frozenset[str]:
-        """Return the suspects that may have passed their earlier audits by luck.
 
-        Luck is ruled out for an audited worker if all answers are audited, or if its reruns in
-        ``votes`` always gave the same answer, which shows that it does not err at random.
-        """
-        repeatable_workers = {vote.receipt.worker for vote in votes if vote.is_repeatable}
-
-        def is_vouched_for(worker: str) -> bool:
-            if worker in self.unaudited:
-                return False
-            return self._sees_every_answer or worker in repeatable_workers
-
-        return frozenset(worker for worker in suspects if not is_vouched_for(worker))
-
-    def _accuse(self, cases: Mapping[str, _Case]) -> AuditError:
-        """Return the error that names the faulty workers, given the case against each."""
-        evidence = {worker: _give_evidence(worker, case) for worker, case in cases.items()}
-        first_worker = next(iter(cases))
-        first_entry = cases[first_worker].entry
-        error = AuditError(
-            "; ".join(f"{worker} is faulty: {text}" for worker, text in evidence.items()),
-            round=first_entry.round,
-            blocks=(first_entry.receipt.block,),
-            worker=first_worker,
-        )
-        error.faulty = evidence
-        error.doubted = frozenset(
-            worker
-            for worker, case in cases.items()
-            if not self._began_after_last_audit(worker, case)
-        )
-        return error
-
-    def _began_after_last_audit(self, worker: str, case: _Case) -> bool:
-        """Whether a worker's fault is known to have begun after the last audit that it passed.
-
-        If only some answers are audited, the worker may have passed by luck. That is ruled out only
-        if it is now wrong every time, both for the disputed block and for the one that it passed.
-        """
-        if worker in self.unaudited:
-            return False
-        if self._sees_every_answer:
-            return True
-        entry, verdict = case
-        passed_block = self._passed_block.get(worker)
-        if passed_block is None or not _is_always_wrong(worker, verdict):
-            return False
-        if passed_block == entry.receipt.block:
-            return True
-        if entry.computation.input_holders:
-            return False  # Its query cannot be asked of another block.
-        votes = self._collect_votes(entry.computation._replace(block=passed_block), [worker])
-        return _is_always_wrong(worker, reach_verdict([], votes, self._kernels))
-
-
-def _is_always_wrong(worker: str, verdict: Verdict | NoVerdict) -> bool:
-    if isinstance(verdict, NoVerdict) or worker not in verdict.faulty:
-        return False
-    errors = verdict.faulty[worker]
-    return errors.n_reruns > 0 and errors.n_wrong == errors.n_reruns
+def _accuse(cases: Mapping[str, _Case]) -> MiscalculationError:
+    """Return the error that names the faulty workers, given the case against each."""
+    evidence = {worker: _give_evidence(worker, case) for worker, case in cases.items()}
+    first_worker = next(iter(cases))
+    first_entry = cases[first_worker].entry
+    error = MiscalculationError(
+        "; ".join(f"{worker} is faulty: {text}" for worker, text in evidence.items()),
+        round=first_entry.round,
+        blocks=(first_entry.receipt.block,),
+        worker=first_worker,
+    )
+    error.faulty = evidence
+    return error
 
 
 def _describe(entry: Entry) -> str:
@@ -420,16 +359,16 @@ def _describe(entry: Entry) -> str:
 def _give_evidence(worker: str, case: _Case) -> str:
     entry, verdict = case
     n_wrong, n_reruns, is_not_finite = verdict.faulty[worker]
-    flaw = "is an error, NaN or infinite, unlike" if is_not_finite else "differs from"
+    flaw = "is an error, malformed, NaN or infinite, unlike" if is_not_finite else "differs from"
     others = "the others" if len(verdict.right) < 2 else f"{len(verdict.right)} others"
     again = f"it was wrong in {n_wrong} of {n_reruns} reruns" if n_reruns else "it did no rerun"
     return f"its answer for {_describe(entry)} {flaw} that of {others}, and {again}"
 
 
-def _report_tie(mismatch: _Mismatch, doubted: frozenset[str]) -> AuditError:
+def _report_tie(mismatch: _Mismatch) -> MiscalculationError:
     entry = mismatch.entry
     first, second = mismatch.workers
-    error = AuditError(
+    error = MiscalculationError(
         f"{first} and {second} have different answers for {_describe(entry)}, so one of them "
         "miscalculates or reads other data. Neither a majority of the workers that may read this "
         "block nor the driver could decide: add a worker, or check the memory, libraries and files "
@@ -437,6 +376,5 @@ def _report_tie(mismatch: _Mismatch, doubted: frozenset[str]) -> AuditError:
         round=entry.round,
         blocks=(entry.receipt.block,),
     )
-    error.doubted = doubted
     error.is_fatal = True
     return error

@@ -1,19 +1,19 @@
-"""The evaluation of a shard on a worker, with receipts for some of its blocks' answers."""
+"""Queries whose sums come with receipts for some of their blocks' answers."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import replace
-from functools import partial
+from dataclasses import dataclass, replace
 from itertools import groupby
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
-from dask_dml._engine.audit.answers import compute_digest, flatten, is_finite
+from dask_dml._engine.audit.answers import compute_digest
 from dask_dml._engine.environment import identify_kernels
-from dask_dml._engine.query import A, Block, Query, Receipt, ShardResult
-from dask_dml._engine.sums import TreeSum
+from dask_dml._engine.flatten import flatten, is_finite
+from dask_dml._engine.query import A, Block, Query, QueryWrapper, ShardResult, of_inner
+from dask_dml._engine.sums import Payload, TreeSum, add_all
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml.errors import FitError
 
@@ -23,24 +23,125 @@ NUMERICAL_ERRORS = (ArithmeticError, FitError, LookupError, ValueError)
 _RECEIPT = "dml_receipt"
 
 
-class ReceiptRequest(NamedTuple):
-    """The blocks for which the driver wants receipts. An answer that is not finite gets one too."""
+class Receipt(NamedTuple):
+    """The evidence of what a worker has answered for one block."""
 
-    blocks: Collection[int]
+    worker: str
+    block: int
+    # The fields of the answer's `Digest`.
+    checksum: int
+    magnitude: float
+    is_finite: bool  # and not malformed
+    # What may change the last bits of an answer; see `identify_kernels`.
+    kernels: int
+    memory_order: str  # of X: "C", "F", or "" if it is a strided view
+    # If the answer or all weights are 0, even a faulty worker is likely to get it right.
+    is_trivial: bool = False
+
+    def rounds_like(self, other: Receipt) -> bool:
+        """Whether the two answers would be identical if both were right."""
+        return self.kernels == other.kernels and self.memory_order == other.memory_order
+
+
+class ReceiptRequest(NamedTuple):
+    """The answers for which the driver wants receipts. One that is not finite gets one too."""
+
+    sampled: Collection[int]  # block numbers
+    covers_each_shard: bool  # whether every shard needs a receipt that is not trivial
     # Whether the answers are likely to be finite, so that it is enough to look at their sums.
     expects_finite: bool
 
-    def wants(self, block: Block, answer: object, earlier: Sequence[Receipt]) -> bool:
-        """Whether an answer needs a receipt, given those that the same task has written so far."""
-        if block.number in self.blocks:
-            return True
-        # A block whose weights are all 0 proves nothing. Its receipt tells the driver to avoid it,
-        # and further blocks that are evaluated alone get receipts until one has weight.
-        lacks_proof = bool(earlier) and all(receipt.is_weightless for receipt in earlier)
-        if lacks_proof or _is_weightless(block):
-            return True
-        # Of the answers that are not finite, the first is enough.
-        return _are_finite(earlier) and not is_finite(answer)
+
+@dataclass(frozen=True, slots=True)
+class SumWithReceipts(Payload):
+    """The sum of some blocks' answers, and the receipts that have come with them."""
+
+    answer: Any
+    receipts: tuple[Receipt, ...] = ()
+
+    def __add__(self, other: SumWithReceipts) -> SumWithReceipts:
+        return SumWithReceipts(add_all(self.answer, other.answer), self.receipts + other.receipts)
+
+    @property
+    def zero(self) -> SumWithReceipts | None:
+        """The neutral element, if the answer has one; see `TreeSum`."""
+        zero = getattr(self.answer, "zero", None)
+        return None if zero is None else SumWithReceipts(zero)
+
+
+@dataclass(frozen=True)
+class ReceiptQuery(QueryWrapper[SumWithReceipts]):
+    """Adds receipts to the sums of a query, whose `finish` is left to the caller."""
+
+    request: ReceiptRequest
+
+    is_aggregate = of_inner("is_aggregate")
+
+    def evaluate_shard(
+        self, n_blocks: int, blocks: Iterable[Block], worker: str
+    ) -> ShardResult[SumWithReceipts]:
+        """Evaluate a shard, and again if that is needed to find the block of an error or a NaN."""
+        if not self.request.expects_finite:
+            return _attach(*self._evaluate(n_blocks, blocks, worker, one_by_one=True))
+        try:
+            result, receipts = self._evaluate(n_blocks, blocks, worker, one_by_one=False)
+        except NUMERICAL_ERRORS as error:
+            if get_receipt(error) is None:  # This raises it again, with the receipt of its block.
+                self._evaluate(n_blocks, blocks, worker, one_by_one=True)
+            raise
+        is_culprit_known = not _are_finite(receipts)
+        if is_culprit_known or _has_sound_sums(result):
+            return _attach(result, receipts)
+
+        again, receipts_again = self._evaluate(n_blocks, blocks, worker, one_by_one=True)
+        if not _has_sound_sums(again):
+            return _attach(again, receipts_again)
+        # Now the sums are finite, so this worker has contradicted itself. Its first try is audited.
+        return _attach(result, [*receipts, _write_receipt_for_sum(result, blocks, worker)])
+
+    def _evaluate(
+        self, n_blocks: int, blocks: Iterable[Block], worker: str, one_by_one: bool
+    ) -> tuple[ShardResult[Any], list[Receipt]]:
+        """Evaluate blocks alone if they may need a receipt, and others together, for speed."""
+        watch = Stopwatch()
+        total: TreeSum[Any] = TreeSum(n_blocks)
+        receipts: list[Receipt] = []
+        blas = ""
+
+        def is_requested(block: Block) -> bool:
+            if block.number in self.request.sampled:
+                return True
+            return self.request.covers_each_shard and all(each.is_trivial for each in receipts)
+
+        def evaluate_alone(block: Block) -> ShardResult[Any]:
+            try:
+                result = compute_sums(self.inner, n_blocks, [block], worker)
+            except NUMERICAL_ERRORS as error:
+                setattr(error, _RECEIPT, write_receipt(describe_error(error), block, worker))
+                raise
+            answer = _get_answer(result)
+            # Of the answers that are not finite, the first is enough.
+            if is_requested(block) or (_are_finite(receipts) and not _is_sound(answer)):
+                receipts.append(write_receipt(answer, block, worker))
+            return result
+
+        for is_alone, group in groupby(blocks, lambda block: one_by_one or is_requested(block)):
+            results: Iterable[ShardResult[Any]]
+            if is_alone:
+                results = map(evaluate_alone, group)
+            else:
+                results = [compute_sums(self.inner, n_blocks, group, worker)]
+            for result in results:
+                total.update(result.nodes)
+                blas = blas or result.blas
+        return ShardResult(total.nodes, watch.seconds, worker, blas), receipts
+
+
+def _attach(result: ShardResult[Any], receipts: Sequence[Receipt]) -> ShardResult[SumWithReceipts]:
+    """Return a shard's result, with the receipts in the first of its sums."""
+    (first_node, first), *others = result.nodes
+    nodes = [(node, SumWithReceipts(answer)) for node, answer in others]
+    return replace(result, nodes=[(first_node, SumWithReceipts(first, tuple(receipts))), *nodes])
 
 
 def compute_sums(
@@ -71,10 +172,10 @@ def write_receipt(answer: object, block: Block, worker: str) -> Receipt:
         block=block.number,
         checksum=digest.checksum,
         magnitude=digest.magnitude,
-        is_finite=digest.is_finite,
+        is_finite=digest.is_finite and not is_marked_malformed(answer),
         kernels=identify_kernels(),
         memory_order=_get_memory_order(block.X),
-        is_weightless=_is_weightless(block),
+        is_trivial=digest.magnitude == 0.0 or _is_weightless(block),
     )
 
 
@@ -89,93 +190,18 @@ def _get_memory_order(X: object) -> str:
     return "F" if X.flags.f_contiguous else ""
 
 
-def get_receipts(error: BaseException) -> list[Receipt]:
-    """Return a list with the receipt of the block that caused an error, or an empty list."""
-    return [getattr(error, _RECEIPT)] if hasattr(error, _RECEIPT) else []
-
-
-def evaluate_with_receipts(
-    query: Query[A],
-    n_blocks: int,
-    blocks: Iterable[Block],
-    worker: str,
-    request: ReceiptRequest | None,
-) -> ShardResult[A]:
-    """Evaluate a query on a shard, and add the receipts that ``request`` asks for, if any.
-
-    The ``blocks`` may be iterated again, to find the one that caused an error, a NaN or an
-    infinity.
-    """
-    if request is None:
-        return compute_sums(query, n_blocks, blocks, worker)
-    request = request._replace(blocks=set(request.blocks))
-    evaluate = partial(_evaluate_in_groups, query, n_blocks, blocks, worker)
-    if not request.expects_finite:
-        return evaluate(request)
-
-    # Most blocks are evaluated together. If that goes wrong, they are repeated one by one.
-    one_by_one = request._replace(expects_finite=False)
-    try:
-        result = evaluate(request)
-    except NUMERICAL_ERRORS as error:
-        if not get_receipts(error):
-            evaluate(one_by_one)  # This raises the error again, with the receipt of its block.
-        raise
-    is_culprit_known = not _are_finite(result.receipts)
-    if _has_finite_sums(result) or is_culprit_known:
-        return result
-
-    # Evaluating the shard again tells which block's answer is not finite.
-    again = evaluate(one_by_one)
-    if not _has_finite_sums(again):
-        return again
-    # Now the sums are finite, so this worker has contradicted itself. Its first try is audited.
-    receipt = _write_receipt_for_sum(result, blocks, worker)
-    return replace(result, receipts=[*result.receipts, receipt])
+def get_receipt(error: BaseException) -> Receipt | None:
+    """Return the receipt of the block that caused an error, which a round may have wrapped."""
+    return getattr(error, _RECEIPT, None) or getattr(error.__cause__, _RECEIPT, None)
 
 
 def _write_receipt_for_sum(result: ShardResult[A], blocks: Iterable[Block], worker: str) -> Receipt:
     """Return a receipt for the first sum that is not finite, in the name of its first block."""
-    node, value = next((node, value) for node, value in result.nodes if not is_finite(value))
+    node, value = next((node, value) for node, value in result.nodes if not _is_sound(value))
     # A node of the `TreeSum` covers the index-th run of 2**level consecutive blocks.
     level, index = node
     blocks_of_node = (block for block in blocks if block.number // 2**level == index)
     return write_receipt(value, next(blocks_of_node), worker)
-
-
-def _evaluate_in_groups(
-    query: Query[A], n_blocks: int, blocks: Iterable[Block], worker: str, request: ReceiptRequest
-) -> ShardResult[A]:
-    """Evaluate blocks alone if they may need a receipt, and others together, which is faster."""
-    watch = Stopwatch()
-    total: TreeSum[A] = TreeSum(n_blocks)
-    receipts: list[Receipt] = []
-    blas = ""
-
-    def evaluate_alone(block: Block) -> ShardResult[A]:
-        try:
-            result = compute_sums(query, n_blocks, [block], worker)
-        except NUMERICAL_ERRORS as error:
-            setattr(error, _RECEIPT, write_receipt(describe_error(error), block, worker))
-            raise
-        answer = _get_answer(result)
-        if request.wants(block, answer, receipts):
-            receipts.append(write_receipt(answer, block, worker))
-        return result
-
-    def may_need_receipt(block: Block) -> bool:
-        return block.number in request.blocks or not request.expects_finite
-
-    for is_one_by_one, group in groupby(blocks, may_need_receipt):
-        results: Iterable[ShardResult[A]]
-        if is_one_by_one:
-            results = map(evaluate_alone, group)
-        else:
-            results = [compute_sums(query, n_blocks, group, worker)]
-        for result in results:
-            total.update(result.nodes)
-            blas = blas or result.blas
-    return ShardResult(total.nodes, watch.seconds, worker, blas, receipts=receipts)
 
 
 def _get_answer(result: ShardResult[A]) -> object:
@@ -183,8 +209,17 @@ def _get_answer(result: ShardResult[A]) -> object:
     return next((value for _, value in result.nodes if value is not None), None)
 
 
-def _has_finite_sums(result: ShardResult[A]) -> bool:
-    return is_finite([value for _, value in result.nodes])
+def is_marked_malformed(answer: object) -> bool:
+    """Whether an answer says that it is malformed; see `dask_dml._engine.miscalculation`."""
+    return getattr(answer, "is_malformed", False)
+
+
+def _is_sound(answer: object) -> bool:
+    return is_finite(answer) and not is_marked_malformed(answer)
+
+
+def _has_sound_sums(result: ShardResult[A]) -> bool:
+    return all(_is_sound(value) for _, value in result.nodes)
 
 
 def _are_finite(receipts: Iterable[Receipt]) -> bool:

@@ -14,17 +14,18 @@ import numpy as np
 from dask_dml._engine.audit.answers import (
     Arrays,
     estimate_tolerances,
-    flatten,
     jitter,
     reduce_to_totals,
 )
 from dask_dml._engine.audit.receipts import (
     NUMERICAL_ERRORS,
+    Receipt,
     compute_answer,
     describe_error,
     write_receipt,
 )
-from dask_dml._engine.query import Block, Query, Receipt, Step
+from dask_dml._engine.flatten import flatten
+from dask_dml._engine.query import Block, Query, Step
 from dask_dml._partitions.block_source import BlockLoader, RawBlock, read_ahead
 from dask_dml._utils.stopwatch import Stopwatch
 
@@ -42,8 +43,6 @@ class Computation(NamedTuple):
     query: Query[Any]
     block: int
     steps: Sequence[Step]  # those that had run before the query
-    # If the columns are split, a query takes the results of its earlier phases from these workers.
-    input_holders: frozenset[str] = frozenset()
     shows_only_totals: bool = False  # whether the answer's arrays must stay on the worker
 
 

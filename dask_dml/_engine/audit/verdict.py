@@ -8,8 +8,8 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from dask_dml._engine.audit.answers import are_close, reduce_to_totals
+from dask_dml._engine.audit.receipts import Receipt
 from dask_dml._engine.audit.rerun import Rerun
-from dask_dml._engine.query import Receipt
 
 # It takes this many workers to settle a mismatch.
 QUORUM = 3

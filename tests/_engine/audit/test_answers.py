@@ -16,9 +16,9 @@ from dask_dml._engine.audit.answers import (
     are_close,
     compute_digest,
     estimate_tolerances,
-    flatten,
     jitter,
 )
+from dask_dml._engine.flatten import flatten
 
 
 def checksum(answer):

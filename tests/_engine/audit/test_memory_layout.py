@@ -14,7 +14,8 @@ from sklearn.utils.validation import has_fit_parameter
 from support.bits import unaligned
 from support.custom import OneQuery
 
-from dask_dml._engine.audit.answers import compute_digest, flatten
+from dask_dml._engine.audit.answers import compute_digest
+from dask_dml._engine.flatten import flatten
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml.decomposition import PCA, TruncatedSVD
 from dask_dml.optimize import Minimizer

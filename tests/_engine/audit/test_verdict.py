@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from dask_dml._engine.audit.answers import compute_digest, flatten
+from dask_dml._engine.audit.answers import compute_digest
+from dask_dml._engine.audit.receipts import Receipt
 from dask_dml._engine.audit.rerun import Rerun
 from dask_dml._engine.audit.verdict import NoVerdict, reach_verdict
-from dask_dml._engine.query import Receipt
+from dask_dml._engine.flatten import flatten
 
 ALMOST_1 = 1 + 1e-12
 

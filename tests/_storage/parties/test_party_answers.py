@@ -30,8 +30,8 @@ from support.federations import SUPPORTED, AmountNeededError, DatasetSource, mak
 from support.tripwire import FEATURES
 
 import dask_dml as dml
-from dask_dml._engine.audit.answers import flatten
 from dask_dml._engine.audit.receipts import compute_answer
+from dask_dml._engine.flatten import flatten
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.query import Block
 from dask_dml._storage.parties.join import PartyReader

@@ -12,6 +12,7 @@ from unittest import mock
 import numpy as np
 import pytest
 from distributed import get_worker
+from support.audits import list_accused
 from support.clusters import workers_of
 
 import dask_dml as dml
@@ -78,7 +79,12 @@ def test_gradients_that_are_nan_from_the_start(client, problem, runtime, faulty)
         spoiling(client, faulty, request, "gradient", n_healthy_calls=0),
         spoiling(client, faulty, BLOCK_EVALUATION, "gradient", n_healthy_calls=0),
     ):
-        assert_named(faulty, LogisticRegression(runtime=runtime), problem)
+        # The synchronous pass before the training shows the fault, so the fit can start again.
+        model = LogisticRegression(runtime=runtime)
+        model.fit(problem.lazy(problem.X), problem.lazy(problem.two))
+    assert list_accused(model) == [faulty]
+    expected = LogisticRegression().fit(problem.X, problem.two)
+    np.testing.assert_allclose(model.coef_, expected.coef_, atol=1e-2)
 
 
 def test_gradients_that_become_nan(client, problem, runtime, faulty):

@@ -58,7 +58,6 @@ def wait_for_clean_up(*folders):
 
 
 @each_model
-@pytest.mark.usefixtures("unaudited")
 def test_only_chunks_with_damaged_files_are_read_twice(client, rows, model, on_round):
     folders = list_local_directories(client)
     fitted = fit(model, rows, on_round(1, lambda: damage_three(list_cache_files(*folders))))
@@ -102,7 +101,6 @@ def test_the_files_go_when_their_client_is_gone(client, cluster):
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("options", [{"consistency": "async"}, {"topology": "peer-to-peer"}])
-@pytest.mark.usefixtures("unaudited")
 def test_asynchronous_fits_read_the_source_once(rows, options, local):
     runtime = dml.Runtime(faults=dml.FaultPolicy(speculation_factor=1e6), **options)
     fitted = LogisticRegression(runtime=runtime).fit(rows.X, rows.y)
@@ -112,7 +110,6 @@ def test_asynchronous_fits_read_the_source_once(rows, options, local):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.usefixtures("unaudited")
 def test_each_column_chunk_is_read_once(rows):
     rows.X = rows.X.rechunk({1: 3}, method="tasks")
     model = LogisticRegression(solver="block-newton")
@@ -121,7 +118,6 @@ def test_each_column_chunk_is_read_once(rows):
     assert_same_as_in_memory(fitted, model, rows)
 
 
-@pytest.mark.usefixtures("unaudited")
 def test_a_large_dependency_of_all_chunks_is_computed_once(rows, tmp_path):
     def make_encoder(table):
         with (tmp_path / "encoders").open("a") as file:
@@ -189,7 +185,6 @@ def test_a_late_task_is_not_duplicated_if_rebuilding_its_states_takes_longer(
 
 
 @each_model
-@pytest.mark.usefixtures("unaudited")
 def test_dask_spills_no_rows_and_loses_no_states(client, rows, model, on_round):
     def spill(dask_worker):
         while dask_worker.data.fast:

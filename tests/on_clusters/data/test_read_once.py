@@ -13,7 +13,7 @@ from support.counted_partitions import FITS, LENGTHS, CountedPartitions
 import dask_dml as dml
 from dask_dml._distributed.executor import ClusterExecutor
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("unaudited")]
+pytestmark = pytest.mark.slow
 
 each_kind = pytest.mark.parametrize("name", ["linear", "boosting, categories"])
 

@@ -63,7 +63,7 @@ def test_a_worker_that_is_lost_during_the_shuffle_changes_nothing(
 
     def read(block, block_id=None):
         with suppress(FileExistsError):
-            if block_id[0] == 5:  # An audit reads the first ones before the shuffle.
+            if block_id[0] == 5:
                 marker.mkdir()  # atomic, so that only one worker is lost
                 os.kill(os.getpid(), sent)
         return block
@@ -92,7 +92,7 @@ def test_workers_that_share_a_disk_share_the_reading(client, monkeypatch, tmp_pa
             file.write(".")
         return block
 
-    runtime = dml.Runtime(faults=dml.FaultPolicy(audit=0))
+    runtime = dml.Runtime()
     fit_bits("linear", da.from_array(X, (500, -1)).map_blocks(read, meta=X[:0]), runtime)
     assert 16 <= len(log.read_text()) <= 2 * 16  # Both may read a chunk at the same moment.
 

@@ -67,7 +67,6 @@ def reads(client):
 
 
 @pytest.mark.usefixtures("streamed", "split", "no_disk")
-@pytest.mark.usefixtures("unaudited")
 @pytest.mark.slow
 def test_every_pass_reads_a_chunk_of_several_blocks_once(client, problem, reads, local, same_bits):
     X = problem.lazy(problem.X, 250)
@@ -85,7 +84,6 @@ def half_stays(fill_memory):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("half_stays", "small_blocks", "no_disk")
-@pytest.mark.usefixtures("unaudited")
 def test_blocks_that_fit_are_read_once_and_the_model_is_identical(
     client, problem, local, same_bits, reads
 ):
@@ -100,7 +98,6 @@ def test_blocks_that_fit_are_read_once_and_the_model_is_identical(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("half_stays", "split", "no_disk")
-@pytest.mark.usefixtures("unaudited")
 def test_chunks_of_several_blocks_that_fit_are_read_once(client, problem, local, same_bits, reads):
     X = problem.lazy(problem.X)
     y = problem.lazy(problem.two)

@@ -81,7 +81,6 @@ def make_columns():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("make_features", [TableVectorizer, make_columns])
-@pytest.mark.usefixtures("unaudited")
 def test_a_cluster_reads_partitions_twice_and_fits_the_same_model(
     client, tmp_path, patient, make_features
 ):

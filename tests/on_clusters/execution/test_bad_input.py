@@ -327,10 +327,11 @@ def test_a_worker_whose_memory_is_spoilt_is_named(client, problem, model, target
 
     model.set_params(runtime=dml.Runtime(**plan), callbacks=[strike])
     data = problem.lazy(problem.X), problem.lazy(getattr(problem, target))
-    if plan:
+    if plan and isinstance(model, SGDClassifier):  # It has no synchronous pass after the summary.
         with pytest.raises(FitError, match=re.escape(bad)):
             model.fit(*data)
         return
     coef = model.fit(*data).coef_
     assert list_accused(model) == [bad]
-    np.testing.assert_array_equal(coef, model.set_params(callbacks=()).fit(*data).coef_)
+    undisturbed = model.set_params(callbacks=()).fit(*data).coef_
+    np.testing.assert_allclose(coef, undisturbed, rtol=0.0, atol=1e-2 if plan else 0.0)

@@ -158,7 +158,6 @@ def test_work_is_done_where_blocks_were_placed(client, problem):
     assert max(placed.values()) - min(placed.values()) <= 1
 
 
-@pytest.mark.usefixtures("unaudited")
 def test_lazy_data_is_computed_once(client, problem, tmp_path):
     """Each block leaves a file's worth of a mark whenever it is made."""
     marks = tmp_path / "marks"

@@ -16,6 +16,7 @@ from support.clusters import workers_of
 import dask_dml as dml
 from dask_dml._distributed import rpc as calls
 from dask_dml._distributed.tasks import TaskSubmitter
+from dask_dml._engine.audit.receipts import ReceiptQuery
 from dask_dml.ensemble import HistGradientBoostingRegressor
 from dask_dml.ensemble._block_state import StartTrees
 from dask_dml.errors import FitError
@@ -124,12 +125,11 @@ def test_a_worker_that_does_not_finish_an_rpc_is_not_waited_for(
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("unaudited")
 def test_what_an_rpc_raises_is_raised_by_the_task(client, data, descent, called, on_round):
     """The call only leaves the shard; the task's error says what is wrong."""
 
     def fail(*arguments):
-        raise ZeroDivisionError("in the work")
+        raise RuntimeError("in the work")  # A numerical error would be traced to its worker.
 
     def arm():
         from dask_dml._engine import query
@@ -160,7 +160,7 @@ def test_requests_by_tasks_do_not_grow_with_the_trees(client, problem, local, mo
         return model.fit(problem.lazy(problem.X), problem.lazy(problem.number))
 
     def record(self, function, query, *arguments, **options):
-        if isinstance(query, StartTrees):
+        if isinstance(query, ReceiptQuery) and isinstance(query.inner, StartTrees):
             sizes.append(len(pickle.dumps(query)))
         return submit(self, function, query, *arguments, **options)
 

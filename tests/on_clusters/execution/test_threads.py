@@ -156,7 +156,7 @@ def test_later_trees_on_cached_blocks_need_no_tasks(mixed, local):
 
     counts = []
     X, y = make_data((50,) * 30)
-    runtime = dml.Runtime(mixed, faults=dml.FaultPolicy(audit=0))
+    runtime = dml.Runtime(mixed)
     model = make_trees(runtime=runtime, callbacks=[count_tasks]).fit(X, y)
     assert counts[-1] == counts[-3]
     np.testing.assert_array_equal(model.predict(X), make_trees(runtime=local).fit(X, y).predict(X))
@@ -175,7 +175,7 @@ def test_an_encoder_is_uploaded_once_for_the_blocks_and_once_for_the_audits(mixe
     encode = snapshot_function(partial(np.searchsorted, table))
     X, y = make_data((50,) * N_THREADS)
     X = da.map_blocks(lambda function, rows: function(rows) / 1e5, encode, X, meta=X._meta)
-    model = Ridge(runtime=dml.Runtime(mixed)).fit(X, y)
+    model = Ridge(runtime=dml.Runtime(mixed, faults=dml.FaultPolicy(audit=0.02))).fit(X, y)
     assert model.history_.attrs["audits"].endswith("answers")
     assert sum(sizes_bytes) < 2.5 * table.nbytes
 

@@ -61,7 +61,7 @@ def test_audits_change_nothing_on_healthy_workers(three, undisturbed, name):
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("name", NAMES)
-def test_the_default_catches_a_worker_that_is_always_wrong(three, undisturbed, name, seed):
+def test_a_sample_catches_a_worker_that_is_always_wrong(three, undisturbed, name, seed):
     rng = random.Random(f"{name} {seed}")
     faulty = rng.choice(workers_of(three))
     rounds = range(len(undisturbed(name).history_) - 2)
@@ -85,10 +85,10 @@ def test_auditing_everything_catches_one_flipped_bit(three, undisturbed, name, s
     assert get_bits(model) == get_bits(expected)
 
 
-# ALS shuffles its table, so its blocks are copied and not read again.
+# ALS and networks shuffle their rows, so their blocks are copied and not read again.
 @pytest.mark.each_value
-@pytest.mark.parametrize("policy", [None, EVERY_ANSWER], ids=["default", "everything"])
-@pytest.mark.parametrize("name", [each for each in NAMES if each.values != ("als",)])
+@pytest.mark.parametrize("policy", [None, EVERY_ANSWER], ids=["sample", "everything"])
+@pytest.mark.parametrize("name", [name for name in MODELS if name not in ("als", "network")])
 def test_a_worker_that_reads_other_data_is_caught(three, undisturbed, name, policy):
     faulty = random.Random(name).choice(workers_of(three))
     model = fit(name, three, make_data(misreading_worker=faulty), policy)

@@ -12,9 +12,12 @@ import dask.dataframe as dd
 import numpy as np
 import pytest
 from distributed import Client, Worker, get_worker
+from scipy.sparse import csr_array
 from sklearn.model_selection import KFold
 from support.audits import (
+    A_SAMPLE,
     BLOCK_ROWS,
+    MODELS,
     N_COLUMNS,
     OneFlippedBit,
     current_worker,
@@ -26,28 +29,42 @@ from support.audits import (
     miscalculating,
     squares,
 )
+from support.clinics import SITES, open_clinics
 from support.clusters import DEADLINE_S, start_cluster, workers_of
 from support.custom import OneQuery
 from support.federations import Federation
+from support.memory import list_buffered
 from support.patients import make_patients, open_table, seeded_noise
+from support.study import run_study
 from support.tiers import soak
 
 import dask_dml as dml
 from dask_dml import privacy
-from dask_dml._distributed.audit_tasks import AuditTasks
-from dask_dml._distributed.corruption import Corruption
+from dask_dml._distributed.audit.corruption import Corruption
+from dask_dml._distributed.audit.tasks import AuditTasks
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._engine.audit.auditor import Auditor
+from dask_dml._engine.data_summary import DataSummary
+from dask_dml._engine.flatten import flatten
+from dask_dml._runtime.study import get_site
 from dask_dml.callbacks import FitStarted, RoundEnded
-from dask_dml.errors import DataError, FitError
+from dask_dml.ensemble._binning import BinningSample
+from dask_dml.errors import DataError, FitError, IncompatibleError
 from dask_dml.linear_model import LogisticRegression, RidgeCV, SGDRegressor
 from dask_dml.model_selection import GridSearchCV
 from dask_dml.naive_bayes import GaussianNB
 
 EVERY_ANSWER = dml.FaultPolicy(audit=1.0, pause_s=DEADLINE_S)
-# One of each worker's four blocks, in every round.
+# As many blocks as there are workers, in every round.
 A_QUARTER = dml.FaultPolicy(audit=0.25, pause_s=DEADLINE_S)
 slow = pytest.mark.slow
+
+
+@pytest.fixture
+def audited():
+    """Have a sample audited in the fits that have no runtime."""
+    with dml.supervise(faults=A_SAMPLE):
+        yield
 
 
 @pytest.fixture
@@ -108,17 +125,17 @@ def test_the_worker_the_block_and_the_evidence_are_named_everywhere(three, caplo
 
 @slow
 @pytest.mark.parametrize("name", ["logistic", "boosting", "k-means"])
-def test_a_fit_returns_to_its_last_verified_state(three, name):
+def test_a_fit_starts_again_without_the_faulty_worker(three, name):
     events = []
     with miscalculating(three, address(three, "a"), after_round=9) as callbacks:
         model = fit(name, three, policy=A_QUARTER, callbacks=[*callbacks, events.append])
-    assert list_first_rounds(events) == [0, 9]
+    assert list_first_rounds(events) == [0, 0]
     assert is_undisturbed(name, model)
     assert model.history_["round"].tolist() == [*range(len(model.history_))]
 
 
 @slow
-def test_an_intermittent_fault_puts_all_of_the_workers_answers_in_doubt(three):
+def test_a_large_sample_catches_an_intermittent_fault(three):
     events = []
     with miscalculating(three, address(three, "a"), Corruption(0.3, 0), 3) as callbacks:
         model = fit("k-means", three, policy=A_QUARTER, callbacks=[*callbacks, events.append])
@@ -127,8 +144,8 @@ def test_an_intermittent_fault_puts_all_of_the_workers_answers_in_doubt(three):
 
 
 @slow
-@pytest.mark.parametrize("policy", [None, dml.FaultPolicy(audit=0.06)], ids=["afresh", "verified"])
-def test_checkpoints_since_the_verified_state_are_not_used_again(three, tmp_path, policy):
+@pytest.mark.parametrize("policy", [A_SAMPLE, A_QUARTER], ids=["sample", "quarter"])
+def test_checkpoints_from_before_a_worker_was_caught_are_not_resumed(three, tmp_path, policy):
     checkpoint = dml.Checkpoint(tmp_path, every_rounds=1)
     events = []
 
@@ -143,13 +160,33 @@ def test_checkpoints_since_the_verified_state_are_not_used_again(three, tmp_path
             fit("k-means", three, policy=policy, callbacks=callbacks, checkpoint=checkpoint)
     resumed = fit("k-means", "local", checkpoint=checkpoint, callbacks=[events.append])
     assert is_undisturbed("k-means", resumed)
-    _, verified_round, resumed_round = list_first_rounds(events)
-    assert verified_round == resumed_round <= 9
-    assert resumed_round > 0 or policy is None
+    assert list_first_rounds(events) == [0, 0, 0]
 
 
 @slow
-def test_a_checkpoint_that_a_faulty_worker_has_spoilt_earlier_is_dropped(three, tmp_path, on_round):
+def test_a_checkpoint_from_after_a_worker_was_caught_is_resumed(three, tmp_path):
+    with miscalculating(three, address(three, "c"), after_round=8) as callbacks:
+        fit("k-means", three, callbacks=callbacks, checkpoint=tmp_path)
+    resumed = fit("k-means", "local", checkpoint=tmp_path)
+    assert is_undisturbed("k-means", resumed)
+    assert {"worker-faulty", "checkpoint-resumed"} <= set(resumed.faults_["kind"])
+
+
+@slow
+def test_a_faulty_worker_does_not_cost_another_fit_its_checkpoint(three, tmp_path):
+    X, y = make_data()
+    fit("k-means", "local", (X + 1, y), checkpoint=tmp_path)
+    with miscalculating(three, address(three, "c")), pytest.raises(IncompatibleError):
+        fit("k-means", three, policy=EVERY_ANSWER, checkpoint=tmp_path)
+    resumed = fit("k-means", "local", (X + 1, y), checkpoint=tmp_path)
+    assert resumed.faults_["kind"].tolist() == ["checkpoint-resumed"]
+
+
+@slow
+@pytest.mark.parametrize("policy", [A_SAMPLE, EVERY_ANSWER], ids=["sample", "everything"])
+def test_a_checkpoint_that_a_faulty_worker_has_spoilt_earlier_is_dropped(
+    three, tmp_path, on_round, policy
+):
     def interrupt():
         raise KeyboardInterrupt
 
@@ -164,7 +201,7 @@ def test_a_checkpoint_that_a_faulty_worker_has_spoilt_earlier_is_dropped(three, 
                 callbacks=callbacks,
                 checkpoint=tmp_path,
             )
-        assert is_undisturbed("k-means", fit("k-means", three, checkpoint=tmp_path))
+        assert is_undisturbed("k-means", fit("k-means", three, None, policy, checkpoint=tmp_path))
 
 
 @slow
@@ -197,7 +234,7 @@ def test_blocks_of_any_origin_are_audited(three, form, small_blocks, split):
 
 @slow
 @pytest.mark.parametrize("n_rounds", [1, 5])
-def test_an_audit_is_not_wasted_on_a_block_without_weight(three, n_rounds):
+def test_an_audit_is_not_wasted_on_a_block_without_weight(three, audited, n_rounds):
     X, _ = make_data()
     is_last_of_worker = np.arange(len(X)) // BLOCK_ROWS % 4 == 3
     weight = da.from_array(is_last_of_worker * 1.0, chunks=BLOCK_ROWS)
@@ -213,17 +250,16 @@ def test_an_audit_is_not_wasted_on_a_block_without_weight(three, n_rounds):
 
 
 @slow
-def test_a_long_fit_copies_persisted_blocks_only_for_its_last_audit(three):
+def test_copies_of_persisted_blocks_give_the_same_answers(three, audited):
     X = three.persist(da.random.default_rng(0).normal(size=(120_000, 6), chunks=(10_000, 6)))
-    with patch.object(Auditor, "audit", autospec=True, side_effect=Auditor.audit) as audit:
-        model = OneQuery(function=lambda block: block.X.sum(), max_iter=150).fit(X)
-    assert audit.call_count == 1
+    model = OneQuery(function=lambda block: block.X.sum(), max_iter=3).fit(X)
+    assert model.history_.attrs["audits"].endswith("answers")
     assert list_findings(model) == []  # The copies arrive unaligned, which must not matter.
 
 
 @slow
 @pytest.mark.parametrize("position", range(3))
-def test_a_driver_on_a_worker_rolls_back_too(three, position):
+def test_a_driver_on_a_worker_starts_again_too(three, position):
     faulty = workers_of(three)[position]
     with miscalculating(three, faulty):
         model = fit("logistic", three, driver="worker")
@@ -255,7 +291,7 @@ def test_a_driver_on_a_worker_rolls_back_too(three, position):
 )
 def test_other_calls_are_repeated_from_where_they_began(three, train):
     expected = train(*make_data())
-    with miscalculating(three, address(three, "a")), dml.supervise() as scope:
+    with miscalculating(three, address(three, "a")), dml.supervise(faults=A_SAMPLE) as scope:
         np.testing.assert_array_equal(train(*make_data()), expected)
     assert "worker-faulty" in set(scope.faults["kind"])
 
@@ -269,7 +305,7 @@ def test_other_calls_are_repeated_from_where_they_began(three, train):
     ],
     ids=["iterator", "random splitter"],
 )
-def test_a_repeated_call_gets_the_same_folds(three, small_blocks, make_cv):
+def test_a_repeated_call_gets_the_same_folds(three, audited, small_blocks, make_cv):
     X, y = da.compute(*make_data())
     expected = RidgeCV(cv=make_cv(X)).fit(X, y)
     cv = make_cv(X)
@@ -285,7 +321,7 @@ def test_a_repeated_call_gets_the_same_folds(three, small_blocks, make_cv):
 
 @pytest.mark.parametrize("n_calls", [30, 31, soak(32), soak(33)])
 @pytest.mark.slow
-def test_a_single_nan_is_audited_at_once(three, n_calls):
+def test_a_single_nan_is_traced_by_default(three, n_calls):
     faulty = address(three, "c")
 
     def loss(theta, X, y):
@@ -296,7 +332,7 @@ def test_a_single_nan_is_audited_at_once(three, n_calls):
             np.nan if (worker.address, worker.n_calls) == (faulty, n_calls) else 1
         )
 
-    model = fit("minimizer", three, loss=loss, check_loss=False)
+    model = fit("minimizer", three, None, dml.FaultPolicy(), loss=loss, check_loss=False)
     assert list_accused(model) == [faulty]
     assert is_undisturbed("minimizer", model)
 
@@ -310,17 +346,58 @@ def test_an_error_blames_the_data_only_if_a_second_worker_agrees(three):
             lambda x: x * (np.nan if current_worker() in workers else 1), dtype=float
         ), y
 
-    model = fit("ridge", three, spoil_on(address(three, "a")))
+    model = fit("ridge", three, spoil_on(address(three, "a")), dml.FaultPolicy())
     assert list_accused(model) == [address(three, "a")]
     with pytest.raises(DataError, match="NaN"):
-        fit("ridge", three, spoil_on(*workers_of(three)))
+        fit("ridge", three, spoil_on(*workers_of(three)), dml.FaultPolicy())
+
+
+def test_a_nan_outside_the_rounds_is_traced_by_default(three):
+    def spoil(answer):
+        for array in flatten(answer):
+            if array.dtype.kind == "f" and array.shape == (N_COLUMNS,):
+                array[0] = np.nan
+        return answer
+
+    with miscalculating(three, address(three, "b"), spoil):
+        model = fit("ridge", three, policy=dml.FaultPolicy())
+    assert list_accused(model) == [address(three, "b")]
+    assert is_undisturbed("ridge", model)
+
+
+@slow
+def test_a_malformed_answer_is_traced_by_default(three):
+    def spoil(answer):
+        if isinstance(answer, BinningSample):
+            answer.rows.indices[0] += 2**30
+        return answer
+
+    X, y = make_data()
+    data = X.map_blocks(csr_array), y
+    expected = fit("forest", three, data, dml.FaultPolicy())
+    with miscalculating(three, address(three, "b"), spoil):
+        model = fit("forest", three, data, dml.FaultPolicy())
+    assert list_accused(model) == [address(three, "b")]
+    assert get_bits(model) == get_bits(expected)
+
+
+@slow
+@pytest.mark.parametrize("name", [name for name in MODELS if name != "network"])
+def test_by_default_healthy_workers_compute_nothing_twice(three, name):
+    X, y = make_data()
+    X, y = (array.rechunk({0: (0, *array.chunks[0])}) for array in (X, y))
+    if name in ("boosting", "forest"):
+        X[:BLOCK_ROWS, 0] = np.nan  # Only one worker has missing values.
+    with patch.object(Auditor, "audit") as audit:
+        fit(name, three, (X, y), dml.FaultPolicy())
+    audit.assert_not_called()
 
 
 # -- no false accusations -------------------------------------------------------------------------
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("policy", [EVERY_ANSWER, dml.FaultPolicy()], ids=["everything", "default"])
+@pytest.mark.parametrize("policy", [EVERY_ANSWER, A_SAMPLE], ids=["everything", "sample"])
 @pytest.mark.parametrize("cause", ["function", "source", "worker"])
 def test_random_answers_are_reported_once_and_the_fit_goes_on(three, cause, policy):
     X, _ = make_data()
@@ -405,7 +482,7 @@ def test_a_passing_silence_exempts_no_answer_from_its_audit(three, monkeypatch, 
     assert re.fullmatch(r"(\d+) of \1 answers", model.history_.attrs["audits"])
 
 
-def test_a_solver_may_update_the_arrays_of_its_query_in_place(three):
+def test_a_solver_may_update_the_arrays_of_its_query_in_place(three, audited):
     weights = np.ones(N_COLUMNS)
     model = OneQuery(
         function=lambda block, weights: (block.X @ weights).sum(),
@@ -452,31 +529,36 @@ def test_it_is_an_error_if_all_workers_are_found_faulty(start):
         fit("logistic", client, policy=EVERY_ANSWER)
 
 
-# -- columns, parties and privacy -----------------------------------------------------------------
+# -- columns, parties, studies and privacy --------------------------------------------------------
 
 
-@pytest.mark.each_value
-@slow
-@pytest.mark.parametrize("solver", ["lbfgs", "block-newton"])
-@pytest.mark.parametrize("name", ["a", "b"])
-def test_column_blocks_are_audited(three, solver, name):
+def test_audits_of_column_blocks_are_refused(three):
     X, y = make_data()
-    options = {"data": (X.rechunk((1800, 2)), y.rechunk(1800)), "solver": solver, "max_iter": 4}
-    expected = fit("logistic", three, policy=EVERY_ANSWER, **options)
-    assert list_findings(expected) == []
-    n_audited, _, n_answers, _ = expected.history_.attrs["audits"].split()
-    assert n_audited == n_answers
-    with miscalculating(three, address(three, name), after_round=1) as callbacks:
-        model = fit("logistic", three, callbacks=callbacks, **options)
-    assert list_accused(model) == [address(three, name)]
-    assert get_bits(model) == get_bits(expected)
+    with pytest.raises(IncompatibleError, match=r"audit=0.02.* 3 parts: set audit=0.*rechunk"):
+        fit("logistic", three, (X.rechunk((1800, 2)), y.rechunk(1800)), solver="block-newton")
 
 
 @slow
-@pytest.mark.parametrize("layout", ["horizontal", "vertical"])
-def test_a_party_audits_its_own_workers(start, tmp_path, layout):
+@pytest.mark.parametrize("name", ["a", "b"])
+def test_a_nan_in_a_column_block_names_its_worker(three, name, on_round):
+    def spoil_memory(dask_worker):
+        for value in [*dask_worker.data.values(), *list_buffered(dask_worker)]:
+            if isinstance(value, np.ndarray) and value.ndim == 2:
+                value.flags.writeable = True
+                value[...] = np.nan
+
+    X, y = make_data()
+    data = X.rechunk((1800, 2)).map_blocks(np.copy), y.rechunk(1800)
+    faulty = address(three, name)
+    callbacks = [on_round(1, lambda: three.run(spoil_memory, workers=[faulty]))]
+    with pytest.raises(FitError, match=f"{faulty} has computed NaN"):
+        fit("logistic", three, data, dml.FaultPolicy(), solver="block-newton", callbacks=callbacks)
+
+
+@slow
+def test_a_party_audits_its_own_workers(start, audited, tmp_path):
     client = start("shop-0", "shop-1", "shop-2", "bank-0")
-    data = Federation(tmp_path, layout, {"bank": "dense", "shop": "dense"}).open("label")
+    data = Federation(tmp_path, "horizontal", {"bank": "dense", "shop": "dense"}).open("label")
     expected = LogisticRegression().fit(data)
     alone = address(client, "bank-0")
     assert expected.history_.attrs["audits"].endswith(f"no other worker could audit {alone}")
@@ -493,16 +575,43 @@ def test_a_party_audits_its_own_workers(start, tmp_path, layout):
 
 
 @slow
-def test_a_private_fit_goes_on_only_if_no_wrong_answer_was_released(three, tmp_path):
+def test_a_site_of_a_study_stops_and_names_its_faulty_worker(start, tmp_path):
+    client = start(*(f"{site}-0" for site in SITES), f"{SITES[0]}-1", f"{SITES[0]}-2")
+
+    def main(ds):
+        is_on_cluster = get_site().exit.party == SITES[0]
+        runtime = dml.Runtime(client if is_on_cluster else "local", faults=EVERY_ANSWER)
+        return LogisticRegression(runtime=runtime).fit(ds)
+
+    def spoil(answer):
+        return answer if isinstance(answer, DataSummary) else Corruption(1.0, 0)(answer)
+
+    open_clinics(tmp_path)
+    faulty = address(client, f"{SITES[0]}-0")
+    with miscalculating(client, faulty, spoil):
+        own_error, *_ = run_study(main, tmp_path).list_errors()
+    assert re.search(f"{faulty} is faulty.*cannot start again alone", own_error)
+
+
+@slow
+def test_a_private_fit_stops_and_can_be_resumed_if_no_wrong_answer_was_released(three, tmp_path):
     def fit_privately(ledger, policy, callbacks=()):
         table = open_table(dd.from_pandas(make_patients(6000), npartitions=3), tmp_path / ledger)
         model = privacy.LogisticRegression(runtime=dml.Runtime(faults=policy), callbacks=callbacks)
-        with seeded_noise():
-            return get_bits(model.fit(table, "died")), table.spent_epsilon
+        return get_bits(model.fit(table, "died", name="first")), table.spent_epsilon
 
     faulty = address(three, "a")
-    expected = fit_privately("healthy", dml.FaultPolicy())
-    with miscalculating(three, faulty, lambda sums: sums + 1, after_round=5) as callbacks:
-        assert fit_privately("everything", EVERY_ANSWER, callbacks) == expected
-        with pytest.raises(FitError, match=f"{faulty} is faulty.*budget is spent"):
-            fit_privately("default", dml.FaultPolicy())
+    with seeded_noise():
+        expected = fit_privately("healthy", dml.FaultPolicy())
+    with seeded_noise():
+        with (
+            miscalculating(three, faulty, lambda sums: sums + 1, after_round=5) as callbacks,
+            pytest.raises(FitError, match=f"(?s){faulty} is faulty.*To resume it"),
+        ):
+            fit_privately("everything", EVERY_ANSWER, callbacks)
+        assert fit_privately("everything", EVERY_ANSWER) == expected
+    with (
+        miscalculating(three, faulty, lambda sums: sums + 1),
+        pytest.raises(FitError, match=f"{faulty} is faulty.*budget is spent"),
+    ):
+        fit_privately("sample", A_SAMPLE)

@@ -97,7 +97,7 @@ def list_accused(model):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("rate", "audit"), [(1.0, dml.FaultPolicy.audit), (0.3, 1.0)], ids=["permanent", "intermittent"]
+    ("rate", "audit"), [(1.0, 0.02), (0.3, 1.0)], ids=["permanent", "intermittent"]
 )
 def test_one_worker_is_corrupt_until_the_context_is_left(
     client, data, descent, local, same_bits, until, rate, audit
@@ -127,7 +127,8 @@ def test_a_corruption_lapses_unless_its_process_renews_it(
         if is_renewed:
             monkeypatch.setattr(chaos, "_LEASE_S", 3600.0)
             schedule._renew_corruption()
-        assert len(list_accused(descent().fit(*data))) == is_renewed
+        runtime = dml.Runtime(faults=dml.FaultPolicy(audit=0.02))
+        assert len(list_accused(descent(runtime=runtime).fit(*data))) == is_renewed
 
 
 @pytest.mark.parametrize("rate", [0.0, -0.5, 1.5, np.nan])

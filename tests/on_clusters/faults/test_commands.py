@@ -64,7 +64,7 @@ def test_chaos_prints_a_row_for_each_schedule(client, store):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", [[], ["--corrupt-rate", "0.3", "--audit", "1"]], ids=str)
+@pytest.mark.parametrize("options", [[], ["--corrupt-rate", "0.3"]], ids=str)
 def test_chaos_corrupts_a_worker_which_the_fits_catch(client, store, until, options):
     started_s = time.time()
     result = call(

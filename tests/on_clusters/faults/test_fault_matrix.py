@@ -188,8 +188,6 @@ def plan_loss_of_all_workers(client, source, read):
         nanny.instantiate = nanny.close  # instead of starting a new worker
 
 
-# The last read would otherwise be an audit's, which the next test is about.
-@pytest.mark.usefixtures("unaudited")
 @pytest.mark.each_value
 @pytest.mark.slow
 @pytest.mark.parametrize("read", ["first", "last"])
@@ -207,7 +205,6 @@ def test_a_route_gives_up_if_its_workers_never_return(own_client, tmp_path, capl
     assert_nothing_is_left(own_client.cluster.scheduler)
 
 
-@pytest.mark.usefixtures("unaudited")
 @pytest.mark.slow
 def test_a_pass_that_shows_its_progress_gives_up_too(own_client, tmp_path, caplog):
     test_a_route_gives_up_if_its_workers_never_return(
@@ -221,11 +218,11 @@ def test_a_finished_fit_does_not_wait_for_workers_to_audit_it(own_client, tmp_pa
         return Ridge().fit(source.X, source.frame["amount"])
 
     undisturbed = Source(tmp_path / "undisturbed")
-    with dml.supervise(faults=dml.FaultPolicy(audit=0.0)):
-        expected = fit(undisturbed)
+    expected = fit(undisturbed)
     source = Source(tmp_path / "disturbed")
     plan_loss_of_all_workers(own_client, source, read=undisturbed.n_reads)
-    model = fit(source)
+    with dml.supervise(faults=dml.FaultPolicy(audit=0.02)):
+        model = fit(source)
     assert source.n_reads > undisturbed.n_reads, "the fault has not happened"
     assert_same(model.coef_, expected.coef_)
     assert "no other worker could audit" in model.history_.attrs["audits"]

@@ -85,7 +85,7 @@ def test_chunks_that_are_read_again_share_their_encoder(client, problem, descent
 
     table = dask.delayed(np.ones(200_000))
     X = problem.lazy(problem.X, 50).map_blocks(encode, table, dtype=float, meta=np.empty((0, 0)))
-    runtime = dml.Runtime(faults=dml.FaultPolicy(audit=0.0))
+    runtime = dml.Runtime()
     descent(runtime=runtime, callbacks=[stop]).fit(X, problem.lazy(problem.three, 50))
     assert len(list(tmp_path.iterdir())) <= 6  # two for each worker, and for a replacement
 

@@ -49,7 +49,6 @@ def no_transfers(cluster_of_parties):
 @pytest.mark.parametrize(
     "index", [np.s_[:], np.s_[..., 1], np.s_[35:65, :2], np.s_[::-7], np.s_[90:]]
 )
-@pytest.mark.usefixtures("unaudited")
 def test_slices_of_results_are_joined_in_the_client(dataset, index):
     transformer = PCA().fit(X)
     regressor = Ridge().fit(X, X)
@@ -58,7 +57,6 @@ def test_slices_of_results_are_joined_in_the_client(dataset, index):
 
 
 @pytest.mark.usefixtures("no_transfers")
-@pytest.mark.usefixtures("unaudited")
 def test_results_on_the_workers_are_not_handed_to_ordinary_tasks(dataset):
     transformer = PCA().fit(X)
     persisted = transformer.transform(dataset).persist()

@@ -9,14 +9,14 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import Any
 
-from dask_dml._distributed import audit_tasks
+from dask_dml._distributed.audit import tasks as audit_tasks
 from dask_dml._engine.audit.auditor import DRIVER, Auditor, RerunFunction, RerunRequest
-from dask_dml._engine.audit.receipts import ReceiptRequest
+from dask_dml._engine.audit.receipts import Receipt, ReceiptRequest
 from dask_dml._engine.audit.rerun import Computation, Rerun, Sources
 from dask_dml._engine.audit.schedule import AuditSchedule, Entry
-from dask_dml._engine.query import Query, Receipt
+from dask_dml._engine.query import Query
 from support.simulation.cluster import SimulatedCluster
-from support.simulation.machines import RERUNS, Blocks, Process, Task, TaskKey
+from support.simulation.machines import RERUNS, Process, Task, TaskKey
 
 _KIND = "sum"
 
@@ -119,51 +119,33 @@ class SimulatedWorkers:
 
 
 class SimulatedAudits:
-    """Does for one attempt at a fit what `ClusterAudits` does."""
+    """Does for one attempt at a fit what `AuditedExecutor` does."""
 
     def __init__(self, workers: SimulatedWorkers, fraction: float, rng: random.Random) -> None:
-        self.schedule = AuditSchedule(fraction, rng, count_copied_bytes=lambda block: 0)
+        self.schedule = AuditSchedule(fraction, rng)
         self.auditor = Auditor(
             workers,
             [block.X.nbytes for block in workers.sources.values()],
             sees_every_answer=fraction == 1.0,
             has_excluded_workers=bool(workers.cluster.excluded),
         )
-        self._clock = workers.cluster.clock
         self._workers = workers
         self._is_on = fraction > 0.0
 
-    def request_receipts(
-        self, round: int, shards: Sequence[tuple[str, Blocks]]
-    ) -> ReceiptRequest | None:
-        if not self._is_on:
-            return None
-        blocks_of: dict[str, list[int]] = {}
-        for worker, blocks in shards:
-            blocks_of.setdefault(worker, []).extend(blocks)
-        return self.schedule.request_receipts(_KIND, round, blocks_of)
+    def request_receipts(self) -> ReceiptRequest:
+        blocks = range(len(self._workers.sources))
+        return self.schedule.request_receipts(_KIND, blocks, len(self._workers.cluster.allowed))
 
-    def add(
-        self,
-        query: Query[Any],
-        round: int,
-        request: ReceiptRequest | None,
-        receipts: Sequence[Receipt],
-        query_s: float,
+    def audit_due(
+        self, query: Query[Any], round: int, request: ReceiptRequest, receipts: Sequence[Receipt]
     ) -> None:
-        if request is not None:
-            entries = [Entry(each, Computation(query, each.block, ()), round) for each in receipts]
-            self.schedule.add(_KIND, request, entries, query_s, query_bytes=0)
+        entries = [Entry(each, Computation(query, each.block, ()), round) for each in receipts]
+        if due := self.schedule.select_due(_KIND, request, entries, is_total_plausible=True):
+            self.auditor.audit(due, self._take_waiting)
 
-    def audit(self) -> None:
-        started_s = self._clock.now_s
-        self.schedule.note_departures(self._workers.list_responsive())
-        self.auditor.audit(self.schedule.take_entries())
-        self.schedule.record_audit(self._clock.now_s - started_s)
+    def audit_last(self) -> None:
+        if self._is_on:
+            self.auditor.audit(self._take_waiting(), self._take_waiting)
 
-
-def narrow_request(request: ReceiptRequest | None, blocks: Blocks) -> ReceiptRequest | None:
-    """Return the receipts that `ClusterRound` asks of a task."""
-    if request is None:
-        return None
-    return request._replace(blocks=set(request.blocks).intersection(blocks) or blocks[:1])
+    def _take_waiting(self) -> list[Entry]:
+        return self.schedule.take_waiting(self._workers.list_responsive())

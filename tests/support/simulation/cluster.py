@@ -21,7 +21,7 @@ from typing import Any
 
 from distributed.scheduler import heartbeat_interval
 
-from dask_dml._distributed.corruption import Corruption, end_corruption, start_corruption
+from dask_dml._distributed.audit.corruption import Corruption, end_corruption, start_corruption
 from dask_dml._faults.detection.failure_detector import (
     PROBE_S,
     TICK_S,

@@ -5,13 +5,14 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._engine.audit.auditor import AuditError, NotDeterministicError
-from dask_dml._engine.audit.receipts import evaluate_with_receipts
+from dask_dml._engine.audit.auditor import NotDeterministicError
+from dask_dml._engine.audit.receipts import ReceiptQuery, SumWithReceipts
+from dask_dml._engine.miscalculation import MiscalculationError
 from dask_dml._engine.query import Block, Query, ShardResult
 from dask_dml._engine.sums import Node, TreeSum
 from dask_dml._faults.fault_events import FAULTY, FaultEvent
@@ -22,13 +23,14 @@ from dask_dml._faults.recovery.retries import (
     RoundRecovery,
 )
 from dask_dml._partitions.block_source import RawBlock
-from support.simulation.audits import SimulatedAudits, SimulatedWorkers, narrow_request
+from support.simulation.audits import SimulatedAudits, SimulatedWorkers
 from support.simulation.clock import Noise, VirtualClock
 from support.simulation.cluster import SimulatedCluster
 from support.simulation.machines import BLOCK_S, Blocks, Process, Task, TaskKey
 from support.simulation.schedule import Fault, Schedule, draw_schedule
 
 Array = NDArray[np.float64]
+T = TypeVar("T")
 
 START_S = 0.5
 TICK_S = 0.1  # between two checks of the round
@@ -70,7 +72,6 @@ class SimulatedFit:
     corrupt: list[str]
     was_misled: bool
     n_audited: int
-    returned_to: list[int]  # the round from which the fit went on after each failed audit
 
     @property
     def accused(self) -> list[str]:
@@ -92,7 +93,6 @@ class _ProductQuery(Query[Array]):
 class _State(NamedTuple):
     point: Array
     n_rounds: int = 0
-    workers: frozenset[str] = frozenset()  # those whose answers have gone into the point
 
 
 class _Work:
@@ -110,8 +110,8 @@ class _Work:
         """Return the right sum of all blocks."""
         return self.add_up(((0, block.number), block.X * point) for block in self.blocks)
 
-    def add_up(self, nodes: Iterable[tuple[Node, Array]]) -> Array:
-        total: TreeSum[Array] = TreeSum(self.n_blocks)
+    def add_up(self, nodes: Iterable[tuple[Node, T]]) -> T:
+        total: TreeSum[T] = TreeSum(self.n_blocks)
         total.update(nodes)
         return total.value
 
@@ -124,7 +124,7 @@ class _StopError(Exception):
 
 
 class _Client:
-    """Does on the virtual clock what `ClusterExecutor`, `ClusterRound` and `Rollback` do."""
+    """Does on the virtual clock what the executors, `ClusterRound` and a restart do."""
 
     def __init__(
         self,
@@ -141,8 +141,6 @@ class _Client:
         self.state = _State(work.start)
         self.was_misled = False
         self.n_audited = 0
-        self.returned_to: list[int] = []
-        self._verified = self.state
         self._policy = policy
         self._clock = clock
         self._rng = rng
@@ -165,18 +163,18 @@ class _Client:
         self._lost: list[tuple[str, float, int, frozenset[int]]] = []
 
     def fit(self, n_rounds: int, audit: float, seed: int, on_round: Callable[[int], None]) -> None:
-        """Run all rounds, and return to the last verified state whenever an audit fails."""
+        """Run all rounds, and start again whenever an audit fails."""
         self._deadline_s += 2 * n_rounds * self._work.n_blocks * BLOCK_S
         rng = random.Random(f"audits {seed}")
         while True:
             audits = SimulatedAudits(self._auditors, audit, rng)
             try:
-                for number in range(self.state.n_rounds, n_rounds):
+                for number in range(n_rounds):
                     on_round(number)
                     self._advance(audits)
-                audits.audit()
-            except AuditError as error:
-                self._roll_back(error)
+                audits.audit_last()
+            except MiscalculationError as error:
+                self._start_again(error)
             except NotDeterministicError as error:
                 # A real fit would carry on without audits, but here this verdict is always wrong.
                 raise _StopError("not deterministic") from error
@@ -185,56 +183,38 @@ class _Client:
             finally:
                 self.n_audited += audits.auditor.n_audited
 
-    def _roll_back(self, error: AuditError) -> None:
+    def _start_again(self, error: MiscalculationError) -> None:
         if error.is_fatal:
             raise _StopError("tied") from error
         for worker, evidence in error.faulty.items():
             self._note(FAULTY, worker, evidence)
         self.cluster.excluded.update(error.faulty)
-        if error.doubted & self._verified.workers:
-            self._verified = _State(self._work.start)
-        self.state = self._verified
-        self.returned_to.append(self.state.n_rounds)
+        self.state = _State(self._work.start)
 
     # -- rounds -----------------------------------------------------------------------------
 
     def _advance(self, audits: SimulatedAudits) -> None:
-        point, number, workers = self.state
-        results = self._evaluate(_ProductQuery(point), audits)
+        point, number = self.state
+        self._look()
+        query = ReceiptQuery(_ProductQuery(point), audits.request_receipts())
+        self._compute = lambda process, task: query.evaluate_shard(
+            self._work.n_blocks, [self._work.blocks[n] for n in task.blocks], process.address
+        )
+        results = self._run_round([shard for shard in self._cut() if shard[1]])
         total = self._work.add_up(node for result in results for node in result.nodes)
         if self.cluster.corrupt:
-            self.was_misled |= not np.array_equal(total, self._work.compute_total(point))
-        if audits.schedule.is_due:
-            audits.audit()
-            self._verified = self.state
-        workers |= {result.worker for result in results}
-        self.state = _State(self._work.step(point, total), number + 1, workers)
+            self.was_misled |= not np.array_equal(total.answer, self._work.compute_total(point))
+        audits.audit_due(query.inner, number, query.request, total.receipts)
+        self.state = _State(self._work.step(point, total.answer), number + 1)
 
-    def _evaluate(self, query: Query[Array], audits: SimulatedAudits) -> list[ShardResult[Array]]:
-        self._look()
-        started_s = self._clock.now_s
-        shards = [shard for shard in self._cut() if shard[1]]
-        request = audits.request_receipts(self.state.n_rounds, shards)
-        self._compute = lambda process, task: evaluate_with_receipts(
-            query,
-            n_blocks=self._work.n_blocks,
-            blocks=[self._work.blocks[number] for number in task.blocks],
-            worker=process.address,
-            request=narrow_request(request, task.blocks),
-        )
-        results = self._run_round(shards)
-        receipts = [receipt for result in results for receipt in result.receipts]
-        audits.add(query, self.state.n_rounds, request, receipts, self._clock.now_s - started_s)
-        return results
-
-    def _run_round(self, shards: list[tuple[str, Blocks]]) -> list[ShardResult[Array]]:
+    def _run_round(self, shards: list[tuple[str, Blocks]]) -> list[ShardResult[SumWithReceipts]]:
         """Compute all blocks, and return the results that count."""
         self._n_round += 1
         self._recovery = RoundRecovery(
             self._policy, [1.0] * self._work.n_blocks, is_computed_before=self._n_round > 1
         )
         self._carry_out(self._recovery.start(shards, self._clock.now_s))
-        results: list[ShardResult[Array]] = []
+        results: list[ShardResult[SumWithReceipts]] = []
         planned_s = self._clock.now_s
         while not self._recovery.is_complete:
             self._clock.play(planned_s + TICK_S, lambda: bool(self._answers))
@@ -252,7 +232,7 @@ class _Client:
         else:
             self._answers.append((task.key, task.result))
 
-    def _read_answers(self) -> Iterable[ShardResult[Array]]:
+    def _read_answers(self) -> Iterable[ShardResult[SumWithReceipts]]:
         answers = self._answers
         self._answers = []
         for key, result in answers:
@@ -425,5 +405,4 @@ def simulate(
         corrupt=client.cluster.corrupt,
         was_misled=client.was_misled,
         n_audited=client.n_audited,
-        returned_to=client.returned_to,
     )

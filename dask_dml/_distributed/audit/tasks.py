@@ -76,10 +76,6 @@ class _OpenRequest:
             may_fall_back_to_copies=request.may_fall_back_to_copies,
         )
 
-    @property
-    def input_holders(self) -> set[str]:
-        return {worker for computation in self.computations for worker in computation.input_holders}
-
     def drop(self, task: _RerunTask) -> None:
         self.tasks.remove(task)
         task.release()
@@ -100,9 +96,7 @@ class AuditTasks:
         self._blocks = blocks
         self._serial = itertools.count()
         self._fit_watch = Stopwatch()
-        self._block_nbytes = self._blocks.source.column_block_nbytes
-        self._n_blocks = len(self._block_nbytes)
-        self._has_loader: dict[int, bool] = {}  # for the blocks that have been looked up
+        self._n_blocks = len(blocks.source.row_chunks)
         # The blocks that no auditor could read, as from a file that only one worker has.
         self.unreadable: set[int] = set()
         self._responsive: set[str] = set()
@@ -136,13 +130,6 @@ class AuditTasks:
         has_grown = n_present > self._usual_worker_counts[party]
         if has_shrunk or has_grown:
             self._usual_worker_counts[party] = n_present
-
-    def count_copied_bytes(self, block: int) -> float:
-        """Return the size of a block that auditors cannot read themselves, and otherwise 0."""
-        if block not in self._has_loader:
-            self._has_loader[block] = self._blocks.get_source_loader(block) is not None
-        is_readable = self._has_loader[block] and block not in self.unreadable
-        return 0.0 if is_readable else self._block_nbytes[block]
 
     def refresh(self) -> set[str]:
         """Look up and return the workers of all parties that can take a task now."""
@@ -189,7 +176,7 @@ class AuditTasks:
         """
         for task in list(request.tasks):
             if not task.fetch.done():
-                needed_workers = {task.worker, *task.copy_holders, *request.input_holders}
+                needed_workers = {task.worker, *task.copy_holders}
                 if not needed_workers.issubset(responsive):
                     request.drop(task)
                 continue
@@ -230,7 +217,7 @@ class AuditTasks:
             worker = request.untried.pop(0)
             if worker == DRIVER:
                 request.reruns = self._run_here(function, request.computations)
-            elif responsive.issuperset({worker, *request.input_holders}):
+            elif worker in responsive:
                 request.tasks.append(self._submit(function, request.computations, worker))
         if self._are_all_late(request, late_after_s, extra_s=_PATIENCE_S):
             request.close()
