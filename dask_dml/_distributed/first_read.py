@@ -180,7 +180,7 @@ class _FirstRead(NamedTuple):
         name = f"load-chunk-{uuid4().hex}"
         keys: list[Key] = [(name, number) for number in range(len(chunks))]
         for number, (key, loader) in enumerate(zip(keys, loaders, strict=True)):
-            spec = ChunkSpec(self.cache.open(), f"{name}-{number}", self.fields)
+            spec = ChunkSpec(self.cache.open(), f"{name}-{number}", self.fields, is_transient=True)
             hold = partial(_hold, spec, self.describe, loader)
             graph[key] = Task(key, hold, *map(TaskRef, loader.input_keys))
         return graph, keys

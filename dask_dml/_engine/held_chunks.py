@@ -51,6 +51,7 @@ class ChunkSpec(NamedTuple):
     fields: tuple[str, ...]  # those that are held, and not `BlockRequest.given`
     has_source: bool = True  # whether the driver can always supply a loader
     is_private: bool = False  # whether the rows belong to a party
+    is_transient: bool = False  # whether it only waits for `HeldChunk.hand_over`
 
 
 @dataclass
@@ -78,7 +79,7 @@ class HeldChunk:
         self.derived: dict[int, _Derived] = {}  # by block
         is_replaceable = spec.has_source or load is not None
         self._buffers = {
-            name: self.store.open_buffer(f"{spec.name}-{name}", is_replaceable)
+            name: self.store.open_buffer(f"{spec.name}-{name}", is_replaceable, spec.is_transient)
             for name in spec.fields
         }
         for buffer in self._buffers.values():

@@ -165,10 +165,10 @@ class BlockStore:
         """Whether a chunk that could be read from its source again is expected to go to disk."""
         return not (self.settings.is_single_pass or self.settings.limit_bytes == 0 or self.problem)
 
-    def open_buffer(self, name: str, is_replaceable: bool) -> Buffer:
+    def open_buffer(self, name: str, is_replaceable: bool, is_transient: bool = False) -> Buffer:
         """Return the buffer of a name, which lasts as long as something refers to it."""
         with self._lock:
-            buffer = self._buffers.get(name) or Buffer(self, name, is_replaceable)
+            buffer = self._buffers.get(name) or Buffer(self, name, is_replaceable, is_transient)
             self._buffers[name] = buffer
             return buffer
 
@@ -293,7 +293,7 @@ class BlockStore:
         return pages
 
     def hold(self, name: str, values: Sequence[object]) -> None:
-        """Keep a chunk until `take` is called. If a neighbor may want it, it goes to disk."""
+        """Keep a chunk until `release` is called. If a neighbor may want it, it goes to disk."""
         if self._is_closed or (self.settings.is_shared and self.write(name, values)):
             return
         buffer = self.open_buffer(name, is_replaceable=True)
@@ -301,14 +301,8 @@ class BlockStore:
         self._held[name] = buffer
         self.manager.make_room()
 
-    def take(self, name: str) -> Sequence[Any] | None:
-        """Like `read`, for a chunk that was passed to `hold`, whose space is then freed."""
-        values = self.peek(name)
-        self.release(name)
-        return values
-
     def peek(self, name: str) -> Sequence[Any] | None:
-        """Like `take`, but keep the chunk until `release` is called."""
+        """Like `read`, for a chunk that was passed to `hold`."""
         buffer = self._held.get(name)
         return self.read(name) if buffer is None else buffer.get()
 
@@ -459,10 +453,13 @@ class BlockStore:
 class Buffer:
     """Values that do not change, and that the buffer manager may move to a file of their store.
 
-    If they cannot be written, they are dropped if they are ``is_replaceable``, and else stay.
+    If they cannot be written, they are dropped if they are ``is_replaceable``, and else stay. If
+    they are ``is_transient``, no round needs them, so their eviction does not count as a shortage.
     """
 
-    def __init__(self, store: BlockStore, name: str, is_replaceable: bool) -> None:
+    def __init__(
+        self, store: BlockStore, name: str, is_replaceable: bool, is_transient: bool = False
+    ) -> None:
         self.values: Sequence[Any] | None = None  # None unless they are in memory
         self.nbytes = 0
         # The buffers that the same read fills. If one is dropped, the others are of no use.
@@ -470,6 +467,7 @@ class Buffer:
         self._store = store
         self._name = name
         self._is_replaceable = is_replaceable
+        self._is_transient = is_transient
         store.release_after(self, name)
 
     def put(self, values: Sequence[object]) -> None:
@@ -509,7 +507,8 @@ class Buffer:
 
     def _drop(self) -> None:
         self.values = None
-        self._store.count_evicted(self._name, self.nbytes)
+        if not self._is_transient:
+            self._store.count_evicted(self._name, self.nbytes)
 
     def _write(self, values: Sequence[object]) -> bool:
         return self._store.write(self._name, values)

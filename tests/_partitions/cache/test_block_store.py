@@ -111,7 +111,7 @@ def test_a_closed_store_holds_nothing_in_memory(tmp_path):
     store = BlockStore(SETTINGS, tmp_path)
     store.close()
     store.hold("a", [X])
-    assert store.take("a") is None
+    assert store.peek("a") is None
 
 
 def test_only_a_shared_store_of_the_same_fit_reads_its_neighbors(store, tmp_path):
@@ -147,13 +147,14 @@ def test_a_neighbor_is_found_while_another_worker_removes_its_folder(tmp_path, m
     np.testing.assert_array_equal(reader.read("a"), [X])
 
 
-def test_the_memory_of_a_chunk_that_was_taken_is_used_again(tmp_path, fill_memory):
+def test_the_memory_of_a_chunk_that_was_released_is_used_again(tmp_path, fill_memory):
     fill_memory(1_000)
     store = BlockStore(CacheSettings.from_config(is_shared=False), tmp_path)
     for name in "abc":
         store.hold(name, [np.ones(100)])
         assert not list(tmp_path.iterdir())
-        assert store.take(name)[0].sum() == 100
+        assert store.peek(name)[0].sum() == 100
+        store.release(name)
 
 
 def test_a_folder_in_memory_is_not_filled_beyond_the_memory(store, monkeypatch):
