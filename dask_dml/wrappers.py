@@ -32,9 +32,9 @@ from dask_dml._distributed.tasks import new_run_id
 from dask_dml._engine.executor import Executor
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.query import Block
+from dask_dml._fit_wrapper import FitsNearWorkers
 from dask_dml._inputs.containers import container_of
 from dask_dml._inputs.rows import Rows, open_rows
-from dask_dml._jobs.placement import FitsNearWorkers
 from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.block_source import DaskSource, dask_source
 from dask_dml._partitions.compute import compute_tasks, snapshot_function

@@ -28,9 +28,10 @@ from dask_dml._engine.checkpoint import Checkpoint
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.loop import Callback
 from dask_dml._engine.query import A, Query, Step
+from dask_dml._fit_wrapper import FitsNearWorkers
 from dask_dml._inputs.containers import RowFunction, container_of, open_container
 from dask_dml._inputs.rows import Rows, get_parties, open_rows
-from dask_dml._jobs.placement import FitsNearWorkers, keep_with_data
+from dask_dml._jobs.placement import keep_with_data
 from dask_dml._monitoring.diagnosis import Diagnosis, diagnose
 from dask_dml._monitoring.stages import TrackedCall, track_call
 from dask_dml._partitions.base_dataset import Parties

@@ -29,8 +29,8 @@ from dask_dml._compat.sklearn import (
     set_tfidf_transformer,
     validate_params,
 )
+from dask_dml._fit_wrapper import FitsNearWorkers
 from dask_dml._inputs.rows import open_rows
-from dask_dml._jobs.placement import FitsNearWorkers
 from dask_dml._partitions.compute import compute_sum
 from dask_dml._partitions.dask_arrays import (
     delayed_chunks,

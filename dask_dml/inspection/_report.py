@@ -13,9 +13,9 @@ from sklearn.base import BaseEstimator
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._compat.stdlib import filtering_warnings
+from dask_dml._fit_wrapper import near_workers
 from dask_dml._inputs.containers import container_of
 from dask_dml._inputs.rows import get_parties, open_rows
-from dask_dml._jobs.placement import near_workers
 from dask_dml._monitoring.dashboard import Board, fill_page
 from dask_dml._monitoring.stages import track_call
 from dask_dml._numerics.matrix.operations import as_dense

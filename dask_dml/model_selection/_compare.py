@@ -13,8 +13,8 @@ from sklearn.base import BaseEstimator, clone, is_classifier, is_regressor
 from sklearn.exceptions import FitFailedWarning
 from sklearn.model_selection import GroupKFold, StratifiedGroupKFold, check_cv
 
+from dask_dml._fit_wrapper import near_workers
 from dask_dml._inputs.rows import open_rows, open_with_target
-from dask_dml._jobs.placement import near_workers
 from dask_dml._monitoring.stages import report_stage, track_fits
 from dask_dml._partitions.conversion import compute_known_columns
 from dask_dml._partitions.indexing import (

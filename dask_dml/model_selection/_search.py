@@ -30,9 +30,9 @@ from dask_dml._compat.sklearn import (
 )
 from dask_dml._engine.checkpoint import Checkpoint
 from dask_dml._engine.job_context import current_driver
+from dask_dml._fit_wrapper import FitsNearWorkers, near_workers
 from dask_dml._inputs.containers import container_of
 from dask_dml._inputs.rows import get_parties, open_rows
-from dask_dml._jobs.placement import FitsNearWorkers, near_workers
 from dask_dml._monitoring.stages import report_stage, track_fits
 from dask_dml._numerics.matrix.operations import stack_rows
 from dask_dml._partitions.compute import compute

@@ -61,9 +61,9 @@ from sklearn.utils.validation import check_is_fitted, validate_data
 
 from dask_dml._compat.sklearn import default_output, with_default_output
 from dask_dml._compat.stdlib import ordering_catchers
+from dask_dml._fit_wrapper import FitsNearWorkers
 from dask_dml._inputs.containers import RowFunction
 from dask_dml._inputs.rows import open_rows
-from dask_dml._jobs.placement import FitsNearWorkers
 from dask_dml._monitoring.stages import track_call
 from dask_dml._numerics.matrix.categorical import CategoricalBlock, CodedMatrix
 from dask_dml._numerics.matrix.operations import as_csr, as_dense

@@ -17,7 +17,7 @@ from sklearn.base import BaseEstimator, TransformerMixin
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._faults.scope import using_cluster
-from dask_dml._jobs.placement import FitsNearWorkers
+from dask_dml._fit_wrapper import FitsNearWorkers
 from dask_dml._partitions.compute import compute_sum, snapshot_function
 from dask_dml._partitions.conversion import (
     column_names,

@@ -25,8 +25,8 @@ from sklearn.utils.validation import (
 )
 
 from dask_dml._faults.client import cluster_client
+from dask_dml._fit_wrapper import FitsNearWorkers
 from dask_dml._inputs.rows import Rows, open_rows
-from dask_dml._jobs.placement import FitsNearWorkers
 from dask_dml._monitoring.stages import track_call
 from dask_dml._partitions.conversion import (
     column_names,
