@@ -250,4 +250,5 @@ def transform_block(
     converter: Converter, columns: pd.Index[Any], block: NDArray[Any]
 ) -> BlockMatrix:
     """Convert a block of an array, under the names that the transformer expects."""
-    return converter(pd.DataFrame(block, columns=columns))
+    # The copy that pandas makes is column-major, which a fit would convert back in every round.
+    return converter(pd.DataFrame(block.copy(), columns=columns, copy=False))

@@ -227,3 +227,9 @@ def test_sparse_arrays_are_refused_with_a_scaler_that_takes_them():
         StandardScaler().fit(rows)
     found = Incremental(sklearn.preprocessing.MaxAbsScaler()).fit(rows).transform(rows)
     np.testing.assert_allclose(found.compute().toarray(), X / X.max(axis=0))
+
+
+def test_scaled_chunks_are_row_major_so_that_no_round_of_a_fit_converts_them():
+    X = da.random.default_rng(0).normal(size=(20, 3), chunks=(10, 3))
+    scaled = preprocessing.StandardScaler().fit_transform(X)
+    assert scaled.to_delayed()[0, 0].compute().flags.c_contiguous
