@@ -26,6 +26,7 @@ from distributed import Client, futures_of
 
 from dask_dml._compat.distributed import allow_sending
 from dask_dml._distributed.loading import can_keep_inputs, split_graph
+from dask_dml._distributed.worker_registry import avoiding_faulty_workers
 from dask_dml._engine.held_chunks import ChunkSpec, Fields, HeldChunk
 from dask_dml._faults.policy import annotations_of
 from dask_dml._faults.scope import using_cluster
@@ -164,7 +165,7 @@ class _FirstRead(NamedTuple):
             description_keys = _add_picks(graph, "describe-chunk", pair_keys, index=1)
             with packing_for_any_worker():
                 packed = pack_tasks(graph)
-            with allow_sending(count_packed_bytes(packed)):
+            with avoiding_faulty_workers(client), allow_sending(count_packed_bytes(packed)):
                 keys = [held_keys, description_keys]
                 futures, descriptions = client.get(as_layered(packed), keys, sync=False)
             loaded.chunks.update(zip(chunks, futures, strict=True))

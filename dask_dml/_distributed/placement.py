@@ -70,7 +70,6 @@ class BlockPlacement:
         self.has_paged_states = False  # whether a worker keeps training states on its disk
         self.placed: dict[int, str] = {}  # the worker of each column block
         self.unusable = workers.paused  # workers that get no blocks as long as there are others
-        self.lagging: set[str] = set()  # workers that were overtaken, and have not answered since
         self._workers = workers
         self._expected_rounds = expected_rounds
         self._speeds = WorkerSpeeds(layout.column_block_nbytes, expected_rounds)
@@ -251,8 +250,6 @@ class BlockPlacement:
         busy_s = defaultdict[str, float](float)
         for record in records:
             busy_s[record.worker] += record.busy_s
-        self.lagging.difference_update(busy_s)
-        self.lagging.update(worker for worker, _ in overtaken)
 
         threads = self._workers.threads
         thread_s = {worker: seconds / threads.get(worker, 1) for worker, seconds in busy_s.items()}

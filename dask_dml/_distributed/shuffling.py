@@ -10,9 +10,9 @@ from dask.utils import format_bytes
 from distributed import Client, futures_of, wait
 from distributed.comm import get_address_host
 
-from dask_dml._distributed.worker_registry import WorkerRegistry
+from dask_dml._distributed.worker_registry import WorkerRegistry, avoiding_faulty_workers
 from dask_dml._faults.policy import annotations_of
-from dask_dml._faults.scope import current_policy, list_faulty_workers, using_cluster
+from dask_dml._faults.scope import current_policy, using_cluster
 from dask_dml._numerics.matrix.operations import is_memory_mapped
 from dask_dml._partitions.block_source import ArraySource, DaskSource, Source, dask_source
 from dask_dml._partitions.cache.fit_cache import FitCache
@@ -103,11 +103,7 @@ def _persist(source: DaskSource, client: Client | None) -> Iterator[DaskSource]:
     try:
         with using_cluster(client) as active_client:
             assert active_client is not None
-            annotations = {}
-            if list_faulty_workers():
-                healthy = WorkerRegistry(active_client, current_policy().wait_for_workers_s)
-                annotations = {"workers": list(healthy.threads), "allow_other_workers": False}
-            with dask.annotate(**annotations):
+            with avoiding_faulty_workers(active_client):
                 arrays = active_client.persist(packed_tasks(source.arrays), optimize_graph=False)
             futures = futures_of(arrays)
             wait(futures)

@@ -111,12 +111,6 @@ class TaskSubmitter:
             future: Future[T] = self._client.submit(*packed_call, key=key, pure=False)
         return future
 
-    def submit_pinned(
-        self, function: Callable[..., T], *arguments: object, key: Hashable, worker: str
-    ) -> Future[T]:
-        """Submit a task that no other worker may run. It may read its party's data."""
-        return self.submit(function, *arguments, key=key, worker=worker, is_owned=True)
-
     def submit_sealed(
         self, function: Callable[..., object], *arguments: object, key: Hashable, worker: str
     ) -> Future[Sealed]:

@@ -7,6 +7,7 @@ import statistics
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent import futures
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import dask
@@ -17,7 +18,7 @@ from dask_dml._compat.distributed import address_of, fetch_workers, in_loop
 from dask_dml._faults.client import require_synchronous
 from dask_dml._faults.policy import Restriction
 from dask_dml._faults.python_versions import check_cluster_python
-from dask_dml._faults.scope import list_faulty_workers
+from dask_dml._faults.scope import current_policy, list_faulty_workers
 from dask_dml._faults.shortage import (
     USABLE_STATUSES,
     WORKER_WAIT_S,
@@ -334,3 +335,11 @@ def _reported_version(check: futures.Future[str]) -> str:
 
 def _has_failed(check: futures.Future[str]) -> bool:
     return check.done() and not check.result()
+
+
+def avoiding_faulty_workers(client: Client) -> AbstractContextManager[None]:
+    """Keep the graphs that are submitted in this context off the workers found faulty, if any."""
+    if not list_faulty_workers():
+        return nullcontext()
+    sound = WorkerRegistry(client, current_policy().wait_for_workers_s)
+    return dask.annotate(workers=list(sound.threads), allow_other_workers=False)

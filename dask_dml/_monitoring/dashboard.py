@@ -140,7 +140,7 @@ class Board:
 
         faulty = GaugeMetricFamily(
             "dask_dml_faulty_worker",
-            "Unix time at which an audit last found a worker faulty",
+            "Unix time at which a fit last found a worker faulty",
             labels=["worker", "evidence"],
         )
         latest = {event["worker"]: event for event in self._events if event["kind"] == FAULTY}

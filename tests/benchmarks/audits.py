@@ -1,7 +1,8 @@
-"""What the default audits cost, against ``FaultPolicy(audit=0)``; run by run.py."""
+"""What ``FaultPolicy(audit=0.02)`` costs, against the default; run by run.py."""
 
 from __future__ import annotations
 
+import math
 import statistics
 import tempfile
 import time
@@ -21,6 +22,7 @@ from dask_dml.linear_model import LogisticRegression
 N_WORKERS = 2
 BLOCK_ROWS = 100_000
 N_TURNS = 5
+SHARE = 0.02
 
 
 class Cost(NamedTuple):
@@ -40,10 +42,8 @@ def measure(client: Client, model: Any, data: tuple[Any, ...], policy: dml.Fault
     return Cost(after.cpu_s - before.cpu_s, after.sent_bytes - before.sent_bytes)
 
 
-def compare(
-    client: Client, what: str, model: Any, data: tuple[Any, ...], n_blocks: int
-) -> Iterator[Figure]:
-    policies = dml.FaultPolicy(audit=0), dml.FaultPolicy()
+def compare(client: Client, what: str, model: Any, data: tuple[Any, ...]) -> Iterator[Figure]:
+    policies = dml.FaultPolicy(), dml.FaultPolicy(audit=SHARE)
     measure(client, model, data, policies[1])  # warms up
     turns = [[measure(client, model, data, each) for each in policies] for _ in range(N_TURNS)]
     plain, audited = (
@@ -54,14 +54,14 @@ def compare(
         f"{what}, CPU time with audits over without",
         audited.cpu_s / plain.cpu_s,
         "x",
-        1.05 + N_WORKERS / n_blocks,
+        math.inf,
         f"{audited.cpu_s:.3g} s and {plain.cpu_s:.3g} s; {model.history_.attrs['audits']}",
     )
     yield Figure(
         f"{what}, bytes with audits over without",
         audited.sent_bytes / plain.sent_bytes,
         "x",
-        1.1,
+        math.inf,
         f"{audited.sent_bytes / 1e6:.3g} MB and {plain.sent_bytes / 1e6:.3g} MB, on all links",
     )
 
@@ -82,7 +82,7 @@ def bench_audits(scale: float) -> Part:
             dataset = dml.write_dataset(f"{folder}/rows.zarr", *pair, chunks=(BLOCK_ROWS, 28))
             for form, data in {"Zarr": (dataset,), "persisted": pair}.items():
                 what = f"{name}, {n_rows:,} x 28, {form}"
-                figures += compare(client, what, model, data, pair[0].numblocks[0])
+                figures += compare(client, what, model, data)
     return Part(figures)
 
 

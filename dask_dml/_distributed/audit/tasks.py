@@ -76,6 +76,10 @@ class _OpenRequest:
             may_fall_back_to_copies=request.may_fall_back_to_copies,
         )
 
+    def is_late(self, limit_s: float) -> bool:
+        """Whether all tasks have taken longer than the limit, or there are none."""
+        return all(task.watch.seconds > limit_s for task in self.tasks)
+
     def drop(self, task: _RerunTask) -> None:
         self.tasks.remove(task)
         task.release()
@@ -213,27 +217,14 @@ class AuditTasks:
         Once nobody is left to ask, late tasks get `_PATIENCE_S` more before the request is closed.
         One without tasks is closed at once, as after the driver has done the reruns itself.
         """
-        while request.untried and self._are_all_late(request, late_after_s):
+        while request.untried and request.is_late(late_after_s):
             worker = request.untried.pop(0)
             if worker == DRIVER:
                 request.reruns = self._run_here(function, request.computations)
             elif worker in responsive:
                 request.tasks.append(self._submit(function, request.computations, worker))
-        if self._are_all_late(request, late_after_s, extra_s=_PATIENCE_S):
+        if request.is_late(late_after_s + _PATIENCE_S):
             request.close()
-
-    def _are_all_late(
-        self, request: _OpenRequest, late_after_s: float, extra_s: float = 0.0
-    ) -> bool:
-        """Whether all tasks of a request are more than ``extra_s`` late, or there are none.
-
-        A worker that has lagged behind in the rounds is late after just `_LATE_S`.
-        """
-        for task in request.tasks:
-            allowed_s = _LATE_S if task.worker in self._blocks.placement.lagging else late_after_s
-            if task.watch.seconds <= extra_s + allowed_s:
-                return False
-        return True
 
     def _prepare_sources(
         self, computations: Sequence[Computation], get_loader: Callable[[int], BlockLoader | None]
@@ -253,7 +244,7 @@ class AuditTasks:
         context = self._context
         sources = self._prepare_sources(computations, self._blocks.get_sharing_loader)
         copies = _select_copies(sources)
-        future = context.tasks.submit_pinned(
+        future = context.tasks.submit(
             function,
             computations,
             sources,
@@ -261,6 +252,7 @@ class AuditTasks:
             worker,
             key=context.tasks.key("audit", next(self._serial)),
             worker=worker,
+            is_owned=True,  # No other worker may run it.
         )
         return _RerunTask(
             worker=worker,

@@ -233,6 +233,22 @@ def test_blocks_of_any_origin_are_audited(three, form, small_blocks, split):
 
 
 @slow
+def test_a_faulty_worker_reads_no_rows_for_the_next_attempt(three):
+    def make_frame(misreading_worker):
+        X, y = make_data(misreading_worker)
+        frame = dd.from_dask_array(
+            da.hstack([X, y[:, None]]).rechunk({1: -1}), columns=[*"abcdefy"]
+        )
+        return frame[[*"abcdef"]], frame["y"]
+
+    faulty = address(three, "a")
+    expected = fit("ridge", three, make_frame(""))
+    model = fit("ridge", three, make_frame(faulty), EVERY_ANSWER)
+    assert list_accused(model) == [faulty]
+    assert model.coef_.tobytes() == expected.coef_.tobytes()
+
+
+@slow
 @pytest.mark.parametrize("n_rounds", [1, 5])
 def test_an_audit_is_not_wasted_on_a_block_without_weight(three, audited, n_rounds):
     X, _ = make_data()
