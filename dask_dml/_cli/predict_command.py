@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -27,9 +26,9 @@ from dask_dml._cli.inputs import open_files, open_stores, require_columns
 from dask_dml._cli.prediction_files import WRITERS, prediction_frame, write_frames
 from dask_dml._faults.client import current_client
 from dask_dml._faults.scope import using_cluster
+from dask_dml._inputs.containers import container_of
 from dask_dml._monitoring.stages import report_stage, track_call
 from dask_dml._partitions.compute import to_parts
-from dask_dml._partitions.dask_frames import EncodedRows, is_dask_frame
 from dask_dml._partitions.task_gate import gating_local_tasks
 from dask_dml._runtime.persistence import load_model
 from dask_dml._tables.readers.read_frame import are_table_files
@@ -136,11 +135,11 @@ def _apply_transformers(model: BaseEstimator, rows: Any) -> tuple[BaseEstimator,
     Transforming up front keeps `predict` and `predict_proba` from each validating the rows.
     """
     if any(map(is_wrapper, iter_steps(model))):  # scikit-learn's wrappers need blocks in memory.
-        return ParallelPostFit(model), _read_once(rows)
+        return ParallelPostFit(model), container_of(rows).share_reads()
     if isinstance(model, Pipeline) and len(model) > 1:
         features = model[:-1].transform(rows)
-        return model[-1], _read_once(features)
-    return model, _read_once(rows)
+        return model[-1], container_of(features).share_reads()
+    return model, container_of(rows).share_reads()
 
 
 def _set_on_mismatch(model: BaseEstimator, on_mismatch: str, path: str) -> None:
@@ -176,18 +175,6 @@ def _open_dataset(stores: tuple[str, ...]) -> tuple[Any, dict[str, Any]]:
     # A party's ids can be read only on its own workers, where `persist` puts them.
     ids = dataset.ids if dataset.parties is None else dataset.ids.persist()
     return dataset, {"id": ids}
-
-
-def _read_once(rows: Any) -> Any:
-    """Optimize the graph now, so that predictions and probabilities share one read of the files."""
-    if isinstance(rows, EncodedRows):
-        return EncodedRows.of_frame(replace(rows.encoding, frame=_read_once(rows.encoding.frame)))
-    if not is_dask_frame(rows):
-        return rows
-    from dask_dml._compat.dask import join_partitions
-
-    # `to_delayed` optimizes the graph, and Dask cannot rewrite what is behind a Delayed.
-    return join_partitions(rows.to_delayed(), rows._meta)
 
 
 def _compute(columns: dict[str, Any]) -> Iterator[dict[str, Any]]:

@@ -249,6 +249,10 @@ class _Container(Generic[Values]):
                 "parties hold whole rows"
             )
 
+    def share_reads(self) -> Values:
+        """Return the values in a form from which several results need only one read."""
+        return self.values
+
     def mean(self) -> float:
         """Compute the mean of a column."""
         return float(cast(Any, self.values).mean())
@@ -456,6 +460,12 @@ class LazyTable(Lazy["dd.DataFrame"]):
         loaded = [delayed(unchanged)(part) for part in parts]
         return join_partitions(loaded, self._frozen._meta, self._frozen.divisions)
 
+    def share_reads(self) -> Any:
+        from dask_dml._compat.dask import join_partitions
+
+        # `to_delayed` optimizes the graph, and Dask cannot rewrite what is behind a Delayed.
+        return join_partitions(self.values.to_delayed(), self.values._meta)
+
     def list_partitions(self) -> list[Delayed]:
         """Return the partitions as Delayed objects, which compute only the frame's columns."""
         return delayed_partitions(self.values)
@@ -478,6 +488,11 @@ class LazyCodes(Lazy[EncodedRows]):
     def map(self, function: RowFunction) -> Any:
         fits_in_frame = len(function.row_shape) < 2 and not self.values.is_persisted
         return function.map_frame(self.values) if fits_in_frame else super().map(function)
+
+    def share_reads(self) -> EncodedRows:
+        encoding = self.values.encoding
+        frame = LazyTable(encoding.frame).share_reads()
+        return EncodedRows.of_frame(replace(encoding, frame=frame))
 
     def align(self, y: object, sample_weight: object) -> dict[str, da.Array]:
         # The partitions of two frames are paired without counting their rows.

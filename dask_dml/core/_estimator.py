@@ -460,10 +460,7 @@ class Estimator(FitsNearWorkers, Storable):
         """Like `_open_rows`, for input that needs no encoding."""
         rows = replace(open_rows(X, y, sample_weight), continues_fit=True)
         check_coordinates(self, X if rows.dataset is None else rows.dataset)
-        if rows.dataset is None:
-            self._feature_schema.check_names(rows.X)
-        else:
-            self._feature_schema.check_dataset(rows.dataset)
+        self._feature_schema.check_columns(rows.X)
         # `partial_fit` must not forget the coordinates after a batch that has none.
         return replace(rows, coordinates=self._coordinates) if self._coordinates else rows
 

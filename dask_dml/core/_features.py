@@ -9,6 +9,7 @@ import pandas as pd
 from numpy.typing import NDArray
 from sklearn.utils.validation import validate_data
 
+from dask_dml._inputs.containers import container_of
 from dask_dml._inputs.rows import Rows
 from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.values.names import default_names
@@ -67,6 +68,14 @@ class FeatureSchema:
                 f"{_LAST_STEP}"
             )
 
+    def check_columns(self, X: object) -> None:
+        """Check the columns of a DataFrame or a dataset. Other input has none to compare."""
+        dataset = container_of(X).dataset
+        if dataset is None:
+            self.check_names(X)
+        else:
+            self._check_dataset(dataset)
+
     def check_names(self, X: object) -> None:
         """If X is a DataFrame, check its column names as scikit-learn does."""
         columns = getattr(X, "columns", None)
@@ -85,7 +94,7 @@ class FeatureSchema:
             advice = f"Give {self._estimator_name} the columns it was fitted on. {_LAST_STEP}"
             raise DataError(f"{str(error).rstrip()}\n{advice}") from None
 
-    def check_dataset(self, dataset: BaseDataset) -> None:
+    def _check_dataset(self, dataset: BaseDataset) -> None:
         """Check that a dataset has the same features, in the same order and at the same parties."""
         self.check_width(dataset.n_columns)
         # A model that was fitted without names accepts any.

@@ -22,7 +22,6 @@ from dask_dml._engine.query import Block
 from dask_dml._inputs.rows import Rows, open_rows
 from dask_dml._numerics.loss.losses import LinkFunction, Loss
 from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense
-from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.block_source import ArraySource, Source, keep_loaded
 from dask_dml._partitions.conversion import lazy_arrays, unwrap_array
 from dask_dml._partitions.dask_arrays import align_row_chunks, map_row_blocks, with_whole_samples
@@ -338,9 +337,7 @@ class TreeEstimator(RunParameters, Estimator):
                 rows.X, rows.names, self.categorical_features
             )
             return
-        self._feature_schema.check_names(table)
-        if isinstance(table, BaseDataset):  # Its one-hot features may stand for other categories.
-            self._feature_schema.check_dataset(table)
+        self._feature_schema.check_columns(table)
         self._check_offset(rows.offset, "fit with warm_start=True")
 
     def _load_encoded(
