@@ -32,6 +32,7 @@ from numpy.typing import DTypeLike, NDArray
 from sklearn.utils.validation import check_array
 
 from dask_dml._compat.sklearn import is_called_by_calibration
+from dask_dml._faults.scope import using_cluster
 from dask_dml._numerics.matrix.operations import BlockMatrix
 from dask_dml._partitions.base_dataset import BaseDataset, Parties
 from dask_dml._partitions.block_source import DaskSource
@@ -85,7 +86,9 @@ from dask_dml._storage.parties.federated_dataset import (
     require_features,
 )
 from dask_dml._storage.parties.ownership import Ownership
-from dask_dml._tables.encoding.encoders import NamedBlock
+from dask_dml._tables.encoding.cross_fitting import add_random_groups, with_random_groups
+from dask_dml._tables.encoding.encoders import NamedBlock, TableEncoder
+from dask_dml._tables.encoding.schema import BatchCheck, encode_partitions, encode_rows
 from dask_dml.errors import DataError, IncompatibleError
 
 if TYPE_CHECKING:
@@ -150,6 +153,11 @@ def container_of(values: Any) -> Container:
     if is_dask_frame(values):
         return LazyTable(values)
     return Lazy(values) if is_dask_collection(values) else InMemory(values)
+
+
+def table_of(frame: Any) -> Table:
+    """Like `container_of`, for a value that is known to be a pandas or Dask DataFrame."""
+    return LazyTable(frame) if is_dask_frame(frame) else LocalTable(frame)
 
 
 @dataclass(frozen=True)
@@ -328,6 +336,23 @@ class LocalTable(InMemory[pd.DataFrame]):
         """Apply a function that returns a pandas object with the same rows."""
         return function(self.values)
 
+    def categorize(self) -> pd.DataFrame:
+        """Return a table whose dtypes list the categories of each column."""
+        return self.values.astype("category")
+
+    def with_random_groups(self, y: object, lengths: tuple[int, ...]) -> LocalTable:
+        """Append the column from which cross fitting takes its random folds."""
+        return LocalTable(add_random_groups(self.values, y, number=0))
+
+    def encode(
+        self,
+        encoder: TableEncoder,
+        check: BatchCheck | None,
+        lengths: tuple[int, ...] | None = None,
+    ) -> Any:
+        """Turn the raw columns into features."""
+        return encode_rows(encoder, self.values, check)
+
 
 class LocalCodes(InMemory[NamedBlock]):
     """The output of our encoders, which needs no validation."""
@@ -480,6 +505,28 @@ class LazyTable(Lazy["dd.DataFrame"]):
     ) -> Any:
         """Lazily apply a function that returns a pandas object with the same rows."""
         return map_partitions(function, self.values, lengths)
+
+    def categorize(self) -> pd.DataFrame:
+        """Return a table whose dtypes list the categories of each column, which takes a pass."""
+        frame = self.values
+        if len(frame.columns):
+            with using_cluster():
+                frame = frame.categorize(columns=list(frame.columns), index=False)
+        meta: pd.DataFrame = frame._meta
+        return meta
+
+    def with_random_groups(self, y: object, lengths: tuple[int, ...]) -> LazyTable:
+        """Append the column from which cross fitting takes its random folds."""
+        return LazyTable(with_random_groups(self.values, y, lengths))
+
+    def encode(
+        self,
+        encoder: TableEncoder,
+        check: BatchCheck | None,
+        lengths: tuple[int, ...] | None = None,
+    ) -> Any:
+        """Lazily turn the raw columns into features."""
+        return encode_partitions(encoder, self.values, check, lengths)
 
 
 class LazyCodes(Lazy[EncodedRows]):

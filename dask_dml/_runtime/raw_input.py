@@ -7,13 +7,15 @@ from typing import Any
 
 from sklearn.base import BaseEstimator
 
-from dask_dml._inputs.containers import container_of, open_container
+from dask_dml._inputs.containers import container_of, open_container, table_of
 from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.raw_columns import RawColumns, drop_blank
 from dask_dml._partitions.values.dtypes import float_type
 from dask_dml._partitions.values.names import default_names
+from dask_dml._partitions.values.notation import get_notations
 from dask_dml._tables.encoding.encoders import TableEncoder
-from dask_dml._tables.encoding.stored_encoding import encode_new_rows
+from dask_dml._tables.encoding.schema import reconcile
+from dask_dml._tables.encoding.stored_encoding import make_check, make_encoder
 from dask_dml._tables.readers.read_frame import are_table_files, open_for_model
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.objects import shorten_reprs
@@ -52,7 +54,11 @@ def read_like_training(step: BaseEstimator, X: Any, kind: type[TableEncoder] = T
     if are_numbers and labels == list(columns.feature_names):
         needs_rounding = columns.dtype == "float32" and float_type(table.dtypes) != columns.dtype
         return table.astype(columns.dtype) if needs_rounding else table
-    return encode_new_rows(table, columns, kind)
+    encoder = make_encoder(columns, kind)
+    check = make_check(columns)
+    if notations := get_notations(table):
+        table, check = reconcile(table, notations, encoder, check)
+    return table_of(table).encode(encoder, check)
 
 
 def match_dataset(model: BaseEstimator, X: Any) -> Any:

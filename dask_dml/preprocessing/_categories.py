@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from operator import call
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 import dask.array as da
 import numpy as np
@@ -16,18 +16,17 @@ from numpy.typing import ArrayLike, NDArray
 from sklearn.base import BaseEstimator, TransformerMixin
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._faults.scope import using_cluster
 from dask_dml._fit_wrapper import FitsNearWorkers
+from dask_dml._inputs.containers import LocalTable, Table, container_of, table_of
 from dask_dml._partitions.compute import compute_sum, snapshot_function
 from dask_dml._partitions.conversion import (
     column_names,
-    is_frame,
     lazy_arrays,
     refuse_missing,
     unwrap_array,
 )
 from dask_dml._partitions.dask_arrays import delayed_chunks, ravel_column
-from dask_dml._partitions.dask_frames import get_meta, is_dask_frame, map_partitions
+from dask_dml._partitions.dask_frames import get_meta, map_partitions
 from dask_dml._partitions.values.category_keys import ABSENT
 from dask_dml._partitions.values.distinct_values import (
     CodeLookup,
@@ -35,7 +34,7 @@ from dask_dml._partitions.values.distinct_values import (
     factorize_values,
     pack_values,
 )
-from dask_dml._partitions.values.dtypes import as_pandas
+from dask_dml._partitions.values.dtypes import as_pandas, has_known_categories
 from dask_dml._runtime.persistence import SavedWhole
 from dask_dml._runtime.set_output import in_container
 from dask_dml._tables.encoding.category_codes import warn_of_temporal_categories
@@ -53,6 +52,14 @@ def _convert_columns(part: pd.DataFrame, dtypes: Mapping[Any, pd.CategoricalDtyp
     for name, dtype in dtypes.items():
         converted[name] = with_categories(part[name], dtype)
     return converted
+
+
+def _read_dictionaries(columns: Sequence[Any], part: pd.DataFrame) -> pd.DataFrame:
+    """Convert some columns from Arrow's dictionaries to pandas' categoricals."""
+    arrays: dict[Any, Any] = {name: part[name].array for name in columns}
+    return part.assign(
+        **{name: array.__arrow_array__().to_pandas().array for name, array in arrays.items()}
+    )
 
 
 class _FrameTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
@@ -74,26 +81,28 @@ class _FrameTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
     def transform(self, X: Any) -> Any:
         """Transform a DataFrame into one of the same library; a Dask result is lazy."""
         check_is_fitted(self)
-        absent = list(self.columns_.difference(list(self._open(X).columns)))
+        absent = list(self.columns_.difference(list(self._open(X).values.columns)))
         if absent:
             raise DataError(
                 f"Columns of 'X' do not match the training columns: {absent[0]!r} is missing"
             )
         return self._map(self._convert, X)
 
-    def _open(self, X: Any) -> Any:
-        """Return X as a pandas or Dask DataFrame with unique column names."""
-        X = X if is_dask_frame(X) else as_pandas(X)
-        if not (is_frame(X) or (is_dask_frame(X) and X.ndim == 2)):
+    def _open(self, X: Any) -> Table:
+        """Open X as a pandas or Dask DataFrame with unique column names."""
+        table = container_of(X).table or container_of(as_pandas(X)).table
+        if table is None:
             raise TypeError(
                 f"{type(self).__name__} takes a DataFrame of pandas, polars or Dask, and got "
                 f"{type(X).__name__}: name the columns, as in pandas.DataFrame(X, columns=[...])"
             )
-        column_names(X)  # raises on duplicate column names
-        if is_frame(X):  # polars categoricals arrive as Arrow dictionary columns
-            coded = [name for name in X.columns if str(X[name].dtype).startswith("dictionary")]
-            X = X.assign(**{name: X[name].array.__arrow_array__().to_pandas() for name in coded})
-        return X
+        column_names(table.values)  # raises on duplicate column names
+        # polars categoricals arrive as Arrow dictionary columns.
+        dtypes = table.values.dtypes
+        coded = [name for name, dtype in dtypes.items() if str(dtype).startswith("dictionary")]
+        if coded and not table.is_lazy:
+            return LocalTable(_read_dictionaries(coded, table.values))
+        return table
 
     def _choose_columns(self, X: Any) -> list[Any]:
         """Return the ``columns`` that were given, or else those with text or categories."""
@@ -102,10 +111,7 @@ class _FrameTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         return [name for name, dtype in X.dtypes.items() if dtype.kind in "OU"]
 
     def _map(self, function: Callable[[pd.DataFrame], pd.DataFrame], X: Any) -> Any:
-        frame = self._open(X)
-        if is_dask_frame(frame):
-            return map_partitions(function, frame)
-        return in_container(function(frame), X, self)
+        return in_container(self._open(X).map_partitions(function), X, self)
 
 
 class Categorizer(_FrameTransformer, TransformerMixin):
@@ -146,7 +152,7 @@ class Categorizer(_FrameTransformer, TransformerMixin):
 
     def fit(self, X: Any, y: object = None) -> Self:
         """Learn the categories of each column; y is ignored."""
-        X = self._open(X)
+        X = self._open(X).values
         self._names_out = pd.Index(list(X.columns))
         if self.categories is not None:
             # Each entry is a categorical dtype, or the pair (categories, ordered).
@@ -160,19 +166,13 @@ class Categorizer(_FrameTransformer, TransformerMixin):
         return self
 
     def _learn_dtypes(self, X: Any) -> dict[Any, pd.CategoricalDtype]:
-        columns = self._choose_columns(X)
-        X = X[columns]
-        if is_dask_frame(X) and columns:
-            with using_cluster():
-                X = X.categorize(columns=columns, index=False)
-        else:
-            X = X.astype("category")
-        warn_of_temporal_categories(get_meta(X))
+        categorized = table_of(X[self._choose_columns(X)]).categorize()
+        warn_of_temporal_categories(categorized)
         # Dask names the categories after their column and changes their string dtype, so the
         # dtypes are rebuilt from plain lists.
         return {
             name: pd.CategoricalDtype(dtype.categories.tolist(), dtype.ordered)
-            for name, dtype in X.dtypes.items()
+            for name, dtype in categorized.dtypes.items()
         }
 
     def _convert(self, part: pd.DataFrame) -> pd.DataFrame:
@@ -217,15 +217,14 @@ class DummyEncoder(_FrameTransformer, TransformerMixin):
 
     def fit(self, X: Any, y: object = None) -> Self:
         """Take the categories from the column dtypes, without reading data; y is ignored."""
-        X = self._open(X)
+        X = self._open(X).values
         meta = get_meta(X).iloc[:0]
         # Include string columns here so that the check below rejects them. Otherwise they would
         # silently pass through unencoded.
         columns = self._choose_columns(meta)
         self.dtypes_ = meta.dtypes[columns].to_dict()
         for name, dtype in self.dtypes_.items():
-            is_category = isinstance(dtype, pd.CategoricalDtype)
-            if not is_category or (is_dask_frame(X) and not X[name].cat.known):
+            if not has_known_categories(dtype):
                 raise DataError(
                     f"column {name!r} must be categorical, with known categories, and has type "
                     f"{dtype}: put Categorizer() before DummyEncoder(), or name the other "
@@ -305,16 +304,10 @@ class LabelEncoder(SavedWhole, sklearn.preprocessing.LabelEncoder):
         y = _one_column(y)
         self.dtype_ = None
         if isinstance(getattr(y, "dtype", None), pd.CategoricalDtype) and self.use_categorical:
-            self.dtype_ = (y.cat.as_known() if is_dask_frame(y) else y).dtype
+            self.dtype_ = (y if has_known_categories(y.dtype) else y.cat.as_known()).dtype
             self.classes_ = np.asarray(self.dtype_.categories)
-            return self
-        y = _as_blocks(y)
-        if isinstance(y, da.Array):
-            count = delayed(_count_labels, pure=False)
-            counts = compute_sum([count(chunk) for chunk in delayed_chunks(y)[0]]).finish()
-            self.classes_ = np.asarray(counts.values)
         else:
-            super().fit(y)
+            self.classes_ = _open_labels(y).list_classes()
         return self
 
     def fit_transform(self, y: Any) -> Any:
@@ -324,27 +317,12 @@ class LabelEncoder(SavedWhole, sklearn.preprocessing.LabelEncoder):
     def transform(self, y: Any) -> Any:
         """Encode labels, lazily for Dask input. Unseen labels raise ValueError."""
         check_is_fitted(self)
-        y = _as_blocks(_one_column(y))
-        is_lazy_text = (
-            isinstance(y, da.Array)
-            and pd.api.types.infer_dtype(self.classes_, skipna=False) == "string"
-        )
-        if is_lazy_text and self.dtype_ is None:
-            # For each block, scikit-learn would build a dict of all classes.
-            codes = np.arange(len(self.classes_), dtype=np.int32)
-            lookup = CodeLookup(pack_values(self.classes_), codes)
-            return _map(partial(_encode_text, lookup), y)
-        return _map(self._encode, y)
+        return _open_labels(_one_column(y)).encode(self)
 
     def inverse_transform(self, y: Any) -> Any:
         """Convert codes back to labels, as a Series if `fit` used a categorical dtype."""
         check_is_fitted(self)
-        y = _as_blocks(unwrap_array(y, "y"))
-        if self.dtype_ is None or not isinstance(y, da.Array):
-            return _map(self._decode, y)
-        import dask.dataframe as dd
-
-        return map_partitions(self._decode, dd.from_dask_array(y))
+        return _open_labels(unwrap_array(y, "y")).decode(self)
 
     def _encode(self, y: Any) -> NDArray[Any]:
         """Return the labels' codes, taken from the categorical `dtype_` if `fit` used one."""
@@ -363,7 +341,7 @@ class LabelEncoder(SavedWhole, sklearn.preprocessing.LabelEncoder):
         if self.dtype_ is None:
             return super().inverse_transform(y).astype(self.classes_.dtype, copy=False)
         labels = pd.Categorical.from_codes(np.asarray(y, np.intp), dtype=self.dtype_)
-        return pd.Series(labels, y.index if isinstance(y, pd.Series) else None)
+        return pd.Series(labels, pd.Series(y).index)
 
 
 def _one_column(y: Any) -> Any:
@@ -375,19 +353,61 @@ def _one_column(y: Any) -> Any:
     return y
 
 
-def _as_blocks(y: Any) -> Any:
-    """Convert Dask input to a 1-D Dask array, and return any other input unchanged."""
-    is_lazy = is_dask_frame(y) or isinstance(y, da.Array)
-    return ravel_column(lazy_arrays(y=y)["y"], "y") if is_lazy else y
+class _Labels(NamedTuple):
+    """Labels or their codes, in memory."""
+
+    values: ArrayLike
+
+    def list_classes(self) -> NDArray[Any]:
+        classes: NDArray[Any] = sklearn.preprocessing.LabelEncoder().fit(self.values).classes_
+        return classes
+
+    def encode(self, encoder: LabelEncoder) -> NDArray[Any]:
+        return encoder._encode(self.values)
+
+    def decode(self, encoder: LabelEncoder) -> Any:
+        return encoder._decode(self.values)
 
 
-def _map(function: Callable[[Any], Any], y: Any) -> Any:
-    """Apply a function to labels, block by block if they are a Dask array."""
-    if not isinstance(y, da.Array):
-        return function(y)
-    meta = function(np.empty(0, y.dtype))
-    # The function is passed as an argument of `call`, because a large one becomes a Delayed.
-    return da.map_blocks(call, snapshot_function(function), y, dtype=meta.dtype, meta=meta)
+class _LazyLabels(NamedTuple):
+    """Labels or their codes, in a Dask array with one dimension."""
+
+    values: da.Array
+
+    def list_classes(self) -> NDArray[Any]:
+        count = delayed(_count_labels, pure=False)
+        counts = compute_sum([count(chunk) for chunk in delayed_chunks(self.values)[0]]).finish()
+        return np.asarray(counts.values)
+
+    def encode(self, encoder: LabelEncoder) -> Any:
+        classes = encoder.classes_
+        if (
+            encoder.dtype_ is not None
+            or pd.api.types.infer_dtype(classes, skipna=False) != "string"
+        ):
+            return self._map(encoder._encode)
+        # For each block, scikit-learn would build a dict of all classes.
+        lookup = CodeLookup(pack_values(classes), np.arange(len(classes), dtype=np.int32))
+        return self._map(partial(_encode_text, lookup))
+
+    def decode(self, encoder: LabelEncoder) -> Any:
+        if encoder.dtype_ is None:
+            return self._map(encoder._decode)
+        import dask.dataframe as dd
+
+        return map_partitions(encoder._decode, dd.from_dask_array(self.values))
+
+    def _map(self, function: Callable[[Any], Any]) -> Any:
+        meta = function(np.empty(0, self.values.dtype))
+        # The function is passed as an argument of `call`, because a large one becomes a Delayed.
+        shared = snapshot_function(function)
+        return da.map_blocks(call, shared, self.values, dtype=meta.dtype, meta=meta)
+
+
+def _open_labels(y: Any) -> _Labels | _LazyLabels:
+    if container_of(y).is_lazy:
+        return _LazyLabels(ravel_column(lazy_arrays(y=y)["y"], "y"))
+    return _Labels(y)
 
 
 def _count_labels(y: NDArray[Any]) -> PartialCounts:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -21,7 +22,7 @@ from dask_dml._numerics.matrix.categorical import expand_codes
 from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense
 from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.chunking import BLOCK_BYTES
-from dask_dml._partitions.conversion import column_names, is_frame
+from dask_dml._partitions.conversion import column_names, is_frame, unwrap_if_array
 from dask_dml._partitions.coordinates import is_data_array, read_coordinates
 from dask_dml._partitions.dask_arrays import (
     count_joined_bytes,
@@ -32,7 +33,7 @@ from dask_dml._partitions.dask_arrays import (
     with_origin,
     with_whole_samples,
 )
-from dask_dml._partitions.dask_frames import EncodedRows, get_lengths, is_dask_frame
+from dask_dml._partitions.dask_frames import EncodedRows, get_lengths, is_dask_frame, map_partitions
 from dask_dml._partitions.integer_features import widen_integers
 from dask_dml._partitions.values.dtypes import is_numpy_number
 from dask_dml._runtime.coordinates import check_coordinates
@@ -199,6 +200,19 @@ def _match_labels(step: BaseEstimator, X: object) -> object:
         return X
     names = pd.Index(step.feature_names_in_)
     return with_origin(rows.X, names, None) if rows.is_lazy else pd.DataFrame(rows.X, None, names)
+
+
+def map_as_given(function: Callable[[Any], Any], X: Any) -> Any:
+    """Apply a user's function to each block or partition, or to all of X if that has neither."""
+    opened = unwrap_if_array(X, "X")
+    X = X if is_data_array(X) else opened  # The function may use xarray's methods.
+    if is_dask_frame(X):
+        return map_partitions(function, X)
+    if not isinstance(X, da.Array):
+        return function(X)
+    # A dummy row reveals the dtype and the width of the output.
+    example = function(np.ones((1, X.shape[1]), X.dtype))
+    return map_row_blocks(function, with_whole_samples(X), example.dtype, example.shape[1:])
 
 
 @dataclass(frozen=True, eq=False)

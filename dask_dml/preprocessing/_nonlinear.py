@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Self
 
-import dask.array as da
 import numpy as np
 import sklearn.preprocessing
 from numpy.typing import DTypeLike
@@ -13,15 +12,13 @@ from sklearn.base import BaseEstimator, TransformerMixin
 from sklearn.utils.validation import check_array, has_fit_parameter
 
 from dask_dml._numerics.matrix.operations import empty_csr
-from dask_dml._partitions.conversion import unwrap_if_array
-from dask_dml._partitions.coordinates import is_data_array, read_coordinates
-from dask_dml._partitions.dask_arrays import map_row_blocks, with_whole_samples
-from dask_dml._partitions.dask_frames import is_dask_frame, map_partitions
+from dask_dml._partitions.coordinates import read_coordinates
 from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
 from dask_dml._runtime.transformer_input import LazyInput
 from dask_dml._tables.encoding.surrogate import SurrogateSample
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml.preprocessing._base import NumberTransformer
+from dask_dml.preprocessing._input import map_as_given
 
 
 @init_accepts_dask_ml_arguments
@@ -175,15 +172,7 @@ class BlockTransformer(TransformerMixin, BaseEstimator):
     def transform(self, X: Any) -> Any:
         """Apply the function to an array or a frame."""
         check_coordinates(self, X)
-        opened = unwrap_if_array(X, "X")
-        X = X if is_data_array(X) else opened  # The function may use xarray's methods.
-        if is_dask_frame(X):
-            return map_partitions(self._apply, X)
-        if not isinstance(X, da.Array):
-            return self._apply(X)
-        # A dummy row reveals the dtype and the width of the output.
-        example = self._apply(np.ones((1, X.shape[1]), X.dtype))
-        return map_row_blocks(self._apply, with_whole_samples(X), example.dtype, example.shape[1:])
+        return map_as_given(self._apply, X)
 
     def _apply(self, rows: Any) -> Any:
         if self.validate and len(rows):

@@ -9,10 +9,8 @@ from functools import partial
 from numbers import Real
 from typing import Any, ClassVar, Literal, NamedTuple, Self
 
-import dask.array as da
 import numpy as np
 import pandas as pd
-from dask.base import is_dask_collection
 from numpy.typing import NDArray
 from pandas.api.types import is_list_like
 from sklearn.base import BaseEstimator
@@ -26,10 +24,10 @@ from sklearn.utils.validation import (
 
 from dask_dml._faults.client import cluster_client
 from dask_dml._fit_wrapper import FitsNearWorkers
+from dask_dml._inputs.containers import LazyTable, LocalTable, Table, table_of
 from dask_dml._inputs.rows import Rows, open_rows
 from dask_dml._monitoring.stages import track_call
 from dask_dml._partitions.conversion import (
-    column_names,
     compute_columns,
     compute_known_columns,
     open_single_target,
@@ -41,7 +39,7 @@ from dask_dml._partitions.dask_arrays import (
     refuse_extra_dimensions,
     with_whole_samples,
 )
-from dask_dml._partitions.dask_frames import get_meta, is_dask_frame
+from dask_dml._partitions.dask_frames import get_meta
 from dask_dml._partitions.values.dtypes import CATEGORY, are_named_rows, kind_of
 from dask_dml._partitions.values.names import default_names
 from dask_dml._partitions.values.notation import get_decimals, get_notations
@@ -68,7 +66,6 @@ from dask_dml._tables.encoding.high_cardinality import MAX_CLASSES, TargetMeans
 from dask_dml._tables.encoding.interactions import choose_pairs
 from dask_dml._tables.encoding.schema import (
     BatchCheck,
-    encode_table,
     learn_schema,
     reconcile,
     watch_unusable_columns,
@@ -111,7 +108,7 @@ _KINDS_WITHOUT_TARGET = {"target": "frequency", "words": "text", NUMBERED_ID: "n
 class _TrainingTable(NamedTuple):
     """What `fit_transform` needs to encode the training rows."""
 
-    table: Any
+    table: Table
     y: Any
     summary: TableSummary
     target_means: Sequence[TargetMeans]
@@ -309,13 +306,15 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         """Fit to a table and return its cross-fitted features; see `fit` and `transform`."""
         with track_call(self) as call:
             table, y, summary, target_means = self._learn(X, y, sample_weight)
-            if not is_dask_frame(table):
+            if not table.is_lazy:  # A lazy result is encoded after this call.
                 call.begin("encoding the rows")
             encoder = self._encoder
             if target_means:
-                encoder, table = cross_fit(encoder, target_means, table, y, summary)
+                encoder = cross_fit(encoder, target_means, table.values.columns, summary)
+            if any(means.folds == AtRandom() for means in target_means):
+                table = table.with_random_groups(y, summary.partitions)
             # No check is needed, since `_learn` has already warned about unparsable values.
-            return encode_table(encoder, table, check=None, lengths=summary.partitions)
+            return table.encode(encoder, check=None, lengths=summary.partitions)
 
     def transform(self, X: Any) -> Any:
         """Return the features of a table.
@@ -356,7 +355,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         if notations := get_notations(X):
             # X was read from files. Correct any columns that were parsed differently in training.
             table, check = reconcile(table, notations, self._encoder, check)
-        return encode_table(self._encoder, table, check, known_lengths(X))
+        return table_of(table).encode(self._encoder, check, known_lengths(X))
 
     def _check_whole_frame(self, frame: Any) -> Any:
         """Compare a Dask DataFrame's columns with the training data, over all partitions at once.
@@ -466,14 +465,15 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             if isinstance(X, SummarizedInput):  # A ColumnTransformer has already made the pass.
                 summary = X.summary
                 X = X.frame
-            table = _as_table(X)
-            names = column_names(table)
-            n_columns = len(table.columns)
-            is_remote = is_dask_frame(table) and cluster_client() is not None
+            table = _open_table(X)
+            names = table.names
+            n_columns = len(table.values.columns)
+            is_remote = table.is_lazy and cluster_client() is not None
             call.history.where = "on a cluster" if is_remote else "in this process"
             call.begin("learning the columns")
             y = self._open_target(table, y)
-            summary, choices = self._choose(table, y, _open_weight(table, sample_weight), summary)
+            weight = _open_weight(table, sample_weight)
+            summary, choices = self._choose(table.values, y, weight, summary)
             call.size = summary.n_rows, n_columns, len(summary.partitions)
 
         choices, self._schema = learn_schema(choices, summary, get_notations(X))
@@ -649,24 +649,24 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             columns=table.source.columns,
         )
 
-    def _open_target(self, table: Any, y: Any) -> Any:
+    def _open_target(self, table: Table, y: Any) -> Any:
         """Return the validated target if it is of use, and otherwise None."""
         if not self.interactions:
             return self._open_optional_target(table, y)
         # Interactions require a target, whereas target means can do without one.
-        target, _ = Rows(table, unwrap_array(y, "y")).target_and_weight(self)
-        if not is_dask_frame(table):
+        target, _ = Rows(table.values, unwrap_array(y, "y")).target_and_weight(self)
+        if not table.is_lazy:  # A lazy target is checked as it is read.
             target = column_or_1d(compute_known_columns(y=target)["y"], warn=True)
-            check_consistent_length(table, target)
+            check_consistent_length(table.values, target)
         return target
 
-    def _open_optional_target(self, table: Any, y: Any) -> Any:
-        if not self._uses_target(get_meta(table)):
+    def _open_optional_target(self, table: Table, y: Any) -> Any:
+        if not self._uses_target(get_meta(table.values)):
             return None
         target = open_single_target(y)
-        if target is not None and not is_dask_frame(table):
+        if target is not None and not table.is_lazy:
             target = compute_columns(y=target)["y"]
-            check_consistent_length(table, target)
+            check_consistent_length(table.values, target)
         return target
 
     def _set_choices(self, choices: list[EncoderChoice], pairs: Sequence[Pair] = ()) -> None:
@@ -732,14 +732,14 @@ def _check_columns(argument: str, names: Iterable[str], columns: Collection[str]
             )
 
 
-def _open_weight(table: Any, sample_weight: Any) -> Any:
+def _open_weight(table: Table, sample_weight: Any) -> Any:
     """Return the weights in the shape (n,), in memory if the table is. Equal ones may be None."""
     if sample_weight is None or (isinstance(sample_weight, Real) and float(sample_weight) > 0):
         return None
     weight = open_single_target(sample_weight)
     if weight is None:
         raise DataError("sample_weight must have one number for each row of X, in one dimension")
-    return weight if is_dask_frame(table) else compute_columns(weight=weight)["weight"]
+    return weight if table.is_lazy else compute_columns(weight=weight)["weight"]
 
 
 def _choose_min_frequency(n_rows: int) -> int:
@@ -845,11 +845,11 @@ def _as_rows(X: Any, fitted: TableEncoder) -> Any:
     is_polars = type(X).__module__.startswith("polars") and hasattr(X, "to_dict")
     if is_polars and len(X) <= FEW_ROWS:  # converting to pandas would add a millisecond
         return X.to_dict(as_series=False)
-    return _as_table(X)
+    return _open_table(X).values
 
 
-def _as_table(X: Any) -> Any:
-    """Return X as a pandas or Dask DataFrame."""
+def _open_table(X: Any) -> Table:
+    """Open X as a pandas or Dask DataFrame."""
     rows = open_rows(X)
     if rows.dataset is not None:
         raise DataError(
@@ -857,13 +857,15 @@ def _as_table(X: Any) -> Any:
             "numeric, so pass it to the model directly"
         )
     refuse_extra_dimensions(rows.X)
-    X = X if is_dask_frame(X) else rows.X
-    if hasattr(X, "columns") and not isinstance(X, da.Array):
-        return X
-    if is_dask_collection(X):
+    X = rows.X
+    if table := rows.container.table:
+        return table
+    if rows.is_lazy:
         import dask.dataframe as dd
 
-        return dd.from_dask_array(with_whole_samples(X), columns=list(default_names(X.shape[1])))
+        names = list(default_names(X.shape[1]))
+        return LazyTable(dd.from_dask_array(with_whole_samples(X), columns=names))
     # `check_array` rejects complex, sparse and non-2D input with scikit-learn's own messages.
     array = check_array(X, dtype=None, ensure_all_finite=False, ensure_min_features=0)
-    return pd.DataFrame(array, columns=list(default_names(array.shape[1]))).infer_objects()
+    frame = pd.DataFrame(array, columns=list(default_names(array.shape[1])))
+    return LocalTable(frame.infer_objects())

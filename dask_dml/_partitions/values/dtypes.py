@@ -101,14 +101,21 @@ _YEAR_FIRST = re.compile(r"\D*(19|20)[0-9]{2}(0[1-9]|1[0-2])([0-9]{2})?\D*")
 _PERIOD = re.compile(r"\D*([0-9]+|[0-9]{4}\D+[0-9]{1,3}|[0-9]{1,2}\D+[0-9]{4})\D*")
 
 
+def has_known_categories(dtype: object) -> bool:
+    """Whether a dtype is categorical, and lists its categories."""
+    categories = getattr(dtype, "categories", None)
+    # Dask uses this placeholder until it has read the categories.
+    return categories is not None and "__UNKNOWN_CATEGORIES__" not in categories
+
+
 def value_type(dtype: Any) -> Any:
     """Return the underlying value dtype of a categorical, sparse or Arrow dictionary dtype."""
     import pandas as pd
 
     if isinstance(dtype, pd.CategoricalDtype):
-        # Dask uses this placeholder until it has read the categories.
-        is_known = dtype.categories is not None and "__UNKNOWN_CATEGORIES__" not in dtype.categories
-        return value_type(dtype.categories.dtype) if is_known else np.dtype(object)
+        return (
+            value_type(dtype.categories.dtype) if has_known_categories(dtype) else np.dtype(object)
+        )
     if isinstance(dtype, pd.SparseDtype):
         return dtype.subtype
     if isinstance(dtype, pd.ArrowDtype) and str(dtype).startswith("dictionary"):

@@ -8,16 +8,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-import dask.array as da
 import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 
-from dask_dml._partitions.conversion import lazy_arrays
-from dask_dml._partitions.dask_arrays import align_row_chunks
-from dask_dml._partitions.dask_frames import freeze_frames, is_dask_frame
+from dask_dml._partitions.conversion import partition_alike
 from dask_dml._partitions.values.factorized import FactorizedColumn
 from dask_dml._tables.encoding.encoders import GROUP_COLUMN, CrossFitted, TableEncoder
 from dask_dml._tables.encoding.folds import (
@@ -40,6 +37,9 @@ from dask_dml._tables.encoding.select_encoder import (
 from dask_dml._tables.encoding.summaries import TableSummary
 from dask_dml._tables.encoding.target_sums import group_rows
 from dask_dml.errors import DataError
+
+if TYPE_CHECKING:
+    import dask.dataframe as dd
 
 
 def guess_folds(source: pd.DataFrame, fold_by: str | None, dropped: Sequence[str]) -> Folds:
@@ -100,15 +100,15 @@ def choose_folds(
 def cross_fit(
     fitted: TableEncoder,
     target_means: Sequence[TargetMeans],
-    frame: Any,
-    y: Any,
+    columns: pd.Index[Any],
     summary: TableSummary,
-) -> tuple[TableEncoder, Any]:
-    """Return an encoder that hides the targets of a row's own fold, and the frame that it takes."""
+) -> TableEncoder:
+    """Return an encoder that hides the targets of a row's own fold.
+
+    If any folds are `AtRandom`, the table needs a further column, from `add_random_groups`.
+    """
     all_folds = list(dict.fromkeys(means.folds for means in target_means))
-    read_folds = partial(_read_folds, all_folds, frame.columns, sorted(summary.checksums))
-    if AtRandom() in all_folds:
-        frame = with_random_groups(frame, y, summary.partitions)
+    read_folds = partial(_read_folds, all_folds, columns, sorted(summary.checksums))
 
     by_table = {means.features[0]: means for means in target_means}
     encoders = []
@@ -118,8 +118,7 @@ def cross_fit(
             encoder = replace(encoder, table=table)
         encoders.append(encoder)
     fold_columns = {name: str(means.folds) for name, means in by_table.items()}
-    hiding = replace(fitted, encoders=encoders, fold_columns=fold_columns, read_folds=read_folds)
-    return hiding, frame
+    return replace(fitted, encoders=encoders, fold_columns=fold_columns, read_folds=read_folds)
 
 
 def _read_folds(
@@ -157,32 +156,22 @@ def _read_folds(
     return assigned, reader.release_all()
 
 
-def with_random_groups(frame: Any, y: Any, lengths: tuple[int, ...]) -> Any:
-    """Append a column with each row's random group for cross fitting, stratified by y.
-
-    ``lengths`` has the number of rows in each partition of a Dask DataFrame.
-    """
-    if not is_dask_frame(frame):
-        return _add_random_groups(frame, y, 0)  # It counts as partition 0.
-    import dask.dataframe as dd
-
-    from dask_dml._compat.dask import per_partition, share_source
+def with_random_groups(frame: dd.DataFrame, y: object, lengths: tuple[int, ...]) -> dd.DataFrame:
+    """Lazily `add_random_groups` to each partition, whose numbers of rows are ``lengths``."""
+    from dask_dml._compat.dask import per_partition
 
     # The groups depend on the partitions, so these are fixed, and y gets the same ones.
-    if is_dask_frame(y) and share_source([frame, y]):
-        frame, y = freeze_frames(frame, y)
-    else:
-        (frame,) = freeze_frames(frame)
-        chunk_template = da.empty(sum(lengths), chunks=(lengths,))
-        y = dd.from_dask_array(align_row_chunks(chunk_template, **lazy_arrays(y=y))["y"])
+    frame, y = partition_alike(frame, y, lengths)
     partition_numbers = per_partition(range(len(lengths)))  # They seed the random choice.
     meta = _append_groups(frame._meta, 0)
-    return frame.map_partitions(
-        _add_random_groups, y, partition_numbers, meta=meta, enforce_metadata=False
+    grouped: dd.DataFrame = frame.map_partitions(
+        add_random_groups, y, partition_numbers, meta=meta, enforce_metadata=False
     )
+    return grouped
 
 
-def _add_random_groups(part: pd.DataFrame, y: Any, number: int) -> pd.DataFrame:
+def add_random_groups(part: pd.DataFrame, y: object, number: int) -> pd.DataFrame:
+    """Append a column with each row's random group for cross fitting, stratified by y."""
     return _append_groups(part, group_rows(part, y, number))
 
 

@@ -28,6 +28,7 @@ from numpy.typing import DTypeLike, NDArray
 
 from dask_dml._compat.pandas import column_arrays
 from dask_dml._numerics.matrix.categorical import NO_CATEGORY, CategoricalBlock
+from dask_dml._numerics.matrix.operations import BlockMatrix
 from dask_dml._partitions.raw_columns import as_one_hot
 from dask_dml._partitions.values import dates
 from dask_dml._partitions.values.category_keys import locate_keys
@@ -844,6 +845,12 @@ class TableEncoder:
         """Encode an in-memory table; see `encode_block`."""
         return self.encode_block(table, inspect)
 
+    def encode_partition(
+        self, part: pd.DataFrame, inspect: Inspector | None
+    ) -> BlockMatrix | pd.DataFrame:
+        """Like `encode`, but a block does not repeat the names, which its Dask array has."""
+        return self.encode_block(part, inspect).plain
+
     def encode_block(
         self, table: pd.DataFrame | Mapping[str, list[Any]], inspect: Inspector | None
     ) -> NamedBlock:
@@ -965,6 +972,9 @@ class FrameEncoder(TableEncoder):
             for encoder in self.encoders
             for group in encoder.groups
         ]
+
+    def encode_partition(self, part: pd.DataFrame, inspect: Inspector | None) -> pd.DataFrame:
+        return self.encode(part, inspect)
 
     def encode(
         self, table: pd.DataFrame | Mapping[str, list[Any]], inspect: Inspector | None

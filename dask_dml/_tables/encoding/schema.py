@@ -28,7 +28,6 @@ from dask_dml._partitions.dask_frames import (
     EncodedRows,
     FrameEncoding,
     delayed_partitions,
-    is_dask_frame,
     map_partitions,
 )
 from dask_dml._partitions.values import dates, parse_text
@@ -53,7 +52,6 @@ from dask_dml._tables.encoding.encoders import (
     Encoder,
     FrameEncoder,
     HighCardinalityEncoder,
-    NamedBlock,
     NumberEncoder,
     RowMask,
     TableEncoder,
@@ -527,19 +525,8 @@ def _describe_swapped_marks(notation: Notation, training_mark: str) -> str:
     return f"{message}; {remedy}"
 
 
-def encode_table(
-    encoder: TableEncoder,
-    table: Any,
-    check: BatchCheck | None,
-    lengths: tuple[int, ...] | None = None,
-) -> Any:
-    """Encode a table, eagerly if it is in memory and lazily if it is a Dask DataFrame.
-
-    ``lengths`` are the partition lengths, if known. If ``check.raises`` is set, a Dask DataFrame is
-    validated eagerly, because the check needs all partitions and must fail before any prediction.
-    """
-    if is_dask_frame(table):
-        return _encode_lazily(encoder, table, check, lengths)
+def encode_rows(encoder: TableEncoder, table: pd.DataFrame, check: BatchCheck | None) -> Any:
+    """Encode a table in memory. With a ``check``, warn or raise if it is unlike that of the fit."""
     if check is None:
         return encoder.encode(table, inspect=None)
     # `check.inspect` fills this while the columns are encoded.
@@ -550,13 +537,13 @@ def encode_table(
     return rows
 
 
-def _encode_lazily(
+def encode_partitions(
     encoder: TableEncoder,
     table: dd.DataFrame,
     check: BatchCheck | None,
     lengths: tuple[int, ...] | None,
 ) -> Any:
-    """Encode a Dask DataFrame.
+    """Lazily encode a Dask DataFrame, whose partitions have these ``lengths`` if they are known.
 
     A check that raises makes a pass of its own right away. One that only warns runs while the
     partitions are encoded.
@@ -673,10 +660,10 @@ def _encode_partition(
     release_arrow_memory()
     position = part.attrs.get(_POSITION_KEY)  # Dask's empty example has none.
     if check is None or collected is None or position is None:
-        rows = encoder.encode(part, inspect=None)
+        rows = encoder.encode_partition(part, inspect=None)
     else:
         findings: dict[str, Any] = {}
-        rows = encoder.encode(part, partial(check.inspect, findings))
+        rows = encoder.encode_partition(part, partial(check.inspect, findings))
         number, n_partitions = position
         collected.add(number, n_partitions, len(part), findings)
-    return rows.plain if isinstance(rows, NamedBlock) else rows
+    return rows

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any
 
 import numpy as np
 
 from dask_dml._numerics.matrix.categorical import NO_CATEGORY
 from dask_dml._partitions.raw_columns import BOOLEAN_ALIASES, RawColumns, name_categories
-from dask_dml._partitions.values.notation import get_notations
 from dask_dml._partitions.values.parse_text import NumberFormat
 from dask_dml._tables.encoding.encoders import CategoryEncoder, Encoder, NumberEncoder, TableEncoder
-from dask_dml._tables.encoding.schema import BatchCheck, ColumnSchema, encode_table, reconcile
+from dask_dml._tables.encoding.schema import BatchCheck, ColumnSchema
 
 
 @dataclass(frozen=True)
@@ -55,16 +53,11 @@ def make_encoder(columns: RawColumns, kind: type[TableEncoder] = TableEncoder) -
     return kind(list(map(choose, columns.names)), np.dtype(columns.dtype))
 
 
-def encode_new_rows(table: Any, columns: RawColumns, kind: type[TableEncoder]) -> Any:
-    """Encode a table, and warn of unreadable numbers and of a column without any known category."""
-    encoded = columns.encoded
-    encoder = make_encoder(columns, kind)
+def make_check(columns: RawColumns) -> BatchCheck:
+    """Return a check that warns of unreadable numbers and of columns without a known category."""
     # A store does not record how often its numbers are missing.
     schema = {
-        name: ColumnSchema(missing=0.0 if name in encoded else 1.0, rare=0.0)
+        name: ColumnSchema(missing=0.0 if name in columns.encoded else 1.0, rare=0.0)
         for name in columns.names
     }
-    check = BatchCheck(schema, raises=False)
-    if notations := get_notations(table):
-        table, check = reconcile(table, notations, encoder, check)
-    return encode_table(encoder, table, check)
+    return BatchCheck(schema, raises=False)

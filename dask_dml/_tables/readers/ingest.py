@@ -47,7 +47,7 @@ from dask_dml._storage.zarr.write_dataset import (
     write_dataset,
     write_rows,
 )
-from dask_dml._tables.encoding.schema import encode_table
+from dask_dml._tables.encoding.schema import encode_partitions
 from dask_dml._tables.encoding.stored_encoding import make_encoder
 from dask_dml._tables.encoding.summaries import ColumnSummary, SummaryOptions, TableSummary
 from dask_dml._tables.encoding.summarize import drop_incomplete, summarize_table
@@ -331,7 +331,7 @@ def _ingest_frame(
     stored_target = None if target is None else _choose_target(summary.columns[target], target)
     location = resolve_location(store, write_options.pop("storage_options"))
     try:
-        X = encode_table(encoder, lazy_frame, check=None, lengths=lengths)
+        X = encode_partitions(encoder, lazy_frame, check=None, lengths=lengths)
         arrays = lazy_arrays(X=X, **{key: lazy_frame[name] for key, name in vectors.items()})
         arrays = dict(zip(arrays, with_known_chunks(*arrays.values()), strict=True))
         features = arrays.pop("X")
