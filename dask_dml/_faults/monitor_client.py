@@ -122,15 +122,13 @@ class MonitorClient:
         # Warnings are issued here, in the thread that runs the fit, so that the fit stops if the
         # user has turned warnings into errors.
         for report in reports:
-            if report.event.kind == "monitor-failed":
-                self._warn_of_failure(report.event)
+            self._warn_if_failure(report.event)
         return reports
 
     def warn_of_failures(self) -> None:
         """Warn if a part of the monitor has failed, and leave the reports for `take_reports`."""
         for report in self._reports.copy():
-            if report.event.kind == "monitor-failed":
-                self._warn_of_failure(report.event)
+            self._warn_if_failure(report.event)
 
     def check_worker_size(self, since_s: float) -> None:
         """Raise ClusterError if tiny workers keep dying at their memory limit, whatever they run.
@@ -288,9 +286,9 @@ class MonitorClient:
         self._reports.extend(FaultReport(FaultEvent.from_message(failure)) for failure in failures)
         self.unavailable = frozenset(unavailable)
 
-    def _warn_of_failure(self, event: FaultEvent) -> None:
+    def _warn_if_failure(self, event: FaultEvent) -> None:
         """Warn of a "monitor-failed" event, once for each effect, which is its ``action``."""
-        if event.action in self._warned_effects:
+        if event.kind != "monitor-failed" or event.action in self._warned_effects:
             return
         self._warned_effects.add(event.action)
         where = f"worker {event.worker}" if event.worker else "the scheduler"

@@ -40,7 +40,7 @@ from dask_dml._faults.task_keys import is_dml_key, task_kind_of
 from dask_dml._faults.watch_loop import WatchLoop
 from dask_dml._faults.watched_runs import WatchedRun, WatchedRuns
 from dask_dml._faults.watched_workers import WatchedWorkers
-from dask_dml._faults.worker_plugins import FAILURES_TOPIC, Helpers
+from dask_dml._faults.worker_plugins import FAILURES_TOPIC, Helpers, remove_handlers
 from dask_dml._transport.message import decode_message, encode_message
 from dask_dml._transport.rendezvous import Rendezvous
 from dask_dml._utils.objects import without_none
@@ -124,9 +124,7 @@ class FaultMonitor(SchedulerPlugin):
         scheduler = self._scheduler
         if scheduler.plugins.get(self.name) is self:
             scheduler.remove_plugin(self.name)
-        for name, handler in self._handlers.items():
-            if scheduler.handlers.get(name) == handler:
-                del scheduler.handlers[name]
+        remove_handlers(scheduler, self._handlers)
         self._workers.resume_all()
         self._set_aside.release_all()
         self._helpers.remove_all()
@@ -230,13 +228,11 @@ class FaultMonitor(SchedulerPlugin):
 
     def _drop(self, run_ids: Collection[str]) -> None:
         """Stop watching the workers for the fits with the given run IDs."""
-        affected_clients = set()
+        earlier_callers = self._runs.list_callers()
         for run_id in run_ids:
-            run = self._runs.by_id.pop(run_id)
-            affected_clients.add(run.client)
+            del self._runs.by_id[run_id]
             self._replicas.drop(run_id)
-        clients_without_runs = affected_clients - self._runs.list_callers()
-        for client in clients_without_runs:
+        for client in earlier_callers - self._runs.list_callers():
             self._scheduler.unsubscribe_topic(FEED, client)
         if self._runs:
             self._update_thresholds()

@@ -97,21 +97,18 @@ class WatchedWorkers:
 
     def pause(self, worker: str) -> None:
         """Stop Dask from assigning tasks to a worker. The worker itself is not notified."""
-        worker_state = self._scheduler.workers.get(worker)
-        if worker_state is not None and worker_state.status == Status.running:
+        state = self._scheduler.workers.get(worker)
+        if state is not None and state.status == Status.running:
             self.by_address[worker].is_paused_by_us = True
-            set_worker_status(self._scheduler, worker_state, "paused")
+            set_worker_status(self._scheduler, state, "paused")
 
     def resume(self, worker: str, status: str = "running") -> None:
         """Undo `pause`. ``status`` is the worker's actual status, "running" or "paused"."""
-        worker_state = self._scheduler.workers.get(worker)
-        if (
-            self.by_address[worker].is_paused_by_us
-            and worker_state is not None
-            and worker_state.status == Status.paused
-        ):
-            set_worker_status(self._scheduler, worker_state, status)
-        self.by_address[worker].is_paused_by_us = False
+        watched = self.by_address[worker]
+        state = self._scheduler.workers.get(worker)
+        if watched.is_paused_by_us and state is not None and state.status == Status.paused:
+            set_worker_status(self._scheduler, state, status)
+        watched.is_paused_by_us = False
 
     def resume_all(self) -> None:
         """Undo every `pause`."""
@@ -131,10 +128,8 @@ class WatchedWorkers:
         """
         known_kinds = self.by_address[worker].known_kinds
         tasks = self._scheduler.workers[worker].processing
-        if not known_kinds:
-            return True
         assigned_kinds = {task_kind_of(task.key) for task in tasks if is_dml_key(task.key)}
-        return not assigned_kinds.issubset(known_kinds)
+        return not (known_kinds and assigned_kinds <= known_kinds)
 
     def _is_replaceable(self, worker: str, others: Set[str]) -> bool:
         """Whether each run and each party that may use a worker has a running one in ``others``."""

@@ -271,7 +271,7 @@ class NannyHelper(NannyPlugin):
     def teardown(self, nanny: Nanny) -> None:
         """Stop monitoring the process and remove the handlers."""
         self._reporting.cancel()
-        _remove_handlers(nanny, self._handlers)
+        remove_handlers(nanny, self._handlers)
 
     def _report_failure(self, evidence: str) -> None:
         effect = "a stopped worker process is now detected by its missing heartbeats only"
@@ -393,7 +393,7 @@ class WorkerHelper(WorkerPlugin):
     def teardown(self, worker: Worker) -> None:
         """Stop polling and remove the handlers."""
         self._reporting.cancel()
-        _remove_handlers(worker, self._handlers)
+        remove_handlers(worker, self._handlers)
 
     async def probe(self, address: str, timeout_s: float) -> bool:
         """Ping another worker on behalf of the scheduler."""
@@ -425,7 +425,9 @@ class WorkerHelper(WorkerPlugin):
             await asyncio.sleep(_NOTICE_S)
 
 
-def _remove_handlers(server: Nanny | Worker, handlers: dict[str, Callable[..., Any]]) -> None:
+def remove_handlers(
+    server: Nanny | Worker | Scheduler, handlers: dict[str, Callable[..., Any]]
+) -> None:
     """Remove a plugin's handlers, unless a newer plugin has already replaced them."""
     for name, handler in handlers.items():
         if server.handlers.get(name) == handler:

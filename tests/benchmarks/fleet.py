@@ -43,6 +43,7 @@ class FleetScheduler:
             )
             for worker in workers
         }  # fmt: skip
+        self.running = list(self.workers.values())
         self.clients = {"client": None}
         self.handlers: dict[str, Any] = {}
         self.plugins: dict[str, Any] = {}
@@ -86,7 +87,9 @@ async def watching_share(n_workers: int, length_s: float) -> tuple[float, float]
         return b"pong"
 
     scheduler: Any = FleetScheduler(workers)
-    with mock.patch.multiple(Helpers, install=install, call=call, remove_all=mock.Mock()):
+    with mock.patch.multiple(
+        Helpers, install=install, call=call, guard_interrupts=mock.Mock(), remove_all=mock.Mock()
+    ):
         monitor = FaultMonitor()
         await monitor.start(scheduler)
         monitor.dml_watch("run", "client", __version__, dumps((FaultPolicy(), Restriction())))

@@ -81,9 +81,8 @@ class WorkerReplacement:
         has_notice = watched.has_notice
         if self.workers.is_shared(worker):  # Their tasks may end before the machine does.
             await scheduler.retire_workers(workers=[worker], remove=False)
-            await asyncio.sleep(
-                self.workers.detector.policy.pause_s
-            )  # A heartbeat tells which tasks have begun.
+            # A heartbeat tells which tasks have begun.
+            await asyncio.sleep(self.workers.detector.policy.pause_s)
             while self.workers.is_shared(worker) and watched.state.executing:
                 await asyncio.sleep(TICK_S)
         # Dask itself closes a worker that has a notice.

@@ -270,7 +270,7 @@ class Dataset(BaseDataset):
         New blocks are built in groups, by reading in full every old block that the group overlaps.
         More memory allows larger groups, so fewer old blocks have to be read more than once.
         """
-        from dask_dml._storage.zarr.rechunk import Stored, repartition
+        from dask_dml._storage.zarr.rechunk import DatasetArrays, repartition
 
         if self.owner is not None:
             raise access_error(self.owner)  # now, before an unfinished copy is left behind
@@ -284,7 +284,7 @@ class Dataset(BaseDataset):
                 "cuts them: use layout='horizontal', or write dense blocks of its X with "
                 "write_dataset"
             )
-        source = Stored(self._features, self.grid, self._arrays)
+        source = DatasetArrays(self._features, self.grid, self._arrays)
         repartition(
             source,
             self._manifest,

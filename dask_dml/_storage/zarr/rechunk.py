@@ -78,7 +78,7 @@ _MAX_READ_RATIO = 1.25
 
 
 @dataclass(frozen=True)
-class Stored:
+class DatasetArrays:
     """The Zarr arrays of a dataset, with their storage format and block grid."""
 
     features: FeatureFormat
@@ -95,7 +95,7 @@ class Stored:
 
 
 def repartition(
-    source: Stored,
+    source: DatasetArrays,
     manifest: dict[str, Any],
     location: StoreLocation,
     layout: Layout,
@@ -121,7 +121,8 @@ def repartition(
         features = source.features
         if isinstance(features, SparseFeatures):
             features = _plan_sparse_format(source, grid)
-        target = Stored(features, grid, arrays={})  # They are added once the new store exists.
+        # The arrays are added once the new store exists.
+        target = DatasetArrays(features, grid, arrays={})
         workers = current_workers()
         is_local = has_store_in_memory or not is_cluster(workers)
         chunk_bytes = max(source.chunk_bytes, target.chunk_bytes)
@@ -146,7 +147,7 @@ def repartition(
             mark_complete(group, "dataset", source.arrays, kept | changed)
 
 
-def _plan_sparse_format(source: Stored, grid: BlockGrid) -> SparseFeatures:
+def _plan_sparse_format(source: DatasetArrays, grid: BlockGrid) -> SparseFeatures:
     """Count the non-zeros in each row, and use the counts to plan sparse blocks for a new grid."""
     counts = []
     for i, n_rows in enumerate(source.grid.row_chunks):
@@ -246,7 +247,7 @@ def _run(
 
 
 def _plan_tasks(
-    source: Stored, target: Stored, n_at_once: int, window_bytes: int
+    source: DatasetArrays, target: DatasetArrays, n_at_once: int, window_bytes: int
 ) -> list[CopyTask]:
     """Create the tasks that copy all arrays, each task filling one rectangle of target chunks."""
     features = target.features
@@ -280,7 +281,9 @@ def _plan_array_tasks(source: ZarrArray, target: ZarrArray, window_bytes: int) -
     ]
 
 
-def _plan_sparse_tasks(source: Stored, target: Stored, window_bytes: int) -> list[CopyTask]:
+def _plan_sparse_tasks(
+    source: DatasetArrays, target: DatasetArrays, window_bytes: int
+) -> list[CopyTask]:
     """Create the tasks that copy the three CSR arrays together, like a 1-D array of rows."""
     # Block i is the chunk (i, 0) of each CSR array, and is complete once all three exist.
     written_by_array = [written_chunks(target.arrays[name]) for name in target.features.names]
@@ -319,7 +322,7 @@ def _copy_window(source: ZarrArray, target: ZarrArray, window: Region) -> None:
         write_chunk(target, index, values[overlap(window, region)])
 
 
-def _copy_sparse_rows(source: Stored, target: Stored, window: Region) -> None:
+def _copy_sparse_rows(source: DatasetArrays, target: DatasetArrays, window: Region) -> None:
     """Copy the range of rows ``window`` of a sparse dataset, writing whole target blocks."""
     shape = target.grid.n_rows, target.grid.n_columns
     parts = []
