@@ -39,7 +39,7 @@ class FleetScheduler:
             worker: SimpleNamespace(
                 nthreads=1, nanny=f"{worker}0", status=Status.running,
                 last_seen=time.time(), metrics=METRICS, memory_limit=10**9,
-                processing=(), versions=get_versions(),
+                processing=(), has_what=(), versions=get_versions(),
             )
             for worker in workers
         }  # fmt: skip
