@@ -98,6 +98,7 @@ Values = TypeVar("Values")
 DatasetT = TypeVar("DatasetT", bound=BaseDataset)
 Total = TypeVar("Total")
 Container: TypeAlias = "InMemory[Any] | Lazy[Any]"
+FloatType: TypeAlias = np.dtype[np.floating[Any]]
 Table: TypeAlias = "LocalTable | LazyTable"
 
 FLOATS = (np.float64, np.float32)
@@ -139,7 +140,7 @@ def open_if_lazy(values: object) -> Container:
     return opened if opened.is_lazy else container
 
 
-def container_of(values: Any) -> Container:
+def container_of(values: object) -> Container:
     """Wrap a value in the class for its kind. Nothing is opened, converted or checked."""
     if isinstance(values, np.ndarray):  # This comes first, so that one row is predicted quickly.
         return InMemory(values)
@@ -151,7 +152,7 @@ def container_of(values: Any) -> Container:
         if isinstance(values, kind):
             return container(values)
     if is_dask_frame(values):
-        return LazyTable(values)
+        return LazyTable(cast("dd.DataFrame", values))
     return Lazy(values) if is_dask_collection(values) else InMemory(values)
 
 
@@ -179,7 +180,7 @@ class RowFunction:
     name_features: Callable[[], Any] | None = None
     place: Callable[[Parties], Placement] | None = None
 
-    def map_array(self, X: da.Array) -> Any:
+    def map_array(self, X: da.Array) -> da.Array:
         """Apply the function lazily. Chunks of columns are joined, unless it is a `ColumnSum`."""
         if X.ndim < 2:
             raise DataError(
@@ -189,7 +190,8 @@ class RowFunction:
         self.check_width(X.shape[1])
         if isinstance(self.apply, ColumnSum):
             return self.apply.map(X, self.dtype, self.row_shape)
-        return map_row_blocks(self.apply, with_whole_samples(X), self.dtype, self.row_shape)
+        whole = with_whole_samples(X)
+        return cast(da.Array, map_row_blocks(self.apply, whole, self.dtype, self.row_shape))
 
     def map_frame(self, X: dd.DataFrame | EncodedRows) -> da.Array:
         """Apply the function lazily to each partition, so that the result keeps their index."""
@@ -266,7 +268,7 @@ class _Container(Generic[Values]):
         return float(cast(Any, self.values).mean())
 
 
-def _as_float_type(dtype: DTypeLike) -> np.dtype[np.floating[Any]]:
+def _as_float_type(dtype: DTypeLike) -> FloatType:
     return np.dtype(np.float32 if dtype == np.float32 else np.float64)
 
 
@@ -276,7 +278,7 @@ class InMemory(_Container[Values]):
     is_lazy: Literal[False] = False
 
     @property
-    def dtype(self) -> np.dtype[np.floating[Any]]:
+    def dtype(self) -> FloatType:
         if isinstance(self.values, list | tuple):
             return np.dtype(np.float64)
         X = self.values if hasattr(self.values, "dtype") else self.features()
@@ -319,7 +321,7 @@ class LocalTable(InMemory[pd.DataFrame]):
         return self
 
     @property
-    def dtype(self) -> np.dtype[np.floating[Any]]:
+    def dtype(self) -> FloatType:
         return float_type(self.values.dtypes)
 
     def list_partitions(self) -> list[Delayed]:
@@ -376,7 +378,7 @@ class Lazy(_Container[Values]):
         self.origin = get_dataset(values)
 
     @property
-    def dtype(self) -> np.dtype[np.floating[Any]]:
+    def dtype(self) -> FloatType:
         """The float type of the features: float32 for float32 input, and otherwise float64."""
         return _as_float_type(self.collection.dtype)
 
@@ -385,7 +387,7 @@ class Lazy(_Container[Values]):
         self.require_poolable("this function" if estimator is None else type(estimator).__name__)
         return lazy_arrays(X=self.collection)["X"]
 
-    def map(self, function: RowFunction) -> Any:
+    def map(self, function: RowFunction) -> da.Array:
         """Apply a function to the numeric features of whole rows; see `Rows.map`."""
         mapped = function.map_array(self.features(function.estimator))
         if function.name_features is None or not (function.row_shape and has_origin(self.values)):
@@ -410,22 +412,22 @@ class Lazy(_Container[Values]):
         return self.join(*compute_tasks([self.parts.tolist()], is_local=False))
 
     @property
-    def parts(self) -> NDArray[Any]:
+    def parts(self) -> NDArray[np.object_]:
         """The chunks or partitions as Delayed objects, laid out like the chunks."""
         self.require_poolable("this function")
         return to_parts(self.collection)
 
-    def join(self, blocks: list[Any]) -> Any:
+    def join(self, blocks: list[object]) -> Any:
         """Put the computed `parts` together, as `load` returns them."""
         return join_blocks(blocks)
 
     @property
-    def parts_to_cache(self) -> NDArray[Any]:
+    def parts_to_cache(self) -> NDArray[np.object_]:
         """The `parts` in the form that takes least memory, which `from_cached` accepts."""
         # Filled copies of persisted chunks would count their memory twice.
         return to_parts(undo_filling(self.collection))
 
-    def from_cached(self, parts: NDArray[Any]) -> Any:
+    def from_cached(self, parts: NDArray[np.object_]) -> Any:
         """Return a Dask collection like this one, made of copies of its `parts_to_cache`."""
         like = self.collection
         array = join_chunks(parts.ravel().tolist(), fill_masked, like.chunks, like._meta)
@@ -456,10 +458,10 @@ class LazyTable(Lazy["dd.DataFrame"]):
         return self if self.values.ndim == 2 else None
 
     @property
-    def dtype(self) -> np.dtype[np.floating[Any]]:
+    def dtype(self) -> FloatType:
         return float_type(pd.DataFrame(self.values._meta).dtypes)
 
-    def map(self, function: RowFunction) -> Any:
+    def map(self, function: RowFunction) -> da.Array:
         fits_in_frame = len(function.row_shape) < 2
         return function.map_frame(self.values) if fits_in_frame else super().map(function)
 
@@ -468,18 +470,18 @@ class LazyTable(Lazy["dd.DataFrame"]):
         return freeze_frames(self.values)[0]
 
     @property
-    def parts(self) -> NDArray[Any]:
+    def parts(self) -> NDArray[np.object_]:
         check_partition_sizes(self.values)
         return to_parts(self._frozen)
 
     parts_to_cache = parts
 
-    def join(self, blocks: list[Any]) -> Any:
+    def join(self, blocks: list[object]) -> Any:
         from dask.dataframe.dispatch import concat
 
         return concat(blocks)  # unlike pandas.concat, this merges the categories
 
-    def from_cached(self, parts: NDArray[Any]) -> Any:
+    def from_cached(self, parts: NDArray[np.object_]) -> Any:
         from dask_dml._compat.dask import join_partitions
 
         loaded = [delayed(unchanged)(part) for part in parts]
@@ -532,7 +534,7 @@ class LazyTable(Lazy["dd.DataFrame"]):
 class LazyCodes(Lazy[EncodedRows]):
     """A Dask array that is computed from the partitions of a frame, such as by an encoder."""
 
-    def map(self, function: RowFunction) -> Any:
+    def map(self, function: RowFunction) -> da.Array:
         fits_in_frame = len(function.row_shape) < 2 and not self.values.is_persisted
         return function.map_frame(self.values) if fits_in_frame else super().map(function)
 
@@ -584,7 +586,7 @@ class Stored(Lazy[DatasetT]):
         names = self.values.feature_names
         return None if names == default_names(len(names)) else list(names)
 
-    def join(self, blocks: list[Any]) -> Any:
+    def join(self, blocks: list[object]) -> Any:
         return as_standard(join_blocks(blocks), self.names)
 
     def to_arrays(self, **columns: object) -> dict[str, da.Array]:
@@ -607,7 +609,7 @@ class PartyRows(Stored[JoinedRows]):
         super().__init__(values)
         self.has_party_rows = self.parties is not None
 
-    def map(self, function: RowFunction) -> Any:
+    def map(self, function: RowFunction) -> da.Array:
         """Map at the parties. New features stay there, for the next step of a pipeline."""
         if self.parties is None or function.place is None:
             return super().map(function)
@@ -631,7 +633,7 @@ class PartyColumns(Stored[OwnedDataset]):
         }
         return Ownership(run_id, columns, self.values.target_party.name, counterparts)
 
-    def map(self, function: RowFunction) -> Any:
+    def map(self, function: RowFunction) -> da.Array:
         """Have each party compute its part of a sum, which the holder of the target adds up."""
         dataset = self.values
         parties = self.parties

@@ -17,6 +17,7 @@ from dask_dml._inputs.containers import (
     CHECKS,
     FLOATS,
     Container,
+    FloatType,
     InMemory,
     RowFunction,
     container_of,
@@ -140,7 +141,7 @@ class Rows:
     X: Any
     y: Any = None
     sample_weight: Any = None
-    offset: Any = None  # a number for each row that is added to a model's raw predictions
+    offset: object = None  # a number for each row that is added to a model's raw predictions
     coordinates: list[str] | None = None  # the labels of a DataArray's columns
     continues_fit: bool = False  # whether a fitted model has made these features its own
 
@@ -206,7 +207,7 @@ class Rows:
         return replace(self, X=self.container.collection, y=y, sample_weight=weight)
 
     @property
-    def dtype(self) -> np.dtype[np.floating[Any]]:
+    def dtype(self) -> FloatType:
         """The float type of the features: float32 for float32 input, and otherwise float64."""
         return self.container.dtype
 
@@ -217,18 +218,16 @@ class Rows:
 
     def without_target(self) -> Rows:
         """Return the rows with a dummy target of zeros, for unsupervised models."""
-        if self.is_lazy:
-            # X is converted together with lazy weights, and the zeros must share that read.
-            weight = self.sample_weight if container_of(self.sample_weight).is_lazy else None
-            X = self.container.to_arrays(sample_weight=weight)["X"]
-        else:
-            X = self.features()
+        if not self.container.is_lazy:
+            return replace(self, y=_make_zeros(self.container.features()))
+        # X is converted together with lazy weights, and the zeros must share that read.
+        weight = self.sample_weight if container_of(self.sample_weight).is_lazy else None
+        X = self.container.to_arrays(sample_weight=weight)["X"]
         if lengths := known_lengths(X):
             y = da.zeros(sum(lengths), chunks=(lengths,), dtype=np.int8)
         else:
             # The zeros take their lengths from the blocks, for which one column chunk is enough.
-            template = X.blocks[:, :1] if self.is_lazy else X
-            y = map_row_blocks(_make_zeros, template, np.int8)
+            y = map_row_blocks(_make_zeros, X.blocks[:, :1], np.int8)
         return replace(self, y=y)
 
     def target_and_weight(self, estimator: object) -> tuple[Any, Any]:
@@ -248,7 +247,7 @@ class Rows:
             y = dataset._require_classes(y, type(estimator).__name__)
         return self._split_by_party(y, "y"), self._split_by_party(weight, "sample_weight")
 
-    def _split_by_party(self, values: Any, argument: str) -> Any:
+    def _split_by_party(self, values: Any, argument: str) -> object:
         """Chunk in-memory values like federated rows, so that a party is sent only its own.
 
         Lazy values, scalars and None are returned unchanged, as are all values if the rows may be

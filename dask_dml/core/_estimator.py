@@ -29,7 +29,7 @@ from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.loop import Callback
 from dask_dml._engine.query import A, Query, Step
 from dask_dml._fit_wrapper import FitsNearWorkers
-from dask_dml._inputs.containers import RowFunction, container_of, open_container
+from dask_dml._inputs.containers import FloatType, RowFunction, container_of, open_container
 from dask_dml._inputs.rows import Rows, get_parties, open_rows
 from dask_dml._jobs.placement import keep_with_data
 from dask_dml._monitoring.diagnosis import Diagnosis, diagnose
@@ -452,7 +452,7 @@ class Estimator(FitsNearWorkers, Storable):
         check_is_fitted(self)
         return self._open_features(read_like_training(self, X), y, sample_weight)
 
-    def _get_input_dtype(self, X: object) -> np.dtype[np.floating[Any]]:
+    def _get_input_dtype(self, X: object) -> FloatType:
         """Return the float type of the features of X."""
         return open_container(read_like_training(self, X)).dtype
 

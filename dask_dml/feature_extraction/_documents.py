@@ -18,7 +18,7 @@ from dask.delayed import Delayed, delayed
 from dask_dml._inputs.rows import Rows
 from dask_dml._numerics.matrix.operations import BlockMatrix
 from dask_dml._partitions.conversion import unwrap_array
-from dask_dml._partitions.dask_arrays import known_lengths, with_whole_samples
+from dask_dml._partitions.dask_arrays import known_lengths
 from dask_dml._partitions.dask_frames import (
     EncodedRows,
     GivenAs,
@@ -139,7 +139,7 @@ def encode_counts(rows: Rows, converter: Converter, empty: BlockMatrix) -> Any:
         table = FrameInput(counts.frame, counts.given_as, lengths=counts.lengths)
         weigh = compose_converters(counts.converter, step)
         return table.map(weigh, empty, pd.RangeIndex(empty.shape[1]))
-    blocks = with_whole_samples(rows.features())
+    blocks = rows.container.to_dask_array()
     chunks = blocks.chunks[0], (empty.shape[1],)
     return da.map_blocks(call, step, blocks, dtype=empty.dtype, chunks=chunks, meta=empty)
 

@@ -35,7 +35,6 @@ from dask_dml._partitions.compute import compute_sum
 from dask_dml._partitions.dask_arrays import (
     delayed_chunks,
     refuse_extra_dimensions,
-    with_whole_samples,
 )
 from dask_dml._partitions.values.distinct_values import CodeLookup
 from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
@@ -357,7 +356,7 @@ class TfidfTransformer(  # type: ignore[call-arg]
             super().fit(rows.X)
             return self
         validate_params(self)
-        matrix = with_whole_samples(rows.features())
+        matrix = rows.container.to_dask_array()
         count = delayed(count_columns, pure=False)
         chunks = delayed_chunks(matrix)[0].ravel()
         totals = compute_sum([count(chunk) for chunk in chunks]).finish()
