@@ -314,6 +314,27 @@ def test_other_calls_are_repeated_from_where_they_began(three, train):
 
 @slow
 @pytest.mark.parametrize(
+    ("name", "first", "more"),
+    [
+        ("boosting", {"max_iter": 4, "early_stopping": True}, {"max_iter": 8}),
+        ("forest", {}, {"n_estimators": 6}),
+        ("logistic", {"max_iter": 3}, {"max_iter": 4}),
+    ],
+)
+@pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
+def test_a_warm_start_begins_again_from_the_earlier_model(three, name, first, more):
+    X, y = make_data()
+    target = y if name == "forest" else y > 0
+    expected, model = (fit(name, three, warm_start=True, **first) for _ in range(2))
+    expected.set_params(**more).fit(X, target)
+    with miscalculating(three, address(three, "a"), after_round=0) as callbacks:
+        model.set_params(callbacks=callbacks, **more).fit(X, target)
+    assert list_accused(model) == [address(three, "a")]
+    assert get_bits(model) == get_bits(expected)
+
+
+@slow
+@pytest.mark.parametrize(
     "make_cv",
     [
         lambda X: KFold(3).split(X),
