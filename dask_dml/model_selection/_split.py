@@ -145,7 +145,7 @@ def train_test_split(
     requested = without_none(columns_by_rule)
     _check_one_rule(requested, shuffle)
     check_same_rows(*arrays, *requested.values())
-    opened = [_open(data) for data in arrays]
+    opened = [open_container(data, "arrays", reads_files=True).values for data in arrays]
 
     # The rule says how rows are assigned to the sets, and the key is the column that it needs.
     rule = "random" if shuffle else "position"
@@ -250,16 +250,6 @@ def _count_common_rows(arrays: list[Any], chunk_lengths: list[tuple[int, ...] | 
 
 def _with_key(arrays: Sequence[Any], key: Any) -> list[Any]:
     return list(arrays) if key is None else [*arrays, key]
-
-
-def _open(data: Any) -> Any:
-    """Convert one input of `train_test_split`, such as a path, to an array or a DataFrame.
-
-    A DataFrame is always returned unchanged.
-    """
-    if container_of(data).table is not None:
-        return data
-    return open_container(data, "arrays", reads_files=True).values
 
 
 def _split_indices(
