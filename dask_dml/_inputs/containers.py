@@ -338,7 +338,7 @@ class LocalTable(InMemory[pd.DataFrame]):
         """Apply a function that returns a pandas object with the same rows."""
         return function(self.values)
 
-    def categorize(self) -> pd.DataFrame:
+    def learn_categories(self) -> pd.DataFrame:
         """Return a table whose dtypes list the categories of each column."""
         return self.values.astype("category")
 
@@ -508,7 +508,7 @@ class LazyTable(Lazy["dd.DataFrame"]):
         """Lazily apply a function that returns a pandas object with the same rows."""
         return map_partitions(function, self.values, lengths)
 
-    def categorize(self) -> pd.DataFrame:
+    def learn_categories(self) -> pd.DataFrame:
         """Return a table whose dtypes list the categories of each column, which takes a pass."""
         frame = self.values
         if len(frame.columns):
@@ -564,7 +564,7 @@ class PartyResults(Lazy[PartyArray]):
         return float(sum(sums) / len(self.values))
 
     def load(self) -> NDArray[Any]:
-        return self.values.compute()
+        return np.asarray(self.values)
 
 
 class Stored(Lazy[DatasetT]):

@@ -166,7 +166,7 @@ class Categorizer(_FrameTransformer, TransformerMixin):
         return self
 
     def _learn_dtypes(self, X: Any) -> dict[Any, pd.CategoricalDtype]:
-        categorized = table_of(X[self._choose_columns(X)]).categorize()
+        categorized = table_of(X[self._choose_columns(X)]).learn_categories()
         warn_of_temporal_categories(categorized)
         # Dask names the categories after their column and changes their string dtype, so the
         # dtypes are rebuilt from plain lists.
