@@ -5,7 +5,10 @@ Each of these modules uses only those below it:
 - `executor`: `ClusterExecutor` turns each query into a *round*, which evaluates it on every block.
 - `rebalancer`: after a round, reassigns blocks if workers have left, joined or slowed down.
 - `round`: runs one round to completion. `_faults.recovery` decides what to repeat.
-- `block_manager` and `vertical_partitions`: load, move and recompute blocks, and submit tasks.
+- `dispatcher` and `vertical_partitions`: make the tasks and calls of a round.
+- `block_recovery`: decides which blocks must be moved or recomputed.
+- `block_table`: loads and moves blocks, and records where they are.
+- `chunk_loaders`: knows how to read a chunk again.
 - `placement`: decides which worker holds which block, within the limits of `memory`.
 - `context`: the fit's connection to the cluster, which knows nothing of blocks or rounds.
 """

@@ -10,8 +10,9 @@ from typing import Any, TypeVar
 
 from distributed import Client, Future
 
-from dask_dml._distributed.block_manager import BlockManager
+from dask_dml._distributed.block_table import BlockTable
 from dask_dml._distributed.context import get_driver_host, open_context
+from dask_dml._distributed.dispatcher import Dispatcher
 from dask_dml._distributed.load_balancer import MAX_SHARDS, USUAL_ROUNDS
 from dask_dml._distributed.network import open_cluster_network
 from dask_dml._distributed.placement import BlockLayout, BlockPlacement
@@ -20,7 +21,7 @@ from dask_dml._distributed.round import ClusterRound
 from dask_dml._distributed.rpc import MAX_REQUEST_BYTES, RPCClient, RPCResult, serve_rpcs
 from dask_dml._distributed.tasks import Shard, new_run_id
 from dask_dml._distributed.timings import RoundTimings
-from dask_dml._distributed.vertical_partitions import VerticalBlockManager
+from dask_dml._distributed.vertical_partitions import VerticalDispatcher
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._engine.executor import ChainQuery, Executor, RoundResult, check_aggregate
 from dask_dml._engine.query import Block, Query, Step, list_needed_blocks
@@ -105,13 +106,14 @@ class ClusterExecutor(Executor):
             self.slow_link = "" if context.link.is_near else str(context.link)
 
             self.placement = BlockPlacement(layout, workers, expected_rounds)
-            manager_class = VerticalBlockManager if layout.has_column_parts else BlockManager
-            self.blocks = manager_class(context, source, self.placement, cache)
+            self.blocks = BlockTable(context, source, self.placement, cache)
             opened.callback(self.blocks.release)
             # Solvers use this to keep values on the workers of vertically partitioned data.
-            self.parts = self.blocks if isinstance(self.blocks, VerticalBlockManager) else None
-
-            self._rebalancer = Rebalancer(context, self.blocks)
+            self.parts = (
+                VerticalDispatcher(context, self.blocks) if layout.has_column_parts else None
+            )
+            self.dispatcher = self.parts or Dispatcher(context, self.blocks)
+            self._rebalancer = Rebalancer(context, self.blocks, self.dispatcher.recovery)
             self.blocks.load()
             self._opened = opened.pop_all()
 
@@ -125,7 +127,7 @@ class ClusterExecutor(Executor):
         return self._rebalancer.has_new_workers()
 
     def derive(self, step: Step) -> None:
-        self.blocks.derive(step)
+        self.dispatcher.derive(step)
 
     def chain(self, function: Callable[[S, Block], S], state: S) -> S:
         """Pass ``state`` through all blocks in order, calling ``function(state, block)`` on each.
@@ -179,7 +181,7 @@ class ClusterExecutor(Executor):
 
         with self._open_round(query, round_number, sums_on_workers) as cluster_round:
             cluster_round.run(shards, rpc, is_repeated=bool(timings.busy_s), poll=poll)
-            self.blocks.record_round(cluster_round.records)
+            self.dispatcher.record_round(cluster_round.records)
             busy_s_by_worker = self.placement.update_speeds(
                 cluster_round.records, cluster_round.overtaken
             )
@@ -219,7 +221,7 @@ class ClusterExecutor(Executor):
         self.context.workers.modules.add(type(query).__module__)
         round_ = ClusterRound(
             self.context,
-            self.blocks,
+            self.dispatcher,
             query,
             serial=self._n_rounds_so_far,
             number=number,
@@ -280,9 +282,9 @@ class ClusterExecutor(Executor):
 
     def _should_sum_on_workers(self, query: Query[A], n_shards: int) -> bool:
         """Whether the shards' results are so large that the driver should get only their total."""
-        if self.blocks.has_owned_rows:
+        if self.dispatcher.has_owned_rows:
             return False
-        if self.blocks.has_column_parts or n_shards <= _FEW_SHARDS:
+        if self.dispatcher.has_column_parts or n_shards <= _FEW_SHARDS:
             return False
         return query.is_bulky or self._estimate_result_nbytes(query) * n_shards > _LARGE_BYTES
 
@@ -301,12 +303,12 @@ class ClusterExecutor(Executor):
         if self._are_blocks_moving:  # Only a task can wait for its blocks to arrive.
             return None
         are_workers_reachable = self.context.link.is_near and not self.context.monitor.unavailable
-        if self.blocks.has_column_parts or not are_workers_reachable:
+        if self.dispatcher.has_column_parts or not are_workers_reachable:
             return None
         delta_query = query.delta
         if not self._rpc.is_suitable(delta_query.nbytes, timings.estimate_busy_s()):
             return None
-        inputs = self.blocks.pack_for_rpc(shards, query)
+        inputs = self.dispatcher.pack_for_rpc(shards, query)
         if max(map(len, inputs.values())) > MAX_REQUEST_BYTES:
             return None
 
@@ -317,7 +319,7 @@ class ClusterExecutor(Executor):
             self._rpc.call,
             delta_query,
             is_bulky=is_bulky,
-            is_confidential=self.blocks.has_owned_rows,
+            is_confidential=self.dispatcher.has_owned_rows,
             limit_s=limit_s,
             inputs=inputs,
         )

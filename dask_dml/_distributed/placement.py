@@ -19,7 +19,7 @@ from dask_dml._partitions.block_source import DaskSource, Source
 from dask_dml._utils.objects import group_by, without_keys
 from dask_dml._utils.worker_memory import MemoryBudget
 
-# Maps the index of each column block (see `block_manager`) to the workers that hold its data.
+# Maps the index of each column block (see `block_table`) to the workers that hold its data.
 Holders = Mapping[int, Sequence[str]]
 
 # Limits the number of tasks when the data is partitioned vertically. Each task sends a gradient of

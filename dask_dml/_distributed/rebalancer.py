@@ -7,7 +7,8 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 from dask_dml._compat.distributed import fetch_removal
-from dask_dml._distributed.block_manager import BlockManager
+from dask_dml._distributed.block_recovery import BlockRecovery
+from dask_dml._distributed.block_table import BlockTable
 from dask_dml._distributed.context import ClusterContext
 from dask_dml._distributed.round import ClusterRound
 from dask_dml._distributed.tasks import TaskRecord
@@ -26,9 +27,12 @@ _WAIT_FRACTION = 0.25
 class Rebalancer:
     """Reassigns blocks if workers have left, joined, stopped responding or slowed down."""
 
-    def __init__(self, context: ClusterContext, blocks: BlockManager) -> None:
+    def __init__(
+        self, context: ClusterContext, blocks: BlockTable, recovery: BlockRecovery
+    ) -> None:
         self._context = context
         self._blocks = blocks
+        self._recovery = recovery
         self._placement = blocks.placement
         # Maps each BLAS library seen so far to one of the workers that use it.
         self._blas_users: dict[str, str] = {}
@@ -75,7 +79,7 @@ class Rebalancer:
 
         # A worker that is merely paused can still send its blocks to others.
         avoided = unavailable.intersection(current_threads)
-        n_moved = 0 if is_well_placed else self._blocks.rebalance(avoided)
+        n_moved = 0 if is_well_placed else self._recovery.rebalance(avoided)
         if n_moved and not gone and not arrived:
             self._report_moves(n_moved, unusable)
         for worker in sorted(arrived):

@@ -24,9 +24,9 @@ from dask_dml._compat.distributed import (
     retry_key,
 )
 from dask_dml._compat.stdlib import wait
-from dask_dml._distributed.block_manager import BlockManager
 from dask_dml._distributed.confidential import ResultLostError
 from dask_dml._distributed.context import ClusterContext
+from dask_dml._distributed.dispatcher import Dispatcher
 from dask_dml._distributed.fetch import Outcome, start_fetch
 from dask_dml._distributed.rpc import RPCResult
 from dask_dml._distributed.tasks import Shard, TaskRecord, keep_value
@@ -89,14 +89,14 @@ class ClusterRound(Generic[A]):
     def __init__(
         self,
         context: ClusterContext,
-        blocks: BlockManager,
+        dispatcher: Dispatcher,
         query: Query[A],
         serial: int,
         number: int,
         sums_on_workers: bool = False,
     ) -> None:
         self.query = query
-        self.total: TreeSum[A] = TreeSum(blocks.layout.n_blocks)  # sum of the results
+        self.total: TreeSum[A] = TreeSum(dispatcher.layout.n_blocks)  # sum of the results
         self.records: list[TaskRecord] = []  # what each task evaluated
         self.nbytes = 0  # bytes transferred, including the queries
         # The future of the result, if the query keeps its result on a worker. Otherwise None.
@@ -105,7 +105,7 @@ class ClusterRound(Generic[A]):
         # an upper bound on its speed.
         self.overtaken: list[tuple[str, float]] = []
         self._context = context
-        self._block_manager = blocks
+        self._dispatcher = dispatcher
         # The payload of first attempts: the query or its delta, or a future of it if it is large.
         self._payload: Query[A] | Future[Query[A]] = query
         self._payload_nbytes = 0
@@ -138,11 +138,11 @@ class ClusterRound(Generic[A]):
     @cached_property
     def _recovery(self) -> RoundRecovery:
         """The record of attempts. A round that an RPC completes never needs one."""
-        manager = self._block_manager
+        dispatcher = self._dispatcher
         return RoundRecovery(
             self._context.policy,
-            manager.layout.block_nbytes,
-            manager.placement.takeover_bandwidth,
+            dispatcher.layout.block_nbytes,
+            dispatcher.placement.takeover_bandwidth,
             is_collective=self.query.is_collective,
             is_computed_before=self._serial > 0,
         )
@@ -182,7 +182,7 @@ class ClusterRound(Generic[A]):
             self._rpc_workers = {attempt.key: attempt.worker for attempt in remaining}
 
         # Column parts are sent their `Phases` instead.
-        if not self._block_manager.has_column_parts:
+        if not self._dispatcher.has_column_parts:
             query = self._choose_form(is_repeated, follows_rpc=rpc is not None)
             self._set_payload(query, remaining[0].worker)
         self._execute(remaining)
@@ -201,7 +201,7 @@ class ClusterRound(Generic[A]):
         """Let first attempts evaluate ``query``. If it is large, they fetch it from ``worker``."""
         self._payload = query
         self._payload_nbytes = query.nbytes
-        if self._payload_nbytes > INLINE_BYTES and not self._block_manager.has_owned_rows:
+        if self._payload_nbytes > INLINE_BYTES and not self._dispatcher.has_owned_rows:
             key = self._context.tasks.key("request", self._serial)
             self._payload = self._context.tasks.submit(keep_value, query, key=key, worker=worker)
 
@@ -260,7 +260,7 @@ class ClusterRound(Generic[A]):
     def _start_fetch(
         self, futures: Sequence[Future[Any]], keep_remote: bool = False
     ) -> AttemptTasks:
-        has_envelope = self._block_manager.has_owned_rows
+        has_envelope = self._dispatcher.has_owned_rows
         fetch = start_fetch(self._context, futures, keep_remote, has_envelope)
         return AttemptTasks(tuple(futures), fetch)
 
@@ -333,7 +333,7 @@ class ClusterRound(Generic[A]):
             # A new future keeps the result alive, since the task's own future will be released.
             self.remote_result = Future(results[0].key, self._context.client)
             return
-        nodes, records, nbytes = self._block_manager.read_results(blocks, self.query, results)
+        nodes, records, nbytes = self._dispatcher.read_results(blocks, self.query, results)
         self.total.update(nodes)
         self.records += records
         self.nbytes += nbytes
@@ -367,7 +367,7 @@ class ClusterRound(Generic[A]):
             for worker, attempts in attempts_by_worker.items()
             if attempts
         ]
-        add = partial(add_shards, self._block_manager.layout.n_blocks)
+        add = partial(add_shards, self._dispatcher.layout.n_blocks)
         self._release([_SUM])
         self._attempt_tasks[_SUM] = self._start_fetch(
             [self._context.tasks.add_up(add, futures_by_worker)]
@@ -421,7 +421,7 @@ class ClusterRound(Generic[A]):
             reason = "its result was lost"
         else:
             reason = "its worker ran out of memory"
-            self._block_manager.remeasure(self._recovery.attempts[key].blocks)
+            self._dispatcher.recovery.remeasure(self._recovery.attempts[key].blocks)
         self._recovery.record_failure(key, time.monotonic(), reason)
 
     def _can_supply_loaders(self, key: AttemptKey) -> bool:
@@ -491,7 +491,9 @@ class ClusterRound(Generic[A]):
         for attempt in live.values():
             # If an attempt is waiting for data from an unavailable worker, treat it as running on
             # that worker. `RoundRecovery` will then start a speculative copy of it elsewhere.
-            blocking_worker = self._block_manager.get_blocking_worker(attempt.blocks, unavailable)
+            blocking_worker = self._dispatcher.recovery.get_blocking_worker(
+                attempt.blocks, unavailable
+            )
             if blocking_worker:
                 attempt.worker = blocking_worker
 
@@ -543,24 +545,24 @@ class ClusterRound(Generic[A]):
 
     def _start_tasks(self, attempt: Attempt, is_second_try: bool) -> None:
         """Submit the tasks of an attempt, and start fetching their results."""
-        manager = self._block_manager
+        dispatcher = self._dispatcher
         # A retry carries its own copy of the query, because the worker that holds the shared copy
         # may be the unresponsive one.
         sends_full_query = attempt.is_retry_or_copy or is_second_try
         if sends_full_query:
-            manager.resend_steps(attempt.blocks)
+            dispatcher.resend_steps(attempt.blocks)
         if attempt.key in self._given_loaders:
             self._recompute_blocks(attempt)  # The loss may have failed a task that moves them.
-            manager.send_loaders(attempt.blocks)
+            dispatcher.send_loaders(attempt.blocks)
         payload = self.query if sends_full_query else self._payload
-        if not manager.has_column_parts:
+        if not dispatcher.has_column_parts:
             self.nbytes += self.query.nbytes if sends_full_query else self._payload_nbytes
 
         # A second try needs a task key of its own.
         repeat = (next(self._repeats),) if is_second_try else ()
         submit_task = partial(self._submit_task, (*attempt.key, *repeat), attempt)
-        futures = manager.submit(attempt.blocks, self.query, payload, submit=submit_task)
-        self._required_workers[attempt.key] = manager.list_required_workers(attempt.blocks)
+        futures = dispatcher.submit(attempt.blocks, self.query, payload, submit=submit_task)
+        self._required_workers[attempt.key] = dispatcher.list_required_workers(attempt.blocks)
         keep_remote = self._sums_on_workers or self.query.is_kept_on_worker
         self._attempt_tasks[attempt.key] = self._start_fetch(futures, keep_remote)
         # Drop our futures of the intermediate tasks. Dask keeps those tasks alive for as long as
@@ -583,7 +585,7 @@ class ClusterRound(Generic[A]):
         evaluating these blocks. If that is impossible, we avoid only the unavailable workers.
         Returns the recomputed blocks, or None if only unavailable workers can provide the blocks.
         """
-        manager = self._block_manager
+        recovery = self._dispatcher.recovery
         unavailable = self._context.monitor.unavailable
         stragglers = {
             other.worker
@@ -591,14 +593,14 @@ class ClusterRound(Generic[A]):
             if other is not attempt and set(attempt.blocks) & set(other.blocks)
         }
         avoided = unavailable | stragglers
-        if manager.has_owned_rows:
+        if self._dispatcher.has_owned_rows:
             # For data owned by parties, always avoid the slow workers. Otherwise a party's only
             # worker could be asked to run a speculative copy of its own task.
-            attempt.worker = manager.choose_worker(attempt.blocks[0], attempt.worker, avoided)
-            return manager.recompute(attempt.blocks, attempt.worker, avoided)
-        recomputed = manager.recompute(attempt.blocks, attempt.worker, avoided)
+            attempt.worker = recovery.choose_worker(attempt.blocks[0], attempt.worker, avoided)
+            return recovery.recompute(attempt.blocks, attempt.worker, avoided)
+        recomputed = recovery.recompute(attempt.blocks, attempt.worker, avoided)
         if recomputed is None and avoided != unavailable:
-            recomputed = manager.recompute(attempt.blocks, attempt.worker, unavailable)
+            recomputed = recovery.recompute(attempt.blocks, attempt.worker, unavailable)
         return recomputed
 
     def _submit_task(
@@ -666,7 +668,7 @@ class ClusterRound(Generic[A]):
         blocks = sorted(failed)
         problem = f"{type(error).__name__}: {error}"
         if blocks:
-            n_blocks = self._block_manager.layout.n_blocks
+            n_blocks = self._dispatcher.layout.n_blocks
             problem = f"blocks {list_blocks(blocks)} of {n_blocks} failed with {problem}"
         if isinstance(error, CancelledError):
             problem += (

@@ -5,9 +5,10 @@ from __future__ import annotations
 import itertools
 import math
 import uuid
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, NamedTuple, TypeVar
+from weakref import WeakSet
 
 import dask
 from dask.task_spec import GraphNode
@@ -83,12 +84,25 @@ class TaskSubmitter:
         self._client = client
         self._run_id = run_id
         self._resources = dict(restriction.resources)
-        self._sum_serial = itertools.count()
-        self._load_serial = itertools.count()
+        self._serial = itertools.count()
+        self._kept: WeakSet[Future[Any]] = WeakSet()
 
     def key(self, name: str, *numbers: int) -> Key:
         """Build the Dask key for a task of this run."""
         return (f"{KEY_PREFIX}{name}-{self._run_id}", *numbers)
+
+    def new_key(self, name: str, number: int) -> Key:
+        """Build a key that this run has not used before, for the block or part ``number``."""
+        return self.key(name, number, next(self._serial))
+
+    def keep(self, futures: Iterable[Future[Any]]) -> None:
+        """Note futures that outlast a round, so that `release` can free them."""
+        self._kept.update(futures)
+
+    def release(self) -> None:
+        """Release the kept futures explicitly, since a stored traceback would keep them alive."""
+        for future in self._kept:
+            future.release()
 
     def submit(
         self,
@@ -109,6 +123,21 @@ class TaskSubmitter:
         _, _, pickled_call, _ = packed_call
         with self._restrict(worker, is_owned), allow_sending(len(pickled_call)):
             future: Future[T] = self._client.submit(*packed_call, key=key, pure=False)
+        return future
+
+    def submit_kept(
+        self,
+        function: Callable[..., T],
+        *arguments: object,
+        name: str,
+        number: int,
+        worker: str,
+        is_owned: bool = False,
+    ) -> Future[T]:
+        """Submit a task with a `new_key`, and `keep` its future."""
+        key = self.new_key(name, number)
+        future = self.submit(function, *arguments, key=key, worker=worker, is_owned=is_owned)
+        self.keep([future])
         return future
 
     def submit_sealed(
@@ -133,7 +162,7 @@ class TaskSubmitter:
         for branch in split_branches(others, FAN_OUT_BULKY):
             terms = [future for _, futures in branch for future in futures]
             branch_sums.append(terms[0] if len(terms) == 1 else self.add_up(add, branch))
-        key = self.key("sum", next(self._sum_serial))
+        key = self.key("sum", next(self._serial))
         return self.submit(add, [*local_results, *branch_sums], key=key, worker=worker)
 
     def persist(
@@ -159,7 +188,7 @@ class TaskSubmitter:
         call, so they never depend on another worker.
         """
         renamed: dict[DaskKey, DaskKey] = {
-            key: self.key("load", outputs[user], next(self._load_serial))
+            key: self.new_key("load", outputs[user])
             for key, user in map_to_outputs(graph, outputs).items()
         }
         tasks = {

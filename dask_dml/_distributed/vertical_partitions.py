@@ -21,10 +21,10 @@ from typing import Any, TypeVar
 
 from distributed import Future, get_worker
 
-from dask_dml._distributed.block_manager import RECOMPUTE_S, BlockManager, SubmitTask
+from dask_dml._distributed.block_table import RECOMPUTE_S, BlockTable
 from dask_dml._distributed.context import ClusterContext
+from dask_dml._distributed.dispatcher import Dispatcher, SubmitTask
 from dask_dml._distributed.load_balancer import split_blocks
-from dask_dml._distributed.placement import BlockPlacement
 from dask_dml._distributed.tasks import TaskRecord
 from dask_dml._distributed.threads import map_on_threads, stop_if_abandoned
 from dask_dml._engine.flatten import has_nan, is_finite
@@ -33,8 +33,6 @@ from dask_dml._engine.phases import Phases, TargetResult
 from dask_dml._engine.query import Block, Query
 from dask_dml._engine.sums import Node, Summable, TreeSum, count_bytes
 from dask_dml._faults.client import wait_for_futures
-from dask_dml._partitions.block_source import Source
-from dask_dml._partitions.cache.fit_cache import FitCache
 from dask_dml._partitions.parties.region_key import RegionKey, draw_region_keys
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.typing import Array
@@ -54,19 +52,14 @@ _SUMS_TASK = 2
 _DROP_TASK = 3
 
 
-class VerticalBlockManager(BlockManager):
-    """Manages the blocks of vertically partitioned data; see `BlockManager`."""
+class VerticalDispatcher(Dispatcher):
+    """A `Dispatcher` for vertically partitioned data."""
 
     has_column_parts = True
 
-    def __init__(
-        self,
-        context: ClusterContext,
-        source: Source,
-        placement: BlockPlacement,
-        cache: FitCache,
-    ) -> None:
-        super().__init__(context, source, placement, cache)
+    def __init__(self, context: ClusterContext, table: BlockTable) -> None:
+        super().__init__(context, table)
+        self._tasks = context.tasks
         blocks = range(self.layout.n_blocks)
         self._region_keys = draw_region_keys(list(map(self.layout.get_target_party, blocks)))
         # `reduce_parts` stores its result for each column part in `_part_values`, and the name that
@@ -109,7 +102,7 @@ class VerticalBlockManager(BlockManager):
         target_phase: Any = phases.target_phase()
         get_target = self.layout.get_target_column_block
         reads = query.reads - {"X"}
-        target_worker = self.placed[get_target(numbers[0])]
+        target_worker = self.placement.placed[get_target(numbers[0])]
         targets = [
             {block: self._request(get_target(block), reads, n_earlier_steps=0) for block in share}
             for share in self._share_out(numbers, self.placement.count_task_threads(target_worker))
@@ -145,7 +138,7 @@ class VerticalBlockManager(BlockManager):
             sums = submit(evaluate_sums, task, target_result, with_target, name=name, **options)
             if keeps_parts:  # The columns' sums stay on the worker, for `reduce_parts`.
                 self._submitted_sums[sums.key] = sums
-                self._run_futures.add(sums)
+                self._tasks.keep([sums])
                 options["nbytes"] = 0  # This task is sent no phases.
                 sums = submit(drop_part_sums, sums, sums.key, name=(_DROP_TASK, index), **options)
             futures.append(sums)
@@ -155,7 +148,7 @@ class VerticalBlockManager(BlockManager):
         by_worker: dict[str, list[ColumnBlock]] = {}
         for block in blocks:
             for part, number in enumerate(self._columns.in_block(block)):
-                by_worker.setdefault(self.placed[number], []).append((block, part))
+                by_worker.setdefault(self.placement.placed[number], []).append((block, part))
         return by_worker
 
     def _prepare(
@@ -172,7 +165,8 @@ class VerticalBlockManager(BlockManager):
         task = ColumnTask(
             column_blocks=tuple(column_blocks),
             by_thread=[
-                {number: self._request_rows(number, {"X"}) for number in share} for share in shares
+                {number: self.table.request_rows(number, {"X"}) for number in share}
+                for share in shares
             ],
             phases=filled_phases,
             n_parts=self._columns.n_parts,
@@ -220,18 +214,18 @@ class VerticalBlockManager(BlockManager):
         self._part_values = {}
         for part, kept in sorted(self._accepted_sums.items()):
             first_column_block = self._columns.in_block(0)[part]
-            worker = self.placed[first_column_block]
-            self._part_values[part] = self._tasks.submit(
+            worker = self.placement.placed[first_column_block]
+            self._part_values[part] = self._tasks.submit_kept(
                 reduce_part,
                 part,
                 self._n_blocks,
                 kept,
                 functions[part],
-                key=self._tasks.key("value", part, next(self._serial)),
+                name="value",
+                number=part,
                 worker=worker,
                 is_owned=self._columns.is_owned,
             )
-            self._run_futures.add(self._part_values[part])
             self._accepted_workers.add(worker)
         is_bound = self._columns.is_owned or self._tasks.is_restricted
         self._value_workers = self._accepted_workers if is_bound else set()
@@ -239,7 +233,7 @@ class VerticalBlockManager(BlockManager):
         self._submitted_sums = {}
         self._accepted_sums = {}
         self._accepted_workers = set()
-        wait_for_futures(self._client, list(self._part_values.values()), RECOMPUTE_S)
+        wait_for_futures(self._context.client, list(self._part_values.values()), RECOMPUTE_S)
 
     def has_values(self, name: str) -> bool:
         """Whether the workers still hold all results of the `reduce_parts` call with this name."""
@@ -255,7 +249,7 @@ class VerticalBlockManager(BlockManager):
     @property
     def _is_value_lost(self) -> bool:
         """Whether Dask might wait forever for a result of `reduce_parts`."""
-        return not self._value_workers.issubset(self._workers_of(party=""))
+        return not self._value_workers.issubset(self._context.workers.workers_of(party=""))
 
 
 @dataclass(frozen=True, slots=True)

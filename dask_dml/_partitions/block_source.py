@@ -191,6 +191,10 @@ class ColumnLayout:
         """Return the row-major indices of the column blocks that make up one row block."""
         return range(block * self.n_parts, (block + 1) * self.n_parts)
 
+    def in_blocks(self, blocks: Iterable[int]) -> list[int]:
+        """Like `in_block`, for several row blocks."""
+        return [number for block in blocks for number in self.in_block(block)]
+
 
 class Source(Protocol):
     """Training data that is split into blocks of rows.

@@ -44,7 +44,7 @@ FIRST_IMPORTED = (
     "dask_dml",
     "scipy.sparse",
     "dask_dml._faults.worker_plugins",
-    "dask_dml._distributed.block_manager",
+    "dask_dml._distributed.dispatcher",
 )
 
 _IMPORT_LOCK = threading.RLock()

@@ -26,7 +26,7 @@ from figures import Figure, Part
 
 from dask_dml._distributed import context
 from dask_dml._distributed import executor as execution
-from dask_dml._distributed.block_manager import _BlockData
+from dask_dml._distributed.block_table import BlockData
 from dask_dml._distributed.link import ClientLink
 from dask_dml._distributed.rpc import (
     RoundRequest,
@@ -106,12 +106,13 @@ def open_executor(workers: list[str], stack: ExitStack) -> execution.ClusterExec
         for worker, blocks in zip(workers, np.split(np.arange(N_BLOCKS), N_WORKERS), strict=True)
     }
 
-    class PlacedBlocks(execution.BlockManager):
+    class PlacedBlocks(execution.BlockTable):
         def load(self) -> None:
             for block in range(N_BLOCKS):
                 self.placed[block] = workers[block * N_WORKERS // N_BLOCKS]
-                self._data[block] = _BlockData(held=None)
+                self.data[block] = BlockData(held=None)
 
+    class PackedInputs(execution.Dispatcher):
         def pack_for_rpc(self, *_: object) -> dict[str, bytes]:
             return inputs
 
@@ -122,7 +123,8 @@ def open_executor(workers: list[str], stack: ExitStack) -> execution.ClusterExec
     )
     stand_ins = {
         "WorkerRegistry": lambda *_, **__: registry,
-        "BlockManager": PlacedBlocks,
+        "BlockTable": PlacedBlocks,
+        "Dispatcher": PackedInputs,
         "claim_cluster": lambda *_: nullcontext(),
         "straggler_limit_s": lambda *_: 600.0,
     }

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from distributed import Future
 
 from dask_dml._compat.stdlib import wait
-from dask_dml._distributed.block_manager import BlockManager
+from dask_dml._distributed.block_table import BlockTable
 from dask_dml._distributed.context import ClusterContext
 from dask_dml._distributed.fetch import Outcome, start_fetch
 from dask_dml._engine.audit.auditor import DRIVER, RerunFunction, RerunRequest
@@ -95,7 +95,7 @@ class _OpenRequest:
 class AuditTasks:
     """Has workers compute answers again, and never waits for a lost one; see `Workers`."""
 
-    def __init__(self, context: ClusterContext, blocks: BlockManager) -> None:
+    def __init__(self, context: ClusterContext, blocks: BlockTable) -> None:
         self._context = context
         self._blocks = blocks
         self._serial = itertools.count()
@@ -242,7 +242,7 @@ class AuditTasks:
     ) -> _RerunTask:
         """Start the computations on a worker, and start fetching their results."""
         context = self._context
-        sources = self._prepare_sources(computations, self._blocks.get_sharing_loader)
+        sources = self._prepare_sources(computations, self._blocks.loaders.get_sharing_loader)
         copies = _select_copies(sources)
         future = context.tasks.submit(
             function,
@@ -294,7 +294,7 @@ class AuditTasks:
         if is_on_worker or self._blocks.source.columns.is_owned:
             return ()
         try:
-            prepared = self._prepare_sources(computations, self._blocks.get_source_loader)
+            prepared = self._prepare_sources(computations, self._blocks.loaders.get_source_loader)
             sources = self._fetch_copies(prepared)
             reruns = function(computations, sources, self._n_blocks, DRIVER)
         except Exception as error:  # noqa: BLE001 - the source may be out of the driver's reach

@@ -13,7 +13,7 @@ from support.clusters import kill, wait_until, workers_of
 from support.counted_reads import N_CHUNKS, CountedRows, damage_three, list_cache_files
 
 import dask_dml as dml
-from dask_dml._distributed.block_manager import BlockManager
+from dask_dml._distributed.dispatcher import Dispatcher
 from dask_dml._distributed.executor import ClusterExecutor
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._faults.detection.failure_detector import MemoryGauge
@@ -138,20 +138,21 @@ def test_a_large_dependency_of_all_chunks_is_computed_once(rows, tmp_path):
 )
 def test_blocks_settle_again_after_one_slow_task(rows, model, slow_task, n_moves, monkeypatch):
     """The timings are made up: a block takes a second, and twenty on a worker that took it over."""
-    evaluated_by = {}
+    workers_by_run = {}  # Trees sample their rows in a run of its own, wherever they were read.
     n_taken_over = []  # for each task
-    read_results = BlockManager.read_results
+    read_results = Dispatcher.read_results
 
-    def with_timings(manager, blocks, *arguments):
-        nodes, (record,), nbytes = read_results(manager, blocks, *arguments)
+    def with_timings(dispatcher, blocks, *arguments):
+        nodes, (record,), nbytes = read_results(dispatcher, blocks, *arguments)
         worker = record.worker
+        evaluated_by = workers_by_run.setdefault(dispatcher._context.run_id, {})
         n_taken_over.append(sum(evaluated_by.get(block, worker) != worker for block in blocks))
         evaluated_by.update(dict.fromkeys(blocks, worker))
         slowdown = 3.0 if len(n_taken_over) == slow_task else 1.0
         busy_s = slowdown * len(blocks) + 19.0 * n_taken_over[-1]
         return nodes, [record._replace(busy_s=busy_s)], nbytes
 
-    monkeypatch.setattr(BlockManager, "read_results", with_timings)
+    monkeypatch.setattr(Dispatcher, "read_results", with_timings)
     rows.X = rows.X.rechunk({0: 100}, method="tasks")
     fit(model, rows)
     # Three blocks leave and return, unless their states would have to be rebuilt.

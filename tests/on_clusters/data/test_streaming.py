@@ -110,14 +110,14 @@ def test_chunks_of_several_blocks_that_fit_are_read_once(client, problem, local,
 def test_what_a_suspect_keeps_is_read_by_others(client, problem):
     source = dask_source(problem.lazy(problem.X), problem.lazy(problem.two), None, None)
     executor = ClusterExecutor(client, source)
-    blocks = executor.blocks
+    recovery = executor.dispatcher.recovery
     placed = executor.blocks.placed
     suspect, other = fetch_workers(client)
     its = [block for block, worker in placed.items() if worker == suspect]
-    assert blocks.get_blocking_worker(its, [suspect]) == suspect
-    assert blocks.get_blocking_worker(its, [other]) == ""
-    assert len(blocks.recompute(its, other, [suspect])) == 4
-    assert blocks.get_blocking_worker(its, [suspect]) == ""
+    assert recovery.get_blocking_worker(its, [suspect]) == suspect
+    assert recovery.get_blocking_worker(its, [other]) == ""
+    assert len(recovery.recompute(its, other, [suspect])) == 4
+    assert recovery.get_blocking_worker(its, [suspect]) == ""
     executor.close()
 
 

@@ -261,7 +261,7 @@ def test_few_chunks_are_shared_evenly_and_only_rows_that_move_are_copied(client,
     for block, worker in executor.blocks.placed.items():
         n_rows[worker] += executor.source.row_chunks[block]
     assert set(n_rows.values()) == {500}
-    moved = [data.held for data in executor.blocks._data.values() if data.rows == WHOLE]
+    moved = [data.held for data in executor.blocks.data.values() if data.rows == WHOLE]
     assert sum(len(part.read(["X"])["X"]) for part in client.gather(moved)) == 150
     assert who_has(client, *few) == before
     executor.close()
@@ -283,15 +283,15 @@ def test_lost_parts_of_a_chunk_are_made_again_together(client, few):
     """Its worker is suspect: the other one makes the chunk again, once."""
     executor = ClusterExecutor(client, dask_source(*few, None))
     executor.run_round(DataSummaryQuery(TargetKind.CLASSES, executor.source.feature_names))
-    blocks = executor.blocks
+    recovery = executor.dispatcher.recovery
     placed = executor.blocks.placed
     suspect = placed[8]
     other = placed[0]
     assert suspect != other
-    again = blocks.recompute([8, 9], other, [suspect])
+    again = recovery.recompute([8, 9], other, [suspect])
     assert again == set(range(8, 16))
-    assert len({blocks._data[block].held.key for block in again}) == 1
-    assert blocks.recompute([10, 11], other, [suspect]) == set()
+    assert len({executor.blocks.data[block].held.key for block in again}) == 1
+    assert recovery.recompute([10, 11], other, [suspect]) == set()
     executor.close()
 
 

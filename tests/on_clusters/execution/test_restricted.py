@@ -14,7 +14,7 @@ from support.clusters import start_cluster
 
 import dask_dml as dml
 from dask_dml._compat.distributed import fetch_workers
-from dask_dml._distributed.block_manager import BlockManager
+from dask_dml._distributed.dispatcher import Dispatcher
 from dask_dml.errors import ClusterError, IncompatibleError, NoWorkersError
 from dask_dml.linear_model import LogisticRegression, Ridge
 
@@ -68,17 +68,17 @@ def test_a_block_whose_holder_is_lost_while_it_moves_is_read_again(
     X = problem.lazy(problem.X)
     y = problem.lazy(problem.two)
     gyms = {worker.address: worker for name, worker in cluster.workers.items() if name != "web"}
-    record_round = BlockManager.record_round
+    record_round = Dispatcher.record_round
 
     def move_from_lost_worker(self, records):
         record_round(self, records)
         if len(gyms) == 2:
-            holder = self.placed[0]
+            holder = self.table.placed[0]
             client.sync(gyms.pop(holder).close)
-            (self.placed[0],) = gyms
-            self._copy(0, holder)
+            (self.table.placed[0],) = gyms
+            self.table.copy(0, holder)
 
-    monkeypatch.setattr(BlockManager, "record_round", move_from_lost_worker)
+    monkeypatch.setattr(Dispatcher, "record_round", move_from_lost_worker)
     runtime = dml.Runtime(faults=dml.FaultPolicy(wait_for_workers_s=5.0))
     with dask.annotate(resources={"train": 1}):
         fitted = descent(runtime=runtime).fit(X, y)

@@ -218,7 +218,7 @@ def test_moved_blocks_have_their_cached_values_and_leave_none_behind(mixed, monk
         executor.run_round(CallHook())
         dealt = {block: workers[block % 3].address for block in range(9)}
         monkeypatch.setattr(executor.placement, "choose_workers", lambda _: dealt)
-        executor.blocks.rebalance(avoided=())
+        executor.dispatcher.recovery.rebalance(avoided=())
         expected = [[0, 3, 6], [1, 4, 7], [2, 5, 8]]
         kept.clear()
         executor.run_round(CallHook())

@@ -20,7 +20,7 @@ from distributed import Event as ClusterEvent
 from support.clusters import DEADLINE_S, kill, workers_of
 
 import dask_dml as dml
-from dask_dml._distributed.block_manager import join_graphs
+from dask_dml._distributed.chunk_loaders import join_graphs
 
 IN_PROCESS = {
     "n_workers": 1,
@@ -176,7 +176,7 @@ def test_later_rounds_do_not_wait_for_a_copy_that_hangs(
     client, problem, descent, local, same_bits, monkeypatch
 ):
     """The first read of block 0 lasts until a second begins, which hangs until the fit's end."""
-    monkeypatch.setattr("dask_dml._distributed.block_manager.RECOMPUTE_S", 0.1)
+    monkeypatch.setattr("dask_dml._distributed.block_table.RECOMPUTE_S", 0.1)
 
     def stuck(block, block_info=None):
         if block_info[0]["chunk-location"][0] == 0:

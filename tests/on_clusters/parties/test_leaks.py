@@ -813,7 +813,7 @@ def test_a_step_of_a_study_sends_its_bins_only_to_the_client(watched, federation
 @pytest.mark.exhaustive
 @parametrize("federation", ["horizontal"])
 def test_histograms_that_pass_through_workers_are_noticed(watched, federation, monkeypatch):
-    monkeypatch.setattr("dask_dml._distributed.block_manager.call_in_envelope", operator.call)
+    monkeypatch.setattr("dask_dml._distributed.dispatcher.call_in_envelope", operator.call)
     monkeypatch.setattr(
         "dask_dml._distributed.round.start_fetch", lambda *given: start_fetch(*given[:3])
     )
