@@ -2,10 +2,37 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import cache
+
+import dask.array as da
+
 from dask_dml._compat.versions import internals_of
 
 with internals_of("dask"):
     from dask.array.slicing import replace_ellipsis
 
 
-__all__ = ["replace_ellipsis"]
+__all__ = ["keep_when_persisting", "replace_ellipsis"]
+
+
+@cache
+def keep_when_persisting(*names: str) -> None:
+    """Have ``persist``, whose result Dask builds anew, keep these attributes of an array.
+
+    Arrays without them are not affected.
+    """
+    postpersist = da.Array.__dask_postpersist__
+
+    def postpersist_keeping(self: da.Array) -> tuple[Callable[..., da.Array], object]:
+        rebuild, arguments = postpersist(self)
+        kept = {name: vars(self)[name] for name in names if name in vars(self)}
+
+        def restore(*given: object, **options: object) -> da.Array:
+            array: da.Array = rebuild(*given, **options)
+            vars(array).update(kept)
+            return array
+
+        return restore if kept else rebuild, arguments
+
+    da.Array.__dask_postpersist__ = postpersist_keeping  # type: ignore[method-assign]

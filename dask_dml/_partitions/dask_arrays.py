@@ -21,6 +21,7 @@ from dask.utils import funcname
 from numpy.typing import DTypeLike, NDArray
 from scipy.sparse import hstack, vstack
 
+from dask_dml._compat.dask_arrays import keep_when_persisting
 from dask_dml._faults.scope import using_cluster
 from dask_dml._numerics.matrix.categorical import CodedMatrix, codes_of
 from dask_dml._numerics.matrix.operations import stack_rows
@@ -32,6 +33,7 @@ from dask_dml.errors import DataError, IncompatibleError
 # If the chunks of an on-disk array are smaller than this, one task reads several of them, because
 # each task has an overhead of about a millisecond.
 _PIECE_BYTES = 2_000_000
+_ORIGIN = ("columns", "dataset")  # the attributes of `with_origin`
 # An empty layer that marks the graph of a `PartyArray`, and so of every array derived from it.
 PARTY_MARK = "dml-federated"
 
@@ -328,6 +330,7 @@ def with_origin(array: da.Array, columns: Any, dataset: object) -> da.Array:
     A pipeline hands its next step nothing but this array, and that step needs the names of the
     features and the dataset's target. Assigning to the array's values changes neither.
     """
+    keep_when_persisting(*_ORIGIN)
     plain = da.Array(array.dask, array.name, array.chunks, meta=array._meta)
     if any(isinstance(name, str) for name in columns[:1]):
         vars(plain)["columns"] = columns
@@ -343,7 +346,7 @@ def get_origin(array: da.Array) -> tuple[Any, Any]:
 
 def has_origin(values: object) -> bool:
     """Whether `with_origin` has given the values names or a dataset."""
-    return type(values) is da.Array and not vars(values).keys().isdisjoint(("columns", "dataset"))
+    return type(values) is da.Array and not vars(values).keys().isdisjoint(_ORIGIN)
 
 
 def known_lengths(rows: object) -> tuple[int, ...] | None:

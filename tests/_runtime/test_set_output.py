@@ -267,3 +267,12 @@ def test_a_scaled_frame_that_was_changed_forgets_its_lengths():
     chosen = scaled[scaled["c"] > -1]
     found = LinearRegression().fit(chosen, ROWS["a"][kept].to_numpy())
     np.testing.assert_allclose(found.predict(chosen).compute(), ROWS["a"][kept], atol=1e-6)
+
+
+def test_persisted_features_of_a_dataset_keep_its_target_and_names(tmp_path):
+    scaled = preprocessing.StandardScaler().fit_transform(put_into("dataset", tmp_path))
+    persisted = scaled.persist()
+    assert type(persisted) is da.Array
+    model = LinearRegression().fit(persisted)
+    assert model.feature_names_in_.tolist() == [*ROWS]
+    np.testing.assert_allclose(model.coef_, LinearRegression().fit(scaled).coef_)
