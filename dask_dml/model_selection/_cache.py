@@ -60,7 +60,8 @@ def _cache_collections(inputs: list[Any], cleanup: ExitStack) -> list[Any]:
     """Replace the lazy inputs with cached ones. ``cleanup`` ends the cache."""
     warn_of_order(*inputs)
     opened = enumerate(map(open_if_lazy, inputs))
-    lazy = {position: each for position, each in opened if each.is_lazy}
+    # A further dataset stays one, to keep its target and weights.
+    lazy = {position: each for position, each in opened if each.is_lazy and each.dataset is None}
     # A grid is an array of one input's Delayed chunks or partitions.
     grids = {position: each.parts_to_cache for position, each in lazy.items()}
     cached_parts = _cache_parts([grid.ravel() for grid in grids.values()], cleanup)
