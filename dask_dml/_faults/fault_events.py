@@ -24,6 +24,7 @@ STEPS_TOPIC = "dml-steps"
 
 FAULTY = "worker-faulty"
 NOT_DETERMINISTIC = "not-deterministic"
+NOT_FINITE = "answers-not-finite"
 TOO_FAR = "steps-too-far"
 TOO_LATE = "changes-too-late"
 PARAMETERS_LOST = "parameters-lost"
@@ -62,6 +63,7 @@ KINDS = {
     "driver-lost": "the worker that hosted the driver was lost, and another one took over",
     "checkpoint-resumed": "the fit resumed from a checkpoint",
     FAULTY: "an audit has shown that a worker miscalculates: it gets no more blocks",
+    NOT_FINITE: "a fit ended on NaN or infinity from a worker that no other could check",
     NOT_DETERMINISTIC: "workers cannot reproduce an answer, so audits were stopped",
 }
 
@@ -73,6 +75,7 @@ WARNING_KINDS = frozenset(
         "worker-lost", "worker-suspected", "worker-evicted", "worker-draining",
         "workers-awaited", "workers-paused", "owner-awaited", "connection-closed", "monitor-failed",
         "driver-lost", "worker-out-of-memory", "python-differs", FAULTY, NOT_DETERMINISTIC,
+        NOT_FINITE,
     }
 )  # fmt: skip
 

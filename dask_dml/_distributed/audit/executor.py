@@ -24,7 +24,13 @@ from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.flatten import has_nan
 from dask_dml._engine.miscalculation import MiscalculationError
 from dask_dml._engine.query import A, Query, Step, list_needed_blocks
-from dask_dml._faults.fault_events import FAULTY, NOT_DETERMINISTIC, FaultEvent, make_fault_event
+from dask_dml._faults.fault_events import (
+    FAULTY,
+    NOT_DETERMINISTIC,
+    NOT_FINITE,
+    FaultEvent,
+    make_fault_event,
+)
 from dask_dml.errors import ClusterError, DaskDMLError
 
 
@@ -53,6 +59,7 @@ class AuditedExecutor(Executor):
         self._n_answers = 0
         self._is_deterministic = True
         self._is_asynchronous = False
+        self._nan_sources: set[str] = set()  # where the NaN in the latest totals first came from
         self._failure: MiscalculationError | None = None
 
     def run_round(self, query: Query[A], round: int = -1) -> RoundResult[A]:
@@ -78,6 +85,11 @@ class AuditedExecutor(Executor):
         entries = self._make_entries(query, round, result.total.receipts)
         is_plausible = _is_plausible(result.total, query, round)
         self._audit(self._schedule.select_due(kind, request, entries, is_plausible))
+        if is_plausible:
+            self._nan_sources = set()
+        elif not self._nan_sources:
+            not_finite = {entry.receipt.worker for entry in entries if not entry.receipt.is_finite}
+            self._nan_sources = not_finite if not_finite < result.busy_s.keys() else set()
         return replace(result, total=query.finish(result.total.answer))
 
     def follow(self, query: Query[A], poll: Callable[[], None]) -> RoundResult[A]:
@@ -92,6 +104,13 @@ class AuditedExecutor(Executor):
         self._raise_earlier_failure()
         if self._share and self._is_deterministic:
             self._audit(self._take_waiting())
+        for worker in sorted(self._nan_sources & self._auditor.unaudited):
+            self._context.log.report(
+                NOT_FINITE,
+                worker,
+                evidence="its answers were NaN or infinite, unlike those of other workers",
+                action="no other worker could check them: check its memory and its data",
+            )
         _, faults = self.inner.finish_run()
         return self._describe(), faults
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from contextlib import ExitStack
+from dataclasses import replace
 from unittest.mock import patch
 from urllib.request import urlopen
 
@@ -612,13 +613,31 @@ def test_a_party_audits_its_own_workers(start, audited, tmp_path):
 
 
 @slow
+def test_a_nan_from_a_partys_only_worker_names_it(start, tmp_path, caplog):
+    def spoil(answer):
+        return replace(answer, gradient=np.nan * answer.gradient)
+
+    client = start("shop-0", "bank-0")
+    data = Federation(tmp_path, "horizontal", {"bank": "dense", "shop": "dense"}).open("label")
+    faulty = address(client, "bank-0")
+    with (
+        miscalculating(client, faulty, spoil, after_round=0) as callbacks,
+        dml.supervise() as scope,
+        pytest.raises(FitError),
+    ):
+        LogisticRegression(solver="lbfgs", callbacks=callbacks).fit(data)
+    assert scope.faults.query("kind == 'answers-not-finite'")["worker"].tolist() == [faulty]
+    assert faulty in caplog.text
+
+
+@slow
 def test_a_site_of_a_study_stops_and_names_its_faulty_worker(start, tmp_path):
     client = start(*(f"{site}-0" for site in SITES), f"{SITES[0]}-1", f"{SITES[0]}-2")
 
     def main(ds):
         is_on_cluster = get_site().exit.party == SITES[0]
         runtime = dml.Runtime(client if is_on_cluster else "local", faults=EVERY_ANSWER)
-        return LogisticRegression(runtime=runtime).fit(ds)
+        return LogisticRegression(runtime=runtime).fit(ds.select(["age"]))
 
     def spoil(answer):
         return answer if isinstance(answer, DataSummary) else Corruption(1.0, 0)(answer)
