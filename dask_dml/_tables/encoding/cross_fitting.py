@@ -107,8 +107,8 @@ def cross_fit(
 
     If any folds are `AtRandom`, the table needs a further column, from `add_random_groups`.
     """
-    all_folds = list(dict.fromkeys(means.folds for means in target_means))
-    read_folds = partial(_read_folds, all_folds, columns, sorted(summary.checksums))
+    read_folds = partial(_read_folds, columns, sorted(summary.checksums))
+    readers = {means.folds: partial(read_folds, means.folds) for means in target_means}
 
     by_table = {means.features[0]: means for means in target_means}
     encoders = []
@@ -117,28 +117,25 @@ def cross_fit(
             table = by_table[encoder.table.name].tabulate(folds=range(N_FOLDS))
             encoder = replace(encoder, table=table)
         encoders.append(encoder)
-    fold_columns = {name: str(means.folds) for name, means in by_table.items()}
-    return replace(fitted, encoders=encoders, fold_columns=fold_columns, read_folds=read_folds)
+    fold_columns = {name: readers[means.folds] for name, means in by_table.items()}
+    return replace(fitted, encoders=encoders, fold_columns=fold_columns)
 
 
 def _read_folds(
-    all_folds: Sequence[Folds],
     columns: pd.Index[Any],
     checksums: Sequence[tuple[int, int]],
+    folds: Folds,
     part: pd.DataFrame,
-) -> tuple[dict[str, NDArray[np.int64]], dict[str, FactorizedColumn]]:
-    """Return each row's fold for each of ``all_folds``, and the columns that were factorized.
+    factorized: dict[str, FactorizedColumn],
+) -> NDArray[np.int64]:
+    """Return each row's fold, and leave the columns that this took in ``factorized``.
 
     ``checksums`` has a pair for each partition as it was first read: of its categories, and of all
     its values. Raises DataError if only the first of a pair still matches.
     """
-    assigned = {}
-    if AtRandom() in all_folds:
-        assigned[str(AtRandom())] = part[GROUP_COLUMN].to_numpy() % N_FOLDS
-    by_row = [folds for folds in all_folds if not isinstance(folds, AtRandom)]
-    if not by_row:
-        return assigned, {}
-    reader = FrameReader(part[columns])  # The summary has not seen any further columns.
+    if isinstance(folds, AtRandom):
+        return part[GROUP_COLUMN].to_numpy() % N_FOLDS
+    reader = FrameReader(part[columns], factorized)  # The summary has not seen any further columns.
     hashes = reader.hash_rows()
     # The partition may hold other rows than it did, as after random sampling, which does no harm.
     # But if the same rows have other values now, they would land in other folds.
@@ -152,8 +149,7 @@ def _read_folds(
             "or times, so its target means would leak the target: seed any random columns, or "
             "persist X or write it to files before fitting"
         )
-    assigned |= {str(folds): folds.assign(reader, hashes.of_values) for folds in by_row}
-    return assigned, reader.release_all()
+    return folds.assign(reader, hashes.of_values)
 
 
 def with_random_groups(frame: dd.DataFrame, y: object, lengths: tuple[int, ...]) -> dd.DataFrame:

@@ -682,10 +682,8 @@ CrossFitted: TypeAlias = HighCardinalityEncoder | WordMeansEncoder
 # A callback that is called after each column is encoded. It receives the encoder, the raw values,
 # and a mask of the rows whose value was missing, unparsable or an unknown category.
 Inspector: TypeAlias = Callable[[Encoder, Column, RowMask], None]
-# This gives a training partition's columns of folds, and those that it has factorized on the way.
-FoldReader: TypeAlias = (
-    "Callable[[pd.DataFrame], tuple[dict[str, NDArray[np.int64]], dict[str, FactorizedColumn]]]"
-)
+# This gives the fold of each row of a training partition. It shares the factorized columns.
+FoldReader: TypeAlias = "Callable[[pd.DataFrame, dict[str, FactorizedColumn]], NDArray[np.int64]]"
 
 
 @dataclass(frozen=True, eq=False)
@@ -779,15 +777,14 @@ class TableEncoder:
     """Encodes a whole table by applying encoders to its columns.
 
     ``dtype`` is the dtype of the numeric features. ``pairs`` lists the interactions between two
-    columns, whose features come last. While the training rows are encoded, ``fold_columns`` names
-    the folds of each table of target means, by its first feature, and ``read_folds`` computes them.
+    columns, whose features come last. While the training rows are encoded, ``fold_columns`` reads
+    the folds for each table of target means, by its first feature. Otherwise it is empty.
     """
 
     encoders: Sequence[Encoder]
     dtype: DTypeLike = np.float32
     pairs: Sequence[Pair] = ()
-    fold_columns: Mapping[str, str] = field(default_factory=dict)
-    read_folds: FoldReader | None = None
+    fold_columns: Mapping[str, FoldReader] = field(default_factory=dict)
 
     def __getstate__(self) -> dict[str, Any]:
         # The cached properties are left out, since skops rejects their pandas objects.
@@ -860,7 +857,7 @@ class TableEncoder:
         a required column is missing.
         """
         columns: Mapping[str, Column]
-        folds: dict[str, NDArray[np.int64]] = {}
+        folds: dict[FoldReader, NDArray[np.int64]] = {}
         factorized: dict[str, FactorizedColumn] = {}
         if isinstance(table, Mapping):
             self.check_columns(table)
@@ -869,8 +866,7 @@ class TableEncoder:
         else:
             columns = self._read_columns(table)
             n_rows = len(table)
-            if self.read_folds is not None:
-                folds, factorized = self.read_folds(table)
+            folds = {read: read(table, factorized) for read in set(self.fold_columns.values())}
 
         def read_categories(name: str) -> Categories:
             values = columns[name]

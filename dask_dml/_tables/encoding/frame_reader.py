@@ -49,13 +49,16 @@ class FrameReader:
     """Reads the columns of a frame, which are addressed by position.
 
     ``types`` and ``kinds`` hold each column's `type_of` and `kind_of`. Columns of NumPy numbers
-    are read many at a time, without making a Series of each.
+    are read many at a time, without making a Series of each. Columns that are read as categories
+    are kept in ``factorized``, by name, so that others need not factorize them again.
     """
 
-    def __init__(self, frame: pd.DataFrame) -> None:
+    def __init__(
+        self, frame: pd.DataFrame, factorized: dict[str, FactorizedColumn] | None = None
+    ) -> None:
         self._frame = frame
         self._series: dict[int, pd.Series[Any]] = {}
-        self._categories: dict[int, FactorizedColumn] = {}
+        self._factorized = {} if factorized is None else factorized
         self.names = tuple(map(str, frame.columns.tolist()))
 
         # NumPy's numeric dtypes tell the type by themselves. Other columns have to be inspected.
@@ -84,17 +87,14 @@ class FrameReader:
 
     def read_categories(self, j: int) -> FactorizedColumn:
         """Read a column of any kind as categories."""
-        if j not in self._categories:
-            self._categories[j] = FactorizedColumn.of(self.read_series(j))
-        return self._categories[j]
-
-    def release_all(self) -> dict[str, FactorizedColumn]:
-        """Hand over the categories that have been read, by the names of their columns."""
-        return {self.names[j]: self._categories.pop(j) for j in list(self._categories)}
+        name = self.names[j]
+        if name not in self._factorized:
+            self._factorized[name] = FactorizedColumn.of(self.read_series(j))
+        return self._factorized[name]
 
     def release(self, j: int) -> None:
         """Free the memory of a column's categories."""
-        del self._categories[j]
+        del self._factorized[self.names[j]]
 
     def read_numbers(self) -> Iterator[tuple[NDArray[np.intp], Array]]:
         """Yield the numeric columns in tiles, of which there is at least one.

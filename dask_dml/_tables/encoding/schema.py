@@ -551,7 +551,7 @@ def encode_partitions(
     from dask_dml._compat.dask import map_with_position
 
     encoder.check_columns(table.columns)
-    if encoder.read_folds is None:  # Folds depend on the unused columns too.
+    if not encoder.fold_columns:  # Folds depend on the unused columns too.
         table = table[[name for name in table.columns if str(name) in encoder.columns]]
     encode = partial(_encode_partition, encoder)
     if check is not None and check.raises:
