@@ -1,4 +1,4 @@
-"""The table of metrics. To add one, see "Adding a metric" in `docs/background/architecture.md`."""
+"""The table of metrics. To add one, see "Adding a metric" in `docs/background/extending.md`."""
 
 from __future__ import annotations
 

@@ -86,8 +86,10 @@ def test_the_api_reference_lists_every_public_name():
     assert set(public_names(dask_dml)) - listed == set()
 
 
-@pytest.mark.slow(ci_cases=2)
-@pytest.mark.parametrize("page", ["CONTRIBUTING.md", "docs/background/architecture.md"])
+@pytest.mark.slow(ci_cases=3)
+@pytest.mark.parametrize(
+    "page", ["CONTRIBUTING.md", "docs/background/architecture.md", "docs/background/extending.md"]
+)
 def test_the_files_and_names_that_a_page_for_developers_mentions_exist(page):
     text = (ROOT / page).read_text("utf-8")
     files = [*(ROOT / "dask_dml").rglob("*.py*"), *(ROOT / "tests").rglob("*.py")]

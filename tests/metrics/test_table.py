@@ -201,7 +201,7 @@ def test_parties_predict_each_row_once(tmp_path, monkeypatch):
 
 @pytest.mark.slow
 def test_the_recipe_for_a_new_metric_opens_every_route(tmp_path, monkeypatch):
-    page = (Path(__file__).parents[2] / "docs/background/architecture.md").read_text("utf-8")
+    page = (Path(__file__).parents[2] / "docs/background/extending.md").read_text("utf-8")
     monkeypatch.setitem(METRICS, "wape", None)  # so that the entry is removed afterwards
     exec(re.search(r"## Adding a metric.*?```python\n(.*?)```", page, re.DOTALL)[1], {})
 
