@@ -30,7 +30,7 @@ from dask_dml._partitions.column_sums import ColumnSum
 from dask_dml._partitions.compute import compute
 from dask_dml._partitions.conversion import check_finite, unwrap_if_array
 from dask_dml._partitions.coordinates import read_coordinates
-from dask_dml._partitions.dask_arrays import refuse_extra_dimensions
+from dask_dml._partitions.dask_arrays import RowArray, refuse_extra_dimensions
 from dask_dml._partitions.dask_frames import as_predictions
 from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
@@ -133,7 +133,7 @@ class _NaiveBayes(Estimator):
         """Set the remaining fitted attributes from the per-class sums; ``dtype`` is X's dtype."""
         raise NotImplementedError
 
-    def _result_dtype(self, X: Any) -> np.dtype[Any]:
+    def _result_dtype(self, X: object) -> np.dtype[Any]:
         """Return the dtype of the probabilities predicted for X."""
         return np.dtype(np.float64)
 
@@ -160,10 +160,10 @@ class _NaiveBayes(Estimator):
     def _map(
         self,
         transform: Callable[[Array], NDArray[np.generic]],
-        X: Any,
+        X: object,
         dtype: DTypeLike,
         width: int = 0,
-    ) -> Any:
+    ) -> RowArray:
         """Compute log P(x, y) for each block of X, and apply ``transform`` to the result.
 
         ``transform`` receives an array of shape (n_samples, n_classes). ``dtype`` and ``width`` are
@@ -173,7 +173,7 @@ class _NaiveBayes(Estimator):
         finish = partial(_convert_sums, log_likelihoods.finish, transform, dtype)
         return self._map_rows(replace(log_likelihoods, finish=finish), X, dtype, width)
 
-    def _map_by_class(self, transform: Callable[[Array], Array], X: Any) -> Any:
+    def _map_by_class(self, transform: Callable[[Array], Array], X: object) -> RowArray:
         """Like `_map`, for a result that has a column for each class."""
         check_is_fitted(self)
         return self._map(transform, X, self._result_dtype(X), len(self.classes_))
@@ -284,7 +284,7 @@ class GaussianNB(_NaiveBayes, naive_bayes.GaussianNB):
         for name in self._fitted:
             setattr(self, f"{name}_", getattr(self, f"{name}_").astype(dtype))
 
-    def _result_dtype(self, X: Any) -> np.dtype[Any]:
+    def _result_dtype(self, X: object) -> np.dtype[Any]:
         return np.result_type(self._get_input_dtype(X), self.theta_.dtype)
 
     def _make_log_likelihood(self) -> ColumnSum:

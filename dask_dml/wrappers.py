@@ -247,7 +247,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
     def __sklearn_tags__(self) -> Any:
         return super().__sklearn_tags__() if self.estimator is None else get_tags(self.estimator)
 
-    def _block_names(self, X: Any) -> list[str] | None:
+    def _block_names(self, X: object) -> list[str] | None:
         """Return the feature names if X is a dataset and the estimator was fitted with names."""
         receivers = [self._model, *get_wrapped(self._model)]
         has_names = any(hasattr(receiver, "feature_names_in_") for receiver in receivers)
@@ -255,14 +255,14 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
             return list(stored.feature_names)
         return _dataset_names(X) if has_names else None
 
-    def _read_like_training(self, X: Any) -> Any:
+    def _read_like_training(self, X: object) -> Any:
         """Encode raw rows for an estimator of another package that was fitted on a store."""
         X = read_like_training(self, X)
         if isinstance(X, NamedBlock) and get_raw_columns(self) is not None:
             return as_standard(X.plain, self._block_names(X))
         return X
 
-    def _map(self, method: str, X: Any) -> Any:
+    def _map(self, method: str, X: object) -> Any:
         """Apply a method of the estimator to all blocks."""
         model = self._model
         check_can_predict(model)
@@ -424,7 +424,9 @@ class Incremental(FitsNearWorkers, ParallelPostFit):
         remember_coordinates(self, self._coordinates or read_coordinates(X))
         return self
 
-    def _learn(self, model: BaseEstimator, X: Any, y: Any, options: Mapping[str, Any]) -> None:
+    def _learn(
+        self, model: BaseEstimator, X: object, y: object, options: Mapping[str, Any]
+    ) -> None:
         """Set `estimator_` to the result of training ``model`` for one pass."""
         _require_partial_fit(model)
         if self.scoring is not None:
@@ -435,20 +437,21 @@ class Incremental(FitsNearWorkers, ParallelPostFit):
         takes_classes = "classes" in signature(model.partial_fit).parameters
         needs_classes = takes_classes and not ("classes" in options or hasattr(model, "classes_"))
 
-        if not rows.is_lazy:
+        if not rows.container.is_lazy:
             X, y, weight = to_memory(rows.X, rows.y, rows.sample_weight)
             if needs_classes and y is not None:
                 options["classes"] = np.unique(np.asarray(y))
             block = Block(0, X, y, weight)
-            self.estimator_ = _fit_block(
+            self.estimator_: BaseEstimator = _fit_block(
                 deepcopy(model), block, options=options, has_target=y is not None
             )
             return
 
         sample_shape = ()
-        if rows.X.ndim > 2:  # Images travel as flat rows.
-            sample_shape = rows.X.shape[1:]
-            rows = replace(rows, X=flatten_samples(rows.X))
+        samples = rows.container.collection
+        if samples.ndim > 2:  # Images travel as flat rows.
+            sample_shape = samples.shape[1:]
+            rows = replace(rows, X=flatten_samples(samples))
         source, classes = self._open_source(rows, needs_classes)
         if needs_classes:
             options["classes"] = classes
@@ -526,17 +529,17 @@ def _are_files(X: object) -> bool:
     return isinstance(X, str | os.PathLike) and are_table_files(X)
 
 
-def _open_rows(X: Any, y: Any = None, sample_weight: Any = None) -> Rows:
+def _open_rows(X: object, y: object = None, sample_weight: object = None) -> Rows:
     """Open any supported input; a dataset is unpacked into X, target and sample weights."""
     rows = open_rows(X, y, sample_weight, reads_files=_are_files(X))
     return rows.collections("a wrapped estimator")
 
 
-def _open_if_dataset(X: Any) -> BaseDataset | None:
+def _open_if_dataset(X: object) -> BaseDataset | None:
     return None if _are_files(X) else open_rows(X).dataset
 
 
-def _dataset_names(X: Any) -> list[str] | None:
+def _dataset_names(X: object) -> list[str] | None:
     """Return the feature names if X is a dataset, and otherwise None."""
     return container_of(_open_if_dataset(X)).names
 

@@ -59,6 +59,7 @@ from dask_dml._partitions.dask_arrays import (
     with_whole_samples,
 )
 from dask_dml._partitions.dask_frames import (
+    DaskCollection,
     EncodedRows,
     check_partition_sizes,
     delayed_partitions,
@@ -94,11 +95,13 @@ from dask_dml.errors import DataError, IncompatibleError
 if TYPE_CHECKING:
     import dask.dataframe as dd
 
-Values = TypeVar("Values")
+Values_co = TypeVar("Values_co", covariant=True)
 DatasetT = TypeVar("DatasetT", bound=BaseDataset)
 Total = TypeVar("Total")
-Container: TypeAlias = "InMemory[Any] | Lazy[Any]"
+Container: TypeAlias = "InMemory[object] | Lazy[object]"
+Validated: TypeAlias = tuple[BlockMatrix, NDArray[Any]]  # features and their target
 FloatType: TypeAlias = np.dtype[np.floating[Any]]
+BlockFunction: TypeAlias = Callable[[BlockMatrix], BlockMatrix]
 Table: TypeAlias = "LocalTable | LazyTable"
 
 FLOATS = (np.float64, np.float32)
@@ -172,7 +175,7 @@ class RowFunction:
     - ``place``: says where parties compute. If it is None, their data is refused.
     """
 
-    apply: Callable[[Any], Any]
+    apply: BlockFunction
     dtype: DTypeLike
     row_shape: tuple[int, ...]
     estimator: object
@@ -191,7 +194,7 @@ class RowFunction:
         if isinstance(self.apply, ColumnSum):
             return self.apply.map(X, self.dtype, self.row_shape)
         whole = with_whole_samples(X)
-        return cast(da.Array, map_row_blocks(self.apply, whole, self.dtype, self.row_shape))
+        return map_row_blocks(self.apply, whole, self.dtype, self.row_shape)
 
     def map_frame(self, X: dd.DataFrame | EncodedRows) -> da.Array:
         """Apply the function lazily to each partition, so that the result keeps their index."""
@@ -210,15 +213,15 @@ def _number_columns(row_shape: tuple[int, ...]) -> pd.RangeIndex | None:
     return pd.RangeIndex(row_shape[0]) if row_shape else None
 
 
-class _Container(Generic[Values]):
+class _Container(Generic[Values_co]):
     """Features, targets or results, with what is known about them before any is read."""
 
     dataset: BaseDataset | None = None  # the values, if they are a dataset or a view of some
     origin: BaseDataset | None = None  # also the dataset that a transformer has computed them from
     parties: Parties | None = None  # on whose workers the values must stay
-    has_party_rows = False  # whether these parties hold different rows
+    pinned_rows: JoinedRows | None = None  # the dataset, if these parties hold different rows
 
-    def __init__(self, values: Values) -> None:
+    def __init__(self, values: Values_co) -> None:
         self.values = values
 
     @property
@@ -227,7 +230,7 @@ class _Container(Generic[Values]):
         return None
 
     @property
-    def collection(self) -> Any:
+    def collection(self) -> object:
         """The values themselves, or the Dask array of a dataset."""
         return self.values
 
@@ -240,6 +243,12 @@ class _Container(Generic[Values]):
     def is_joined(self) -> bool:
         """Whether the rows come from joined stores, whose rules for selections need row indices."""
         return isinstance(self.dataset, JoinedDataset) or is_federated(self.values)
+
+    @property
+    def pinned(self) -> JoinedDataset | None:
+        """The dataset if it must stay with its `parties`, and otherwise None."""
+        dataset = self.dataset
+        return dataset if isinstance(dataset, JoinedDataset) and self.parties else None
 
     def record_ownership(self, run_id: str) -> Ownership | None:
         """Say which party holds which columns, or return None if the rows are whole."""
@@ -259,7 +268,7 @@ class _Container(Generic[Values]):
                 "parties hold whole rows"
             )
 
-    def share_reads(self) -> Values:
+    def share_reads(self) -> Values_co:
         """Return the values in a form from which several results need only one read."""
         return self.values
 
@@ -272,7 +281,7 @@ def _as_float_type(dtype: DTypeLike) -> FloatType:
     return np.dtype(np.float32 if dtype == np.float32 else np.float64)
 
 
-class InMemory(_Container[Values]):
+class InMemory(_Container[Values_co]):
     """Values in this process, which count as a single block."""
 
     is_lazy: Literal[False] = False
@@ -293,11 +302,11 @@ class InMemory(_Container[Values]):
         block: BlockMatrix = X
         return block
 
-    def check_features(self, check: Callable[[Any], tuple[Any, Any]]) -> tuple[Any, Any]:
+    def check_features(self, check: Callable[[object], Validated]) -> Validated:
         """Return the features and the target, which ``check(features)`` validates together."""
         return check(read_local_features(self.values))
 
-    def map(self, function: RowFunction) -> Any:
+    def map(self, function: RowFunction) -> BlockMatrix:
         X = self.features(function.estimator)
         function.check_width(X.shape[1])
         return function.apply(X)
@@ -309,7 +318,7 @@ class InMemory(_Container[Values]):
         array: da.Array = da.from_array(self.features(), chunks=-1, asarray=False)
         return array
 
-    def load(self) -> Any:
+    def load(self) -> object:
         return widen_and_fill(self.values)
 
 
@@ -362,20 +371,24 @@ class LocalCodes(InMemory[NamedBlock]):
     def features(self, estimator: object = None) -> BlockMatrix:
         return self.values.plain
 
-    def check_features(self, check: Callable[[Any], tuple[Any, Any]]) -> tuple[Any, Any]:
+    def check_features(self, check: Callable[[object], Validated]) -> Validated:
         # With a placeholder of the same length, the numbers of rows in X and y are still compared.
         _, target = check(np.empty((len(self.values), 1)))
         return self.values.plain, target
 
 
-class Lazy(_Container[Values]):
+class Lazy(_Container[Values_co]):
     """Values that are computed block by block when they are needed."""
 
     is_lazy: Literal[True] = True
 
-    def __init__(self, values: Values) -> None:
+    def __init__(self, values: Values_co) -> None:
         super().__init__(values)
         self.origin = get_dataset(values)
+
+    @property
+    def collection(self) -> DaskCollection:
+        return cast(DaskCollection, self.values)
 
     @property
     def dtype(self) -> FloatType:
@@ -407,7 +420,7 @@ class Lazy(_Container[Values]):
         refuse_extra_dimensions(self.values)
         return with_whole_samples(self.features())
 
-    def load(self) -> Any:
+    def load(self) -> object:
         """Return the values as a pandas, NumPy or SciPy object."""
         return self.join(*compute_tasks([self.parts.tolist()], is_local=False))
 
@@ -417,7 +430,7 @@ class Lazy(_Container[Values]):
         self.require_poolable("this function")
         return to_parts(self.collection)
 
-    def join(self, blocks: list[object]) -> Any:
+    def join(self, blocks: list[object]) -> object:
         """Put the computed `parts` together, as `load` returns them."""
         return join_blocks(blocks)
 
@@ -425,9 +438,9 @@ class Lazy(_Container[Values]):
     def parts_to_cache(self) -> NDArray[np.object_]:
         """The `parts` in the form that takes least memory, which `from_cached` accepts."""
         # Filled copies of persisted chunks would count their memory twice.
-        return to_parts(undo_filling(self.collection))
+        return to_parts(undo_filling(cast(da.Array, self.collection)))
 
-    def from_cached(self, parts: NDArray[np.object_]) -> Any:
+    def from_cached(self, parts: NDArray[np.object_]) -> DaskCollection:
         """Return a Dask collection like this one, made of copies of its `parts_to_cache`."""
         like = self.collection
         array = join_chunks(parts.ravel().tolist(), fill_masked, like.chunks, like._meta)
@@ -466,8 +479,9 @@ class LazyTable(Lazy["dd.DataFrame"]):
         return function.map_frame(self.values) if fits_in_frame else super().map(function)
 
     @cached_property
-    def _frozen(self) -> Any:
-        return freeze_frames(self.values)[0]
+    def _frozen(self) -> dd.DataFrame:
+        frozen: dd.DataFrame = freeze_frames(self.values)[0]
+        return frozen
 
     @property
     def parts(self) -> NDArray[np.object_]:
@@ -476,22 +490,24 @@ class LazyTable(Lazy["dd.DataFrame"]):
 
     parts_to_cache = parts
 
-    def join(self, blocks: list[object]) -> Any:
+    def join(self, blocks: list[object]) -> object:
         from dask.dataframe.dispatch import concat
 
         return concat(blocks)  # unlike pandas.concat, this merges the categories
 
-    def from_cached(self, parts: NDArray[np.object_]) -> Any:
+    def from_cached(self, parts: NDArray[np.object_]) -> dd.DataFrame:
         from dask_dml._compat.dask import join_partitions
 
         loaded = [delayed(unchanged)(part) for part in parts]
-        return join_partitions(loaded, self._frozen._meta, self._frozen.divisions)
+        frame: dd.DataFrame = join_partitions(loaded, self._frozen._meta, self._frozen.divisions)
+        return frame
 
-    def share_reads(self) -> Any:
+    def share_reads(self) -> dd.DataFrame:
         from dask_dml._compat.dask import join_partitions
 
         # `to_delayed` optimizes the graph, and Dask cannot rewrite what is behind a Delayed.
-        return join_partitions(self.values.to_delayed(), self.values._meta)
+        frame: dd.DataFrame = join_partitions(self.values.to_delayed(), self.values._meta)
+        return frame
 
     def list_partitions(self) -> list[Delayed]:
         """Return the partitions as Delayed objects, which compute only the frame's columns."""
@@ -586,7 +602,7 @@ class Stored(Lazy[DatasetT]):
         names = self.values.feature_names
         return None if names == default_names(len(names)) else list(names)
 
-    def join(self, blocks: list[object]) -> Any:
+    def join(self, blocks: list[object]) -> object:
         return as_standard(join_blocks(blocks), self.names)
 
     def to_arrays(self, **columns: object) -> dict[str, da.Array]:
@@ -607,7 +623,7 @@ class PartyRows(Stored[JoinedRows]):
 
     def __init__(self, values: JoinedRows) -> None:
         super().__init__(values)
-        self.has_party_rows = self.parties is not None
+        self.pinned_rows = None if self.parties is None else values
 
     def map(self, function: RowFunction) -> da.Array:
         """Map at the parties. New features stay there, for the next step of a pipeline."""

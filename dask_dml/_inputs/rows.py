@@ -8,7 +8,7 @@ from typing import Any, Protocol
 
 import dask.array as da
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 from sklearn.base import BaseEstimator, is_classifier
 from sklearn.utils.validation import check_X_y
 
@@ -33,6 +33,8 @@ from dask_dml._partitions.conversion import (
 )
 from dask_dml._partitions.coordinates import check_same_rows, read_coordinates
 from dask_dml._partitions.dask_arrays import (
+    RowArray,
+    RowValues,
     as_chunked_array,
     known_lengths,
     map_row_blocks,
@@ -44,6 +46,8 @@ from dask_dml._partitions.values.dtypes import plain_values
 from dask_dml._partitions.values.names import default_names
 from dask_dml._partitions.values.targets import TargetKind, advise_on_text, check_offset
 from dask_dml._storage.parties.federated_dataset import (
+    JoinedDataset,
+    JoinedRows,
     require_target,
 )
 from dask_dml.errors import DataError
@@ -115,9 +119,9 @@ def open_rows(
     )
 
 
-def open_with_target(X: object, y: object) -> tuple[Any, Any]:
+def open_with_target(X: object, y: object) -> tuple[object, object]:
     """Open a table or table files, and split off the target if y is a column name."""
-    table = open_rows(X, reads_files=True).X
+    table: Any = open_rows(X, reads_files=True).X
     if not (isinstance(y, str) and hasattr(table, "columns")):
         return table, y
     if y not in table.columns:
@@ -138,9 +142,9 @@ class Rows:
     To do something with X, ask its `container`.
     """
 
-    X: Any
-    y: Any = None
-    sample_weight: Any = None
+    X: object
+    y: ArrayLike | None = None
+    sample_weight: ArrayLike | None = None
     offset: object = None  # a number for each row that is added to a model's raw predictions
     coordinates: list[str] | None = None  # the labels of a DataArray's columns
     continues_fit: bool = False  # whether a fitted model has made these features its own
@@ -171,17 +175,27 @@ class Rows:
         return self.parties is not None
 
     @property
+    def pinned(self) -> JoinedDataset | None:
+        """X if it must stay on the workers of its `parties`, and otherwise None."""
+        return self.container.pinned
+
+    @property
+    def pinned_rows(self) -> JoinedRows | None:
+        """X if parties hold different rows of it, which must stay with them, and otherwise None."""
+        return self.container.pinned_rows
+
+    @property
     def has_party_rows(self) -> bool:
         """Whether parties hold different rows, which must stay with them."""
-        return self.container.has_party_rows
+        return self.pinned_rows is not None
 
     def disclose_bins(self, operation: str) -> None:
         """Declare that ``operation`` can reveal single values of parties.
 
         This warns once for each dataset. In a study, it needs the permission of all sites instead.
         """
-        if self.has_party_rows:
-            self.X._disclose_bins(operation)
+        if self.pinned_rows is not None:
+            self.pinned_rows._disclose_bins(operation)
 
     def require_poolable(self, operation: str) -> None:
         """Raise IncompatibleError, which names ``operation``, if the rows stay with parties."""
@@ -230,7 +244,7 @@ class Rows:
             y = map_row_blocks(_make_zeros, X.blocks[:, :1], np.int8)
         return replace(self, y=y)
 
-    def target_and_weight(self, estimator: object) -> tuple[Any, Any]:
+    def target_and_weight(self, estimator: object) -> tuple[ArrayLike, ArrayLike | None]:
         """Return the target and weights, falling back to those stored in the underlying dataset."""
         y = self.y
         weight = self.sample_weight
@@ -247,7 +261,7 @@ class Rows:
             y = dataset._require_classes(y, type(estimator).__name__)
         return self._split_by_party(y, "y"), self._split_by_party(weight, "sample_weight")
 
-    def _split_by_party(self, values: Any, argument: str) -> object:
+    def _split_by_party(self, values: Any, argument: str) -> Any:
         """Chunk in-memory values like federated rows, so that a party is sent only its own.
 
         Lazy values, scalars and None are returned unchanged, as are all values if the rows may be
@@ -263,7 +277,7 @@ class Rows:
             return plain  # `align_row_chunks` reports this
         return da.from_array(plain, chunks=(dataset.grid.row_chunks, *plain.shape[1:]))
 
-    def features(self, estimator: object = None) -> Any:
+    def features(self, estimator: object = None) -> RowArray:
         """Return the numeric features: a dask array if they are lazy, and otherwise a single block.
 
         Blocks are NumPy arrays, CSR matrices or category codes. In-memory data is validated by
@@ -273,7 +287,7 @@ class Rows:
         refuse_extra_dimensions(self.X)
         return self.container.features(estimator)
 
-    def map(self, function: RowFunction) -> Any:
+    def map(self, function: RowFunction) -> RowArray:
         """Apply a function to blocks of the numeric features, and return the rows of its results.
 
         These are a NumPy array for X in memory, and otherwise a Dask array. That of a Dask frame
@@ -282,7 +296,7 @@ class Rows:
         refuse_extra_dimensions(self.X)
         return self.container.map(function)
 
-    def to_score(self, estimator: object) -> tuple[Any, Any, Any]:
+    def to_score(self, estimator: object) -> tuple[object, RowValues, RowValues | None]:
         """Return (X, y, sample_weight) for computing a score.
 
         Either all three are in memory, or all are lazy and have the same row chunks. If X is a
@@ -330,7 +344,7 @@ class Rows:
         return container.describe(source)
 
     def _local_source(
-        self, container: InMemory[Any], y: object, weight: object, estimator: TargetConsumer
+        self, container: InMemory[object], y: object, weight: object, estimator: TargetConsumer
     ) -> ArraySource:
         """Validate in-memory data, and split it into blocks."""
         is_numeric = estimator._target_kind is TargetKind.NUMBERS

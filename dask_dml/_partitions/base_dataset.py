@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from numpy.typing import ArrayLike
+
 from dask_dml._utils.objects import join_reprs
 
 if TYPE_CHECKING:
@@ -105,7 +107,7 @@ class BaseDataset:
         """Return a view with some of the columns, which may have other categories."""
         raise NotImplementedError
 
-    def _require_classes(self, y: object, operation: str) -> object:
+    def _require_classes(self, y: ArrayLike, operation: str) -> ArrayLike:
         """Return a target whose classes reveal no party's amounts, or raise DataError."""
         return y
 

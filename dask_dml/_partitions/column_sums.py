@@ -88,7 +88,7 @@ class ColumnSum:
         If X has column chunks, each gives its contribution, and `add` sums those of the same rows.
         """
         if not has_column_chunks(X):
-            return cast(da.Array, map_row_blocks(self, X, dtype, across))
+            return map_row_blocks(self, X, dtype, across)
         lengths = known_lengths(X)
         if lengths is None:
             return self.add([self._map_contributions(X)], dtype, across)

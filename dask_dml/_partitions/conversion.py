@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 
 from dask_dml._compat.xarray import is_unread
 from dask_dml._numerics.matrix.categorical import CategoricalBlock, CodedMatrix, unwrap_coded_matrix
-from dask_dml._numerics.matrix.operations import as_dense
+from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense
 from dask_dml._partitions.compute import compute_tasks
 from dask_dml._partitions.dask_arrays import (
     LazyRows,
@@ -205,7 +205,7 @@ def read_local_features(X: Any) -> Any:
 
 
 def check_finite(
-    scores: Array, X: Any = None, names: Sequence[str] = (), first_row: int = 0
+    scores: Array, X: BlockMatrix | None = None, names: Sequence[str] = (), first_row: int = 0
 ) -> None:
     """Raise DataError if the raw predictions ``scores`` contain NaN or infinity.
 
@@ -425,7 +425,7 @@ def _compute_row_chunks(arrays: Mapping[str, da.Array]) -> dict[str, list[NDArra
     return dict(zip(arrays, compute_tasks(tasks, is_local=False), strict=True))
 
 
-def as_standard(X: Any, names: Any = None) -> Any:
+def as_standard(X: object, names: Any = None) -> Any:
     """Convert X to a type that other libraries accept.
 
     A `CategoricalBlock` becomes a CSR matrix. A dense array becomes a DataFrame if column ``names``

@@ -7,7 +7,7 @@ import uuid
 from collections.abc import Callable, Mapping, Sequence
 from functools import wraps
 from operator import getitem
-from typing import Any, cast
+from typing import Any, TypeAlias, TypeGuard, cast
 
 import dask.array as da
 import numpy as np
@@ -24,11 +24,16 @@ from scipy.sparse import hstack, vstack
 from dask_dml._compat.dask_arrays import keep_when_persisting
 from dask_dml._faults.scope import using_cluster
 from dask_dml._numerics.matrix.categorical import CodedMatrix, codes_of
-from dask_dml._numerics.matrix.operations import stack_rows
+from dask_dml._numerics.matrix.operations import BlockMatrix, stack_rows
 from dask_dml._partitions.chunking import BLOCK_BYTES
 from dask_dml._partitions.compute import compute_tasks, current_workers, snapshot_function
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml.errors import DataError, IncompatibleError
+
+# Features, or what a model computes from them: a single block if in memory, and otherwise lazy.
+RowArray: TypeAlias = BlockMatrix | da.Array
+# Targets or weights that have been converted, and so are neither sparse nor a table.
+RowValues: TypeAlias = NDArray[Any] | da.Array
 
 # If the chunks of an on-disk array are smaller than this, one task reads several of them, because
 # each task has an overhead of about a millisecond.
@@ -75,7 +80,7 @@ class Sliced:
         self.dtype = dtype
         self.ndim = len(values.shape)
 
-    def __getitem__(self, rows: object) -> Any:
+    def __getitem__(self, rows: object) -> object:
         return self.values[rows]
 
     def __array__(self, dtype: DTypeLike | None = None, copy: bool | None = None) -> NDArray[Any]:
@@ -91,7 +96,7 @@ def is_federated(values: object) -> bool:
     return isinstance(values, da.Array) and PARTY_MARK in values.dask.layers
 
 
-def has_column_chunks(X: object) -> bool:
+def has_column_chunks(X: object) -> TypeGuard[da.Array]:
     """Whether X is a dask array whose samples are spread over several chunks."""
     return isinstance(X, da.Array) and X.npartitions > X.numblocks[0]
 
@@ -180,7 +185,7 @@ def ravel_column(values: da.Array, argument: str) -> da.Array:
 
 
 @concatenate_lookup.register(CodedMatrix)
-def _concatenate(matrices: Sequence[Any], axis: int = 0) -> Any:
+def _concatenate(matrices: Sequence[Any], axis: int = 0) -> object:
     """Concatenate `CodedMatrix` blocks, which are sparse one-hot matrices, for Dask.
 
     When blocks are stacked vertically, the result keeps their integer category codes, because
@@ -258,7 +263,7 @@ def _with_inferred_lengths(operator: Callable[[Any, Any], Any]) -> Callable[[Any
     """Wrap a binary operator of dask arrays so that it first fills in unknown chunk sizes."""
 
     @wraps(operator)
-    def apply(self: LazyRows, other: Any) -> Any:
+    def apply(self: LazyRows, other: object) -> object:
         return operator(*_with_lengths([self, other]))
 
     return apply
@@ -275,20 +280,18 @@ for _name in ("eq", "ne", "lt", "le", "gt", "ge"):
 
 def map_row_blocks(
     function: Callable[..., Any],
-    X: Any,
+    X: da.Array,
     dtype: DTypeLike,
     width: int | tuple[int, ...] = 0,
-    column: Any = None,
-) -> Any:
-    """Apply a function to blocks of complete rows: lazily for a dask array, otherwise eagerly.
+    column: da.Array | None = None,
+) -> da.Array:
+    """Apply a function to blocks of complete rows, lazily.
 
     ``dtype`` and ``width`` describe the function's output. For n rows, its shape is (n,) if
     ``width`` is 0, (n, width) for any other integer, and (n, *width) for a tuple. A function that
     holds a large model is sent to each worker only once. If there is a ``column`` with the same row
     chunks as X, the function gets its values as a second argument.
     """
-    if not isinstance(X, da.Array):
-        return function(X) if column is None else function(X, column)
     if not isinstance(width, tuple):
         width = (width,) if width > 0 else ()
 

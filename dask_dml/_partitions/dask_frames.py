@@ -22,7 +22,7 @@ from dask.typing import Graph, Key
 from numpy.typing import DTypeLike, NDArray
 
 from dask_dml._numerics.matrix.categorical import CodedMatrix
-from dask_dml._numerics.matrix.operations import as_dense, empty_csr, is_csr
+from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense, empty_csr, is_csr
 from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.compute import compute, compute_tasks, snapshot_function
 from dask_dml._partitions.dask_arrays import (
@@ -47,6 +47,9 @@ if TYPE_CHECKING:
     import pandas as pd
 
 DaskFrame: TypeAlias = "dd.DataFrame | dd.Series"
+DaskCollection: TypeAlias = "da.Array | DaskFrame"
+# A function of partitions. A large one is Delayed, so that it is sent to each worker only once.
+Converter: TypeAlias = Callable[[Any], Any] | Delayed
 # What the user gave. Bags count as files, since they have partitions but no index.
 GivenAs: TypeAlias = Literal["frame", "files", "array"]
 
@@ -118,7 +121,7 @@ def map_partitions(
     return guard_assignments(mapped) if lengths is None else mark_features(mapped, lengths)
 
 
-def convert_partition(part: Any, converter: Callable[[Any], Any]) -> Any:
+def convert_partition(part: object, converter: Callable[[Any], Any]) -> object:
     """Call a function that was passed to ``frame.map_partitions`` as an argument."""
     return converter(part)
 
@@ -183,15 +186,15 @@ class FrameEncoding:
     """
 
     frame: Any
-    converter: Callable[[Any], Any] | Delayed
+    converter: Converter
     columns: Any
-    dtype: Any
+    dtype: DTypeLike
     row_nbytes: float
     lengths: tuple[int, ...] | None = None
     dataset: BaseDataset | None = None
     has_codes: bool = False
     is_one_hot: bool = False
-    meta: Any = None
+    meta: BlockMatrix | None = None
     given_as: GivenAs = "frame"
 
     def __post_init__(self) -> None:
@@ -312,7 +315,9 @@ class EncodedRows(LazyRows):
         return restore, arguments
 
 
-def as_frame(part: pd.DataFrame, converter: Callable[[Any], Any], columns: Any) -> pd.DataFrame:
+def as_frame(
+    part: pd.DataFrame, converter: Callable[[pd.DataFrame], BlockMatrix], columns: list[Hashable]
+) -> pd.DataFrame:
     """Convert a partition, and wrap the result in a DataFrame with the partition's index."""
     import pandas as pd
 
@@ -346,7 +351,7 @@ def _predicts_text(model: object, dtype: np.dtype[Any]) -> bool:
     return dtype.kind == "U"
 
 
-def _as_series(part: pd.DataFrame, converter: Callable[[Any], Any], dtype: Any) -> Any:
+def _as_series(part: pd.DataFrame, converter: Callable[[Any], Any], dtype: Any) -> pd.Series[Any]:
     import pandas as pd
 
     return pd.Series(converter(part), part.index, dtype)
@@ -366,12 +371,14 @@ def get_given_as(X: object) -> GivenAs:
     return "array" if hasattr(X, "chunks") else "files"
 
 
-def is_of_frame(X: Any) -> bool:
+def is_of_frame(X: object) -> bool:
     """Whether X is a dask frame that the user passed, or the result of transforming one."""
     return has_partitions(X) and get_given_as(X) == "frame"
 
 
-def map_frame(function: Callable[[Any], Any], X: Any, dtype: DTypeLike, columns: Any) -> da.Array:
+def map_frame(
+    function: Callable[[Any], Any], X: DaskCollection, dtype: DTypeLike, columns: Any
+) -> da.Array:
     """Apply a function lazily to the numeric block of each partition of X.
 
     X must be a dask frame or be computed from one; see `has_partitions`. Unlike the result of
@@ -393,21 +400,22 @@ def map_frame(function: Callable[[Any], Any], X: Any, dtype: DTypeLike, columns:
     return EncodedRows.of_frame(encoding).as_result_of(get_given_as(X))
 
 
-def compose_converters(first: Any, second: Any) -> Any:
+def compose_converters(first: Converter, second: Converter) -> Converter:
     """Return the function ``x -> second(first(x))``, as a Delayed if either function is Delayed."""
     return bind_converter(_apply_in_turn, first, second)
 
 
-def bind_converter(function: Callable[..., Any], *converters: Any) -> Any:
+def bind_converter(function: Callable[..., Any], *converters: Converter) -> Converter:
     """Return ``partial(function, *converters)``, as a Delayed if any converter is a Delayed."""
     if any(isinstance(converter, Delayed) for converter in converters):
-        return delayed(partial, pure=True)(function, *converters)
+        bound: Delayed = delayed(partial, pure=True)(function, *converters)
+        return bound
     return partial(function, *converters)
 
 
 def as_partition_argument(
-    converter: Callable[[Any], Any] | Delayed,
-) -> Callable[[Any], Any] | Delayed:
+    converter: Converter,
+) -> Converter:
     """Prepare a function, which may be Delayed, to be an argument of ``frame.map_partitions``.
 
     Dask files the last task of a Delayed argument under a new key without renaming the task, and
@@ -422,16 +430,18 @@ def as_partition_argument(
     return Delayed(key, graph)
 
 
-def _apply_in_turn(first: Callable[[Any], Any], second: Callable[[Any], Any], part: Any) -> Any:
+def _apply_in_turn(
+    first: Callable[[Any], Any], second: Callable[[Any], Any], part: object
+) -> object:
     return second(first(part))
 
 
 class FramePartitions(NamedTuple):
     """A dask frame, and the function that converts its partitions to arrays like ``meta``."""
 
-    frame: Any
-    converter: Callable[[Any], Any] | Delayed
-    meta: Any
+    frame: DaskFrame
+    converter: Converter
+    meta: BlockMatrix
     lengths: tuple[int, ...] | None = None
 
 

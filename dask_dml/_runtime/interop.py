@@ -48,7 +48,7 @@ def _is_made_for_dask(cls: type) -> bool:
     return bool(name_parts & {"dask", "dask_dml", "dask_ml"})
 
 
-def to_memory(*given: Any) -> list[Any]:
+def to_memory(*given: object) -> list[Any]:
     """Compute lazy values together into pandas, NumPy or SciPy objects; pass others through.
 
     A `Dataset` becomes its feature matrix, which is a DataFrame if it is dense with named columns.
@@ -62,7 +62,7 @@ def to_memory(*given: Any) -> list[Any]:
 
 
 def arguments_to_memory(
-    X: Any, y: Any, params: Mapping[str, Any]
+    X: object, y: object, params: Mapping[str, Any]
 ) -> tuple[Any, Any, dict[str, Any]]:
     """Apply `to_memory` to X, y and the keyword arguments of a call, all together."""
     X, y, *values = to_memory(X, y, *params.values())

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+import numpy as np
 from sklearn.base import BaseEstimator
 
 from dask_dml._inputs.containers import container_of, open_container, table_of
@@ -45,7 +46,7 @@ def read_like_training(step: BaseEstimator, X: Any, kind: type[TableEncoder] = T
     opened = open_container(open_for_model(step, X).frame if are_table_files(X) else X)
     if opened.table is None:
         return X if opened.dataset is None else match_dataset(step, opened.dataset)
-    table = opened.values
+    table = opened.table.values
     labels = list(table.columns)
     has_text_labels = any(isinstance(label, str) for label in labels)
     if not has_text_labels and set(map(str, labels)).isdisjoint(columns.names):
@@ -53,7 +54,7 @@ def read_like_training(step: BaseEstimator, X: Any, kind: type[TableEncoder] = T
     are_numbers = all(dtype.kind in "biuf" for dtype in table.dtypes)
     if are_numbers and labels == list(columns.feature_names):
         needs_rounding = columns.dtype == "float32" and float_type(table.dtypes) != columns.dtype
-        return table.astype(columns.dtype) if needs_rounding else table
+        return table.astype(np.float32) if needs_rounding else table
     encoder = make_encoder(columns, kind)
     check = make_check(columns)
     if notations := get_notations(table):

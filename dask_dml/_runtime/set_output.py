@@ -6,7 +6,7 @@ is lazy if the input is.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable, Iterable
 from functools import wraps
 from typing import Any
 
@@ -81,7 +81,7 @@ def names_out(transformer: TransformerMixin) -> pd.Index[Any]:
     return pd.Index(names, dtype=object) if has_names else pd.RangeIndex(len(names))
 
 
-def in_container(output: Any, X: Any, transformer: TransformerMixin) -> Any:
+def in_container(output: object, X: object, transformer: TransformerMixin) -> Any:
     """Wrap ``output`` in the container set with `set_output`, or else in the same type as X.
 
     Sparse or categorical output is converted to a DataFrame only if `set_output` requests one. The
@@ -105,7 +105,9 @@ def _is_sparse(output: object) -> bool:
     return isinstance(output, CategoricalBlock) or issparse(example_block)
 
 
-def like_rows(output: Any, X: Any, transformer: TransformerMixin, names: Any = None) -> Any:
+def like_rows(
+    output: object, X: Any, transformer: TransformerMixin, names: Iterable[Hashable] | None = None
+) -> Any:
     """Convert ``output`` to the type of X if that is a table, and otherwise return it as it is.
 
     The column ``names`` default to the transformer's output names.
@@ -123,7 +125,7 @@ def like_rows(output: Any, X: Any, transformer: TransformerMixin, names: Any = N
     return _to_frame(output, X, library, names)
 
 
-def _to_frame(output: Any, X: Any, library: str, names: Any) -> Any:
+def _to_frame(output: object, X: object, library: str, names: Iterable[Hashable]) -> Any:
     """Convert an array to a DataFrame of ``library``, or to a Dask DataFrame if it is lazy.
 
     X is the transformer's input, from which a pandas result takes its index.

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import field, replace
 from functools import partial
 from numbers import Integral
-from typing import Any, ClassVar, Literal, Self
+from typing import Any, ClassVar, Literal, Self, cast
 
 import dask.array as da
 import numpy as np
@@ -204,7 +204,8 @@ class KMeans(
             return -float(self._run_query(Inertia(self.cluster_centers_), X, None, sample_weight))
 
         # With chunks of columns, each distance has to be summed over several blocks.
-        inertias = self._map_rows(self._sum_distances(partial(np.min, axis=1)), X, np.float64)
+        nearest = self._sum_distances(partial(np.min, axis=1))
+        inertias = cast(da.Array, self._map_rows(nearest, X, np.float64))
         _, weight = rows.without_target().target_and_weight(self)
         if weight is not None:
             # Turn the weights into a validated dask vector with the same chunks as the distances.

@@ -207,11 +207,11 @@ def map_rows(
 
 
 def _apply(
-    function: Callable[[BlockMatrix], ArrayLike],
+    function: Callable[[BlockMatrix], BlockMatrix],
     block_format: BlockFormat,
     empty_result: NDArray[np.generic],
     X: BlockMatrix,
-) -> ArrayLike:
+) -> BlockMatrix:
     """Call the user's function on a block, unless the block has no rows."""
     return function(block_format.features(X)) if X.shape[0] else empty_result
 
@@ -253,7 +253,7 @@ def open_samples(
     if isinstance(X, np.ndarray) and X.dtype == np.float16:
         X = X.astype(np.float32)  # as for a frame; scikit-learn would choose float64
     shape: tuple[int, ...] = ()
-    if getattr(X, "ndim", 0) > 2:
+    if hasattr(X, "shape") and getattr(X, "ndim", 0) > 2:
         shape = tuple(X.shape[1:])
         X = flatten_samples(X)
     return replace(rows, X=X), BlockFormat(shape, has_target=y is not None)

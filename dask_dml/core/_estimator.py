@@ -63,6 +63,10 @@ from dask_dml.core._resumption import Resumption
 from dask_dml.core._run import FitSettings, Run, open_run, open_single_pass
 from dask_dml.errors import DataError, DataWarning, IncompatibleError
 
+if TYPE_CHECKING:
+    from dask_dml._numerics.matrix.operations import BlockMatrix
+    from dask_dml._partitions.dask_arrays import RowArray
+
 # With no more rows than this, it is not suspicious if most have a class of their own.
 _FEW_ROWS = 20
 
@@ -418,11 +422,11 @@ class Estimator(FitsNearWorkers, Storable):
     @ordering_catchers
     def _map_rows(
         self,
-        function: Callable[[Any], Any],
+        function: Callable[[BlockMatrix], BlockMatrix],
         X: object,
         dtype: DTypeLike,
         width: int | tuple[int, ...] = 0,
-    ) -> Any:
+    ) -> RowArray:
         """Check that X has the features seen during `fit`, and apply ``function`` to each block.
 
         The result has the given ``dtype``. ``width`` is the length or the shape of one row's

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, closing
 from dataclasses import fields, replace
 from functools import partial
-from typing import Any, ClassVar, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, cast
 
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
@@ -24,7 +24,12 @@ from dask_dml._numerics.loss.losses import LinkFunction, Loss
 from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense
 from dask_dml._partitions.block_source import ArraySource, Source, keep_loaded
 from dask_dml._partitions.conversion import lazy_arrays, unwrap_array
-from dask_dml._partitions.dask_arrays import align_row_chunks, map_row_blocks, with_whole_samples
+from dask_dml._partitions.dask_arrays import (
+    RowArray,
+    align_row_chunks,
+    map_row_blocks,
+    with_whole_samples,
+)
 from dask_dml._partitions.dask_frames import (
     as_predictions,
     map_frame,
@@ -76,6 +81,9 @@ from dask_dml.ensemble._shap import (
 )
 from dask_dml.ensemble._solver import EnsembleSolver, EnsembleState, TrainingSetup
 from dask_dml.errors import DataError, DataWarning, IncompatibleError
+
+if TYPE_CHECKING:
+    import pandas as pd
 
 # The target must fit in float32, because gradients are stored with that dtype.
 _MAX_TARGET = float(np.finfo(np.float32).max)
@@ -239,7 +247,7 @@ class TreeEstimator(RunParameters, Estimator):
         self._categories = FrameCategories(state["categories"])
         self._fitted_link = self._link
 
-    def _open_training(self, X: Any, y: Any, sample_weight: Any) -> Rows:
+    def _open_training(self, X: object, y: object, sample_weight: object) -> Rows:
         if self.warm_start:
             check_coordinates(self, X)
         return open_rows(X, y, sample_weight)
@@ -330,7 +338,7 @@ class TreeEstimator(RunParameters, Estimator):
         self._fitted_link = self._link
         return TrainedEnsemble(solver, state, binned)
 
-    def _check_columns(self, rows: Rows, table: Any, previous: Ensemble | None) -> None:
+    def _check_columns(self, rows: Rows, table: object, previous: Ensemble | None) -> None:
         """Find the categorical features, or in a warm start check that they are the same."""
         if previous is None:
             self.is_categorical_ = detect_categorical_features(
@@ -341,7 +349,7 @@ class TreeEstimator(RunParameters, Estimator):
         self._check_offset(rows.offset, "fit with warm_start=True")
 
     def _load_encoded(
-        self, X: Any, table: Any, previous: Ensemble | None, load: Callable[..., LoadedSource]
+        self, X: object, table: Any, previous: Ensemble | None, load: Callable[..., LoadedSource]
     ) -> tuple[Source, FrameCategories]:
         """Return the data with integer codes in place of its categories, and these categories.
 
@@ -358,7 +366,7 @@ class TreeEstimator(RunParameters, Estimator):
             return load(self._categories.encode(X)).source, categories
         return self._categories.encode_partitions(partitions, table), categories
 
-    def _start_ensemble(self, rows: Rows, table: Any, binner: Binner) -> Ensemble:
+    def _start_ensemble(self, rows: Rows, table: object, binner: Binner) -> Ensemble:
         """Record the schema of the features, and return an ensemble without trees."""
         self._feature_schema.record(Rows(table, coordinates=rows.coordinates), binner.n_features)
         remember_raw_columns(self, rows.dataset)
@@ -459,7 +467,7 @@ class TreeEstimator(RunParameters, Estimator):
     def _check_target(self, summary: DataSummary) -> None:
         """Raise an error if the target is not valid for this estimator."""
 
-    def _open_rows(self, X: Any, y: Any = None, sample_weight: Any = None) -> Rows:
+    def _open_rows(self, X: object, y: object = None, sample_weight: object = None) -> Rows:
         """Open the input of a fitted model, and replace its categories with their codes."""
         if isinstance(X, Rows):
             return X  # The input has already been opened.
@@ -545,7 +553,9 @@ class TreeEstimator(RunParameters, Estimator):
         """
         return self._score(X, y, sample_weight, self.predict)
 
-    def _score(self, X: Any, y: Any, sample_weight: Any, predict: Callable[[Any], Any]) -> float:
+    def _score(
+        self, X: object, y: object, sample_weight: object, predict: Callable[[Any], Any]
+    ) -> float:
         X, y, weight = self._open_rows(X, y, sample_weight).to_score(self)
         # Wrapping X in `Rows` keeps `predict` from encoding its categories a second time.
         return score_predictions(self, y, predict(Rows(X)), weight)
@@ -567,7 +577,9 @@ class TreeEstimator(RunParameters, Estimator):
                 "pass it as a feature instead"
             )
 
-    def _map_raw_predictions(self, X: Any, output: OutputTransform, offset: Any = None) -> Any:
+    def _map_raw_predictions(
+        self, X: object, output: OutputTransform, offset: object = None
+    ) -> RowArray:
         """Compute the raw predictions for X, add the offset if there is one, and transform them."""
         self._check_offset(offset, "predict")
         function, dtype, width = output
@@ -586,7 +598,7 @@ class TreeEstimator(RunParameters, Estimator):
             columns = range(width) if width else None
             return map_frame(partial(_apply_with_last_column, predict), joined, dtype, columns)
         if not rows.is_lazy:
-            return predict(features, offset)
+            return predict(cast(BlockMatrix, features), offset)
 
         # Other lazy data becomes a dask array, with the same row chunks as the offset.
         if np.ndim(offset) != 1:
@@ -660,7 +672,7 @@ class TreeRegressor(RegressorMixin, TreeEstimator):
 
 
 def _apply(
-    function: Callable[[Array], Any], ensemble: Ensemble, X: BlockMatrix, offset: Any = None
+    function: Callable[[Array], Any], ensemble: Ensemble, X: BlockMatrix, offset: object = None
 ) -> NDArray[Any]:
     """Apply ``function`` to the ensemble's raw predictions for X, plus the offset if any."""
     if offset is not None:
@@ -675,11 +687,13 @@ def _apply(
     return predict_in_batches(predict, X, len(ensemble.baseline))
 
 
-def _append_offset(part: Any, offset: Any) -> Any:
+def _append_offset(part: pd.DataFrame, offset: pd.Series[Any]) -> pd.DataFrame:
     return part.assign(**{_OFFSET_COLUMN: check_offset(offset, len(part))})
 
 
-def _apply_with_last_column(apply: Callable[[Any, Any], Any], X: BlockMatrix) -> Any:
+def _apply_with_last_column(
+    apply: Callable[[BlockMatrix, object], BlockMatrix], X: BlockMatrix
+) -> BlockMatrix:
     """Call ``apply(features, offset)`` for a block to which `_append_offset` added a column."""
     offset = as_dense(X[:, [-1]])[:, 0]
     return apply(X[:, :-1], offset)

@@ -20,7 +20,7 @@ from dask_dml._numerics.loss.losses import BrierLoss, Loss, SquaredLoss
 from dask_dml._numerics.matrix.operations import BlockMatrix
 from dask_dml._partitions.block_source import ArraySource, DaskSource
 from dask_dml._partitions.compute import compute, snapshot_function
-from dask_dml._partitions.dask_arrays import map_row_blocks
+from dask_dml._partitions.dask_arrays import RowValues, map_row_blocks
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.param_validation import (
     Count,
@@ -291,7 +291,10 @@ class BaseForest(TreeEstimator):
         """
         raw = _predict_raw_out_of_bag(training)
         output = self._probabilities() if is_classifier(self) else self._prediction()
-        predictions = map_row_blocks(output.function, raw, np.float64, output.width)
+        if isinstance(raw, np.ndarray):
+            predictions = output.function(raw)
+        else:
+            predictions = map_row_blocks(output.function, raw, np.float64, output.width)
         setattr(self, self._oob_name, predictions)
         if isinstance(raw, np.ndarray) and np.isnan(raw).any():
             warn_at_call_site(
@@ -302,7 +305,7 @@ class BaseForest(TreeEstimator):
         if callable(self.oob_score):
             self.oob_score_ = self._call_oob_metric(training, predictions)
 
-    def _call_oob_metric(self, training: TrainedEnsemble, predictions: Any) -> float:
+    def _call_oob_metric(self, training: TrainedEnsemble, predictions: RowValues) -> float:
         """Apply the function `oob_score` to the samples that have an out-of-bag prediction."""
         assert isinstance(training.source, ArraySource | DaskSource)
         y, y_pred = compute(training.source.y, predictions)

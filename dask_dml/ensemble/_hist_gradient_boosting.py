@@ -10,7 +10,7 @@ from dataclasses import field, replace
 from functools import partial
 from itertools import combinations
 from numbers import Integral
-from typing import Any, ClassVar, Literal, Self, get_args
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, get_args
 
 import numpy as np
 from sklearn.base import is_classifier
@@ -78,6 +78,9 @@ from dask_dml.metrics._scorer import (
     resolve_scoring,
     uses_only_predictions,
 )
+
+if TYPE_CHECKING:
+    from dask_dml._partitions.dask_arrays import RowArray
 
 # As in scikit-learn, `early_stopping="auto"` enables early stopping above this many samples.
 _AUTO_EARLY_STOPPING_ROWS = 10_000
@@ -257,7 +260,9 @@ class BaseHistGradientBoosting(TreeEstimator):
             warn_of_first_round(self, has_given_set=validation is not None)
         return self
 
-    def _open_validation_set(self, X: Any, y: Any, sample_weight: Any, offset: Any) -> Rows | None:
+    def _open_validation_set(
+        self, X: object, y: object, sample_weight: object, offset: object
+    ) -> Rows | None:
         """Open ``X_val`` and the arguments that go with it, or return None if it is not given."""
         given = {"y_val": y, "sample_weight_val": sample_weight, "offset_val": offset}
         if X is None:
@@ -633,7 +638,7 @@ class BaseHistGradientBoosting(TreeEstimator):
         check_is_fitted(self)
         yield from self._map_stages(X, offset, self._prediction())
 
-    def _map_stages(self, X: Any, offset: Any, output: OutputTransform) -> Iterator[Any]:
+    def _map_stages(self, X: object, offset: object, output: OutputTransform) -> Iterator[RowArray]:
         """For each iteration, yield the transformed raw predictions of the trees so far."""
         self._check_offset(offset, "predict")
         rows = self._open_rows(X)

@@ -15,12 +15,12 @@ from copy import copy
 from dataclasses import dataclass, replace
 from functools import partial
 from operator import call, getitem
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import pandas as pd
 import scipy.sparse
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 from sklearn.base import BaseEstimator, is_classifier
 from sklearn.utils import check_consistent_length
 
@@ -222,6 +222,7 @@ def run_test_pass(
     plan = Plan()
     test_part = partial(_test_part, steps=steps, names=names)
     outcomes: list[Any]
+    weight: ArrayLike | None
     if opened.is_pinned:
         # Parties hold different columns, which must stay with them. Only the model's outputs are
         # collected, without any sums by category or sample of rows.
@@ -289,12 +290,12 @@ def get_column_names(rows: Rows) -> list[Any]:
         return rows.names
     if rows.dataset is not None:
         return list(default_names(rows.dataset.n_columns))
-    shape = np.shape(rows.X)
+    shape = np.shape(cast(ArrayLike, rows.X))
     return list(default_names(shape[1])) if len(shape) == 2 else ["text"]
 
 
 def _test_local(
-    test_part: Callable[..., _Outcome], rows: Rows, y: Any, weight: Any
+    test_part: Callable[..., _Outcome], rows: Rows, y: ArrayLike, weight: ArrayLike | None
 ) -> Iterator[_Outcome]:
     """Apply ``test_part`` to slices of in-memory data in threads; yield the outcomes in order."""
     X = np.asarray(rows.X) if isinstance(rows.X, list | tuple) else rows.X
@@ -313,7 +314,11 @@ def _test_local(
 
 
 def _test_lazy(
-    plan: GraphPlan, test_part: Callable[..., _Outcome], rows: Rows, y: Any, weight: Any
+    plan: GraphPlan,
+    test_part: Callable[..., _Outcome],
+    rows: Rows,
+    y: ArrayLike,
+    weight: ArrayLike | None,
 ) -> list[Any]:
     """Add a task of ``test_part`` for each chunk to the plan, and return references to them."""
     X = rows.container.collection

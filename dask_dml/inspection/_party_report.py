@@ -18,6 +18,7 @@ from sklearn.base import BaseEstimator
 
 from dask_dml._engine.query import Block
 from dask_dml._inputs.rows import Rows
+from dask_dml._partitions.indexing import count_samples
 from dask_dml._partitions.parties.access import MIN_GROUP_ROWS
 from dask_dml._runtime.study import refuse_in_study
 from dask_dml._utils.typing import Array
@@ -76,7 +77,7 @@ def analyze_at_parties(
     tester = _BlockTester(steps, get_column_names(rows), get_expected_names(model, rows))
     with open_test_sums(model, rows) as sums:
         summary = sums.total(tester.sum_by_groups)
-        if summary["missing"] + summary["unknown"].total() == rows.X.n_rows:
+        if summary["missing"] + summary["unknown"].total() == count_samples(rows.X):
             raise no_targets_error(summary, outputs)
         sums.keep(tester.score)
         scores = PartyScores(sums)

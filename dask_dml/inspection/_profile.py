@@ -7,16 +7,17 @@ from dataclasses import replace
 from functools import partial, reduce
 from operator import add, attrgetter
 from os import PathLike
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 import pandas as pd
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
 from dask_dml._engine.query import Block
 from dask_dml._inputs.rows import Rows, open_rows
 from dask_dml._monitoring.stages import with_progress
 from dask_dml._numerics.matrix.statistics import ColumnStatistics, indicator_statistics
+from dask_dml._partitions.integer_features import widen_integers
 from dask_dml._runtime.party_sums import PartySums, SelectMatrix, describe_columns, open_party_sums
 from dask_dml._storage.parties.federated_dataset import JoinedRows
 from dask_dml._storage.zarr.dataset import open_single_dataset
@@ -272,7 +273,7 @@ def profile(data: Any) -> Profile:
     """
     rows = open_rows(data, argument="data", reads_files=True)
     dataset = rows.dataset
-    if dataset is None and np.ndim(rows.X) == 0:
+    if dataset is None and np.ndim(cast(ArrayLike, rows.X)) == 0:
         dataset = open_single_dataset(data)  # raises an error that lists the supported inputs
     if dataset is None:
         table = rows.container.table
@@ -285,9 +286,10 @@ def profile(data: Any) -> Profile:
     if (without_blanks := stored.without_blanks(stored.categorical)) != stored:
         dataset = dataset._with_columns(without_blanks)  # They are to count as missing.
         rows = open_rows(dataset)
-    if rows.has_party_rows:
-        return _profile_at_parties(rows)
-    features = summarize(rows.collections("profile").X, dataset.feature_names)
+    if rows.pinned_rows is not None:
+        return _profile_at_parties(rows.pinned_rows)
+    rows.require_poolable("profile")
+    features = summarize(widen_integers(dataset.X), dataset.feature_names)
     response = None
     counts = None
     y = dataset.y
@@ -303,9 +305,9 @@ def _tabulate_classes(counts: Sequence[Sequence[int]], classes: NDArray[Any]) ->
     return pd.DataFrame(counts, columns=pd.Index(classes, name="class")).rename_axis("block")
 
 
-def _profile_at_parties(rows: Rows) -> Profile:
+def _profile_at_parties(dataset: JoinedRows) -> Profile:
+    rows = Rows(dataset)
     rows.disclose_bins("profile")
-    dataset: JoinedRows = rows.X
     parties = list(dataset.party_rows)
     response = None
     counts = None

@@ -183,14 +183,16 @@ class _Subject:
 
 
 @near_workers
-def _test_model(subject: _Subject, X: Any, y: Any, sample_weight: Any) -> dict[str, Any]:
+def _test_model(subject: _Subject, X: object, y: object, sample_weight: object) -> dict[str, Any]:
     """Return the report's results on the test set."""
     with track_call(write_report) as call:
         call.begin("predicting the test set")
         return _analyze_test_set(subject, X, y, sample_weight)
 
 
-def _analyze_test_set(subject: _Subject, X: Any, y: Any, sample_weight: Any) -> dict[str, Any]:
+def _analyze_test_set(
+    subject: _Subject, X: object, y: object, sample_weight: object
+) -> dict[str, Any]:
     X = match_dataset(subject.model, X)
     if get_parties(X) is not None and (rows := open_rows(X, y, sample_weight)).has_party_rows:
         return analyze_at_parties(subject.model, rows, subject.target, subject.pos_label)

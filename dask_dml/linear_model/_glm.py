@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import field, replace
-from typing import Any, ClassVar, Literal, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
 
 import numpy as np
 from numpy.typing import DTypeLike
@@ -46,6 +46,9 @@ from dask_dml.linear_model._minimization.minimize import Solution
 from dask_dml.linear_model._minimization.quantile import SmoothingNewton
 from dask_dml.linear_model._objective.penalties import ElasticNetPenalty, L2Penalty, mix_penalties
 from dask_dml.linear_model._objective.problem import Problem, WidthProblem
+
+if TYPE_CHECKING:
+    from dask_dml._partitions.dask_arrays import RowValues
 
 # For a non-convex objective, the optimality gap has no upper bound, so L-BFGS stops based on an
 # estimate of the gap. The tolerance is multiplied by this factor as a safety margin.
@@ -140,7 +143,7 @@ class _GeneralizedLinear(SolverParameters, LinearRegressor):
     def _prediction(self) -> tuple[Finish, DTypeLike]:
         return self._deviance().inverse_link, np.float64
 
-    def _score(self, X: Any, y: Any, weight: Any) -> float:
+    def _score(self, X: object, y: RowValues, weight: RowValues | None) -> float:
         # Imported here because scikit-learn's metrics are slow to import.
         from sklearn.metrics import d2_tweedie_score
 

@@ -24,7 +24,7 @@ from dask_dml._engine.data_summary import (
 from dask_dml._engine.solver import CONVERGED
 from dask_dml._inputs.containers import container_of
 from dask_dml._inputs.rows import open_rows
-from dask_dml._partitions.dask_arrays import with_known_chunks, with_whole_samples
+from dask_dml._partitions.dask_arrays import RowArray, with_known_chunks
 from dask_dml._partitions.indexing import (
     choose_row_chunks,
     count_samples,
@@ -219,13 +219,15 @@ def search_penalties(
     if metric and not is_undefined:
         return [list(scores) for scores in state.scores]
 
-    X = opened_rows.features()
+    X: RowArray
     if opened_rows.is_lazy:
-        (X,) = with_known_chunks(with_whole_samples(X))
+        (X,) = with_known_chunks(opened_rows.container.to_dask_array())
+    else:
+        X = opened_rows.features()
     make_fitted = partial(_make_fitted, first_model, solver.problems[0])
     scores = []
     for (_, test), thetas in zip(splits, state.joint.trial[solver.scored], strict=True):
-        test_weight = take(weight, test) if np.ndim(weight) else weight
+        test_weight = take(weight, test) if weight is not None and np.ndim(weight) else weight
         test_set = _take_features(X, test), take(target, test), test_weight
         scores.append([score(make_fitted(theta), *test_set) for theta in thetas])
     return scores

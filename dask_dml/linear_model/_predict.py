@@ -8,7 +8,7 @@ predictions are transferred.
 from __future__ import annotations
 
 from functools import partial
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 from numpy.typing import DTypeLike
@@ -29,6 +29,9 @@ from dask_dml.linear_model._block_predictions import (
     multiply,
 )
 from dask_dml.linear_model._inference import Summary, compute_inference_summary
+
+if TYPE_CHECKING:
+    from dask_dml._partitions.dask_arrays import RowArray, RowValues
 
 
 class FittedLinearModel(Estimator):
@@ -69,7 +72,7 @@ class FittedLinearModel(Estimator):
             return squeeze_outputs, np.float64
         return np.asarray, np.float64
 
-    def _map_raw_predictions(self, X: Any, finish: Finish, dtype: DTypeLike) -> Any:
+    def _map_raw_predictions(self, X: object, finish: Finish, dtype: DTypeLike) -> RowArray:
         """Compute ``finish(X coef + intercept)`` block by block, lazily if X is lazy."""
         self._check_whole("predict alone")
         coef = np.atleast_2d(self.coef_)
@@ -105,10 +108,12 @@ class FittedLinearModel(Estimator):
         X, y, weight = self._rows_to_score(X, y, sample_weight)
         return self._score(X, y, weight)
 
-    def _score(self, X: Any, y: Any, weight: Any) -> float:
+    def _score(self, X: object, y: RowValues, weight: RowValues | None) -> float:
         return score_predictions(self, y, self.predict(X), weight)
 
-    def _rows_to_score(self, X: Any, y: Any, sample_weight: Any) -> tuple[Any, Any, Any]:
+    def _rows_to_score(
+        self, X: object, y: object, sample_weight: object
+    ) -> tuple[object, RowValues, RowValues | None]:
         """Return the features, target and sample weights, aligned and chunked identically.
 
         If the features are lazy, the target is lazy too. A target of shape (n, 1) is flattened

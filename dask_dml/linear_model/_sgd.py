@@ -219,7 +219,7 @@ class _StochasticDescent(LinearEstimator):
             warn_at_call_site(message, ConvergenceWarning)
         return self
 
-    def _partial_fit(self, X: Any, y: Any, sample_weight: Any) -> Self:
+    def _partial_fit(self, X: object, y: object, sample_weight: object) -> Self:
         """Run one epoch on new data, continuing from the current state."""
         is_new = not hasattr(self, "coef_")
         if is_new:

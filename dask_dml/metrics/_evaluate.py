@@ -103,9 +103,9 @@ def evaluate(
 
 
 def _compute_all_metrics(model: BaseEstimator, rows: Rows, outputs: Outputs) -> dict[str, float]:
-    if rows.has_party_rows:
+    if rows.pinned_rows is not None:
         has_areas = outputs.pos_label is not None
-        if has_areas and (refusal := rows.X._explain_refused_bins()):
+        if has_areas and (refusal := rows.pinned_rows._explain_refused_bins()):
             message = f"evaluate omits the AUC and the average precision, since each {refusal}"
             warn_at_call_site(message, DataWarning)
             has_areas = False
@@ -128,7 +128,7 @@ def _score_samples(model: BaseEstimator, X: object, y: NDArray[Any]) -> ScoredSa
     return ScoredSamples(y, scores, predicted_labels=predict_labels(model, X))
 
 
-def open_test_set(model: BaseEstimator, X: Any, y: Any, sample_weight: Any) -> Rows:
+def open_test_set(model: BaseEstimator, X: object, y: object, sample_weight: object) -> Rows:
     """Open the data arguments of `evaluate`. Files are parsed like the model's training data."""
     first_step = list_first_steps(model)[0]
     check_coordinates(model, X)
@@ -140,7 +140,7 @@ def open_test_set(model: BaseEstimator, X: Any, y: Any, sample_weight: Any) -> R
 
 
 def score_rows(
-    model: BaseEstimator, X: Any, y: Any = None, sample_weight: Any = None
+    model: BaseEstimator, X: object, y: object = None, sample_weight: object = None
 ) -> ScoredSamples:
     """Load a test set's targets and weights, and the model's outputs, into this process.
 
@@ -158,11 +158,12 @@ def _open_scores(model: BaseEstimator, rows: Rows) -> dict[str, Any]:
     adapted = adapt_to_input(model, rows.X, y)
     scores = compute_scores(adapted, rows.X)
     predicted_labels = predict_labels(adapted, rows.X)
-    if rows.parties is not None:
+    if rows.pinned is not None and rows.parties is not None:
         # Everything comes straight to this process, so that no other party gets to see it.
         placement = (get_runtime(model) or default_runtime()).place(rows.parties)
-        y = rows.X._fetch(y, placement)
-        sample_weight = rows.X._fetch(sample_weight, placement)
+        y = rows.pinned._fetch(y, placement)
+        if sample_weight is not None:
+            sample_weight = rows.pinned._fetch(sample_weight, placement)
         scores = placement.pin(scores)
     return open_columns(
         y=y, scores=scores, sample_weight=sample_weight, predicted_labels=predicted_labels
@@ -181,7 +182,7 @@ def flatten_labels(model: BaseEstimator, y: NDArray[Any]) -> NDArray[Any]:
     return y[:, 0] if is_classifier(model) and y.shape[1:] == (1,) else y
 
 
-def compute_scores(model: BaseEstimator, X: Any) -> Any:
+def compute_scores(model: BaseEstimator, X: object) -> Any:
     """Return the predictions of a regressor, or the scores of a classifier.
 
     The scores are log-odds for binary classification and log-probabilities for multiclass. For a
@@ -206,7 +207,7 @@ def compute_scores(model: BaseEstimator, X: Any) -> Any:
     return logarithms[:, 1] - logarithms[:, 0] if logarithms.shape[1] == 2 else logarithms
 
 
-def predict_labels(model: BaseEstimator, X: Any) -> Any:
+def predict_labels(model: BaseEstimator, X: object) -> Any:
     """Return a classifier's predicted labels, if they cannot be derived from its decision scores.
 
     Returns None for a regressor, and for a classifier known to predict the top-scoring class.

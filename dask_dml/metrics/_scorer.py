@@ -257,12 +257,12 @@ class _LazyScorer(get_scorer_base()):  # type: ignore[misc]
         from dask_dml.metrics._at_parties import score_at_parties
         from dask_dml.metrics._blockwise import adapt_to_input
 
-        if get_parties(X) is not None and open_rows(X).has_party_rows:
+        if get_parties(X) is not None and (dataset := open_rows(X).pinned_rows) is not None:
             check_party_scoring(estimator, self, X)
             classes = estimator.classes_ if is_classifier(estimator) else None
             metric = get_scorer_metric(self).for_model(classes)
             # As for any dataset, a scorer uses only the weights that it is given.
-            rows = open_rows(replace(open_rows(X).X, sample_weight=None), y_true, **kwargs)
+            rows = open_rows(replace(dataset, sample_weight=None), y_true, **kwargs)
             check_disclosure(metric, self, rows.parties)
             score = partial(capture_samples, self)
             return get_sign(self) * score_at_parties(metric, estimator, rows, score)

@@ -19,7 +19,7 @@ from sklearn.utils import check_random_state
 
 from dask_dml._compat.stdlib import ordering_catchers
 from dask_dml._inputs.containers import container_of
-from dask_dml._inputs.rows import Rows, open_rows
+from dask_dml._inputs.rows import open_rows
 from dask_dml._numerics.matrix.sampling import draw_sample
 from dask_dml._partitions.compute import compute_tasks
 from dask_dml._partitions.conversion import lazy_arrays
@@ -27,6 +27,7 @@ from dask_dml._partitions.coordinates import check_same_coordinates, check_same_
 from dask_dml._partitions.dask_arrays import (
     align_row_chunks,
     map_row_blocks,
+    refuse_extra_dimensions,
     with_known_chunks,
 )
 from dask_dml._utils.batches import chunk_edges
@@ -206,17 +207,19 @@ def silhouette_score(
     rows = open_rows(X)
     X = rows.X
     labels = open_rows(labels, argument="labels").X
-    if rows.is_lazy:
-        X, labels = _load_sample(rows, labels, sample_size or _SAMPLE_ROWS, random_state)
+    if rows.container.is_lazy:
+        refuse_extra_dimensions(X)
+        features = rows.container.features()
+        X, labels = _load_sample(features, labels, sample_size or _SAMPLE_ROWS, random_state)
     elif sample_size is not None:
         options |= {"sample_size": sample_size, "random_state": random_state}
     return float(sklearn.metrics.silhouette_score(X, labels, **options))
 
 
-def _load_sample(rows: Rows, labels: Any, size: int, random_state: Any) -> Sequence[Any]:
+def _load_sample(X: da.Array, labels: Any, size: int, random_state: Any) -> Sequence[Any]:
     """Return random rows of lazy data, and their labels, in memory."""
     lazy_labels = lazy_arrays(labels=labels)
-    aligned = align_row_chunks(X=rows.features(), **lazy_labels)
+    aligned = align_row_chunks(X, **lazy_labels)
     arrays = with_known_chunks(*aligned.values())
     lengths = arrays[0].chunks[0]
     seed = int(check_random_state(random_state).randint(2**31 - 1))

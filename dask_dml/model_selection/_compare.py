@@ -159,10 +159,10 @@ def _compare(
     if not takes_lazy_data(models):
         rows.require_poolable("an estimator of another package")
     cv = resolve_cv(cv, first_model, X, target, groups)
-    if rows.is_pinned:
-        classes = rows.X.classes if is_classification else None
+    if rows.pinned is not None:
+        classes = rows.pinned.classes if is_classification else None
         splits = cv
-        y = PartyColumn.wrap(y, rows.X)
+        y = PartyColumn.wrap(y, rows.pinned)
     else:
         splits = _make_splits(first_model, X, target, groups, cv=cv)
         row_chunks = measure_row_chunks(X) or (count_samples(X),)

@@ -34,7 +34,8 @@ def resolve_cv(cv: Any, estimator: BaseEstimator, X: object, y: Any, groups: obj
     rows = open_rows(X)
     if isinstance(cv, str) and cv == "parties":
         return _leave_one_party_out(rows.X)
-    if not rows.is_pinned:
+    dataset = rows.pinned
+    if dataset is None:
         return resolve_lazy_cv(cv, estimator, X, y, groups)
     is_number = isinstance(cv, Integral | None)
     splitter = check_cv(cv)
@@ -42,14 +43,14 @@ def resolve_cv(cv: Any, estimator: BaseEstimator, X: object, y: Any, groups: obj
     if is_stratified and (is_number or container_of(y).is_lazy):
         sizes = split_evenly(len(y), splitter.n_splits)
         seed = splitter.random_state if splitter.shuffle else 0
-        return _list_splits(stratify_at_parties(rows.X, y, sizes, seed))
+        return _list_splits(stratify_at_parties(dataset, y, sizes, seed))
     if is_number:  # Folds across the parties could cut a single row off one.
-        lengths = map(len, rows.X.party_rows.values())
+        lengths = map(len, dataset.party_rows.values())
         return _list_splits(
             np.concatenate([np.arange(n) * splitter.n_splits // n for n in lengths])
         )
     try:
-        splits = splitter.split(rows.X, y, groups)
+        splits = splitter.split(dataset, y, groups)
         return [(np.sort(as_indices(train)), np.sort(as_indices(test))) for train, test in splits]
     except IncompatibleError as error:
         raise IncompatibleError(

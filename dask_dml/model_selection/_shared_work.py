@@ -362,8 +362,9 @@ def _stack_features(parts: Sequence[Any]) -> Any:
     opened = [open_rows(part) for part in parts]
     first = opened[0]
     if isinstance(first.X, DatasetRows):  # Stay a dataset, to keep its target and weights.
-        return combine_views(lambda *arrays: da.concatenate(arrays), *(part.X for part in opened))
-    blocks = [part.features() for part in opened]
+        views: list[Any] = [part.X for part in opened]
+        return combine_views(lambda *arrays: da.concatenate(arrays), *views)
+    blocks: list[Any] = [part.features() for part in opened]
     return da.concatenate(with_known_chunks(*blocks)) if first.is_lazy else stack_rows(blocks)
 
 

@@ -321,15 +321,17 @@ class _TorchEstimator(RunParameters, Estimator):
     def _is_warm(self) -> bool:
         return self.warm_start and hasattr(self, "module_")
 
-    def _open_samples(self, X: Any, y: Any, sample_weight: Any) -> tuple[Rows, BlockFormat]:
+    def _open_samples(
+        self, X: object, y: object, sample_weight: object
+    ) -> tuple[Rows, BlockFormat]:
         rows, form = open_samples(self, X, y, sample_weight)
         if self._is_warm:
             check_sample_shape(self, form)
             self._open_rows(rows.X)  # compares the names of the features
         # float32 holds 8-bit and 16-bit integers exactly, in half the memory of float64.
-        is_array = isinstance(rows.X, np.ndarray)
-        if is_array and rows.X.dtype.itemsize <= 2 and _holds_integers(rows.X):
-            rows = replace(rows, X=rows.X.astype(np.float32))
+        X = rows.X
+        if isinstance(X, np.ndarray) and X.dtype.itemsize <= 2 and _holds_integers(X):
+            rows = replace(rows, X=X.astype(np.float32))
         return rows, form
 
     def _build_initial(
@@ -528,7 +530,7 @@ class _TorchEstimator(RunParameters, Estimator):
         y, weight = rows.target_and_weight(self)
         return score_predictions(self, y, self.predict(X), weight)
 
-    def _map_outputs(self, finish: Callable[[Array], NDArray[Any]], X: Any) -> Any:
+    def _map_outputs(self, finish: Callable[[Array], NDArray[Any]], X: object) -> Any:
         """Apply ``finish`` to the module's outputs for each block, lazily if X is lazy."""
         check_is_fitted(self)
         width = len(self.classes_) if is_classifier(self) else math.prod(self._target_shape)

@@ -233,7 +233,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
 
         dtype = self._inverse_type(rows.dtype)
         # A wide array keeps its column chunks, since whole rows would make the blocks too large.
-        if not hasattr(self, "feature_names_in_") and is_too_wide(self, rows.X):
+        if not hasattr(self, "feature_names_in_") and is_too_wide(rows.X, self):
             self._check_output_width(rows.X.shape[1])
             return map_chunks(LazyTransformer._restore_rows, self, rows.X, dtype)
         empty = np.empty((0, len(input_names)), dtype)

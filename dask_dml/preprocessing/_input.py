@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, TypeGuard, cast
 
 import dask.array as da
 import numpy as np
@@ -67,7 +67,7 @@ def open_input(step: BaseEstimator, X: object) -> TransformerInput:
     if rows.is_pinned:
         return PartyInput.open(step, rows)
     refuse_extra_dimensions(rows.X)
-    features = rows.collections("this transformer").X
+    features: Any = rows.collections("this transformer").X
     if isinstance(features, EncodedRows) and features.encoding.meta is None:
         encoding = features.encoding
         if features.is_rebuildable:  # Its frame may also hold the target.
@@ -79,7 +79,7 @@ def open_input(step: BaseEstimator, X: object) -> TransformerInput:
             )
         features = _expand_codes(features)
     if isinstance(features, da.Array):
-        is_wide = rows.dataset is None and rows.names is None and is_too_wide(step, features)
+        is_wide = rows.dataset is None and rows.names is None and is_too_wide(features, step)
         return WideInput(features) if is_wide else _open_array(features, rows)
     if not is_dask_frame(features):
         return open_in_memory(features)
@@ -107,7 +107,7 @@ def open_dataset_of(X: object) -> BaseDataset | None:
     return None if isinstance(X, TransformerInput) or are_table_files(X) else open_rows(X).dataset
 
 
-def is_too_wide(step: BaseEstimator, X: da.Array) -> bool:
+def is_too_wide(X: object, step: BaseEstimator) -> TypeGuard[da.Array]:
     """Whether whole rows would make too large blocks, and the step can do without them."""
     if not has_column_chunks(X) or X.ndim != 2:
         return False
@@ -193,13 +193,15 @@ def _match_labels(step: BaseEstimator, X: object) -> object:
     rows = open_rows(X)
     check_coordinates(step, X if is_data_array(X) else rows.X)
     if rows.dataset is not None:
-        features = rows.collections("this transformer").X
+        rows.require_poolable("this transformer")
+        features = widen_integers(rows.dataset.X)
         features = _expand_codes(features) if rows.dataset.categories else features
         return with_origin(features, (), rows.dataset)
     if not (hasattr(step, "feature_names_in_") and read_coordinates(X)):
         return X
     names = pd.Index(step.feature_names_in_)
-    return with_origin(rows.X, names, None) if rows.is_lazy else pd.DataFrame(rows.X, None, names)
+    array: Any = rows.X  # that of a DataArray
+    return with_origin(array, names, None) if rows.is_lazy else pd.DataFrame(array, None, names)
 
 
 def map_as_given(function: Callable[[Any], Any], X: Any) -> Any:
@@ -220,18 +222,20 @@ class PartyInput(TransformerInput):
     """Rows that stay with their parties, of which a transformer sees only sums."""
 
     rows: Rows
+    joined: JoinedRows
 
     @classmethod
     def open(cls, step: BaseEstimator, rows: Rows) -> PartyInput:
         """Raise IncompatibleError unless the step can work on these rows."""
         if not (rows.has_party_rows and step._learns_from_sums):
             rows.require_poolable(type(step).__name__)
-        if issparse(rows.X.X._meta):
+        joined = cast(JoinedRows, rows.X)
+        if issparse(joined.X._meta):
             raise IncompatibleError(
                 f"{type(step).__name__} needs dense blocks, but the stores of the parties "
                 f"{rows.parties} are sparse: leave out this step, or write dense stores"
             )
-        return cls(rows)
+        return cls(rows, joined)
 
     @property
     def dtypes(self) -> set[object]:
@@ -239,7 +243,7 @@ class PartyInput(TransformerInput):
 
     @property
     def _columns(self) -> pd.Index[Any]:
-        return pd.Index(self.rows.names or range(self.rows.X.n_columns))
+        return pd.Index(self.rows.names or range(self.joined.n_columns))
 
     def fit(self, step: BaseEstimator, y: object, **options: object) -> None:
         reject_options(step, options)
@@ -259,7 +263,7 @@ class PartyInput(TransformerInput):
 
     def transform(self, step: BaseEstimator, **options: object) -> TransformedRows:
         reject_options(step, options)
-        dataset: JoinedRows = self.rows.X
+        dataset = self.joined
         assert dataset.parties is not None
         X = widen_integers(dataset.X)
         columns = self._columns

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, Self
 
 import dask.array as da
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
 from dask_dml._partitions.base_dataset import BaseDataset, Parties
 from dask_dml._partitions.chunking import BlockGrid, Layout, as_html
@@ -136,14 +136,14 @@ class JoinedDataset(DatasetView):
         stored = self.grid.row_chunks
         return merge_tiny_chunks(choose_row_chunks(np.sort(rows), stored, max(stored)))
 
-    def _fetch(self, values: object, placement: Placement) -> object:
+    def _fetch(self, values: ArrayLike, placement: Placement) -> ArrayLike:
         """Read a lazy column at the parties that hold its rows. Other values are passed through."""
         if not isinstance(values, da.Array):
             return values
         pieces = [(name, values[span.start : span.stop]) for name, span in self.party_rows.items()]
         return np.concatenate([placement.reader.read(*piece) for piece in pieces])
 
-    def _require_classes(self, y: object, operation: str) -> object:
+    def _require_classes(self, y: ArrayLike, operation: str) -> ArrayLike:
         with_amounts = [
             party.name for party in self.owners if party.holds_target and party.dataset._has_amounts
         ]
@@ -153,7 +153,8 @@ class JoinedDataset(DatasetView):
         if self.y is not None and y.name == self.y.name:
             raise error
         # Only the parties can see whether a derived target, such as ``y // 100``, has few values.
-        return y.map_blocks(_refuse_amounts, str(error), meta=y._meta)
+        checked: da.Array = y.map_blocks(_refuse_amounts, str(error), meta=y._meta)
+        return checked
 
 
 def _refuse_amounts(labels: NDArray[Any], message: str) -> NDArray[Any]:
