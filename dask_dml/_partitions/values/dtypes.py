@@ -118,9 +118,13 @@ def value_type(dtype: Any) -> Any:
         )
     if isinstance(dtype, pd.SparseDtype):
         return dtype.subtype
-    if isinstance(dtype, pd.ArrowDtype) and str(dtype).startswith("dictionary"):
-        return pd.ArrowDtype(dtype.pyarrow_dtype.value_type)
-    return dtype
+    return pd.ArrowDtype(dtype.pyarrow_dtype.value_type) if _is_dictionary(dtype) else dtype
+
+
+def _is_dictionary(dtype: object) -> bool:
+    import pandas as pd
+
+    return isinstance(dtype, pd.ArrowDtype) and str(dtype).startswith("dictionary")
 
 
 def non_numeric_kind(dtype: Any) -> str:
@@ -712,6 +716,8 @@ def factorize(column: pd.Series[Any]) -> tuple[NDArray[np.intp], Any]:
     if isinstance(column.dtype, pd.CategoricalDtype):
         codes = column.cat.codes.to_numpy(np.intp)
         return codes, column.cat.categories
+    if _is_dictionary(column.dtype):
+        return factorize_dictionaries(cast(Any, column.array).__arrow_array__())
     pandas_factorize: Any = pd.factorize
     kind = pd.api.types.infer_dtype(column) if column.dtype == np.dtype(object) else ""
     if not kind.startswith("mixed"):  # pandas would merge 0 and False in a mixed column.
@@ -724,6 +730,34 @@ def factorize(column: pd.Series[Any]) -> tuple[NDArray[np.intp], Any]:
     return codes, categories
 
 
+def factorize_dictionaries(values: pa.ChunkedArray) -> tuple[NDArray[np.intp], Any]:
+    """Like `factorize`, but for dictionary arrays, of which only the used entries are hashed.
+
+    Each chunk has its own dictionary, whose entries may repeat or be null.
+    """
+    import pandas as pd
+    import pyarrow as pa
+
+    entries = [pa.nulls(1, values.type.value_type)]  # Missing values point to this one.
+    entry_of_row = [np.arange(0)]
+    n_entries = 1
+    for chunk in values.chunks:
+        indices = chunk.indices.cast(pa.int64()).fill_null(-1).to_numpy()
+        indices, used = _drop_unused(indices, chunk.dictionary)
+        entries.append(used)
+        entry_of_row.append(np.where(indices < 0, 0, indices + n_entries))
+        n_entries += len(used)
+    codes, categories = factorize(pa.chunked_array(entries).to_pandas(types_mapper=pd.ArrowDtype))
+    return codes.take(np.concatenate(entry_of_row)), categories
+
+
+def _drop_unused(codes: NDArray[np.intp], categories: Any) -> tuple[NDArray[np.intp], Any]:
+    """Return new codes, and the categories that occur."""
+    is_used = np.bincount(codes + 1)[1:] > 0  # The shift makes room for the code -1.
+    new_codes = np.append(np.cumsum(is_used) - 1, -1)
+    return new_codes.take(codes), categories.take(np.flatnonzero(is_used))
+
+
 def read_categories(column: pd.Series[Any]) -> tuple[NDArray[np.int32], pa.LargeStringArray]:
     """Return each row's category code (-1 if missing), and the distinct names that occur."""
     import pandas as pd
@@ -731,21 +765,16 @@ def read_categories(column: pd.Series[Any]) -> tuple[NDArray[np.int32], pa.Large
 
     if isinstance(column.array, pd.arrays.ArrowStringArray):
         return _encode_names(column.array.__arrow_array__())
-    category_of_row, categories = factorize(column)
+    codes, categories = factorize(column)
     if isinstance(column.dtype, pd.CategoricalDtype):
         # The dtype may list the categories of all partitions, so we find those that occur here.
-        counts = np.bincount(category_of_row + 1)[1:]  # The shift makes room for the code -1.
-        used = np.flatnonzero(counts)
-    else:
-        used = np.arange(len(categories))
-    names = as_text(categories.take(used)).cast(pa.large_string())
-    code_of_used = np.arange(len(used), dtype=np.int32)
+        codes, categories = _drop_unused(codes, categories)
+    names = as_text(categories).cast(pa.large_string())
     # Among other types, several categories can have the same name, such as 1 and "1".
     if categories.inferred_type not in ("string", "integer") or names.null_count:
-        code_of_used, names = _encode_names(pa.chunked_array([names]))
-    code_of_category = np.full(len(categories) + 1, -1, np.int32)  # The last entry maps -1 to -1.
-    code_of_category[used] = code_of_used
-    return code_of_category.take(category_of_row), names
+        code_of_category, names = _encode_names(pa.chunked_array([names]))
+        codes = np.append(code_of_category, -1).take(codes)
+    return codes.astype(np.int32), names
 
 
 def _encode_names(text: pa.ChunkedArray) -> tuple[NDArray[np.int32], pa.LargeStringArray]:

@@ -27,6 +27,7 @@ from dask_dml._partitions.file_parts import (
     sample_text,
     split_file,
 )
+from dask_dml._partitions.values.dtypes import factorize_dictionaries
 from dask_dml._partitions.values.notation import ATTRIBUTE
 from dask_dml._tables.readers.file_schema import ColumnType, convert_column, unique_names
 from dask_dml._tables.readers.filters import RowFilter
@@ -131,7 +132,7 @@ def _read_footer(
             for field in stored
             if pa.types.is_decimal(field.type) and _fits_int64(field.type, statistics[field.name])
         ]
-        # Our reader decodes dictionaries.
+        # Dictionaries count as if they were decoded.
         plain_types = {field.name: _as_plain(field.type) for field in stored}
         sizes_bytes = estimate_decoded_bytes(metadata, plain_types, row_bytes)
         row_groups = _select_row_groups(fragment, plain_types, row_filter)
@@ -311,7 +312,8 @@ def make_filter_schema(
     """Return how a filter reads its columns. Decimals stay exact, as they are in the statistics."""
     pairs = zip(exact.types, schema.types, strict=True)
     fields = [stored if pa.types.is_decimal(stored.type) else read for stored, read in pairs]
-    return replace(schema, types=pa.schema(field for field in fields if field.name in names))
+    types = pa.schema(field for field in fields if field.name in names)
+    return replace(schema, types=types, categorical=())
 
 
 # -- the rows -------------------------------------------------------------------------------------
@@ -405,6 +407,8 @@ def read_parquet(
 def _join_column(pieces: Sequence[FileRows], name: str, schema: TableSchema) -> pa.ChunkedArray:
     """Concatenate a column in the table's type, or as text if only directories have it."""
     field = pa.field(name, pa.string()) if name in schema.of_folders else schema.types.field(name)
+    if name in schema.categorical:
+        field = field.with_type(pa.dictionary(pa.int32(), field.type))
     chunks: list[pa.Array] = []
     for file, columns, labels in pieces:
         values = columns.get(name)
@@ -430,7 +434,9 @@ def _build_frame(
         if name in schema.of_folders:
             special[name] = _parse_folders(values, name, schema)
         elif name in schema.categorical:
-            special[name] = values.to_pandas(integer_object_nulls=True).astype("category")
+            codes, categories = factorize_dictionaries(values)
+            distinct = pa.array(categories).to_pandas().astype("category")
+            special[name] = distinct.array.take(codes, allow_fill=True)
         elif (dtype := _choose_extension_dtype(values.type, name in schema.nullable)) is not None:
             special[name] = dtype.__from_arrow__(values)
         else:
@@ -455,6 +461,8 @@ def _cast_column(values: pa.ChunkedArray, field: pa.Field, file: File) -> pa.Chu
     # Arrow's direct cast would turn the decimal 19.99 into 19.990000000000002.
     exact = values.cast(pa.large_string()) if pa.types.is_decimal(values.type) else values
     try:
+        if pa.types.is_dictionary(field.type) and not pa.types.is_dictionary(values.type):
+            exact = exact.cast(field.type.value_type).dictionary_encode()
         return exact.cast(field.type)
     except pa.ArrowException as error:
         raise IngestError(

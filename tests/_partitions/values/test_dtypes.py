@@ -7,6 +7,7 @@ from decimal import Decimal
 
 import numpy as np
 import pandas as pd
+import pyarrow as pa
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -19,6 +20,7 @@ from dask_dml._partitions.values.dtypes import (
     category_name,
     kind_of,
     plain_name,
+    read_categories,
     read_codes,
     read_floats,
     read_times,
@@ -182,3 +184,15 @@ def test_the_type_of_a_column_says_how_it_is_read(values, kind):
 )
 def test_equal_numbers_have_the_same_category_name(value, name):
     assert plain_name(category_name(value)) == name
+
+
+@pytest.mark.parametrize("index_type", [pa.int8(), pa.uint32()])
+def test_a_dictionary_has_only_the_categories_that_occur(index_type):
+    def make_chunk(indices, entries):
+        return pa.DictionaryArray.from_arrays(pa.array(indices, index_type), entries)
+
+    chunks = [make_chunk([2, None, 0], ["a", "unused", "b"]), make_chunk([0, 1], [None, "a"])]
+    column = pa.chunked_array(chunks).to_pandas(types_mapper=pd.ArrowDtype)
+    codes, names = read_categories(column)
+    assert (codes.tolist(), names.to_pylist()) == ([1, -1, 0, -1, 0], ["a", "b"])
+    assert not len(read_categories(column[:0])[1])

@@ -106,3 +106,10 @@ def test_a_split_writes_such_values_back_for_pandas(tmp_path, value):
 def test_uuids_of_other_writers_are_text_too(tmp_path):
     write(tmp_path, [uuid.UUID(int=7)], store_schema=False)
     assert dml.read_frame(tmp_path)["x"].compute().tolist() == [str(uuid.UUID(int=7))]
+
+
+def test_dictionaries_become_the_sorted_categories_that_occur(tmp_path):
+    encoded = pa.DictionaryArray.from_arrays([0, None, 2], ["z", "unused", "b"])
+    values = dml.read_frame(write(tmp_path, encoded, ["m"], row_group_size=2))["x"].compute()
+    assert values.cat.categories.tolist() == ["b", "m", "z"]
+    assert values.cat.codes.tolist() == [2, -1, 0, 1]
