@@ -19,7 +19,7 @@ from dask_dml._tables.encoding.credibility import Credibility
 from dask_dml.ensemble import HistGradientBoostingClassifier, HistGradientBoostingRegressor
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.linear_model import LogisticRegression, Ridge
-from dask_dml.preprocessing import TableVectorizer
+from dask_dml.preprocessing import TableVectorizer, TargetEncoder
 
 SPELLINGS = {
     "short": lambda ids: ids.map("C{}".format),
@@ -96,11 +96,8 @@ def test_folds_depend_on_neither_partitions_nor_order(batch_bytes, monkeypatch):
     np.testing.assert_array_equal(features.compute().sort_index(), expected)
 
 
-@pytest.mark.parametrize("for_trees", [False, True])
-def test_text_is_factorized_once_in_each_pass(for_trees, monkeypatch):
-    X, y = make_orders()
-    X["shop"] = np.resize(["north", "south", "west"], len(X))
-    frame = dd.from_pandas(X.assign(y=y), npartitions=2)
+@pytest.fixture
+def n_factorized_rows(monkeypatch):
     n_factorized_rows = []
     encode_names = dtypes._encode_names
 
@@ -109,6 +106,22 @@ def test_text_is_factorized_once_in_each_pass(for_trees, monkeypatch):
         return encode_names(text)
 
     monkeypatch.setattr(dtypes, "_encode_names", count_and_encode)
+    return n_factorized_rows
+
+
+@pytest.mark.parametrize("encoder", [TableVectorizer(fold_by=None), TargetEncoder()])
+def test_text_is_factorized_once_in_a_fit_with_random_folds(encoder, n_factorized_rows):
+    frame = pd.DataFrame({"shop": ["north", "south", "west"] * 20, "y": [0, 1] * 30})
+    lazy = dd.from_pandas(frame, npartitions=2)
+    encoder.fit(lazy[["shop"]], lazy["y"])
+    assert sum(n_factorized_rows) == len(frame)
+
+
+@pytest.mark.parametrize("for_trees", [False, True])
+def test_text_is_factorized_once_in_each_pass(for_trees, n_factorized_rows):
+    X, y = make_orders()
+    X["shop"] = np.resize(["north", "south", "west"], len(X))
+    frame = dd.from_pandas(X.assign(y=y), npartitions=2)
     features = TableVectorizer(for_trees=for_trees).fit_transform(frame[[*X]], frame["y"])
     assert sum(n_factorized_rows) == 2 * len(X)  # two columns
     features.compute()

@@ -66,7 +66,7 @@ class SummaryOptions:
     - ``min_categories``: how many categories a column keeps even if they exceed their budget.
     - ``n_groups``: into how many groups the rows are split for the target sums. It divides
       `N_GROUPS`, and fewer groups take less memory.
-    - ``folds``: how the rows get these groups, unless a partition comes with its own.
+    - ``folds``: how the rows get these groups.
     - ``max_classes``: see `TargetSums`.
     - ``samples_rows``: whether to fill `TableSummary.sampled_rows`, which needs a target.
     - ``is_weighted``: whether the partitions come with sample weights.

@@ -215,18 +215,15 @@ def summarize_partition(
     options: SummaryOptions = _DEFAULT_OPTIONS,
     columns: pd.Index[Any] | None = None,
     y: NDArray[Any] | None = None,
-    groups: NDArray[np.int64] | None = None,
     sample_weight: NDArray[Any] | None = None,
 ) -> PartialSummary:
     """Start the summary of ``frame``, which is partition ``number`` of a table.
 
     - ``columns``: the columns to summarize, in order. The default is all columns.
     - ``y``: the target. If it is given, categories get target sums.
-    - ``groups``: each row's group for cross fitting. The default follows ``options.folds``.
     - ``sample_weight``: weights the target sums. Rows of weight 0 are left out altogether.
     """
-    if y is not None and isinstance(options.folds, AtRandom):
-        groups = target_sums.group_rows(frame, y, number)
+    whole = frame
     if columns is not None and not frame.columns.equals(columns):
         if absent := [name for name in columns if name not in frame.columns]:
             raise DataError(f"partition {number} lacks the columns {join_reprs(absent)}")
@@ -235,14 +232,18 @@ def summarize_partition(
     if y is not None:
         target_sums.check_length(length, y, "y", number)
     weight = None
+    rows: slice | NDArray[np.intp] = slice(None)
     if sample_weight is not None:
         target_sums.check_length(length, sample_weight, "sample_weight", number)
         weight = read_weights(sample_weight, number)
         rows = slice(None) if weight.all() else np.flatnonzero(weight)
         frame = frame.iloc[rows]
         weight = weight[rows]
-        y = take_optional(y, rows)
-        groups = take_optional(groups, rows)
+    groups = None
+    if y is not None and isinstance(options.folds, AtRandom) and frame.shape != whole.shape:
+        # Random groups depend on the whole partition, which the batch will not have.
+        groups = target_sums.group_rows(whole, y, number)[rows]
+    y = take_optional(y, rows)
     dtypes = frame.dtypes.tolist()
     nbytes = _estimate_nbytes(frame, dtypes)
     # A small partition waits, to be summarized in one batch with its neighbors.
@@ -413,14 +414,16 @@ def _assign_groups(
     partitions: Sequence[slice],
     folds: Folds,
 ) -> tuple[NDArray[np.int64], frozenset[tuple[int, int]]]:
-    """Return each row's group for cross fitting, and a checksum of each partition.
-
-    If the partitions came with groups, those are used, and there are no checksums.
-    """
-    given_groups = [part.groups for part in batch if part.groups is not None]
-    if given_groups or isinstance(folds, AtRandom):
-        return np.concatenate(given_groups), frozenset()
+    """Return each row's group for cross fitting, and the checksums of `TableSummary`."""
     hashes = reader.hash_rows()
+    if isinstance(folds, AtRandom):
+        groups = [
+            target_sums.group_hashed_rows(hashes.of_values[rows], part.y, part.number)
+            if part.groups is None
+            else part.groups
+            for part, rows in zip(batch, partitions, strict=True)
+        ]
+        return np.concatenate(groups), frozenset()
     checksums = frozenset(hashes.checksum(rows) for rows in partitions)
     return folds.assign(reader, hashes.of_values), checksums
 

@@ -19,8 +19,9 @@ from numpy.typing import NDArray
 from dask_dml._numerics.matrix.statistics import ColumnStatistics, Moments
 from dask_dml._partitions.conversion import refuse_missing
 from dask_dml._partitions.values.dtypes import INEXACT_INTEGER, cast_categories, plain_decimals
-from dask_dml._tables.encoding import summaries, target_sums
+from dask_dml._tables.encoding import summaries
 from dask_dml._tables.encoding.category_counts import N_EXTRA_SETS
+from dask_dml._tables.encoding.folds import AtRandom
 from dask_dml._tables.encoding.number_summary import (
     MAX_COUNTED_NUMBERS,
     CountLimit,
@@ -257,11 +258,11 @@ def _summarize(
     columns: pd.Index[Any], options: SummaryOptions, part: pd.DataFrame, number: int, y: Any
 ) -> PartialSummary:
     """Summarize partition ``number``. A target y is summed for each distinct value."""
-    groups = None
     if y is not None:  # Only values that are counted by name get target sums.
-        groups = target_sums.group_rows(part, refuse_missing(y, "y"), number)
-        options = replace(options, counted=set(map(str, columns)), count_limit=CountLimit())
-    return summarize_partition(part, number, options=options, columns=columns, y=y, groups=groups)
+        refuse_missing(y, "y")
+        counted = set(map(str, columns))
+        options = replace(options, counted=counted, count_limit=CountLimit(), folds=AtRandom())
+    return summarize_partition(part, number, options=options, columns=columns, y=y)
 
 
 def _align_target(target: TargetSums, n_values: int, n_padded: int) -> TargetSums:

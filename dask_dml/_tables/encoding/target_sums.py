@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from dask_dml._numerics.matrix.operations import Csr
 from dask_dml._numerics.matrix.statistics import Moments
+from dask_dml._partitions.values.category_keys import Keys
 from dask_dml._partitions.values.dtypes import plain_values
 from dask_dml._tables.encoding.frame_reader import FrameReader
 from dask_dml._utils.arrays import positive_or_one
@@ -268,6 +269,11 @@ def select_training_groups(fold: int | None, n_folds: int) -> NDArray[np.bool_]:
 
 
 def group_rows(part: pd.DataFrame, y: Any, number: int) -> NDArray[np.int64]:
+    """Hash the rows of partition ``number``, and `group_hashed_rows`."""
+    return group_hashed_rows(FrameReader(part).hash_rows().of_values, y, number)
+
+
+def group_hashed_rows(row_hashes: Keys, y: Any, number: int) -> NDArray[np.int64]:
     """Assign each row of partition ``number`` at random to one of `N_GROUPS` groups.
 
     The groups are stratified by the target. The assignment ignores the index, which may be
@@ -275,10 +281,10 @@ def group_rows(part: pd.DataFrame, y: Any, number: int) -> NDArray[np.int64]:
     each time the partition is computed.
     """
     labels, _ = pd.factorize(plain_values(y, "y").ravel(), sort=True)
-    check_length(len(part), labels, "y", number)
+    check_length(len(row_hashes), labels, "y", number)
     # Sorting by target and hash makes the shuffle below independent of the order of the rows.
     # Only identical rows tie, so ties do not matter.
-    order = np.lexsort((FrameReader(part).hash_rows().of_values, labels))
+    order = np.lexsort((row_hashes, labels))
     # Shuffle the rows of each label, and deal them out to the groups in turn.
     random = np.random.default_rng(number)
     random.shuffle(order)
