@@ -117,7 +117,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
     def _uses_target(self, source: pd.DataFrame) -> bool:
         return any(_uses_target(branch, source) for _, branch in self._named_branches())
 
-    def _get_target(self, table: LazyInput, y: Any) -> Any:
+    def _get_target(self, table: LazyInput, y: object) -> Any:
         """Return the target for the pass that summarizes the columns, or None if it needs none."""
         if self._needs_target:
             return super()._get_target(table, y)
@@ -230,11 +230,11 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
             )
         return given
 
-    def _fit_table(self, table: LazyInput, y: Any, **options: object) -> LazyInput:
+    def _fit_table(self, table: LazyInput, y: object, **options: object) -> LazyInput:
         self._fit_transform_table(table, y, **options)
         return table
 
-    def _fit_transform_table(self, table: LazyInput, y: Any, **options: object) -> Any:
+    def _fit_transform_table(self, table: LazyInput, y: object, **options: object) -> Any:
         """Fit the branches, which share a pass over the data, and return their joined features."""
         options = self._check_routing(options)
         table = table.as_frame()
@@ -279,7 +279,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
             self._choose_sparsity(blocks)
         return self._join(outputs, table)
 
-    def _transform_table(self, table: LazyInput) -> Any:
+    def _transform_table(self, table: LazyInput) -> object:
         table = table.as_frame()
         branches = self._branches(table, fitted=True)
         positions = np.arange(len(self._names_out))
@@ -290,7 +290,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
             outputs.append(branch.transform(n_features).weighted(branch.weight))
         return self._join(outputs, table)
 
-    def _join(self, outputs: Sequence[BranchOutput], table: FrameInput) -> Any:
+    def _join(self, outputs: Sequence[BranchOutput], table: FrameInput) -> object:
         """Lazily put the outputs side by side, such that ``table`` is read once."""
         metas = [output.meta for output in outputs]
         layout: BlockFormat = "sparse" if self.sparse_output_ else "dense"
@@ -547,7 +547,7 @@ def _shared_summarizer(branches: Sequence[_Branch]) -> Summarizer | None:
 
 
 def _summarize(
-    tasks: dict[str, _BranchTask], part: pd.DataFrame, number: int, y: Any
+    tasks: dict[str, _BranchTask], part: pd.DataFrame, number: int, y: object
 ) -> _SharedSummary:
     """Summarize partition ``number`` for each branch, and draw a random sample of its rows."""
     summaries = {

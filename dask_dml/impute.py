@@ -133,7 +133,7 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
         if self.strategy in ("mean", "median"):
             check_numeric(source)
 
-    def _validate_input(self, X: Any, in_fit: bool) -> Any:
+    def _validate_input(self, X: object, in_fit: bool) -> Any:
         """Convert text to objects, and a DataFrame's columns to floats if `fit` had floats."""
         X = as_pandas(X)
         expects_floats = not in_fit and self._fit_dtype.kind == "f"

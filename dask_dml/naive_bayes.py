@@ -301,7 +301,7 @@ class GaussianNB(_NaiveBayes, naive_bayes.GaussianNB):
         )
 
 
-def _sum_standardized_squares(X: Any, means: Array, variances: Array) -> Array:
+def _sum_standardized_squares(X: BlockMatrix, means: Array, variances: Array) -> Array:
     """Sum (x - mean)^2 / variance over the features, shape (n_samples, n_classes)."""
     X = expand_codes(X)
     if isinstance(X, np.ndarray):
@@ -403,7 +403,7 @@ def _to_log_fractions(counts: Array) -> Array:
     return np.asarray(np.log(counts) - np.log(counts.sum(axis=-1, keepdims=True)))
 
 
-def _sum_log_probabilities(X: Any, logarithms: Array) -> Array:
+def _sum_log_probabilities(X: BlockMatrix, logarithms: Array) -> Array:
     return np.asarray(expand_codes(X) @ logarithms.T)
 
 

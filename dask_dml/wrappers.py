@@ -167,7 +167,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         return features
 
     def _fit_in_memory(
-        self, method: Callable[..., Any], X: Any, y: Any, options: dict[str, Any]
+        self, method: Callable[..., Any], X: object, y: object, options: dict[str, Any]
     ) -> Any:
         """Load the data and the options, and call the estimator's `fit` or `fit_transform`."""
         rows = _open_rows(X, y)
@@ -262,7 +262,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
             return as_standard(X.plain, self._block_names(X))
         return X
 
-    def _map(self, method: str, X: object) -> Any:
+    def _map(self, method: str, X: object) -> object:
         """Apply a method of the estimator to all blocks."""
         model = self._model
         check_can_predict(model)
@@ -290,7 +290,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         *,
         names: list[str] | None,
         keeps_index: bool,
-    ) -> Any:
+    ) -> object:
         """Apply a method to each block lazily.
 
         The result is a Dask frame if the method returns pandas objects. Dense vectors and matrices
@@ -568,7 +568,7 @@ def _apply(
     return getattr(model, method)(as_standard(X, names)) if X.shape[0] else empty
 
 
-def _make_dummy_row(blocks: da.Array, frame: Any) -> Any:
+def _make_dummy_row(blocks: da.Array, frame: Any) -> object:
     if frame is not None:
         from dask.dataframe.dispatch import meta_nonempty
 
@@ -588,7 +588,7 @@ def _compute_meta(apply: Callable[[Any], Any], parts: Iterable[Delayed]) -> Any:
     return None
 
 
-def _without_rows(apply: Callable[[Any], Any], X: Any) -> Any:
+def _without_rows(apply: Callable[[Any], Any], X: object) -> Any:
     """Return ``apply(X)`` cut to zero rows, or None if it returns None."""
     result = apply(X)
     return None if result is None else result[:0]

@@ -311,7 +311,7 @@ class InMemory(_Container[Values_co]):
         function.check_width(X.shape[1])
         return function.apply(X)
 
-    def map_raw(self, function: Callable[[Any], Any], empty: NDArray[Any]) -> Any:
+    def map_raw(self, function: Callable[[Any], BlockMatrix], empty: NDArray[Any]) -> BlockMatrix:
         return function(self.values)
 
     def to_dask_array(self) -> da.Array:
@@ -342,7 +342,7 @@ class LocalTable(InMemory[pd.DataFrame]):
         return function(self.values)
 
     def map_partitions(
-        self, function: Callable[[pd.DataFrame], Any], lengths: tuple[int, ...] | None = None
+        self, function: Callable[[pd.DataFrame], object], lengths: tuple[int, ...] | None = None
     ) -> Any:
         """Apply a function that returns a pandas object with the same rows."""
         return function(self.values)
@@ -360,7 +360,7 @@ class LocalTable(InMemory[pd.DataFrame]):
         encoder: TableEncoder,
         check: BatchCheck | None,
         lengths: tuple[int, ...] | None = None,
-    ) -> Any:
+    ) -> object:
         """Turn the raw columns into features."""
         return encode_rows(encoder, self.values, check)
 
@@ -407,7 +407,7 @@ class Lazy(_Container[Values_co]):
             return mapped
         return with_origin(mapped, function.name_features(), self.origin)
 
-    def map_raw(self, function: Callable[[Any], Any], empty: NDArray[Any]) -> Any:
+    def map_raw(self, function: Callable[[Any], BlockMatrix], empty: NDArray[Any]) -> da.Array:
         """Apply a function to blocks or partitions as they are; ``empty`` is like its result."""
         self.require_poolable("this function")
         blocks = open_blocks(self.collection)
@@ -519,7 +519,7 @@ class LazyTable(Lazy["dd.DataFrame"]):
         return total
 
     def map_partitions(
-        self, function: Callable[[pd.DataFrame], Any], lengths: tuple[int, ...] | None = None
+        self, function: Callable[[pd.DataFrame], object], lengths: tuple[int, ...] | None = None
     ) -> Any:
         """Lazily apply a function that returns a pandas object with the same rows."""
         return map_partitions(function, self.values, lengths)
@@ -542,7 +542,7 @@ class LazyTable(Lazy["dd.DataFrame"]):
         encoder: TableEncoder,
         check: BatchCheck | None,
         lengths: tuple[int, ...] | None = None,
-    ) -> Any:
+    ) -> object:
         """Lazily turn the raw columns into features."""
         return encode_partitions(encoder, self.values, check, lengths)
 

@@ -57,6 +57,6 @@ def _flatten(value: object) -> Iterator[object]:
         yield unwrap_array(value, "y") if hasattr(value, "shape") else value
 
 
-def _list_parts(values: Any) -> list[Delayed]:
+def _list_parts(values: object) -> list[Delayed]:
     """Return the chunks or partitions of a Dask collection as a flat list."""
     return [values] if isinstance(values, Delayed) else list(to_parts(values).flat)

@@ -579,7 +579,7 @@ def needs_scheduler(task: object) -> bool:
     return type(task).__module__.startswith("distributed")
 
 
-def needs_cluster(graph: Mapping[Key, Any]) -> bool:
+def needs_cluster(graph: Mapping[Key, object]) -> bool:
     """Whether a task graph uses data that a cluster has computed."""
     for task in graph.values():
         if needs_scheduler(task):
@@ -602,7 +602,7 @@ def merge_graphs(chunks: Sequence[tuple[Delayed, ...]]) -> dict[Key, Any]:
     return merge_layers(value.dask for chunk in chunks for value in chunk)
 
 
-def get_task_dependencies(graph: Mapping[Any, Any], key: Any) -> Iterable[Key]:
+def get_task_dependencies(graph: Mapping[Any, Any], key: Key) -> Iterable[Key]:
     """Return the keys that a task depends on, whether it is a task object or a legacy tuple."""
     task = graph.get(key)
     if isinstance(task, tuple):

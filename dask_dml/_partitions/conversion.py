@@ -425,7 +425,7 @@ def _compute_row_chunks(arrays: Mapping[str, da.Array]) -> dict[str, list[NDArra
     return dict(zip(arrays, compute_tasks(tasks, is_local=False), strict=True))
 
 
-def as_standard(X: object, names: Any = None) -> Any:
+def as_standard(X: object, names: list[str] | None = None) -> Any:
     """Convert X to a type that other libraries accept.
 
     A `CategoricalBlock` becomes a CSR matrix. A dense array becomes a DataFrame if column ``names``

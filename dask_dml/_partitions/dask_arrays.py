@@ -227,7 +227,7 @@ class LazyRows(da.Array):
 
     def __array_ufunc__(
         self, numpy_ufunc: np.ufunc, method: str, *inputs: Any, **kwargs: Any
-    ) -> Any:
+    ) -> object:
         return super().__array_ufunc__(numpy_ufunc, method, *_with_lengths(inputs), **kwargs)
 
 
@@ -279,7 +279,7 @@ for _name in ("eq", "ne", "lt", "le", "gt", "ge"):
 
 
 def map_row_blocks(
-    function: Callable[..., Any],
+    function: Callable[..., object],
     X: da.Array,
     dtype: DTypeLike,
     width: int | tuple[int, ...] = 0,
@@ -374,7 +374,7 @@ def delayed_chunks(*arrays: da.Array) -> list[NDArray[Any]]:
 
 def join_chunks(
     parts: Sequence[Any],
-    converter: Callable[[Any], Any],
+    converter: Callable[[Any], object],
     chunks: Sequence[Sequence[float]],
     meta: object,
 ) -> da.Array:
@@ -393,7 +393,7 @@ def join_chunks(
 
 
 def select_item(
-    tasks: Mapping[Any, Any],
+    tasks: Mapping[Key, object],
     name: str,
     keys: Sequence[Key],
     index: int,

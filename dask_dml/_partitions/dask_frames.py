@@ -27,6 +27,7 @@ from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.compute import compute, compute_tasks, snapshot_function
 from dask_dml._partitions.dask_arrays import (
     LazyRows,
+    RowArray,
     get_origin,
     known_lengths,
     with_origin,
@@ -276,7 +277,7 @@ class EncodedRows(LazyRows):
             return self
         return self.of_frame(replace(encoding, lengths=count_rows(encoding.frame)))
 
-    def to_frame(self, columns: Iterable[Hashable] | None = None) -> Any:
+    def to_frame(self, columns: Iterable[Hashable] | None = None) -> dd.DataFrame:
         """Return the rows as a dask DataFrame that is aligned with the frame they came from.
 
         Parameters
@@ -295,8 +296,9 @@ class EncodedRows(LazyRows):
         columns = list(self.columns if columns is None else columns)
         meta = as_frame(frame._meta, lambda part: np.empty((0, len(columns)), self.dtype), columns)
         converter = as_partition_argument(self.encoding.converter)
-        result = frame.map_partitions(as_frame, converter, columns, meta=meta)
-        return mark_features(result, self.encoding.lengths, self.encoding.dataset)
+        mapped = frame.map_partitions(as_frame, converter, columns, meta=meta)
+        result: dd.DataFrame = mark_features(mapped, self.encoding.lengths, self.encoding.dataset)
+        return result
 
     def __dask_postpersist__(self) -> tuple[Callable[..., EncodedRows], tuple[object, ...]]:
         """Return a function that rebuilds an `EncodedRows` from the persisted blocks."""
@@ -325,13 +327,13 @@ def as_frame(
     return pd.DataFrame(rows, part.index, columns, copy=False)
 
 
-def as_predictions(rows: Any, model: object = None) -> Any:
+def as_predictions(rows: RowArray, model: object = None) -> RowArray | dd.Series:
     """Convert 1-D predictions for a dask frame to a Series that is aligned with that frame.
 
     All other predictions are returned unchanged. If the classes of ``model`` are strings, the
     Series gets a string dtype, because Dask cannot write a column of Python objects to Parquet.
     """
-    if not (is_of_frame(rows) and rows.ndim == 1):
+    if not (isinstance(rows, EncodedRows) and is_of_frame(rows) and rows.ndim == 1):
         return rows
     from dask_dml._partitions.predictions import PredictedSeries
 
@@ -351,7 +353,9 @@ def _predicts_text(model: object, dtype: np.dtype[Any]) -> bool:
     return dtype.kind == "U"
 
 
-def _as_series(part: pd.DataFrame, converter: Callable[[Any], Any], dtype: Any) -> pd.Series[Any]:
+def _as_series(
+    part: pd.DataFrame, converter: Callable[[pd.DataFrame], object], dtype: Any
+) -> pd.Series[Any]:
     import pandas as pd
 
     return pd.Series(converter(part), part.index, dtype)
@@ -377,7 +381,7 @@ def is_of_frame(X: object) -> bool:
 
 
 def map_frame(
-    function: Callable[[Any], Any], X: DaskCollection, dtype: DTypeLike, columns: Any
+    function: Callable[[BlockMatrix], object], X: DaskCollection, dtype: DTypeLike, columns: Any
 ) -> da.Array:
     """Apply a function lazily to the numeric block of each partition of X.
 

@@ -356,7 +356,7 @@ def map_frames(function: Callable[[list[Any]], Iterable[Any]], values: Sequence[
     return [next(results) if is_dask_frame(value) else value for value in values]
 
 
-def are_partitioned_alike(values: Sequence[Any]) -> bool:
+def are_partitioned_alike(values: Sequence[object]) -> bool:
     """Whether all values are dask frames from the same source."""
     if not all(map(is_dask_frame, values)):
         return False
@@ -365,7 +365,7 @@ def are_partitioned_alike(values: Sequence[Any]) -> bool:
     return share_source(values)
 
 
-def are_from_several_sources(values: Sequence[Any]) -> bool:
+def are_from_several_sources(values: Sequence[object]) -> bool:
     """Whether the dask frames among the values have more than one source."""
     frames = list(filter(is_dask_frame, values))
     return bool(frames) and not are_partitioned_alike(frames)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any
 
 import numpy as np
 from sklearn.base import BaseEstimator
@@ -38,7 +37,9 @@ def get_raw_columns(step: object) -> RawColumns | None:
     return columns
 
 
-def read_like_training(step: BaseEstimator, X: Any, kind: type[TableEncoder] = TableEncoder) -> Any:
+def read_like_training(
+    step: BaseEstimator, X: object, kind: type[TableEncoder] = TableEncoder
+) -> object:
     """Return the features of raw rows or of a dataset, and any other X as it is."""
     columns = get_raw_columns(step)
     if columns is None:
@@ -62,7 +63,7 @@ def read_like_training(step: BaseEstimator, X: Any, kind: type[TableEncoder] = T
     return table_of(table).encode(encoder, check)
 
 
-def match_dataset(model: BaseEstimator, X: Any) -> Any:
+def match_dataset(model: BaseEstimator, X: object) -> object:
     """Give a dataset the columns and categories of a model's training data, if it has them."""
     dataset = container_of(X).dataset
     if dataset is None:

@@ -65,7 +65,7 @@ def _wrap_output(method: Callable[..., Any]) -> Callable[..., Any]:
 
     @wraps(method)
     @ordering_catchers
-    def call(self: RowTransformer, X: object, *args: object, **options: object) -> Any:
+    def call(self: RowTransformer, X: object, *args: object, **options: object) -> object:
         output = method(self, X, *args, **options)
         if isinstance(output, EncodedRows):
             output = output.as_result_of(get_given_as(X))
@@ -81,7 +81,7 @@ def names_out(transformer: TransformerMixin) -> pd.Index[Any]:
     return pd.Index(names, dtype=object) if has_names else pd.RangeIndex(len(names))
 
 
-def in_container(output: object, X: object, transformer: TransformerMixin) -> Any:
+def in_container(output: object, X: object, transformer: TransformerMixin) -> object:
     """Wrap ``output`` in the container set with `set_output`, or else in the same type as X.
 
     Sparse or categorical output is converted to a DataFrame only if `set_output` requests one. The
@@ -107,7 +107,7 @@ def _is_sparse(output: object) -> bool:
 
 def like_rows(
     output: object, X: Any, transformer: TransformerMixin, names: Iterable[Hashable] | None = None
-) -> Any:
+) -> object:
     """Convert ``output`` to the type of X if that is a table, and otherwise return it as it is.
 
     The column ``names`` default to the transformer's output names.
@@ -125,7 +125,7 @@ def like_rows(
     return _to_frame(output, X, library, names)
 
 
-def _to_frame(output: object, X: object, library: str, names: Iterable[Hashable]) -> Any:
+def _to_frame(output: object, X: object, library: str, names: Iterable[Hashable]) -> object:
     """Convert an array to a DataFrame of ``library``, or to a Dask DataFrame if it is lazy.
 
     X is the transformer's input, from which a pandas result takes its index.

@@ -82,7 +82,7 @@ def reject_options(step: BaseEstimator, options: Mapping[str, object]) -> None:
 class MemoryInput(TransformerInput):
     """Anything that scikit-learn takes, other than a DataFrame."""
 
-    X: Any
+    X: object
 
     @property
     def dtypes(self) -> set[object]:

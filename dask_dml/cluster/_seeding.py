@@ -105,7 +105,7 @@ class Starts:
         centers[:, used] = self._run_starts(points[:, used], weight)
         return centers
 
-    def _run_starts(self, points: Any, weight: Array) -> Array:
+    def _run_starts(self, points: BlockMatrix, weight: Array) -> Array:
         """Run Lloyd's algorithm from ``n_init`` initializations, and return the best centers."""
         best_centers = np.empty(0)
         best_inertia = np.inf
@@ -117,7 +117,7 @@ class Starts:
                 best_inertia = inertia
         return best_centers
 
-    def _run_lloyd(self, points: Any, weight: Array, centers: Array) -> tuple[Array, float]:
+    def _run_lloyd(self, points: BlockMatrix, weight: Array, centers: Array) -> tuple[Array, float]:
         """Return the improved centers, and the inertia from before their last move."""
         inertia = np.inf
         origin = choose_origin(centers)

@@ -220,8 +220,8 @@ def predict_out_of_bag(
     query: StartTrees,
     number: int,
     bins: BlockMatrix,
-    y: Any,
-    weight: Any,
+    y: object,
+    weight: object,
 ) -> Array:
     """Return the out-of-bag predictions of a fitted forest for one block of its training data."""
     state = init_step(Block(number, bins, y, weight))

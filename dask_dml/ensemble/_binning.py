@@ -174,7 +174,7 @@ def _leave_out_rows(block: Block) -> BinningSample:
     return replace(sample, rows=np.empty((0, sample.rows.shape[1])))
 
 
-def _check_sparse(X: Any) -> Any:
+def _check_sparse(X: BlockMatrix) -> Any:
     """Return a sparse block in canonical form after checking its indices, and others unchanged."""
     if not is_csr(X):
         return X
@@ -182,7 +182,7 @@ def _check_sparse(X: Any) -> Any:
     return as_csr(X)
 
 
-def _as_sample(X: Any) -> Any:
+def _as_sample(X: BlockMatrix) -> Any:
     """Convert rows to a dense float array, unless they are sparse.
 
     Dense float32 input is not converted to float64, because it takes half as long to send and sort.

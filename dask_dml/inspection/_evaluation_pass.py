@@ -206,9 +206,9 @@ _Outcome = tuple[ScoredSamples | None, dict[str, Any]]
 
 def run_test_pass(
     model: BaseEstimator,
-    X: Any,
-    y: Any = None,
-    sample_weight: Any = None,
+    X: object,
+    y: object = None,
+    sample_weight: object = None,
     target_name: str = "y",
     pos_label: Label | None = None,
 ) -> EvaluationData:
@@ -335,7 +335,7 @@ def _test_lazy(
 
 def _test_part(
     number: int,
-    X: Any,
+    X: object,
     y: NDArray[Any],
     weight: Array | None,
     *,
@@ -383,7 +383,7 @@ def _test_part(
 
 
 def score_part(
-    X: Any, y: NDArray[Any], weight: Array | None, *, steps: FittedSteps, names: Sequence[Any]
+    X: object, y: NDArray[Any], weight: Array | None, *, steps: FittedSteps, names: Sequence[Any]
 ) -> tuple[Any, ScoredSamples | None, dict[str, Any]]:
     """Return the rows of X that have a usable target, their samples, and counts of the others."""
     y = flatten_labels(steps.last, y)

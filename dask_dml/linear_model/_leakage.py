@@ -13,7 +13,7 @@ from scipy.sparse import issparse
 from dask_dml._engine.query import Block, Query
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
 from dask_dml._numerics.matrix.keyed import drop_empty_columns
-from dask_dml._numerics.matrix.operations import as_csr, as_dense
+from dask_dml._numerics.matrix.operations import BlockMatrix, as_csr, as_dense
 from dask_dml._partitions.values.names import select_names
 
 # The check inspects at most `_MAX_ROWS` rows. It is skipped as inconclusive if there are fewer than
@@ -36,7 +36,7 @@ class LeakageQuery(Query[Any]):
         return [0]
 
 
-def detect_leaky_features(X: Any, y: NDArray[Any], names: Sequence[str]) -> list[str]:
+def detect_leaky_features(X: BlockMatrix, y: NDArray[Any], names: Sequence[str]) -> list[str]:
     """Return the names of features that perfectly separate two classes on their own.
 
     - ``X``, shape (n, p): only the first few thousand rows are inspected.

@@ -22,7 +22,7 @@ from dask_dml.metrics._nested_models import check_whole_frame, copy_for_blocks, 
 _METHODS = ("predict", "predict_proba", "predict_log_proba", "decision_function")
 
 
-def adapt_to_input(model: BaseEstimator, X: Any, y: Any) -> BaseEstimator:
+def adapt_to_input(model: BaseEstimator, X: object, y: Any) -> BaseEstimator:
     """Return the model, or a stand-in that predicts block by block if it cannot take a lazy X.
 
     A stand-in must know the shapes of its results in advance. There is one for regressors and for
@@ -59,13 +59,13 @@ class _BlockwiseModel:
         if name not in _METHODS:
             return value
 
-        def predict_lazily(X: Any) -> Any:
+        def predict_lazily(X: Any) -> object:
             return self._map(name, X)
 
         predict_lazily.__name__ = name  # Scorers tell the methods apart by their names.
         return predict_lazily
 
-    def _map(self, method: str, X: Any) -> Any:
+    def _map(self, method: str, X: object) -> object:
         """Apply the model's method to each block of X, and return the lazy result."""
         # For the X that this stand-in was made for, reuse the check that `__init__` has set up.
         rows = open_rows(match_dataset(self._fitted, self._checked_X if X is self._X else X))
@@ -102,7 +102,7 @@ def get_expected_names(model: BaseEstimator, rows: Rows) -> list[str] | None:
     return rows.names if expects_names and rows.dataset is not None else None
 
 
-def as_model_input(X: Any, model: BaseEstimator, names: list[str] | None) -> Any:
+def as_model_input(X: object, model: BaseEstimator, names: list[str] | None) -> Any:
     """Give a block the form that a model takes, with the result of `get_expected_names`."""
     if isinstance(X, CategoricalBlock) and names and takes_lazy_data(list_first_steps(model)[0]):
         # This package's estimators take category codes, which saves expanding them.

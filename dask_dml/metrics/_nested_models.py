@@ -76,7 +76,7 @@ def iter_layers(model: BaseEstimator) -> Iterator[SplitModel]:
         yield from iter_layers(wrapped[0])
 
 
-def check_whole_frame(model: BaseEstimator, X: Any) -> Any:
+def check_whole_frame(model: BaseEstimator, X: object) -> Any:
     """Let a leading `TableVectorizer` check a Dask DataFrame as one batch; return the X to use.
 
     The copies that transform single partitions do not check for empty or all-unseen columns, so

@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass, field, replace
 from itertools import permutations
-from typing import Any, ClassVar, Literal, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, Self
 
 import numpy as np
 import pandas as pd
@@ -42,6 +42,9 @@ from dask_dml.metrics._ranking import (
     tabulate_columns,
     tabulate_scores,
 )
+
+if TYPE_CHECKING:
+    from dask_dml._partitions.dask_arrays import RowValues
 
 
 @dataclass(frozen=True, eq=False)
@@ -85,12 +88,12 @@ class Metric:
         """Return the metric for a classifier of ``classes``, or for a regressor."""
         return replace(self, classes=classes)
 
-    def for_shapes(self, y: Any, scores: Any) -> Metric:
+    def for_shapes(self, y: RowValues, scores: RowValues) -> Metric:
         """Return this metric, or `AllRows` if it cannot summarize arrays of such shapes."""
         can_summarize = max(y.ndim, scores.ndim) <= 2 and self._takes_shapes(y, scores)
         return self if can_summarize else AllRows(self)
 
-    def _takes_shapes(self, y: Any, scores: Any) -> bool:
+    def _takes_shapes(self, y: RowValues, scores: RowValues) -> bool:
         return True
 
     def from_rows(self, rows: ScoredSamples) -> Any:
@@ -168,7 +171,7 @@ def flatten_column(values: NDArray[Any]) -> NDArray[Any]:
     return values.ravel() if _is_one_column(values) else values
 
 
-def _is_one_column(values: Any) -> bool:
+def _is_one_column(values: RowValues) -> bool:
     return values.shape[1:] in ((), (1,))
 
 
@@ -332,7 +335,7 @@ class _ClassLoss(_ClassScores):
 
     discloses = "sums"
 
-    def _takes_shapes(self, y: Any, scores: Any) -> bool:
+    def _takes_shapes(self, y: RowValues, scores: RowValues) -> bool:
         return _is_one_column(y)
 
     def _compute_losses(self, scores: NDArray[Any]) -> Any:
@@ -407,7 +410,7 @@ class BrierScore(_ClassLoss):
 class TopKAccuracy(_ClassLoss):
     """The top-k accuracy, whose "loss" is whether a class is among the best-scoring ones."""
 
-    def _takes_shapes(self, y: Any, scores: Any) -> bool:
+    def _takes_shapes(self, y: RowValues, scores: RowValues) -> bool:
         # For a single column of scores, the threshold depends on the range of all scores.
         return _is_one_column(y) and not _is_one_column(scores)
 
@@ -422,7 +425,7 @@ class AreaUnderCurve(_ClassScores):
 
     discloses = "bins"
 
-    def _takes_shapes(self, y: Any, scores: Any) -> bool:
+    def _takes_shapes(self, y: RowValues, scores: RowValues) -> bool:
         return self.options.get("average") != "samples"
 
     @property

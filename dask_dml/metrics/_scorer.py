@@ -135,7 +135,7 @@ def _finish(total: object, metric: Metric) -> Any:
     return metric.finish(total)
 
 
-def _are_at_parties(y: Any, scores: Any, weight: Any) -> bool:
+def _are_at_parties(y: object, scores: Any, weight: object) -> bool:
     """Whether parties hold the predictions, and the other columns are lazy and chunked alike."""
     return isinstance(scores, PartyArray) and all(
         isinstance(column, da.Array) and column.chunks[0] == scores.chunks[0]
@@ -197,7 +197,7 @@ def _make_own_scorers() -> dict[str, Any]:
     }
 
 
-def resolve_scoring(scoring: Any) -> Any:
+def resolve_scoring(scoring: object) -> Any:
     """Replace the names in a ``scoring`` argument that scikit-learn lacks by their scorers."""
     own = _make_own_scorers()
     if isinstance(scoring, list | tuple | set) and any(name in scoring for name in own):
@@ -251,7 +251,7 @@ class _LazyScorer(get_scorer_base()):  # type: ignore[misc]
         return super().__call__(estimator, X, y_true, *args, **kwargs)
 
     def _score(
-        self, method_caller: Any, estimator: BaseEstimator, X: Any, y_true: Any, **kwargs: Any
+        self, method_caller: Any, estimator: BaseEstimator, X: object, y_true: object, **kwargs: Any
     ) -> Any:
         # Imported here because scikit-learn's meta-estimators are slow to import.
         from dask_dml.metrics._at_parties import score_at_parties
@@ -300,7 +300,7 @@ def is_standard_scorer(scorer: object) -> bool:
     return _is_built_in(metric) and _is_built_in(inspect.unwrap(metric))
 
 
-def check_party_scoring(estimator: BaseEstimator, scoring: Any, X: object) -> None:
+def check_party_scoring(estimator: BaseEstimator, scoring: object, X: object) -> None:
     """Refuse a scorer that needs the rows of parties. A search would turn its error into NaN."""
     parties = get_parties(X)
     if parties is None or scoring is None:
@@ -360,7 +360,9 @@ def adapt_to_lazy_data(scorer: Any) -> Any:
     return _LazyScorer(scorer)
 
 
-def _call_metric(metric: Callable[..., Any], y_true: Any, y_pred: Any, **metadata: Any) -> Any:
+def _call_metric(
+    metric: Callable[..., Any], y_true: object, y_pred: object, **metadata: Any
+) -> Any:
     """Call a user's metric, after loading its arguments into memory."""
     predictions = compute_columns(y=y_pred)["y"]  # a NumPy array, even for a Dask Series
     return _call_in_memory(metric, y_true, predictions, **metadata)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Sequence
 from functools import partial, wraps
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import dask.array as da
 import numpy as np
@@ -35,6 +35,9 @@ from dask_dml._utils.dask_ml_names import accepts_dask_ml_arguments
 from dask_dml._utils.objects import without_keys
 from dask_dml.errors import IncompatibleError
 from dask_dml.metrics._docstrings import with_example
+
+if TYPE_CHECKING:
+    from dask_dml._numerics.matrix.operations import BlockMatrix
 
 __all__ = [
     "cosine_similarity",
@@ -164,7 +167,7 @@ def pairwise_distances_argmin_min(X: Any, Y: Any, **options: Any) -> tuple[Any, 
     return nearest[:, 0].astype(np.int64), nearest[:, 1]
 
 
-def _find_nearest(X: Any, points: Any, options: dict[str, Any]) -> NDArray[np.float64]:
+def _find_nearest(X: BlockMatrix, points: object, options: dict[str, Any]) -> NDArray[np.float64]:
     """Return two columns of floats: the index of each row's nearest point, and its distance."""
     if not X.shape[0]:
         return np.empty((0, 2))
@@ -216,7 +219,7 @@ def silhouette_score(
     return float(sklearn.metrics.silhouette_score(X, labels, **options))
 
 
-def _load_sample(X: da.Array, labels: Any, size: int, random_state: Any) -> Sequence[Any]:
+def _load_sample(X: da.Array, labels: object, size: int, random_state: object) -> Sequence[Any]:
     """Return random rows of lazy data, and their labels, in memory."""
     lazy_labels = lazy_arrays(labels=labels)
     aligned = align_row_chunks(X, **lazy_labels)

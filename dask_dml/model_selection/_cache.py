@@ -31,7 +31,7 @@ from dask_dml._utils.packing import in_one_layer, pack_tasks
 
 
 @contextmanager
-def cache_data(X: Any, *aligned: Any) -> Iterator[list[Any]]:
+def cache_data(X: object, *aligned: object) -> Iterator[list[Any]]:
     """Read X and the ``aligned`` arrays (such as y) once; yield cached copies of the same types.
 
     The data is cached on the workers of the current cluster, or in this process if there is none.

@@ -144,11 +144,11 @@ def compare_models(
 
 def _compare(
     models: Mapping[str, BaseEstimator],
-    X: Any,
-    y: Any,
-    groups: Any,
+    X: object,
+    y: object,
+    groups: object,
     *,
-    cv: Any,
+    cv: object,
     pos_label: Label | None,
     is_classification: bool,
 ) -> pd.DataFrame:
@@ -184,7 +184,9 @@ def _compare(
     return _summarize(by_fold, splits, main_metric).reindex(list(models))
 
 
-def _make_splits(model: BaseEstimator, X: Any, y: Any, groups: Any, *, cv: Any) -> list[Split]:
+def _make_splits(
+    model: BaseEstimator, X: object, y: object, groups: object, *, cv: Any
+) -> list[Split]:
     if not isinstance(cv, list):
         labels = flatten_labels(model, compute_known_columns(y=y)["y"])
         groups_argument = {} if groups is None else {"groups": to_memory(groups)[0]}
@@ -197,8 +199,8 @@ def _make_splits(model: BaseEstimator, X: Any, y: Any, groups: Any, *, cv: Any) 
 
 def _score_on_splits(
     models: Mapping[str, BaseEstimator],
-    X: Any,
-    y: Any,
+    X: object,
+    y: object,
     *,
     splits: list[Split],
     pos_label: Label | None,
@@ -230,7 +232,7 @@ def _score_on_splits(
 
 
 def _prepare_fit(
-    model: BaseEstimator, X: Any, y: Any, *, split: Split, is_lazy: bool
+    model: BaseEstimator, X: object, y: object, *, split: Split, is_lazy: bool
 ) -> tuple[BaseEstimator, tuple[Any, Any], tuple[Any, Any]]:
     """Return a model that accepts the data, and the training and the test set as (X, y)."""
     stays_lazy = is_lazy and takes_lazy_data(model)

@@ -61,7 +61,7 @@ def resolve_lazy_cv(cv: Any, estimator: BaseEstimator, X: object, y: object, gro
     return _select_splits(cells, edges, [(folds[:k] + folds[k + 1 :], [k]) for k in folds])
 
 
-def count_classes(y: Any, row_chunks: tuple[int, ...]) -> Cells | None:
+def count_classes(y: object, row_chunks: tuple[int, ...]) -> Cells | None:
     """Count the classes in each chunk, or return None unless y is one column of class labels."""
     y = open_single_target(y)
     if y is None:

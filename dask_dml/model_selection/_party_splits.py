@@ -29,7 +29,7 @@ from dask_dml.model_selection._candidate_fits import as_indices
 from dask_dml.model_selection._lazy_folds import resolve_lazy_cv
 
 
-def resolve_cv(cv: Any, estimator: BaseEstimator, X: object, y: Any, groups: object) -> Any:
+def resolve_cv(cv: object, estimator: BaseEstimator, X: object, y: Any, groups: object) -> Any:
     """Return a list of splits for parties and for lazy folds, and otherwise ``cv`` itself."""
     rows = open_rows(X)
     if isinstance(cv, str) and cv == "parties":
@@ -76,7 +76,7 @@ def _list_splits(folds: NDArray[np.intp]) -> list[Split]:
 
 
 def stratify_at_parties(
-    dataset: JoinedDataset, labels: Any, sizes: Sequence[int], random_state: Any
+    dataset: JoinedDataset, labels: Any, sizes: Sequence[int], random_state: object
 ) -> NDArray[np.intp]:
     """Deal the rows to sets of given sizes, evenly by party and class; return each row's set."""
     assert dataset.parties is not None

@@ -221,7 +221,7 @@ class _SearchMixin(FitsNearWorkers):
             search.scorer_ = adapt_to_lazy_data(self.scorer_)
         return search
 
-    def _search(self, X: Any, y: Any, params: dict[str, Any]) -> None:
+    def _search(self, X: object, y: object, params: dict[str, Any]) -> None:
         """Run scikit-learn's `fit` with our joblib backend, which shares work between the fits."""
         check_party_scoring(self.estimator, self.scoring, X)
         require_seed(type(self).__name__, getattr(self, "random_state", 0))
@@ -252,7 +252,9 @@ class _SearchMixin(FitsNearWorkers):
     def _get_cv(self) -> Any:
         return self.cv
 
-    def _open_result_store(self, X: Any, y: Any, params: dict[str, Any]) -> ResultStore | None:
+    def _open_result_store(
+        self, X: object, y: object, params: dict[str, Any]
+    ) -> ResultStore | None:
         """Return where finished fits are saved: in the checkpoint, or else with the current job."""
         if self.checkpoint is not None:
             is_unseeded = getattr(self, "random_state", 0) is None  # A grid needs no seed.
@@ -411,7 +413,9 @@ class HalvingRandomSearchCV(
         is_listed = isinstance(self.cv, list) and len(self.cv) > 0
         return self.resource == "n_samples" and is_listed and isinstance(self.cv[0][0], Selection)
 
-    def _check_input_parameters(self, X: Any, y: Any, split_params: Mapping[str, Any]) -> None:
+    def _check_input_parameters(
+        self, X: object, y: object, split_params: Mapping[str, Any]
+    ) -> None:
         """Keep scikit-learn from loading y, of which it needs only the classes."""
         if self._samples_lazy_folds and is_classifier(self.estimator):
             cells = count_classes(y, self.cv[0][0].row_chunks)
@@ -503,7 +507,9 @@ class HyperbandSearchCV(_SearchParameters, _SearchMixin, BaseSearchCV):
             return ShuffleSplit(1, test_size=self.test_size, random_state=self.random_state)
         return self.cv
 
-    def _check_input_parameters(self, X: Any, y: Any, split_params: Mapping[str, Any]) -> None:
+    def _check_input_parameters(
+        self, X: object, y: object, split_params: Mapping[str, Any]
+    ) -> None:
         """Split the data once, so that all models are scored on the same validation samples.
 
         scikit-learn's `fit` sets ``_checked_cv_orig``, and calls this hook before `_run_search`.
@@ -654,7 +660,7 @@ def cross_val_predict(
 
 @contextmanager
 def _open_arguments(
-    estimator: BaseEstimator, X: Any, y: Any, options: Mapping[str, Any]
+    estimator: BaseEstimator, X: object, y: object, options: Mapping[str, Any]
 ) -> Iterator[dict[str, Any]]:
     """Open the data with `_open_data`, and yield all arguments for scikit-learn's function."""
     # `groups` must be cached or loaded like the fit parameters, so add it to them. The key "" is
@@ -670,7 +676,7 @@ def _open_arguments(
 
 
 def _predict_lazy_folds(
-    estimator: BaseEstimator, X: Any, y: Any, method: str, **options: Any
+    estimator: BaseEstimator, X: object, y: object, method: str, **options: Any
 ) -> Any:
     """Fit a model on each training set; return the test predictions in the order of X's rows."""
     results = _fit_folds(estimator, X, y, options)
@@ -714,7 +720,7 @@ def _pad_missing_classes(
     return padded
 
 
-def _fit_folds(estimator: BaseEstimator, X: Any, y: Any, options: dict[str, Any]) -> Any:
+def _fit_folds(estimator: BaseEstimator, X: object, y: object, options: dict[str, Any]) -> Any:
     """Fit a model on each training set; return the "estimator" and "indices" of all folds."""
     no_metrics = with_scorers(check_scoring(scoring=["r2"]), {})  # An empty list is refused.
     with parallel_config(backend=SharedPasses()):

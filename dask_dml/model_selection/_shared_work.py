@@ -180,7 +180,7 @@ def _can_transform_all_folds(steps: CandidateSteps) -> bool:
     return leaves_input_intact and bool(steps.last.fit_intercept)
 
 
-def _apply_scaler(steps: CandidateSteps, X: Any) -> tuple[Any, Array | None]:
+def _apply_scaler(steps: CandidateSteps, X: object) -> tuple[Any, Array | None]:
     """Return the scaled X and the scale of each feature, or X and None if there is no scaler."""
     if not steps.transformers:
         return X, None
@@ -357,7 +357,7 @@ def _stack_sets(values: object, split: Split) -> object:
     return da.concatenate([take(array, rows) for rows in split])
 
 
-def _stack_features(parts: Sequence[Any]) -> Any:
+def _stack_features(parts: Sequence[object]) -> object:
     """Concatenate the rows of several inputs of the same kind, lazily if they are lazy."""
     opened = [open_rows(part) for part in parts]
     first = opened[0]

@@ -175,7 +175,7 @@ def _split_exactly(
     key: Any,
     *,
     sizes: dict[str, float | None],
-    random_state: Any,
+    random_state: object,
 ) -> list[Any]:
     """Choose the rows of both sets; return the training and the test rows of each input.
 
@@ -253,7 +253,7 @@ def _with_key(arrays: Sequence[Any], key: Any) -> list[Any]:
 
 
 def _split_indices(
-    n_rows: int, rule: str, key: Any, sizes: dict[str, Any], random_state: Any
+    n_rows: int, rule: str, key: Any, sizes: dict[str, Any], random_state: object
 ) -> list[NDArray[np.intp]]:
     """Return the row indices of the training set and of the test set, in output order.
 

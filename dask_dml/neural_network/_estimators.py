@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Iterable
 from dataclasses import field, replace
 from functools import cache, cached_property, partial
-from typing import Any, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -74,6 +74,9 @@ from dask_dml.neural_network._solver import (
     make_divergence_error,
     replay_scheduler,
 )
+
+if TYPE_CHECKING:
+    from dask_dml._numerics.matrix.operations import BlockMatrix
 
 _ROUNDS_PER_EPOCH = 4  # There are more if there are many blocks, and fewer if the blocks are small.
 _MIN_LOCAL_STEPS = 16  # An epoch is not divided into rounds of fewer steps.
@@ -472,7 +475,7 @@ class _TorchEstimator(RunParameters, Estimator):
         )
 
     def _add_validation(
-        self, run: Run, X: Any, y: Any, training: Rows, recipe: Recipe, summary: DataSummary
+        self, run: Run, X: object, y: object, training: Rows, recipe: Recipe, summary: DataSummary
     ) -> Run:
         """Return a run that can also measure the loss on the validation set X, if there is one."""
         if X is None:
@@ -493,7 +496,7 @@ class _TorchEstimator(RunParameters, Estimator):
         return replace(run, executor=WithValidationSet(run.executor, executor))
 
     def _open_validation_set(
-        self, run: Run, X: Any, y: Any, training: Rows, recipe: Recipe
+        self, run: Run, X: object, y: object, training: Rows, recipe: Recipe
     ) -> Source:
         """Open X_val and y_val, and check that they have the columns of the training set."""
         if isinstance(X, tuple):
@@ -620,7 +623,7 @@ class _BlockPredictor:
     def _module(self) -> Module:
         return self._network.build(self._weights)
 
-    def __call__(self, X: Any) -> NDArray[Any]:
+    def __call__(self, X: BlockMatrix) -> NDArray[Any]:
         outputs = self._network.predict(self._module, X)
         if not np.isfinite(outputs).all():
             raise DataError(

@@ -17,7 +17,7 @@ from typing import Any, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._numerics.matrix.operations import as_dense
+from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense
 from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.lazy_import import import_extra
 from dask_dml.errors import DataError, IncompatibleError
@@ -162,7 +162,7 @@ class Network:
         """Return an input of `EXAMPLE_ROWS` samples."""
         return self._as_input(module, np.full((EXAMPLE_ROWS, *self.shape), self.example_value))
 
-    def call(self, module: Module, X: Any) -> Tensor:
+    def call(self, module: Module, X: BlockMatrix) -> Tensor:
         """Return the outputs for at least one row, shape (n, n_outputs)."""
         inputs = self._as_input(module, X)
         try:
@@ -186,7 +186,7 @@ class Network:
             ]
         return np.concatenate(outputs, dtype=np.float64)
 
-    def _as_input(self, module: Module, X: Any) -> Tensor:
+    def _as_input(self, module: Module, X: BlockMatrix) -> Tensor:
         """Convert rows to a tensor with the dtype and the sample shape that the module takes."""
         values = np.asarray(as_dense(X))
         if self.takes_ids and values.dtype.kind == "f":

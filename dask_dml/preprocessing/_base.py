@@ -262,7 +262,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         """Whether columns of this dtype can be fitted and transformed apart from each other."""
         return bool(self._column_attributes) and dtype.kind in "iuf"
 
-    def _open_training(self, X: Any) -> TransformerInput:
+    def _open_training(self, X: object) -> TransformerInput:
         """Open the training data, and record its text columns and decimal separators."""
         refuse_one_hot(self, X)
         dataset = open_dataset_of(X)
@@ -301,29 +301,29 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         """Return the dtype of the result of `inverse_transform` for lazy floats of ``dtype``."""
         return dtype
 
-    def _fit_in_memory(self, X: Any, y: Any = None, **options: object) -> None:
+    def _fit_in_memory(self, X: object, y: object = None, **options: object) -> None:
         if _is_empty_table(X):
             raise DataError("X has no columns or no rows, and at least 1 of each is needed")
         super().fit(X, unwrap_if_array(y, "y"), **options)
 
-    def _fit_transform_in_memory(self, X: Any, y: Any, **options: object) -> Any:
+    def _fit_transform_in_memory(self, X: object, y: object, **options: object) -> object:
         with default_output(self):
             return super().fit_transform(X, unwrap_if_array(y, "y"), **options)
 
-    def _transform_in_memory(self, X: Any, **options: object) -> Any:
+    def _transform_in_memory(self, X: object, **options: object) -> object:
         return with_default_output(self)._transform_rows(X, **options)
 
-    def _fit_table(self, table: LazyInput, y: Any, **options: object) -> LazyInput:
+    def _fit_table(self, table: LazyInput, y: object, **options: object) -> LazyInput:
         """Fit to a lazy table, and return it with the lengths of its parts."""
         reject_options(self, options)
         table, surrogate = self._learn(table, y)
         self._fit_surrogate(surrogate)
         return table
 
-    def _fit_transform_table(self, table: LazyInput, y: Any, **options: object) -> Any:
+    def _fit_transform_table(self, table: LazyInput, y: object, **options: object) -> Any:
         return self._transform_table(self._fit_table(table, y, **options))
 
-    def _transform_table(self, table: LazyInput) -> Any:
+    def _transform_table(self, table: LazyInput) -> object:
         validate_data(self, table.source, reset=False, skip_check_array=True)
         dtype = float_type(table.source.dtypes)
         converter = with_default_output(self)._make_transform(dtype)
@@ -337,7 +337,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
     def _names_out(self) -> pd.Index[Any]:
         return names_out(self)
 
-    def _learn(self, table: LazyInput, y: Any) -> tuple[LazyInput, SurrogateSample]:
+    def _learn(self, table: LazyInput, y: object) -> tuple[LazyInput, SurrogateSample]:
         """Read the table. Return it with the lengths of its parts, and a stand-in for it."""
         summarize = self._summarizer(table)
         if summarize is None:
@@ -356,7 +356,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         self._check_types(table.source)
         return make_summarizer(table.source, self._needs_counts, self._needs_quantiles)
 
-    def _get_target(self, table: LazyInput, y: Any) -> Any:
+    def _get_target(self, table: LazyInput, y: object) -> Any:
         """Return the target if `fit` needs one; a dataset provides its own."""
         if not self._needs_target:
             return None

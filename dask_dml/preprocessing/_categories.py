@@ -88,7 +88,7 @@ class _FrameTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
             )
         return self._map(self._convert, X)
 
-    def _open(self, X: Any) -> Table:
+    def _open(self, X: object) -> Table:
         """Open X as a pandas or Dask DataFrame with unique column names."""
         table = container_of(X).table or container_of(as_pandas(X)).table
         if table is None:
@@ -110,7 +110,7 @@ class _FrameTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
             return list(self.columns)
         return [name for name, dtype in X.dtypes.items() if dtype.kind in "OU"]
 
-    def _map(self, function: Callable[[pd.DataFrame], pd.DataFrame], X: Any) -> Any:
+    def _map(self, function: Callable[[pd.DataFrame], pd.DataFrame], X: object) -> Any:
         return in_container(self._open(X).map_partitions(function), X, self)
 
 
@@ -324,7 +324,7 @@ class LabelEncoder(SavedWhole, sklearn.preprocessing.LabelEncoder):
         check_is_fitted(self)
         return _open_labels(unwrap_array(y, "y")).decode(self)
 
-    def _encode(self, y: Any) -> NDArray[Any]:
+    def _encode(self, y: object) -> NDArray[Any]:
         """Return the labels' codes, taken from the categorical `dtype_` if `fit` used one."""
         if self.dtype_ is None:
             encoded: NDArray[Any] = super().transform(np.asarray(y))
@@ -337,14 +337,14 @@ class LabelEncoder(SavedWhole, sklearn.preprocessing.LabelEncoder):
         code_dtype = pd.Categorical.from_codes([], dtype=self.dtype_).codes.dtype
         return codes.astype(code_dtype)
 
-    def _decode(self, y: Any) -> Any:
+    def _decode(self, y: object) -> Any:
         if self.dtype_ is None:
             return super().inverse_transform(y).astype(self.classes_.dtype, copy=False)
         labels = pd.Categorical.from_codes(np.asarray(y, np.intp), dtype=self.dtype_)
         return pd.Series(labels, pd.Series(y).index)
 
 
-def _one_column(y: Any) -> Any:
+def _one_column(y: object) -> Any:
     """Return the target y as an array or Series; a single-column DataFrame becomes a Series."""
     y = unwrap_array(y, "y")
     is_table = getattr(y, "ndim", 1) == 2 and hasattr(y, "columns")

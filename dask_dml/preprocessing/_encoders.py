@@ -57,7 +57,7 @@ class BaseEncoder(LazyTransformer):
             )
         self._fit_in_memory(X.counted)
 
-    def _fit(self, X: Any, **options: Any) -> Any:
+    def _fit(self, X: object, **options: Any) -> Any:
         """Learn the categories with scikit-learn.
 
         If X is a `SurrogateSample`, a small stand-in for the data, its rows do not reflect how
@@ -112,7 +112,7 @@ class BaseEncoder(LazyTransformer):
             outputs = encode(numbered, every_category)
         return [outputs[: size + 1, j].copy() for j, size in enumerate(sizes)]
 
-    def _distinct_rows(self, X: Any) -> tuple[Any, NDArray[np.intp]]:
+    def _distinct_rows(self, X: object) -> tuple[Any, NDArray[np.intp]]:
         """Return a small table of each column's distinct values, and the index that expands it.
 
         ``X[i, j]`` equals ``distinct[inverse[i, j], j]``, so scikit-learn need only encode
@@ -233,7 +233,7 @@ class OneHotEncoder(BaseEncoder, sklearn.preprocessing.OneHotEncoder):
         codes = np.take_along_axis(self._compute_codes(distinct), inverse, axis=0)
         return self._block(codes)
 
-    def _compute_codes(self, X: Any) -> NDArray[np.int32]:
+    def _compute_codes(self, X: object) -> NDArray[np.int32]:
         """Encode X with scikit-learn, and convert its CSR matrix to a code for each cell of X.
 
         The code says which of its column's one-hot features is 1, or is `NO_CATEGORY` if none is.

@@ -204,7 +204,7 @@ def _match_labels(step: BaseEstimator, X: object) -> object:
     return with_origin(array, names, None) if rows.is_lazy else pd.DataFrame(array, None, names)
 
 
-def map_as_given(function: Callable[[Any], Any], X: Any) -> Any:
+def map_as_given(function: Callable[[Any], Any], X: Any) -> object:
     """Apply a user's function to each block or partition, or to all of X if that has neither."""
     opened = unwrap_if_array(X, "X")
     X = X if is_data_array(X) else opened  # The function may use xarray's methods.

@@ -33,7 +33,7 @@ class _Scaler(NumberTransformer):
     _learns_from_sums = True
     _training_dtype: str | None = None
 
-    def _open_training(self, X: Any) -> TransformerInput:
+    def _open_training(self, X: object) -> TransformerInput:
         opened = super()._open_training(X)
         self._training_dtype = _infer_float_dtype(opened.dtypes)
         return opened

@@ -454,7 +454,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         tags.target_tags.required = self.interactions
         return tags
 
-    def _learn(self, X: Any, y: Any, sample_weight: Any) -> _TrainingTable:
+    def _learn(self, X: object, y: object, sample_weight: object) -> _TrainingTable:
         """Set the fitted attributes, and return what is needed to encode the training rows."""
         self._check_arguments()
         with track_call(self) as call:
@@ -492,7 +492,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         return _TrainingTable(table, y, summary, target_means)
 
     def _choose(
-        self, table: Any, y: Any, weight: Any, known: TableSummary | None
+        self, table: Any, y: object, weight: object, known: TableSummary | None
     ) -> tuple[TableSummary, list[EncoderChoice]]:
         """Summarize the table, unless its summary is ``known``, and choose the encoders."""
         wanted = self._make_summary_options(get_meta(table))
@@ -649,7 +649,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             columns=table.source.columns,
         )
 
-    def _open_target(self, table: Table, y: Any) -> Any:
+    def _open_target(self, table: Table, y: object) -> Any:
         """Return the validated target if it is of use, and otherwise None."""
         if not self.interactions:
             return self._open_optional_target(table, y)
@@ -660,7 +660,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             check_consistent_length(table.values, target)
         return target
 
-    def _open_optional_target(self, table: Table, y: Any) -> Any:
+    def _open_optional_target(self, table: Table, y: object) -> Any:
         if not self._uses_target(get_meta(table.values)):
             return None
         target = open_single_target(y)
@@ -732,7 +732,7 @@ def _check_columns(argument: str, names: Iterable[str], columns: Collection[str]
             )
 
 
-def _open_weight(table: Table, sample_weight: Any) -> Any:
+def _open_weight(table: Table, sample_weight: object) -> Any:
     """Return the weights in the shape (n,), in memory if the table is. Equal ones may be None."""
     if sample_weight is None or (isinstance(sample_weight, Real) and float(sample_weight) > 0):
         return None

@@ -173,7 +173,7 @@ class TargetEncoder(BaseEncoder, sklearn.preprocessing.TargetEncoder):
         self.target_mean_ = mean_by_label if self.target_type_ == "multiclass" else mean_by_label[0]
         return self
 
-    def _fit_transform_table(self, table: LazyInput, y: Any, **options: object) -> Any:
+    def _fit_transform_table(self, table: LazyInput, y: object, **options: object) -> Any:
         """Fit, and lazily encode each row with the target means of the other folds."""
         reject_options(self, options)
         n_folds = self._count_folds()
@@ -210,7 +210,7 @@ class TargetEncoder(BaseEncoder, sklearn.preprocessing.TargetEncoder):
             )
         return int(n_folds)
 
-    def _transform_rows(self, X: Any, **options: Any) -> Any:
+    def _transform_rows(self, X: object, **options: Any) -> Any:
         """Encode each distinct value once, and then copy the results to the rows that have it."""
         distinct, inverse = self._distinct_rows(X)
         encoded = np.asarray(super()._transform_rows(distinct))

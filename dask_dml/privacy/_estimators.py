@@ -349,7 +349,7 @@ class PrivateModel(Storable):
                 terms.append(f"clip({name}, {low:.6g}, {high:.6g})")
         return terms
 
-    def _predict(self, X: Any, finish: Callable[[Array], Any]) -> Any:
+    def _predict(self, X: object, finish: Callable[[Array], Any]) -> Any:
         """Apply ``finish`` to the raw predictions, lazily unless X is in memory."""
         opened = open_container(X, reads_files=True)
         if opened.table is None:
