@@ -181,7 +181,6 @@ class FrameEncoding:
     - ``lengths``: the number of rows in each partition, if known.
     - ``dataset``: the dataset that these rows come from, if any.
     - ``has_codes``: whether the blocks are `CategoricalBlock` objects, which hold category codes.
-    - ``is_one_hot``: whether they are the output of `OneHotEncoder`, which may be very wide.
     - ``meta``: an empty example of a block, or None if the blocks are dense matrices.
     - ``given_as``: what the user passed. Unless that is a frame, we built ``frame`` from it.
     """
@@ -194,7 +193,6 @@ class FrameEncoding:
     lengths: tuple[int, ...] | None = None
     dataset: BaseDataset | None = None
     has_codes: bool = False
-    is_one_hot: bool = False
     meta: BlockMatrix | None = None
     given_as: GivenAs = "frame"
 

@@ -95,7 +95,6 @@ from dask_dml.preprocessing._input import (
     open_dataset_of,
     open_input,
     open_like_training,
-    refuse_one_hot,
 )
 
 
@@ -264,7 +263,6 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
 
     def _open_training(self, X: object) -> TransformerInput:
         """Open the training data, and record its text columns and decimal separators."""
-        refuse_one_hot(self, X)
         dataset = open_dataset_of(X)
         if dataset is not None:
             dataset = self._choose_columns(dataset)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from copy import copy
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -21,7 +20,6 @@ from dask_dml._numerics.matrix.operations import as_dense
 from dask_dml._partitions.dask_frames import compose_converters
 from dask_dml._partitions.values.category_keys import ABSENT
 from dask_dml._partitions.values.dtypes import as_pandas, category_name
-from dask_dml._runtime.transformer_input import LazyInput
 from dask_dml._tables.encoding.category_codes import warn_of_temporal_categories
 from dask_dml._tables.encoding.encoders import NamedBlock
 from dask_dml._tables.encoding.summaries import MAX_COUNTED_CATEGORIES
@@ -218,12 +216,6 @@ class OneHotEncoder(BaseEncoder, sklearn.preprocessing.OneHotEncoder):
     >>> block.toarray().tolist()
     [[0.0, 1.0], [1.0, 0.0], [0.0, 1.0]]
     """
-
-    def _fit_transform_table(self, table: LazyInput, y: Any, **options: object) -> Any:
-        rows = super()._fit_transform_table(table, y, **options)
-        if self.sparse_output:
-            rows.encoding = replace(rows.encoding, is_one_hot=True)
-        return rows
 
     def _transform_rows(self, X: Any, **options: Any) -> Any:
         if not self.sparse_output:

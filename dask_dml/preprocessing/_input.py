@@ -22,6 +22,7 @@ from dask_dml._numerics.matrix.categorical import expand_codes
 from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense
 from dask_dml._partitions.base_dataset import BaseDataset
 from dask_dml._partitions.chunking import BLOCK_BYTES
+from dask_dml._partitions.compute import current_workers
 from dask_dml._partitions.conversion import column_names, is_frame, unwrap_if_array
 from dask_dml._partitions.coordinates import is_data_array, read_coordinates
 from dask_dml._partitions.dask_arrays import (
@@ -58,6 +59,8 @@ from dask_dml._tables.readers.read_frame import are_table_files, open_for_model
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.preprocessing._column_chunks import WideInput
 
+_ASSUMED_PARTITION_ROWS = 10_000  # if no step has counted them
+
 
 def open_input(step: BaseEstimator, X: object) -> TransformerInput:
     """Open X for a `LazyTransformer`, without reading it."""
@@ -68,7 +71,8 @@ def open_input(step: BaseEstimator, X: object) -> TransformerInput:
         return PartyInput.open(step, rows)
     refuse_extra_dimensions(rows.X)
     features: Any = rows.collections("this transformer").X
-    if isinstance(features, EncodedRows) and features.encoding.meta is None:
+    if isinstance(features, EncodedRows) and features.ndim == 2:
+        _check_dense_partitions_fit(step, features)
         encoding = features.encoding
         if features.is_rebuildable:  # Its frame may also hold the target.
             return FrameInput(
@@ -155,12 +159,18 @@ def as_matrix(X: object) -> NDArray[Any] | None:
     return None
 
 
-def refuse_one_hot(step: BaseEstimator, X: object) -> None:
-    """Raise IncompatibleError for lazy one-hot features, which may not fit in memory if dense."""
-    if isinstance(X, EncodedRows) and X.encoding.is_one_hot:
+def _check_dense_partitions_fit(step: BaseEstimator, X: EncodedRows) -> None:
+    """Raise IncompatibleError for an earlier step's sparse output that no worker can expand."""
+    if not issparse(X._meta):
+        return
+    n_rows = max(known_lengths(X) or [_ASSUMED_PARTITION_ROWS])
+    nbytes = n_rows * X.shape[1] * X.dtype.itemsize
+    budgets = [worker.memory.copyable_bytes for worker in current_workers()]
+    if nbytes > max(budgets, default=nbytes):
         raise IncompatibleError(
-            f"{type(step).__name__} follows a step that outputs category codes, on which it "
-            "cannot be fitted: put it before that step, or into another branch of a "
+            f"{type(step).__name__} needs dense rows, but follows a step that outputs "
+            f"{X.shape[1]:,} sparse features, of which {n_rows:,} rows would take "
+            f"{nbytes / 1e9:.3g} GB: put it before that step, or into another branch of a "
             "ColumnTransformer"
         )
 

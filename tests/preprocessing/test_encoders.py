@@ -119,12 +119,16 @@ def test_ids_are_refused_with_the_remedy():
     assert grouped.compute().sum() == 120_000
 
 
-def test_one_hot_features_are_scaled_only_if_they_are_dense():
+def test_one_hot_features_that_no_worker_can_expand_are_not_scaled():
+    customers = pd.DataFrame({"customer": np.arange(1_000_000) % 40_000})
+    with pytest.raises(IncompatibleError, match=r"40,000 sparse features.* 320 GB"):
+        make_pipeline(OneHotEncoder(), StandardScaler()).fit(dd.from_pandas(customers, 1))
+
+
+@pytest.mark.parametrize("sparse_output", [True, False])
+def test_one_hot_features_are_scaled(sparse_output):
     frame, reads = count_reads(LEVELS[["country"]])
-    with pytest.raises(IncompatibleError, match="StandardScaler follows a step that outputs categ"):
-        make_pipeline(OneHotEncoder(), StandardScaler()).fit(frame)
-    reads.clear()
-    dense = make_pipeline(OneHotEncoder(sparse_output=False), StandardScaler()).fit(frame)
+    dense = make_pipeline(OneHotEncoder(sparse_output=sparse_output), StandardScaler()).fit(frame)
     assert len(reads) == 4 + 4
     shares = VISITS["country"].value_counts(dropna=False, normalize=True)
     np.testing.assert_allclose(dense[1].mean_, shares[["DE", "NL", None]])

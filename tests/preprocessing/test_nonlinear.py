@@ -158,3 +158,12 @@ def test_empty_partitions_and_constant_columns_are_fine(name):
         found = getattr(preprocessing, name)().fit_transform(given[["x"]], given["y"]).compute()
         assert len(found) == len(given)
         assert np.isfinite(found.to_numpy()).all()
+
+
+def test_sparse_splines_can_be_scaled():
+    X = np.random.default_rng(0).normal(size=(40, 2))
+    splines = preprocessing.SplineTransformer(sparse_output=True)
+    scaler = preprocessing.StandardScaler(with_mean=False)
+    found = scaler.fit_transform(splines.fit_transform(da.from_array(X, chunks=(10, 2))))
+    expected = scaler.fit_transform(splines.fit_transform(X)).toarray()
+    np.testing.assert_allclose(found.compute(), expected)
