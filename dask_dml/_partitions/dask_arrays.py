@@ -38,7 +38,7 @@ RowValues: TypeAlias = NDArray[Any] | da.Array
 # If the chunks of an on-disk array are smaller than this, one task reads several of them, because
 # each task has an overhead of about a millisecond.
 _PIECE_BYTES = 2_000_000
-_ORIGIN = ("columns", "dataset")  # the attributes of `with_origin`
+_ORIGIN = ("columns", "datasets")  # the attributes of `with_origin`
 # An empty layer that marks the graph of a `PartyArray`, and so of every array derived from it.
 PARTY_MARK = "dml-federated"
 
@@ -328,23 +328,24 @@ def _apply_to_single_block(
 
 
 def with_origin(array: da.Array, columns: Any, dataset: object) -> da.Array:
-    """Return a plain dask array that has ``columns`` and ``dataset`` as attributes, if it has any.
+    """Return a plain dask array that remembers its ``columns`` and ``dataset``, if it has any.
 
     A pipeline hands its next step nothing but this array, and that step needs the names of the
-    features and the dataset's target. Assigning to the array's values changes neither.
+    features and the dataset's target. The target does not survive a change in place, which may
+    reorder the rows, and which gives the array a new name.
     """
     keep_when_persisting(*_ORIGIN)
     plain = da.Array(array.dask, array.name, array.chunks, meta=array._meta)
     if any(isinstance(name, str) for name in columns[:1]):
         vars(plain)["columns"] = columns
     if dataset is not None:
-        vars(plain)["dataset"] = dataset
+        vars(plain)["datasets"] = {plain.name: dataset}
     return plain
 
 
 def get_origin(array: da.Array) -> tuple[Any, Any]:
     """Return the arguments of `with_origin`, which are ``(), None`` for any other array."""
-    return vars(array).get("columns", ()), vars(array).get("dataset")
+    return vars(array).get("columns", ()), vars(array).get("datasets", {}).get(array.name)
 
 
 def has_origin(values: object) -> bool:

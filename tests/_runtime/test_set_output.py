@@ -269,6 +269,13 @@ def test_a_scaled_frame_that_was_changed_forgets_its_lengths():
     np.testing.assert_allclose(found.predict(chosen).compute(), ROWS["a"][kept], atol=1e-6)
 
 
+def test_features_that_are_changed_in_place_lose_the_target_of_their_dataset(tmp_path):
+    scaled = preprocessing.StandardScaler().fit_transform(put_into("dataset", tmp_path))
+    scaled[:] = scaled[::-1]
+    with pytest.raises(ValueError, match="requires y to be passed"):
+        LinearRegression().fit(scaled)
+
+
 def test_persisted_features_of_a_dataset_keep_its_target_and_names(tmp_path):
     scaled = preprocessing.StandardScaler().fit_transform(put_into("dataset", tmp_path))
     persisted = scaled.persist()
