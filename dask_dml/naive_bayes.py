@@ -162,21 +162,21 @@ class _NaiveBayes(Estimator):
         transform: Callable[[Array], NDArray[np.generic]],
         X: object,
         dtype: DTypeLike,
-        width: int = 0,
+        row_shape: tuple[int, ...] = (),
     ) -> RowArray:
         """Compute log P(x, y) for each block of X, and apply ``transform`` to the result.
 
-        ``transform`` receives an array of shape (n_samples, n_classes). ``dtype`` and ``width`` are
-        the dtype and number of columns of its output; a width of 0 means a vector.
+        ``transform`` receives an array of shape (n_samples, n_classes). ``dtype`` and
+        ``row_shape`` are those of its output for one row.
         """
         log_likelihoods = self._make_log_likelihood()
         finish = partial(_convert_sums, log_likelihoods.finish, transform, dtype)
-        return self._map_rows(replace(log_likelihoods, finish=finish), X, dtype, width)
+        return self._map_rows(replace(log_likelihoods, finish=finish), X, dtype, row_shape)
 
     def _map_by_class(self, transform: Callable[[Array], Array], X: object) -> RowArray:
         """Like `_map`, for a result that has a column for each class."""
         check_is_fitted(self)
-        return self._map(transform, X, self._result_dtype(X), len(self.classes_))
+        return self._map(transform, X, self._result_dtype(X), self.classes_.shape)
 
     def _make_log_likelihood(self) -> ColumnSum:
         """Return the function that computes log P(x, y), shape (n_samples, n_classes)."""

@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol, Self
@@ -283,13 +283,11 @@ class Replicator(StateKeeper):
         identity: FitIdentity,
         run_id: str,
         log: FitLog,
-        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         super().__init__(identity, run_id, log)
         self._store = store
-        self._clock = clock
         self._key = ""  # until `identify_data` has completed the identity
-        self._due_s = clock() + _REPLICA_S
+        self._due_s = time.monotonic() + _REPLICA_S
 
     def identify_data(self, summary: DataSummary) -> None:
         """Complete the fit's identity, and load any state that an earlier driver kept for it."""
@@ -299,7 +297,7 @@ class Replicator(StateKeeper):
             self._loaded = from_bytes(content)
 
     def write_if_due(self) -> None:
-        begun_s = self._clock()
+        begun_s = time.monotonic()
         if self.progress is None or begun_s < self._due_s:
             return
         try:
@@ -309,8 +307,8 @@ class Replicator(StateKeeper):
             self._due_s = math.inf
             return
         # Wait long enough for copying to take only a small fraction of the time.
-        cost_s = self._clock() - begun_s
-        self._due_s = self._clock() + max(_REPLICA_S, cost_s / MAX_COST_FRACTION)
+        cost_s = time.monotonic() - begun_s
+        self._due_s = time.monotonic() + max(_REPLICA_S, cost_s / MAX_COST_FRACTION)
 
     def discard_states(self) -> None:
         super().discard_states()

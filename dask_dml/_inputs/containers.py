@@ -277,7 +277,8 @@ class _Container(Generic[Values_co]):
         return float(cast(Any, self.values).mean())
 
 
-def _as_float_type(dtype: DTypeLike) -> FloatType:
+def as_float_type(dtype: DTypeLike) -> FloatType:
+    """Return float32 for itself, and float64 for any other dtype."""
     return np.dtype(np.float32 if dtype == np.float32 else np.float64)
 
 
@@ -291,7 +292,7 @@ class InMemory(_Container[Values_co]):
         if isinstance(self.values, list | tuple):
             return np.dtype(np.float64)
         X = self.values if hasattr(self.values, "dtype") else self.features()
-        return _as_float_type(X.dtype)
+        return as_float_type(X.dtype)
 
     def features(self, estimator: object = None) -> BlockMatrix:
         X = read_local_features(self.values)
@@ -393,7 +394,7 @@ class Lazy(_Container[Values_co]):
     @property
     def dtype(self) -> FloatType:
         """The float type of the features: float32 for float32 input, and otherwise float64."""
-        return _as_float_type(self.collection.dtype)
+        return as_float_type(self.collection.dtype)
 
     def features(self, estimator: object = None) -> da.Array:
         """Return the numeric features, as a Dask array that any worker may compute."""
@@ -663,7 +664,7 @@ class PartyColumns(Stored[OwnedDataset]):
             return super().map(function)
         terms = column_sum.split([part.shape[1] for part in dataset.parts])
         contributions = [
-            map_row_blocks(term, part, np.float64, column_sum.n_sums)
+            map_row_blocks(term, part, np.float64, (column_sum.n_sums,))
             for term, part in zip(terms, dataset.parts, strict=True)
         ]
         pooled = column_sum.add(contributions, function.dtype, function.row_shape)

@@ -163,7 +163,7 @@ def flatten_samples(X: Any) -> Any:
     width = math.prod(X.shape[1:])
     if not isinstance(X, da.Array):
         return np.asarray(X).reshape(len(X), width)
-    return map_row_blocks(flatten_samples, with_whole_samples(X), X.dtype, width)
+    return map_row_blocks(flatten_samples, with_whole_samples(X), X.dtype, (width,))
 
 
 def ravel_column(values: da.Array, argument: str) -> da.Array:
@@ -282,23 +282,19 @@ def map_row_blocks(
     function: Callable[..., object],
     X: da.Array,
     dtype: DTypeLike,
-    width: int | tuple[int, ...] = 0,
+    row_shape: tuple[int, ...] = (),
     column: da.Array | None = None,
 ) -> da.Array:
-    """Apply a function to blocks of complete rows, lazily.
+    """Lazily apply a function to blocks of complete rows.
 
-    ``dtype`` and ``width`` describe the function's output. For n rows, its shape is (n,) if
-    ``width`` is 0, (n, width) for any other integer, and (n, *width) for a tuple. A function that
-    holds a large model is sent to each worker only once. If there is a ``column`` with the same row
-    chunks as X, the function gets its values as a second argument.
+    For n rows, its output has this ``dtype`` and the shape (n, *row_shape). A function that holds a
+    large model is sent to each worker only once. If there is a ``column`` with the same row chunks
+    as X, the function gets its values as a second argument.
     """
-    if not isinstance(width, tuple):
-        width = (width,) if width > 0 else ()
-
     # `blockwise` takes each argument followed by a letter for each of its axes; "i" is the rows.
     # The function is no array, so it is followed by None.
     input_axes = "ijabcdefgh"[: X.ndim]
-    new_axes = dict(zip("klm", width, strict=False))
+    new_axes = dict(zip("klm", row_shape, strict=False))
     output_axes = "i" + "".join(new_axes)
     arguments = [snapshot_function(function), None, X, input_axes]
     if column is not None:

@@ -194,7 +194,7 @@ class KMeans(
         centers = self.cluster_centers_
         dtype = np.result_type(self._get_input_dtype(X), centers.dtype)
         measure = self._sum_distances(partial(_take_roots, dtype=dtype))
-        return self._map_rows(measure, X, dtype, len(centers))
+        return self._map_rows(measure, X, dtype, (len(centers),))
 
     @supervised
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:

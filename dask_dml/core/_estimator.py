@@ -425,13 +425,12 @@ class Estimator(FitsNearWorkers, Storable):
         function: Callable[[BlockMatrix], BlockMatrix],
         X: object,
         dtype: DTypeLike,
-        width: int | tuple[int, ...] = 0,
+        row_shape: tuple[int, ...] = (),
     ) -> RowArray:
         """Check that X has the features seen during `fit`, and apply ``function`` to each block.
 
-        The result has the given ``dtype``. ``width`` is the length or the shape of one row's
-        result, or 0 for a scalar. If X is chunked by columns, the chunks are joined into whole rows
-        first, unless the function is a `ColumnSum`.
+        ``dtype`` and ``row_shape`` are those of one row's result. If X is chunked by columns, the
+        chunks are joined into whole rows first, unless the function is a `ColumnSum`.
 
         The result is a NumPy array for X in memory, and otherwise lazy: a Series or a DataFrame for
         a Dask DataFrame, federated rows if a transformer is given those, or else a dask array.
@@ -440,7 +439,7 @@ class Estimator(FitsNearWorkers, Storable):
         described = RowFunction(
             function,
             dtype,
-            row_shape=_as_row_shape(width),
+            row_shape=row_shape,
             estimator=self,
             check_width=self._feature_schema.check_width,
             name_features=(lambda: self._names_out) if isinstance(self, RowTransformer) else None,
@@ -475,13 +474,6 @@ class Estimator(FitsNearWorkers, Storable):
         """
         parties = get_parties(X)
         return values if parties is None else self._place(parties).pin(values)
-
-
-def _as_row_shape(width: int | tuple[int, ...]) -> tuple[int, ...]:
-    """Return the shape of one row's result. A width of 0 stands for a scalar."""
-    if isinstance(width, tuple):
-        return width
-    return (width,) if width > 0 else ()
 
 
 class WeightedClasses(Estimator):

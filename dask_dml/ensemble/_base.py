@@ -95,7 +95,7 @@ class OutputTransform(NamedTuple):
 
     function: Callable[[Array], NDArray[Any]]
     dtype: DTypeLike = np.float64
-    width: int = 0  # the number of columns of the result, or 0 if it has one dimension
+    row_shape: tuple[int, ...] = ()  # that of one row's result
 
 
 class TrainedEnsemble(NamedTuple):
@@ -582,10 +582,10 @@ class TreeEstimator(RunParameters, Estimator):
     ) -> RowArray:
         """Compute the raw predictions for X, add the offset if there is one, and transform them."""
         self._check_offset(offset, "predict")
-        function, dtype, width = output
+        function, dtype, row_shape = output
         predict = partial(_apply, function, self._ensemble)
         if offset is None:
-            return self._map_rows(predict, X, dtype, width)
+            return self._map_rows(predict, X, dtype, row_shape)
 
         rows = self._open_rows(X)
         offset = unwrap_array(offset, "offset")
@@ -595,7 +595,7 @@ class TreeEstimator(RunParameters, Estimator):
         # A dask DataFrame whose partitions match the offset's carries it as one more column.
         joined = map_paired_partitions(_append_offset, rows.X, offset)
         if joined is not None:
-            columns = range(width) if width else None
+            columns = range(*row_shape) if row_shape else None
             return map_frame(partial(_apply_with_last_column, predict), joined, dtype, columns)
         if not rows.is_lazy:
             return predict(cast(BlockMatrix, features), offset)
@@ -605,7 +605,7 @@ class TreeEstimator(RunParameters, Estimator):
             raise DataError(f"offset must have 1 dimension, found the shape {np.shape(offset)}")
         aligned = align_row_chunks(**lazy_arrays(X=rows.container.collection, offset=offset))
         return map_row_blocks(
-            predict, with_whole_samples(aligned["X"]), dtype, width, column=aligned["offset"]
+            predict, with_whole_samples(aligned["X"]), dtype, row_shape, column=aligned["offset"]
         )
 
 
@@ -633,7 +633,7 @@ class TreeClassifier(ClassifierMixin, WeightedClasses, TreeEstimator):
         """Return how raw predictions become class probabilities."""
         n_classes = len(self.classes_)
         to_probabilities = partial(_predict_probabilities, self._get_loss(), n_classes)
-        return OutputTransform(to_probabilities, width=n_classes)
+        return OutputTransform(to_probabilities, row_shape=(n_classes,))
 
     def _prediction(self) -> OutputTransform:
         to_labels = partial(_predict_labels, self._get_loss(), self.classes_)

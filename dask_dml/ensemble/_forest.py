@@ -294,7 +294,7 @@ class BaseForest(TreeEstimator):
         if isinstance(raw, np.ndarray):
             predictions = output.function(raw)
         else:
-            predictions = map_row_blocks(output.function, raw, np.float64, output.width)
+            predictions = map_row_blocks(output.function, raw, np.float64, output.row_shape)
         setattr(self, self._oob_name, predictions)
         if isinstance(raw, np.ndarray) and np.isnan(raw).any():
             warn_at_call_site(
@@ -362,7 +362,7 @@ class BaseForest(TreeEstimator):
             A tree's nodes are numbered from 0 in breadth-first order. Lazy if X is lazy.
         """
         check_is_fitted(self)
-        return self._map_rows(self._ensemble.apply, X, np.int64, len(self._ensemble.trees))
+        return self._map_rows(self._ensemble.apply, X, np.int64, (len(self._ensemble.trees),))
 
     def _check_arguments(self) -> None:
         super()._check_arguments()

@@ -757,7 +757,7 @@ class HistGradientBoostingClassifier(BaseHistGradientBoosting, TreeClassifier):
         """Return how raw predictions become the result of `decision_function`."""
         if len(self.classes_) <= 2:
             return OutputTransform(partial(np.squeeze, axis=1))
-        return OutputTransform(np.asarray, width=len(self.classes_))
+        return OutputTransform(np.asarray, row_shape=(len(self.classes_),))
 
     def staged_decision_function(self, X: Any, *, offset: Any = None) -> Iterator[Any]:
         """Yield the result of `decision_function` after each iteration."""

@@ -30,6 +30,7 @@ from dask_dml._compat.sklearn import (
     validate_params,
 )
 from dask_dml._fit_wrapper import FitsNearWorkers
+from dask_dml._inputs.containers import as_float_type
 from dask_dml._inputs.rows import open_rows
 from dask_dml._partitions.compute import compute_sum
 from dask_dml._partitions.dask_arrays import (
@@ -326,7 +327,7 @@ class TfidfVectorizer(_WordCounter, sklearn_text.TfidfVectorizer):
 
     def _empty_block(self) -> csr_matrix:
         check_is_fitted(self)
-        empty: csr_matrix = super()._empty_block().astype(_float_type(self.dtype))
+        empty: csr_matrix = super()._empty_block().astype(as_float_type(self.dtype))
         return empty
 
 
@@ -361,7 +362,7 @@ class TfidfTransformer(  # type: ignore[call-arg]
         chunks = delayed_chunks(matrix)[0].ravel()
         totals = compute_sum([count(chunk) for chunk in chunks]).finish()
         frequencies = totals.get_documents_by_column(matrix.shape[1])
-        self._fit_idf(frequencies, sum(totals.lengths), _float_type(matrix.dtype))
+        self._fit_idf(frequencies, sum(totals.lengths), rows.dtype)
         return self
 
     def transform(self, X: Any, copy: bool = True) -> Any:
@@ -389,10 +390,6 @@ class TfidfTransformer(  # type: ignore[call-arg]
 def _as_document_count(limit: float, n_documents: int) -> float:
     """Convert ``min_df`` or ``max_df``, which is a fraction unless it is an integer."""
     return int(limit) if isinstance(limit, Integral) else limit * n_documents
-
-
-def _float_type(dtype: DTypeLike) -> np.dtype[Any]:
-    return np.dtype(dtype if dtype in (np.float32, np.float64) else np.float64)
 
 
 def __getattr__(name: str) -> object:

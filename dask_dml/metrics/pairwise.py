@@ -163,7 +163,7 @@ def pairwise_distances_argmin_min(X: Any, Y: Any, **options: Any) -> tuple[Any, 
             "swap X and Y if X is the small one"
         )
     find = partial(_find_nearest, points=points, options=options)
-    nearest = map_row_blocks(find, rows.container.to_dask_array(), np.float64, 2)
+    nearest = map_row_blocks(find, rows.container.to_dask_array(), np.float64, (2,))
     return nearest[:, 0].astype(np.int64), nearest[:, 1]
 
 

@@ -281,7 +281,7 @@ class PartyInput(TransformerInput):
         converter = with_default_output(step)._make_transform(X.dtype)
         names = step._names_out
         transformed = map_row_blocks(
-            partial(_transform_densely, converter, columns), X, X.dtype, len(names)
+            partial(_transform_densely, converter, columns), X, X.dtype, (len(names),)
         )
         placement = default_runtime().place(dataset.parties)
         return dataset.with_features(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
@@ -13,9 +13,6 @@ from dask_dml._partitions.raw_columns import RawColumns
 from dask_dml._utils.objects import join_reprs
 from dask_dml._utils.serialization import Encoded, decode
 from dask_dml.errors import DataError, IncompatibleError, StoreFormatError
-
-if TYPE_CHECKING:
-    pass
 
 SLICE = "model-slice"
 # When a federated model is saved per party, every party gets these entries of the model's state,
