@@ -44,6 +44,7 @@ from dask_dml._partitions.compute import compute_tasks
 from dask_dml._partitions.dask_arrays import delayed_chunks, select_item, with_whole_samples
 from dask_dml._partitions.parties.access import packing_for_any_worker
 from dask_dml._partitions.values.masks import undo_filling
+from dask_dml._utils.objects import without_keys
 from dask_dml._utils.packing import as_layered, count_packed_bytes, in_one_layer, pack_tasks
 
 # Returns something small that the driver wants to know about a chunk of X.
@@ -92,8 +93,14 @@ def load_source(
     }
     chunks = list(zip(*(grid.ravel() for grid in delayed_chunks(*arrays.values())), strict=True))
     describe = partial(_describe, has_varying_rows(X), inspect)
+    # If an array with other chunks shares tasks with X, the executor must read both together, since
+    # a second read may give other rows.
+    is_separable = all(
+        X.dask.layers.keys().isdisjoint(array.dask.layers)
+        for array in without_keys(source.fields, arrays).values()
+    )
     with ExitStack() as resources:
-        if _can_hold(source, cache.client):
+        if is_separable and _can_hold(source, cache.client):
             annotations = {} if source.is_on_cluster else annotations_of(source.arrays)
             with dask.annotate(**annotations):
                 arrays, keys = _bundle(arrays, chunks)
