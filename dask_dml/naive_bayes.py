@@ -32,7 +32,6 @@ from dask_dml._partitions.conversion import check_finite, unwrap_if_array
 from dask_dml._partitions.coordinates import read_coordinates
 from dask_dml._partitions.dask_arrays import RowArray, refuse_extra_dimensions
 from dask_dml._partitions.dask_frames import as_predictions
-from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
 from dask_dml._runtime.runtime import Runtime
 from dask_dml._runtime.supervision import supervised
@@ -67,8 +66,6 @@ class _NaiveBayes(Estimator):
     # Fitting takes a single pass, so there are no rounds to monitor or resume.
     callbacks = ()
     checkpoint = None
-
-    _target_kind = TargetKind.CLASSES
 
     @rollback_on_error
     def fit(self, X: Any, y: Any = None, sample_weight: Any = None) -> Self:

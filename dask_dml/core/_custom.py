@@ -14,21 +14,24 @@ from typing import Any, Self, TypeVar, cast
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
+from sklearn.exceptions import ConvergenceWarning
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
 from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.query import A, Block, Query, QueryWrapper, Step, of_inner
-from dask_dml._engine.solver import S, Solver
+from dask_dml._engine.solver import MAX_ITER, S, Solver
 from dask_dml._engine.sums import rebuild_sequence
 from dask_dml._inputs.rows import Rows, open_rows
-from dask_dml._numerics.matrix.operations import BlockMatrix, as_csr, is_csr
+from dask_dml._numerics.matrix.operations import BlockMatrix, as_csr, is_csr, project_centered
+from dask_dml._partitions.conversion import check_finite
 from dask_dml._partitions.dask_arrays import flatten_samples
 from dask_dml._partitions.dask_frames import as_predictions
 from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.coordinates import check_coordinates
 from dask_dml._runtime.fit_identity import identify_fit
 from dask_dml._runtime.restart import call_with_restarts
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml.core._estimator import Estimator
 from dask_dml.errors import DataError, IncompatibleError
 
@@ -45,7 +48,7 @@ def train(
     """Run a solver on the data, and return its final state.
 
     This also sets the fitted attributes that are listed in `Estimator`, and `classes_` if the
-    estimator inherits from scikit-learn's `ClassifierMixin`.
+    estimator inherits from scikit-learn's `ClassifierMixin`. It warns after `MAX_ITER`.
 
     Parameters
     ----------
@@ -114,6 +117,9 @@ def _train(
         spec = run.describe(type(estimator).__name__)
         guarded = replace(run, executor=_GuardedExecutor(run.executor, block_format))
         state, passes = guarded.train(solver, spec, summary)
+    if state.reason == MAX_ITER:
+        message = f"{type(estimator).__name__} has not converged in {state.n_iter} iterations"
+        warn_at_call_site(f"{message}: allow more, or raise the tolerance", ConvergenceWarning)
     estimator.n_iter_ = state.n_iter
     estimator.n_passes_ = passes
     estimator.sample_shape_ = block_format.shape or (estimator.n_features_in_,)
@@ -180,7 +186,7 @@ def map_rows(
     Raises
     ------
     DataError
-        If X has other features, or samples of another shape, than the training data.
+        If X is not finite, or has other features or samples of another shape than in training.
 
     Examples
     --------
@@ -201,7 +207,8 @@ def map_rows(
         with np.errstate(all="ignore"):
             meta = function(block_format.features(zeros))
     empty_result = np.asarray(meta)[:0]
-    apply = partial(_apply, function, block_format, empty_result)
+    names = estimator._feature_schema.display_names
+    apply = partial(_apply, function, block_format, empty_result, names)
     mapped = estimator._map_rows(apply, rows.X, empty_result.dtype, empty_result.shape[1:])
     return as_predictions(mapped, estimator)
 
@@ -210,10 +217,16 @@ def _apply(
     function: Callable[[BlockMatrix], BlockMatrix],
     block_format: BlockFormat,
     empty_result: NDArray[np.generic],
+    names: Sequence[str],
     X: BlockMatrix,
 ) -> BlockMatrix:
     """Call the user's function on a block, unless the block has no rows."""
-    return function(block_format.features(X)) if X.shape[0] else empty_result
+    if not X.shape[0]:
+        return empty_result
+    zeros = np.zeros(len(names))
+    with np.errstate(invalid="ignore"):  # A row times zeros is finite only if all its values are.
+        check_finite(project_centered(X, vectors=zeros[None], mean=zeros), X, names)
+    return function(block_format.features(X))
 
 
 @dataclass(frozen=True)
@@ -246,9 +259,10 @@ def open_samples(
     estimator: Estimator, X: object, y: object = None, sample_weight: object = None
 ) -> tuple[Rows, BlockFormat]:
     """Like `open_rows`, but also for samples of several dimensions, which are stored flat."""
-    rows = open_rows(X, y, sample_weight)
+    rows = _add_stored_target(estimator, open_rows(X, y, sample_weight))
+    has_target = rows.y is not None
     if rows.dataset is not None:
-        return _open_dataset_samples(estimator, rows)
+        return rows, BlockFormat(_shape_unless_flat(rows.dataset.sample_shape), has_target)
     X = np.asarray(rows.X) if isinstance(rows.X, list | tuple) else rows.X
     if isinstance(X, np.ndarray) and X.dtype == np.float16:
         X = X.astype(np.float32)  # as for a frame; scikit-learn would choose float64
@@ -256,21 +270,17 @@ def open_samples(
     if hasattr(X, "shape") and getattr(X, "ndim", 0) > 2:
         shape = tuple(X.shape[1:])
         X = flatten_samples(X)
-    return replace(rows, X=X), BlockFormat(shape, has_target=y is not None)
+    return replace(rows, X=X), BlockFormat(shape, has_target)
 
 
-def _open_dataset_samples(estimator: Estimator, rows: Rows) -> tuple[Rows, BlockFormat]:
-    """Do the work of `open_samples` for a dataset, whose own target is the default for y."""
-    dataset = rows.dataset
-    assert dataset is not None
-    y = rows.y
-    if y is None and dataset.y is not None:
-        # An unsupervised model may be fitted on a dataset with text labels, and then ignores them.
-        is_supervised = estimator._target_kind is not TargetKind.NONE
-        if is_supervised or dataset.y.dtype.kind in "biuf":
-            y = dataset.y
-    shape = _shape_unless_flat(dataset.sample_shape)
-    return replace(rows, y=y), BlockFormat(shape, has_target=y is not None)
+def _add_stored_target(estimator: Estimator, rows: Rows) -> Rows:
+    """Let y default to the target of the dataset that X is, or was transformed from."""
+    dataset = rows.origin
+    if rows.y is not None or dataset is None or dataset.y is None:
+        return rows
+    # An unsupervised model may be fitted on a dataset with text labels, and then ignores them.
+    is_supervised = estimator._target_kind is not TargetKind.NONE
+    return replace(rows, y=dataset.y) if is_supervised or dataset.y.dtype.kind in "biuf" else rows
 
 
 def _shape_unless_flat(sample_shape: tuple[int, ...]) -> tuple[int, ...]:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, ParamSpec, Self, TypeVar
 
 import numpy as np
 from numpy.typing import DTypeLike
-from sklearn.base import ClassifierMixin
+from sklearn.base import BaseEstimator, ClassifierMixin, RegressorMixin
 from sklearn.utils import Tags, check_random_state
 from sklearn.utils.validation import check_is_fitted
 
@@ -69,6 +69,7 @@ if TYPE_CHECKING:
 
 # With no more rows than this, it is not suspicious if most have a class of their own.
 _FEW_ROWS = 20
+_TARGET_KINDS = {ClassifierMixin: TargetKind.CLASSES, RegressorMixin: TargetKind.NUMBERS}
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -180,8 +181,13 @@ class Estimator(FitsNearWorkers, Storable):
 
     def __init_subclass__(cls, **options: object) -> None:
         super().__init_subclass__(**options)
-        if issubclass(cls, ClassifierMixin):
-            cls._target_kind = TargetKind.CLASSES
+        for mixin in _TARGET_KINDS.keys() & cls.__mro__:
+            if cls.__mro__.index(mixin) > cls.__mro__.index(BaseEstimator):
+                raise TypeError(
+                    f"{cls.__name__} lists {mixin.__name__} after Estimator, where scikit-learn "
+                    "does not recognize it: make it the first base class"
+                )
+            cls._target_kind = _TARGET_KINDS[mixin]
 
     def diagnose(self) -> Diagnosis:
         """Report what slowed down or disrupted the last fit, and how to fix it.

@@ -36,7 +36,7 @@ from dask_dml._partitions.dask_frames import (
     map_paired_partitions,
 )
 from dask_dml._partitions.parties.access import MIN_GROUP_ROWS
-from dask_dml._partitions.values.targets import TargetKind, check_offset
+from dask_dml._partitions.values.targets import check_offset
 from dask_dml._runtime.coordinates import check_coordinates
 from dask_dml._runtime.party_sums import PartySums
 from dask_dml._runtime.raw_input import read_like_training, remember_raw_columns
@@ -620,7 +620,6 @@ class TreeClassifier(ClassifierMixin, WeightedClasses, TreeEstimator):
 
     class_weight: Any = None
 
-    _target_kind = TargetKind.CLASSES
     _min_classes = 1
     score = TreeEstimator.score
 
@@ -658,7 +657,6 @@ class TreeClassifier(ClassifierMixin, WeightedClasses, TreeEstimator):
 class TreeRegressor(RegressorMixin, TreeEstimator):
     """Base class of the tree ensembles for regression."""
 
-    _target_kind = TargetKind.NUMBERS
     score = TreeEstimator.score
 
     def _encode(self, summary: DataSummary) -> tuple[EncodeTarget, Array]:

@@ -549,8 +549,6 @@ class LinearClassifier(ClassifierMixin, WeightedClasses, LinearEstimator):
     classes_ : ndarray of shape (n_classes,)
     """
 
-    _target_kind = TargetKind.CLASSES
-
     def decision_function(self, X: Any) -> Any:
         """Compute the confidence scores ``X @ coef_.T + intercept_``.
 
@@ -589,7 +587,6 @@ class LinearRegressor(RegressorMixin, LinearEstimator):
     intercept_ : float or ndarray of shape (n_targets,)
     """
 
-    _target_kind = TargetKind.NUMBERS
     _starts_from_sample = False
 
     positive: bool = False  # some subclasses expose this as a parameter

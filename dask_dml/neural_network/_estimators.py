@@ -27,7 +27,6 @@ from dask_dml._engine.sgd.shortfall import (
 from dask_dml._inputs.rows import Rows, open_rows
 from dask_dml._partitions.block_source import DaskSource, Source, merge_column_blocks
 from dask_dml._partitions.shuffle.plan import USUAL_BLOCKS, ShufflePlan
-from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.supervision import supervised
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.param_validation import (
@@ -626,10 +625,7 @@ class _BlockPredictor:
     def __call__(self, X: BlockMatrix) -> NDArray[Any]:
         outputs = self._network.predict(self._module, X)
         if not np.isfinite(outputs).all():
-            raise DataError(
-                "the module's outputs are NaN or infinite for some samples: fill in or drop any "
-                "missing or infinite values of X before predict"
-            )
+            raise DataError("the module's outputs are NaN or infinite: scale X as in training")
         return self._finish(outputs)
 
 
@@ -720,7 +716,6 @@ class TorchRegressor(RegressorMixin, _TorchEstimator):
     array([1.])
     """
 
-    _target_kind = TargetKind.NUMBERS
     _is_multi_output = True
 
     score = _TorchEstimator.score

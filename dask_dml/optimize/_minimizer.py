@@ -175,7 +175,7 @@ class Minimizer(RunParameters, Estimator):
         self._check_arguments()
         start = np.array(self.start, np.float64)
         rows, block_format = open_samples(self, X, y, sample_weight)
-        has_stored_weights = getattr(rows.dataset, "sample_weight", None) is not None
+        has_stored_weights = getattr(rows.origin, "sample_weight", None) is not None
         if sample_weight is not None or has_stored_weights:
             self._check_loss_takes_weights()
         seed = draw_seed(self.random_state)

@@ -28,16 +28,12 @@ To add a transformer (`MinMaxScaler` is a short example):
 3. Override `_empty_output` unless the output is dense floats.
 4. If the class inherits ``partial_fit``, wrap it with `_wrap_partial_fit`, and derive from
    `_Scaler`, as the scalers do.
-5. Export it in `__init__.pyi`, which also lets `save` store it. List it in `docs/reference/api.md`,
-   `docs/data/preprocessing.md` and `CHANGELOG.md`.
-6. Add it above ``fit_transform`` in `tests/support/entry_points.py`, which gives it the shared
-   tests of faults, federated data and foreign arrays, and to ``FEATURES`` in
-   `tests/fuzzing/programs/catalog.py`. Compare it with scikit-learn in `tests/preprocessing`.
+5. Export it in `__init__.pyi`, which also lets `save` store it. Compare it with scikit-learn in
+   `tests/preprocessing`, and join the shared tests (`docs/background/extending.md`).
 
 The rest is optional, and off until you ask for it:
 
-- ``_learns_from_sums = True`` accepts parties. Their surrogate is made up from sums and binned
-  counts of each column by itself, so it has neither real rows nor exact distinct values.
+- ``_learns_from_sums = True`` accepts parties, with a surrogate of made-up rows; see that page.
 - `_column_attributes` lets wide arrays keep their column chunks.
 - `export` needs a translation in `_export/transformers.py`.
 - A search shares the output between candidates for classes in `model_selection/_shared_work.py`.

@@ -12,9 +12,10 @@ import numpy as np
 import pandas as pd
 import pytest
 from scipy.sparse import csr_array
-from sklearn.base import ClassifierMixin
+from sklearn.base import ClassifierMixin, RegressorMixin
+from sklearn.exceptions import ConvergenceWarning
 from sklearn.pipeline import make_pipeline
-from support.custom import Call, OneQuery
+from support.custom import Call, OneQuery, Repeat
 from support.memory import leave_room
 
 import dask_dml as dml
@@ -100,6 +101,42 @@ def test_a_classifier_takes_text_labels_and_predicts_an_aligned_series():
 def test_a_dataset_brings_its_target(tmp_path):
     dml.write_dataset(tmp_path / "rows", ROWS, np.arange(24.0))
     assert total(lambda block: block.y.sum(), tmp_path / "rows") == 276.0
+
+
+def test_a_dataset_brings_its_target_through_a_transformer(tmp_path):
+    dataset = dml.write_dataset(tmp_path / "rows", ROWS, np.arange(24.0))
+    model = make_pipeline(StandardScaler(), OneQuery(function=lambda block: block.y.sum()))
+    assert model.fit(dataset)[-1].total_ == 276.0
+
+
+def test_a_regressor_requires_a_target():
+    model = type("Amounts", (RegressorMixin, OneQuery), {})(function=lambda block: 0)
+    with pytest.raises(ValueError, match="Amounts requires y"):
+        model.fit(ROWS)
+
+
+@pytest.mark.parametrize("mixin", [ClassifierMixin, RegressorMixin])
+def test_a_mixin_that_scikit_learn_would_overlook_is_refused(mixin):
+    with pytest.raises(TypeError, match=f"{mixin.__name__} after Estimator.*first base"):
+        type("Late", (OneQuery, mixin), {})
+
+
+@pytest.mark.parametrize("value", [np.nan, np.inf])
+@pytest.mark.parametrize("wrap", [np.asarray, csr_array, da.from_array])
+def test_new_rows_must_be_finite(wrap, value):
+    model = OneQuery(function=len).fit(ROWS)
+    X = wrap(np.array([[1e308, 1e308], [0.0, value]]))
+    with pytest.raises(DataError, match="NaN or infinity in 'x1', first at row 1"):
+        np.asarray(core.map_rows(model, lambda rows: np.zeros(rows.shape[0]), X))
+
+
+def test_a_solver_that_runs_out_of_iterations_warns():
+    class Endless(Repeat):
+        def tell(self, state, query, answer):
+            return core.State(n_iter=7, reason=core.MAX_ITER)
+
+    with pytest.warns(ConvergenceWarning, match="OneQuery has not converged in 7 iterations"):
+        core.train(OneQuery(), lambda summary: Endless(Call(len), n_rounds=1), ROWS)
 
 
 def test_a_query_reads_only_the_blocks_that_it_needs():
