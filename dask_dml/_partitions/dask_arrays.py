@@ -12,12 +12,13 @@ from typing import Any, TypeAlias, TypeGuard, cast
 import dask.array as da
 import numpy as np
 from dask.array.dispatch import concatenate_lookup
+from dask.base import tokenize
 from dask.delayed import delayed
 from dask.highlevelgraph import HighLevelGraph
 from dask.optimization import cull
 from dask.task_spec import Task, TaskRef
 from dask.typing import Key
-from dask.utils import funcname
+from dask.utils import funcname, key_split
 from numpy.typing import DTypeLike, NDArray
 from scipy.sparse import hstack, vstack
 
@@ -400,9 +401,9 @@ def select_item(
     """Return an array whose i-th row chunk is ``result[index]``, for the result of ``keys[i]``.
 
     ``tasks`` is the graph that computes those results, such as tuples (X, y). It becomes a layer
-    called ``name``, which the arrays for other values of ``index`` can share.
+    called ``name``, which the arrays for other ``keys`` or another ``index`` can share.
     """
-    item_name = f"{name}-{index}"
+    item_name = f"{key_split(keys[0])}-{tokenize(keys[0], index)}"
     column_index = (0,) * (len(chunks) - 1)
     item_tasks: dict[Key, Task] = {}
     for number, source_key in enumerate(keys):

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
 
 import dask.array as da
@@ -30,6 +29,7 @@ from dask_dml._partitions.dask_arrays import (
     RowArray,
     get_origin,
     known_lengths,
+    select_item,
     with_origin,
     with_whole_samples,
 )
@@ -461,11 +461,7 @@ def partitions_of(frame: Any, name: str) -> FramePartitions:
     if name != "X":
         converter = partial(plain_values, argument=name)
         return FramePartitions(frame, converter, converter(frame._meta))
-    if frame.ndim != 2:
-        raise DataError(
-            f"Expected 2D array, got 1D array instead: X is the column {frame.name!r}; give a "
-            f"frame with that column, frame[[{frame.name!r}]]"
-        )
+    refuse_series(frame)
     check_numeric(frame)
     dtypes = list(frame.dtypes)
     dtype = float_type(dtypes)
@@ -473,6 +469,15 @@ def partitions_of(frame: Any, name: str) -> FramePartitions:
     meta = empty_csr(len(dtypes), dtype) if sparse else np.empty((0, len(dtypes)), dtype)
     converter = partial(frame_block, dtype=dtype, is_sparse=sparse)
     return FramePartitions(frame, converter, meta, get_lengths(frame))
+
+
+def refuse_series(X: DaskFrame) -> None:
+    """Raise DataError if the features are a single column, and not a table."""
+    if X.ndim != 2:
+        raise DataError(
+            f"Expected 2D array, got 1D array instead: X is the column {X.name!r}; give a frame "
+            f"with that column, frame[[{X.name!r}]]"
+        )
 
 
 def arrays_from_partitions(given: dict[str, FramePartitions]) -> dict[str, da.Array]:
@@ -559,17 +564,11 @@ def _split_into_arrays(
     lengths: tuple[float, ...] | None = _get_common_lengths(group)
     if lengths is None or len(lengths) != len(keys):
         lengths = (np.nan,) * len(keys)
-    prefix, _ = keys[0]
     arrays = {}
     for position, (argument, parts) in enumerate(group.items()):
-        name = f"{prefix}-{argument}"
         column_chunks = [(width,) for width in parts.meta.shape[1:]]
-        column_index = (0,) * len(column_chunks)
-        picks: Graph = {
-            (name, i, *column_index): (itemgetter(position), key) for i, key in enumerate(keys)
-        }
-        graph = HighLevelGraph({layer: tasks, name: picks}, {layer: set(), name: {layer}})
-        arrays[argument] = da.Array(graph, name, (lengths, *column_chunks), meta=parts.meta)
+        chunks = (lengths, *column_chunks)
+        arrays[argument] = select_item(tasks, layer, keys, position, chunks=chunks, meta=parts.meta)
     return arrays
 
 

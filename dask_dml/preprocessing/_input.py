@@ -34,7 +34,13 @@ from dask_dml._partitions.dask_arrays import (
     with_origin,
     with_whole_samples,
 )
-from dask_dml._partitions.dask_frames import EncodedRows, get_lengths, is_dask_frame, map_partitions
+from dask_dml._partitions.dask_frames import (
+    EncodedRows,
+    get_lengths,
+    is_dask_frame,
+    map_partitions,
+    refuse_series,
+)
 from dask_dml._partitions.integer_features import widen_integers
 from dask_dml._partitions.values.dtypes import is_numpy_number
 from dask_dml._runtime.coordinates import check_coordinates
@@ -87,11 +93,7 @@ def open_input(step: BaseEstimator, X: object) -> TransformerInput:
         return WideInput(features) if is_wide else _open_array(features, rows)
     if not is_dask_frame(features):
         return open_in_memory(features)
-    if features.ndim != 2:
-        raise DataError(
-            f"Expected 2D array, got 1D array instead: X is the column {features.name!r}; give a "
-            f"frame with that column, frame[[{features.name!r}]]"
-        )
+    refuse_series(features)
     column_names(features)  # raises on duplicate column names
     return FrameInput(
         features,
