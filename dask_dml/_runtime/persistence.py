@@ -25,13 +25,9 @@ from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._engine.environment import describe_environment
 from dask_dml._partitions.raw_columns import RawColumns
-from dask_dml._partitions.values import dates, parse_text
 from dask_dml._runtime import saved_wrappers
 from dask_dml._runtime.saved_wrappers import is_fitted_name
 from dask_dml._storage.parties.ownership import SLICE, Ownership, join_slices, slice_of
-from dask_dml._tables.encoding import encoders, schema, select_encoder
-from dask_dml._tables.encoding.category_table import CategoryTable
-from dask_dml._tables.encoding.high_cardinality import PackedNames
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.functions import SavedFunction
 from dask_dml._utils.objects import get_library, join_reprs
@@ -91,14 +87,22 @@ _INLINE_BELOW = 1_000
 _COMMON = ("classes_", "environment_", "feature_names_in_", "n_features_in_", "history_", "faults_")
 
 
-# The dataclasses that a saved model may contain.
-_RECORDS = (
-    Ownership, SavedFunction, dates.TrainingPeriod, parse_text.NumberFormat, schema.ColumnSchema,
-    select_encoder.EncoderChoice, encoders.CategoryEncoder, encoders.CoarseColumn,
-    encoders.Interval, encoders.Logarithm, encoders.NumberEncoder, encoders.Pair,
-    encoders.TimeEncoder, encoders.WordEncoder, encoders.HighCardinalityEncoder, CategoryTable,
-    PackedNames, encoders.VectorEncoder, encoders.WordMeansEncoder, RawColumns,
-)  # fmt: skip
+# The dataclasses that a saved model may contain, by module.
+_RECORDS = {
+    "dask_dml._partitions.raw_columns": ("RawColumns",),
+    "dask_dml._partitions.values.dates": ("TrainingPeriod",),
+    "dask_dml._partitions.values.parse_text": ("NumberFormat",),
+    "dask_dml._storage.parties.ownership": ("Ownership",),
+    "dask_dml._tables.encoding.category_table": ("CategoryTable",),
+    "dask_dml._tables.encoding.encoders": (
+        "CategoryEncoder", "CoarseColumn", "HighCardinalityEncoder", "Interval", "Logarithm",
+        "NumberEncoder", "Pair", "TimeEncoder", "VectorEncoder", "WordEncoder", "WordMeansEncoder",
+    ),
+    "dask_dml._tables.encoding.high_cardinality": ("PackedNames",),
+    "dask_dml._tables.encoding.schema": ("ColumnSchema",),
+    "dask_dml._tables.encoding.select_encoder": ("EncoderChoice",),
+    "dask_dml._utils.functions": ("SavedFunction",),
+}  # fmt: skip
 
 
 def save(
@@ -265,7 +269,7 @@ def get_object_state(value: object) -> dict[str, Any] | None:
         return {"name": value.__name__}
     if (name := type(value).__name__) in _OBJECTS:
         return _OBJECTS[name].get_arguments(value)
-    return get_fields(value) if type(value) in _RECORDS else None
+    return get_fields(value) if name in _RECORDS.get(type(value).__module__, ()) else None
 
 
 def _identify_class(estimator: BaseEstimator) -> dict[str, Any]:
@@ -514,11 +518,12 @@ def _get_constructor(name: str) -> Callable[..., Any]:
         return saved_wrappers.get_logarithm
     if name == "Index":
         return _build_index
-    if name in _OBJECTS:
-        constructor: Callable[..., Any] = getattr(import_module(_OBJECTS[name].module), name)
-        return constructor
-    records = {record.__name__: record for record in _RECORDS}
-    return records[name] if name in records else partial(_build_nested, name)
+    modules = {record: module for module, records in _RECORDS.items() for record in records}
+    modules |= {foreign: each.module for foreign, each in _OBJECTS.items()}
+    if name not in modules:
+        return partial(_build_nested, name)
+    constructor: Callable[..., Any] = getattr(import_module(modules[name]), name)
+    return constructor
 
 
 def _build_index(data: list[object], dtype: str) -> object:
