@@ -154,6 +154,15 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
     _text_columns: Sequence[str] = ()
     _decimals: dict[str, str] | None = None
 
+    def __init_subclass__(cls, **options: object) -> None:
+        super().__init_subclass__(**options)
+        for base in cls.__mro__[: cls.__mro__.index(LazyTransformer)]:
+            if base.__module__.startswith("sklearn.") and "fit" in vars(base):
+                raise TypeError(
+                    f"{cls.__name__} lists scikit-learn's {base.__name__} first, whose fit would "
+                    "load all the data: make it the last base class"
+                )
+
     def fit(self, X: Any, y: Any = None, **options: Any) -> Self:
         """Fit the transformer, in a single pass if X is lazy.
 

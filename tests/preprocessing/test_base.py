@@ -65,3 +65,17 @@ def test_counts_that_were_not_asked_for_are_refused():
 
     with pytest.raises(ValueError, match="set _needs_counts"):
         Mode().fit(dd.from_pandas(pd.DataFrame({"a": np.arange(5000.0)}), npartitions=2))
+
+
+def test_quantiles_that_were_not_asked_for_are_refused():
+    class Forgetful(NumberTransformer, sklearn.preprocessing.RobustScaler):
+        def _fit_surrogate(self, X):
+            self._fit_matrix(X.sampled_rows)
+
+    with pytest.raises(ValueError, match="set _needs_quantiles"):
+        Forgetful().fit(dd.from_pandas(pd.DataFrame({"a": [1.0, 2.0]})))
+
+
+def test_bases_in_the_wrong_order_are_refused():
+    with pytest.raises(TypeError, match="MaxAbsScaler first, whose fit would load all the data"):
+        type("Swapped", (sklearn.preprocessing.MaxAbsScaler, NumberTransformer), {})

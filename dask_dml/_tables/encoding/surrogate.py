@@ -70,18 +70,20 @@ class SurrogateSample(pd.DataFrame):
     - ``is_counted``: for each column, whether all its distinct values are listed.
     - ``was_counted``: whether value counts were requested. If so, a column with too many distinct
       values is represented by its most frequent ones.
+    - ``has_quantiles``: whether a sample was requested that is large enough for quantiles.
     - ``targets``: each column's target sums, if there is a target. They have a set for each
       representative value, and a last one for the categories that are not listed.
     """
 
     _metadata = [  # noqa: RUF012 (pandas defines this attribute)
-        "n_sampled", "n_rows", "counts", "is_counted", "was_counted", "targets",
+        "n_sampled", "n_rows", "counts", "is_counted", "was_counted", "has_quantiles", "targets",
     ]  # fmt: skip
     n_sampled: int
     n_rows: int
     counts: pd.DataFrame
     is_counted: pd.Series[bool]
     was_counted: bool
+    has_quantiles: bool
     targets: dict[Any, TargetSums]
 
     @property
@@ -133,7 +135,9 @@ class SurrogateSample(pd.DataFrame):
             values, counts = _append_value(values, counts, special, n_special)
         is_counted = np.zeros(len(names), bool)
         columns = ColumnValues(np.arange(len(names)), values, counts, is_counted, sample.T)
-        return cls.of_columns(names, [columns], n_rows, was_counted)
+        surrogate = cls.of_columns(names, [columns], n_rows, was_counted)
+        surrogate.has_quantiles = len(sample) > 0
+        return surrogate
 
     @classmethod
     def of_summary(
@@ -150,6 +154,7 @@ class SurrogateSample(pd.DataFrame):
             )
         column_groups = list(_describe_columns(summary, source, was_counted))
         surrogate = cls.of_columns(source.columns, column_groups, summary.n_rows, was_counted)
+        surrogate.has_quantiles = summary.options.needs_quantiles
         # Attach the target sums of the columns that have them.
         for group in column_groups:
             j = group.positions[0]  # A column with categories is a group by itself.
@@ -165,6 +170,8 @@ class SurrogateSample(pd.DataFrame):
     @property
     def sampled_rows(self) -> pd.DataFrame:
         """The random sample of the rows, from which quantiles are estimated."""
+        if not self.has_quantiles:
+            raise ValueError("the sample may be too small: set _needs_quantiles in the transformer")
         return pd.DataFrame(self.iloc[: self.n_sampled])
 
     @property
