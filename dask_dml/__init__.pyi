@@ -33,10 +33,10 @@ from ._runtime.io import ingest as ingest
 from ._runtime.io import read_frame as read_frame
 from ._runtime.io import write_dataset as write_dataset
 from ._runtime.open_dataset import open_dataset as open_dataset
-from ._runtime.persistence import load_model as load_model
-from ._runtime.persistence import save as save
 from ._runtime.runtime import Runtime as Runtime
 from ._runtime.supervision import supervise as supervise
+from ._storage.models.persistence import load_model as load_model
+from ._storage.models.persistence import save as save
 from ._storage.parties.federated_dataset import JoinedRows as JoinedRows
 from ._storage.parties.federated_dataset import OwnedDataset as OwnedDataset
 from ._storage.zarr.dataset import Dataset as Dataset

@@ -15,7 +15,7 @@ from sklearn.base import BaseEstimator
 
 from dask_dml._jobs.call import ResultParts
 from dask_dml._jobs.placement import keep_with_data, try_as_job
-from dask_dml._partitions.coordinates import check_same_rows
+from dask_dml._partitions.collections.coordinates import check_same_rows
 from dask_dml._runtime.restart import call_with_restarts
 from dask_dml._runtime.supervision import open_scope
 

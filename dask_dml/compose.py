@@ -19,18 +19,18 @@ from sklearn.utils.metadata_routing import process_routing
 from sklearn.utils.validation import validate_data
 
 from dask_dml._compat.sklearn import get_output_library
+from dask_dml._inputs.set_output import in_container, names_out
+from dask_dml._inputs.transformer_input import FrameInput, LazyInput, SummarizedInput
 from dask_dml._monitoring.stages import track_call
 from dask_dml._numerics.matrix.categorical import CategoricalBlock, expand_codes
 from dask_dml._numerics.matrix.sampling import choose_rows, rank_rows
-from dask_dml._partitions.compute import snapshot_function
-from dask_dml._partitions.conversion import is_frame, open_single_target
-from dask_dml._partitions.dask_frames import (
+from dask_dml._partitions.collections.compute import snapshot_function
+from dask_dml._partitions.collections.conversion import is_frame, open_single_target
+from dask_dml._partitions.collections.dask_frames import (
     get_meta,
     map_partitions,
     unchanged,
 )
-from dask_dml._runtime.set_output import in_container, names_out
-from dask_dml._runtime.transformer_input import FrameInput, LazyInput, SummarizedInput
 from dask_dml._tables.encoding.branches import (
     BlockFormat,
     BranchOutput,

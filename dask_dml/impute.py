@@ -12,8 +12,8 @@ import sklearn.impute
 from numpy.typing import DTypeLike, NDArray
 from sklearn.utils.validation import validate_data
 
-from dask_dml._partitions.base_dataset import BaseDataset
-from dask_dml._partitions.raw_columns import Category, RawColumns, drop_blank
+from dask_dml._partitions.collections.base_dataset import BaseDataset
+from dask_dml._partitions.collections.raw_columns import Category, RawColumns, drop_blank
 from dask_dml._partitions.values.dtypes import as_pandas, check_numeric, float_type
 from dask_dml._tables.encoding.surrogate import SurrogateSample, reduce_known
 from dask_dml.errors import IncompatibleError

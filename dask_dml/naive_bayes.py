@@ -22,17 +22,17 @@ from dask_dml._engine.class_sums import (
     compute_class_totals,
 )
 from dask_dml._engine.data_summary import DataSummary
+from dask_dml._inputs.coordinates import check_coordinates, remember_coordinates
 from dask_dml._inputs.rows import open_rows
 from dask_dml._numerics.matrix.categorical import expand_codes
 from dask_dml._numerics.matrix.operations import BlockMatrix
 from dask_dml._numerics.matrix.statistics import Moments
-from dask_dml._partitions.column_sums import ColumnSum
-from dask_dml._partitions.compute import compute
-from dask_dml._partitions.conversion import check_finite, unwrap_if_array
-from dask_dml._partitions.coordinates import read_coordinates
-from dask_dml._partitions.dask_arrays import RowArray, refuse_extra_dimensions
-from dask_dml._partitions.dask_frames import as_predictions
-from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
+from dask_dml._partitions.collections.column_sums import ColumnSum
+from dask_dml._partitions.collections.compute import compute
+from dask_dml._partitions.collections.conversion import check_finite, unwrap_if_array
+from dask_dml._partitions.collections.coordinates import read_coordinates
+from dask_dml._partitions.collections.dask_arrays import RowArray, refuse_extra_dimensions
+from dask_dml._partitions.collections.dask_frames import as_predictions
 from dask_dml._runtime.runtime import Runtime
 from dask_dml._runtime.supervision import supervised
 from dask_dml._utils.call_site import warn_at_call_site

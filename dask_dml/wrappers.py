@@ -34,28 +34,28 @@ from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.query import Block
 from dask_dml._fit_wrapper import FitsNearWorkers
 from dask_dml._inputs.containers import container_of
+from dask_dml._inputs.coordinates import check_coordinates, remember_coordinates
+from dask_dml._inputs.interop import arguments_to_memory, route_weights, takes_lazy_data, to_memory
+from dask_dml._inputs.raw_input import get_raw_columns, read_like_training, remember_raw_columns
 from dask_dml._inputs.rows import Rows, open_rows
-from dask_dml._partitions.base_dataset import BaseDataset
-from dask_dml._partitions.block_source import DaskSource, dask_source
-from dask_dml._partitions.compute import compute_tasks, snapshot_function
-from dask_dml._partitions.conversion import as_standard, lazy_arrays
-from dask_dml._partitions.coordinates import read_coordinates
-from dask_dml._partitions.dask_arrays import (
+from dask_dml._partitions.blocks.block_source import DaskSource, dask_source
+from dask_dml._partitions.collections.base_dataset import BaseDataset
+from dask_dml._partitions.collections.compute import compute_tasks, snapshot_function
+from dask_dml._partitions.collections.conversion import as_standard, lazy_arrays
+from dask_dml._partitions.collections.coordinates import read_coordinates
+from dask_dml._partitions.collections.dask_arrays import (
     align_row_chunks,
     delayed_chunks,
     flatten_samples,
     known_lengths,
     map_row_blocks,
 )
-from dask_dml._partitions.dask_frames import (
+from dask_dml._partitions.collections.dask_frames import (
     as_partition_argument,
     as_predictions,
     open_blocks,
 )
 from dask_dml._partitions.values.masks import widen_and_fill
-from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
-from dask_dml._runtime.interop import arguments_to_memory, route_weights, takes_lazy_data, to_memory
-from dask_dml._runtime.raw_input import get_raw_columns, read_like_training, remember_raw_columns
 from dask_dml._runtime.runtime import default_runtime
 from dask_dml._runtime.supervision import supervised
 from dask_dml._tables.encoding.encoders import NamedBlock

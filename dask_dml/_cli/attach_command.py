@@ -22,7 +22,7 @@ from dask_dml._jobs.estimators import get_saved_part
 from dask_dml._jobs.handle import Job
 from dask_dml._jobs.lookup import attach, jobs
 from dask_dml._jobs.messages import summarize_error
-from dask_dml._runtime.persistence import save
+from dask_dml._storage.models.persistence import save
 from dask_dml._storage.zarr.archive import check_model_free
 from dask_dml._utils.paths import as_local_path, without_secrets
 from dask_dml.errors import DaskDMLError, FitError, StoreError

@@ -15,8 +15,8 @@ import dask
 from distributed import Client, LocalCluster, Security
 
 from dask_dml._cli.gateway import connect_to_gateway
-from dask_dml._engine.blas import blas_environment
 from dask_dml._faults.scope import Scope
+from dask_dml._numerics.blas import blas_environment
 from dask_dml._storage.remote_access import explain_access_errors
 from dask_dml._storage.zarr.overwrite import check_output_file
 from dask_dml._utils.display import plain_json

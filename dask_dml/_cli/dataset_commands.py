@@ -24,10 +24,10 @@ from dask_dml._cli.common import (
 )
 from dask_dml._cli.inputs import open_files, refuse_filter
 from dask_dml._cli.model_text import describe_model
-from dask_dml._partitions.chunking import Layout
+from dask_dml._partitions.collections.chunking import Layout
 from dask_dml._partitions.values.names import NumberedNames
 from dask_dml._runtime.io import ingest
-from dask_dml._runtime.persistence import load_model
+from dask_dml._storage.models.persistence import load_model
 from dask_dml._storage.zarr.archive import open_model
 from dask_dml._storage.zarr.atomic_write import load_arrays
 from dask_dml._storage.zarr.dataset import Dataset, open_single_dataset

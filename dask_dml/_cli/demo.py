@@ -22,9 +22,9 @@ from sklearn.pipeline import Pipeline, make_pipeline
 
 from dask_dml._cli.common import open_cluster
 from dask_dml._engine.loop import Callback, Event, RoundEnded
-from dask_dml._partitions.compute import compute
-from dask_dml._runtime.persistence import save
+from dask_dml._partitions.collections.compute import compute
 from dask_dml._runtime.runtime import Runtime
+from dask_dml._storage.models.persistence import save
 from dask_dml._storage.zarr.archive import check_model_free
 from dask_dml._utils.atomic_files import atomic_path
 from dask_dml._utils.stopwatch import Stopwatch

@@ -21,7 +21,7 @@ from dask_dml._cli.inputs import open_files, open_inputs, refuse_filter
 from dask_dml._cli.model_commands import parse_pos_label, pos_label_option
 from dask_dml._export.dialects import DIALECTS
 from dask_dml._export.files import export
-from dask_dml._runtime.persistence import load_model
+from dask_dml._storage.models.persistence import load_model
 from dask_dml._tables.readers.read_frame import are_table_files
 from dask_dml._utils.paths import without_secrets
 from dask_dml.inspection._report import write_report

@@ -30,10 +30,10 @@ from dask_dml._compat.distributed import fetch_workers
 from dask_dml._engine.loop import Event, RoundEnded
 from dask_dml._jobs.api import submit
 from dask_dml._monitoring.history import History
-from dask_dml._partitions.compute import compute
+from dask_dml._partitions.collections.compute import compute
 from dask_dml._partitions.values.targets import count_numbers
-from dask_dml._runtime.persistence import save
 from dask_dml._runtime.runtime import default_runtime
+from dask_dml._storage.models.persistence import save
 from dask_dml._storage.parties.federated_dataset import require_target
 from dask_dml._storage.zarr.archive import check_model_free
 from dask_dml._storage.zarr.dataset import count_target_numbers

@@ -25,9 +25,9 @@ from dask_dml._cli.common import (
 from dask_dml._cli.inputs import get_filter, open_inputs, refuse_filter, require_matches
 from dask_dml._inputs.rows import open_rows
 from dask_dml._monitoring.stages import report_stage, with_progress
-from dask_dml._partitions.indexing import DatasetRows
+from dask_dml._partitions.collections.indexing import DatasetRows
 from dask_dml._runtime.io import write_dataset
-from dask_dml._runtime.persistence import load_model
+from dask_dml._storage.models.persistence import load_model
 from dask_dml._storage.zarr.locations import resolve_location
 from dask_dml._storage.zarr.overwrite import check_free
 from dask_dml._tables.readers.file_schema import CsvOptions

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from sklearn.base import BaseEstimator
 
-from dask_dml._runtime.raw_input import get_raw_columns
+from dask_dml._inputs.raw_input import get_raw_columns
 from dask_dml._utils.pipelines import get_wrapped, iter_steps, iter_unwrapped_steps, walk_steps
 
 _WIDTH = 100

@@ -28,9 +28,9 @@ from dask_dml._faults.client import current_client
 from dask_dml._faults.scope import using_cluster
 from dask_dml._inputs.containers import container_of
 from dask_dml._monitoring.stages import report_stage, track_call
-from dask_dml._partitions.compute import to_parts
-from dask_dml._partitions.task_gate import gating_local_tasks
-from dask_dml._runtime.persistence import load_model
+from dask_dml._partitions.collections.compute import to_parts
+from dask_dml._partitions.memory.task_gate import gating_local_tasks
+from dask_dml._storage.models.persistence import load_model
 from dask_dml._tables.readers.read_frame import are_table_files
 from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.pipelines import is_wrapper, iter_steps, walk_steps

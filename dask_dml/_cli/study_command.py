@@ -23,7 +23,7 @@ from dask_dml._cli.common import (
     use_scheduler,
     wants_json,
 )
-from dask_dml._partitions.parties.access import MIN_GROUP_ROWS
+from dask_dml._partitions.blocks.parties.access import MIN_GROUP_ROWS
 from dask_dml._study.policy import LOG_NAME, PERMISSIONS, Permission, Policy
 from dask_dml._utils.objects import group_by
 from dask_dml.errors import StudyError

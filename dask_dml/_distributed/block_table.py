@@ -37,7 +37,7 @@ from dask_dml._distributed.tasks import keep_value
 from dask_dml._engine.held_chunks import BlockRequest, ChunkSpec, HeldChunk
 from dask_dml._engine.query import EVERYTHING
 from dask_dml._faults.client import wait_for_futures
-from dask_dml._partitions.block_source import (
+from dask_dml._partitions.blocks.block_source import (
     WHOLE,
     BlockLoader,
     DaskSource,
@@ -46,8 +46,8 @@ from dask_dml._partitions.block_source import (
     Source,
     slice_loader,
 )
-from dask_dml._partitions.cache.fit_cache import FitCache
-from dask_dml._partitions.parties.access import packing_for_any_worker
+from dask_dml._partitions.blocks.cache.fit_cache import FitCache
+from dask_dml._partitions.blocks.parties.access import packing_for_any_worker
 from dask_dml._utils.objects import group_by, without_keys, without_none
 from dask_dml._utils.worker_memory import MemoryBudget
 from dask_dml.errors import ClusterError

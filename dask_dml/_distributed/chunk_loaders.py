@@ -21,7 +21,7 @@ from dask_dml._distributed.loading import (
     MAX_ANCESTORS,
 )
 from dask_dml._distributed.placement import BlockPlacement
-from dask_dml._partitions.block_source import (
+from dask_dml._partitions.blocks.block_source import (
     WHOLE,
     BlockLoader,
     ChunkSlice,
@@ -35,7 +35,7 @@ from dask_dml._partitions.block_source import (
     needs_scheduler,
     slice_loader,
 )
-from dask_dml._partitions.shared_tasks import is_worth_sharing, select_shared_tasks
+from dask_dml._partitions.blocks.shared_tasks import is_worth_sharing, select_shared_tasks
 from dask_dml._utils.objects import without_keys, without_none
 from dask_dml.errors import ClusterError
 

@@ -31,8 +31,8 @@ from dask_dml._faults.policy import FaultPolicy
 from dask_dml._faults.recovery.retries import straggler_limit_s
 from dask_dml._faults.scope import Scope, current_policy
 from dask_dml._faults.worker_demand import claim_cluster
-from dask_dml._partitions.block_source import Source
-from dask_dml._partitions.cache.fit_cache import FitCache
+from dask_dml._partitions.blocks.block_source import Source
+from dask_dml._partitions.blocks.cache.fit_cache import FitCache
 from dask_dml._topologies.runner import NetworkHandle
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml.errors import DaskDMLError

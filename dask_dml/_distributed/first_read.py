@@ -31,7 +31,7 @@ from dask_dml._engine.held_chunks import ChunkSpec, Fields, HeldChunk
 from dask_dml._faults.policy import annotations_of
 from dask_dml._faults.scope import using_cluster
 from dask_dml._numerics.matrix.operations import matrix_nbytes
-from dask_dml._partitions.block_source import (
+from dask_dml._partitions.blocks.block_source import (
     DaskSource,
     GraphLoader,
     LoadedChunks,
@@ -39,10 +39,14 @@ from dask_dml._partitions.block_source import (
     has_varying_rows,
     merge_graphs,
 )
-from dask_dml._partitions.cache.fit_cache import FitCache
-from dask_dml._partitions.compute import compute_tasks
-from dask_dml._partitions.dask_arrays import delayed_chunks, select_item, with_whole_samples
-from dask_dml._partitions.parties.access import packing_for_any_worker
+from dask_dml._partitions.blocks.cache.fit_cache import FitCache
+from dask_dml._partitions.blocks.parties.access import packing_for_any_worker
+from dask_dml._partitions.collections.compute import compute_tasks
+from dask_dml._partitions.collections.dask_arrays import (
+    delayed_chunks,
+    select_item,
+    with_whole_samples,
+)
 from dask_dml._partitions.values.masks import undo_filling
 from dask_dml._utils.objects import without_keys
 from dask_dml._utils.packing import as_layered, count_packed_bytes, in_one_layer, pack_tasks

@@ -24,7 +24,7 @@ from distributed import get_worker
 from dask_dml._compat.distributed import convert_legacy_graph, dask_deserialize, dask_serialize
 from dask_dml._engine.held_chunks import BlockRequest, ChunkLostError, ChunkSpec, HeldChunk
 from dask_dml._engine.query import EVERYTHING
-from dask_dml._partitions.block_source import (
+from dask_dml._partitions.blocks.block_source import (
     WHOLE,
     BlockLoader,
     ChunkSlice,
@@ -34,9 +34,9 @@ from dask_dml._partitions.block_source import (
     needs_scheduler,
     slice_loader,
 )
-from dask_dml._partitions.compute import INLINE_BYTES
-from dask_dml._partitions.parties.access import granting_access
-from dask_dml._partitions.parties.sealed import Sealed, unseal
+from dask_dml._partitions.blocks.parties.access import granting_access
+from dask_dml._partitions.blocks.parties.sealed import Sealed, unseal
+from dask_dml._partitions.collections.compute import INLINE_BYTES
 from dask_dml._utils.objects import without_none
 
 # A chunk with more ancestors than this comes from a shuffle or a reduction, which needs a cluster.

@@ -34,7 +34,7 @@ from dask_dml._faults.client import current_client, is_in_task, wait_for_futures
 from dask_dml._faults.policy import Restriction, annotations_of
 from dask_dml._faults.scope import using_cluster
 from dask_dml._faults.shortage import WORKER_WAIT_S
-from dask_dml._partitions.block_source import (
+from dask_dml._partitions.blocks.block_source import (
     BlockLoader,
     DaskSource,
     RawBlock,
@@ -43,8 +43,8 @@ from dask_dml._partitions.block_source import (
     make_raw_block,
     slice_block,
 )
-from dask_dml._partitions.chunking import MIN_PARTS
-from dask_dml._partitions.dask_arrays import advise_rechunking
+from dask_dml._partitions.collections.chunking import MIN_PARTS
+from dask_dml._partitions.collections.dask_arrays import advise_rechunking
 from dask_dml._utils.batches import split_by_lengths
 from dask_dml._utils.config import read_setting
 from dask_dml._utils.packing import as_layered, pack_graph

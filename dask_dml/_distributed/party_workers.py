@@ -25,8 +25,8 @@ from dask_dml._faults.policy import FaultPolicy
 from dask_dml._faults.scope import Scope, using_cluster
 from dask_dml._faults.shortage import OPEN_THE_PORT, wait_for_workers
 from dask_dml._faults.worker_demand import claim_cluster
-from dask_dml._partitions.parties.access import granting_access
-from dask_dml._partitions.parties.sealed import PartyGraph
+from dask_dml._partitions.blocks.parties.access import granting_access
+from dask_dml._partitions.blocks.parties.sealed import PartyGraph
 from dask_dml._storage.parties.join import PartyReader
 from dask_dml._storage.zarr.dataset import Dataset, lock_dataset, open_party_dataset
 from dask_dml._storage.zarr.locations import is_process_local, resolve_location

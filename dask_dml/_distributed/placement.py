@@ -15,7 +15,7 @@ from dask_dml._distributed.load_balancer import (
 )
 from dask_dml._distributed.tasks import Shard, TaskRecord
 from dask_dml._distributed.worker_registry import WorkerRegistry
-from dask_dml._partitions.block_source import DaskSource, Source
+from dask_dml._partitions.blocks.block_source import DaskSource, Source
 from dask_dml._utils.objects import group_by, without_keys
 from dask_dml._utils.worker_memory import MemoryBudget
 

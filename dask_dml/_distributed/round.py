@@ -44,7 +44,7 @@ from dask_dml._faults.recovery.retries import (
 )
 from dask_dml._faults.shortage import Shortage, ShortageTimer
 from dask_dml._faults.task_keys import attempt_of, block_of
-from dask_dml._partitions.compute import INLINE_BYTES
+from dask_dml._partitions.collections.compute import INLINE_BYTES
 from dask_dml.errors import FitError, NoWorkersError
 
 A = TypeVar("A", bound=Summable)

@@ -44,8 +44,8 @@ from dask_dml._engine.held_chunks import HeldChunk
 from dask_dml._engine.query import Query, ShardResult
 from dask_dml._engine.sums import TreeSum, count_bytes
 from dask_dml._faults.python_versions import tell_workers
-from dask_dml._partitions.buffer_manager import get_buffer_manager
-from dask_dml._partitions.cache.store import CacheReport
+from dask_dml._partitions.blocks.cache.store import CacheReport
+from dask_dml._partitions.memory.buffer_manager import get_buffer_manager
 from dask_dml._utils.packing import call_packed, pack_call, unpickle
 
 logger = logging.getLogger(__name__)

@@ -14,13 +14,16 @@ from dask_dml._distributed.worker_registry import WorkerRegistry, avoiding_fault
 from dask_dml._faults.policy import annotations_of
 from dask_dml._faults.scope import current_policy, using_cluster
 from dask_dml._numerics.matrix.operations import is_memory_mapped
-from dask_dml._partitions.block_source import ArraySource, DaskSource, Source, dask_source
-from dask_dml._partitions.cache.fit_cache import FitCache
-from dask_dml._partitions.dask_arrays import as_chunked_array
-from dask_dml._partitions.shuffle.by_tasks import shuffle_by_tasks
-from dask_dml._partitions.shuffle.in_memory import shuffle_in_memory
-from dask_dml._partitions.shuffle.plan import ShufflePlan
-from dask_dml._partitions.shuffle.through_cache import count_piece_bytes, shuffle_through_cache
+from dask_dml._partitions.blocks.block_source import ArraySource, DaskSource, Source, dask_source
+from dask_dml._partitions.blocks.cache.fit_cache import FitCache
+from dask_dml._partitions.blocks.shuffle.by_tasks import shuffle_by_tasks
+from dask_dml._partitions.blocks.shuffle.in_memory import shuffle_in_memory
+from dask_dml._partitions.blocks.shuffle.plan import ShufflePlan
+from dask_dml._partitions.blocks.shuffle.through_cache import (
+    count_piece_bytes,
+    shuffle_through_cache,
+)
+from dask_dml._partitions.collections.dask_arrays import as_chunked_array
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.packing import packed_tasks
 from dask_dml._utils.worker_memory import MemoryBudget

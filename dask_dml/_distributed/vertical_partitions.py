@@ -33,7 +33,7 @@ from dask_dml._engine.phases import Phases, TargetResult
 from dask_dml._engine.query import Block, Query
 from dask_dml._engine.sums import Node, Summable, TreeSum, count_bytes
 from dask_dml._faults.client import wait_for_futures
-from dask_dml._partitions.parties.region_key import RegionKey, draw_region_keys
+from dask_dml._partitions.blocks.parties.region_key import RegionKey, draw_region_keys
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.typing import Array
 from dask_dml.errors import FitError, PreconditionerLostError

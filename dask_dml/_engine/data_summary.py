@@ -25,7 +25,7 @@ from dask_dml._numerics.matrix.categorical import CategoricalBlock, expand_codes
 from dask_dml._numerics.matrix.keyed import Keys, drop_empty_columns, merge_keys
 from dask_dml._numerics.matrix.operations import BlockMatrix, check_structure, longest_row
 from dask_dml._numerics.matrix.statistics import ColumnStatistics, Moments, compute_moments
-from dask_dml._partitions.parties.access import naming_party
+from dask_dml._partitions.blocks.parties.access import naming_party
 from dask_dml._partitions.values.targets import TargetKind, advise_on_text, read_weights
 from dask_dml._utils.arrays import aligned_floats
 from dask_dml._utils.batches import batch_slices

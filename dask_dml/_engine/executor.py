@@ -13,7 +13,7 @@ from typing import Any, Generic, TypeVar
 
 from dask_dml._engine.query import A, Block, Query, Step
 from dask_dml._faults.fault_events import FaultEvent
-from dask_dml._partitions.block_source import Source
+from dask_dml._partitions.blocks.block_source import Source
 from dask_dml._utils.objects import join_reprs
 from dask_dml.errors import IncompatibleError
 

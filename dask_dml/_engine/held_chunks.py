@@ -19,11 +19,17 @@ import cloudpickle
 from dask_dml._engine.query import Block, StaleBlockError, Step
 from dask_dml._engine.sums import count_bytes, waiting_sums_pager
 from dask_dml._engine.working_set import list_needed_fields
-from dask_dml._partitions.block_source import WHOLE, BlockLoader, RawBlock, RowRange, slice_rows
-from dask_dml._partitions.buffer_manager import requeue_as
-from dask_dml._partitions.cache.fit_cache import GetStore
-from dask_dml._partitions.cache.paging import PagedState, page_out
-from dask_dml._partitions.cache.store import BlockStore, ObjectBuffer
+from dask_dml._partitions.blocks.block_source import (
+    WHOLE,
+    BlockLoader,
+    RawBlock,
+    RowRange,
+    slice_rows,
+)
+from dask_dml._partitions.blocks.cache.fit_cache import GetStore
+from dask_dml._partitions.blocks.cache.paging import PagedState, page_out
+from dask_dml._partitions.blocks.cache.store import BlockStore, ObjectBuffer
+from dask_dml._partitions.memory.buffer_manager import requeue_as
 from dask_dml._partitions.values.masks import fill_masked
 from dask_dml._utils.context import set_within
 from dask_dml._utils.functions import CallOnLoad

@@ -18,7 +18,7 @@ from dask_dml._engine.held_chunks import BlockRequest, ChunkSpec, HeldChunk, str
 from dask_dml._engine.query import Block, Query, Step, list_needed_blocks
 from dask_dml._engine.sums import Summable, TreeSum
 from dask_dml._faults.fault_events import FaultEvent
-from dask_dml._partitions.block_source import (
+from dask_dml._partitions.blocks.block_source import (
     WHOLE,
     DaskSource,
     RawBlock,
@@ -26,7 +26,7 @@ from dask_dml._partitions.block_source import (
     Source,
     read_ahead,
 )
-from dask_dml._partitions.cache.fit_cache import FitCache
+from dask_dml._partitions.blocks.cache.fit_cache import FitCache
 from dask_dml._utils.batches import even_edges
 from dask_dml._utils.objects import without_none
 from dask_dml._utils.resources import n_cores

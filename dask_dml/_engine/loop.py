@@ -8,13 +8,13 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from typing import Any, Generic, TypeVar
 
-from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.checkpoint import Progress, StateKeeper
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.query import Query
 from dask_dml._engine.solver import ALL_ROUNDS, MAX_ITER, S, Solver
 from dask_dml._engine.sums import add_all
+from dask_dml._numerics.blas import single_threaded_blas
 from dask_dml.errors import FitError
 
 T = TypeVar("T")

@@ -15,10 +15,10 @@ from dask_dml._compat.stdlib import filtering_warnings
 from dask_dml._export.expressions import Graph
 from dask_dml._export.pipelines import list_columns
 from dask_dml._export.runtimes import Results, reread_with_duckdb
+from dask_dml._inputs.interop import to_memory
 from dask_dml._inputs.rows import open_rows
 from dask_dml._numerics.matrix.operations import as_dense
-from dask_dml._partitions.file_parts import ParquetPart
-from dask_dml._runtime.interop import to_memory
+from dask_dml._partitions.collections.file_parts import ParquetPart
 from dask_dml._tables.readers.read_frame import are_table_files, open_for_model
 from dask_dml._utils.objects import join_reprs
 from dask_dml.errors import DataError, IncompatibleError

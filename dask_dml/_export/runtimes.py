@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 from dask_dml._export.dialects import DIALECTS, quote_name
 from dask_dml._export.expressions import Graph, InputKind
 from dask_dml._export.to_sql import to_sql
-from dask_dml._partitions.file_parts import File
+from dask_dml._partitions.collections.file_parts import File
 from dask_dml._partitions.values.dtypes import (
     as_text,
     plain_column,

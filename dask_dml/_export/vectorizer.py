@@ -41,12 +41,12 @@ from dask_dml._export.features import (
     map_categories,
 )
 from dask_dml._export.spellings import list_spellings
+from dask_dml._inputs.raw_input import get_raw_columns
 from dask_dml._numerics.matrix.categorical import NO_CATEGORY
-from dask_dml._partitions.raw_columns import NAN_CODE
+from dask_dml._partitions.collections.raw_columns import NAN_CODE
 from dask_dml._partitions.values import dates
 from dask_dml._partitions.values.dtypes import R_MISSING_INTEGER, plain_name
 from dask_dml._partitions.values.parse_text import DURATION, ISO
-from dask_dml._runtime.raw_input import get_raw_columns
 from dask_dml._tables.encoding import encoders
 from dask_dml._tables.encoding.category_table import CategoryTable
 from dask_dml._tables.encoding.encoders import (

@@ -58,7 +58,7 @@ FAILURES_TOPIC = "dml-plugin-failures"
 # This is source code, since a pickled function could crash a worker with another Python.
 _CREATE_GATE = """
 try:
-    from dask_dml._partitions.task_gate import WorkerGate
+    from dask_dml._partitions.memory.task_gate import WorkerGate
 except ImportError:
     from distributed import WorkerPlugin as WorkerGate
 gate = WorkerGate()

@@ -1,1 +1,1 @@
-"""The one entry point for data, which takes tables, stores and arrays alike."""
+"""The way in for data in any container, and the way out for results."""

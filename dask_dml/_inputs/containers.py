@@ -34,11 +34,14 @@ from sklearn.utils.validation import check_array
 from dask_dml._compat.sklearn import is_called_by_calibration
 from dask_dml._faults.scope import using_cluster
 from dask_dml._numerics.matrix.operations import BlockMatrix
-from dask_dml._partitions.base_dataset import BaseDataset, Parties
-from dask_dml._partitions.block_source import DaskSource
-from dask_dml._partitions.column_sums import ColumnSum
-from dask_dml._partitions.compute import compute_sum, compute_tasks, to_parts
-from dask_dml._partitions.conversion import (
+from dask_dml._partitions.blocks.block_source import DaskSource
+from dask_dml._partitions.blocks.parties.access import access_error
+from dask_dml._partitions.blocks.parties.masked_sums import add_at_parties
+from dask_dml._partitions.blocks.parties.results import PartyArray, Placement, refuse_party_results
+from dask_dml._partitions.collections.base_dataset import BaseDataset, Parties
+from dask_dml._partitions.collections.column_sums import ColumnSum
+from dask_dml._partitions.collections.compute import compute_sum, compute_tasks, to_parts
+from dask_dml._partitions.collections.conversion import (
     as_standard,
     column_names,
     join_blocks,
@@ -46,7 +49,7 @@ from dask_dml._partitions.conversion import (
     read_local_features,
     unwrap_array,
 )
-from dask_dml._partitions.dask_arrays import (
+from dask_dml._partitions.collections.dask_arrays import (
     WRAPPER_ADVICE,
     align_row_chunks,
     has_origin,
@@ -58,7 +61,7 @@ from dask_dml._partitions.dask_arrays import (
     with_origin,
     with_whole_samples,
 )
-from dask_dml._partitions.dask_frames import (
+from dask_dml._partitions.collections.dask_frames import (
     DaskCollection,
     EncodedRows,
     check_partition_sizes,
@@ -72,10 +75,7 @@ from dask_dml._partitions.dask_frames import (
     open_blocks,
     unchanged,
 )
-from dask_dml._partitions.integer_features import widen_integers
-from dask_dml._partitions.parties.access import access_error
-from dask_dml._partitions.parties.masked_sums import add_at_parties
-from dask_dml._partitions.parties.results import PartyArray, Placement, refuse_party_results
+from dask_dml._partitions.collections.integer_features import widen_integers
 from dask_dml._partitions.values.dtypes import float_type
 from dask_dml._partitions.values.masks import fill_masked, undo_filling, widen_and_fill
 from dask_dml._partitions.values.names import default_names

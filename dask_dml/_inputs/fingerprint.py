@@ -11,9 +11,9 @@ from dask.base import is_dask_collection
 from dask.delayed import Delayed, delayed
 
 from dask_dml._inputs.rows import get_parties, open_rows
-from dask_dml._partitions.compute import compute_tasks, to_parts
-from dask_dml._partitions.conversion import unwrap_array
-from dask_dml._partitions.dask_frames import check_partition_sizes, is_dask_frame
+from dask_dml._partitions.collections.compute import compute_tasks, to_parts
+from dask_dml._partitions.collections.conversion import unwrap_array
+from dask_dml._partitions.collections.dask_frames import check_partition_sizes, is_dask_frame
 from dask_dml._utils.hashing import hash_value
 
 

@@ -24,15 +24,15 @@ from dask_dml._inputs.containers import (
     open_container,
 )
 from dask_dml._numerics.matrix.operations import BlockMatrix, as_csr, is_csr, matrix_nbytes
-from dask_dml._partitions.base_dataset import BaseDataset, Parties
-from dask_dml._partitions.block_source import ArraySource, Source, dask_source
-from dask_dml._partitions.chunking import choose_grid
-from dask_dml._partitions.conversion import (
+from dask_dml._partitions.blocks.block_source import ArraySource, Source, dask_source
+from dask_dml._partitions.collections.base_dataset import BaseDataset, Parties
+from dask_dml._partitions.collections.chunking import choose_grid
+from dask_dml._partitions.collections.conversion import (
     refuse_missing,
     unwrap_array,
 )
-from dask_dml._partitions.coordinates import check_same_rows, read_coordinates
-from dask_dml._partitions.dask_arrays import (
+from dask_dml._partitions.collections.coordinates import check_same_rows, read_coordinates
+from dask_dml._partitions.collections.dask_arrays import (
     RowArray,
     RowValues,
     as_chunked_array,
@@ -41,7 +41,7 @@ from dask_dml._partitions.dask_arrays import (
     ravel_column,
     refuse_extra_dimensions,
 )
-from dask_dml._partitions.indexing import PositionalIndexer
+from dask_dml._partitions.collections.indexing import PositionalIndexer
 from dask_dml._partitions.values.dtypes import plain_values
 from dask_dml._partitions.values.names import default_names
 from dask_dml._partitions.values.targets import TargetKind, advise_on_text, check_offset

@@ -11,9 +11,9 @@ from sklearn.base import BaseEstimator, clone
 from sklearn.frozen import FrozenEstimator
 
 from dask_dml._compat.sklearn import get_search_base
-from dask_dml._partitions.dask_arrays import WRAPPER_ADVICE
-from dask_dml._runtime.interop import takes_lazy_data
-from dask_dml._runtime.persistence import Storable, check_savable
+from dask_dml._inputs.interop import takes_lazy_data
+from dask_dml._partitions.collections.dask_arrays import WRAPPER_ADVICE
+from dask_dml._storage.models.persistence import Storable, check_savable
 from dask_dml._utils.functions import SavedFunction
 from dask_dml._utils.pipelines import get_wrapped, is_wrapper
 from dask_dml.errors import IncompatibleError

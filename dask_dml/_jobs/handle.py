@@ -175,7 +175,7 @@ class Job:
         except _GONE_ERRORS as error:
             self._adopt_stored_end(error)
         # This imports scikit-learn, for which `dask dml logs` and `cancel` should not wait.
-        from dask_dml._runtime.persistence import load_model
+        from dask_dml._storage.models.persistence import load_model
 
         return load_model(self._store, **self._functions)
 

@@ -45,7 +45,7 @@ from dask_dml._jobs.outbox import Outbox
 from dask_dml._jobs.pickling import RANDOM_STATE_KEY
 from dask_dml._jobs.replicas import Replicas, compute_changes
 from dask_dml._runtime.fit_identity import get_warm_start, identify_fit
-from dask_dml._runtime.persistence import load_model, save
+from dask_dml._storage.models.persistence import load_model, save
 from dask_dml._storage.remote_access import list_secrets
 from dask_dml._storage.zarr.archive import is_archive
 from dask_dml._storage.zarr.atomic_write import describe_this_process, is_running

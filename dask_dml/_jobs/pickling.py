@@ -28,9 +28,9 @@ from distributed import Client, Future, futures_of
 from dask_dml._engine.checkpoint import RecordStore
 from dask_dml._engine.job_context import ignore_event
 from dask_dml._engine.loop import Callback
-from dask_dml._partitions.dask_arrays import LazyRows, has_origin
-from dask_dml._partitions.dask_frames import EncodedRows, is_dask_frame
-from dask_dml._partitions.parties.access import packing_for_any_worker
+from dask_dml._partitions.blocks.parties.access import packing_for_any_worker
+from dask_dml._partitions.collections.dask_arrays import LazyRows, has_origin
+from dask_dml._partitions.collections.dask_frames import EncodedRows, is_dask_frame
 from dask_dml._utils.packing import SafeImportUnpickler
 from dask_dml._utils.serialization import from_bytes, to_bytes
 

@@ -11,10 +11,10 @@ import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 
-from dask_dml._engine.environment import describe_environment
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.loop import Event, FitEnded, FitStarted, RoundEnded, RunSpec, StageStarted
 from dask_dml._faults.fault_events import FaultEvent
+from dask_dml._numerics.environment import describe_environment
 from dask_dml._utils.display import plain_json
 from dask_dml._utils.objects import group_by
 

@@ -1,1 +1,1 @@
-"""Arithmetic on one block, which knows nothing of clusters: losses and matrices."""
+"""Arithmetic on one block, which knows nothing of clusters: losses, matrices and BLAS."""

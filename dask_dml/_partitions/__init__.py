@@ -1,4 +1,4 @@
-"""Data in horizontal, vertical or hybrid blocks, whatever its source.
+"""Data in horizontal, vertical or hybrid partitions, whatever its source.
 
-This is where Dask collections are cut, aligned, computed, cached and shuffled.
+`blocks` are cut from `collections`, and both build on `values` and `memory`.
 """

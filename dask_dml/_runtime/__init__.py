@@ -1,1 +1,1 @@
-"""What surrounds a call on any estimator: `Runtime`, scopes, restarts, saving and loading."""
+"""Where and how a call runs: `Runtime`, supervised scopes, restarts, and the sites of studies."""

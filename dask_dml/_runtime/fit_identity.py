@@ -18,8 +18,8 @@ from sklearn.utils import check_random_state
 from dask_dml._compat.sklearn import get_requests
 from dask_dml._engine.identity import FitIdentity
 from dask_dml._inputs.fingerprint import hash_data
-from dask_dml._partitions.base_dataset import BaseDataset
-from dask_dml._runtime.persistence import SavedWhole, Storable, get_object_state
+from dask_dml._partitions.collections.base_dataset import BaseDataset
+from dask_dml._storage.models.persistence import SavedWhole, Storable, get_object_state
 from dask_dml._utils.hashing import hash_value, is_installed
 from dask_dml._utils.objects import has_our_base
 from dask_dml._utils.param_validation import names_without_effect

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, overload
 
 from dask_dml._faults.scope import current_policy
-from dask_dml._partitions.base_dataset import BaseDataset
+from dask_dml._partitions.collections.base_dataset import BaseDataset
 from dask_dml._storage.parties.federated_dataset import OwnedDataset
 from dask_dml._storage.zarr.dataset import Dataset, open_single_dataset
 from dask_dml._utils.paths import check_options, without_secrets

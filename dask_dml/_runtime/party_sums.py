@@ -21,8 +21,8 @@ from dask_dml._numerics.matrix.statistics import (
     column_statistics,
     compute_quantiles,
 )
-from dask_dml._partitions.block_source import Source
-from dask_dml._partitions.parties.access import naming_party
+from dask_dml._partitions.blocks.block_source import Source
+from dask_dml._partitions.blocks.parties.access import naming_party
 from dask_dml._runtime.runtime import default_runtime, get_runtime
 from dask_dml._utils.typing import Array
 

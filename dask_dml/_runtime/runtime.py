@@ -21,11 +21,11 @@ from dask_dml._engine.loop import Event, FitEnded, FitStarted, RoundEnded, Stage
 from dask_dml._faults.client import current_client, is_in_task, require_synchronous
 from dask_dml._faults.policy import FaultPolicy, annotations_of
 from dask_dml._faults.scope import current_policy, is_local_call
-from dask_dml._partitions.base_dataset import Parties
-from dask_dml._partitions.block_source import DaskSource, Source, merge_column_blocks
-from dask_dml._partitions.cache.fit_cache import FitCache
-from dask_dml._partitions.parties.results import Placement
-from dask_dml._partitions.shuffle.plan import ShufflePlan
+from dask_dml._partitions.blocks.block_source import DaskSource, Source, merge_column_blocks
+from dask_dml._partitions.blocks.cache.fit_cache import FitCache
+from dask_dml._partitions.blocks.parties.results import Placement
+from dask_dml._partitions.blocks.shuffle.plan import ShufflePlan
+from dask_dml._partitions.collections.base_dataset import Parties
 from dask_dml._runtime.study import get_site
 from dask_dml._topologies.topology import TrainingPlan, check_groups
 from dask_dml._utils.objects import join_reprs

@@ -8,8 +8,8 @@ from contextvars import ContextVar
 from typing import Protocol
 
 from dask_dml._engine.executor import Executor
-from dask_dml._partitions.block_source import Source
-from dask_dml._partitions.parties.results import PartyAccess
+from dask_dml._partitions.blocks.block_source import Source
+from dask_dml._partitions.blocks.parties.results import PartyAccess
 from dask_dml._utils.context import set_within
 from dask_dml.errors import IncompatibleError
 

@@ -15,8 +15,8 @@ from dask_dml._faults.client import cluster_client
 from dask_dml._faults.policy import FaultPolicy
 from dask_dml._faults.scope import Scope
 from dask_dml._monitoring.history import describe_fault, tabulate_faults
-from dask_dml._partitions.coordinates import check_same_rows
-from dask_dml._partitions.task_gate import gating_local_tasks
+from dask_dml._partitions.collections.coordinates import check_same_rows
+from dask_dml._partitions.memory.task_gate import gating_local_tasks
 from dask_dml._runtime.runtime import get_runtime
 from dask_dml.errors import ClusterError
 

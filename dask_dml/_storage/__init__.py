@@ -1,1 +1,1 @@
-"""Data at rest: our `zarr` format, and datasets that span the stores of several `parties`."""
+"""Data at rest: our `zarr` format, datasets of several `parties`, and saved `models`."""

@@ -19,8 +19,8 @@ from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.query import A, Block, Query, ShardResult, Step
 from dask_dml._faults.fault_events import FaultEvent
 from dask_dml._faults.scope import current_owner
-from dask_dml._partitions.block_source import DaskSource, Source
-from dask_dml._partitions.compute import compute
+from dask_dml._partitions.blocks.block_source import DaskSource, Source
+from dask_dml._partitions.collections.compute import compute
 from dask_dml._runtime.party_sums import SumByParty
 from dask_dml._study.answers import Pool
 from dask_dml._study.exit import Exit, Topic

@@ -17,10 +17,10 @@ from numpy.typing import NDArray
 
 from dask_dml._engine.executor import Executor
 from dask_dml._engine.sums import add_all
-from dask_dml._partitions.block_source import DaskSource, Source
-from dask_dml._partitions.chunking import split_evenly
-from dask_dml._partitions.compute import compute
-from dask_dml._partitions.parties.results import PartyArray, SummedRows
+from dask_dml._partitions.blocks.block_source import DaskSource, Source
+from dask_dml._partitions.blocks.parties.results import PartyArray, SummedRows
+from dask_dml._partitions.collections.chunking import split_evenly
+from dask_dml._partitions.collections.compute import compute
 from dask_dml._runtime.study import get_site, running_at
 from dask_dml._storage.parties.federated_dataset import JoinedRows
 from dask_dml._storage.parties.join import PartyReader, join_rows

@@ -16,11 +16,11 @@ from numpy.typing import NDArray
 
 from dask_dml._numerics.matrix.categorical import CategoricalBlock, expand_codes
 from dask_dml._numerics.matrix.operations import BlockMatrix
-from dask_dml._partitions.chunking import BlockGrid
-from dask_dml._partitions.compute import compute
-from dask_dml._partitions.indexing import DatasetView
-from dask_dml._partitions.integer_features import widen_integers
-from dask_dml._partitions.raw_columns import Category, RawColumns, rearrange
+from dask_dml._partitions.collections.chunking import BlockGrid
+from dask_dml._partitions.collections.compute import compute
+from dask_dml._partitions.collections.indexing import DatasetView
+from dask_dml._partitions.collections.integer_features import widen_integers
+from dask_dml._partitions.collections.raw_columns import Category, RawColumns, rearrange
 from dask_dml._storage.zarr.dataset import Dataset, list_classes
 from dask_dml._study.exit import Exit, expect
 from dask_dml._utils.context import set_within

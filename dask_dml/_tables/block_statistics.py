@@ -26,7 +26,7 @@ from dask_dml._numerics.matrix.statistics import (
     column_statistics,
     compute_quantiles,
 )
-from dask_dml._partitions.compute import compute_tasks
+from dask_dml._partitions.collections.compute import compute_tasks
 from dask_dml._partitions.values.dtypes import dense_block
 from dask_dml._utils.batches import chunk_edges, iter_batches
 from dask_dml._utils.block_progress import follow_blocks

@@ -23,9 +23,9 @@ from distributed import Status, Worker, get_worker, secede
 from distributed.comm import get_address_host
 
 from dask_dml._compat.distributed import call_scheduler, in_loop, is_loop_closed
-from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.held_chunks import index_blocks
 from dask_dml._engine.query import Block, Query, ShardResult
+from dask_dml._numerics.blas import single_threaded_blas
 from dask_dml._topologies.membership import (
     RENDEZVOUS,
     Instruction,

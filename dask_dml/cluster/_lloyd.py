@@ -27,7 +27,7 @@ from dask_dml._numerics.matrix.operations import (
     take_rows,
 )
 from dask_dml._numerics.matrix.sampling import rank_rows
-from dask_dml._partitions.parties.access import MIN_GROUP_ROWS
+from dask_dml._partitions.blocks.parties.access import MIN_GROUP_ROWS
 from dask_dml._utils.arrays import locate_largest, weights_or_ones
 from dask_dml._utils.typing import Array
 from dask_dml.cluster._nearest_centers import assign_rows, assign_sparse_rows

@@ -27,7 +27,7 @@ from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.query import Query
 from dask_dml._engine.solver import CONVERGED, Solver, State
 from dask_dml._numerics.matrix.operations import BlockMatrix, stack_mixed_rows
-from dask_dml._partitions.parties.access import MIN_GROUP_ROWS
+from dask_dml._partitions.blocks.parties.access import MIN_GROUP_ROWS
 from dask_dml._utils.arrays import locate_largest
 from dask_dml._utils.typing import Array
 from dask_dml.cluster._lloyd import (

@@ -22,13 +22,13 @@ from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.query import A, Block, Query, QueryWrapper, Step, of_inner
 from dask_dml._engine.solver import MAX_ITER, S, Solver
 from dask_dml._engine.sums import rebuild_sequence
+from dask_dml._inputs.coordinates import check_coordinates
 from dask_dml._inputs.rows import Rows, open_rows
 from dask_dml._numerics.matrix.operations import BlockMatrix, as_csr, is_csr, project_centered
-from dask_dml._partitions.conversion import check_finite
-from dask_dml._partitions.dask_arrays import flatten_samples
-from dask_dml._partitions.dask_frames import as_predictions
+from dask_dml._partitions.collections.conversion import check_finite
+from dask_dml._partitions.collections.dask_arrays import flatten_samples
+from dask_dml._partitions.collections.dask_frames import as_predictions
 from dask_dml._partitions.values.targets import TargetKind
-from dask_dml._runtime.coordinates import check_coordinates
 from dask_dml._runtime.fit_identity import identify_fit
 from dask_dml._runtime.restart import call_with_restarts
 from dask_dml._utils.call_site import warn_at_call_site

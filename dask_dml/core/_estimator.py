@@ -30,19 +30,19 @@ from dask_dml._engine.loop import Callback
 from dask_dml._engine.query import A, Query, Step
 from dask_dml._fit_wrapper import FitsNearWorkers
 from dask_dml._inputs.containers import FloatType, RowFunction, container_of, open_container
+from dask_dml._inputs.coordinates import check_coordinates
+from dask_dml._inputs.raw_input import read_like_training
 from dask_dml._inputs.rows import Rows, get_parties, open_rows
+from dask_dml._inputs.set_output import RowTransformer
 from dask_dml._jobs.placement import keep_with_data
 from dask_dml._monitoring.diagnosis import Diagnosis, diagnose
 from dask_dml._monitoring.stages import TrackedCall, track_call
-from dask_dml._partitions.base_dataset import Parties
-from dask_dml._partitions.block_source import Source
-from dask_dml._partitions.cache.fit_cache import FitCache
-from dask_dml._partitions.parties.results import Placement
-from dask_dml._partitions.shuffle.plan import ShufflePlan
+from dask_dml._partitions.blocks.block_source import Source
+from dask_dml._partitions.blocks.cache.fit_cache import FitCache
+from dask_dml._partitions.blocks.parties.results import Placement
+from dask_dml._partitions.blocks.shuffle.plan import ShufflePlan
+from dask_dml._partitions.collections.base_dataset import Parties
 from dask_dml._partitions.values.targets import TargetKind
-from dask_dml._runtime.coordinates import check_coordinates
-from dask_dml._runtime.persistence import Storable
-from dask_dml._runtime.raw_input import read_like_training
 from dask_dml._runtime.runtime import (
     Arrange,
     ColumnRequest,
@@ -50,8 +50,8 @@ from dask_dml._runtime.runtime import (
     check_runtime_and_callbacks,
     default_runtime,
 )
-from dask_dml._runtime.set_output import RowTransformer
 from dask_dml._runtime.supervision import open_scope
+from dask_dml._storage.models.persistence import Storable
 from dask_dml._topologies.topology import TrainingPlan
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.param_validation import check_parameters, with_parameters, wrong_argument
@@ -65,7 +65,7 @@ from dask_dml.errors import DataError, DataWarning, IncompatibleError
 
 if TYPE_CHECKING:
     from dask_dml._numerics.matrix.operations import BlockMatrix
-    from dask_dml._partitions.dask_arrays import RowArray
+    from dask_dml._partitions.collections.dask_arrays import RowArray
 
 # With no more rows than this, it is not suspicious if most have a class of their own.
 _FEW_ROWS = 20

@@ -10,12 +10,12 @@ from numpy.typing import NDArray
 from sklearn.utils.validation import validate_data
 
 from dask_dml._inputs.containers import container_of
+from dask_dml._inputs.coordinates import remember_coordinates
+from dask_dml._inputs.raw_input import remember_raw_columns
 from dask_dml._inputs.rows import Rows
-from dask_dml._partitions.base_dataset import BaseDataset
+from dask_dml._partitions.collections.base_dataset import BaseDataset
 from dask_dml._partitions.values.names import default_names
-from dask_dml._runtime.coordinates import remember_coordinates
-from dask_dml._runtime.persistence import Storable
-from dask_dml._runtime.raw_input import remember_raw_columns
+from dask_dml._storage.models.persistence import Storable
 from dask_dml.errors import DataError
 
 # This is appended to errors about mismatched features. A common cause is passing untransformed data

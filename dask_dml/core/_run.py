@@ -22,10 +22,10 @@ from dask_dml._engine.solver import S, Solver
 from dask_dml._faults.scope import Scope
 from dask_dml._monitoring.history import History
 from dask_dml._monitoring.stages import TrackedCall
-from dask_dml._partitions.block_source import DaskSource, Source
-from dask_dml._partitions.cache.fit_cache import FitCache
-from dask_dml._partitions.shuffle.in_memory import shuffle_in_memory
-from dask_dml._partitions.shuffle.plan import ShufflePlan
+from dask_dml._partitions.blocks.block_source import DaskSource, Source
+from dask_dml._partitions.blocks.cache.fit_cache import FitCache
+from dask_dml._partitions.blocks.shuffle.in_memory import shuffle_in_memory
+from dask_dml._partitions.blocks.shuffle.plan import ShufflePlan
 from dask_dml._runtime.restart import finishing_run
 from dask_dml._runtime.runtime import ColumnRequest, Runtime
 from dask_dml._runtime.study import get_site

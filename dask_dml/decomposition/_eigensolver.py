@@ -33,7 +33,7 @@ from dask_dml._engine.sums import SumRecord
 from dask_dml._numerics.loss.losses import SquaredLoss
 from dask_dml._numerics.matrix.operations import ColumnBlocks, take_columns
 from dask_dml._numerics.matrix.products import product
-from dask_dml._partitions.block_source import RawBlock, RowRange, slice_block
+from dask_dml._partitions.blocks.block_source import RawBlock, RowRange, slice_block
 from dask_dml._solvers.linear_sums.column_blocks import StatisticsPhases
 from dask_dml._solvers.linear_sums.request import Request
 from dask_dml._utils.batches import batch_slices

@@ -17,11 +17,12 @@ from sklearn.utils.extmath import svd_flip
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._compat.sklearn import infer_dimension
-from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.executor import PrecomputedSums
 from dask_dml._inputs.containers import RowFunction, container_of
 from dask_dml._inputs.rows import Rows, open_rows
+from dask_dml._inputs.set_output import RowTransformer, like_rows
+from dask_dml._numerics.blas import single_threaded_blas
 from dask_dml._numerics.matrix.operations import (
     BlockMatrix,
     as_csr,
@@ -31,11 +32,10 @@ from dask_dml._numerics.matrix.operations import (
     split_center,
 )
 from dask_dml._numerics.matrix.statistics import Moments
-from dask_dml._partitions.column_sums import ColumnSum
-from dask_dml._partitions.conversion import check_finite
+from dask_dml._partitions.collections.column_sums import ColumnSum
+from dask_dml._partitions.collections.conversion import check_finite
 from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.runtime import Arrange, ColumnRequest
-from dask_dml._runtime.set_output import RowTransformer, like_rows
 from dask_dml._runtime.supervision import supervised
 from dask_dml._solvers.linear_sums.summary import LinearDataSummary, LinearDataSummaryQuery
 from dask_dml._utils.call_site import warn_at_call_site

@@ -19,27 +19,27 @@ from dask_dml._compat.sklearn import check_monotonic_cst
 from dask_dml._distributed.first_read import Inspect, LoadedSource
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.query import Block
+from dask_dml._inputs.coordinates import check_coordinates
+from dask_dml._inputs.raw_input import read_like_training, remember_raw_columns
 from dask_dml._inputs.rows import Rows, open_rows
 from dask_dml._numerics.loss.losses import LinkFunction, Loss
 from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense
-from dask_dml._partitions.block_source import ArraySource, Source, keep_loaded
-from dask_dml._partitions.conversion import lazy_arrays, unwrap_array
-from dask_dml._partitions.dask_arrays import (
+from dask_dml._partitions.blocks.block_source import ArraySource, Source, keep_loaded
+from dask_dml._partitions.blocks.parties.access import MIN_GROUP_ROWS
+from dask_dml._partitions.collections.conversion import lazy_arrays, unwrap_array
+from dask_dml._partitions.collections.dask_arrays import (
     RowArray,
     align_row_chunks,
     map_row_blocks,
     with_whole_samples,
 )
-from dask_dml._partitions.dask_frames import (
+from dask_dml._partitions.collections.dask_frames import (
     as_predictions,
     map_frame,
     map_paired_partitions,
 )
-from dask_dml._partitions.parties.access import MIN_GROUP_ROWS
 from dask_dml._partitions.values.targets import check_offset
-from dask_dml._runtime.coordinates import check_coordinates
 from dask_dml._runtime.party_sums import PartySums
-from dask_dml._runtime.raw_input import read_like_training, remember_raw_columns
 from dask_dml._runtime.supervision import supervised
 from dask_dml._tables.encoding.category_codes import (
     FrameCategories,

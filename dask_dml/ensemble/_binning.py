@@ -33,9 +33,14 @@ from dask_dml._numerics.matrix.operations import (
     take_rows,
 )
 from dask_dml._numerics.matrix.sampling import is_sampled
-from dask_dml._partitions.block_source import ArraySource, DaskSource, Source, merge_column_blocks
-from dask_dml._partitions.chunking import MIN_PARTS, choose_part_bytes
-from dask_dml._partitions.compute import snapshot_function
+from dask_dml._partitions.blocks.block_source import (
+    ArraySource,
+    DaskSource,
+    Source,
+    merge_column_blocks,
+)
+from dask_dml._partitions.collections.chunking import MIN_PARTS, choose_part_bytes
+from dask_dml._partitions.collections.compute import snapshot_function
 from dask_dml._partitions.values.targets import TargetKind, check_offset
 from dask_dml._runtime.party_sums import KEPT, PartySums
 from dask_dml._utils.arrays import mark_run_starts, weights_or_ones

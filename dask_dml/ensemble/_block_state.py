@@ -28,7 +28,7 @@ from dask_dml._engine.sums import TreeSum
 from dask_dml._numerics.matrix.buffer_pool import BufferPool
 from dask_dml._numerics.matrix.operations import BlockMatrix, matrix_nbytes
 from dask_dml._numerics.matrix.sampling import is_sampled
-from dask_dml._partitions.cache.paging import PagedState, Swap
+from dask_dml._partitions.blocks.cache.paging import PagedState, Swap
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._binning import BinLayout, split_offset

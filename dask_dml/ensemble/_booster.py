@@ -16,7 +16,7 @@ from dask_dml._engine.executor import Executor
 from dask_dml._engine.query import Query
 from dask_dml._engine.solver import check_convergence
 from dask_dml._numerics.matrix.sampling import rank_rows
-from dask_dml._partitions.buffer_manager import reclaim_memory
+from dask_dml._partitions.memory.buffer_manager import reclaim_memory
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble import _solver
 from dask_dml.ensemble._block_state import InitBlockState, StartTrees

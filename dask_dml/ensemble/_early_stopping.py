@@ -21,7 +21,7 @@ from dask_dml import _kernels
 from dask_dml._compat.sklearn import get_sign
 from dask_dml._numerics.loss.losses import Loss
 from dask_dml._numerics.matrix.sampling import is_sampled
-from dask_dml._partitions.base_dataset import Parties
+from dask_dml._partitions.collections.base_dataset import Parties
 from dask_dml._utils.arrays import squeeze_outputs, take_optional
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._block_state import BlockSamples

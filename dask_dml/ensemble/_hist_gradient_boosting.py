@@ -31,10 +31,10 @@ from dask_dml._numerics.loss.losses import (
     make_regression_loss,
 )
 from dask_dml._numerics.matrix.sampling import rank_rows
-from dask_dml._partitions.block_source import Source
-from dask_dml._partitions.conversion import unwrap_array
-from dask_dml._partitions.coordinates import check_same_coordinates
-from dask_dml._partitions.dask_frames import as_predictions
+from dask_dml._partitions.blocks.block_source import Source
+from dask_dml._partitions.collections.conversion import unwrap_array
+from dask_dml._partitions.collections.coordinates import check_same_coordinates
+from dask_dml._partitions.collections.dask_frames import as_predictions
 from dask_dml._partitions.values.targets import check_offset
 from dask_dml._runtime.supervision import supervised
 from dask_dml._utils.arrays import take_optional
@@ -80,7 +80,7 @@ from dask_dml.metrics._scorer import (
 )
 
 if TYPE_CHECKING:
-    from dask_dml._partitions.dask_arrays import RowArray
+    from dask_dml._partitions.collections.dask_arrays import RowArray
 
 # As in scikit-learn, `early_stopping="auto"` enables early stopping above this many samples.
 _AUTO_EARLY_STOPPING_ROWS = 10_000

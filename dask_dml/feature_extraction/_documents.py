@@ -16,17 +16,17 @@ import pandas as pd
 from dask.delayed import Delayed, delayed
 
 from dask_dml._inputs.rows import Rows
+from dask_dml._inputs.transformer_input import FrameInput, LazyInput, MemoryInput
 from dask_dml._numerics.matrix.operations import BlockMatrix
-from dask_dml._partitions.conversion import unwrap_array
-from dask_dml._partitions.dask_arrays import known_lengths
-from dask_dml._partitions.dask_frames import (
+from dask_dml._partitions.collections.conversion import unwrap_array
+from dask_dml._partitions.collections.dask_arrays import known_lengths
+from dask_dml._partitions.collections.dask_frames import (
     EncodedRows,
     GivenAs,
     compose_converters,
     is_dask_frame,
 )
 from dask_dml._partitions.values.dtypes import is_missing_value, value_type
-from dask_dml._runtime.transformer_input import FrameInput, LazyInput, MemoryInput
 from dask_dml._utils.packing import unpickle
 from dask_dml.errors import DataError
 

@@ -23,9 +23,9 @@ from sklearn.base import BaseEstimator, ClassNamePrefixFeaturesOutMixin, Transfo
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._compat.sklearn import enable_set_output
-from dask_dml._runtime.persistence import SavedWhole
-from dask_dml._runtime.set_output import in_container
-from dask_dml._runtime.transformer_input import LazyInput
+from dask_dml._inputs.set_output import in_container
+from dask_dml._inputs.transformer_input import LazyInput
+from dask_dml._storage.models.persistence import SavedWhole
 from dask_dml._utils.batches import iter_batches
 from dask_dml._utils.param_validation import (
     Count,

@@ -31,17 +31,17 @@ from dask_dml._compat.sklearn import (
 )
 from dask_dml._fit_wrapper import FitsNearWorkers
 from dask_dml._inputs.containers import as_float_type
+from dask_dml._inputs.coordinates import check_coordinates, remember_coordinates
 from dask_dml._inputs.rows import open_rows
-from dask_dml._partitions.compute import compute_sum
-from dask_dml._partitions.dask_arrays import (
+from dask_dml._inputs.transformer_input import FrameInput
+from dask_dml._partitions.collections.compute import compute_sum
+from dask_dml._partitions.collections.dask_arrays import (
     delayed_chunks,
     refuse_extra_dimensions,
 )
 from dask_dml._partitions.values.distinct_values import CodeLookup
-from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
-from dask_dml._runtime.persistence import SavedWhole
 from dask_dml._runtime.supervision import supervised
-from dask_dml._runtime.transformer_input import FrameInput
+from dask_dml._storage.models.persistence import SavedWhole
 from dask_dml._tables.encoding.summarize import Summarizer
 from dask_dml._utils.dask_ml_names import refuse_dask_ml_name
 from dask_dml._utils.objects import index_by_value

@@ -28,9 +28,9 @@ from dask_dml._compat.sklearn import safe_indexing
 from dask_dml._inputs.rows import Rows
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
 from dask_dml._numerics.matrix.operations import as_dense
-from dask_dml._partitions.conversion import as_standard, lazy_arrays
-from dask_dml._partitions.dask_arrays import align_row_chunks, known_lengths
-from dask_dml._partitions.dask_frames import open_blocks, unchanged
+from dask_dml._partitions.collections.conversion import as_standard, lazy_arrays
+from dask_dml._partitions.collections.dask_arrays import align_row_chunks, known_lengths
+from dask_dml._partitions.collections.dask_frames import open_blocks, unchanged
 from dask_dml._partitions.values.dtypes import (
     NUMBER,
     TIME,

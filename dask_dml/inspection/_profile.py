@@ -17,7 +17,7 @@ from dask_dml._engine.query import Block
 from dask_dml._inputs.rows import Rows, open_rows
 from dask_dml._monitoring.stages import with_progress
 from dask_dml._numerics.matrix.statistics import ColumnStatistics, indicator_statistics
-from dask_dml._partitions.integer_features import widen_integers
+from dask_dml._partitions.collections.integer_features import widen_integers
 from dask_dml._runtime.party_sums import PartySums, SelectMatrix, describe_columns, open_party_sums
 from dask_dml._storage.parties.federated_dataset import JoinedRows
 from dask_dml._storage.zarr.dataset import open_single_dataset

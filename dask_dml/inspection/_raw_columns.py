@@ -12,7 +12,7 @@ import pandas as pd
 
 from dask_dml._inputs.containers import Table
 from dask_dml._numerics.matrix.statistics import ColumnStatistics
-from dask_dml._partitions.conversion import column_names
+from dask_dml._partitions.collections.conversion import column_names
 from dask_dml._partitions.values.dates import as_days
 from dask_dml._partitions.values.dtypes import (
     ANY_FORM,

@@ -15,12 +15,12 @@ from sklearn.utils.validation import check_is_fitted
 from dask_dml._compat.stdlib import filtering_warnings
 from dask_dml._fit_wrapper import near_workers
 from dask_dml._inputs.containers import container_of
+from dask_dml._inputs.raw_input import match_dataset
 from dask_dml._inputs.rows import get_parties, open_rows
 from dask_dml._monitoring.dashboard import Board, fill_page
 from dask_dml._monitoring.stages import track_call
 from dask_dml._numerics.matrix.operations import as_dense
 from dask_dml._partitions.values.names import default_names
-from dask_dml._runtime.raw_input import match_dataset
 from dask_dml._utils.atomic_files import atomic_path
 from dask_dml._utils.display import plain_json
 from dask_dml._utils.version import __version__

@@ -18,9 +18,9 @@ from dask_dml._engine.solver import BIASED, CONVERGED, NO_OPTIMUM, STALLED, VANI
 from dask_dml._engine.working_set import RenumberColumns
 from dask_dml._inputs.rows import open_rows
 from dask_dml._numerics.matrix.keyed import pack_keys, spread
-from dask_dml._partitions.block_source import Source, has_csr_blocks
-from dask_dml._partitions.buffer_manager import reclaim_memory
-from dask_dml._partitions.raw_columns import is_blank_feature
+from dask_dml._partitions.blocks.block_source import Source, has_csr_blocks
+from dask_dml._partitions.collections.raw_columns import is_blank_feature
+from dask_dml._partitions.memory.buffer_manager import reclaim_memory
 from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.runtime import Arrange, ColumnRequest
 from dask_dml._solvers.linear_sums.summary import LinearDataSummary, LinearDataSummaryQuery

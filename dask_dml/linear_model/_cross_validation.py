@@ -12,7 +12,7 @@ import numpy as np
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.solver import CONVERGED, MAX_ITER, SequentialSolver, SequentialState, Solver
-from dask_dml._partitions.block_source import Source
+from dask_dml._partitions.blocks.block_source import Source
 from dask_dml._runtime.study import refuse_in_study
 from dask_dml._solvers.linear_sums.summary import LinearDataSummary
 from dask_dml._solvers.newton import Newton

@@ -26,7 +26,7 @@ from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.loop import RunSpec
 from dask_dml._engine.miscalculation import check_sampled_rows
 from dask_dml._numerics.matrix.operations import stack_rows
-from dask_dml._partitions.block_source import ArraySource
+from dask_dml._partitions.blocks.block_source import ArraySource
 from dask_dml._solvers.linear_sums.request import Request
 from dask_dml._solvers.linear_sums.summary import LinearDataSummary
 from dask_dml._solvers.newton import Newton

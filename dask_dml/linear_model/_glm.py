@@ -48,7 +48,7 @@ from dask_dml.linear_model._objective.penalties import ElasticNetPenalty, L2Pena
 from dask_dml.linear_model._objective.problem import Problem, WidthProblem
 
 if TYPE_CHECKING:
-    from dask_dml._partitions.dask_arrays import RowValues
+    from dask_dml._partitions.collections.dask_arrays import RowValues
 
 # For a non-convex objective, the optimality gap has no upper bound, so L-BFGS stops based on an
 # estimate of the gap. The tolerance is multiplied by this factor as a safety margin.

@@ -10,12 +10,12 @@ from typing import Any
 import numpy as np
 import scipy.sparse
 
-from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.query import Query, Step
 from dask_dml._engine.solver import SequentialSolver, Solver, State, check_convergence
+from dask_dml._numerics.blas import single_threaded_blas
 from dask_dml._numerics.loss.losses import SquaredLoss
-from dask_dml._partitions.block_source import Source
+from dask_dml._partitions.blocks.block_source import Source
 from dask_dml._solvers.gap import is_unresolved
 from dask_dml._solvers.protocol import EvaluationSpec, OptimizerState
 from dask_dml._solvers.proximal_newton import ProximalNewton, ProximalNewtonState

@@ -27,8 +27,8 @@ from dask_dml._engine.solver import MAX_ITER, NotFiniteError
 from dask_dml._faults.fault_events import TOO_FAR, FaultEvent
 from dask_dml._inputs.rows import open_rows
 from dask_dml._numerics.matrix.keyed import KeyedValues, Keys, spread
-from dask_dml._partitions.block_source import Source, has_csr_blocks
-from dask_dml._partitions.shuffle.plan import ShufflePlan
+from dask_dml._partitions.blocks.block_source import Source, has_csr_blocks
+from dask_dml._partitions.blocks.shuffle.plan import ShufflePlan
 from dask_dml._topologies.topology import TrainingPlan
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.param_validation import no_effect, with_parameters

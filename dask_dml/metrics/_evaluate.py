@@ -9,10 +9,10 @@ import numpy as np
 from numpy.typing import NDArray
 from sklearn.base import BaseEstimator, is_classifier, is_clusterer
 
+from dask_dml._inputs.coordinates import check_coordinates
+from dask_dml._inputs.raw_input import match_dataset
 from dask_dml._inputs.rows import Rows, open_rows, open_with_target
-from dask_dml._partitions.conversion import compute_known_columns
-from dask_dml._runtime.coordinates import check_coordinates
-from dask_dml._runtime.raw_input import match_dataset
+from dask_dml._partitions.collections.conversion import compute_known_columns
 from dask_dml._runtime.runtime import default_runtime, get_runtime
 from dask_dml._runtime.supervision import supervised
 from dask_dml._tables.readers.read_frame import are_table_files, open_for_model

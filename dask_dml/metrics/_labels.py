@@ -8,7 +8,7 @@ import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 
-from dask_dml._partitions.parties.access import are_amounts
+from dask_dml._partitions.blocks.parties.access import are_amounts
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.objects import shorten_reprs
 from dask_dml.errors import DataError, DataWarning

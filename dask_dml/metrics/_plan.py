@@ -26,10 +26,15 @@ from numpy.typing import NDArray
 from dask_dml._compat.stdlib import filtering_warnings, redirect_warnings
 from dask_dml._engine.data_summary import aligned_weight
 from dask_dml._engine.sums import add_all
-from dask_dml._partitions.compute import TaskGraph, compute_tasks, reduce_in_tree
-from dask_dml._partitions.conversion import lazy_arrays, refuse_missing, unwrap_array, warn_of_order
-from dask_dml._partitions.coordinates import check_same_coordinates, check_same_rows
-from dask_dml._partitions.dask_arrays import delayed_chunks, is_federated, known_lengths
+from dask_dml._partitions.collections.compute import TaskGraph, compute_tasks, reduce_in_tree
+from dask_dml._partitions.collections.conversion import (
+    lazy_arrays,
+    refuse_missing,
+    unwrap_array,
+    warn_of_order,
+)
+from dask_dml._partitions.collections.coordinates import check_same_coordinates, check_same_rows
+from dask_dml._partitions.collections.dask_arrays import delayed_chunks, is_federated, known_lengths
 from dask_dml._partitions.values.dtypes import plain_values
 from dask_dml._utils.batches import (
     batch_slices,

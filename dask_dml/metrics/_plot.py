@@ -12,7 +12,7 @@ from sklearn.calibration import calibration_curve
 from sklearn.metrics import confusion_matrix, roc_auc_score, roc_curve
 
 from dask_dml._compat.stdlib import ordering_catchers
-from dask_dml._partitions.conversion import compute_known_columns
+from dask_dml._partitions.collections.conversion import compute_known_columns
 from dask_dml.metrics._labels import Label, get_positive_index, is_guess, warn_of_guess
 
 if TYPE_CHECKING:

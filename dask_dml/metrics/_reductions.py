@@ -44,7 +44,7 @@ from dask_dml.metrics._ranking import (
 )
 
 if TYPE_CHECKING:
-    from dask_dml._partitions.dask_arrays import RowValues
+    from dask_dml._partitions.collections.dask_arrays import RowValues
 
 
 @dataclass(frozen=True, eq=False)

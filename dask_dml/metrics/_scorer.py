@@ -28,11 +28,15 @@ from dask_dml._compat.sklearn import (
     with_scorers,
 )
 from dask_dml._compat.stdlib import ordering_catchers
+from dask_dml._inputs.interop import to_memory
 from dask_dml._inputs.rows import get_parties, open_rows
-from dask_dml._partitions.conversion import compute_columns, compute_known_columns, refuse_missing
-from dask_dml._partitions.coordinates import check_same_rows
-from dask_dml._partitions.parties.results import PartyArray, refuse_party_results
-from dask_dml._runtime.interop import to_memory
+from dask_dml._partitions.blocks.parties.results import PartyArray, refuse_party_results
+from dask_dml._partitions.collections.conversion import (
+    compute_columns,
+    compute_known_columns,
+    refuse_missing,
+)
+from dask_dml._partitions.collections.coordinates import check_same_rows
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.dask_ml_names import accepts_dask_ml_arguments
 from dask_dml._utils.objects import without_keys

@@ -21,10 +21,10 @@ from dask_dml._compat.stdlib import ordering_catchers
 from dask_dml._inputs.containers import container_of
 from dask_dml._inputs.rows import open_rows
 from dask_dml._numerics.matrix.sampling import draw_sample
-from dask_dml._partitions.compute import compute_tasks
-from dask_dml._partitions.conversion import lazy_arrays
-from dask_dml._partitions.coordinates import check_same_coordinates, check_same_rows
-from dask_dml._partitions.dask_arrays import (
+from dask_dml._partitions.collections.compute import compute_tasks
+from dask_dml._partitions.collections.conversion import lazy_arrays
+from dask_dml._partitions.collections.coordinates import check_same_coordinates, check_same_rows
+from dask_dml._partitions.collections.dask_arrays import (
     align_row_chunks,
     map_row_blocks,
     refuse_extra_dimensions,

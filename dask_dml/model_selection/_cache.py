@@ -19,12 +19,12 @@ from dask_dml._engine.held_chunks import ChunkSpec, HeldChunk
 from dask_dml._faults.scope import Scope, using_cluster
 from dask_dml._inputs.containers import open_if_lazy
 from dask_dml._inputs.rows import open_rows
-from dask_dml._partitions.block_source import RawBlock
-from dask_dml._partitions.cache.fit_cache import FitCache
-from dask_dml._partitions.cache.store import CacheReport
-from dask_dml._partitions.compute import compute_tasks
-from dask_dml._partitions.conversion import warn_of_order
-from dask_dml._partitions.parties.access import packing_for_any_worker
+from dask_dml._partitions.blocks.block_source import RawBlock
+from dask_dml._partitions.blocks.cache.fit_cache import FitCache
+from dask_dml._partitions.blocks.cache.store import CacheReport
+from dask_dml._partitions.blocks.parties.access import packing_for_any_worker
+from dask_dml._partitions.collections.compute import compute_tasks
+from dask_dml._partitions.collections.conversion import warn_of_order
 from dask_dml._utils.batches import iter_batches
 from dask_dml._utils.objects import group_by
 from dask_dml._utils.packing import in_one_layer, pack_tasks

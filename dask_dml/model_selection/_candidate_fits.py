@@ -28,11 +28,11 @@ from dask_dml._compat.sklearn import (
     with_errors_raised,
 )
 from dask_dml._engine.identity import FitIdentity
+from dask_dml._inputs.interop import takes_lazy_data
 from dask_dml._inputs.rows import open_rows
-from dask_dml._partitions.indexing import count_samples, take
-from dask_dml._partitions.selection import RowSet, Selection, Split, identify_split
+from dask_dml._partitions.collections.indexing import count_samples, take
+from dask_dml._partitions.collections.selection import RowSet, Selection, Split, identify_split
 from dask_dml._runtime.fit_identity import identify_fit
-from dask_dml._runtime.interop import takes_lazy_data
 from dask_dml.linear_model._penalty_search import get_penalty_parameters
 from dask_dml.metrics._scorer import adapt_to_lazy_data, is_standard_scorer
 

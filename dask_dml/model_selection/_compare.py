@@ -14,20 +14,20 @@ from sklearn.exceptions import FitFailedWarning
 from sklearn.model_selection import GroupKFold, StratifiedGroupKFold, check_cv
 
 from dask_dml._fit_wrapper import near_workers
+from dask_dml._inputs.interop import takes_lazy_data, to_memory
 from dask_dml._inputs.rows import open_rows, open_with_target
 from dask_dml._monitoring.stages import report_stage, track_fits
-from dask_dml._partitions.conversion import compute_known_columns
-from dask_dml._partitions.indexing import (
+from dask_dml._partitions.collections.conversion import compute_known_columns
+from dask_dml._partitions.collections.indexing import (
     count_samples,
     measure_row_chunks,
     take,
 )
-from dask_dml._partitions.selection import (
+from dask_dml._partitions.collections.selection import (
     Cells,
     ChunkedColumn,
     Split,
 )
-from dask_dml._runtime.interop import takes_lazy_data, to_memory
 from dask_dml._storage.parties.federated_dataset import PartyColumn
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml.errors import DataError, DataWarning, IncompatibleError

@@ -24,8 +24,8 @@ from dask_dml._compat.stdlib import redirect_warnings
 from dask_dml._engine.job_context import current_driver
 from dask_dml._faults.scope import using_cluster
 from dask_dml._faults.task_keys import SEARCH_FIT
-from dask_dml._partitions.compute import key_about
-from dask_dml._partitions.dask_frames import unchanged
+from dask_dml._partitions.collections.compute import key_about
+from dask_dml._partitions.collections.dask_frames import unchanged
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.packing import pack_call
 from dask_dml.errors import ClusterError

@@ -14,9 +14,9 @@ from sklearn.model_selection import KFold, StratifiedKFold, TimeSeriesSplit, che
 from sklearn.utils import get_tags
 
 from dask_dml._inputs.containers import container_of
-from dask_dml._partitions.conversion import open_single_target, refuse_missing
-from dask_dml._partitions.indexing import measure_row_chunks, open_column
-from dask_dml._partitions.selection import Cells, Split
+from dask_dml._partitions.collections.conversion import open_single_target, refuse_missing
+from dask_dml._partitions.collections.indexing import measure_row_chunks, open_column
+from dask_dml._partitions.collections.selection import Cells, Split
 from dask_dml._partitions.values.dtypes import plain_values
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml.errors import DataError

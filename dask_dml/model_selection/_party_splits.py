@@ -15,10 +15,10 @@ from sklearn.utils import check_random_state
 
 from dask_dml._inputs.containers import container_of
 from dask_dml._inputs.rows import open_rows
-from dask_dml._partitions.chunking import split_evenly
-from dask_dml._partitions.dask_arrays import cull_array
-from dask_dml._partitions.parties.access import amounts_error, are_amounts
-from dask_dml._partitions.selection import Split
+from dask_dml._partitions.blocks.parties.access import amounts_error, are_amounts
+from dask_dml._partitions.collections.chunking import split_evenly
+from dask_dml._partitions.collections.dask_arrays import cull_array
+from dask_dml._partitions.collections.selection import Split
 from dask_dml._runtime.runtime import default_runtime
 from dask_dml._runtime.study import refuse_in_study
 from dask_dml._storage.parties.federated_dataset import JoinedDataset, JoinedRows

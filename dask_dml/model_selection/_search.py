@@ -32,17 +32,17 @@ from dask_dml._engine.checkpoint import Checkpoint
 from dask_dml._engine.job_context import current_driver
 from dask_dml._fit_wrapper import FitsNearWorkers, near_workers
 from dask_dml._inputs.containers import container_of
+from dask_dml._inputs.coordinates import check_coordinates, remember_coordinates
+from dask_dml._inputs.interop import arguments_to_memory, route_weights, takes_lazy_data
 from dask_dml._inputs.rows import get_parties, open_rows
 from dask_dml._monitoring.stages import report_stage, track_fits
 from dask_dml._numerics.matrix.operations import stack_rows
-from dask_dml._partitions.compute import compute
-from dask_dml._partitions.conversion import compute_columns, unwrap_if_array
-from dask_dml._partitions.coordinates import read_coordinates
-from dask_dml._partitions.indexing import count_samples, take
-from dask_dml._partitions.selection import RowSet, Selection
+from dask_dml._partitions.collections.compute import compute
+from dask_dml._partitions.collections.conversion import compute_columns, unwrap_if_array
+from dask_dml._partitions.collections.coordinates import read_coordinates
+from dask_dml._partitions.collections.indexing import count_samples, take
+from dask_dml._partitions.collections.selection import RowSet, Selection
 from dask_dml._partitions.values.masks import widen_and_fill
-from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
-from dask_dml._runtime.interop import arguments_to_memory, route_weights, takes_lazy_data
 from dask_dml._runtime.study import require_seed
 from dask_dml._runtime.supervision import supervised
 from dask_dml._storage.parties.federated_dataset import PartyColumn

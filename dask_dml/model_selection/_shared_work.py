@@ -25,19 +25,19 @@ from dask_dml._compat.sklearn import (
     score_fitted,
 )
 from dask_dml._inputs.containers import container_of
+from dask_dml._inputs.interop import takes_lazy_data
 from dask_dml._inputs.rows import get_parties, open_rows
 from dask_dml._numerics.matrix.operations import stack_rows
-from dask_dml._partitions.conversion import lazy_arrays
-from dask_dml._partitions.dask_arrays import with_known_chunks
-from dask_dml._partitions.indexing import (
+from dask_dml._partitions.collections.conversion import lazy_arrays
+from dask_dml._partitions.collections.dask_arrays import with_known_chunks
+from dask_dml._partitions.collections.indexing import (
     DatasetRows,
     combine_views,
     count_samples,
     measure_row_chunks,
     take,
 )
-from dask_dml._partitions.selection import RowSet, Split
-from dask_dml._runtime.interop import takes_lazy_data
+from dask_dml._partitions.collections.selection import RowSet, Split
 from dask_dml._runtime.restart import call_with_restarts
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DaskDMLError

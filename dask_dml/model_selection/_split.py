@@ -31,14 +31,14 @@ from dask_dml._compat.stdlib import ordering_catchers
 from dask_dml._faults.scope import Scope
 from dask_dml._inputs.containers import container_of, open_container
 from dask_dml._inputs.rows import get_parties
-from dask_dml._partitions.conversion import (
+from dask_dml._partitions.collections.conversion import (
     compute_columns,
     unwrap_array,
     warn_of_order,
 )
-from dask_dml._partitions.coordinates import check_same_rows, read_coordinates
-from dask_dml._partitions.dask_frames import count_rows, freeze_frames
-from dask_dml._partitions.indexing import (
+from dask_dml._partitions.collections.coordinates import check_same_rows, read_coordinates
+from dask_dml._partitions.collections.dask_frames import count_rows, freeze_frames
+from dask_dml._partitions.collections.indexing import (
     are_from_several_sources,
     are_partitioned_alike,
     count_samples,
@@ -50,7 +50,7 @@ from dask_dml._partitions.indexing import (
     prepare_for_indexing,
     take,
 )
-from dask_dml._partitions.selection import RowSet, order_by_code
+from dask_dml._partitions.collections.selection import RowSet, order_by_code
 from dask_dml._partitions.values.dtypes import SortKey
 from dask_dml._runtime.study import require_seed
 from dask_dml._storage.parties.federated_dataset import PartyColumn

@@ -12,8 +12,8 @@ import pandas as pd
 from numpy.typing import ArrayLike, NDArray
 
 from dask_dml._engine.sums import add_all
-from dask_dml._partitions.compute import add_in_tree, compute_tasks
-from dask_dml._partitions.selection import ChunkedColumn, Counts
+from dask_dml._partitions.collections.compute import add_in_tree, compute_tasks
+from dask_dml._partitions.collections.selection import ChunkedColumn, Counts
 from dask_dml._partitions.values.dtypes import (
     SortKey,
     TextOrder,

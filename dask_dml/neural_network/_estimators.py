@@ -25,8 +25,8 @@ from dask_dml._engine.sgd.shortfall import (
     has_barely_begun,
 )
 from dask_dml._inputs.rows import Rows, open_rows
-from dask_dml._partitions.block_source import DaskSource, Source, merge_column_blocks
-from dask_dml._partitions.shuffle.plan import USUAL_BLOCKS, ShufflePlan
+from dask_dml._partitions.blocks.block_source import DaskSource, Source, merge_column_blocks
+from dask_dml._partitions.blocks.shuffle.plan import USUAL_BLOCKS, ShufflePlan
 from dask_dml._runtime.supervision import supervised
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.param_validation import (

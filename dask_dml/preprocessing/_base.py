@@ -5,7 +5,7 @@ handles in-memory data. For a Dask DataFrame, a Dask array, files or a dataset, 
 class is fitted on a `SurrogateSample`: a small DataFrame with the same column statistics as the
 full data. Each partition is then transformed when it is computed.
 
-`_input.py` opens X, and `_runtime/set_output.py` wraps the result, so a transformer never asks
+`_input.py` opens X, and `_inputs/set_output.py` wraps the result, so a transformer never asks
 which container it has. No statistics pass from one step of a pipeline to the next.
 
 To add a transformer (`MinMaxScaler` is a short example):
@@ -59,25 +59,25 @@ from dask_dml._compat.sklearn import default_output, with_default_output
 from dask_dml._compat.stdlib import ordering_catchers
 from dask_dml._fit_wrapper import FitsNearWorkers
 from dask_dml._inputs.containers import RowFunction
+from dask_dml._inputs.coordinates import check_coordinates, remember_coordinates
+from dask_dml._inputs.raw_input import remember_raw_columns
 from dask_dml._inputs.rows import open_rows
-from dask_dml._monitoring.stages import track_call
-from dask_dml._numerics.matrix.categorical import CategoricalBlock, CodedMatrix
-from dask_dml._numerics.matrix.operations import as_csr, as_dense
-from dask_dml._partitions.base_dataset import BaseDataset
-from dask_dml._partitions.conversion import unwrap_if_array
-from dask_dml._partitions.coordinates import read_coordinates
-from dask_dml._partitions.values.dtypes import check_numeric, float_type, plain_decimals, type_of
-from dask_dml._partitions.values.parse_warnings import warn_of_columns
-from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
-from dask_dml._runtime.persistence import SavedWhole
-from dask_dml._runtime.raw_input import remember_raw_columns
-from dask_dml._runtime.set_output import in_container, like_rows, names_out
-from dask_dml._runtime.transformer_input import (
+from dask_dml._inputs.set_output import in_container, like_rows, names_out
+from dask_dml._inputs.transformer_input import (
     Converter,
     LazyInput,
     TransformerInput,
     reject_options,
 )
+from dask_dml._monitoring.stages import track_call
+from dask_dml._numerics.matrix.categorical import CategoricalBlock, CodedMatrix
+from dask_dml._numerics.matrix.operations import as_csr, as_dense
+from dask_dml._partitions.collections.base_dataset import BaseDataset
+from dask_dml._partitions.collections.conversion import unwrap_if_array
+from dask_dml._partitions.collections.coordinates import read_coordinates
+from dask_dml._partitions.values.dtypes import check_numeric, float_type, plain_decimals, type_of
+from dask_dml._partitions.values.parse_warnings import warn_of_columns
+from dask_dml._storage.models.persistence import SavedWhole
 from dask_dml._tables.encoding.summaries import TableSummary
 from dask_dml._tables.encoding.summarize import Summarizer
 from dask_dml._tables.encoding.surrogate import SurrogateSample, make_summarizer

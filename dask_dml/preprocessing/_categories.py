@@ -18,15 +18,16 @@ from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._fit_wrapper import FitsNearWorkers
 from dask_dml._inputs.containers import LocalTable, Table, container_of, table_of
-from dask_dml._partitions.compute import compute_sum, snapshot_function
-from dask_dml._partitions.conversion import (
+from dask_dml._inputs.set_output import in_container
+from dask_dml._partitions.collections.compute import compute_sum, snapshot_function
+from dask_dml._partitions.collections.conversion import (
     column_names,
     lazy_arrays,
     refuse_missing,
     unwrap_array,
 )
-from dask_dml._partitions.dask_arrays import delayed_chunks, ravel_column
-from dask_dml._partitions.dask_frames import get_meta, map_partitions
+from dask_dml._partitions.collections.dask_arrays import delayed_chunks, ravel_column
+from dask_dml._partitions.collections.dask_frames import get_meta, map_partitions
 from dask_dml._partitions.values.category_keys import ABSENT
 from dask_dml._partitions.values.distinct_values import (
     CodeLookup,
@@ -35,8 +36,7 @@ from dask_dml._partitions.values.distinct_values import (
     pack_values,
 )
 from dask_dml._partitions.values.dtypes import as_pandas, has_known_categories
-from dask_dml._runtime.persistence import SavedWhole
-from dask_dml._runtime.set_output import in_container
+from dask_dml._storage.models.persistence import SavedWhole
 from dask_dml._tables.encoding.category_codes import warn_of_temporal_categories
 from dask_dml.errors import DataError
 

@@ -19,11 +19,11 @@ from sklearn.base import clone
 from sklearn.utils.validation import validate_data
 
 from dask_dml._compat.sklearn import with_default_output
+from dask_dml._inputs.coordinates import remember_coordinates
+from dask_dml._inputs.transformer_input import TransformerInput, reject_options, summarize_block
 from dask_dml._monitoring.stages import track_call
-from dask_dml._partitions.compute import add_in_tree, compute_tasks
+from dask_dml._partitions.collections.compute import add_in_tree, compute_tasks
 from dask_dml._partitions.values.dtypes import float_type
-from dask_dml._runtime.coordinates import remember_coordinates
-from dask_dml._runtime.transformer_input import TransformerInput, reject_options, summarize_block
 from dask_dml._tables.encoding.summarize import PartialSummary, summarize_partition
 from dask_dml._tables.encoding.surrogate import SurrogateSample, choose_options
 from dask_dml._utils.batches import chunk_edges

@@ -17,7 +17,7 @@ from dask_dml._compat.sklearn import with_default_output
 from dask_dml._compat.stdlib import filtering_warnings
 from dask_dml._numerics.matrix.categorical import NO_CATEGORY, CategoricalBlock
 from dask_dml._numerics.matrix.operations import as_dense
-from dask_dml._partitions.dask_frames import compose_converters
+from dask_dml._partitions.collections.dask_frames import compose_converters
 from dask_dml._partitions.values.category_keys import ABSENT
 from dask_dml._partitions.values.dtypes import as_pandas, category_name
 from dask_dml._tables.encoding.category_codes import warn_of_temporal_categories

@@ -17,37 +17,10 @@ from sklearn.utils.validation import validate_data
 
 from dask_dml._compat.sklearn import with_default_output
 from dask_dml._engine.query import Block
+from dask_dml._inputs.coordinates import check_coordinates
+from dask_dml._inputs.raw_input import read_like_training
 from dask_dml._inputs.rows import Rows, get_parties, open_rows
-from dask_dml._numerics.matrix.categorical import expand_codes
-from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense
-from dask_dml._partitions.base_dataset import BaseDataset
-from dask_dml._partitions.chunking import BLOCK_BYTES
-from dask_dml._partitions.compute import current_workers
-from dask_dml._partitions.conversion import column_names, is_frame, unwrap_if_array
-from dask_dml._partitions.coordinates import is_data_array, read_coordinates
-from dask_dml._partitions.dask_arrays import (
-    count_joined_bytes,
-    has_column_chunks,
-    known_lengths,
-    map_row_blocks,
-    refuse_extra_dimensions,
-    with_origin,
-    with_whole_samples,
-)
-from dask_dml._partitions.dask_frames import (
-    EncodedRows,
-    get_lengths,
-    is_dask_frame,
-    map_partitions,
-    refuse_series,
-)
-from dask_dml._partitions.integer_features import widen_integers
-from dask_dml._partitions.values.dtypes import is_numpy_number
-from dask_dml._runtime.coordinates import check_coordinates
-from dask_dml._runtime.party_sums import open_party_sums
-from dask_dml._runtime.raw_input import read_like_training
-from dask_dml._runtime.runtime import default_runtime
-from dask_dml._runtime.transformer_input import (
+from dask_dml._inputs.transformer_input import (
     ArrayInput,
     Converter,
     FrameInput,
@@ -57,6 +30,33 @@ from dask_dml._runtime.transformer_input import (
     reject_options,
     transform_block,
 )
+from dask_dml._numerics.matrix.categorical import expand_codes
+from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense
+from dask_dml._partitions.collections.base_dataset import BaseDataset
+from dask_dml._partitions.collections.chunking import BLOCK_BYTES
+from dask_dml._partitions.collections.compute import current_workers
+from dask_dml._partitions.collections.conversion import column_names, is_frame, unwrap_if_array
+from dask_dml._partitions.collections.coordinates import is_data_array, read_coordinates
+from dask_dml._partitions.collections.dask_arrays import (
+    count_joined_bytes,
+    has_column_chunks,
+    known_lengths,
+    map_row_blocks,
+    refuse_extra_dimensions,
+    with_origin,
+    with_whole_samples,
+)
+from dask_dml._partitions.collections.dask_frames import (
+    EncodedRows,
+    get_lengths,
+    is_dask_frame,
+    map_partitions,
+    refuse_series,
+)
+from dask_dml._partitions.collections.integer_features import widen_integers
+from dask_dml._partitions.values.dtypes import is_numpy_number
+from dask_dml._runtime.party_sums import open_party_sums
+from dask_dml._runtime.runtime import default_runtime
 from dask_dml._storage.parties.federated_dataset import JoinedRows, TransformedRows
 from dask_dml._tables.block_statistics import count_sample_rows
 from dask_dml._tables.encoding.encoders import NamedBlock

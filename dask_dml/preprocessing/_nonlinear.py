@@ -11,10 +11,10 @@ from numpy.typing import DTypeLike
 from sklearn.base import BaseEstimator, TransformerMixin
 from sklearn.utils.validation import check_array, has_fit_parameter
 
+from dask_dml._inputs.coordinates import check_coordinates, remember_coordinates
+from dask_dml._inputs.transformer_input import LazyInput
 from dask_dml._numerics.matrix.operations import empty_csr
-from dask_dml._partitions.coordinates import read_coordinates
-from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
-from dask_dml._runtime.transformer_input import LazyInput
+from dask_dml._partitions.collections.coordinates import read_coordinates
 from dask_dml._tables.encoding.surrogate import SurrogateSample
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml.preprocessing._base import NumberTransformer

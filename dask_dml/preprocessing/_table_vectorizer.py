@@ -25,30 +25,30 @@ from sklearn.utils.validation import (
 from dask_dml._faults.client import cluster_client
 from dask_dml._fit_wrapper import FitsNearWorkers
 from dask_dml._inputs.containers import LazyTable, LocalTable, Table, table_of
+from dask_dml._inputs.coordinates import check_coordinates, remember_coordinates
 from dask_dml._inputs.rows import Rows, open_rows
+from dask_dml._inputs.set_output import RowTransformer
+from dask_dml._inputs.transformer_input import LazyInput, SummarizedInput
 from dask_dml._monitoring.stages import track_call
-from dask_dml._partitions.conversion import (
+from dask_dml._partitions.collections.conversion import (
     compute_columns,
     compute_known_columns,
     open_single_target,
     unwrap_array,
 )
-from dask_dml._partitions.coordinates import read_coordinates
-from dask_dml._partitions.dask_arrays import (
+from dask_dml._partitions.collections.coordinates import read_coordinates
+from dask_dml._partitions.collections.dask_arrays import (
     known_lengths,
     refuse_extra_dimensions,
     with_whole_samples,
 )
-from dask_dml._partitions.dask_frames import get_meta
+from dask_dml._partitions.collections.dask_frames import get_meta
 from dask_dml._partitions.values.dtypes import CATEGORY, are_named_rows, kind_of
 from dask_dml._partitions.values.names import default_names
 from dask_dml._partitions.values.notation import get_decimals, get_notations
 from dask_dml._partitions.values.parse_text import ISO
 from dask_dml._partitions.values.parse_warnings import warn_of_columns
-from dask_dml._runtime.coordinates import check_coordinates, remember_coordinates
-from dask_dml._runtime.persistence import SavedWhole
-from dask_dml._runtime.set_output import RowTransformer
-from dask_dml._runtime.transformer_input import LazyInput, SummarizedInput
+from dask_dml._storage.models.persistence import SavedWhole
 from dask_dml._tables.encoding.added_means import add_means, may_add_means
 from dask_dml._tables.encoding.cross_fitting import choose_folds, cross_fit, guess_folds, list_folds
 from dask_dml._tables.encoding.encoders import (

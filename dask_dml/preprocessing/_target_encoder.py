@@ -16,8 +16,8 @@ from sklearn.model_selection import KFold, StratifiedKFold
 from sklearn.utils.multiclass import type_of_target
 
 from dask_dml._compat.sklearn import validate_params
+from dask_dml._inputs.transformer_input import LazyInput, reject_options
 from dask_dml._partitions.values.parse_warnings import warn_of_columns
-from dask_dml._runtime.transformer_input import LazyInput, reject_options
 from dask_dml._tables.encoding.cross_fitting import with_random_groups
 from dask_dml._tables.encoding.encoders import GROUP_COLUMN
 from dask_dml._tables.encoding.surrogate import SurrogateSample

@@ -14,8 +14,8 @@ from pathlib import Path
 import pandas as pd
 from dask.delayed import Delayed, delayed
 
-from dask_dml._partitions.file_parts import CsvPart, File, FilePartition, ParquetPart
-from dask_dml._partitions.partition_size import check_parts_fit
+from dask_dml._partitions.collections.file_parts import CsvPart, File, FilePartition, ParquetPart
+from dask_dml._partitions.collections.partition_size import check_parts_fit
 from dask_dml._tables.readers import csv
 from dask_dml._tables.readers.file_schema import VERBATIM, CsvOptions
 from dask_dml._tables.readers.listing import list_files

@@ -19,14 +19,14 @@ from numpy.typing import NDArray
 from scipy.sparse import csr_array
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import DataSummaryQuery
 from dask_dml._inputs.containers import LocalTable, Table
 from dask_dml._inputs.rows import Rows
+from dask_dml._numerics.blas import single_threaded_blas
 from dask_dml._numerics.matrix.operations import empty_csr
-from dask_dml._partitions.compute import compute
-from dask_dml._partitions.dask_arrays import join_chunks
-from dask_dml._partitions.dask_frames import as_predictions
+from dask_dml._partitions.collections.compute import compute
+from dask_dml._partitions.collections.dask_arrays import join_chunks
+from dask_dml._partitions.collections.dask_frames import as_predictions
 from dask_dml._runtime.supervision import supervised
 from dask_dml._utils.batches import even_edges
 from dask_dml._utils.param_validation import Count, Positive, with_parameters

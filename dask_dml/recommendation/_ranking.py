@@ -14,9 +14,9 @@ from scipy.sparse import csr_array
 
 from dask_dml import _kernels
 from dask_dml._compat.stdlib import ordering_catchers
-from dask_dml._engine.blas import single_threaded_blas
-from dask_dml._partitions.compute import compute
-from dask_dml._partitions.dask_frames import is_dask_frame
+from dask_dml._numerics.blas import single_threaded_blas
+from dask_dml._partitions.collections.compute import compute
+from dask_dml._partitions.collections.dask_frames import is_dask_frame
 from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml.errors import DataError, DataWarning

@@ -6,7 +6,7 @@ import dask.array as da
 import pytest
 
 from dask_dml._distributed.locality import Fleet, arrange
-from dask_dml._partitions.block_source import dask_source
+from dask_dml._partitions.blocks.block_source import dask_source
 from dask_dml._runtime.runtime import Arrange, ColumnRequest, Runtime
 from dask_dml.errors import IncompatibleError
 

@@ -22,7 +22,7 @@ from dask_dml._engine.held_chunks import BlockRequest, ChunkSpec, HeldChunk
 from dask_dml._engine.query import Query
 from dask_dml._engine.sums import TreeSum
 from dask_dml._numerics.loss.losses import LogisticLoss
-from dask_dml._partitions.cache.fit_cache import FitCache
+from dask_dml._partitions.blocks.cache.fit_cache import FitCache
 from dask_dml._solvers.linear_sums.block_sums import block_statistics
 from dask_dml._solvers.linear_sums.request import Request
 from dask_dml._utils.packing import pack_call

@@ -18,7 +18,7 @@ from dask_dml._engine.loop import RunSpec
 from dask_dml._engine.query import Block
 from dask_dml._engine.sums import TreeSum
 from dask_dml._numerics.loss.losses import LogisticLoss, SquaredLoss
-from dask_dml._partitions.block_source import ArraySource, dask_source
+from dask_dml._partitions.blocks.block_source import ArraySource, dask_source
 from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._solvers.linear_sums.block_sums import block_statistics
 from dask_dml._solvers.linear_sums.request import Request

@@ -18,7 +18,7 @@ from support import entry_points, networks
 
 import dask_dml as dml
 from dask_dml._numerics.matrix.operations import as_dense
-from dask_dml._runtime.persistence import SavedWhole, Storable
+from dask_dml._storage.models.persistence import SavedWhole, Storable
 from dask_dml.errors import DataError
 from dask_dml.linear_model import Ridge
 from dask_dml.metrics import pairwise

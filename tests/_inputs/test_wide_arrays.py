@@ -13,7 +13,7 @@ from sklearn.base import clone
 from sklearn.exceptions import ConvergenceWarning
 
 from dask_dml import linear_model, preprocessing
-from dask_dml._partitions.compute import Worker
+from dask_dml._partitions.collections.compute import Worker
 from dask_dml._utils.worker_memory import MemoryBudget
 from dask_dml.cluster import KMeans
 from dask_dml.decomposition import PCA, TruncatedSVD
@@ -43,11 +43,13 @@ SUMS = [
 def tiny_memory(monkeypatch):
     """Shrink all sizes, so that the rows of X are too large to be joined."""
     workers = [Worker("a worker", n_threads=1, memory=MemoryBudget(2_000))]
-    monkeypatch.setattr("dask_dml._partitions.dask_arrays.current_workers", lambda: workers)
-    monkeypatch.setattr("dask_dml._partitions.dask_arrays.BLOCK_BYTES", 1_000)
+    monkeypatch.setattr(
+        "dask_dml._partitions.collections.dask_arrays.current_workers", lambda: workers
+    )
+    monkeypatch.setattr("dask_dml._partitions.collections.dask_arrays.BLOCK_BYTES", 1_000)
     monkeypatch.setattr("dask_dml.preprocessing._input.BLOCK_BYTES", 1_000)
-    monkeypatch.setattr("dask_dml._partitions.column_sums._TASK_BYTES", 1)
-    monkeypatch.setattr("dask_dml._partitions.chunking.PART_BYTES", 400)
+    monkeypatch.setattr("dask_dml._partitions.collections.column_sums._TASK_BYTES", 1)
+    monkeypatch.setattr("dask_dml._partitions.collections.chunking.PART_BYTES", 400)
 
 
 @pytest.mark.slow(quick_cases=3, ci_cases=6)

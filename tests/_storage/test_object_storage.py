@@ -24,7 +24,7 @@ def bucket():
 
 @pytest.mark.slow
 def test_only_the_selected_columns_are_downloaded_and_only_once(bucket, monkeypatch):
-    monkeypatch.setattr("dask_dml._partitions.file_parts.PART_BYTES", 2**21)
+    monkeypatch.setattr("dask_dml._partitions.collections.file_parts.PART_BYTES", 2**21)
     rows = pd.DataFrame(np.random.default_rng(0).normal(size=(100_000, 10))).add_prefix("x")
     content = rows.to_parquet(row_group_size=10_000)
     fsspec.filesystem("s3").pipe(f"{bucket.url}/a.parquet", content)

@@ -27,7 +27,7 @@ from works import cluster, persisted_rows
 from dask_dml._compat.distributed import fetch_workers
 from dask_dml._distributed.executor import ClusterExecutor
 from dask_dml._numerics.loss.losses import LogisticLoss
-from dask_dml._partitions.block_source import dask_source
+from dask_dml._partitions.blocks.block_source import dask_source
 from dask_dml._solvers.linear_sums.block_sums import block_statistics
 from dask_dml._solvers.linear_sums.request import Request
 from dask_dml._transport.factory import open_transport

@@ -37,7 +37,7 @@ from dask_dml._distributed.rpc import (
 from dask_dml._distributed.timings import RoundTimings
 from dask_dml._faults.policy import FaultPolicy, Restriction
 from dask_dml._numerics.loss.losses import LogisticLoss
-from dask_dml._partitions.block_source import ArraySource
+from dask_dml._partitions.blocks.block_source import ArraySource
 from dask_dml._solvers.linear_sums.block_sums import Statistics
 from dask_dml._solvers.linear_sums.request import Request
 

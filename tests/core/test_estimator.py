@@ -15,7 +15,7 @@ from sklearn.preprocessing import StandardScaler
 import dask_dml as dml
 from dask_dml._engine.loop import FitEnded, FitStarted, RoundEnded, StageStarted
 from dask_dml._monitoring.history import FAULT_COLUMNS, HISTORY_COLUMNS
-from dask_dml._partitions.chunking import choose_grid
+from dask_dml._partitions.collections.chunking import choose_grid
 from dask_dml.decomposition import PCA
 from dask_dml.errors import DataError
 from dask_dml.linear_model import LinearRegression, LogisticRegression, PoissonRegressor, Ridge

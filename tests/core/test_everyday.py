@@ -27,7 +27,7 @@ from support.networks import require_torch
 import dask_dml as dml
 from dask_dml._monitoring.dashboard import Board
 from dask_dml._monitoring.history import History
-from dask_dml._partitions.compute import compute_tasks
+from dask_dml._partitions.collections.compute import compute_tasks
 from dask_dml.callbacks import StageStarted
 from dask_dml.ensemble import HistGradientBoostingClassifier
 from dask_dml.errors import DataError, DataWarning

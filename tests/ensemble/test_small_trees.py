@@ -11,7 +11,7 @@ from support.bits import same_bits
 
 import dask_dml as dml
 from dask_dml._engine.local_executor import LocalExecutor
-from dask_dml._partitions.cache.paging import PagedState
+from dask_dml._partitions.blocks.cache.paging import PagedState
 from dask_dml.ensemble import HistGradientBoostingClassifier as Classifier
 from dask_dml.ensemble import HistGradientBoostingRegressor as Regressor
 from dask_dml.ensemble._block_state import BLOCK_STATE

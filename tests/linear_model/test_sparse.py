@@ -12,7 +12,7 @@ from sklearn.base import clone
 from support.models import MODELS, make_data
 
 import dask_dml as dml
-from dask_dml._partitions.chunking import BlockGrid
+from dask_dml._partitions.collections.chunking import BlockGrid
 from dask_dml.errors import DataError
 from dask_dml.linear_model import LogisticRegression
 

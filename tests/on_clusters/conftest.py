@@ -32,7 +32,7 @@ from dask_dml._compat.distributed import fetch_workers
 from dask_dml._distributed.load_balancer import WorkerSpeeds
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._engine.loop import RoundEnded
-from dask_dml._partitions.chunking import BlockGrid
+from dask_dml._partitions.collections.chunking import BlockGrid
 from dask_dml.linear_model import LogisticRegression
 
 N_WORKERS = 2
@@ -228,7 +228,7 @@ def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def split(monkeypatch: pytest.MonkeyPatch) -> None:
     """Split chunks into blocks, however small they are."""
-    monkeypatch.setattr("dask_dml._partitions.chunking.SMALL_BLOCK_BYTES", 1)
+    monkeypatch.setattr("dask_dml._partitions.collections.chunking.SMALL_BLOCK_BYTES", 1)
 
 
 class Problem:

@@ -43,7 +43,7 @@ def list_unsupervised(node):
 
 
 def test_no_graph_is_computed_outside_a_supervised_scope():
-    """Use the functions of `_partitions.compute`. The fault matrix finds implicit calls."""
+    """Use the functions of `collections/compute.py`. The fault matrix finds implicit calls."""
     unsupervised = [
         f"{path.relative_to(PACKAGE)}:{line}"
         for path in PACKAGE.rglob("*.py")

@@ -26,8 +26,8 @@ import dask_dml as dml
 from dask_dml import _kernels
 from dask_dml._numerics.loss.compiled import compiled_loss
 from dask_dml._numerics.loss.losses import LogisticLoss
-from dask_dml._partitions.buffer_manager import BufferManager
-from dask_dml._partitions.cache.store import BlockStore
+from dask_dml._partitions.blocks.cache.store import BlockStore
+from dask_dml._partitions.memory.buffer_manager import BufferManager
 from dask_dml._solvers.linear_sums.dense_sums import sum_dense_rows
 from dask_dml.callbacks import RoundEnded
 from dask_dml.cluster import KMeans

@@ -19,7 +19,7 @@ from dask_dml._distributed.fetch import Outcome, start_fetch
 from dask_dml._engine.audit.auditor import DRIVER, RerunFunction, RerunRequest
 from dask_dml._engine.audit.rerun import Computation, Rerun
 from dask_dml._faults.client import require_connection
-from dask_dml._partitions.block_source import BlockLoader
+from dask_dml._partitions.blocks.block_source import BlockLoader
 from dask_dml._utils.stopwatch import Stopwatch
 
 logger = logging.getLogger(__name__)

@@ -16,9 +16,9 @@ from typing import Any, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import EncodedBlock, aligned_weight
 from dask_dml._engine.sums import SumRecord, add_results
+from dask_dml._numerics.blas import single_threaded_blas
 from dask_dml._numerics.loss.compiled import compiled_loss, make_loss_evaluator
 from dask_dml._numerics.loss.losses import LossTerms
 from dask_dml._numerics.matrix.categorical import CategoricalBlock

@@ -25,11 +25,11 @@ import numpy as np
 import scipy.linalg
 from numpy.typing import NDArray
 
-from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import TARGET, EncodedQuery, aligned_weight
 from dask_dml._engine.phases import Phase, Phases, TargetResult
 from dask_dml._engine.query import Block
 from dask_dml._engine.sums import SumRecord
+from dask_dml._numerics.blas import single_threaded_blas
 from dask_dml._numerics.loss.compiled import make_loss_evaluator
 from dask_dml._numerics.loss.losses import Loss, LossTerms
 from dask_dml._numerics.matrix.operations import (

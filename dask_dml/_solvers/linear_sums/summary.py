@@ -31,7 +31,7 @@ from dask_dml._numerics.matrix.keyed import Keys
 from dask_dml._numerics.matrix.operations import BlockMatrix, matrix_nbytes
 from dask_dml._numerics.matrix.sampling import sample_rows
 from dask_dml._numerics.matrix.statistics import Moments
-from dask_dml._partitions.block_source import RawBlock
+from dask_dml._partitions.blocks.block_source import RawBlock
 from dask_dml._solvers.linear_sums.block_sums import Statistics, block_statistics
 from dask_dml._solvers.linear_sums.request import Request
 from dask_dml._utils.arrays import aligned_floats, take_optional

@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._partitions.parties.access import MAX_INTEGER_CLASSES
-from dask_dml._partitions.raw_columns import (
+from dask_dml._partitions.blocks.parties.access import MAX_INTEGER_CLASSES
+from dask_dml._partitions.collections.raw_columns import (
     Category,
     RawColumns,
     drop_blank,

@@ -14,10 +14,12 @@ import dask.array as da
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from dask_dml._partitions.base_dataset import BaseDataset, Parties
-from dask_dml._partitions.chunking import BlockGrid, Layout, as_html
-from dask_dml._partitions.dask_arrays import concatenate_columns
-from dask_dml._partitions.indexing import (
+from dask_dml._partitions.blocks.parties.access import MIN_GROUP_ROWS, amounts_error, are_amounts
+from dask_dml._partitions.blocks.parties.results import PartyArray, Placement
+from dask_dml._partitions.collections.base_dataset import BaseDataset, Parties
+from dask_dml._partitions.collections.chunking import BlockGrid, Layout, as_html
+from dask_dml._partitions.collections.dask_arrays import concatenate_columns
+from dask_dml._partitions.collections.indexing import (
     DatasetView,
     choose_row_chunks,
     select_indices,
@@ -25,9 +27,7 @@ from dask_dml._partitions.indexing import (
     take_chunked,
     take_view,
 )
-from dask_dml._partitions.parties.access import MIN_GROUP_ROWS, amounts_error, are_amounts
-from dask_dml._partitions.parties.results import PartyArray, Placement
-from dask_dml._partitions.raw_columns import RawColumns, rearrange
+from dask_dml._partitions.collections.raw_columns import RawColumns, rearrange
 from dask_dml._partitions.values.names import NumberedNames, default_names
 from dask_dml._utils.batches import chunk_edges
 from dask_dml._utils.call_site import warn_at_call_site

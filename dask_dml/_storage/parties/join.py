@@ -18,16 +18,16 @@ import dask.array as da
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._partitions.base_dataset import BaseDataset
-from dask_dml._partitions.block_source import needs_cluster
-from dask_dml._partitions.chunking import BlockGrid
-from dask_dml._partitions.conversion import compute_columns
-from dask_dml._partitions.dask_arrays import concatenate_columns, cull_array
-from dask_dml._partitions.indexing import choose_row_chunks, select_rows
-from dask_dml._partitions.integer_features import widen_integers
-from dask_dml._partitions.parties.access import MIN_GROUP_ROWS, require_enough_rows
-from dask_dml._partitions.parties.results import PartyArray, Placement, SummedRows
-from dask_dml._partitions.raw_columns import RawColumns, rearrange
+from dask_dml._partitions.blocks.block_source import needs_cluster
+from dask_dml._partitions.blocks.parties.access import MIN_GROUP_ROWS, require_enough_rows
+from dask_dml._partitions.blocks.parties.results import PartyArray, Placement, SummedRows
+from dask_dml._partitions.collections.base_dataset import BaseDataset
+from dask_dml._partitions.collections.chunking import BlockGrid
+from dask_dml._partitions.collections.conversion import compute_columns
+from dask_dml._partitions.collections.dask_arrays import concatenate_columns, cull_array
+from dask_dml._partitions.collections.indexing import choose_row_chunks, select_rows
+from dask_dml._partitions.collections.integer_features import widen_integers
+from dask_dml._partitions.collections.raw_columns import RawColumns, rearrange
 from dask_dml._partitions.values.names import NumberedNames, default_names
 from dask_dml._storage.parties.common_columns import unite_classes, unite_columns
 from dask_dml._storage.parties.federated_dataset import (

@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from dask_dml._partitions.base_dataset import BaseDataset
-from dask_dml._partitions.raw_columns import RawColumns
+from dask_dml._partitions.collections.base_dataset import BaseDataset
+from dask_dml._partitions.collections.raw_columns import RawColumns
 from dask_dml._utils.objects import join_reprs
 from dask_dml._utils.serialization import Encoded, decode
 from dask_dml.errors import DataError, IncompatibleError, StoreFormatError

@@ -9,9 +9,9 @@ from itertools import chain
 import dask.array as da
 import pandas as pd
 
-from dask_dml._partitions.chunking import BlockGrid
-from dask_dml._partitions.parties.results import PartyArray, Placement
-from dask_dml._partitions.raw_columns import rearrange
+from dask_dml._partitions.blocks.parties.results import PartyArray, Placement
+from dask_dml._partitions.collections.chunking import BlockGrid
+from dask_dml._partitions.collections.raw_columns import rearrange
 from dask_dml._storage.parties.common_columns import check_same_columns, unite_columns
 from dask_dml._storage.parties.federated_dataset import OwnedDataset, Party
 from dask_dml._storage.parties.join import (

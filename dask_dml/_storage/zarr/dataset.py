@@ -18,8 +18,13 @@ import dask.array as da
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._partitions.base_dataset import BaseDataset
-from dask_dml._partitions.chunking import (
+from dask_dml._partitions.blocks.parties.access import (
+    access_error,
+    are_amounts,
+    require_enough_rows,
+)
+from dask_dml._partitions.collections.base_dataset import BaseDataset
+from dask_dml._partitions.collections.chunking import (
     BlockGrid,
     Layout,
     Overview,
@@ -27,10 +32,14 @@ from dask_dml._partitions.chunking import (
     check_layout,
     make_grid,
 )
-from dask_dml._partitions.compute import current_workers
-from dask_dml._partitions.indexing import DatasetRows, select_indices, select_rows, view_all_rows
-from dask_dml._partitions.parties.access import access_error, are_amounts, require_enough_rows
-from dask_dml._partitions.raw_columns import RawColumns
+from dask_dml._partitions.collections.compute import current_workers
+from dask_dml._partitions.collections.indexing import (
+    DatasetRows,
+    select_indices,
+    select_rows,
+    view_all_rows,
+)
+from dask_dml._partitions.collections.raw_columns import RawColumns
 from dask_dml._partitions.values.names import default_names
 from dask_dml._partitions.values.targets import count_numbers
 from dask_dml._storage.zarr.feature_formats import features_of, working_type

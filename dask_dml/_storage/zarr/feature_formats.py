@@ -28,7 +28,7 @@ from numpy.typing import NDArray
 
 from dask_dml._numerics.matrix.categorical import CategoricalBlock, coded_row_nbytes
 from dask_dml._numerics.matrix.operations import Csr, empty_csr, stack_rows
-from dask_dml._partitions.chunking import MAX_CHUNK_BYTES, BlockGrid
+from dask_dml._partitions.collections.chunking import MAX_CHUNK_BYTES, BlockGrid
 from dask_dml._storage.zarr.store import (
     ArraySpec,
     Group,

@@ -7,7 +7,7 @@ from typing import NoReturn
 from zarr.abc.store import Store
 from zarr.storage import WrapperStore
 
-from dask_dml._partitions.parties.access import Locked, access_error, require_access
+from dask_dml._partitions.blocks.parties.access import Locked, access_error, require_access
 
 
 class OwnedStore(Locked, WrapperStore[Store]):

@@ -23,7 +23,7 @@ from tqdm import tqdm
 
 from dask_dml._faults.scope import using_cluster
 from dask_dml._numerics.matrix.operations import stack_rows
-from dask_dml._partitions.chunking import (
+from dask_dml._partitions.collections.chunking import (
     BlockGrid,
     Layout,
     Region,
@@ -32,7 +32,12 @@ from dask_dml._partitions.chunking import (
     chunk_region,
     region_shape,
 )
-from dask_dml._partitions.compute import Worker, compute_tasks, current_workers, is_cluster
+from dask_dml._partitions.collections.compute import (
+    Worker,
+    compute_tasks,
+    current_workers,
+    is_cluster,
+)
 from dask_dml._storage.zarr.atomic_write import explaining_write_errors, staged_write
 from dask_dml._storage.zarr.feature_formats import FeatureFormat, SparseFeatures
 from dask_dml._storage.zarr.locations import StoreLocation, is_process_local

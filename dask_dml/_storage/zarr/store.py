@@ -38,7 +38,7 @@ from zarr.codecs import BloscCodec, Crc32cCodec
 from zarr.storage import LocalStore, MemoryStore, StorePath
 
 from dask_dml._compat.zarr import sync
-from dask_dml._partitions.chunking import MAX_CHUNK_BYTES, chunk_region, region_shape
+from dask_dml._partitions.collections.chunking import MAX_CHUNK_BYTES, chunk_region, region_shape
 from dask_dml._storage.zarr.locations import (
     METADATA_FILE,
     METADATA_FILES,

@@ -27,21 +27,25 @@ from dask_dml._numerics.matrix.operations import (
     row_counts,
 )
 from dask_dml._numerics.matrix.sampling import draw_sample
-from dask_dml._partitions.chunking import BlockGrid, Layout, make_grid
-from dask_dml._partitions.compute import compute_tasks
-from dask_dml._partitions.conversion import is_frame, lazy_arrays, unwrap_array
-from dask_dml._partitions.coordinates import check_same_rows, read_coordinates
-from dask_dml._partitions.dask_arrays import (
+from dask_dml._partitions.collections.chunking import BlockGrid, Layout, make_grid
+from dask_dml._partitions.collections.compute import compute_tasks
+from dask_dml._partitions.collections.conversion import is_frame, lazy_arrays, unwrap_array
+from dask_dml._partitions.collections.coordinates import check_same_rows, read_coordinates
+from dask_dml._partitions.collections.dask_arrays import (
     Sliced,
     delayed_chunks,
     flatten_samples,
     refuse_extra_dimensions,
     with_known_chunks,
 )
-from dask_dml._partitions.dask_frames import is_dask_frame, open_blocks
-from dask_dml._partitions.indexing import DatasetRows
-from dask_dml._partitions.integer_features import IntegerType, choose_integer_type, integer_block
-from dask_dml._partitions.raw_columns import RawColumns
+from dask_dml._partitions.collections.dask_frames import is_dask_frame, open_blocks
+from dask_dml._partitions.collections.indexing import DatasetRows
+from dask_dml._partitions.collections.integer_features import (
+    IntegerType,
+    choose_integer_type,
+    integer_block,
+)
+from dask_dml._partitions.collections.raw_columns import RawColumns
 from dask_dml._partitions.values.dtypes import (
     block_dtype,
     check_numeric,

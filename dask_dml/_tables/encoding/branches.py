@@ -15,8 +15,8 @@ from scipy.sparse import csr_matrix, hstack
 
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
 from dask_dml._numerics.matrix.operations import BlockMatrix, Csr, as_dense
-from dask_dml._partitions.conversion import read_local_features
-from dask_dml._partitions.dask_frames import (
+from dask_dml._partitions.collections.conversion import read_local_features
+from dask_dml._partitions.collections.dask_frames import (
     as_partition_argument,
     bind_converter,
     compose_converters,

@@ -20,12 +20,17 @@ from dask_dml._compat.pandas import column_arrays
 from dask_dml._compat.sklearn import check_categorical_features
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
 from dask_dml._numerics.matrix.operations import BlockMatrix
-from dask_dml._partitions.base_dataset import BaseDataset
-from dask_dml._partitions.block_source import DaskSource, Source
-from dask_dml._partitions.chunking import BlockGrid
-from dask_dml._partitions.compute import snapshot_function
-from dask_dml._partitions.conversion import is_any_frame, is_frame
-from dask_dml._partitions.dask_frames import get_meta, is_dask_frame, map_partitions, open_blocks
+from dask_dml._partitions.blocks.block_source import DaskSource, Source
+from dask_dml._partitions.collections.base_dataset import BaseDataset
+from dask_dml._partitions.collections.chunking import BlockGrid
+from dask_dml._partitions.collections.compute import snapshot_function
+from dask_dml._partitions.collections.conversion import is_any_frame, is_frame
+from dask_dml._partitions.collections.dask_frames import (
+    get_meta,
+    is_dask_frame,
+    map_partitions,
+    open_blocks,
+)
 from dask_dml._partitions.values.category_keys import ABSENT
 from dask_dml._partitions.values.distinct_values import CodeLookup
 from dask_dml._partitions.values.dtypes import (

@@ -14,7 +14,7 @@ import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 
-from dask_dml._partitions.conversion import partition_alike
+from dask_dml._partitions.collections.conversion import partition_alike
 from dask_dml._partitions.values.factorized import FactorizedColumn
 from dask_dml._tables.encoding.encoders import GROUP_COLUMN, CrossFitted, TableEncoder
 from dask_dml._tables.encoding.folds import (

@@ -29,7 +29,7 @@ from numpy.typing import DTypeLike, NDArray
 from dask_dml._compat.pandas import column_arrays
 from dask_dml._numerics.matrix.categorical import NO_CATEGORY, CategoricalBlock
 from dask_dml._numerics.matrix.operations import BlockMatrix
-from dask_dml._partitions.raw_columns import as_one_hot
+from dask_dml._partitions.collections.raw_columns import as_one_hot
 from dask_dml._partitions.values import dates
 from dask_dml._partitions.values.category_keys import locate_keys
 from dask_dml._partitions.values.dates import (

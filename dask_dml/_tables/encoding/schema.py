@@ -23,8 +23,8 @@ import pandas as pd
 from dask.delayed import delayed
 
 from dask_dml._numerics.matrix.categorical import coded_row_nbytes
-from dask_dml._partitions.compute import compute_tasks, snapshot_function
-from dask_dml._partitions.dask_frames import (
+from dask_dml._partitions.collections.compute import compute_tasks, snapshot_function
+from dask_dml._partitions.collections.dask_frames import (
     EncodedRows,
     FrameEncoding,
     delayed_partitions,

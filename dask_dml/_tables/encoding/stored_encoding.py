@@ -8,7 +8,11 @@ from functools import cached_property
 import numpy as np
 
 from dask_dml._numerics.matrix.categorical import NO_CATEGORY
-from dask_dml._partitions.raw_columns import BOOLEAN_ALIASES, RawColumns, name_categories
+from dask_dml._partitions.collections.raw_columns import (
+    BOOLEAN_ALIASES,
+    RawColumns,
+    name_categories,
+)
 from dask_dml._partitions.values.parse_text import NumberFormat
 from dask_dml._tables.encoding.encoders import CategoryEncoder, Encoder, NumberEncoder, TableEncoder
 from dask_dml._tables.encoding.schema import BatchCheck, ColumnSchema

@@ -25,9 +25,9 @@ from pyarrow import compute
 
 from dask_dml._compat.pandas import column_arrays
 from dask_dml._numerics.matrix.sampling import rank_rows
-from dask_dml._partitions.compute import add_in_tree, compute_tasks, snapshot_function
-from dask_dml._partitions.conversion import call_on_partitions
-from dask_dml._partitions.dask_frames import is_dask_frame
+from dask_dml._partitions.collections.compute import add_in_tree, compute_tasks, snapshot_function
+from dask_dml._partitions.collections.conversion import call_on_partitions
+from dask_dml._partitions.collections.dask_frames import is_dask_frame
 from dask_dml._partitions.values import parse_text
 from dask_dml._partitions.values.dtypes import (
     CATEGORY,

@@ -17,7 +17,7 @@ import pandas as pd
 from numpy.typing import NDArray
 
 from dask_dml._numerics.matrix.statistics import ColumnStatistics, Moments
-from dask_dml._partitions.conversion import refuse_missing
+from dask_dml._partitions.collections.conversion import refuse_missing
 from dask_dml._partitions.values.dtypes import INEXACT_INTEGER, cast_categories, plain_decimals
 from dask_dml._tables.encoding import summaries
 from dask_dml._tables.encoding.category_counts import N_EXTRA_SETS

@@ -25,7 +25,7 @@ import pyarrow as pa
 import pyarrow.csv
 from numpy.typing import NDArray
 
-from dask_dml._partitions.file_parts import CsvPart, File, FilePartition
+from dask_dml._partitions.collections.file_parts import CsvPart, File, FilePartition
 from dask_dml._partitions.values.parse_text import FALSE, TRUE
 from dask_dml._tables.readers.file_schema import (
     VERBATIM,

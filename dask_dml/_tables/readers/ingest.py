@@ -20,12 +20,12 @@ import pandas as pd
 import scipy.sparse
 from dask.delayed import delayed
 
-from dask_dml._partitions.chunking import Layout
-from dask_dml._partitions.conversion import lazy_arrays
-from dask_dml._partitions.dask_arrays import with_known_chunks
-from dask_dml._partitions.dask_frames import is_dask_frame
-from dask_dml._partitions.file_parts import File
-from dask_dml._partitions.raw_columns import Category, RawColumns, drop_blank
+from dask_dml._partitions.collections.chunking import Layout
+from dask_dml._partitions.collections.conversion import lazy_arrays
+from dask_dml._partitions.collections.dask_arrays import with_known_chunks
+from dask_dml._partitions.collections.dask_frames import is_dask_frame
+from dask_dml._partitions.collections.file_parts import File
+from dask_dml._partitions.collections.raw_columns import Category, RawColumns, drop_blank
 from dask_dml._partitions.values.dtypes import (
     NUMERIC,
     as_pandas,

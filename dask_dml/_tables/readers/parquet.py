@@ -18,7 +18,7 @@ import pyarrow.parquet as pq
 from fsspec.implementations.local import LocalFileSystem
 from numpy.typing import NDArray
 
-from dask_dml._partitions.file_parts import (
+from dask_dml._partitions.collections.file_parts import (
     File,
     FilePartition,
     ParquetPart,

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import accumulate
 
-from dask_dml._partitions.file_parts import CsvPart, FilePartition, Part
+from dask_dml._partitions.collections.file_parts import CsvPart, FilePartition, Part
 from dask_dml._partitions.values.parse_warnings import warn_of_data
 from dask_dml._utils.batches import group_neighbors
 from dask_dml._utils.storage_requests import MAX_REQUESTS

@@ -19,9 +19,9 @@ from dask.utils import parse_bytes
 
 from dask_dml._compat.stdlib import ordering_catchers
 from dask_dml._faults.scope import using_cluster
-from dask_dml._partitions.compute import compute, compute_sum, key_about
-from dask_dml._partitions.file_parts import CsvPart, File, FilePartition, map_files
-from dask_dml._partitions.partition_size import check_parts_fit
+from dask_dml._partitions.collections.compute import compute, compute_sum, key_about
+from dask_dml._partitions.collections.file_parts import CsvPart, File, FilePartition, map_files
+from dask_dml._partitions.collections.partition_size import check_parts_fit
 from dask_dml._partitions.values.notation import Notation, as_attrs
 from dask_dml._partitions.values.parse_text import (
     MISSING_MARKS,

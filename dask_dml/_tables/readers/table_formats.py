@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
-from dask_dml._partitions.file_parts import File
+from dask_dml._partitions.collections.file_parts import File
 from dask_dml.errors import IngestError
 
 DELTA_LOG = "_delta_log"

@@ -12,11 +12,11 @@ from typing import Any, cast
 
 import numpy as np
 
-from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.loop import Callback, FitEnded, FitStarted, RunSpec, combine_callbacks
 from dask_dml._engine.solver import BIASED, check_convergence
+from dask_dml._numerics.blas import single_threaded_blas
 from dask_dml._solvers.newton import Newton
 from dask_dml._solvers.protocol import EvaluationSpec, Optimizer
 from dask_dml._topologies.fit import fit_asynchronously

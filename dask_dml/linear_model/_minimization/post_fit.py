@@ -10,7 +10,6 @@ import numpy as np
 import scipy.linalg
 from scipy.special import xlogy
 
-from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.executor import Executor
 from dask_dml._engine.solver import (
     CONVERGED,
@@ -18,6 +17,7 @@ from dask_dml._engine.solver import (
     VANISHED,
     check_convergence,
 )
+from dask_dml._numerics.blas import single_threaded_blas
 from dask_dml._partitions.values.names import select_names
 from dask_dml._solvers.gap import certify_newton_step, nearly_collinear, null_directions
 from dask_dml._solvers.linear_sums.block_sums import Statistics

@@ -18,9 +18,9 @@ import scipy.linalg
 import scipy.sparse
 from numpy.typing import NDArray
 
-from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import EncodedBlock, EncodedQuery
 from dask_dml._engine.executor import Executor
+from dask_dml._numerics.blas import single_threaded_blas
 from dask_dml._numerics.loss.losses import SquaredLoss
 from dask_dml._numerics.matrix.categorical import NO_COLUMN
 from dask_dml._numerics.matrix.column_groups import (

@@ -18,7 +18,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml import metrics
-from dask_dml._engine.blas import single_threaded_blas
 from dask_dml._engine.data_summary import (
     TARGET,
     DataSummary,
@@ -31,6 +30,7 @@ from dask_dml._engine.data_summary import (
 )
 from dask_dml._engine.query import Block, Query, Step
 from dask_dml._engine.sums import Collected, SumRecord, add_all
+from dask_dml._numerics.blas import single_threaded_blas
 from dask_dml._numerics.loss.compiled import make_loss_evaluator
 from dask_dml._numerics.loss.losses import LossTerms, make_log_loss
 from dask_dml._numerics.matrix.moments import column_moments
@@ -41,9 +41,9 @@ from dask_dml._numerics.matrix.operations import (
     score_blocks,
 )
 from dask_dml._numerics.matrix.statistics import compute_moments
-from dask_dml._partitions.block_source import ArraySource, Source
-from dask_dml._partitions.chunking import split_evenly
-from dask_dml._partitions.parties.access import MIN_GROUP_ROWS
+from dask_dml._partitions.blocks.block_source import ArraySource, Source
+from dask_dml._partitions.blocks.parties.access import MIN_GROUP_ROWS
+from dask_dml._partitions.collections.chunking import split_evenly
 from dask_dml._solvers.linear_sums.block_sums import Statistics, take_encoded_rows
 from dask_dml._solvers.linear_sums.request import Request
 from dask_dml._utils.arrays import weights_or_ones

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dask_dml import write_dataset
-from dask_dml._partitions.chunking import (
+from dask_dml._partitions.collections.chunking import (
     BlockGrid,
     Overview,
     advise,
@@ -18,7 +18,12 @@ from dask_dml._partitions.chunking import (
     block_sizes,
     choose_grid,
 )
-from dask_dml._partitions.compute import THIS_PROCESS, Worker, current_workers, is_cluster
+from dask_dml._partitions.collections.compute import (
+    THIS_PROCESS,
+    Worker,
+    current_workers,
+    is_cluster,
+)
 from dask_dml._utils.worker_memory import MemoryBudget
 
 MB = 10**6

@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 from zarr.storage import MemoryStore
 
 from dask_dml import Dataset, ingest, open_dataset, write_dataset
-from dask_dml._partitions.compute import Worker
+from dask_dml._partitions.collections.compute import Worker
 from dask_dml._storage.zarr.rechunk import plan_budget
 from dask_dml._utils.worker_memory import MemoryBudget
 from dask_dml.errors import (

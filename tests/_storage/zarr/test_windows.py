@@ -8,7 +8,7 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dask_dml._partitions.chunking import chunk_region
+from dask_dml._partitions.collections.chunking import chunk_region
 from dask_dml._storage.zarr.rechunk import chunks_overlapping, overlap, plan_windows
 
 SIDES = st.tuples(st.integers(1, 30), st.integers(1, 20))

@@ -52,7 +52,7 @@ def open_table(tmp_path, monkeypatch):
     def write_and_open(kind, layout, **options):
         monkeypatch.setattr("dask_dml._tables.readers.plan.MERGED_BYTES", 4_000)
         if layout == "split":
-            monkeypatch.setattr("dask_dml._partitions.file_parts.PART_BYTES", 4_000)
+            monkeypatch.setattr("dask_dml._partitions.collections.file_parts.PART_BYTES", 4_000)
             monkeypatch.setattr("dask_dml._tables.readers.csv.PART_BYTES", 4_000)
         for number, (start, stop) in enumerate(pairwise(EDGES[layout])):
             rows = ROWS[start:stop].reset_index(drop=True)

@@ -26,7 +26,7 @@ from sklearn.pipeline import Pipeline
 import dask_dml as dml
 from dask_dml._distributed.link import ClientLink
 from dask_dml._jobs import placement
-from dask_dml._partitions import compute
+from dask_dml._partitions.collections import compute
 
 from . import catalog
 from .catalog import FEATURES, MODELS, ORACLE, OURS, SEARCHES, SPLITTERS, build, go_together

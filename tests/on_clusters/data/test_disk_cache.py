@@ -18,8 +18,8 @@ from dask_dml._distributed.executor import ClusterExecutor
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._faults.detection.failure_detector import MemoryGauge
 from dask_dml._faults.recovery.retries import RoundRecovery
-from dask_dml._partitions.block_source import dask_source
-from dask_dml._partitions.cache.fit_cache import FitCache
+from dask_dml._partitions.blocks.block_source import dask_source
+from dask_dml._partitions.blocks.cache.fit_cache import FitCache
 from dask_dml.ensemble import HistGradientBoostingClassifier
 from dask_dml.linear_model import LogisticRegression
 

@@ -24,9 +24,9 @@ from support.memory import leave_room
 import dask_dml as dml
 from dask_dml._distributed.executor import ClusterExecutor
 from dask_dml._engine.held_chunks import HeldChunk
-from dask_dml._partitions.block_source import dask_source
-from dask_dml._partitions.buffer_manager import MemoryGate
-from dask_dml._partitions.compute import snapshot_function
+from dask_dml._partitions.blocks.block_source import dask_source
+from dask_dml._partitions.collections.compute import snapshot_function
+from dask_dml._partitions.memory.buffer_manager import MemoryGate
 from dask_dml.callbacks import RoundEnded
 from dask_dml.core import Query, Step
 from dask_dml.ensemble import HistGradientBoostingRegressor

@@ -25,7 +25,7 @@ from support.tripwire import TABLE, Source, fail, make_partition
 
 import dask_dml as dml
 from dask_dml._cli import main
-from dask_dml._partitions.file_parts import File
+from dask_dml._partitions.collections.file_parts import File
 from dask_dml._tables.readers.read_frame import scan_files
 from dask_dml.errors import ClusterError, FitError, NoWorkersError
 from dask_dml.linear_model import Ridge

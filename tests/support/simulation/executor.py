@@ -16,8 +16,8 @@ from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.query import Query
 from dask_dml._faults.fault_events import FaultEvent
-from dask_dml._partitions.block_source import Source
-from dask_dml._partitions.cache.fit_cache import FitCache
+from dask_dml._partitions.blocks.block_source import Source
+from dask_dml._partitions.blocks.cache.fit_cache import FitCache
 from dask_dml._solvers.linear_sums.request import Request
 from dask_dml._topologies.runner import PeerResult, TrainingQuery
 from dask_dml.linear_model._asynchronous.block_gradients import StartingGradientsQuery

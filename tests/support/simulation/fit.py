@@ -22,7 +22,7 @@ from dask_dml._faults.recovery.retries import (
     Attempt,
     RoundRecovery,
 )
-from dask_dml._partitions.block_source import RawBlock
+from dask_dml._partitions.blocks.block_source import RawBlock
 from support.simulation.audits import SimulatedAudits, SimulatedWorkers
 from support.simulation.clock import Noise, VirtualClock
 from support.simulation.cluster import SimulatedCluster

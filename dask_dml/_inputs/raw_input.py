@@ -1,0 +1,104 @@
+"""Lets whatever was fitted on a store take the raw columns that were ingested."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+from sklearn.base import BaseEstimator
+
+from dask_dml._inputs.containers import container_of, open_container, table_of
+from dask_dml._partitions.collections.base_dataset import BaseDataset
+from dask_dml._partitions.collections.raw_columns import RawColumns, drop_blank
+from dask_dml._partitions.values.dtypes import float_type
+from dask_dml._partitions.values.names import default_names
+from dask_dml._partitions.values.notation import get_notations
+from dask_dml._tables.encoding.encoders import TableEncoder
+from dask_dml._tables.encoding.schema import reconcile
+from dask_dml._tables.encoding.stored_encoding import make_check, make_encoder
+from dask_dml._tables.readers.read_frame import are_table_files, open_for_model
+from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.objects import shorten_reprs
+from dask_dml._utils.pipelines import list_first_steps
+from dask_dml.errors import DataError, DataWarning
+
+
+def remember_raw_columns(step: BaseEstimator, dataset: BaseDataset | None) -> None:
+    """Record the columns of the training data if it is a dataset that names them."""
+    if dataset is None or dataset.feature_names == default_names(dataset.n_columns):
+        vars(step).pop("_raw_columns", None)
+    else:
+        step._raw_columns = dataset._raw_columns
+
+
+def get_raw_columns(step: object) -> RawColumns | None:
+    """Return the columns of the store on which an estimator was fitted, if it was."""
+    columns: RawColumns | None = getattr(step, "__dict__", {}).get("_raw_columns")
+    return columns
+
+
+def read_like_training(
+    step: BaseEstimator, X: object, kind: type[TableEncoder] = TableEncoder
+) -> object:
+    """Return the features of raw rows or of a dataset, and any other X as it is."""
+    columns = get_raw_columns(step)
+    if columns is None:
+        return match_dataset(step, X)
+    opened = open_container(open_for_model(step, X).frame if are_table_files(X) else X)
+    if opened.table is None:
+        return X if opened.dataset is None else match_dataset(step, opened.dataset)
+    table = opened.table.values
+    labels = list(table.columns)
+    has_text_labels = any(isinstance(label, str) for label in labels)
+    if not has_text_labels and set(map(str, labels)).isdisjoint(columns.names):
+        return table
+    are_numbers = all(dtype.kind in "biuf" for dtype in table.dtypes)
+    if are_numbers and labels == list(columns.feature_names):
+        needs_rounding = columns.dtype == "float32" and float_type(table.dtypes) != columns.dtype
+        return table.astype(np.float32) if needs_rounding else table
+    encoder = make_encoder(columns, kind)
+    check = make_check(columns)
+    if notations := get_notations(table):
+        table, check = reconcile(table, notations, encoder, check)
+    return table_of(table).encode(encoder, check)
+
+
+def match_dataset(model: BaseEstimator, X: object) -> object:
+    """Give a dataset the columns and categories of a model's training data, if it has them."""
+    dataset = container_of(X).dataset
+    if dataset is None:
+        return X
+    step = list_first_steps(model)[0]
+    own = dataset._raw_columns
+    fitted = get_raw_columns(model) or get_raw_columns(step)
+    if fitted is None:  # A model of version 0.1 has no features for blanks.
+        fitted = replace(own.without_blanks(own.encoded), has_nan_blanks=bool(own.one_hot))
+        if fitted == own or list(getattr(step, "feature_names_in_", ())) != fitted.feature_names:
+            return X
+    # A dataset without the raw columns may hold their features, which the model checks itself.
+    may_hold_features = not (own.encoded or set(own.names).issuperset(fitted.names))
+    if fitted == own or may_hold_features:
+        return X
+    _compare_columns(own, fitted, dataset.url)
+    return dataset._with_columns(fitted)
+
+
+def _compare_columns(own: RawColumns, fitted: RawColumns, url: str) -> None:
+    if absent := sorted(set(fitted.names).difference(own.names)):
+        raise DataError(
+            f"{url} lacks columns that were used in fit: {shorten_reprs(absent)}. Ingest or select "
+            "them too"
+        )
+    if unlike := sorted(own.select(fitted.names).encoded.keys() ^ fitted.encoded.keys()):
+        raise DataError(
+            f"column {unlike[0]!r} holds categories in only one of {url} and the training data: "
+            "ingest both with the same categorical=[...] and one_hot=[...]"
+        )
+    for name, categories in fitted.encoded.items():
+        values = drop_blank(own.encoded[name])
+        if values and fitted.get_codes(name, values).max() < 0:
+            warn_at_call_site(
+                f"column {name!r} of {url} has only unseen categories, {shorten_reprs(values)}: "
+                f"write them as in the training data, {shorten_reprs(drop_blank(categories))}",
+                DataWarning,
+            )

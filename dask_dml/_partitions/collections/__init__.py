@@ -1,0 +1,1 @@
+"""Dask's arrays and frames: how they are cut, aligned, converted, selected and computed."""

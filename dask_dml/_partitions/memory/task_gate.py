@@ -1,0 +1,179 @@
+"""Makes Dask ask the `MemoryGate` before it starts a task, on a worker or in its local scheduler.
+
+By itself, Dask starts a task on every thread, and pauses a worker only once its memory is taken.
+
+A task that has to wait stays in Dask's queue rather than in a thread, so its inputs can be spilled,
+and the tasks that consume a partition overtake those that would read another. No graph is changed.
+
+Only our own tasks are gated. Those of others may need no memory, or may wait for each other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from contextlib import AbstractContextManager, ExitStack
+from typing import Any
+
+import dask
+from dask.typing import Key
+from dask.utils import key_split
+from distributed import Status, Worker, WorkerPlugin
+from tornado.ioloop import PeriodicCallback
+
+from dask_dml._compat.dask_callbacks import passing_callback
+from dask_dml._compat.distributed import (
+    admitting_tasks,
+    get_executing_keys,
+    hiding_leak_warnings,
+    start_ready_tasks,
+)
+from dask_dml._compat.stdlib import ordering_catchers
+from dask_dml._faults.task_keys import AnnotatedTask, is_fit_task, is_supervised
+from dask_dml._partitions.memory.buffer_manager import BufferManager, Turn, get_buffer_manager
+from dask_dml._utils.resources import n_cores, release_arrow_memory
+
+# A worker asks again at this interval, since memory can become free while no task ends.
+_RETRY_MS = 200
+# The entry that we add to the state of Dask's local scheduler.
+_STATE_ENTRY = "dml-gate"
+
+
+class _TaskTurns:
+    """The turns of the tasks that one scheduler runs. One of them may always run."""
+
+    def __init__(self, manager: BufferManager) -> None:
+        self._manager = manager
+        self._turns: dict[Key, Turn] = {}
+        self._watching: ExitStack | None = None
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._turns
+
+    def count_admitted(self, keys: Sequence[Key]) -> int:
+        """Return how many of some tasks may start, from the first on."""
+        if self._watching is None:
+            self._watching = ExitStack()
+            self._watching.enter_context(self._manager.watching())
+        n_fitting = self._manager.gate.count_fitting(map(_kind_of, keys))
+        return n_fitting if self._turns else max(n_fitting, 1)
+
+    def start(self, key: Key) -> None:
+        self._turns[key] = self._manager.gate.start(_kind_of(key))
+
+    def end_all_but(self, running: Collection[Key]) -> None:
+        for key in self._turns.keys() - running:
+            self._manager.gate.end(self._turns.pop(key))
+
+    def close(self) -> None:
+        """End all turns, and stop measuring until there is another task."""
+        self.end_all_but(())
+        if self._watching is not None:
+            self._watching.close()
+            self._watching = None
+
+
+def _kind_of(key: Key) -> str:
+    """Return the name of a chunk's collection, or else the key without its unique part."""
+    if isinstance(key, tuple) and len(key) > 1 and isinstance(key[1], int):
+        return str(key[0])
+    return str(key_split(key))
+
+
+def _is_gated(task: AnnotatedTask) -> bool:
+    return is_supervised(task) and not is_fit_task(task.key)
+
+
+class WorkerGate(WorkerPlugin):
+    """Gates a worker's supervised tasks, except those of fits, which take a turn for each block.
+
+    The fault monitor installs it. A task gives up its turn when it secedes to wait for others.
+    """
+
+    def setup(self, worker: Worker) -> None:
+        """Have the worker ask before it starts a task."""
+        self._worker = worker
+        manager = get_buffer_manager(worker)
+        self._turns = _TaskTurns(manager)
+        self._was_asked = False
+        self._resources = ExitStack()
+        self._resources.callback(self._turns.close)
+        self._resources.enter_context(admitting_tasks(worker, self._admit, _is_gated))
+        self._resources.enter_context(hiding_leak_warnings(manager.is_in_control))
+        self._resources.enter_context(ordering_catchers)
+        retries = PeriodicCallback(self._retry, _RETRY_MS)
+        retries.start()
+        self._resources.callback(retries.stop)
+
+    def teardown(self, worker: Worker) -> None:
+        """Let the worker use all its threads again."""
+        self._resources.close()
+
+    def _admit(self, key: Key | None) -> bool:
+        self._turns.end_all_but(get_executing_keys(self._worker))
+        if key is None:
+            return True
+        self._was_asked = True
+        if not self._turns.count_admitted([key]):
+            return False
+        self._turns.start(key)
+        return True
+
+    def _retry(self) -> None:
+        if self._worker.status == Status.paused:  # Arrow frees memory only while it is being used.
+            release_arrow_memory()
+        start_ready_tasks(self._worker)
+        if not self._was_asked and self._turns.is_idle:
+            self._turns.close()
+        self._was_asked = False
+
+
+class _LocalGate:
+    """Gates one run of Dask's local scheduler, whose ``state`` is described in `dask.local`."""
+
+    def __init__(self, state: dict[str, Any]) -> None:
+        self.turns = _TaskTurns(get_buffer_manager())
+        self._state = state
+        self._n_threads = dask.config.get("num_workers", None) or n_cores()
+        self._held: list[Key] = []
+
+    def hold_back(self) -> None:
+        """Move the ready tasks for which there is no room among the waiting ones."""
+        ready = self._state["ready"]  # a stack
+        waiting = self._state["waiting"]
+        running = self._state["running"]
+        self.turns.end_all_but(running)
+        ready[:0] = self._held
+        while self._held:
+            del waiting[self._held.pop()]
+
+        n_free_threads = max(self._n_threads - len(running), 1)
+        next_keys = ready[-n_free_threads:][::-1]
+        n_admitted = self.turns.count_admitted(next_keys)
+        if n_admitted < len(next_keys):
+            self._held = ready[: len(ready) - n_admitted]
+            del ready[: len(self._held)]
+            waiting.update(dict.fromkeys(self._held, frozenset()))
+
+
+def _before_graph(_graph: object, state: dict[str, Any]) -> None:
+    state[_STATE_ENTRY] = _LocalGate(state)
+    state[_STATE_ENTRY].hold_back()
+
+
+def _before_task(key: Key, _graph: object, state: dict[str, Any]) -> None:
+    state[_STATE_ENTRY].turns.start(key)
+
+
+def _after_task(_key: Key, _value: object, _graph: object, state: dict[str, Any], _id: int) -> None:
+    state[_STATE_ENTRY].hold_back()
+
+
+def _after_graph(_graph: object, state: dict[str, Any], _has_failed: bool) -> None:
+    if _STATE_ENTRY in state:  # An invalid graph never starts.
+        state.pop(_STATE_ENTRY).turns.close()
+
+
+def gating_local_tasks() -> AbstractContextManager[None]:
+    """Gate the graphs that this context computes with one of Dask's local schedulers."""
+    return passing_callback((None, _before_graph, _before_task, _after_task, _after_graph))

@@ -1,0 +1,165 @@
+"""The gate admits as many blocks as the measured memory has room for, and never none."""
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from threading import Barrier
+from types import SimpleNamespace
+
+import dask
+import pytest
+from dask.callbacks import Callback
+from support.clusters import DEADLINE_S
+
+import dask_dml as dml
+from dask_dml._partitions.collections.compute import compute, compute_tasks
+from dask_dml._partitions.memory.buffer_manager import BufferManager, MemoryGate, requeue_as
+
+MB = 10**6
+
+
+@pytest.fixture
+def gauge():
+    return SimpleNamespace(used_bytes=300 * MB, ceiling_bytes=800 * MB, now_s=0.0)
+
+
+@pytest.fixture
+def gate(gauge):
+    return MemoryGate(gauge, clock=lambda: gauge.now_s)
+
+
+def run_reads(gate, gauge, growth_bytes, n_times=10, n_at_once=1):
+    for _ in range(n_times):
+        turns = [gate.start("read") for _ in range(n_at_once)]
+        gauge.used_bytes += n_at_once * growth_bytes
+        gate.observe()
+        gauge.used_bytes -= n_at_once * growth_bytes
+        for turn in turns:
+            gate.end(turn)
+
+
+def count_reads(gate):
+    return gate.count_fitting(["read"] * 16)
+
+
+def give_up():
+    raise TimeoutError
+
+
+@pytest.mark.parametrize("n_at_once", [1, 3])
+def test_blocks_get_the_room_that_their_kind_took_at_its_peak(gate, gauge, n_at_once):
+    run_reads(gate, gauge, 100 * MB, n_at_once=n_at_once)
+    assert count_reads(gate) == 5
+    assert gate.count_fitting(["unknown"]) == 0
+    gate.start("read")
+    assert count_reads(gate) == 4
+    gauge.used_bytes += 200 * MB
+    assert count_reads(gate) == 2
+
+
+def test_ample_memory_admits_all_blocks_from_the_start(gate, gauge):
+    gauge.ceiling_bytes = 10_000 * MB
+    assert count_reads(gate) == 16
+
+
+def test_an_empty_first_block_does_not_admit_all_others(gate, gauge):
+    run_reads(gate, gauge, 0, n_times=1)
+    assert count_reads(gate) == 1
+
+
+def test_only_blocks_that_ran_alone_show_that_less_room_will_do(gate, gauge):
+    run_reads(gate, gauge, 400 * MB, n_times=1)
+    run_reads(gate, gauge, MB, n_at_once=2)
+    assert count_reads(gate) == 1
+    run_reads(gate, gauge, MB)
+    assert count_reads(gate) == 16
+
+
+def test_a_block_that_never_ends_does_not_hold_up_the_others_for_ever(gate, gauge):
+    gate.start("read")
+    assert not count_reads(gate)
+    gauge.now_s += 20.0
+    assert count_reads(gate) == 1
+    gate.start("read")
+    assert not count_reads(gate)
+
+
+def test_one_thread_may_always_work_and_the_next_follows_it(gate, gauge):
+    gauge.used_bytes = 2 * gauge.ceiling_bytes
+    gate.start("the task that runs these threads")
+    first = gate.wait_for_turn("read", give_up)
+    second = gate.wait_for_turn("read", give_up, previous=first)
+    with pytest.raises(TimeoutError):
+        gate.wait_for_turn("read", give_up)
+    assert gate.wait_for_turn("read", while_waiting=lambda: gate.end(second))
+
+
+def test_a_turn_includes_nested_work_and_ends_with_an_error():
+    def work():
+        with manager.take_turn("outer", give_up), manager.take_turn("inner", give_up):
+            raise ZeroDivisionError
+
+    manager = BufferManager(limit_bytes=1)
+    with manager.watching(), ThreadPoolExecutor(1) as pool:
+        with suppress(ZeroDivisionError):
+            work()
+        assert isinstance(pool.submit(work).exception(), ZeroDivisionError)
+
+
+def compute_supervised(*tasks):
+    with dml.supervise():
+        return dask.compute(*tasks)
+
+
+def compute_in_one_graph(*tasks):
+    return compute_tasks(list(tasks), is_local=True)
+
+
+def limit_memory(monkeypatch, limit_bytes):
+    manager = BufferManager(limit_bytes)
+    monkeypatch.setattr("dask_dml._partitions.memory.task_gate.get_buffer_manager", lambda: manager)
+
+
+@pytest.mark.parametrize("run", [compute, compute_in_one_graph, compute_supervised])
+def test_a_full_process_uses_each_partition_before_it_reads_the_next(monkeypatch, run):
+    def note_start(key, _graph, state):
+        started.append((key.partition("-")[0], len(state["running"])))
+
+    limit_memory(monkeypatch, 1)
+    started = []
+    tasks = [dask.delayed(len)(dask.delayed(bytes)(n)) for n in range(6)]
+    with Callback(pretask=note_start), dask.config.set(num_workers=4):
+        assert list(run(*tasks)) == list(range(6))
+    assert started == [("bytes", 1), ("len", 1)] * 6
+    assert not Callback.active
+
+
+def test_the_graphs_of_other_threads_are_not_gated(monkeypatch):
+    limit_memory(monkeypatch, 1)
+    meet = dask.delayed(Barrier(2).wait)
+    tasks = [meet(DEADLINE_S) for _ in range(2)]
+    with dml.supervise(), ThreadPoolExecutor(1) as pool:
+        assert not Callback.active
+        assert sorted(pool.submit(dask.compute, *tasks, num_workers=2).result()) == [0, 1]
+
+
+def test_a_process_with_ample_memory_uses_all_threads(monkeypatch):
+    limit_memory(monkeypatch, 10**12)
+    meet = dask.delayed(Barrier(4).wait)
+    with ThreadPoolExecutor(4) as pool, dask.config.set(pool=pool):
+        assert sorted(compute(*(meet(DEADLINE_S) for _ in range(4)))) == [0, 1, 2, 3]
+
+
+def test_a_block_that_must_be_read_again_waits_for_room_as_a_read():
+    manager = BufferManager(limit_bytes=10**12)
+
+    def reread():
+        with manager.take_turn("sum", while_waiting=give_up):
+            steps.append("admitted")
+            requeue_as("read")
+
+    steps = []
+    with manager.take_turn("sum"), ThreadPoolExecutor(1) as pool:
+        manager.gate._growths["read"].measured_bytes = 10**12
+        with pytest.raises(TimeoutError):
+            pool.submit(reread).result()
+    assert steps == ["admitted"]
