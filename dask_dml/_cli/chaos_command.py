@@ -23,9 +23,9 @@ from dask_dml._storage.zarr.write_dataset import write_dataset
 from dask_dml.chaos import DEFAULT_KINDS, KINDS, compare
 from dask_dml.linear_model import LinearRegression, LogisticRegression
 
-# This is the format of a row of the table.
 # Any share catches a worker that is always wrong.
 _PERMANENT_FAULT_AUDIT = 0.02
+# This is the format of a row of the table.
 _TRIAL = "{:<6}{:<32}{:>8}{:>6}  {}"
 
 

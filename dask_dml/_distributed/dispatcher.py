@@ -103,9 +103,8 @@ class Dispatcher:
         """Return what one worker needs for its blocks."""
         if query.is_collective:  # A peer cannot be repeated alone, so it gets all it may need.
             self.resend_steps(blocks)
-            if (
-                self.table.loaders.is_lazy and self.table.cache.reports
-            ):  # Other chunks are never dropped.
+            may_have_dropped_chunks = self.table.loaders.is_lazy and self.table.cache.reports
+            if may_have_dropped_chunks:
                 self.send_loaders(blocks)
         by_thread = [
             {n: self._request(n, query.reads, self.table.data[n].n_sent_steps) for n in share}
