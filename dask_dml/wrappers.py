@@ -302,9 +302,9 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         meta = self._infer_meta(model, method, blocks, frame=input_frame, names=names)
         apply = partial(_apply, model, method, names=names, empty=meta)
         if hasattr(meta, "iloc"):
-            import dask.dataframe as dd
+            from dask_dml._compat.dask import frame_of_array
 
-            input_frame = dd.from_dask_array(blocks) if input_frame is None else input_frame
+            input_frame = frame_of_array(blocks) if input_frame is None else input_frame
             shared_apply = as_partition_argument(snapshot_function(apply))
             # Each partition calls `partition.pipe(apply)`. As an argument, `apply` can be lazy.
             return input_frame.map_partitions(M.pipe, shared_apply, meta=meta)

@@ -18,7 +18,7 @@ import dask_dml as dml
 from dask_dml import compose, impute, preprocessing
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
 from dask_dml.errors import DataError, IncompatibleError
-from dask_dml.linear_model import LogisticRegression
+from dask_dml.linear_model import LinearRegression, LogisticRegression
 from dask_dml.model_selection import GridSearchCV
 
 VISITS = make_visits()
@@ -183,3 +183,22 @@ def test_selectors_know_the_types_of_dask_frames():
     frame, reads = count_reads(VISITS)
     assert compose.make_column_selector(dtype_include="int")(frame) == ["items", "shop"]
     assert not reads
+
+
+@pytest.mark.parametrize(
+    "step",
+    [
+        compose.ColumnTransformer([("scale", preprocessing.StandardScaler(), [0, 1])]),
+        preprocessing.StandardScaler().set_output(transform="pandas"),
+        preprocessing.SplineTransformer(sparse_output=True),
+        preprocessing.TableVectorizer(),
+    ],
+    ids=["columns", "pandas", "sparse splines", "vectorizer"],
+)
+def test_columns_of_an_array_whose_order_varies_stay_paired(step):
+    features = np.random.default_rng(0).normal(size=(2000, 2))
+    target = features @ [2.0, 1.0]
+    table = da.from_array(np.column_stack([features, target]), chunks=(500, 3))
+    varying = table.map_blocks(lambda rows: np.random.default_rng().permutation(rows), dtype=float)
+    model = make_pipeline(step, LinearRegression()).fit(varying[:, :2], varying[:, 2])
+    assert model.score(features, target) > 0.999

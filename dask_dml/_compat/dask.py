@@ -12,15 +12,17 @@ is slow, so other modules import this one lazily.
 from __future__ import annotations
 
 import uuid
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from contextlib import nullcontext, suppress
 from copy import copy
 from functools import cache, cached_property, wraps
 from typing import Any
 
+import dask.array as da
 import dask.dataframe as dd
 import numpy as np
 import pandas as pd
+from dask.core import flatten
 from dask.dataframe.dask_expr._expr import MapPartitions
 from dask.delayed import Delayed
 from dask.highlevelgraph import HighLevelGraph
@@ -319,6 +321,22 @@ def join_partitions(
 ) -> Any:
     """Join Delayed partitions into a frame like ``meta``, whose columns of objects stay so."""
     return keep_objects(dd.from_delayed(in_one_layer(parts), meta, divisions, verify_meta=False))
+
+
+def frame_of_array(array: da.Array, columns: Iterable[Hashable] | None = None) -> Any:
+    """Like `dd.from_dask_array`, but the array's tasks can still be shared with other arrays.
+
+    Dask would fuse them, so that X and y from one source would each read it, and get other rows if
+    their order varies.
+    """
+    no_tasks = HighLevelGraph({array.name: {}}, {array.name: set()})
+    stand_in = da.Array(no_tasks, array.name, array.chunks, meta=array._meta)
+    frame = dd.from_dask_array(stand_in, columns=columns)
+    without_tasks = keep_objects(frame).expr
+    chunk_keys = set(flatten(array.__dask_keys__()))
+    tasks = {**array.dask.cull(chunk_keys), **without_tasks.operand("layer")}
+    with_tasks = without_tasks.substitute_parameters({"layer": tasks})
+    return new_collection(frame.expr.substitute(without_tasks, with_tasks))
 
 
 def keep_objects(frame: Any) -> Any:

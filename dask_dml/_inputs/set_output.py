@@ -142,11 +142,9 @@ def _to_frame(output: object, X: object, library: str, names: Iterable[Hashable]
             f"a {library} DataFrame cannot ensure: use set_output(transform='default')"
         )
     if isinstance(output, da.Array):
-        import dask.dataframe as dd
+        from dask_dml._compat.dask import frame_of_array, keep_objects, mark_features
 
-        from dask_dml._compat.dask import keep_objects, mark_features
-
-        frame = keep_objects(dd.from_dask_array(output, columns=names))
+        frame = keep_objects(frame_of_array(output, names))
         return mark_features(frame, known_lengths(output), get_dataset(output))
     rows: Any = output
     if not is_frame(output):

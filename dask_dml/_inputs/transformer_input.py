@@ -226,11 +226,9 @@ class ArrayInput(LazyInput):
         return with_origin(rows, columns, self.dataset)
 
     def as_frame(self) -> FrameInput:
-        import dask.dataframe as dd
+        from dask_dml._compat.dask import frame_of_array, keep_objects
 
-        from dask_dml._compat.dask import keep_objects
-
-        frame = keep_objects(dd.from_dask_array(self.array, columns=self.columns))
+        frame = keep_objects(frame_of_array(self.array, self.columns))
         return FrameInput(frame, "array", lengths=self.lengths, dataset=self.dataset)
 
 

@@ -393,9 +393,9 @@ class _LazyLabels(NamedTuple):
     def decode(self, encoder: LabelEncoder) -> Any:
         if encoder.dtype_ is None:
             return self._map(encoder._decode)
-        import dask.dataframe as dd
+        from dask_dml._compat.dask import frame_of_array
 
-        return map_partitions(encoder._decode, dd.from_dask_array(self.values))
+        return map_partitions(encoder._decode, frame_of_array(self.values))
 
     def _map(self, function: Callable[[Any], Any]) -> Any:
         meta = function(np.empty(0, self.values.dtype))

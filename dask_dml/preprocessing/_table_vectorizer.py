@@ -861,10 +861,15 @@ def _open_table(X: Any) -> Table:
     if table := rows.container.table:
         return table
     if rows.is_lazy:
-        import dask.dataframe as dd
+        from dask_dml._compat.dask import frame_of_array
 
+        if not isinstance(X._meta, np.ndarray):
+            raise DataError(
+                f"TableVectorizer takes a table, but the blocks of X are {type(X._meta).__name__}: "
+                "these are features already, so pass them to the model directly"
+            )
         names = list(default_names(X.shape[1]))
-        return LazyTable(dd.from_dask_array(with_whole_samples(X), columns=names))
+        return LazyTable(frame_of_array(with_whole_samples(X), names))
     # `check_array` rejects complex, sparse and non-2D input with scikit-learn's own messages.
     array = check_array(X, dtype=None, ensure_all_finite=False, ensure_min_features=0)
     frame = pd.DataFrame(array, columns=list(default_names(array.shape[1])))

@@ -8,6 +8,7 @@ import numpy as np
 import pandas as pd
 import polars as pl
 import pytest
+import scipy.sparse
 import sklearn.linear_model
 from dask import delayed
 from sklearn.base import clone
@@ -429,6 +430,11 @@ def test_files_are_tables_whose_columns_have_names(orders, model, tmp_path):
     np.testing.assert_allclose(found, model.predict_proba(X), atol=1e-6)
     learned = TableVectorizer().fit(str(tmp_path / "orders.parquet"))
     assert learned.feature_names_in_.tolist() == [*X, "more"]
+
+
+def test_lazy_sparse_features_are_refused_with_advice():
+    with pytest.raises(DataError, match=r"csr_array.*to the model directly"):
+        TableVectorizer().fit(da.eye(4, chunks=2).map_blocks(scipy.sparse.csr_array))
 
 
 def test_datasets_are_refused_with_advice(tmp_path):

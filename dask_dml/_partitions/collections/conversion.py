@@ -317,15 +317,13 @@ def call_on_partitions(
 
 def partition_alike(frame: DaskFrame, y: Any, lengths: tuple[int, ...]) -> list[Any]:
     """Return a frame with its partitions fixed, whose ``lengths`` are known, and y in the same."""
-    import dask.dataframe as dd
-
-    from dask_dml._compat.dask import share_source
+    from dask_dml._compat.dask import frame_of_array, share_source
 
     if is_dask_frame(y) and share_source([frame, y]):
         return freeze_frames(frame, y)
     chunk_template = da.empty(sum(lengths), chunks=(lengths,))
     chunked = align_row_chunks(chunk_template, **lazy_arrays(y=y))["y"]
-    return [*freeze_frames(frame), dd.from_dask_array(chunked)]
+    return [*freeze_frames(frame), frame_of_array(chunked)]
 
 
 def _call_on_partition(

@@ -369,8 +369,9 @@ def delayed_chunks(*arrays: da.Array) -> list[NDArray[Any]]:
     optimizes each array separately, which would duplicate them. A non-deterministic source could
     then give each array different rows.
     """
-    layers = [name for array in arrays for name in array.dask.layers]
-    are_independent = len(set(layers)) == len(layers)
+    # Layers alone would not tell, since a frame that is made from an array merges them.
+    names = [name for array in arrays for name in {*array.dask.layers, *array.dask}]
+    are_independent = len(set(names)) == len(names)
     return [array.to_delayed(optimize_graph=are_independent) for array in arrays]
 
 

@@ -598,9 +598,9 @@ def open_blocks(X: Any) -> da.Array:
     """
     lengths = known_lengths(X)  # These would be lost when an array becomes a Series below.
     if isinstance(X, da.Array) and X.ndim == 1:  # A 1-D array holds text documents.
-        import dask.dataframe as dd
+        from dask_dml._compat.dask import frame_of_array
 
-        X = dd.from_dask_array(X)
+        X = frame_of_array(X)
     if is_dask_frame(X):
         names = X.columns if X.ndim == 2 else [X.name]
         dtype = np.dtype(np.float64)
