@@ -80,9 +80,9 @@ def make_columns():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("make_features", [TableVectorizer, make_columns])
-def test_a_cluster_reads_partitions_twice_and_fits_the_same_model(
-    client, tmp_path, patient, make_features
+@pytest.mark.parametrize(("make_features", "n_steps"), [(TableVectorizer, 2), (make_columns, 3)])
+def test_a_cluster_reads_partitions_once_for_each_step_and_fits_the_same_model(
+    client, tmp_path, patient, make_features, n_steps
 ):
     read = make_reader(str(tmp_path))
     whole = pd.concat([read(number) for number in range(4)])
@@ -90,7 +90,7 @@ def test_a_cluster_reads_partitions_twice_and_fits_the_same_model(
     # The partitions of a suspected worker would be read again, which happens on a busy machine.
     model = make_pipeline(make_features(), LogisticRegression(runtime=patient))
     model.fit(frame[["x", "c"]], frame["late"])
-    assert len(list(tmp_path.iterdir())) == (1 + 2) * 4
+    assert len(list(tmp_path.iterdir())) == (1 + n_steps) * 4
     alone = make_pipeline(make_features(), LogisticRegression())
     alone.fit(whole[["x", "c"]], whole["late"])
     np.testing.assert_allclose(model[1].coef_, alone[1].coef_, atol=1e-6)
