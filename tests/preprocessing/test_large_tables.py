@@ -78,14 +78,14 @@ def test_interleaved_kinds_of_numbers_are_learned_as_in_memory(step):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("later", [RobustScaler(), SimpleImputer(strategy="median")], ids=repr)
-@pytest.mark.parametrize(("n_sampled", "n_passes"), [(10, 2), (300, 1)])
-def test_quantiles_take_a_pass_only_if_the_sample_is_small(monkeypatch, later, n_sampled, n_passes):
+@pytest.mark.parametrize("n_sampled", [10, 300])
+def test_quantiles_do_not_depend_on_the_sample_of_an_earlier_step(monkeypatch, later, n_sampled):
     monkeypatch.setattr(summaries, "_SAMPLE_VALUES", 5 * n_sampled)
     values = draw_field(300, 5)
     reads = []
     X = da.from_array(values).map_blocks(lambda rows: reads.append(1) or rows, meta=values[:0])
     steps = make_pipeline(StandardScaler(), clone(later)).fit(X)
-    assert len(reads) == n_passes
+    assert len(reads) == len(steps)
     expected = clone(steps).fit_transform(values)
     np.testing.assert_allclose(steps.transform(values), expected, atol=1e-12)
 
