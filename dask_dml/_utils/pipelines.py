@@ -30,7 +30,7 @@ WRAPPERS = {
     "TunedThresholdClassifierCV": Wrapper("sklearn.model_selection", "estimator", "estimator_"),
     "TransformedTargetRegressor": Wrapper("sklearn.compose", "regressor", "regressor_"),
     "FrozenEstimator": Wrapper("sklearn.frozen", "estimator"),
-    "ParallelPostFit": Wrapper("dask_dml.wrappers", "estimator"),
+    "ParallelPostFit": Wrapper("dask_dml.wrappers._blockwise", "estimator"),
 }
 WRAPPER_MODULES = {name: wrapper.module for name, wrapper in WRAPPERS.items()}
 

@@ -13,6 +13,7 @@ from sklearn.base import BaseEstimator, clone, is_classifier, is_regressor
 from sklearn.exceptions import FitFailedWarning
 from sklearn.model_selection import GroupKFold, StratifiedGroupKFold, check_cv
 
+from dask_dml._distributed.cached_data import cache_data
 from dask_dml._fit_wrapper import near_workers
 from dask_dml._inputs.interop import takes_lazy_data, to_memory
 from dask_dml._inputs.rows import open_rows, open_with_target
@@ -34,7 +35,6 @@ from dask_dml.errors import DataError, DataWarning, IncompatibleError
 from dask_dml.metrics import evaluate
 from dask_dml.metrics._evaluate import flatten_labels
 from dask_dml.metrics._labels import Label, check_pos_label, is_guess, is_known_class, warn_of_guess
-from dask_dml.model_selection._cache import cache_data
 from dask_dml.model_selection._candidate_fits import as_row_set
 from dask_dml.model_selection._lazy_folds import count_classes
 from dask_dml.model_selection._party_splits import resolve_cv

@@ -28,6 +28,7 @@ from dask_dml._compat.sklearn import (
     get_search_base,
     with_scorers,
 )
+from dask_dml._distributed.cached_data import cache_data
 from dask_dml._engine.checkpoint import Checkpoint
 from dask_dml._engine.job_context import current_driver
 from dask_dml._fit_wrapper import FitsNearWorkers, near_workers
@@ -66,7 +67,6 @@ from dask_dml.metrics._scorer import (
     check_scoring,
     resolve_scoring,
 )
-from dask_dml.model_selection._cache import cache_data
 from dask_dml.model_selection._candidate_fits import as_row_set
 from dask_dml.model_selection._joblib_backend import CountedFolds, SharedPasses
 from dask_dml.model_selection._lazy_folds import count_classes

@@ -24,6 +24,7 @@ from dask_dml._compat.sklearn import (
     is_passthrough_scorer,
     score_fitted,
 )
+from dask_dml._distributed.cached_data import cache_data
 from dask_dml._inputs.containers import container_of
 from dask_dml._inputs.interop import takes_lazy_data
 from dask_dml._inputs.rows import get_parties, open_rows
@@ -48,7 +49,6 @@ from dask_dml.linear_model._penalty_search import (
     search_penalties,
 )
 from dask_dml.metrics._scorer import adapt_to_lazy_data
-from dask_dml.model_selection._cache import cache_data
 from dask_dml.model_selection._candidate_fits import (
     CandidateFit,
     CandidateSteps,

@@ -13,6 +13,7 @@ import scipy.sparse
 from sklearn.base import clone
 from support.counted_reads import N_CHUNKS, CountedRows, damage_three, list_cache_files
 
+from dask_dml._distributed.cached_data import cache_data
 from dask_dml._partitions.blocks.cache.store import BlockStore
 from dask_dml.callbacks import FitStarted, RoundEnded
 from dask_dml.cluster import KMeans
@@ -25,7 +26,6 @@ from dask_dml.ensemble import (
 from dask_dml.errors import IncompatibleError, PerformanceWarning
 from dask_dml.linear_model import LogisticRegression, SGDClassifier
 from dask_dml.model_selection import GridSearchCV
-from dask_dml.model_selection._cache import cache_data
 from dask_dml.naive_bayes import GaussianNB
 
 MODELS = [

@@ -1,4 +1,4 @@
-"""Reads the lazy data of a search once, and keeps it in memory or on disk for all fits."""
+"""Reads the lazy data of a call once, and keeps it in memory or on disk for several passes."""
 
 from __future__ import annotations
 

@@ -67,8 +67,6 @@ from dask_dml.metrics._nested_models import check_whole_frame, skip_batch_checks
 from dask_dml.metrics._scorer import adapt_to_lazy_data, resolve_scoring, uses_only_predictions
 from dask_dml.preprocessing import TableVectorizer
 
-__all__ = ["Incremental", "ParallelPostFit"]
-
 
 def _by_blocks(name: str, result: str) -> Any:
     """Create a method that calls the wrapped estimator's method ``name`` on each block of rows."""
@@ -625,7 +623,3 @@ def _fit_block(
     arguments = options if weight is None else {**options, "sample_weight": weight}
     model.partial_fit(X, block.y if has_target else None, **arguments)
     return model
-
-
-def __dir__() -> list[str]:
-    return __all__

@@ -1,0 +1,2 @@
+from ._blockwise import Incremental as Incremental
+from ._blockwise import ParallelPostFit as ParallelPostFit
