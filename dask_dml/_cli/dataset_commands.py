@@ -86,8 +86,8 @@ chunks_option = click.option(
 )
 @filter_option
 @columns_option("--drop", "Column to exclude.")
-@columns_option("--one-hot", "Column to one-hot encode.")
-@columns_option("--categorical", "Like --one-hot, but stored as codes; suits many categories.")
+@columns_option("--categorical", "Column of categories, which models see as one-hot features.")
+@columns_option("--one-hot", "Deprecated: use --categorical.")
 @click.option("--ids", metavar="COLUMN", help="Column of row ids.")
 @click.option("--sample-weight", metavar="COLUMN", help="Column of sample weights.")
 @click.option(

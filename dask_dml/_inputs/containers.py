@@ -610,11 +610,9 @@ class Stored(Lazy[DatasetT]):
         return {"X": self.values.X, **lazy_arrays(**columns)}
 
     def describe(self, source: DaskSource) -> DaskSource:
-        # `block_nbytes` has the size of each row chunk, but `known_nbytes` that of each block.
-        has_whole_rows = len(self.values.grid.column_chunks) == 1
         return replace(
             source,
-            known_nbytes=self.values.block_nbytes if has_whole_rows else None,
+            known_nbytes=self.values.column_block_nbytes,
             chunk_parties=() if self.parties is None else self.parties.by_chunk,
         )
 

@@ -92,7 +92,7 @@ def _compare_columns(own: RawColumns, fitted: RawColumns, url: str) -> None:
     if unlike := sorted(own.select(fitted.names).encoded.keys() ^ fitted.encoded.keys()):
         raise DataError(
             f"column {unlike[0]!r} holds categories in only one of {url} and the training data: "
-            "ingest both with the same categorical=[...] and one_hot=[...]"
+            "ingest both with the same categorical=[...]"
         )
     for name, categories in fitted.encoded.items():
         values = drop_blank(own.encoded[name])

@@ -44,7 +44,7 @@ class TestIngest:
     def test_all_options(self, csv, data):
         found = call_json(
             "ingest", csv / "all.csv", csv / "out.zarr", "--target", "late", "--drop", "d",
-            "--one-hot", "carrier", "--ids", "id", "--sample-weight", "w", "--missing", "drop",
+            "--categorical", "carrier", "--ids", "id", "--sample-weight", "w", "--missing", "drop",
             "--dtype", "float32", "--format", "csv", "--layout", "hybrid", "--chunks", "200,2",
         )  # fmt: skip
         assert found["feature_names"] == ["a", "b", "c", "carrier=AA", "carrier=UA"]
@@ -78,7 +78,7 @@ class TestIngest:
         assert ds.grid.shape == (6, 1)
 
     def test_progress_goes_to_stderr(self, csv):
-        options = ["--target", "late", "--one-hot", "carrier"]
+        options = ["--target", "late", "--categorical", "carrier"]
         result = call("ingest", csv / "all.csv", csv / "out.zarr", *options)
         assert f"reading {csv / 'all.csv'}" in result.stderr
         assert "reading" not in result.stdout
@@ -88,12 +88,12 @@ class TestIngest:
         (tmp_path / "a.csv").write_text("size;late\n3,5;0\n4,5;1\n")
         arguments = "ingest", tmp_path / "a.csv", tmp_path / "d", "--target", "late"
         failed = call(*arguments, "--decimal", ".", status=1)
-        assert "with --decimal ','; encode text with --one-hot size, or" in failed.stderr
+        assert "with --decimal ','; encode text with --categorical size; or" in failed.stderr
 
     @pytest.mark.slow
     def test_an_existing_store_stays_without_overwrite(self, csv):
         arguments = ["ingest", csv / "all.csv", csv / "out.zarr", "--target", "late"]
-        arguments += ["--one-hot", "carrier"]
+        arguments += ["--categorical", "carrier"]
         call(*arguments)
         failed = call(*arguments, status=1)
         assert "use --overwrite" in failed.stderr

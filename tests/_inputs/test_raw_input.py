@@ -11,6 +11,7 @@ from sklearn.exceptions import ConvergenceWarning
 from sklearn.naive_bayes import BernoulliNB
 from sklearn.pipeline import make_pipeline
 from support.commands import call
+from support.old_stores import ingest_in_any_form
 from zarr.storage import MemoryStore
 
 import dask_dml as dml
@@ -62,13 +63,13 @@ NEW.loc[34, "arm"] = "unseen"
 
 
 def ingest(table, encoding="categorical"):
-    return dml.ingest(table, MemoryStore(), "ill", missing="keep", **{encoding: ENCODED})
+    return ingest_in_any_form(table, MemoryStore(), "ill", missing="keep", **{encoding: ENCODED})
 
 
 def join(folder, table, encoding="categorical"):
     stores = [folder / "a.zarr", folder / "b.zarr"]
     for store, rows in zip(stores, (table[:200], table[200:].iloc[:, ::-1]), strict=True):
-        dml.ingest(rows, store, "ill", missing="keep", **{encoding: ENCODED})
+        ingest_in_any_form(rows, store, "ill", missing="keep", **{encoding: ENCODED})
     return dml.open_dataset(stores, join="rows", owners=["a", "b"])
 
 
@@ -220,7 +221,7 @@ def test_the_imputer_fills_blanks(options, fill, encoding):
 def test_new_files_are_read_like_the_ingested_ones(tmp_path):
     (tmp_path / "old.csv").write_text("kg;zip;y\n0,5;01067;0\n-1;A;1\n1,5;A;0\n")
     (tmp_path / "new.csv").write_text("kg;zip\n1,250;01067\n-1;01067\n")
-    options = {"one_hot": ["zip"], "na_values": [-1], "missing": "keep"}
+    options = {"categorical": ["zip"], "na_values": [-1], "missing": "keep"}
     imputer = SimpleImputer().fit(dml.ingest(tmp_path / "old.csv", MemoryStore(), "y", **options))
     assert np.asarray(imputer.transform(tmp_path / "new.csv")).tolist() == [[1.25, 1, 0], [1, 1, 0]]
 

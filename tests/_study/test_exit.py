@@ -170,7 +170,7 @@ def test_the_categories_and_classes_of_dropped_rows_are_not_named(tmp_path):
     table = PATIENTS[["age", "diabetes"]].assign(ill=PATIENTS["ill"].map({0: "no", 1: "yes"}))
     table.loc[959] = [np.nan, "secret", "secret"]
     for site, rows in table.groupby(PATIENTS["site"]):
-        dml.ingest(rows, tmp_path / site, "ill", one_hot=["diabetes"], missing="drop")
+        dml.ingest(rows, tmp_path / site, "ill", categorical=["diabetes"], missing="drop")
     study = run_study(scale, tmp_path, allow=[])
     assert study.list_results()[0][2] == pytest.approx((table["diabetes"][:-1] == "none").mean())
     assert "secret" not in str(study.logs)

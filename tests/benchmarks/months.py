@@ -78,7 +78,7 @@ def bench_months(scale: float, python: str) -> Part:
         command = [python, __file__, name]
         theirs_s = float(subprocess.run(command, capture_output=True, text=True, check=True).stdout)
 
-        use = {"one_hot": ["country", "channel"], "missing": "keep", "target": "returned"}
+        use = {"categorical": ["country", "channel"], "missing": "keep", "target": "returned"}
         use["drop"] = ["order", "ordered", "customer", "zip"]
         with (
             cluster(memory_limit=f"{LIMIT_BYTES}B") as client,

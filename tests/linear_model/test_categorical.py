@@ -22,7 +22,7 @@ from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._solvers.linear_sums.block_sums import block_statistics
 from dask_dml._solvers.linear_sums.request import Request
 from dask_dml.datasets.orders import encoded_orders
-from dask_dml.errors import CorruptChunkError, DataError, IncompatibleError, IngestError
+from dask_dml.errors import CorruptChunkError, DataError, IngestError
 from dask_dml.linear_model import LogisticRegression, PoissonRegressor, Ridge
 
 N = 500
@@ -207,9 +207,7 @@ def test_a_damaged_chunk_of_codes_is_named(frame, tmp_path):
         LogisticRegression().fit(tmp_path / "d.zarr")
 
 
-def test_categories_are_refused_where_they_are_not_supported(frame, tmp_path):
-    with pytest.raises(IncompatibleError, match="keeps rows whole, and layout='vertical'"):
-        ingested(frame, tmp_path / "d.zarr", "late", frame, layout="vertical", chunks="auto")
+def test_a_column_is_not_given_under_both_names(frame, tmp_path):
     with pytest.raises(IngestError, match="in categorical and one_hot"):
         ingested(frame, tmp_path / "d.zarr", "late", frame, one_hot=["month"])
 

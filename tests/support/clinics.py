@@ -7,6 +7,7 @@ import pandas as pd
 import pytest
 
 import dask_dml as dml
+from support.old_stores import ingest_in_any_form
 
 SIZES = {"north": 500, "south": 300, "west": 160}
 SITES = [*SIZES]
@@ -44,7 +45,9 @@ ONE_HOT = pd.get_dummies(PATIENTS[FEATURES], prefix_sep="=", dtype=float)
 def ingest_patients(table, store, target="ill", encoding="categorical", weight=None):
     columns = [*FEATURES, target, *filter(None, [weight])]
     options = {encoding: ["diabetes"], "sample_weight": weight, "chunks": (200, -1)}
-    return dml.ingest(table[columns], store, target, missing="keep", overwrite=True, **options)
+    return ingest_in_any_form(
+        table[columns], store, target, missing="keep", overwrite=True, **options
+    )
 
 
 def open_clinics(folder, target="ill", table=PATIENTS, **options):

@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 import scipy.sparse
+from numpy.lib.mixins import NDArrayOperatorsMixin
 from numpy.typing import DTypeLike, NDArray
 
 from dask_dml import _kernels
@@ -22,12 +23,12 @@ _CSR_ARRAYS = ("data", "indices", "indptr")
 
 
 @dataclass(frozen=True, eq=False)
-class CategoricalBlock:
+class CategoricalBlock(NDArrayOperatorsMixin):
     """A matrix of numeric columns, followed by the one-hot encoding of categorical features.
 
     Each categorical feature corresponds to a *group* of one-hot columns, but only its integer codes
     are stored. A row has a 1 in the column of its category and 0 in the rest of the group. If the
-    category is missing, the whole group is 0.
+    category is missing, the whole group is 0. Arithmetic gives dense arrays.
     """
 
     numbers: NDArray[Any]  # shape (n, m), float32 or float64
@@ -37,6 +38,7 @@ class CategoricalBlock:
     sizes: tuple[int, ...]  # number of categories of each categorical feature
 
     ndim = 2
+    __hash__ = object.__hash__
 
     @property
     def shape(self) -> tuple[int, int]:
@@ -60,7 +62,7 @@ class CategoricalBlock:
         """Index the one-hot encoded matrix.
 
         Selecting whole rows gives a `CategoricalBlock`, selecting columns gives a CSR array, and an
-        integer row index gives dense values.
+        integer index gives dense values.
         """
         rows, columns = key if isinstance(key, tuple) else (key, slice(None))
         if isinstance(rows, int | np.integer):
@@ -73,6 +75,8 @@ class CategoricalBlock:
 
     def _index_columns(self, columns: Any) -> Any:
         """Return ``self[:, columns]``, which keeps the codes only for all columns or for none."""
+        if isinstance(columns, int | np.integer):
+            return self.take_columns(np.array([columns])).toarray()[:, 0]
         if isinstance(columns, slice):
             n_columns = self.shape[1]
             if columns.indices(n_columns) == (0, n_columns, 1):
@@ -111,6 +115,10 @@ class CategoricalBlock:
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> NDArray[Any]:
         return np.asarray(self.toarray(), dtype=dtype)
+
+    def astype(self, dtype: DTypeLike, **options: Any) -> NDArray[Any]:
+        """Convert to a dense array of this dtype."""
+        return self.toarray().astype(dtype, **options)
 
     def toarray(self) -> NDArray[Any]:
         """Convert to a dense array."""

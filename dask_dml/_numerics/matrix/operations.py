@@ -79,6 +79,18 @@ def stack_rows(blocks: Sequence[Any]) -> Any:
     return np.concatenate(blocks)
 
 
+def stack_columns(blocks: Sequence[Any]) -> Any:
+    """Put dense or categorical matrices side by side, with all codes after all numbers."""
+    coded = [block for block in blocks if isinstance(block, CategoricalBlock)]
+    if not coded:
+        return np.hstack(blocks) if len(blocks) > 1 else blocks[0]
+    numbers = np.hstack([getattr(block, "numbers", block) for block in blocks])
+    sizes = tuple(size for block in coded for size in block.sizes)
+    codes = np.hstack([block.codes for block in coded])
+    # The kernels need C-contiguous arrays, and the values of a DataFrame are in Fortran order.
+    return CategoricalBlock(np.ascontiguousarray(numbers), np.ascontiguousarray(codes), sizes)
+
+
 def stack_mixed_rows(parts: Sequence[BlockMatrix]) -> Any:
     """Stack matrices vertically. The result is sparse if any of them is sparse."""
     is_dense = all(isinstance(part, np.ndarray) for part in parts)

@@ -68,6 +68,11 @@ class BaseDataset:
         return self.n_rows, self.n_columns
 
     @property
+    def column_block_nbytes(self) -> tuple[float, ...]:
+        """The in-memory size of the features of each block, in row-major order."""
+        return self.block_nbytes
+
+    @property
     def categories(self) -> dict[str, list[Category]]:
         """The categories of each column that is stored as codes. None stands for blanks."""
         return dict(self._raw_columns.categorical)
@@ -97,7 +102,8 @@ class BaseDataset:
         >>> import dask_dml as dml
         >>> from zarr.storage import MemoryStore
         >>> rows = pd.DataFrame({"age": [61, 45], "arm": ["drug", "placebo"], "ill": [0, 1]})
-        >>> dml.ingest(rows, MemoryStore(), "ill", one_hot=["arm"]).select(["arm"]).feature_names
+        >>> dataset = dml.ingest(rows, MemoryStore(), "ill", categorical=["arm"])
+        >>> dataset.select(["arm"]).feature_names
         ['arm=drug', 'arm=placebo']
         """
         self._raw_columns.check_selection(columns)

@@ -310,7 +310,7 @@ class Overview:
         cls, grid: BlockGrid, layout: Layout, row_nbytes: Sequence[int], workers: Sequence[Worker]
     ) -> Overview:
         """Summarize the block sizes; see `advise` for the parameters."""
-        sizes = block_sizes(grid, row_nbytes)
+        sizes = block_sizes(grid.column_chunks, row_nbytes)
         loads = balanced_loads(sizes, len(workers))
         return cls(
             n_blocks=len(sizes),
@@ -333,16 +333,13 @@ class Overview:
         }
 
 
-def block_sizes(grid: BlockGrid, row_nbytes: Sequence[int]) -> list[float]:
+def block_sizes(widths: Sequence[int], row_nbytes: Sequence[int]) -> list[float]:
     """Return the bytes of each block in memory, in row-major order.
 
     ``row_nbytes`` has the size of each row chunk, which its blocks share by their widths.
     """
-    return [
-        nbytes * (width / max(grid.n_columns, 1))
-        for nbytes in row_nbytes
-        for width in grid.column_chunks
-    ]
+    total = max(sum(widths), 1)
+    return [nbytes * (width / total) for nbytes in row_nbytes for width in widths]
 
 
 def balanced_loads(sizes: Sequence[float], n_workers: int) -> list[float]:
@@ -363,7 +360,7 @@ def advise(
     """
     if grid.n_columns == 0:
         return []
-    sizes = block_sizes(grid, row_nbytes)
+    sizes = block_sizes(grid.column_chunks, row_nbytes)
     advice = [
         _advise_on_block_size(grid, layout, sizes, workers),
         _advise_on_unequal_blocks("rows", row_nbytes),

@@ -27,6 +27,7 @@ from dask_dml._faults.scope import using_cluster
 from dask_dml._numerics.matrix.categorical import CodedMatrix, codes_of
 from dask_dml._numerics.matrix.operations import BlockMatrix, stack_rows
 from dask_dml._partitions.collections.chunking import BLOCK_BYTES
+from dask_dml._partitions.collections.coded_array import CodedArray
 from dask_dml._partitions.collections.compute import (
     compute_tasks,
     current_workers,
@@ -138,7 +139,8 @@ def count_joined_bytes(X: da.Array) -> int:
     """Return the size of the largest chunk of whole samples, or 0 if the shape does not tell it."""
     if np.isnan(X.size) or not isinstance(X._meta, np.ndarray):
         return 0
-    return int(max(X.chunks[0]) * math.prod(X.shape[1:]) * X.dtype.itemsize)
+    width = X.n_stored if isinstance(X, CodedArray) else math.prod(X.shape[1:])
+    return int(max(X.chunks[0]) * width * X.dtype.itemsize)
 
 
 def advise_rechunking(row_nbytes: float) -> str:
@@ -197,7 +199,7 @@ def _concatenate(matrices: Sequence[Any], axis: int = 0) -> object:
     models use the codes instead of the one-hot values.
     """
     blocks = [codes_of(X) for X in matrices]
-    if axis == 0 and None not in blocks:
+    if axis == 0 and all(block is not None for block in blocks):
         return CodedMatrix(stack_rows(blocks))
     stack = vstack if axis == 0 else hstack
     return stack(matrices, format="csr")

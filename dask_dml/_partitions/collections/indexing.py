@@ -22,6 +22,7 @@ from numpy.typing import ArrayLike, NDArray
 from dask_dml._numerics.matrix.operations import stack_rows, take_rows
 from dask_dml._partitions.collections.base_dataset import BaseDataset
 from dask_dml._partitions.collections.chunking import BlockGrid, split_evenly
+from dask_dml._partitions.collections.coded_array import CodedArray
 from dask_dml._partitions.collections.conversion import lazy_arrays
 from dask_dml._partitions.collections.dask_arrays import with_known_chunks, with_whole_samples
 from dask_dml._partitions.collections.dask_frames import (
@@ -60,6 +61,10 @@ class DatasetView(BaseDataset):
     classes: NDArray[Any] | None
     url: str
     _raw_columns: RawColumns
+
+    def __post_init__(self) -> None:
+        if self._raw_columns.categorical:
+            object.__setattr__(self, "X", CodedArray.wrap(self.X, self._raw_columns.n_stored))
 
     def _with_columns(self, columns: RawColumns) -> Self:
         names = columns.feature_names

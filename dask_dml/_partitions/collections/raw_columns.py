@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml._numerics.matrix.categorical import NO_CATEGORY, CategoricalBlock
-from dask_dml._partitions.collections.dask_arrays import with_whole_samples
+from dask_dml._partitions.collections.dask_arrays import has_column_chunks, with_whole_samples
 from dask_dml._partitions.values.dtypes import category_name
 from dask_dml._utils.objects import index_by_value, shorten_reprs
 from dask_dml.errors import DataError
@@ -228,7 +228,8 @@ def rearrange(X: da.Array, source: RawColumns, target: RawColumns) -> da.Array:
         return with_whole_samples(X)
     spans = source.locate_features()
     encoded = target.encoded
-    if target.names and not (encoded or source.categorical):
+    # Indexing reads only the chunks that are needed, but is slow for numbers next to codes.
+    if target.names and not encoded and (has_column_chunks(X) or not source.categorical):
         return with_whole_samples(X[:, [spans[name].start for name in target.names]])
 
     sources: dict[str, int | slice] = {**spans, **index_by_value(list(source.categorical))}

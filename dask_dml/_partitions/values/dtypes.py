@@ -43,7 +43,7 @@ Column: TypeAlias = "pd.Series[Any] | list[Any]"
 SortKey: TypeAlias = "Callable[[pd.Series[Any]], NDArray[Any]]"
 
 _REMEDIES = {
-    "text": "encode text with OneHotEncoder, TableVectorizer or ingest(..., one_hot=[...])",
+    "text": "encode text with OneHotEncoder, TableVectorizer or ingest(..., categorical=[...])",
     "dates": "extract numbers from dates, such as column.dt.month",
     "durations": "convert durations to numbers with column.dt.total_seconds()",
 }

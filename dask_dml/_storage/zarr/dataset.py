@@ -42,7 +42,7 @@ from dask_dml._partitions.collections.indexing import (
 from dask_dml._partitions.collections.raw_columns import RawColumns
 from dask_dml._partitions.values.names import default_names
 from dask_dml._partitions.values.targets import count_numbers
-from dask_dml._storage.zarr.feature_formats import features_of, working_type
+from dask_dml._storage.zarr.feature_formats import CategoricalFeatures, features_of, working_type
 from dask_dml._storage.zarr.locations import StoreLocation, resolve_location
 from dask_dml._storage.zarr.store import ZarrArray, lock_array, read_arrays, read_chunk, read_store
 from dask_dml._utils.objects import shorten_list
@@ -208,6 +208,11 @@ class Dataset(BaseDataset):
             y = self._labels[y]
         return Sample(X, y, parts["index"], parts.get("sample_weight"))
 
+    @property
+    def column_block_nbytes(self) -> tuple[float, ...]:
+        """The in-memory size of the features of each block, in row-major order."""
+        return tuple(self._features.column_block_nbytes(self.grid))
+
     def __getitem__(self, key: Any) -> DatasetRows:
         """Select rows by position, as scikit-learn's cross-validation splitters do."""
         return select_rows(self, select_indices(key, np.arange(self.n_rows)))
@@ -265,8 +270,8 @@ class Dataset(BaseDataset):
         DataError
             If ``layout`` or ``chunks`` is invalid, or ``memory_bytes`` is too small.
         IncompatibleError
-            If ``chunks`` and ``layout`` are incompatible, or would split the columns of sparse or
-            categorical features.
+            If ``chunks`` and ``layout`` are incompatible, or would split the columns of sparse
+            features.
         StoreExistsError
             If the destination exists and ``overwrite`` is False, or if it is not a dataset.
         StoreError
@@ -285,11 +290,15 @@ class Dataset(BaseDataset):
             raise access_error(self.owner)  # now, before an unfinished copy is left behind
         reuses_options = storage_options is None and self._location.has_url(store)
         location = self._location if reuses_options else resolve_location(store, storage_options)
-        value_nbytes = sum(self.block_nbytes) / max(self.n_rows * self.n_columns, 1)
-        grid = make_grid(self.n_rows, self.n_columns, value_nbytes, chunks, layout)
-        if self.storage != "dense" and layout != "horizontal":
+        features = self._features
+        if isinstance(features, CategoricalFeatures):
+            features, grid = features.plan_blocks(self.n_rows, chunks, layout)
+        else:
+            value_nbytes = sum(self.block_nbytes) / max(self.n_rows * self.n_columns, 1)
+            grid = make_grid(self.n_rows, self.n_columns, value_nbytes, chunks, layout)
+        if self.storage == "sparse" and layout != "horizontal":
             raise IncompatibleError(
-                f"the rows of {self.url} are {self.storage} and stay whole, and layout={layout!r} "
+                f"the rows of {self.url} are sparse and stay whole, and layout={layout!r} "
                 "cuts them: use layout='horizontal', or write dense blocks of its X with "
                 "write_dataset"
             )
@@ -299,6 +308,7 @@ class Dataset(BaseDataset):
             self._manifest,
             location,
             layout=layout,
+            features=features,
             grid=grid,
             overwrite=overwrite,
             memory_bytes=memory_bytes,

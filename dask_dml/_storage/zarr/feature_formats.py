@@ -1,12 +1,13 @@
 """Storage formats for features: dense, sparse, or categorical codes.
 
 Dense features are stored as a single Zarr array ``X`` of shape (n, p), with one chunk per block.
-In the other two formats, every block contains all columns, and ``X`` is a group of arrays:
+In the other two formats, ``X`` is a group of arrays:
 
 - Sparse: ``X/data`` and ``X/indices`` have shape (n_blocks, capacity), and ``X/indptr`` has shape
   (n_blocks, rows + 1). Each block is a CSR matrix that occupies one padded row of these arrays.
 - Categorical: ``X/codes`` of shape (n, c) holds the category codes, and ``X/numbers`` of shape
-  (n, m) holds the numeric features, if there are any.
+  (n, m) holds the numeric features, if there are any. A block of whole rows has a chunk of each.
+  If the columns are split, each chunk is a block, and those of the numbers come first.
 
 The store of a party that has no columns has no ``X`` at all.
 
@@ -16,8 +17,8 @@ Each format is a class that defines how a block is split among these arrays and 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from functools import partial
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
 from typing import Any, ClassVar
 
 import dask.array as da
@@ -27,8 +28,15 @@ from dask.utils import M
 from numpy.typing import NDArray
 
 from dask_dml._numerics.matrix.categorical import CategoricalBlock, coded_row_nbytes
-from dask_dml._numerics.matrix.operations import Csr, empty_csr, stack_rows
-from dask_dml._partitions.collections.chunking import MAX_CHUNK_BYTES, BlockGrid
+from dask_dml._numerics.matrix.operations import Csr, empty_csr, stack_columns, stack_rows
+from dask_dml._partitions.collections.chunking import (
+    MAX_CHUNK_BYTES,
+    BlockGrid,
+    Layout,
+    block_sizes,
+    make_grid,
+)
+from dask_dml._partitions.collections.coded_array import CodedArray
 from dask_dml._storage.zarr.store import (
     ArraySpec,
     Group,
@@ -38,7 +46,7 @@ from dask_dml._storage.zarr.store import (
     read_chunk,
     write_chunk,
 )
-from dask_dml._utils.batches import split_by_lengths
+from dask_dml._utils.batches import iter_batches, split_by_lengths
 from dask_dml.errors import DataError
 
 Arrays = dict[str, ZarrArray]
@@ -118,12 +126,7 @@ class FeatureFormat:
 
         ``row_blocks[i][j]`` holds the rows that were sampled from block (i, j).
         """
-        sample = stack_rows(
-            [
-                np.hstack(side_by_side) if len(side_by_side) > 1 else side_by_side[0]
-                for side_by_side in row_blocks
-            ]
-        )
+        sample = stack_rows(list(map(stack_columns, row_blocks)))
         parts = zip(self.names, self.divide(sample), strict=True)
         return {name: part.astype(arrays[name].dtype, copy=False) for name, part in parts}
 
@@ -148,6 +151,10 @@ class FeatureFormat:
         """Return the in-memory size in bytes of each block of rows, including all its columns."""
         row_nbytes = grid.n_columns * working_type(self.dtype).itemsize
         return tuple(n * row_nbytes for n in grid.row_chunks)
+
+    def column_block_nbytes(self, grid: BlockGrid) -> list[float]:
+        """Return the in-memory size in bytes of each block, in row-major order."""
+        return block_sizes(grid.column_chunks, self.block_nbytes(grid))
 
     def manifest(self) -> dict[str, Any]:
         """Return the metadata that `features_of` needs to restore this object from a store."""
@@ -276,11 +283,32 @@ class CategoricalFeatures(FeatureFormat):
         return tuple(map(len, self.categories.values()))
 
     @property
+    def n_stored(self) -> int:
+        """Number of stored columns."""
+        return self.n_numbers + len(self.categories)
+
+    @property
     def names(self) -> tuple[str, ...]:
         return ("X/codes", "X/numbers") if self.n_numbers else ("X/codes",)
 
     def grid(self, arrays: Arrays, n_rows: int, n_columns: int) -> BlockGrid:
-        return BlockGrid.regular(n_rows, n_columns, arrays["X/codes"].chunks[0], n_columns)
+        return self._make_grid(n_rows, arrays["X/codes"].chunks[0])
+
+    def _make_grid(self, n_rows: int, height: int) -> BlockGrid:
+        n_columns = self.n_numbers + sum(self.sizes)
+        return BlockGrid.regular(n_rows, n_columns, height, n_columns)
+
+    def plan_blocks(
+        self, n_rows: int, chunks: object, layout: Layout
+    ) -> tuple[CategoricalFeatures, BlockGrid]:
+        """Return the format and grid for ``chunks``, in which a column of codes counts once."""
+        row_nbytes = coded_row_nbytes(self.dtype, self.n_numbers, len(self.sizes))
+        stored = make_grid(n_rows, self.n_stored, row_nbytes / self.n_stored, chunks, layout)
+        width = stored.column_chunks[0]
+        features = CategoricalFeatures(self.dtype, self.n_numbers, self.categories)
+        if width < self.n_stored:
+            features = CategoricalColumns(self.dtype, self.n_numbers, self.categories, width)
+        return features, features._make_grid(n_rows, stored.row_chunks[0])
 
     def array_specs(self, grid: BlockGrid) -> tuple[ArraySpec, ...]:
         def chunked_by_rows(width: int, dtype: np.dtype[Any]) -> ArraySpec:
@@ -303,12 +331,77 @@ class CategoricalFeatures(FeatureFormat):
     def read_sample(self, arrays: Arrays, n_columns: int) -> Csr:
         return super().read_sample(arrays, n_columns).to_csr()
 
+    def blocks(self, arrays: Arrays, grid: BlockGrid, name: str) -> da.Array:
+        return CodedArray.wrap(super().blocks(arrays, grid, name), self.n_stored)
+
     def block_nbytes(self, grid: BlockGrid) -> tuple[int, ...]:
         row_bytes = coded_row_nbytes(self.dtype, self.n_numbers, len(self.sizes))
         return tuple(n * row_bytes for n in grid.row_chunks)
 
     def manifest(self) -> dict[str, Any]:
         return {"numbers": self.n_numbers, "categories": self.categories}
+
+
+@dataclass(frozen=True)
+class CategoricalColumns(CategoricalFeatures):
+    """The categorical format, in blocks of up to ``width`` columns of numbers or of codes."""
+
+    width: int
+
+    @cached_property
+    def _number_widths(self) -> list[int]:
+        return list(map(len, iter_batches(range(self.n_numbers), self.width)))
+
+    @cached_property
+    def _code_sizes(self) -> list[tuple[int, ...]]:
+        """The ``sizes`` of each block of codes."""
+        return list(map(tuple, iter_batches(self.sizes, self.width)))
+
+    def _make_grid(self, n_rows: int, height: int) -> BlockGrid:
+        widths = (*self._number_widths, *map(sum, self._code_sizes))
+        return replace(super()._make_grid(n_rows, height), column_chunks=widths)
+
+    def array_specs(self, grid: BlockGrid) -> tuple[ArraySpec, ...]:
+        return tuple(
+            ArraySpec(spec.shape, spec.dtype, (grid.row_chunks[0], min(self.width, spec.shape[1])))
+            for spec in super().array_specs(grid)
+        )
+
+    def _locate(self, block_id: BlockId) -> tuple[str, BlockId]:
+        """Return the array that holds a block, and the index of its chunk."""
+        i, j = block_id
+        first_of_codes = len(self._number_widths)
+        return ("X/numbers", (i, j)) if j < first_of_codes else ("X/codes", (i, j - first_of_codes))
+
+    def write(
+        self,
+        arrays: Arrays,
+        grid: BlockGrid,
+        block_id: BlockId,
+        block: Any,
+        rows: slice | NDArray[np.int64] = slice(0),
+    ) -> Any:
+        name, index = self._locate(block_id)
+        values = block if name == "X/numbers" else block.codes
+        write_chunk(arrays[name], index, values.astype(arrays[name].dtype, copy=False))
+        return block[rows]
+
+    def read(self, arrays: Arrays, shape: tuple[int, int], block_id: BlockId) -> Any:
+        name, index = self._locate(block_id)
+        values = read_chunk(arrays[name], index)
+        if name == "X/numbers":
+            return values
+        no_numbers = np.empty((len(values), 0), self.dtype)
+        codes = np.ascontiguousarray(values, np.int32)
+        return CategoricalBlock(no_numbers, codes, self._code_sizes[index[1]])
+
+    def column_block_nbytes(self, grid: BlockGrid) -> list[float]:
+        row_nbytes = [coded_row_nbytes(self.dtype, width, 0) for width in self._number_widths]
+        row_nbytes += [coded_row_nbytes(self.dtype, 0, len(sizes)) for sizes in self._code_sizes]
+        return block_sizes(row_nbytes, self.block_nbytes(grid))
+
+    def manifest(self) -> dict[str, Any]:
+        return super().manifest() | {"width": self.width}
 
 
 @dataclass(frozen=True)
@@ -343,6 +436,9 @@ def features_of(manifest: dict[str, Any]) -> FeatureFormat:
     dtype = np.dtype(manifest["dtype"])
     if manifest["n_columns"] == 0:
         return NoFeatures(dtype)
+    if "width" in entries:
+        categories = dict(entries["categories"])
+        return CategoricalColumns(dtype, entries["numbers"], categories, entries["width"])
     if "categories" in entries:
         return CategoricalFeatures(dtype, entries["numbers"], dict(entries["categories"]))
     if "values" in entries:

@@ -95,8 +95,7 @@ class DatasetArrays:
         """In-memory size of the largest block of features, or of ids if there are no features."""
         if self.grid.n_columns == 0:
             return _ID_BYTES * max(self.grid.row_chunks)
-        full_width_bytes = max(self.features.block_nbytes(self.grid))
-        return ceil_divide(full_width_bytes * max(self.grid.column_chunks), self.grid.n_columns)
+        return round(max(self.features.column_block_nbytes(self.grid)))
 
 
 def repartition(
@@ -104,6 +103,7 @@ def repartition(
     manifest: dict[str, Any],
     location: StoreLocation,
     layout: Layout,
+    features: FeatureFormat,
     grid: BlockGrid,
     overwrite: bool,
     memory_bytes: int | None,
@@ -115,7 +115,7 @@ def repartition(
     resume_key = {
         "source": manifest["uid"],
         "layout": layout,
-        "block": [grid.row_chunks[0], grid.column_chunks[0]],
+        "block": [grid.row_chunks[0], *grid.column_chunks],
     }
     vector_dtypes = {
         name: array.dtype
@@ -123,7 +123,6 @@ def repartition(
         if name in ("y", "sample_weight", "ids")
     }
     with nullcontext() if has_store_in_memory else using_cluster():
-        features = source.features
         if isinstance(features, SparseFeatures):
             features = _plan_sparse_format(source, grid)
         # The arrays are added once the new store exists.

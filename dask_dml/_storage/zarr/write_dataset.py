@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from operator import attrgetter
 from os import PathLike
 from typing import Any, Literal, NamedTuple, cast
 
@@ -19,7 +18,7 @@ from scipy.sparse import issparse
 
 from dask_dml._faults.client import cluster_client
 from dask_dml._faults.scope import using_cluster
-from dask_dml._numerics.matrix.categorical import CategoricalBlock, coded_row_nbytes
+from dask_dml._numerics.matrix.categorical import coded_row_nbytes
 from dask_dml._numerics.matrix.operations import (
     BlockMatrix,
     as_csr,
@@ -28,6 +27,7 @@ from dask_dml._numerics.matrix.operations import (
 )
 from dask_dml._numerics.matrix.sampling import draw_sample
 from dask_dml._partitions.collections.chunking import BlockGrid, Layout, make_grid
+from dask_dml._partitions.collections.coded_array import CodedArray
 from dask_dml._partitions.collections.compute import compute_tasks
 from dask_dml._partitions.collections.conversion import is_frame, lazy_arrays, unwrap_array
 from dask_dml._partitions.collections.coordinates import check_same_rows, read_coordinates
@@ -609,9 +609,7 @@ def write_rows(
             "classes": None if target is None else _list_classes(target, written),
             "sample": {"rows": n_sampled, "seed": seed},
         }
-        if rows.raw_columns.one_hot:
-            manifest["has_nan_blanks"] = False
-        for entry in ("one_hot", "decimals", "na_values"):
+        for entry in ("decimals", "na_values"):
             if value := getattr(rows.raw_columns, entry):
                 manifest[entry] = value
         if rows.sample_shape is not None:
@@ -685,17 +683,14 @@ def _plan_features(
     if issparse(rows.X._meta):
         return _plan_sparse_features(rows, chunks, layout)
 
-    # The rest is dense, with or without categories. `n_columns` has a column for each category.
-    n_numbers = n_columns - sum(map(len, rows.raw_columns.categorical.values()))
-    row_nbytes = coded_row_nbytes(working_type(dtype), n_numbers, len(rows.raw_columns.categorical))
-    value_nbytes = row_nbytes / n_columns
+    if categories := dict(rows.raw_columns.categorical):
+        n_numbers = n_columns - sum(map(len, categories.values()))
+        coded = CategoricalFeatures(dtype, n_numbers, categories)
+        row_nbytes = coded_row_nbytes(dtype, n_numbers, len(categories))
+        return *coded.plan_blocks(n_rows, chunks, layout), row_nbytes / n_columns
+
+    value_nbytes = working_type(dtype).itemsize
     grid = make_grid(n_rows, n_columns, value_nbytes, chunks=chunks, layout=layout)
-    if rows.raw_columns.categorical:
-        return (
-            CategoricalFeatures(dtype, n_numbers, dict(rows.raw_columns.categorical)),
-            grid,
-            value_nbytes,
-        )
     return FeatureFormat(dtype), grid, value_nbytes
 
 
@@ -734,24 +729,14 @@ def _sample_size(sample_rows: object, n_rows: int, n_columns: int, value_nbytes:
 
 def _cut_rows(rows: InputRows, features: FeatureFormat, grid: BlockGrid) -> list[_RowChunk]:
     """Rechunk the data to ``grid``, and return the Delayed blocks of each row chunk."""
-    arrays = dict(rows.columns)
+    X = rows.X
     if isinstance(features, CategoricalFeatures):
-        # Dask cannot concatenate `CategoricalBlock`s, so rechunk the numbers and codes separately.
-        for name, width in (("numbers", features.n_numbers), ("codes", len(features.sizes))):
-            chunks = (rows.X.chunks[0], (width,))
-            meta = np.empty((0, 0))
-            arrays[name] = rows.X.map_blocks(attrgetter(name), chunks=chunks, meta=meta)
-        pieces = _rechunk_to_delayed(arrays, grid.row_chunks)
-        join = delayed(CategoricalBlock)
-        pairs = zip(pieces["numbers"][:, 0], pieces["codes"][:, 0], strict=True)
-        feature_blocks = [[join(numbers, codes, features.sizes)] for numbers, codes in pairs]
-    else:
-        arrays["X"] = rows.X.rechunk((grid.row_chunks, grid.column_chunks))
-        pieces = _rechunk_to_delayed(arrays, grid.row_chunks)
-        feature_blocks = pieces["X"].tolist()
+        X = CodedArray.wrap(X, features.n_stored)
+    arrays = {**rows.columns, "X": X.rechunk((grid.row_chunks, grid.column_chunks))}
+    pieces = _rechunk_to_delayed(arrays, grid.row_chunks)
     return [
         _RowChunk(i, blocks, columns={name: pieces[name][i] for name in rows.columns})
-        for i, blocks in enumerate(feature_blocks)
+        for i, blocks in enumerate(pieces["X"].tolist())
     ]
 
 

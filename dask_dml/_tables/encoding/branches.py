@@ -14,7 +14,7 @@ from numpy.typing import DTypeLike, NDArray
 from scipy.sparse import csr_matrix, hstack
 
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
-from dask_dml._numerics.matrix.operations import BlockMatrix, Csr, as_dense
+from dask_dml._numerics.matrix.operations import BlockMatrix, Csr, as_dense, stack_columns
 from dask_dml._partitions.collections.conversion import read_local_features
 from dask_dml._partitions.collections.dask_frames import (
     as_partition_argument,
@@ -108,17 +108,12 @@ def stack_frames(
 
 def stack_codes(blocks: Sequence[BlockMatrix | pd.DataFrame]) -> CategoricalBlock:
     """Stack blocks side by side into a `CategoricalBlock`: numeric columns, then category codes."""
-    coded = [block for block in blocks if isinstance(block, CategoricalBlock)]
-    numbers = [
-        block.numbers if isinstance(block, CategoricalBlock) else as_dense(_as_numbers(block))
+    matrices = [
+        block if isinstance(block, CategoricalBlock) else as_dense(_as_numbers(block))
         for block in blocks
     ]
-    sizes = tuple(size for block in coded for size in block.sizes)
-    codes = np.hstack([block.codes for block in coded])
-    # The kernels need C-contiguous arrays, and the values of a DataFrame are in Fortran order.
-    return CategoricalBlock(
-        np.ascontiguousarray(np.hstack(numbers)), np.ascontiguousarray(codes), sizes
-    )
+    stacked: CategoricalBlock = stack_columns(matrices)
+    return stacked
 
 
 def _stack_sparse(blocks: Sequence[BlockMatrix | pd.DataFrame]) -> Csr:

@@ -55,9 +55,10 @@ from dask_dml._tables.readers.file_schema import CsvOptions, unique_names
 from dask_dml._tables.readers.filters import Filters, parse_filters
 from dask_dml._tables.readers.listing import Format, describe_files, list_files
 from dask_dml._tables.readers.read_frame import open_tables
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.objects import shorten_list, without_keys, without_none
 from dask_dml._utils.paths import check_options
-from dask_dml.errors import DataError, IncompatibleError, IngestError
+from dask_dml.errors import DataError, IngestError
 
 logger = logging.getLogger(__name__)
 
@@ -114,12 +115,11 @@ def ingest(
     drop : sequence of str
         Columns to exclude.
     one_hot : sequence of str
-        Columns to one-hot encode. The new columns are sorted by category and have names like
-        ``carrier=AA``.
+        Deprecated: use `categorical`, to which these columns are added.
     categorical : sequence of str, or dict of str to sequence
-        High-cardinality columns. They are encoded as with `one_hot`, but are stored compactly as
-        one integer code per row, and their one-hot features come after all other features. A dict
-        also specifies the categories, and other values are then refused.
+        Columns of categories, which are stored as one integer code per row. Models see one-hot
+        features with names like ``carrier=AA``, sorted by category, after all other features. A
+        dict also specifies the categories, and other values are then refused.
     ids, sample_weight : str, optional
         The columns that hold the row identifiers and the sample weights. With `ids`, the source
         needs no features, since other parties may hold them.
@@ -167,7 +167,8 @@ def ingest(
     >>> import dask_dml as dml
     >>> frame = pd.DataFrame({"km": [300.0, 900.0], "carrier": ["UA", "AA"], "late": [0, 1]})
     >>> with tempfile.TemporaryDirectory() as directory:
-    ...     dataset = dml.ingest(frame, f"{directory}/flights.zarr", "late", one_hot=["carrier"])
+    ...     store = f"{directory}/flights.zarr"
+    ...     dataset = dml.ingest(frame, store, "late", categorical=["carrier"])
     ...     list(dataset.feature_names), dataset.X.compute().tolist()
     (['km', 'carrier=AA', 'carrier=UA'], [[300.0, 0.0, 1.0], [900.0, 1.0, 0.0]])
     """
@@ -282,11 +283,6 @@ def _ingest_frame(
     write_options: dict[str, Any],
 ) -> Dataset:
     """Summarize, encode and write a DataFrame. For a Dask DataFrame, the workers do this."""
-    if column_arguments["categorical"] and write_options["layout"] != "horizontal":
-        raise IncompatibleError(
-            f"categorical=[...] keeps rows whole, and layout={write_options['layout']!r} "
-            "cuts them: use layout='horizontal', or one_hot=[...]"
-        )
     frame, names, index_names = _move_index_to_columns(frame, label)
     roles = _assign_roles(names, index_names, column_arguments)
     # These columns are stored as the arrays "y", "ids" and "sample_weight".
@@ -298,7 +294,7 @@ def _ingest_frame(
     is_local = not is_dask_frame(frame)
     lazy_frame = _as_dask_frame(frame) if is_local else frame
     target = roles.non_features.get("target")
-    counted = {name for name in (*roles.encoded, target) if name}
+    counted = {name for name in (*roles.categorical, target) if name}
     summary = summarize_table(lazy_frame, SummaryOptions(counted), is_local=is_local)
     _check_types(summary.columns, roles, label)
     _check_missing(summary, roles, missing, label)
@@ -311,7 +307,7 @@ def _ingest_frame(
 
     # The second pass encodes and writes them.
     # Sparse numeric columns bypass the encoder, which would make them dense.
-    if not roles.encoded and is_sparse(frame[roles.features].dtypes):
+    if not roles.categorical and is_sparse(frame[roles.features].dtypes):
         if missing == "drop":
             frame = frame.dropna()
         sparse_dtype = pd.SparseDtype(encoder.dtype, 0)  # type: ignore[arg-type]
@@ -366,14 +362,8 @@ class ColumnRoles:
     """
 
     features: list[str]
-    one_hot: frozenset[str]
     categorical: Mapping[str, Sequence[Any] | None]
     non_features: Mapping[str, str]
-
-    @property
-    def encoded(self) -> frozenset[str]:
-        """The features that are one-hot encoded."""
-        return self.one_hot | frozenset(self.categorical)
 
 
 def _move_index_to_columns(frame: Any, label: str) -> tuple[Any, list[str], list[str]]:
@@ -431,7 +421,17 @@ def _assign_roles(columns: list[str], index: list[str], given: Mapping[str, Any]
             "have the features, give ids, by which the stores are joined"
         )
     categories = categorical if isinstance(categorical, Mapping) else dict.fromkeys(categorical)
-    return ColumnRoles(features, frozenset(one_hot), categories, non_features)
+    categories = {**dict.fromkeys(one_hot), **categories}
+    if one_hot:
+        message = f"one_hot={list(one_hot)} is deprecated: use categorical={list(one_hot)}"
+        former_order = sorted(features, key=categorical.__contains__)
+        if former_order != sorted(features, key=categories.__contains__):
+            message += (
+                ". The order of the features has changed: those of all categorical columns now "
+                "come after the numbers, so look up coefficients by feature_names"
+            )
+        warn_at_call_site(message, FutureWarning)
+    return ColumnRoles(features, categories, non_features)
 
 
 def _check_used_columns(used: list[tuple[str, str]], columns: list[str], index: list[str]) -> None:
@@ -457,7 +457,7 @@ def _check_types(columns: Mapping[str, ColumnSummary], roles: ColumnRoles, label
     for name, type_name in types.items():
         if type_name == "mixed":
             raise IngestError(f"column {name!r} mixes types: make them one, such as text")
-    unencoded = [name for name in roles.features if name not in roles.encoded]
+    unencoded = [name for name in roles.features if name not in roles.categorical]
     non_numeric = {name: columns[name] for name in unencoded if types[name] not in (*NUMERIC, "")}
     if non_numeric:
         raise _non_numeric_error(non_numeric, label)
@@ -465,7 +465,6 @@ def _check_types(columns: Mapping[str, ColumnSummary], roles: ColumnRoles, label
     # The target and the encoded columns may hold numbers or text. These two are stricter.
     special_types = {"sample_weight": NUMERIC, "ids": ("integer", "text")}
     used = list(roles.non_features.items())
-    used += [("one_hot", name) for name in roles.one_hot]
     used += [("categorical", name) for name in roles.categorical]
     for argument, name in used:
         allowed_types = special_types.get(argument, (*NUMERIC, "text"))
@@ -493,7 +492,7 @@ def _non_numeric_error(columns: Mapping[str, ColumnSummary], label: str) -> Inge
     if any(re.fullmatch(r"[-+]?\d+,\d+", example) for example in examples.values()):
         advice.append("read numbers with a decimal comma from CSV files with decimal=','")
     if texts:
-        advice.append(f"encode text with one_hot={texts}, or categorical={texts} for many values")
+        advice.append(f"encode text with categorical={texts}")
     if others:
         advice.append(f"make numbers of {others} in the source, such as the month of a date")
     return IngestError(
@@ -572,7 +571,6 @@ def _describe_columns(
         raise IngestError(f"dtype must be 'float32' or 'float64', found {dtype!r}")
     described = RawColumns(
         names=roles.features,
-        one_hot={name: list_categories(name) for name in roles.one_hot},
         categorical={name: list_categories(name) for name in roles.categorical},
         dtype=dtype,
     )
@@ -581,7 +579,7 @@ def _describe_columns(
 
 def _choose_default_dtype(columns: Mapping[str, ColumnSummary], roles: ColumnRoles) -> str:
     """Return "float32" if the numeric features have that dtype, and otherwise "float64"."""
-    types = {columns[name].type for name in roles.features if name not in roles.encoded}
+    types = {columns[name].type for name in roles.features if name not in roles.categorical}
     deciding_types = types - {"bool", ""}  # Booleans and columns without values fit either dtype.
     return "float32" if deciding_types == {"single"} else "float64"
 

@@ -335,7 +335,7 @@ def test_a_column_vector_is_scored_as_its_values():
 def test_intervals_are_encoded_by_their_text():
     frame = PLAIN.astype(float).assign(late=LATE)
     frame["bin"] = pd.cut(COUNT, [-1, 5, 1e9], labels=None)
-    dataset = dml.ingest(frame, MemoryStore(), target="late", one_hot=["bin"])
+    dataset = dml.ingest(frame, MemoryStore(), target="late", categorical=["bin"])
     found = dataset.X[:, dataset.feature_names.index("bin=(-1.0, 5.0]")].compute()
     np.testing.assert_array_equal(found, COUNT <= 5)
 

@@ -146,7 +146,7 @@ def test_worker_loads_add_up_and_are_within_a_block_of_each_other(sizes, n_worke
 
 def test_sizes_of_blocks():
     grid = BlockGrid((2, 1), (3, 1))
-    assert block_sizes(grid, [80, 40]) == [60, 20, 30, 10]
+    assert block_sizes(grid.column_chunks, [80, 40]) == [60, 20, 30, 10]
 
 
 def test_the_overview_reports_sizes_in_bytes(tmp_path):

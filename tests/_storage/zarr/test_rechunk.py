@@ -170,10 +170,9 @@ def test_sparse_and_categorical_rows_keep_identical_values(tmp_path, make, rows)
 
 
 @pytest.mark.slow(quick_cases=1)
-@pytest.mark.parametrize("make", [sparse, categorical])
 @pytest.mark.parametrize("layout", ["vertical", "hybrid"])
-def test_sparse_and_categorical_rows_are_not_split_by_columns(tmp_path, make, layout):
-    first = make(tmp_path / "a.zarr")
+def test_sparse_rows_are_not_split_by_columns(tmp_path, layout):
+    first = sparse(tmp_path / "a.zarr")
     with pytest.raises(IncompatibleError, match=f"stay whole, and layout='{layout}' cuts them"):
         first.repartition(tmp_path / "b.zarr", layout)
     assert [path.name for path in tmp_path.iterdir()] == ["a.zarr"]

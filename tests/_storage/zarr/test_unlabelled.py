@@ -52,7 +52,7 @@ def csv_of(folder):
     ids=["csv", "pandas", "dask"],
 )
 def test_sources_are_ingested_without_a_target(tmp_path, source):
-    dataset = ingest(source(tmp_path), tmp_path / "shop.zarr", ids="id", one_hot=["kind"])
+    dataset = ingest(source(tmp_path), tmp_path / "shop.zarr", ids="id", categorical=["kind"])
     assert dataset.feature_names == ["a", "b", "kind=x", "kind=y", "kind=z"]
     expected = np.hstack([FRAME[["a", "b"]], pd.get_dummies(FRAME["kind"])]).astype(float)
     np.testing.assert_array_equal(dataset.X.compute(), expected)

@@ -32,18 +32,18 @@ FRAME = pd.DataFrame(
 USE = {
     "target": "late",
     "drop": ["note"],
-    "one_hot": ["carrier"],
+    "categorical": ["carrier"],
     "ids": "id",
     "sample_weight": "weight",
     "chunks": (170, -1),
 }
-NAMES = ["distance", "carrier=AA", "carrier=B6", "carrier=DL", "carrier=UA", "month", "night"]
+NAMES = ["distance", "month", "night", "carrier=AA", "carrier=B6", "carrier=DL", "carrier=UA"]
 EXPECTED = np.column_stack(
     [
         FRAME["distance"],
-        *(FRAME["carrier"] == c for c in ("AA", "B6", "DL", "UA")),
         FRAME["month"],
         FRAME["night"],
+        *(FRAME["carrier"] == c for c in ("AA", "B6", "DL", "UA")),
     ]
 ).astype(float)
 
@@ -105,7 +105,7 @@ def test_every_source_gives_the_same_dataset_in_the_same_order(tmp_path, kind):
         assert dataset.target == "late"
         assert dataset.classes.tolist() == [False, True]
         assert dataset.grid.row_chunks == (170, 170, 160)
-        np.testing.assert_array_equal(dataset.sample.X, EXPECTED[dataset.sample.index])
+        np.testing.assert_array_equal(dataset.sample.X.toarray(), EXPECTED[dataset.sample.index])
 
 
 @pytest.mark.slow
@@ -136,12 +136,12 @@ def test_targets_of_text_integers_and_floats(tmp_path, kind, target, classes):
 
 @pytest.mark.slow(quick_cases=1)
 @pytest.mark.parametrize("kind", READERS)
-def test_integers_and_booleans_can_be_one_hot(tmp_path, kind):
+def test_integers_and_booleans_can_be_categorical(tmp_path, kind):
     dataset = ingest(
         make_source(kind, tmp_path),
         MemoryStore(),
         "late",
-        one_hot=["month", "night"],
+        categorical=["month", "night"],
         drop=["note", "carrier", "id", "weight"],
     )
     months = [f"month={m}" for m in range(1, 13)]
@@ -162,7 +162,7 @@ def with_holes() -> pd.DataFrame:
 def test_missing_values_are_refused_dropped_or_kept(tmp_path, kind):
     frame = with_holes()
     source = make_source(kind, tmp_path, frame)
-    use = {"target": "late", "one_hot": ["carrier"]}
+    use = {"target": "late", "categorical": ["carrier"]}
     with pytest.raises(IngestError, match=r"distance \(10\), carrier \(5\).*missing='drop'"):
         ingest(source, tmp_path / "d.zarr", **use)
     assert not (tmp_path / "d.zarr").exists()
@@ -175,8 +175,8 @@ def test_missing_values_are_refused_dropped_or_kept(tmp_path, kind):
     kept = ingest(source, MemoryStore(), missing="keep", **use).X.compute()
     holes = EXPECTED.copy()
     holes[frame["distance"].isna(), 0] = np.nan
-    holes[frame["carrier"].isna(), 1:5] = 0.0
-    holes = np.insert(holes, 1, frame["carrier"].isna(), axis=1)
+    holes[frame["carrier"].isna(), 3:] = 0.0
+    holes = np.insert(holes, 3, frame["carrier"].isna(), axis=1)
     np.testing.assert_array_equal(kept, holes)
 
 
@@ -230,7 +230,7 @@ def test_float32_is_kept_or_requested():
 def test_quoted_line_breaks_and_separators(tmp_path):
     path = tmp_path / "a.csv"
     path.write_text('a,c,late\n1,"x,\ny",0\n2,"z",1\n')
-    dataset = ingest(path, MemoryStore(), "late", one_hot=["c"])
+    dataset = ingest(path, MemoryStore(), "late", categorical=["c"])
     assert dataset.feature_names == ["a", "c=x,\ny", "c=z"]
 
 
@@ -243,8 +243,8 @@ def test_a_parquet_dictionary_and_decimal_columns(tmp_path):
         }
     )
     pq.write_table(table, tmp_path / "a.parquet")
-    dataset = ingest(tmp_path / "a.parquet", MemoryStore(), "late", one_hot=["c"])
-    np.testing.assert_array_equal(dataset.X.compute(), [[1, 0, 1], [0, 1, 2], [1, 0, 3]])
+    dataset = ingest(tmp_path / "a.parquet", MemoryStore(), "late", categorical=["c"])
+    np.testing.assert_array_equal(dataset.X.compute(), [[1, 1, 0], [2, 0, 1], [3, 1, 0]])
 
 
 def test_svmlight_files_are_ingested(tmp_path):
@@ -297,7 +297,7 @@ def test_columns_that_are_not_numeric_are_all_named(tmp_path, kind):
     message = str(caught.value)
     found = r"carrier \(text, such as 'AA'\), note \(text, such as 'note 0'\), day \("
     assert re.search(f"not numeric: {found}", message)
-    assert "one_hot=['carrier', 'note'" in message
+    assert "categorical=['carrier', 'note'" in message
     assert "drop=['carrier', 'note', 'day']" in message
     assert not (tmp_path / "d.zarr").exists()
 
@@ -335,9 +335,9 @@ def test_files_in_a_folder_may_have_names_without_a_format(tmp_path):
     np.testing.assert_array_equal(dataset.X.compute()[:, 0], frame["distance"])
 
 
-@pytest.mark.parametrize("argument", ["target", "ids", "sample_weight", "drop", "one_hot"])
+@pytest.mark.parametrize("argument", ["target", "ids", "sample_weight", "drop", "categorical"])
 def test_an_unknown_column_gets_a_suggestion(argument):
-    value = ["carier"] if argument in ("drop", "one_hot") else "carier"
+    value = ["carier"] if argument in ("drop", "categorical") else "carier"
     use = {"target": "late", argument: value}
     with pytest.raises(IngestError) as caught:
         ingest(FRAME, MemoryStore(), **use)
@@ -350,8 +350,11 @@ def test_an_unknown_column_gets_a_suggestion(argument):
     ("use", "message"),
     [
         ({"drop": ["late"]}, "'late' is given more than once, in drop and target"),
-        ({"one_hot": ["carrier", "carrier"]}, "more than once, in one_hot"),
-        ({"one_hot": "carrier"}, r"one_hot must be a list of columns: one_hot=\['carrier'\]"),
+        ({"categorical": ["carrier", "carrier"]}, "more than once, in categorical"),
+        (
+            {"categorical": "carrier"},
+            r"must be a list of columns: categorical=\['carrier'\]",
+        ),
         ({"drop": list(FRAME.columns.drop("late"))}, "no feature is left"),
         ({"missing": "skip"}, "missing must be"),
         ({"format": "csv"}, "format='csv' is for files"),
@@ -459,7 +462,7 @@ def test_missing_values_in_every_row_are_refused():
 def test_too_many_categories_are_refused():
     frame = pd.DataFrame({"a": [f"{i}" for i in range(10_001)], "late": 0})
     with pytest.raises(IngestError, match="'a' has more than 10,000 distinct values"):
-        ingest(frame, MemoryStore(), "late", one_hot=["a"])
+        ingest(frame, MemoryStore(), "late", categorical=["a"])
 
 
 def test_a_column_of_mixed_types_is_named():
@@ -475,7 +478,7 @@ def test_partitions_may_have_numbers_for_text():
     dataset = ingest(frame, MemoryStore(), "c")
     assert dataset.y.compute().tolist() == ["1", "2", "b", "1"]
     dataset = ingest(frame, MemoryStore(), "n", categorical=["c"])
-    assert dataset.X.compute().toarray().argmax(axis=1).tolist() == [0, 1, 2, 0]
+    assert dataset.X.compute().argmax(axis=1).tolist() == [0, 1, 2, 0]
 
 
 @pytest.mark.parametrize("source", [3, np.eye(3), pl.LazyFrame({"a": [1]})])

@@ -1,0 +1,97 @@
+"""The features of a dataset with categories: a Dask array whose blocks hold codes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import dask.array as da
+import numpy as np
+from dask.array.core import finalize
+from dask.array.dispatch import concatenate_lookup
+
+from dask_dml._numerics.matrix.categorical import CategoricalBlock
+from dask_dml._numerics.matrix.operations import as_dense, stack_columns, stack_rows
+
+
+class CodedArray(da.Array):
+    """Acts like a dense array of one-hot features, but some of its blocks are `CategoricalBlock`s.
+
+    These survive rechunking and the selection of rows. Computing the array expands them.
+    """
+
+    n_stored: int  # how many numbers and codes a row has
+
+    @classmethod
+    def wrap(cls, X: da.Array, n_stored: int) -> CodedArray:
+        coded = cls(X.dask, X.name, X.chunks, meta=X._meta)
+        coded.n_stored = n_stored
+        return coded
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self.wrap, (self.copy(), self.n_stored)
+
+    def __dask_postcompute__(self) -> tuple[Callable[..., object], tuple[()]]:
+        return _finalize, ()
+
+    def __getitem__(self, key: Any) -> Any:
+        selected = super().__getitem__(key)
+        if isinstance(key, slice):
+            return self.wrap(selected, self.n_stored)
+        return selected.map_blocks(as_dense, meta=selected._meta)
+
+    def rechunk(self, *args: Any, **options: Any) -> CodedArray:
+        """Change the chunks, and keep the codes."""
+        if super().rechunk(*args, **options) is self:
+            return self
+        pieces = self.map_blocks(_Piece, meta=self._meta)
+        # Dask's other method, P2P, needs NumPy arrays.
+        rechunked = pieces.rechunk(*args, **options | {"method": "tasks"})
+        return self.wrap(rechunked.map_blocks(_unwrap, meta=self._meta), self.n_stored)
+
+
+def _finalize(blocks: list[Any]) -> object:
+    return as_dense(finalize(blocks))
+
+
+class _Piece:
+    """A block that Dask cuts and joins by the rules here, instead of expanding its codes."""
+
+    ndim = 2
+
+    def __init__(self, block: Any) -> None:
+        self.block = block
+
+    def __sizeof__(self) -> int:
+        return int(self.block.nbytes)
+
+    def __getitem__(self, key: tuple[slice, slice]) -> _Piece:
+        rows, columns = key
+        block = self.block[rows]
+        if isinstance(block, CategoricalBlock):
+            return _Piece(_slice_columns(block, columns))
+        return _Piece(block[:, columns])
+
+
+def _slice_columns(block: CategoricalBlock, columns: slice) -> object:
+    """Select adjacent columns, and leave out the categorical features that have none of them."""
+    indices = np.arange(block.shape[1])[columns]
+    if len(indices) == block.shape[1]:
+        return block
+    taken = block.take_columns(indices)
+    groups = np.flatnonzero(taken.sizes)
+    if not len(groups):
+        return taken.numbers
+    sizes = tuple(filter(None, taken.sizes))
+    return CategoricalBlock(taken.numbers, taken.codes.take(groups, axis=1), sizes)
+
+
+def _unwrap(piece: _Piece) -> object:
+    block = piece.block
+    return np.ascontiguousarray(block) if isinstance(block, np.ndarray) else block
+
+
+@concatenate_lookup.register(_Piece)
+def _concatenate(pieces: Sequence[_Piece], axis: int = 0) -> _Piece:
+    blocks = [piece.block for piece in pieces]
+    return _Piece(stack_rows(blocks) if axis == 0 else stack_columns(blocks))
