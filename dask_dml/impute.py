@@ -4,17 +4,23 @@ from __future__ import annotations
 
 from copy import copy
 from dataclasses import replace
-from typing import Any
+from typing import Any, ClassVar
 
 import numpy as np
 import pandas as pd
 import sklearn.impute
-from numpy.typing import DTypeLike, NDArray
+from dask.delayed import delayed
+from numpy.typing import ArrayLike, DTypeLike, NDArray
+from sklearn.base import OneToOneFeatureMixin
 from sklearn.utils.validation import validate_data
 
+from dask_dml._inputs.rows import Rows, open_rows
+from dask_dml._numerics.matrix.statistics import column_statistics
 from dask_dml._partitions.collections.base_dataset import BaseDataset
+from dask_dml._partitions.collections.compute import compute_sum
 from dask_dml._partitions.collections.raw_columns import Category, RawColumns, drop_blank
 from dask_dml._partitions.values.dtypes import as_pandas, check_numeric, float_type
+from dask_dml._runtime.party_sums import open_party_sums
 from dask_dml._tables.encoding.surrogate import SurrogateSample, reduce_known
 from dask_dml.errors import IncompatibleError
 from dask_dml.preprocessing._base import LazyTransformer, plain_text
@@ -48,9 +54,19 @@ class SimpleImputer(LazyTransformer, sklearn.impute.SimpleImputer):
     [[1.0], [2.0], [3.0]]
     """
 
-    _column_attributes = ("statistics_",)
-    _expands_codes = True
+    _neutral_values: ClassVar = {"statistics_": 0}
+    _column_attributes = tuple(_neutral_values)
     _learns_from_sums = True
+
+    def get_feature_names_out(self, input_features: ArrayLike | None = None) -> NDArray[np.object_]:
+        """Return the output feature names; one-hot features that pass through come last."""
+        if not (self._n_one_hot and self.add_indicator):
+            return np.asarray(super().get_feature_names_out(input_features))
+        names = OneToOneFeatureMixin.get_feature_names_out(self, input_features)
+        numbers, one_hot = np.split(names, [-self._n_one_hot])
+        if len(numbers):
+            numbers = self._for_numbers().get_feature_names_out(numbers)
+        return np.concatenate([numbers, one_hot])
 
     def _is_columnwise(self, dtype: np.dtype[Any]) -> bool:
         # For integers, the dtype of the output depends on the values of all columns.
@@ -171,7 +187,7 @@ def _rename_blanks(columns: RawColumns, value: Category) -> dict[str, list[Categ
 def _compute_frequent_categories(dataset: BaseDataset) -> dict[str, Category]:
     """Return the most frequent category of each encoded column; in a tie, the first."""
     encoded = dataset.select(list(dataset._raw_columns.encoded))
-    counts = np.rint(SimpleImputer().fit(encoded).statistics_ * dataset.n_rows)
+    counts = _count_ones(open_rows(encoded))
     columns = encoded._raw_columns
     modes = {}
     for name, span in columns.locate_features().items():
@@ -179,6 +195,17 @@ def _compute_frequent_categories(dataset: BaseDataset) -> dict[str, Category]:
         if values := drop_blank(list(sizes)):
             modes[name] = max(values, key=sizes.__getitem__)
     return modes
+
+
+def _count_ones(rows: Rows) -> NDArray[np.float64]:
+    """Return the number of rows in which each one-hot feature is 1."""
+    if rows.has_party_rows:
+        with open_party_sums(rows.source()) as sums:
+            statistics = sums.describe_columns()
+    else:
+        blocks = rows.container.to_dask_array().to_delayed().ravel()
+        statistics = compute_sum(list(map(delayed(column_statistics, pure=False), blocks)))
+    return np.asarray(np.rint(statistics.mean * statistics.count))
 
 
 def __dir__() -> list[str]:

@@ -82,6 +82,11 @@ def transform(step: BaseEstimator, features: StepFeatures) -> StepFeatures:
     """Return the output of a fitted transformer."""
     if is_identity(step):
         return features
+    if n_one_hot := getattr(step, "_n_one_hot", 0):
+        numbers = features._replace(columns=features.columns[:-n_one_hot])
+        if numbers.columns:
+            numbers = transform(step._for_numbers(), numbers)
+        return numbers._replace(columns=[*numbers.columns, *features.columns[-n_one_hot:]])
     with blaming(step):
         for our_class, translate in _TRANSFORMERS.items():
             if type(step) is our_class:

@@ -33,6 +33,7 @@ from sklearn.utils.validation import check_array
 
 from dask_dml._compat.sklearn import is_called_by_calibration
 from dask_dml._faults.scope import using_cluster
+from dask_dml._numerics.matrix.categorical import CategoricalBlock, coded_row_nbytes
 from dask_dml._numerics.matrix.operations import BlockMatrix
 from dask_dml._partitions.blocks.block_source import DaskSource
 from dask_dml._partitions.blocks.parties.access import access_error
@@ -52,7 +53,7 @@ from dask_dml._partitions.collections.conversion import (
 from dask_dml._partitions.collections.dask_arrays import (
     WRAPPER_ADVICE,
     align_row_chunks,
-    has_origin,
+    get_origin,
     is_federated,
     join_chunks,
     map_row_blocks,
@@ -173,6 +174,7 @@ class RowFunction:
     - ``check_width``: raises an error unless the function takes this number of columns.
     - ``name_features``: names the result's columns. It is None unless these are new features.
     - ``place``: says where parties compute. If it is None, their data is refused.
+    - ``group_sizes``: the ``sizes`` of its result, if that is a `CategoricalBlock`.
     """
 
     apply: BlockFunction
@@ -182,6 +184,13 @@ class RowFunction:
     check_width: Callable[[int], None]
     name_features: Callable[[], Any] | None = None
     place: Callable[[Parties], Placement] | None = None
+    group_sizes: tuple[int, ...] = ()
+
+    def name_columns(self) -> Any:
+        """Return the labels of the result's columns, or None if it is a vector."""
+        if self.row_shape and self.name_features is not None:
+            return self.name_features()
+        return _number_columns(self.row_shape)
 
     def map_array(self, X: da.Array) -> da.Array:
         """Apply the function lazily. Chunks of columns are joined, unless it is a `ColumnSum`."""
@@ -201,10 +210,7 @@ class RowFunction:
         if self.name_features is None and is_of_frame(X) and is_called_by_calibration():
             # It would fail on predictions of unknown length, with an error that names no remedy.
             raise DataError(f"X is a Dask DataFrame, but {WRAPPER_ADVICE}")
-        columns = _number_columns(self.row_shape)
-        if self.row_shape and self.name_features is not None:
-            columns = self.name_features()
-        mapped = map_frame(self.apply, X, self.dtype, columns)
+        mapped = map_frame(self.apply, X, self.dtype, self.name_columns(), self.group_sizes)
         self.check_width(len(X.columns))
         return mapped
 
@@ -238,6 +244,11 @@ class _Container(Generic[Values_co]):
     def names(self) -> list[str] | None:
         """The column names, or None if the columns are unnamed."""
         return column_names(self.values)
+
+    @property
+    def group_sizes(self) -> tuple[int, ...]:
+        """The ``sizes`` of the blocks if they are `CategoricalBlock` objects; see `Rows`."""
+        return ()
 
     @property
     def is_joined(self) -> bool:
@@ -310,7 +321,10 @@ class InMemory(_Container[Values_co]):
     def map(self, function: RowFunction) -> BlockMatrix:
         X = self.features(function.estimator)
         function.check_width(X.shape[1])
-        return function.apply(X)
+        result = function.apply(X)
+        if isinstance(result, CategoricalBlock):
+            return NamedBlock.of_block(result, function.name_columns())
+        return result
 
     def map_raw(self, function: Callable[[Any], BlockMatrix], empty: NDArray[Any]) -> BlockMatrix:
         return function(self.values)
@@ -369,6 +383,10 @@ class LocalTable(InMemory[pd.DataFrame]):
 class LocalCodes(InMemory[NamedBlock]):
     """The output of our encoders, which needs no validation."""
 
+    @property
+    def group_sizes(self) -> tuple[int, ...]:
+        return self.values.sizes
+
     def features(self, estimator: object = None) -> BlockMatrix:
         return self.values.plain
 
@@ -396,6 +414,10 @@ class Lazy(_Container[Values_co]):
         """The float type of the features: float32 for float32 input, and otherwise float64."""
         return as_float_type(self.collection.dtype)
 
+    @property
+    def group_sizes(self) -> tuple[int, ...]:
+        return get_origin(self.values).group_sizes if isinstance(self.values, da.Array) else ()
+
     def features(self, estimator: object = None) -> da.Array:
         """Return the numeric features, as a Dask array that any worker may compute."""
         self.require_poolable("this function" if estimator is None else type(estimator).__name__)
@@ -404,9 +426,10 @@ class Lazy(_Container[Values_co]):
     def map(self, function: RowFunction) -> da.Array:
         """Apply a function to the numeric features of whole rows; see `Rows.map`."""
         mapped = function.map_array(self.features(function.estimator))
-        if function.name_features is None or not (function.row_shape and has_origin(self.values)):
+        has_origin = self.names or self.origin is not None or function.group_sizes
+        if function.name_features is None or not (function.row_shape and has_origin):
             return mapped
-        return with_origin(mapped, function.name_features(), self.origin)
+        return with_origin(mapped, function.name_features(), self.origin, function.group_sizes)
 
     def map_raw(self, function: Callable[[Any], BlockMatrix], empty: NDArray[Any]) -> da.Array:
         """Apply a function to blocks or partitions as they are; ``empty`` is like its result."""
@@ -461,7 +484,10 @@ class Lazy(_Container[Values_co]):
 
     def describe(self, source: DaskSource) -> DaskSource:
         """Add to a source what is known here about the sizes and the owners of its chunks."""
-        return source
+        if not (sizes := self.group_sizes):
+            return source
+        n_numbers = self.collection.shape[1] - sum(sizes)
+        return replace(source, row_nbytes=coded_row_nbytes(self.dtype, n_numbers, len(sizes)))
 
 
 class LazyTable(Lazy["dd.DataFrame"]):
@@ -551,6 +577,10 @@ class LazyTable(Lazy["dd.DataFrame"]):
 class LazyCodes(Lazy[EncodedRows]):
     """A Dask array that is computed from the partitions of a frame, such as by an encoder."""
 
+    @property
+    def group_sizes(self) -> tuple[int, ...]:
+        return self.values.encoding.group_sizes
+
     def map(self, function: RowFunction) -> da.Array:
         fits_in_frame = len(function.row_shape) < 2 and not self.values.is_persisted
         return function.map_frame(self.values) if fits_in_frame else super().map(function)
@@ -603,6 +633,10 @@ class Stored(Lazy[DatasetT]):
         names = self.values.feature_names
         return None if names == default_names(len(names)) else list(names)
 
+    @property
+    def group_sizes(self) -> tuple[int, ...]:
+        return self.values._group_sizes
+
     def join(self, blocks: list[object]) -> object:
         return as_standard(join_blocks(blocks), self.names)
 
@@ -634,7 +668,7 @@ class PartyRows(Stored[JoinedRows]):
         if function.name_features is None or not function.row_shape:
             return placement.pin(mapped)
         names = list(map(str, function.name_features())) if self.names else None
-        return self.values.with_features(mapped, placement, names)
+        return self.values.with_features(mapped, placement, names, function.group_sizes)
 
 
 class PartyColumns(Stored[OwnedDataset]):

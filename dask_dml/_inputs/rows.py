@@ -230,6 +230,11 @@ class Rows:
         """The column names, or None if the columns are unnamed."""
         return self.container.names
 
+    @property
+    def group_sizes(self) -> tuple[int, ...]:
+        """If the last features are one-hot and stored as codes, how many each code stands for."""
+        return self.container.group_sizes
+
     def without_target(self) -> Rows:
         """Return the rows with a dummy target of zeros, for unsupervised models."""
         if not self.container.is_lazy:

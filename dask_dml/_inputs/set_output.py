@@ -22,6 +22,8 @@ from dask_dml._numerics.matrix.categorical import CategoricalBlock
 from dask_dml._numerics.matrix.operations import as_dense
 from dask_dml._partitions.collections.conversion import is_any_frame, is_frame
 from dask_dml._partitions.collections.dask_arrays import (
+    densify,
+    get_origin,
     known_lengths,
 )
 from dask_dml._partitions.collections.dask_frames import (
@@ -144,7 +146,8 @@ def _to_frame(output: object, X: object, library: str, names: Iterable[Hashable]
     if isinstance(output, da.Array):
         from dask_dml._compat.dask import frame_of_array, keep_objects, mark_features
 
-        frame = keep_objects(frame_of_array(output, names))
+        dense = densify(output) if get_origin(output).group_sizes else output
+        frame = keep_objects(frame_of_array(dense, names))
         return mark_features(frame, known_lengths(output), get_dataset(output))
     rows: Any = output
     if not is_frame(output):

@@ -176,7 +176,7 @@ class FrameInput(LazyInput):
             row_nbytes=max_row_nbytes(empty),
             lengths=self.lengths,
             dataset=self.dataset,
-            has_codes=isinstance(empty, CategoricalBlock),
+            group_sizes=empty.sizes if isinstance(empty, CategoricalBlock) else (),
             meta=empty if is_csr(empty) else None,
         )
         return EncodedRows.of_frame(encoding).as_result_of(self.given_as)

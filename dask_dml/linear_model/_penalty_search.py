@@ -190,8 +190,8 @@ def search_penalties(
     - ``rows``: X, y and the sample weights.
     - ``metric``: a key of `SUMMED_SCORES`, "score" for the model's own, or None for any other.
     - ``score``: the scorer to use if the metric cannot be computed from sums.
-    - ``scale``: the standard deviations that X was divided by, shape (p,), or None. If given, each
-      model is fitted as if the features had been scaled using only its own training set.
+    - ``scale``: the standard deviations that the first features of X were divided by, or None. If
+      given, each model is fitted as if they had been scaled using only its own training set.
     """
     first_model = models[0]
     opened_rows = open_rows(*rows)
@@ -362,21 +362,23 @@ def _compute_scales(
 ) -> list[Array]:
     """Return each training set's feature standard deviations, relative to those of all rows.
 
-    `fold_moments` describes the features after their division by `overall_std`. An intercept gets a
-    last entry of 1. Raises IncompatibleError if a result would be too inaccurate.
+    `fold_moments` describes the features after the first ones were divided by `overall_std`. The
+    others, and an intercept, get a 1. Raises IncompatibleError if a result would be too inaccurate.
     """
+    scaled = slice(len(overall_std))
     relative_stds = []
     for set_folds in training_folds:
         moments: Any = fold_moments.add_folds(set_folds)
-        varies = moments.maximum > moments.minimum
+        varies = (moments.maximum > moments.minimum)[scaled]
         varies_enough = moments.scatter > _MIN_VARIATION**2 * moments.sum_of_squares()
         # A column may only seem constant, if dividing by a large scale has merged its values.
-        is_accurate = np.where(varies, varies_enough, overall_std < _MAX_SCALE)
+        is_accurate = np.where(varies, varies_enough[scaled], overall_std < _MAX_SCALE)
         if not is_accurate.all():
             raise IncompatibleError("outliers among the test rows dominate the scale of a column")
         # StandardScaler does not scale constant columns, so undo their division.
-        std = np.where(varies, np.sqrt(moments.variance), 1.0 / overall_std)
-        relative_stds.append(np.append(std, 1.0) if problem.fit_intercept else std)
+        std = np.where(varies, np.sqrt(moments.variance[scaled]), 1.0 / overall_std)
+        n_unscaled = len(varies_enough) - len(std) + problem.fit_intercept
+        relative_stds.append(np.append(std, np.ones(n_unscaled)))
     return relative_stds
 
 

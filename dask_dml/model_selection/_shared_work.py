@@ -181,13 +181,15 @@ def _can_transform_all_folds(steps: CandidateSteps) -> bool:
 
 
 def _apply_scaler(steps: CandidateSteps, X: object) -> tuple[Any, Array | None]:
-    """Return the scaled X and the scale of each feature, or X and None if there is no scaler."""
+    """Return the scaled X and the scales of its numbers, or X and None if there is no scaler."""
     if not steps.transformers:
         return X, None
     _, template = steps.transformers[0]
     scaler = clone(template)
     scaled = scaler.fit_transform(X)
-    return scaled, scaler.scale_
+    if scaler.scale_ is None:
+        return scaled, None
+    return scaled, scaler.scale_[: scaler.n_features_in_ - scaler._n_one_hot]
 
 
 class _JointWeights(NamedTuple):

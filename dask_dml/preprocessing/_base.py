@@ -34,18 +34,19 @@ To add a transformer (`MinMaxScaler` is a short example):
 The rest is optional, and off until you ask for it:
 
 - ``_learns_from_sums = True`` accepts parties, with a surrogate of made-up rows; see that page.
-- `_column_attributes` lets wide arrays keep their column chunks.
+- `_column_attributes` lets wide arrays keep their column chunks, and category codes pass through
+  (`_numbers.py`). `_neutral_values` then gives the one-hot features their entries.
 - `export` needs a translation in `_export/transformers.py`.
 - A search shares the output between candidates for classes in `model_selection/_shared_work.py`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from copy import copy
 from dataclasses import replace
 from functools import partial
-from typing import Any, Self
+from typing import Any, ClassVar, Self
 
 import numpy as np
 import pandas as pd
@@ -83,15 +84,17 @@ from dask_dml._tables.encoding.summarize import Summarizer
 from dask_dml._tables.encoding.surrogate import SurrogateSample, make_summarizer
 from dask_dml._tables.readers.file_schema import CsvOptions
 from dask_dml.errors import DataError
-from dask_dml.preprocessing._column_chunks import map_chunks
+from dask_dml.preprocessing._column_chunks import map_chunks, narrow
 from dask_dml.preprocessing._input import (
     as_matrix,
+    count_one_hot,
     is_too_wide,
     name_features,
     open_dataset_of,
     open_input,
     open_like_training,
 )
+from dask_dml.preprocessing._numbers import map_numbers
 
 
 def _is_empty_table(X: Any) -> bool:
@@ -142,13 +145,15 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
     _needs_counts = False
     _needs_quantiles = False
     _needs_target = False
-    # Whether one-hot features in memory are to be expanded to a DataFrame of numbers.
-    _expands_codes = False
     # Whether statistics of numeric columns suffice for `fit`, so that parties can provide them.
     _learns_from_sums = False
     # The fitted attributes that have an entry for each column along their last axis. Only a
     # transformer that maps each column by itself, to at most one output column, lists them.
     _column_attributes: tuple[str, ...] = ()
+    # Such a transformer passes through the features that `fit` got as category codes, which are
+    # the last ones. These are their entries in the attributes, and their number.
+    _neutral_values: ClassVar[Mapping[str, float]] = {}
+    _n_one_hot = 0
     # The text columns and decimal separators seen during `fit`. They are used to parse later CSV
     # files in the same way.
     _text_columns: Sequence[str] = ()
@@ -180,13 +185,13 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         self
         """
         coordinates = read_coordinates(X)
-        self._open_training(name_features(self, X)).fit(self, y, **options)
+        self._open_training(self._name_training(X)).fit(self, y, **options)
         remember_coordinates(self, coordinates)
         return self
 
     def fit_transform(self, X: Any, y: Any = None, **options: Any) -> Any:
         """Fit to X and transform it; see `fit` and `transform`."""
-        X = name_features(self, X)
+        X = self._name_training(X)
         result = self._open_training(X).fit_transform(self, y, **options)
         remember_coordinates(self, read_coordinates(X))
         return in_container(result, X, self)
@@ -232,6 +237,10 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         rows = open_rows(X)
         if isinstance(self, OneToOneFeatureMixin) and rows.coordinates:
             check_coordinates(self, X)
+        if self._n_one_hot:
+            restore_rows = self._for_numbers()._restore_rows
+            restored = map_numbers(rows, restore_rows, self, input_names, self._check_output_width)
+            return like_rows(restored, X, self, input_names)
         if not rows.is_lazy:
             return like_rows(super().inverse_transform(rows.X), X, self, input_names)
 
@@ -266,6 +275,42 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         """Whether columns of this dtype can be fitted and transformed apart from each other."""
         return bool(self._column_attributes) and dtype.kind in "iuf"
 
+    def _count_one_hot(self, X: object) -> int:
+        """Return how many features of the training data are to pass through."""
+        return count_one_hot(X) if self._column_attributes else 0
+
+    def _for_numbers(self) -> Self:
+        """Return a copy that takes the features that do not pass through; see `select_numbers`."""
+        return narrow(self, np.arange(max(self.n_features_in_ - self._n_one_hot, 1)))
+
+    def _adopt(self, fitted: Self, n_numbers: int, n_one_hot: int, names: list[str] | None) -> None:
+        """Take the attributes of a copy that was fitted on the numbers, and pad them."""
+        vars(self).update(vars(fitted), n_features_in_=n_numbers + n_one_hot, _n_one_hot=n_one_hot)
+        vars(self).pop("feature_names_in_", None)
+        if names is not None:
+            self.feature_names_in_ = np.array(names, object)
+        for name, neutral in self._neutral_values.items():
+            values = getattr(self, name)
+            if np.ndim(values):  # It may be None, or one number for all columns.
+                padding = np.full(n_one_hot, neutral, values.dtype)
+                setattr(self, name, np.concatenate([values[:n_numbers], padding]))
+
+    def _check_names(self, names: list[str] | None) -> None:
+        """Compare the names of the features with those in `fit`, as scikit-learn does."""
+        if hasattr(self, "feature_names_in_") and names != self.feature_names_in_.tolist():
+            table = pd.DataFrame(columns=names)
+            validate_data(self, table, reset=False, skip_check_array=True, ensure_2d=False)
+
+    def _check_input_width(self, n_columns: int) -> None:
+        if n_columns != self.n_features_in_:
+            raise DataError(
+                f"X has {n_columns} features, but {type(self).__name__} is expecting "
+                f"{self.n_features_in_} features as input: give it the columns it was fitted on"
+            )
+
+    def _name_training(self, X: object) -> object:
+        return X if self._count_one_hot(X) else name_features(X)
+
     def _open_training(self, X: object) -> TransformerInput:
         """Open the training data, and record its text columns and decimal separators."""
         dataset = open_dataset_of(X)
@@ -273,6 +318,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
             dataset = self._choose_columns(dataset)
             X = dataset
         remember_raw_columns(self, dataset)
+        self._n_one_hot = self._count_one_hot(X)
         opened = open_input(self, X)
         # Forget the last fit's xarray coordinates. scikit-learn's `fit` may call `partial_fit` or
         # `transform`, which would check X against them.
@@ -405,8 +451,6 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
 
 class NumberTransformer(LazyTransformer):
     """Base class for transformers that accept only numeric columns."""
-
-    _expands_codes = True
 
     def _check_types(self, source: pd.DataFrame) -> None:
         check_numeric(source)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from copy import copy
 from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate, pairwise
@@ -19,7 +20,6 @@ from sklearn.base import clone
 from sklearn.utils.validation import validate_data
 
 from dask_dml._compat.sklearn import with_default_output
-from dask_dml._inputs.coordinates import remember_coordinates
 from dask_dml._inputs.transformer_input import TransformerInput, reject_options, summarize_block
 from dask_dml._monitoring.stages import track_call
 from dask_dml._partitions.collections.compute import add_in_tree, compute_tasks
@@ -28,11 +28,14 @@ from dask_dml._tables.encoding.summarize import PartialSummary, summarize_partit
 from dask_dml._tables.encoding.surrogate import SurrogateSample, choose_options
 from dask_dml._utils.batches import chunk_edges
 
+_LABELS = ("feature_names_in_", "_coordinates", "_raw_columns")
+
 
 class ColumnwiseStep(Protocol):
     """The part of `LazyTransformer` that this module uses."""
 
     n_features_in_: int
+    _n_one_hot: int
     _column_attributes: tuple[str, ...]
     _needs_counts: bool
     _needs_quantiles: bool
@@ -141,7 +144,8 @@ def map_chunks(method: _Method[_StepT], step: _StepT, X: da.Array, dtype: DTypeL
         if not len(columns):
             continue
         columns_in_chunk = columns - start
-        apply = partial(_apply, method, _select(step, columns), columns_in_chunk, dtype)
+        narrowed = with_default_output(narrow(step, columns))
+        apply = partial(_apply, method, narrowed, columns_in_chunk, dtype)
         output_j = len(widths)
         for i in range(X.numblocks[0]):
             tasks[name, i, output_j] = (apply, (X.name, i, j))
@@ -150,11 +154,13 @@ def map_chunks(method: _Method[_StepT], step: _StepT, X: da.Array, dtype: DTypeL
     return da.Array(graph, name, (X.chunks[0], tuple(widths)), dtype=dtype)
 
 
-def _select(step: _StepT, columns: NDArray[np.intp]) -> _StepT:
+def narrow(step: _StepT, columns: NDArray[np.intp]) -> _StepT:
     """Return a copy of ``step`` that looks as if it had been fitted to these columns alone."""
-    narrowed = with_default_output(step)
-    remember_coordinates(narrowed, None)  # Otherwise every task would carry those of all columns.
+    narrowed = copy(step)
+    for name in _LABELS:  # Otherwise every task would carry those of all columns.
+        vars(narrowed).pop(name, None)
     narrowed.n_features_in_ = len(columns)
+    narrowed._n_one_hot = 0
     for name in step._column_attributes:
         values = getattr(step, name)
         if np.ndim(values) > 0:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from copy import copy
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeGuard, cast
@@ -17,6 +18,7 @@ from sklearn.utils.validation import validate_data
 
 from dask_dml._compat.sklearn import with_default_output
 from dask_dml._engine.query import Block
+from dask_dml._inputs.containers import container_of
 from dask_dml._inputs.coordinates import check_coordinates
 from dask_dml._inputs.raw_input import read_like_training
 from dask_dml._inputs.rows import Rows, get_parties, open_rows
@@ -39,6 +41,7 @@ from dask_dml._partitions.collections.conversion import column_names, is_frame, 
 from dask_dml._partitions.collections.coordinates import is_data_array, read_coordinates
 from dask_dml._partitions.collections.dask_arrays import (
     count_joined_bytes,
+    densify,
     has_column_chunks,
     known_lengths,
     map_row_blocks,
@@ -64,6 +67,7 @@ from dask_dml._tables.encoding.surrogate import SurrogateSample
 from dask_dml._tables.readers.read_frame import are_table_files, open_for_model
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.preprocessing._column_chunks import WideInput
+from dask_dml.preprocessing._numbers import map_numbers, select_numbers
 
 _ASSUMED_PARTITION_ROWS = 10_000  # if no step has counted them
 
@@ -73,6 +77,10 @@ def open_input(step: BaseEstimator, X: object) -> TransformerInput:
     if isinstance(X, TransformerInput):
         return X
     rows = open_rows(X, reads_files=True)
+    if not (rows.has_party_rows and step._learns_from_sums):
+        rows.require_poolable(type(step).__name__)
+    if step._n_one_hot:
+        return OneHotInput(rows)
     if rows.is_pinned:
         return PartyInput.open(step, rows)
     refuse_extra_dimensions(rows.X)
@@ -87,7 +95,7 @@ def open_input(step: BaseEstimator, X: object) -> TransformerInput:
                 lengths=encoding.lengths,
                 dataset=encoding.dataset,
             )
-        features = _expand_codes(features)
+        features = densify(features)
     if isinstance(features, da.Array):
         is_wide = rows.dataset is None and rows.names is None and is_too_wide(features, step)
         return WideInput(features) if is_wide else _open_array(features, rows)
@@ -123,8 +131,8 @@ def is_too_wide(X: object, step: BaseEstimator) -> TypeGuard[da.Array]:
 def _open_array(X: da.Array, rows: Rows) -> ArrayInput:
     if X.ndim != 2:
         raise DataError(f"Expected 2D array, got {X.ndim}D array instead: reshape X")
-    if rows.dataset is not None and rows.dataset.categories:
-        X = X.map_blocks(as_dense, meta=X._meta)
+    if rows.group_sizes:
+        X = densify(X)
     if not isinstance(X._meta, np.ndarray):
         raise DataError(
             f"X is a dask array of {type(X._meta).__name__}, but dense blocks are required: "
@@ -136,14 +144,9 @@ def _open_array(X: da.Array, rows: Rows) -> ArrayInput:
     return ArrayInput(with_whole_samples(X), columns, lengths=known_lengths(X), dataset=rows.origin)
 
 
-def _expand_codes(X: da.Array) -> da.Array:
-    dense: da.Array = X.map_blocks(as_dense, meta=np.empty((0, 0), X.dtype))
-    return dense
-
-
-def name_features(step: BaseEstimator, X: object) -> object:
+def name_features(X: object) -> object:
     """Turn encoded rows into a DataFrame, so that their names reach the next step."""
-    if (step._expands_codes or step._raw_columns) and isinstance(X, NamedBlock):
+    if isinstance(X, NamedBlock):
         return pd.DataFrame(X.toarray(), columns=X.columns)
     return X
 
@@ -182,13 +185,13 @@ def open_like_training(step: BaseEstimator, given: object) -> tuple[TransformerI
     X = read_like_training(step, given)
     if get_parties(X) is not None:
         return open_input(step, X), X
-    if hasattr(step, "feature_names_in_"):
-        X = name_features(step, X)
+    if hasattr(step, "feature_names_in_") and not step._n_one_hot:
+        X = name_features(X)
     like = given if is_dask_frame(given) or is_frame(given) else X
     if are_table_files(X):
         frame = open_for_model(step, X).frame
         check_coordinates(step, frame)
-        return FrameInput(frame, "files"), like
+        return open_input(step, frame) if step._n_one_hot else FrameInput(frame, "files"), like
     if step._coordinates or is_data_array(X):
         X = _match_labels(step, X)
         like = X if is_frame(X) else like  # The next step of a pipeline expects names too.
@@ -207,7 +210,7 @@ def _match_labels(step: BaseEstimator, X: object) -> object:
     if rows.dataset is not None:
         rows.require_poolable("this transformer")
         features = widen_integers(rows.dataset.X)
-        features = _expand_codes(features) if rows.dataset.categories else features
+        features = densify(features) if rows.dataset.categories else features
         return with_origin(features, (), rows.dataset)
     if not (hasattr(step, "feature_names_in_") and read_coordinates(X)):
         return X
@@ -229,6 +232,34 @@ def map_as_given(function: Callable[[Any], Any], X: Any) -> object:
     return map_row_blocks(function, with_whole_samples(X), example.dtype, example.shape[1:])
 
 
+def count_one_hot(X: object) -> int:
+    """Return the number of features that X stores as category codes."""
+    return sum(container_of(X).group_sizes)
+
+
+@dataclass(frozen=True, eq=False)
+class OneHotInput(TransformerInput):
+    """Rows of any kind, whose one-hot features a step passes through; see `_numbers.py`."""
+
+    rows: Rows
+
+    @property
+    def dtypes(self) -> set[object]:
+        return {self.rows.dtype}
+
+    def fit(self, step: BaseEstimator, y: object, **options: object) -> None:
+        n_numbers = self.rows.container.values.shape[1] - step._n_one_hot
+        fitted = copy(step)
+        fitted._n_one_hot = 0
+        open_input(fitted, select_numbers(self.rows, n_numbers)).fit(fitted, y, **options)
+        step._adopt(fitted, n_numbers, step._n_one_hot, self.rows.names)
+
+    def transform(self, step: BaseEstimator, **options: object) -> object:
+        step._check_names(self.rows.names)
+        convert = partial(with_default_output(step._for_numbers())._transform_rows, **options)
+        return map_numbers(self.rows, convert, step, step._names_out, step._check_input_width)
+
+
 @dataclass(frozen=True, eq=False)
 class PartyInput(TransformerInput):
     """Rows that stay with their parties, of which a transformer sees only sums."""
@@ -239,8 +270,6 @@ class PartyInput(TransformerInput):
     @classmethod
     def open(cls, step: BaseEstimator, rows: Rows) -> PartyInput:
         """Raise IncompatibleError unless the step can work on these rows."""
-        if not (rows.has_party_rows and step._learns_from_sums):
-            rows.require_poolable(type(step).__name__)
         joined = cast(JoinedRows, rows.X)
         if issparse(joined.X._meta):
             raise IncompatibleError(

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from copy import copy
 from functools import partial, wraps
 from inspect import signature
 from numbers import Real
-from typing import Any, Self
+from typing import Any, ClassVar, Self
 
 import numpy as np
 import pandas as pd
@@ -16,6 +17,7 @@ from scipy.special import ndtri
 from sklearn.utils.validation import FLOAT_DTYPES, check_array, validate_data
 
 from dask_dml._inputs.coordinates import check_coordinates, remember_coordinates
+from dask_dml._inputs.rows import open_rows
 from dask_dml._inputs.transformer_input import TransformerInput
 from dask_dml._partitions.collections.conversion import compute_known_columns, unwrap_if_array
 from dask_dml._partitions.collections.coordinates import read_coordinates
@@ -24,7 +26,8 @@ from dask_dml._partitions.values.dtypes import is_numpy_number
 from dask_dml._runtime.supervision import supervised
 from dask_dml._tables.encoding.surrogate import SurrogateSample, reduce_known
 from dask_dml.preprocessing._base import NumberTransformer
-from dask_dml.preprocessing._input import as_matrix, name_features, open_in_memory
+from dask_dml.preprocessing._input import as_matrix, count_one_hot, name_features, open_in_memory
+from dask_dml.preprocessing._numbers import select_numbers
 
 
 class _Scaler(NumberTransformer):
@@ -62,8 +65,21 @@ def _wrap_partial_fit(method: Callable[..., object]) -> Callable[..., Any]:
         refuse_extra_dimensions(X)
         check_coordinates(self, X)
         is_first_call = not hasattr(self, "n_features_in_")
+        if n_one_hot := count_one_hot(X) if is_first_call else self._n_one_hot:
+            rows = open_rows(X)
+            fitted = copy(self)
+            names = rows.names
+            if not is_first_call:
+                self._check_names(names)
+                self._check_input_width(np.shape(X)[1])
+                fitted = self._for_numbers()
+                names = getattr(self, "feature_names_in_", None)
+            n_numbers = np.shape(X)[1] - n_one_hot
+            fitted.partial_fit(select_numbers(rows, n_numbers), *args, **options)
+            self._adopt(fitted, n_numbers, n_one_hot, names)
+            return self
         if is_first_call or hasattr(self, "feature_names_in_"):
-            X = name_features(self, X)
+            X = name_features(X)
         bound = signature(method).bind(self, X, *args, **options).arguments
         del bound["self"]
         arguments = {name: unwrap_if_array(value, name) for name, value in bound.items()}
@@ -93,7 +109,8 @@ class StandardScaler(_Scaler, sklearn.preprocessing.StandardScaler):
     [[-1.0], [1.0]]
     """
 
-    _column_attributes = ("mean_", "var_", "scale_", "n_samples_seen_")
+    _neutral_values: ClassVar = {"mean_": 0, "var_": 1, "scale_": 1, "n_samples_seen_": 0}
+    _column_attributes = tuple(_neutral_values)
 
     partial_fit = _wrap_partial_fit(sklearn.preprocessing.StandardScaler.partial_fit)
 
@@ -134,7 +151,14 @@ class MinMaxScaler(_Scaler, sklearn.preprocessing.MinMaxScaler):
     [[0.0], [0.25], [1.0]]
     """
 
-    _column_attributes = ("min_", "scale_", "data_min_", "data_max_", "data_range_")
+    _neutral_values: ClassVar = {
+        "min_": 0,
+        "scale_": 1,
+        "data_min_": 0,
+        "data_max_": 1,
+        "data_range_": 1,
+    }
+    _column_attributes = tuple(_neutral_values)
 
     partial_fit = _wrap_partial_fit(sklearn.preprocessing.MinMaxScaler.partial_fit)
 
@@ -164,7 +188,8 @@ class RobustScaler(_Scaler, sklearn.preprocessing.RobustScaler):
     [-1.0, -0.5, 0.0, 0.5, 50.0]
     """
 
-    _column_attributes = ("center_", "scale_")
+    _neutral_values: ClassVar = {"center_": 0, "scale_": 1}
+    _column_attributes = tuple(_neutral_values)
     _needs_quantiles = True
 
     def _fit_surrogate(self, X: SurrogateSample) -> None:

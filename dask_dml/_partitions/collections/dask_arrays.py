@@ -7,7 +7,7 @@ import uuid
 from collections.abc import Callable, Mapping, Sequence
 from functools import wraps
 from operator import getitem
-from typing import Any, TypeAlias, TypeGuard, cast
+from typing import Any, NamedTuple, TypeAlias, TypeGuard, cast
 
 import dask.array as da
 import numpy as np
@@ -25,7 +25,7 @@ from scipy.sparse import hstack, vstack
 from dask_dml._compat.dask_arrays import keep_when_persisting
 from dask_dml._faults.scope import using_cluster
 from dask_dml._numerics.matrix.categorical import CodedMatrix, codes_of
-from dask_dml._numerics.matrix.operations import BlockMatrix, stack_rows
+from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense, stack_rows
 from dask_dml._partitions.collections.chunking import BLOCK_BYTES
 from dask_dml._partitions.collections.coded_array import CodedArray
 from dask_dml._partitions.collections.compute import (
@@ -44,7 +44,7 @@ RowValues: TypeAlias = NDArray[Any] | da.Array
 # If the chunks of an on-disk array are smaller than this, one task reads several of them, because
 # each task has an overhead of about a millisecond.
 _PIECE_BYTES = 2_000_000
-_ORIGIN = ("columns", "datasets")  # the attributes of `with_origin`
+_ORIGIN = ("columns", "datasets", "group_sizes")  # the attributes of `with_origin`
 # An empty layer that marks the graph of a `PartyArray`, and so of every array derived from it.
 PARTY_MARK = "dml-federated"
 
@@ -171,6 +171,12 @@ def flatten_samples(X: Any) -> Any:
     if not isinstance(X, da.Array):
         return np.asarray(X).reshape(len(X), width)
     return map_row_blocks(flatten_samples, with_whole_samples(X), X.dtype, (width,))
+
+
+def densify(X: da.Array) -> da.Array:
+    """Lazily expand sparse blocks and category codes."""
+    dense: da.Array = X.map_blocks(as_dense, meta=np.empty((0, 0), X.dtype))
+    return dense
 
 
 def ravel_column(values: da.Array, argument: str) -> da.Array:
@@ -330,12 +336,23 @@ def _apply_to_single_block(
     return function(block, *others)
 
 
-def with_origin(array: da.Array, columns: Any, dataset: object) -> da.Array:
+class Origin(NamedTuple):
+    """The arguments of `with_origin`."""
+
+    columns: Any
+    dataset: Any
+    group_sizes: tuple[int, ...]
+
+
+def with_origin(
+    array: da.Array, columns: Any, dataset: object, group_sizes: tuple[int, ...] = ()
+) -> da.Array:
     """Return a plain dask array that remembers its ``columns`` and ``dataset``, if it has any.
 
     A pipeline hands its next step nothing but this array, and that step needs the names of the
     features and the dataset's target. The target does not survive a change in place, which may
-    reorder the rows, and which gives the array a new name.
+    reorder the rows, and which gives the array a new name. Nor do ``group_sizes``, which are the
+    ``sizes`` of the blocks if they hold category codes.
     """
     keep_when_persisting(*_ORIGIN)
     plain = da.Array(array.dask, array.name, array.chunks, meta=array._meta)
@@ -343,12 +360,18 @@ def with_origin(array: da.Array, columns: Any, dataset: object) -> da.Array:
         vars(plain)["columns"] = columns
     if dataset is not None:
         vars(plain)["datasets"] = {plain.name: dataset}
+    if group_sizes:
+        vars(plain)["group_sizes"] = {plain.name: group_sizes}
     return plain
 
 
-def get_origin(array: da.Array) -> tuple[Any, Any]:
-    """Return the arguments of `with_origin`, which are ``(), None`` for any other array."""
-    return vars(array).get("columns", ()), vars(array).get("datasets", {}).get(array.name)
+def get_origin(array: da.Array) -> Origin:
+    """Return the arguments of `with_origin`, which are empty for any other array."""
+    return Origin(
+        vars(array).get("columns", ()),
+        vars(array).get("datasets", {}).get(array.name),
+        vars(array).get("group_sizes", {}).get(array.name, ()),
+    )
 
 
 def has_origin(values: object) -> bool:

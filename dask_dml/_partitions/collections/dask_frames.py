@@ -20,7 +20,7 @@ from dask.highlevelgraph import HighLevelGraph
 from dask.typing import Graph, Key
 from numpy.typing import DTypeLike, NDArray
 
-from dask_dml._numerics.matrix.categorical import CodedMatrix
+from dask_dml._numerics.matrix.categorical import CodedMatrix, coded_row_nbytes
 from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense, empty_csr, is_csr
 from dask_dml._partitions.collections.base_dataset import BaseDataset
 from dask_dml._partitions.collections.compute import compute, compute_tasks, snapshot_function
@@ -163,7 +163,7 @@ def get_dataset(X: Any) -> BaseDataset | None:
     if isinstance(X, EncodedRows):
         dataset = X.encoding.dataset
     elif type(X) is da.Array:
-        _, dataset = get_origin(X)
+        dataset = get_origin(X).dataset
     elif is_transformed(X):
         dataset = X.expr.operand("dataset")
     return dataset
@@ -180,7 +180,7 @@ class FrameEncoding:
       if, for example, one-hot features are stored as category codes.
     - ``lengths``: the number of rows in each partition, if known.
     - ``dataset``: the dataset that these rows come from, if any.
-    - ``has_codes``: whether the blocks are `CategoricalBlock` objects, which hold category codes.
+    - ``group_sizes``: the ``sizes`` of the blocks if they are `CategoricalBlock` objects.
     - ``meta``: an empty example of a block, or None if the blocks are dense matrices.
     - ``given_as``: what the user passed. Unless that is a frame, we built ``frame`` from it.
     """
@@ -192,7 +192,7 @@ class FrameEncoding:
     row_nbytes: float
     lengths: tuple[int, ...] | None = None
     dataset: BaseDataset | None = None
-    has_codes: bool = False
+    group_sizes: tuple[int, ...] = ()
     meta: BlockMatrix | None = None
     given_as: GivenAs = "frame"
 
@@ -233,7 +233,7 @@ class EncodedRows(LazyRows):
     def of_frame(cls, encoding: FrameEncoding) -> EncodedRows:
         """Build the array by lazily converting each partition of ``encoding.frame``."""
         blocks = arrays_from_partitions({"X": partitions_of(encoding, "X")})["X"]
-        if encoding.has_codes:
+        if encoding.group_sizes:
             meta = CodedMatrix((0, blocks.shape[1]), dtype=blocks.dtype)
             blocks = blocks.map_blocks(CodedMatrix, dtype=blocks.dtype, meta=meta)
         rows = cls(blocks.dask, blocks.name, blocks.chunks, meta=blocks._meta)
@@ -379,13 +379,18 @@ def is_of_frame(X: object) -> bool:
 
 
 def map_frame(
-    function: Callable[[BlockMatrix], object], X: DaskCollection, dtype: DTypeLike, columns: Any
+    function: Callable[[BlockMatrix], object],
+    X: DaskCollection,
+    dtype: DTypeLike,
+    columns: Any,
+    group_sizes: tuple[int, ...] = (),
 ) -> da.Array:
     """Apply a function lazily to the numeric block of each partition of X.
 
     X must be a dask frame or be computed from one; see `has_partitions`. Unlike the result of
     `map_row_blocks`, this result can be converted back to an aligned frame. ``columns`` names the
-    columns of the result; if it is None, the result has shape (n,).
+    columns of the result; if it is None, the result has shape (n,). It has ``group_sizes`` if the
+    function returns category codes.
     """
     parts = partitions_of(X.encoding if isinstance(X, EncodedRows) else X, "X")
     names = [0] if columns is None else columns
@@ -394,9 +399,10 @@ def map_frame(
         converter=compose_converters(parts.converter, snapshot_function(function)),
         columns=names,
         dtype=np.dtype(dtype),
-        row_nbytes=np.dtype(dtype).itemsize * len(names),
+        row_nbytes=coded_row_nbytes(dtype, len(names) - sum(group_sizes), len(group_sizes)),
         lengths=parts.lengths,
         dataset=get_dataset(X),
+        group_sizes=group_sizes,
         meta=np.empty(0, dtype) if columns is None else None,
     )
     return EncodedRows.of_frame(encoding).as_result_of(get_given_as(X))

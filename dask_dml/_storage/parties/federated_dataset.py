@@ -14,6 +14,7 @@ import dask.array as da
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from dask_dml._numerics.matrix.categorical import coded_row_nbytes
 from dask_dml._partitions.blocks.parties.access import MIN_GROUP_ROWS, amounts_error, are_amounts
 from dask_dml._partitions.blocks.parties.results import PartyArray, Placement
 from dask_dml._partitions.collections.base_dataset import BaseDataset, Parties
@@ -424,6 +425,12 @@ class JoinedRows(JoinedDataset):
     _chunk_owners: tuple[str, ...]
     layout: Layout = "horizontal"
     _warning: _Once = field(default_factory=_Once)  # All selections of a dataset share it.
+    # The codes in a transformer's output stand for features, and not for raw columns.
+    _transformed_sizes: tuple[int, ...] = ()
+
+    @property
+    def _group_sizes(self) -> tuple[int, ...]:
+        return self._transformed_sizes or super()._group_sizes
 
     @property
     def chunk_owners(self) -> tuple[str, ...]:
@@ -480,24 +487,31 @@ class JoinedRows(JoinedDataset):
             self._warning.is_given = True
 
     def with_features(
-        self, X: da.Array, placement: Placement, names: Sequence[str] | None = None
+        self,
+        X: da.Array,
+        placement: Placement,
+        names: Sequence[str] | None = None,
+        group_sizes: tuple[int, ...] = (),
     ) -> TransformedRows:
         """Wrap ``X`` in an array that records which party owns each of its rows.
 
-        ``X`` holds dense features that were computed from this dataset, such as by a transformer.
+        ``X`` holds features that were computed from this dataset, such as by a transformer. They
+        are dense, or have category codes with these ``group_sizes``.
         """
         transformed = TransformedRows.wrap(X, placement)
         row_chunks = self.grid.row_chunks
         n_columns = X.shape[1]
         names = default_names(n_columns) if names is None else names
+        row_nbytes = coded_row_nbytes(X.dtype, n_columns - sum(group_sizes), len(group_sizes))
         transformed.joined = replace(
             self,
             X=X,
             grid=BlockGrid(row_chunks, (n_columns,)),
-            block_nbytes=tuple(n * n_columns * X.dtype.itemsize for n in row_chunks),
+            block_nbytes=tuple(n * row_nbytes for n in row_chunks),
             feature_names=names,
             _raw_columns=RawColumns(names),
             sample_shape=(n_columns,),
+            _transformed_sizes=group_sizes,
         )
         return transformed
 

@@ -58,15 +58,12 @@ class BranchOutput:
         if not has_partitions(result):
             return None
         encoding = result.encoding
-        converter = encoding.converter
         # An empty block shows the type of the output: dense, category codes or sparse.
         meta = partitions_of(encoding, "X").meta
-        if encoding.has_codes:
-            local_converter = converter
-            if isinstance(converter, Delayed):
-                local_converter = converter.compute(scheduler="sync")
-            meta = local_converter(encoding.frame._meta)
-        return cls(encoding.frame, converter, meta)
+        if sizes := encoding.group_sizes:
+            codes = np.empty((0, len(sizes)), np.int32)
+            meta = CategoricalBlock(meta[:, sum(sizes) :], codes, sizes)
+        return cls(encoding.frame, encoding.converter, meta)
 
     def weighted(self, weight: float | None) -> BranchOutput:
         """Return the features multiplied by ``weight``, or unchanged if it is None."""

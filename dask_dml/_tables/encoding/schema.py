@@ -572,7 +572,7 @@ def encode_partitions(
         dtype=encoder.dtype,
         row_nbytes=coded_row_nbytes(encoder.dtype, encoder.n_numbers, len(encoder.sizes)),
         lengths=lengths,
-        has_codes=bool(encoder.sizes),
+        group_sizes=encoder.sizes,
     )
     return EncodedRows.of_frame(encoding)
 
