@@ -285,8 +285,10 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
 
     def _adopt(self, fitted: Self, n_numbers: int, n_one_hot: int, names: list[str] | None) -> None:
         """Take the attributes of a copy that was fitted on the numbers, and pad them."""
-        vars(self).update(vars(fitted), n_features_in_=n_numbers + n_one_hot, _n_one_hot=n_one_hot)
-        vars(self).pop("feature_names_in_", None)
+        self.__dict__.update(
+            vars(fitted), n_features_in_=n_numbers + n_one_hot, _n_one_hot=n_one_hot
+        )
+        self.__dict__.pop("feature_names_in_", None)
         if names is not None:
             self.feature_names_in_ = np.array(names, object)
         for name, neutral in self._neutral_values.items():

@@ -248,7 +248,8 @@ class OneHotInput(TransformerInput):
         return {self.rows.dtype}
 
     def fit(self, step: BaseEstimator, y: object, **options: object) -> None:
-        n_numbers = self.rows.container.values.shape[1] - step._n_one_hot
+        X: Any = self.rows.X
+        n_numbers = X.shape[1] - step._n_one_hot
         fitted = copy(step)
         fitted._n_one_hot = 0
         open_input(fitted, select_numbers(self.rows, n_numbers)).fit(fitted, y, **options)

@@ -14,12 +14,12 @@ from typing import Any
 import numpy as np
 import pandas as pd
 from numpy.typing import DTypeLike, NDArray
-from scipy.sparse import hstack, issparse
+from scipy.sparse import csr_array, hstack, issparse
 
 from dask_dml._inputs.containers import RowFunction
 from dask_dml._inputs.rows import Rows
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
-from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense
+from dask_dml._numerics.matrix.operations import BlockMatrix, as_csr, as_dense
 from dask_dml._partitions.collections.dask_arrays import RowArray
 from dask_dml._runtime.runtime import default_runtime
 
@@ -86,6 +86,5 @@ def _convert_numbers(
         return CategoricalBlock(numbers, X.codes, X.sizes)
     one_hot = X[:, n_numbers:]
     if issparse(X):
-        stacked: BlockMatrix = hstack([numbers, one_hot], format="csr")
-        return stacked
+        return csr_array(hstack([as_csr(numbers), as_csr(one_hot)]))
     return np.hstack([numbers, as_dense(one_hot)], dtype=dtype)

@@ -18,7 +18,7 @@ from dask_dml import preprocessing
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.linear_model import LogisticRegression
-from dask_dml.preprocessing import OneHotEncoder, OrdinalEncoder, StandardScaler
+from dask_dml.preprocessing import OneHotEncoder, OrdinalEncoder, SplineTransformer, StandardScaler
 
 VISITS = make_visits()
 LEVELS = VISITS[["country", "items", "shop"]]
@@ -119,19 +119,19 @@ def test_ids_are_refused_with_the_remedy():
     assert grouped.compute().sum() == 120_000
 
 
-def test_one_hot_features_that_no_worker_can_expand_are_not_scaled():
+def test_one_hot_features_that_no_worker_can_expand_are_refused():
     customers = pd.DataFrame({"customer": np.arange(1_000_000) % 40_000})
     with pytest.raises(IncompatibleError, match=r"40,000 sparse features.* 320 GB"):
-        make_pipeline(OneHotEncoder(), StandardScaler()).fit(dd.from_pandas(customers, 1))
+        make_pipeline(OneHotEncoder(), SplineTransformer()).fit(dd.from_pandas(customers, 1))
 
 
 @pytest.mark.parametrize("sparse_output", [True, False])
-def test_one_hot_features_are_scaled(sparse_output):
+def test_one_hot_features_are_scaled_only_if_they_are_dense(sparse_output):
     frame, reads = count_reads(LEVELS[["country"]])
     dense = make_pipeline(OneHotEncoder(sparse_output=sparse_output), StandardScaler()).fit(frame)
     assert len(reads) == 4 + 4
     shares = VISITS["country"].value_counts(dropna=False, normalize=True)
-    np.testing.assert_allclose(dense[1].mean_, shares[["DE", "NL", None]])
+    np.testing.assert_allclose(dense[1].mean_, 0 if sparse_output else shares[["DE", "NL", None]])
 
 
 def test_empty_partitions_have_no_rows():

@@ -61,8 +61,8 @@ class BranchOutput:
         # An empty block shows the type of the output: dense, category codes or sparse.
         meta = partitions_of(encoding, "X").meta
         if sizes := encoding.group_sizes:
-            codes = np.empty((0, len(sizes)), np.int32)
-            meta = CategoricalBlock(meta[:, sum(sizes) :], codes, sizes)
+            numbers = np.empty((0, meta.shape[1] - sum(sizes)), meta.dtype)
+            meta = CategoricalBlock(numbers, np.empty((0, len(sizes)), np.int32), sizes)
         return cls(encoding.frame, encoding.converter, meta)
 
     def weighted(self, weight: float | None) -> BranchOutput:
