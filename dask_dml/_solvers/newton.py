@@ -111,16 +111,18 @@ class Newton(Optimizer[LineState]):
         return is_small and newton.decrement2 > previous_decrement2
 
     def _limit_step(self, state: LineState, evaluation: Evaluation) -> LineState:
-        """Clip each coordinate's step so that it changes no raw prediction by more than `reach`.
+        """Clip each feature's step so that it changes no raw prediction by more than `reach`.
 
         The direction is left unchanged if clipping would lose at least half of the predicted
         decrease, as happens with nearly collinear features.
         """
-        extent = self.goal.tile_extent(len(state.direction))
-        change = np.abs(state.direction) * extent
+        # All classes are clipped alike. Their coefficients must go on summing to zero, since the
+        # Hessian overstates the curvature of their sum, and later steps would hardly correct it.
+        by_output = state.direction.reshape(-1, len(self.goal.row_extent))
+        change = np.abs(by_output).max(axis=0) * self.goal.row_extent
         if change.max() <= self.reach or evaluation.hessian is None:
             return state
-        clipped = state.direction * (self.reach / np.maximum(change, self.reach))
+        clipped = (by_output * (self.reach / np.maximum(change, self.reach))).ravel()
         slope = float(evaluation.gradient @ clipped)
         decrease = -slope - 0.5 * float(clipped @ evaluation.hessian @ clipped)
         if decrease > 0.5 * state.predicted_decrease:

@@ -199,6 +199,14 @@ def test_rare_categories_with_a_weak_penalty_take_few_passes(n_classes, C):
     assert model.n_passes_ <= 25.0
 
 
+def test_a_clipped_step_on_sparse_counts_does_not_shift_all_classes():
+    rng = np.random.default_rng(0)
+    y = rng.integers(3, size=1500)
+    counts = rng.poisson(0.2 + 2 * np.eye(5)[y])
+    model = LogisticRegression().fit(scipy.sparse.csr_array(counts), y)
+    np.testing.assert_allclose(model.coef_, LogisticRegression().fit(counts, y).coef_, atol=1e-6)
+
+
 NO_PENALTY = {
     "poisson": (PoissonRegressor(alpha=0.0), lambda z, r: r.poisson(np.exp(z))),
     "gamma": (GammaRegressor(alpha=0.0), lambda z, r: r.gamma(2.0, np.exp(z))),
