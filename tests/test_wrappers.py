@@ -12,7 +12,7 @@ from sklearn.base import BaseEstimator
 from sklearn.cluster import MiniBatchKMeans
 from sklearn.compose import make_column_transformer
 from sklearn.decomposition import PCA
-from sklearn.ensemble import RandomForestClassifier
+from sklearn.ensemble import IsolationForest, RandomForestClassifier
 from sklearn.feature_extraction.text import TfidfVectorizer
 from sklearn.linear_model import (
     LinearRegression,
@@ -69,6 +69,14 @@ def test_predictions_are_lazy_and_have_the_chunks_of_the_rows(rows):
 
 
 @pytest.mark.slow
+def test_outliers_are_scored_lazily(rows):
+    X, _ = rows
+    forest = IsolationForest(n_estimators=5, random_state=0).fit(X)
+    scores = ParallelPostFit(forest).score_samples(da.from_array(X, chunks=(300, 2)))
+    assert scores.chunks == ((300, 300, 300, 100),)
+    np.testing.assert_array_equal(scores, forest.score_samples(X))
+
+
 def test_an_estimator_that_is_fitted_already_takes_all_kinds_of_rows(rows, frame, tmp_path):
     X, y = rows
     table = dd.from_pandas(frame, npartitions=4)

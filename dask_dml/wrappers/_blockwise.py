@@ -132,6 +132,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
     predict_proba = _by_blocks("predict_proba", "the class probabilities")
     predict_log_proba = _by_blocks("predict_log_proba", "the class log-probabilities")
     decision_function = _by_blocks("decision_function", "the decision scores")
+    score_samples = _by_blocks("score_samples", "the score of each sample")
     transform = _by_blocks("transform", "the transformed data")
 
     @supervised

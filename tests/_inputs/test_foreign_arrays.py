@@ -20,7 +20,7 @@ import dask_dml as dml
 from dask_dml._numerics.matrix.operations import as_dense
 from dask_dml._storage.models.persistence import SavedWhole, Storable
 from dask_dml.errors import DataError
-from dask_dml.linear_model import Ridge
+from dask_dml.linear_model import LogisticRegression, Ridge
 from dask_dml.metrics import pairwise
 from dask_dml.model_selection import GridSearchCV, cross_validate, train_test_split
 from dask_dml.preprocessing import StandardScaler
@@ -317,3 +317,9 @@ def test_rows_with_other_coordinates_are_not_paired(tmp_path, name, fault):
     }
     with pytest.raises(DataError, match="rows of two DataArrays have different coordinates"):
         PAIRING_CALLS[name](X, wrong[fault], tmp_path)
+
+
+def test_labels_in_a_categorical_data_array_keep_their_names():
+    labels = xr.DataArray(pd.Categorical(["no", "yes"] * 10), dims="row")
+    model = LogisticRegression().fit(np.arange(20.0)[:, None] % 2, labels)
+    assert model.classes_.tolist() == ["no", "yes"]

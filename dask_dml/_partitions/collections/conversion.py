@@ -79,6 +79,12 @@ def unwrap_array(values: Any, argument: str) -> Any:
     module = get_library(values)
     if module == "xarray":
         return _unwrap_xarray(values, argument)
+    if module == "anndata" and not hasattr(values, "astype"):  # Its views of arrays are arrays.
+        raise DataError(
+            f"{argument} is anndata's {type(values).__name__}: pass the matrix and a column, as in "
+            "fit(cells.X, cells.obs['cell_type']). To leave the matrix on disk, open it with "
+            "cells = anndata.experimental.read_lazy(path)"
+        )
     if module == "polars" and hasattr(values, "collect"):
         raise DataError(f"{argument} is a polars LazyFrame: give {argument}.collect()")
     if isinstance(values, list | tuple) and np.ma.MaskedArray in map(type, values):
@@ -116,6 +122,11 @@ def _unwrap_xarray(values: Any, argument: str) -> Any:
             f"{argument}.to_dask_dataframe()[[...]]"
         )
     refuse_undecoded(values, argument)
+    if not isinstance(values.dtype, np.dtype):
+        import pandas as pd
+
+        # Dask arrays cannot hold pandas' dtypes, such as those of AnnData's labels.
+        return pd.Series(values.copy(deep=False).data)
     if is_unread(values):
         chunks = tuple(values.encoding.get("preferred_chunks", {}).values())
         # We read from a shallow copy, because xarray caches an array once it is read in full.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import uuid
 from collections.abc import Callable, Mapping, Sequence
-from functools import wraps
+from functools import partial, wraps
 from operator import getitem
 from typing import Any, NamedTuple, TypeAlias, TypeGuard, cast
 
@@ -65,11 +65,11 @@ def as_chunked_array(values: Any, chunks: tuple[int, ...] | None = None) -> da.A
     pieces_per_task = max(_PIECE_BYTES // max(piece_nbytes, 1), 1)
     height = min(stored_height * pieces_per_task, shape[0])
     sliced = da.from_array(Sliced(values, values.dtype), chunks=(height, *widths), name=False)
+    dtype = object if values.dtype.kind == "T" else values.dtype  # Dask cannot send StringDType.
     # If there is only one chunk, Dask returns the `Sliced` wrapper itself instead of a slice of it.
     # We therefore convert every chunk to a NumPy array explicitly.
-    array: da.Array = sliced.map_blocks(
-        np.asanyarray, dtype=values.dtype, meta=np.empty(0, values.dtype)
-    )
+    convert = partial(np.asanyarray, dtype=dtype)
+    array: da.Array = sliced.map_blocks(convert, meta=np.empty(0, dtype))
     return array
 
 

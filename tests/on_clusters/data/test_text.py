@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import dask.array as da
 import dask.bag as db
 import numpy as np
 import pytest
+import zarr
 from support.bits import same_bits
 from support.requirements import skip_unless_in_ci
 
+from dask_dml import Runtime
 from dask_dml.chaos import compare
 from dask_dml.errors import ModelError
 from dask_dml.feature_extraction._embedding import _load_once
@@ -43,3 +46,11 @@ def test_each_worker_loads_a_model_once(client):
     assert same_bits(found, np.vstack([embedder.transform([text]) for text in texts]))
     loaded = client.run(lambda: _load_once.cache_info().misses)
     assert max(loaded.values()) == 1
+
+
+@pytest.mark.slow
+def test_labels_in_a_zarr_array_of_strings_reach_the_workers(client, tmp_path):
+    labels = zarr.create_array(tmp_path / "labels.zarr", shape=(40,), chunks=(10,), dtype=str)
+    labels[:] = ["no", "yes"] * 20
+    X = da.arange(40.0, chunks=10)[:, None] % 2
+    assert LogisticRegression(runtime=Runtime(client)).fit(X, labels).score(X, labels) == 1.0
