@@ -93,7 +93,7 @@ chunks_option = click.option(
 @click.option(
     "--missing",
     type=click.Choice(["error", "drop", "keep"]),
-    default="error",
+    default="keep",
     help="On missing values: raise an error, drop their rows, or keep them.",
 )
 @click.option(
@@ -198,7 +198,7 @@ def _print_dataset(dataset: Dataset) -> None:
         "url": dataset.url,
         "n_rows": dataset.n_rows,
         "n_columns": dataset.n_columns,
-        "dtype": str(dataset.X.dtype),
+        "dtype": str(dataset._matrix.dtype),
         "storage": dataset.storage,
         "values": n_values,
         "density": None if n_values is None else n_values / (dataset.n_rows * dataset.n_columns),
@@ -211,6 +211,8 @@ def _print_dataset(dataset: Dataset) -> None:
         "has_ids": dataset.ids is not None,
         "feature_names": None if is_unnamed else dataset.feature_names,
     }
+    if dataset.unencoded_columns:
+        fields["unencoded_columns"] = dataset.unencoded_columns
     if wants_json():
         sizes = asdict(overview)
         total_bytes = sizes.pop("total_bytes")

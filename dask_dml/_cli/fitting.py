@@ -181,11 +181,13 @@ def fit_and_save(
         if is_classifier(predictor):
             _check_classes(X, y)
 
-    is_dataset = y is None  # A dataset includes its target, and needs no vectorizer.
+    # A dataset includes its target. It needs a vectorizer only for dates and text, or on request.
+    is_vectorized = y is not None or bool(given or X.unencoded_columns)
     pipeline = predictor
-    if not is_dataset:
-        require_columns(X, "--categorical", categorical)
-        require_columns(X, "--encode", list(encodings))
+    if is_vectorized:
+        table = X.to_frame() if y is None else X
+        require_columns(table, "--categorical", categorical)
+        require_columns(table, "--encode", list(encodings))
         vectorizer_options["encodings"] = dict.fromkeys(categorical, "category") | encodings or None
         pipeline = _prepend_vectorizer(predictor, vectorizer_options)
     fit_params = {}
@@ -206,7 +208,7 @@ def fit_and_save(
     elapsed_s = stopwatch.seconds
     save(pipeline, model, overwrite=overwrite)
     summary = summarize_fit(pipeline) | {"estimator": estimator, "seconds": round(elapsed_s, 3)}
-    if not is_dataset:
+    if is_vectorized:
         print_status("\n".join(describe_encodings(pipeline[0])))
         if wants_json():
             summary["encodings"] = pipeline[0].describe()["became"].to_dict()
@@ -250,10 +252,10 @@ def _check_vectorizer_options(
     names: Sequence[str], estimator_class: type[BaseEstimator], stores: tuple[str, ...]
 ) -> None:
     """Raise a usage error if an option of the vectorizer would have no effect."""
-    if names and not are_table_files(stores):
+    if "sample_weight" in names and not are_table_files(stores):
         raise click.UsageError(
-            f"{_get_flag(names[0])} is for CSV and Parquet files, but a dataset already "
-            "has its features: leave it out"
+            "--sample-weight is for CSV and Parquet files: give a dataset its weights when you "
+            "ingest it"
         )
     for name in ("splines", "interactions"):
         if name in names and issubclass(estimator_class, TreeEstimator):

@@ -46,7 +46,7 @@ def cache_data(X: object, *aligned: object) -> Iterator[list[Any]]:
         if dataset is None:
             yield _cache_collections([X, *aligned], cleanup)
         else:
-            fields = ("X", "y", "sample_weight")
+            fields = ("_matrix", "y", "sample_weight")
             names = [name for name in fields if getattr(dataset, name) is not None]
             arrays = [getattr(dataset, name) for name in names]
             cached = _cache_collections([*arrays, *aligned], cleanup)

@@ -118,10 +118,7 @@ def open_container(X: object, argument: str = "X", *, reads_files: bool = False)
 
         if are_table_files(X):
             X = read_frame(X)
-    # We recognize zarr types by their module name, to avoid importing zarr for plain arrays. A zarr
-    # object with a shape is an array of features rather than a store.
-    is_store = type(X).__module__.startswith("zarr.") and not hasattr(X, "shape")
-    if isinstance(X, str | os.PathLike) or is_store:
+    if is_store(X):
         from dask_dml._storage.zarr.dataset import open_single_dataset
 
         X = open_single_dataset(X)
@@ -133,6 +130,14 @@ def open_container(X: object, argument: str = "X", *, reads_files: bool = False)
         raise access_error(container.dataset.owner)
     require_features(container.dataset)
     return container
+
+
+def is_store(X: object) -> bool:
+    """Whether X is a path or a Zarr store."""
+    # We recognize zarr types by their module name, to avoid importing zarr for plain arrays. A zarr
+    # object with a shape is an array of features rather than a store.
+    is_of_zarr = type(X).__module__.startswith("zarr.") and not hasattr(X, "shape")
+    return is_of_zarr or isinstance(X, str | os.PathLike)
 
 
 def open_if_lazy(values: object) -> Container:
@@ -375,6 +380,7 @@ class LocalTable(InMemory[pd.DataFrame]):
         encoder: TableEncoder,
         check: BatchCheck | None,
         lengths: tuple[int, ...] | None = None,
+        dataset: BaseDataset | None = None,
     ) -> object:
         """Turn the raw columns into features."""
         return encode_rows(encoder, self.values, check)
@@ -569,9 +575,10 @@ class LazyTable(Lazy["dd.DataFrame"]):
         encoder: TableEncoder,
         check: BatchCheck | None,
         lengths: tuple[int, ...] | None = None,
+        dataset: BaseDataset | None = None,
     ) -> object:
         """Lazily turn the raw columns into features."""
-        return encode_partitions(encoder, self.values, check, lengths)
+        return encode_partitions(encoder, self.values, check, lengths, dataset)
 
 
 class LazyCodes(Lazy[EncodedRows]):

@@ -40,7 +40,8 @@ def _open_features(X: object) -> list[object]:
     dataset = rows.dataset
     if dataset is None:
         return [rows.X]
-    return [dataset.X, dataset.y, dataset.sample_weight, dataset.feature_names]
+    features = dataset.to_frame() if dataset.unencoded_columns else dataset.X
+    return [features, dataset.y, dataset.sample_weight, dataset.feature_names]
 
 
 def _flatten(value: object) -> Iterator[object]:

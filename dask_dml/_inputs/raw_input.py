@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Any
 
 import numpy as np
 from sklearn.base import BaseEstimator
@@ -69,8 +70,13 @@ def match_dataset(model: BaseEstimator, X: object) -> object:
     if dataset is None:
         return X
     step = list_first_steps(model)[0]
-    own = dataset._raw_columns
+    if getattr(step, "_takes_raw_tables", False):
+        return read_stored_table(dataset)
     fitted = get_raw_columns(model) or get_raw_columns(step)
+    if dataset._table.arrays and fitted and set(fitted.names) <= set(dataset._raw_columns.names):
+        X = dataset = dataset.select(fitted.names)  # As in raw rows, other columns do not matter.
+    dataset._require_encoded()
+    own = dataset._raw_columns
     if fitted is None:  # A model of version 0.1 has no features for blanks.
         fitted = replace(own.without_blanks(own.encoded), has_nan_blanks=bool(own.one_hot))
         if fitted == own or list(getattr(step, "feature_names_in_", ())) != fitted.feature_names:
@@ -81,6 +87,14 @@ def match_dataset(model: BaseEstimator, X: object) -> object:
         return X
     _compare_columns(own, fitted, dataset.url)
     return dataset._with_columns(fitted)
+
+
+def read_stored_table(dataset: BaseDataset) -> Any:
+    """Return a dataset's raw columns as a Dask frame that knows its lengths and its dataset."""
+    from dask_dml._compat.dask import mark_features
+
+    frame = dataset._read_table({}, keeps_codes=True)
+    return mark_features(frame, dataset.grid.row_chunks, dataset)
 
 
 def _compare_columns(own: RawColumns, fitted: RawColumns, url: str) -> None:

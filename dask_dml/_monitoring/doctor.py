@@ -285,7 +285,9 @@ def _check_reading(client: Client | None, dataset: Dataset) -> CheckResult:
     except StoreError as error:
         return str(error), "give the workers a role or storage_options with which they can read it"
     speed = block_bytes / block_s
-    is_slow = speed < _MIN_READ_BYTES_PER_S and block_s * dataset.X.npartitions > _BRIEF_READ_S
+    is_slow = (
+        speed < _MIN_READ_BYTES_PER_S and block_s * dataset._matrix.npartitions > _BRIEF_READ_S
+    )
     remedy = "keep the dataset near the workers, or give them enough memory to cache it"
     observation = f"{format_bytes(int(speed))}/s per thread"
     return observation, remedy if is_slow else ""
@@ -297,6 +299,6 @@ def _time_first_block(dataset: Dataset) -> tuple[int, float]:
     # The block is read twice, because the first read includes the time to import the codecs.
     for _ in range(2):
         stopwatch = Stopwatch()
-        block = dataset.X.blocks[0].compute(scheduler="synchronous")
+        block = dataset._matrix.blocks[0].compute(scheduler="synchronous")
         durations_s.append(stopwatch.seconds)
     return matrix_nbytes(block), min(durations_s)

@@ -21,6 +21,7 @@ from dask_dml._partitions.collections.compute import compute
 from dask_dml._partitions.collections.indexing import DatasetView
 from dask_dml._partitions.collections.integer_features import widen_integers
 from dask_dml._partitions.collections.raw_columns import Category, RawColumns, rearrange
+from dask_dml._partitions.collections.raw_table import RawTable
 from dask_dml._storage.zarr.dataset import Dataset, list_classes
 from dask_dml._study.exit import Exit, expect
 from dask_dml._utils.context import set_within
@@ -97,7 +98,7 @@ def exchange_stores(exit: Exit, store: Dataset) -> tuple[dict[str, SiteStore], l
     weight = store.sample_weight
     stores[exit.party] = replace(
         stores[exit.party],
-        X=widen_integers(rearrange(store.X, stored_columns, columns)),
+        _matrix=widen_integers(rearrange(store.X, stored_columns, columns)),
         y=store.y.astype(target_dtype),
         sample_weight=None if weight is None else weight.astype(np.float64),
     )
@@ -202,7 +203,8 @@ def _make_stand_in(party: str, description: dict[str, Any], own: RawColumns) -> 
         return repeated
 
     return SiteStore(
-        X=repeat(features),
+        _matrix=repeat(features),
+        _table=RawTable(),
         y=repeat(label),
         sample_weight=repeat(np.ones(1)) if description["is_weighted"] else None,
         ids=None,

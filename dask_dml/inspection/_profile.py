@@ -273,6 +273,10 @@ def profile(data: Any) -> Profile:
     """
     rows = open_rows(data, argument="data", reads_files=True)
     dataset = rows.dataset
+    if dataset is not None and dataset.unencoded_columns:
+        result = profile(dataset.to_frame())
+        result.source = dataset.url
+        return result
     if dataset is None and np.ndim(cast(ArrayLike, rows.X)) == 0:
         dataset = open_single_dataset(data)  # raises an error that lists the supported inputs
     if dataset is None:

@@ -24,8 +24,17 @@ from sklearn.utils.validation import (
 
 from dask_dml._faults.client import cluster_client
 from dask_dml._fit_wrapper import FitsNearWorkers
-from dask_dml._inputs.containers import LazyTable, LocalTable, Table, table_of
+from dask_dml._inputs.containers import (
+    LazyTable,
+    LocalTable,
+    Table,
+    container_of,
+    is_store,
+    open_container,
+    table_of,
+)
 from dask_dml._inputs.coordinates import check_coordinates, remember_coordinates
+from dask_dml._inputs.raw_input import read_stored_table
 from dask_dml._inputs.rows import Rows, open_rows
 from dask_dml._inputs.set_output import RowTransformer
 from dask_dml._inputs.transformer_input import LazyInput, SummarizedInput
@@ -42,7 +51,7 @@ from dask_dml._partitions.collections.dask_arrays import (
     refuse_extra_dimensions,
     with_whole_samples,
 )
-from dask_dml._partitions.collections.dask_frames import get_meta
+from dask_dml._partitions.collections.dask_frames import get_dataset, get_lengths, get_meta
 from dask_dml._partitions.values.dtypes import CATEGORY, are_named_rows, kind_of
 from dask_dml._partitions.values.names import default_names
 from dask_dml._partitions.values.notation import get_decimals, get_notations
@@ -274,14 +283,16 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
 
     # Target means that ignore the model's weights are nearly always a mistake.
     __metadata_request__fit: ClassVar[dict[str, bool]] = {"sample_weight": True}
+    _takes_raw_tables: ClassVar[bool] = True  # see `match_dataset`
 
     def fit(self, X: Any, y: Any = None, sample_weight: Any = None) -> Self:
         """Choose and fit an encoder for each column of a table.
 
         Parameters
         ----------
-        X : pandas, polars or Dask DataFrame, array-like of shape (n_samples, n_columns), or files
-            Files are given as a path, a glob, a folder or a list of CSV or Parquet files.
+        X : pandas, polars or Dask DataFrame, array-like, files, or dataset
+            Files are given as a path, a glob, a folder or a list of CSV or Parquet files. A dataset
+            counts as the table that was ingested, and brings its target and weights along.
         y : array-like of shape (n_samples,), optional
             The target, for target means and interactions. One with several columns is not used.
         sample_weight : array-like of shape (n_samples,), optional
@@ -311,17 +322,18 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             encoder = self._encoder
             if target_means:
                 encoder = cross_fit(encoder, target_means, table.values.columns, summary)
+            dataset = table.origin
             if any(means.folds == AtRandom() for means in target_means):
                 table = table.with_random_groups(y, summary.partitions)
             # No check is needed, since `_learn` has already warned about unparsable values.
-            return table.encode(encoder, check=None, lengths=summary.partitions)
+            return table.encode(encoder, check=None, lengths=summary.partitions, dataset=dataset)
 
     def transform(self, X: Any) -> Any:
         """Return the features of a table.
 
         Parameters
         ----------
-        X : pandas, polars or Dask DataFrame, array-like, files, or dicts
+        X : pandas, polars or Dask DataFrame, array-like, files, dataset, or dicts
             Named columns may be in any order, and extra ones are ignored. A dict is one sample, and
             a list of dicts is several.
 
@@ -341,7 +353,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         """
         check_is_fitted(self)
         check_choice(self, "on_mismatch", "warn", "raise")
-        X = open_for_model(self, X).frame if are_table_files(X) else X
+        X = open_for_model(self, X).frame if are_table_files(X) else _open_stored(X)
         check_coordinates(self, X)
         table = _as_rows(X, self._encoder)
         if not _has_names(X) and table.shape[1] != self.n_features_in_:
@@ -355,7 +367,8 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         if notations := get_notations(X):
             # X was read from files. Correct any columns that were parsed differently in training.
             table, check = reconcile(table, notations, self._encoder, check)
-        return table_of(table).encode(self._encoder, check, known_lengths(X))
+        lengths = known_lengths(X) or get_lengths(X)
+        return table_of(table).encode(self._encoder, check, lengths, get_dataset(X))
 
     def _check_whole_frame(self, frame: Any) -> Any:
         """Compare a Dask DataFrame's columns with the training data, over all partitions at once.
@@ -465,7 +478,11 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             if isinstance(X, SummarizedInput):  # A ColumnTransformer has already made the pass.
                 summary = X.summary
                 X = X.frame
+            X = _open_stored(X)
             table = _open_table(X)
+            if (dataset := table.origin) is not None:
+                y = dataset.y if y is None else y
+                sample_weight = dataset.sample_weight if sample_weight is None else sample_weight
             names = table.names
             n_columns = len(table.values.columns)
             is_remote = table.is_lazy and cluster_client() is not None
@@ -848,14 +865,15 @@ def _as_rows(X: Any, fitted: TableEncoder) -> Any:
     return _open_table(X).values
 
 
+def _open_stored(X: object) -> Any:
+    """Return the table of a dataset or of the path of one, and any other X as it is."""
+    dataset = open_container(X).dataset if is_store(X) else container_of(X).dataset
+    return X if dataset is None else read_stored_table(dataset)
+
+
 def _open_table(X: Any) -> Table:
     """Open X as a pandas or Dask DataFrame."""
     rows = open_rows(X)
-    if rows.dataset is not None:
-        raise DataError(
-            f"TableVectorizer takes a table or its files, but got {X!r}: a dataset is already "
-            "numeric, so pass it to the model directly"
-        )
     refuse_extra_dimensions(rows.X)
     X = rows.X
     if table := rows.container.table:

@@ -85,10 +85,10 @@ class TestIngest:
         assert "n rows" in result.stdout
 
     def test_remedies_are_options(self, tmp_path):
-        (tmp_path / "a.csv").write_text("size;late\n3,5;0\n4,5;1\n")
+        (tmp_path / "a.csv").write_text("size;late\n3,5;0\n;1\n")
         arguments = "ingest", tmp_path / "a.csv", tmp_path / "d", "--target", "late"
-        failed = call(*arguments, "--decimal", ".", status=1)
-        assert "with --decimal ','; encode text with --categorical size; or" in failed.stderr
+        failed = call(*arguments, "--missing", "error", status=1)
+        assert "with --missing drop, keep NaN with --missing keep" in failed.stderr
 
     @pytest.mark.slow
     def test_an_existing_store_stays_without_overwrite(self, csv):

@@ -16,6 +16,7 @@ from dask_dml._numerics.matrix.csr_rows import CsrRows
 from dask_dml._numerics.matrix.moments import column_moments
 from dask_dml._numerics.matrix.products import GRAM_COLUMNS, product
 from dask_dml._utils.batches import batch_slices
+from dask_dml._utils.lazy_import import get_imported_class
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
 
@@ -76,6 +77,10 @@ def stack_rows(blocks: Sequence[Any]) -> Any:
         return CategoricalBlock(numbers, codes, blocks[0].sizes)
     if scipy.sparse.issparse(blocks[0]):
         return scipy.sparse.vstack(blocks, format="csr")
+    if isinstance(blocks[0], get_imported_class("pandas.api.extensions", "ExtensionArray")):
+        import pandas as pd  # NumPy would lose the dtype, and round long integers.
+
+        return pd.concat(map(pd.Series, blocks)).array
     return np.concatenate(blocks)
 
 

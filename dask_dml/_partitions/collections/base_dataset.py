@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from numpy.typing import ArrayLike
 
-from dask_dml._utils.objects import join_reprs
+from dask_dml._utils.objects import join_reprs, shorten_reprs, without_none
+from dask_dml.errors import DataError, IncompatibleError
 
 if TYPE_CHECKING:
     import dask.array as da
+    import dask.dataframe as dd
     from numpy.typing import NDArray
 
     from dask_dml._partitions.collections.chunking import BlockGrid
     from dask_dml._partitions.collections.raw_columns import Category, RawColumns
+    from dask_dml._partitions.collections.raw_table import RawTable
 
 
 class Parties(NamedTuple):
@@ -44,13 +48,37 @@ class BaseDataset:
     if TYPE_CHECKING:  # These are lazy properties in `Dataset`, and fields in the other classes.
 
         @property
-        def X(self) -> da.Array: ...  # noqa: N802
+        def _matrix(self) -> da.Array: ...  # X, without its check
+        @property
+        def _table(self) -> RawTable: ...
         @property
         def y(self) -> da.Array | None: ...
         @property
         def sample_weight(self) -> da.Array | None: ...
         @property
         def ids(self) -> da.Array | None: ...
+
+    @property
+    def X(self) -> da.Array:  # noqa: N802
+        """The features, a dask array of shape (n_rows, n_columns); see `unencoded_columns`."""
+        self._require_encoded()
+        return self._matrix
+
+    @property
+    def unencoded_columns(self) -> list[str]:
+        """The columns of dates and text. If there are any, `X` raises, and so do models."""
+        return [name for name in self._table.arrays if name not in self._raw_columns.names]
+
+    def _require_encoded(self) -> None:
+        """Raise DataError if the features lack some columns."""
+        if unencoded := self.unencoded_columns:
+            raise DataError(
+                f"{self.url} has dates or text, which are not features yet: "
+                f"{shorten_reprs(unencoded)}. Encode them with "
+                "make_pipeline(TableVectorizer(), model), keep only the other columns with "
+                "dataset.select([...]), or work on dataset.to_frame(). If such a column holds "
+                "categories, ingest it with categorical=[...]"
+            )
 
     @property
     def n_rows(self) -> int:
@@ -111,8 +139,66 @@ class BaseDataset:
         >>> dataset.select(["arm"]).feature_names
         ['arm=drug', 'arm=placebo']
         """
-        self._raw_columns.check_selection(columns)
-        return self._with_columns(self._raw_columns.select(list(map(str, columns))))
+        raw = self._raw_columns
+        unencoded = self.unencoded_columns
+        replace(raw, names=[*raw.names, *unencoded]).check_selection(columns)
+        names = list(map(str, columns))
+        view: Any = self._with_columns(raw.select(names).without(unencoded))
+        selected: BaseDataset = replace(view, _table=self._table.select(names, self.target))
+        return selected
+
+    def to_frame(self) -> dd.DataFrame:
+        """Return the raw columns and the target as a Dask DataFrame. Nothing is read yet.
+
+        Returns
+        -------
+        Dask DataFrame
+            One partition for each chunk of rows, indexed by position. For a store from `ingest`,
+            these are the columns of the source, including ids and weights, in their order and with
+            their dtypes. Otherwise they are the features, followed by the target.
+
+        Raises
+        ------
+        IncompatibleError
+            If the dataset was opened with ``owners=``.
+
+        Examples
+        --------
+        >>> import pandas as pd
+        >>> import dask_dml as dml
+        >>> from zarr.storage import MemoryStore
+        >>> rows = pd.DataFrame({"ill": [0, 1], "arm": ["drug", None], "age": [61, 45]})
+        >>> dml.ingest(rows, MemoryStore(), "ill").to_frame().compute()
+           ill   arm  age
+        0    0  drug   61
+        1    1   NaN   45
+        """
+        names = {"y": self.target or "y", **self._table.roles}
+        vectors = {name: getattr(self, role) for role, name in names.items()}
+        if names["y"] in self._raw_columns.names:
+            raise DataError(
+                f"the target and a feature of {self.url} are both named {names['y']!r}: write it "
+                "with another name for the target, target=..."
+            )
+        return self._read_table(without_none(vectors), keeps_codes=False)
+
+    def _read_table(self, vectors: Mapping[str, da.Array], keeps_codes: bool) -> dd.DataFrame:
+        """Return the raw columns and ``vectors``; see `RawTable.to_frame`."""
+        if owners := self.parties or self.owner:
+            raise IncompatibleError(
+                f"to_frame and TableVectorizer need single rows, and those of {owners} must stay "
+                "with their parties: open the stores without owners=, or fit on the numbers and "
+                "categories alone, with dataset.select([...])"
+            )
+        return self._table.to_frame(self._matrix, self._raw_columns, vectors, keeps_codes)
+
+    def _read_column(self, name: str) -> da.Array:
+        """Return any raw column like those that are held apart from the features."""
+        if name not in (*self._table.arrays, *self._raw_columns.names):
+            raise DataError(
+                f"{self.url} lacks the column {name!r}: write all stores with the same columns"
+            )
+        return self._table.read_column(name, self._matrix, self._raw_columns)
 
     def _with_columns(self, columns: RawColumns) -> BaseDataset:
         """Return a view with some of the columns, which may have other categories."""

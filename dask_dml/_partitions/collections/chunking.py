@@ -123,19 +123,26 @@ def region_shape(region: Region) -> Shape:
 
 
 def make_grid(
-    n_rows: int, n_columns: int, itemsize: float, chunks: object, layout: Layout
+    n_rows: int,
+    n_columns: int,
+    itemsize: float,
+    chunks: object,
+    layout: Layout,
+    extra_row_nbytes: float = 0.0,
 ) -> BlockGrid:
     """Return the grid for a user's ``chunks`` argument; "auto" sizes blocks for this machine.
 
     Any other value gives the shape of a block: a pair, a dict with the keys ``"rows"`` and
     ``"columns"`` (or 0 and 1), or just the number of rows. None, -1 or an omitted size means the
-    whole axis. See `choose_grid` for the other parameters.
+    whole axis. ``extra_row_nbytes`` is what a row takes besides its features, as in text. See
+    `choose_grid` for the other parameters.
 
     Raises IncompatibleError if ``chunks`` would split the columns of a horizontal layout.
     """
     if n_columns == 0:
-        return _make_grid_without_columns(n_rows, chunks, layout)
+        return _make_grid_without_columns(n_rows, chunks, layout, extra_row_nbytes)
     if _is_auto(chunks):
+        itemsize += extra_row_nbytes / n_columns
         return choose_grid(n_rows, n_columns, itemsize, layout=layout, memory_bytes=memory_bytes())
     check_layout(layout)
     height, width = _chunk_sizes(chunks)
@@ -159,12 +166,14 @@ def make_grid(
     return grid
 
 
-def _make_grid_without_columns(n_rows: int, chunks: object, layout: Layout) -> BlockGrid:
+def _make_grid_without_columns(
+    n_rows: int, chunks: object, layout: Layout, extra_row_nbytes: float
+) -> BlockGrid:
     """Chunk a dataset that has only ids or a target as if it had one column of floats."""
     if not _is_auto(chunks):
         height, _ = _chunk_sizes(chunks)
         chunks = (height, None)
-    itemsize = np.dtype(np.float64).itemsize
+    itemsize = np.dtype(np.float64).itemsize + extra_row_nbytes
     one_column = make_grid(n_rows, n_columns=1, itemsize=itemsize, chunks=chunks, layout=layout)
     return BlockGrid.without_columns(n_rows, one_column.row_chunks[0])
 

@@ -98,12 +98,15 @@ def count_rows(frame: DaskFrame) -> tuple[int, ...]:
 
 
 def map_partitions(
-    function: Callable[[Any], Any], frame: DaskFrame, lengths: tuple[int, ...] | None = None
+    function: Callable[[Any], Any],
+    frame: DaskFrame,
+    lengths: tuple[int, ...] | None = None,
+    dataset: BaseDataset | None = None,
 ) -> Any:
     """Apply a function to each partition of a dask DataFrame, and record the partition lengths.
 
     They spare a later step the pass that counts the rows. ``lengths`` defaults to those of
-    ``frame``; see `get_lengths`.
+    ``frame``; see `get_lengths`. With them, the rows' ``dataset`` is recorded too.
     """
     from dask_dml._compat.dask import guard_assignments, mark_features
 
@@ -119,7 +122,7 @@ def map_partitions(
     else:
         mapped = frame.map_partitions(sendable, meta=meta)
     lengths = lengths or get_lengths(frame)
-    return guard_assignments(mapped) if lengths is None else mark_features(mapped, lengths)
+    return guard_assignments(mapped) if lengths is None else mark_features(mapped, lengths, dataset)
 
 
 def convert_partition(part: object, converter: Callable[[Any], Any]) -> object:
@@ -369,7 +372,7 @@ def get_given_as(X: object) -> GivenAs:
     if isinstance(X, EncodedRows):
         return X.encoding.given_as
     if is_dask_frame(X):
-        return "frame"
+        return "frame" if get_dataset(X) is None else "array"
     return "array" if hasattr(X, "chunks") else "files"
 
 
@@ -602,7 +605,8 @@ def open_blocks(X: Any) -> da.Array:
     If X is a dask frame, the blocks are its unconverted pandas partitions, although the array
     declares float64. The blocks of a 1-D array become pandas Series.
     """
-    lengths = known_lengths(X)  # These would be lost when an array becomes a Series below.
+    # These would be lost when an array becomes a Series below.
+    lengths = known_lengths(X) or get_lengths(X)
     if isinstance(X, da.Array) and X.ndim == 1:  # A 1-D array holds text documents.
         from dask_dml._compat.dask import frame_of_array
 

@@ -35,6 +35,7 @@ from dask_dml._partitions.collections.dask_frames import (
     unchanged,
 )
 from dask_dml._partitions.collections.raw_columns import RawColumns, rearrange
+from dask_dml._partitions.collections.raw_table import RawTable
 from dask_dml._partitions.collections.selection import ChunkedColumn, RowSet, Selection
 from dask_dml._utils.batches import chunk_edges, split_by_lengths
 from dask_dml.errors import DataError
@@ -47,7 +48,7 @@ if TYPE_CHECKING:
 class DatasetView(BaseDataset):
     """Base class for subsets and joins of datasets, which estimators accept like a `Dataset`."""
 
-    X: da.Array
+    _matrix: da.Array
     y: da.Array | None
     sample_weight: da.Array | None
     ids: da.Array | None
@@ -61,17 +62,19 @@ class DatasetView(BaseDataset):
     classes: NDArray[Any] | None
     url: str
     _raw_columns: RawColumns
+    _table: RawTable
 
     def __post_init__(self) -> None:
         if self._raw_columns.categorical:
-            object.__setattr__(self, "X", CodedArray.wrap(self.X, self._raw_columns.n_stored))
+            coded = CodedArray.wrap(self._matrix, self._raw_columns.n_stored)
+            object.__setattr__(self, "_matrix", coded)
 
     def _with_columns(self, columns: RawColumns) -> Self:
         names = columns.feature_names
-        fraction = columns.n_stored / self._raw_columns.n_stored
+        fraction = columns.n_stored / max(self._raw_columns.n_stored, 1)
         return replace(
             self,
-            X=rearrange(self.X, self._raw_columns, columns),
+            _matrix=rearrange(self._matrix, self._raw_columns, columns),
             grid=BlockGrid(self.grid.row_chunks, (len(names),)),
             block_nbytes=tuple(round(fraction * nbytes) for nbytes in self.block_nbytes),
             feature_names=names,
@@ -109,7 +112,7 @@ def select_rows(
 def view_all_rows(dataset: BaseDataset) -> DatasetRows:
     """Return a view of a dataset, in blocks of whole rows."""
     return DatasetRows(
-        X=with_whole_samples(dataset.X),
+        _matrix=with_whole_samples(dataset._matrix),
         y=dataset.y,
         sample_weight=dataset.sample_weight,
         ids=dataset.ids,
@@ -121,6 +124,7 @@ def view_all_rows(dataset: BaseDataset) -> DatasetRows:
         classes=dataset.classes,
         url=dataset.url,
         _raw_columns=dataset._raw_columns,
+        _table=dataset._table,
     )
 
 
@@ -131,16 +135,21 @@ def take_view(view: View, rows: NDArray[np.int64], row_chunks: tuple[int, ...]) 
 
 def combine_views(function: Callable[..., Any], view: View, *others: View) -> View:
     """Return a view whose X is a function of the X of all views, and likewise for y and so on."""
+    views = (view, *others)
     arrays = {
-        name: function(*(getattr(each, name) for each in (view, *others)))
-        for name in ("X", "y", "sample_weight", "ids")
+        name: function(*(getattr(each, name) for each in views))
+        for name in ("_matrix", "y", "sample_weight", "ids")
         if getattr(view, name) is not None
     }
-    row_chunks = arrays["X"].chunks[0]
+    columns = {
+        name: function(*(each._table.arrays[name] for each in views)) for name in view._table.arrays
+    }
+    row_chunks = arrays["_matrix"].chunks[0]
     row_nbytes = sum(view.block_nbytes) / view.n_rows
     return replace(
         view,
         **arrays,
+        _table=replace(view._table, arrays=columns),
         grid=BlockGrid(row_chunks, view.grid.column_chunks),
         block_nbytes=tuple(round(n_rows * row_nbytes) for n_rows in row_chunks),
     )
@@ -154,12 +163,26 @@ def take_chunked(rows: NDArray[np.int64], row_chunks: tuple[int, ...], array: da
     """
     if array.chunks[0] == row_chunks and np.array_equal(rows, np.arange(array.shape[0])):
         return array
-    name = f"dml-rows-{tokenize(array.name, rows, row_chunks)}"
+    locations = (locate_rows(own, array.chunks[0]) for own in split_by_lengths(rows, row_chunks))
+    return _gather(array, locations, row_chunks, token=tokenize(array.name, rows, row_chunks))
+
+
+def cut_rows(array: da.Array, row_chunks: tuple[int, ...]) -> da.Array:
+    """Like ``rechunk``, but for blocks of any type that `stack_rows` takes."""
+    edges = chunk_edges(array.chunks[0])
+    locations = (_locate_range(edges, *ends) for ends in pairwise(chunk_edges(row_chunks)))
+    return _gather(array, locations, row_chunks, token=tokenize(array.name, row_chunks))
+
+
+def _gather(
+    array: da.Array, locations: Iterable[RowLocations], row_chunks: tuple[int, ...], token: str
+) -> da.Array:
+    """Build each new chunk from the rows at one of the ``locations``."""
+    name = f"dml-rows-{token}"
     source_keys = list(flatten(array.__dask_keys__()))
     column_index = (0,) * (array.ndim - 1)
     tasks: dict[Key, Any] = {}
-    for i, chunk_rows in enumerate(split_by_lengths(rows, row_chunks)):
-        block_indices, selections, order = locate_rows(chunk_rows, array.chunks[0])
+    for i, (block_indices, selections, order) in enumerate(locations):
         needed_keys = [source_keys[index] for index in block_indices]
         tasks[name, i, *column_index] = (_gather_rows, needed_keys, selections, order)
     graph = HighLevelGraph.from_collections(name, tasks, dependencies=[cast(Any, array)])

@@ -162,6 +162,10 @@ class RawColumns:
             decimals={name: self.decimals[name] for name in names if name in self.decimals},
         )
 
+    def without(self, names: Collection[str]) -> RawColumns:
+        """Leave out some columns."""
+        return self.select([name for name in self.names if name not in names]) if names else self
+
     def with_categories(self, categories: Mapping[str, list[Category]]) -> RawColumns:
         """Give some of the encoded columns other categories."""
         return replace(

@@ -118,10 +118,11 @@ def value_type(dtype: Any) -> Any:
         )
     if isinstance(dtype, pd.SparseDtype):
         return dtype.subtype
-    return pd.ArrowDtype(dtype.pyarrow_dtype.value_type) if _is_dictionary(dtype) else dtype
+    return pd.ArrowDtype(dtype.pyarrow_dtype.value_type) if is_dictionary(dtype) else dtype
 
 
-def _is_dictionary(dtype: object) -> bool:
+def is_dictionary(dtype: object) -> bool:
+    """Whether this is the dtype of an Arrow dictionary."""
     import pandas as pd
 
     return isinstance(dtype, pd.ArrowDtype) and str(dtype).startswith("dictionary")
@@ -502,6 +503,8 @@ def as_text(values: Any) -> pa.Array:
     values = getattr(values, "array", values)
     with suppress(pa.ArrowException, OverflowError):  # e.g. infinity mixed with durations
         array = pa.array(values, from_pandas=True)
+        if pa.types.is_dictionary(array.type):
+            array = array.cast(array.type.value_type)
         if isinstance(array, pa.ChunkedArray):
             array = array.combine_chunks()
         if pa.types.is_string(array.type) or pa.types.is_large_string(array.type):
@@ -716,7 +719,7 @@ def factorize(column: pd.Series[Any]) -> tuple[NDArray[np.intp], Any]:
     if isinstance(column.dtype, pd.CategoricalDtype):
         codes = column.cat.codes.to_numpy(np.intp)
         return codes, column.cat.categories
-    if _is_dictionary(column.dtype):
+    if is_dictionary(column.dtype):
         return factorize_dictionaries(cast(Any, column.array).__arrow_array__())
     pandas_factorize: Any = pd.factorize
     kind = pd.api.types.infer_dtype(column) if column.dtype == np.dtype(object) else ""

@@ -29,6 +29,7 @@ from dask_dml._partitions.collections.indexing import (
     take_view,
 )
 from dask_dml._partitions.collections.raw_columns import RawColumns, rearrange
+from dask_dml._partitions.collections.raw_table import RawTable
 from dask_dml._partitions.values.names import NumberedNames, default_names
 from dask_dml._utils.batches import chunk_edges
 from dask_dml._utils.call_site import warn_at_call_site
@@ -290,7 +291,7 @@ class OwnedDataset(JoinedDataset):
         no_columns = da.zeros((self.n_rows, 0), chunks=(self.grid.row_chunks, (0,)))
         return replace(
             self,
-            X=concatenate_columns(parts),
+            _matrix=concatenate_columns(parts),
             parts=tuple(part if part.shape[1] else no_columns for part in parts),
             regions=tuple(
                 tuple(replace(party, columns=spans[j]) for j, party in enumerate(region))
@@ -305,12 +306,12 @@ class OwnedDataset(JoinedDataset):
 
     def _take(self, rows: NDArray[np.int64], chunks: Mapping[str, Sequence[int]]) -> OwnedDataset:
         row_chunks = tuple(chain.from_iterable(chunks.values()))
-        views = [take_view(replace(self, X=part), rows, row_chunks) for part in self.parts]
-        parts = tuple(view.X for view in views)
+        views = [take_view(replace(self, _matrix=part), rows, row_chunks) for part in self.parts]
+        parts = tuple(view._matrix for view in views)
         regions = {region[self.target_part].name: region for region in self.regions}
         selected = replace(
             views[0],
-            X=concatenate_columns(parts),
+            _matrix=concatenate_columns(parts),
             parts=parts,
             regions=tuple(regions[name] for name in chunks),
             _chunk_regions=tuple(i for i, name in enumerate(chunks) for _ in chunks[name]),
@@ -360,13 +361,14 @@ class OwnedDataset(JoinedDataset):
             store=[party.dataset.url for party in self.owners],
         )
         with pd.option_context("display.max_colwidth", None):
-            return as_html(self._facts(), self.X, owners.to_html())
+            return as_html(self._facts(), self._matrix, owners.to_html())
 
     def __dask_tokenize__(self) -> tuple[Any, ...]:
         stores = [(party.name, party.dataset) for party in self.owners]
         return (
             "dask_dml.OwnedDataset",
-            self.X.name,
+            self._matrix.name,
+            self.unencoded_columns,
             stores,
             self.target_party.name,
             self.ids is None,
@@ -505,7 +507,8 @@ class JoinedRows(JoinedDataset):
         row_nbytes = coded_row_nbytes(X.dtype, n_columns - sum(group_sizes), len(group_sizes))
         transformed.joined = replace(
             self,
-            X=X,
+            _matrix=X,
+            _table=RawTable(),
             grid=BlockGrid(row_chunks, (n_columns,)),
             block_nbytes=tuple(n * row_nbytes for n in row_chunks),
             feature_names=names,
@@ -525,7 +528,8 @@ class JoinedRows(JoinedDataset):
     def __dask_tokenize__(self) -> tuple[Any, ...]:
         return (
             "dask_dml.JoinedRows",
-            self.X.name,
+            self._matrix.name,
+            self.unencoded_columns,
             [(party.name, party.dataset) for party in self.owners],
         )
 
@@ -587,7 +591,7 @@ def require_target(dataset: BaseDataset) -> da.Array:
 
 def require_features(dataset: BaseDataset) -> None:
     """Raise DataError if a dataset has no columns."""
-    if not dataset.feature_names:
+    if not (dataset.feature_names or dataset.unencoded_columns):
         raise DataError(
             f"{dataset.url} has no columns: open it together with the store of a party that holds "
             "features, open_dataset([store, other], join='id')"

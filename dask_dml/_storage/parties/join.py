@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import logging
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain, pairwise
 from operator import methodcaller
 from typing import TYPE_CHECKING, Any, TypeVar, cast
@@ -28,6 +28,7 @@ from dask_dml._partitions.collections.dask_arrays import concatenate_columns, cu
 from dask_dml._partitions.collections.indexing import choose_row_chunks, select_rows
 from dask_dml._partitions.collections.integer_features import widen_integers
 from dask_dml._partitions.collections.raw_columns import RawColumns, rearrange
+from dask_dml._partitions.collections.raw_table import RawTable
 from dask_dml._partitions.values.names import NumberedNames, default_names
 from dask_dml._storage.parties.common_columns import unite_classes, unite_columns
 from dask_dml._storage.parties.federated_dataset import (
@@ -169,7 +170,7 @@ def join_stores(
         )
     datasets = _open_stores(stores, reader, storage_options)
     url = ", ".join(dataset.url for dataset in datasets.values())
-    if not any(dataset.n_columns for dataset in datasets.values()):
+    if not any(dataset.n_columns or dataset.unencoded_columns for dataset in datasets.values()):
         raise DataError(
             f"none of the stores {url} has columns: add the store of a party that holds features"
         )
@@ -212,14 +213,15 @@ def join_stores(
         Party(name, dataset, span, holds_target=name == target_holder, is_pinned=reader.is_pinned)
         for (name, dataset), span in zip(datasets.items(), column_ranges, strict=True)
     )
-    parts = tuple(widen_integers(subset.X) for subset in matched.values())
+    parts = tuple(widen_integers(subset._matrix) for subset in matched.values())
     row_nbytes = sum(sum(dataset.block_nbytes) / dataset.n_rows for dataset in datasets.values())
     matched_ids = leader_rows.ids if secret is None else None
     if matched_ids is not None and reader.is_pinned:
         # The client has seen these ids, and needs them to tell whose predictions it gets.
         matched_ids = PartyArray.wrap(matched_ids, Placement(reader, (leader,) * len(row_chunks)))
     return OwnedDataset(
-        X=concatenate_columns(parts),
+        _matrix=concatenate_columns(parts),
+        _table=RawTable.side_by_side(leader_rows._table, [own._table for own in matched.values()]),
         regions=(owners,),
         parts=parts,
         y=leader_rows.y,
@@ -314,8 +316,8 @@ def _list_part_columns(datasets: Mapping[str, Dataset]) -> list[RawColumns]:
     if all(isinstance(part.names, NumberedNames) for part in parts):
         return parts
     party_of: dict[str, str] = {}
-    for party, part in zip(datasets, parts, strict=True):
-        columns = part.names
+    for (party, dataset), part in zip(datasets.items(), parts, strict=True):
+        columns = [*part.names, *dataset.unencoded_columns]
         twice = [column for column in columns if column in party_of]
         if twice:
             raise DataError(
@@ -455,7 +457,12 @@ def join_rows(
         if reader.is_pinned:
             require_enough_rows(name, dataset.n_rows, "in its store")
     check_distinct_stores(opened, reader.is_pinned)
-    columns = unite_columns({name: dataset._raw_columns for name, dataset in opened.items()})
+    table = join_tables(datasets)
+    # A column that is text in any store is text in all.
+    unencoded = {name for dataset in datasets for name in dataset.unencoded_columns}
+    columns = unite_columns(
+        {name: dataset._raw_columns.without(unencoded) for name, dataset in opened.items()}
+    )
     n_columns = len(columns.feature_names)
     parties = [
         Party(
@@ -473,7 +480,10 @@ def join_rows(
     row_chunks = chain.from_iterable(dataset.grid.row_chunks for dataset in datasets)
     sample_shape = first.dataset.sample_shape
     joined = JoinedRows(
-        X=da.concatenate([rearrange(each.X, each._raw_columns, columns) for each in datasets]),
+        _matrix=da.concatenate(
+            [rearrange(each._matrix, each._raw_columns, columns) for each in datasets]
+        ),
+        _table=table,
         y=join_column("y", datasets),
         sample_weight=join_column("sample_weight", datasets),
         ids=join_column("ids", datasets),
@@ -497,6 +507,22 @@ def join_column(name: str, datasets: Sequence[BaseDataset]) -> da.Array | None:
     """Concatenate "y", "sample_weight" or "ids", or return None if any dataset lacks it."""
     columns = [getattr(dataset, name) for dataset in datasets]
     return None if any(column is None for column in columns) else da.concatenate(columns)
+
+
+def join_tables(datasets: Sequence[BaseDataset]) -> RawTable:
+    """Concatenate the columns that any dataset holds apart from its features."""
+    tables = [dataset._table for dataset in datasets]
+    # Features whose dtypes differ, as those of integers with and without blanks, stay as stored.
+    dtypes = {
+        name: dtype if all(table.dtypes.get(name) == dtype for table in tables) else None
+        for name, dtype in tables[0].dtypes.items()
+    }
+    dtypes |= {name: table.dtypes[name] for table in tables for name in table.arrays}
+    arrays = {
+        name: da.concatenate([dataset._read_column(name) for dataset in datasets])
+        for name in dict.fromkeys(name for table in tables for name in table.arrays)
+    }
+    return replace(tables[0], dtypes=dtypes, arrays=arrays)
 
 
 def join_classes(datasets: Mapping[str, Dataset], reader: PartyReader) -> NDArray[Any] | None:
@@ -542,7 +568,7 @@ def describe_formats(dataset: Dataset) -> dict[str, str]:
         kind = "numbers" if dataset.y.dtype.kind in "biuf" else "labels"
         target = f"{dataset.target or 'y'!r} with {kind}"
     return {
-        "features": f"{dataset.storage} {working_type(dataset.X.dtype)}",
+        "features": f"{dataset.storage} {working_type(dataset._matrix.dtype)}",
         "sample shapes": str(dataset.sample_shape) if len(dataset.sample_shape) > 1 else "flat",
         "targets": target,
         "weights": "none" if dataset.sample_weight is None else "sample_weight",

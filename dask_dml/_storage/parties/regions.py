@@ -22,6 +22,7 @@ from dask_dml._storage.parties.join import (
     describe_formats,
     join_classes,
     join_column,
+    join_tables,
     number_duplicates,
 )
 from dask_dml._utils.objects import join_reprs, shorten_reprs
@@ -53,6 +54,7 @@ def join_regions(regions: Sequence[OwnedDataset], reader: PartyReader) -> OwnedD
         first,
         regions=tuple(region.owners for region in regions),
         _chunk_regions=tuple(i for i, region in enumerate(regions) for _ in region.grid.row_chunks),
+        _table=join_tables(regions),
         y=join_column("y", regions),
         sample_weight=join_column("sample_weight", regions),
         ids=join_column("ids", regions),

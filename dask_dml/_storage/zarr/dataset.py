@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
@@ -40,11 +40,20 @@ from dask_dml._partitions.collections.indexing import (
     view_all_rows,
 )
 from dask_dml._partitions.collections.raw_columns import RawColumns
+from dask_dml._partitions.collections.raw_table import RawTable
 from dask_dml._partitions.values.names import default_names
 from dask_dml._partitions.values.targets import count_numbers
+from dask_dml._storage.zarr.column_arrays import ColumnArrays
 from dask_dml._storage.zarr.feature_formats import CategoricalFeatures, features_of, working_type
 from dask_dml._storage.zarr.locations import StoreLocation, resolve_location
-from dask_dml._storage.zarr.store import ZarrArray, lock_array, read_arrays, read_chunk, read_store
+from dask_dml._storage.zarr.store import (
+    COLUMNS_GROUP,
+    ZarrArray,
+    lock_array,
+    read_arrays,
+    read_chunk,
+    read_store,
+)
 from dask_dml._utils.objects import shorten_list
 from dask_dml.errors import IncompatibleError, StoreFormatError
 
@@ -81,6 +90,9 @@ class Dataset(BaseDataset):
         The target as it was written, with the same row chunks as X. None if the target is in the
         store of another party (federated learning).
     sample_weight, ids : dask array of shape (n_rows,) or None
+    unencoded_columns : list of str
+        The columns of dates and text, which are not features. If there are any, ``X`` and
+        ``sample`` raise `DataError`, and so does a model without a `TableVectorizer` before it.
     layout : {"horizontal", "vertical", "hybrid"}
     grid : BlockGrid
     feature_names : sequence of str
@@ -166,8 +178,20 @@ class Dataset(BaseDataset):
         self._labels = self.classes if stores_label_indices else None
 
     @cached_property
-    def X(self) -> da.Array:  # noqa: N802
-        """The features, a dask array of shape (n_rows, n_columns)."""
+    def _table(self) -> RawTable:
+        entries = dict(self._manifest.get("table", {}))
+        arrays = {
+            name: self._map_chunks(
+                partial(ColumnArrays.open(self._arrays, path).read, entries["dtypes"][name]),
+                name=path,
+                dtype=np.dtype(object),
+            )
+            for name, path in entries.pop("paths", {}).items()
+        }
+        return RawTable(**entries, arrays=arrays)
+
+    @cached_property
+    def _matrix(self) -> da.Array:
         return self._features.blocks(self._arrays, self.grid, self._name_array("X"))
 
     @cached_property
@@ -195,6 +219,7 @@ class Dataset(BaseDataset):
     @cached_property
     def sample(self) -> Sample:
         """A small random sample of the rows, as NumPy arrays."""
+        self._require_encoded()
         parts = read_arrays(
             {
                 name: self._arrays[f"sample/{name}"]
@@ -219,7 +244,7 @@ class Dataset(BaseDataset):
 
     def _with_columns(self, columns: RawColumns) -> DatasetRows:
         # Columns are selected before their chunks are joined, so that the others are not read.
-        return replace(view_all_rows(self), X=self.X)._with_columns(columns)
+        return replace(view_all_rows(self), _matrix=self._matrix)._with_columns(columns)
 
     def repartition(
         self,
@@ -291,11 +316,14 @@ class Dataset(BaseDataset):
         reuses_options = storage_options is None and self._location.has_url(store)
         location = self._location if reuses_options else resolve_location(store, storage_options)
         features = self._features
+        extra_nbytes = self._table.row_nbytes
         if isinstance(features, CategoricalFeatures):
-            features, grid = features.plan_blocks(self.n_rows, chunks, layout)
+            features, grid = features.plan_blocks(self.n_rows, chunks, layout, extra_nbytes)
         else:
             value_nbytes = sum(self.block_nbytes) / max(self.n_rows * self.n_columns, 1)
-            grid = make_grid(self.n_rows, self.n_columns, value_nbytes, chunks, layout)
+            grid = make_grid(
+                self.n_rows, self.n_columns, value_nbytes, chunks, layout, extra_nbytes
+            )
         if self.storage == "sparse" and layout != "horizontal":
             raise IncompatibleError(
                 f"the rows of {self.url} are sparse and stay whole, and layout={layout!r} "
@@ -318,10 +346,12 @@ class Dataset(BaseDataset):
 
     def __repr__(self) -> str:
         down, across = self.grid.shape
+        names = self.unencoded_columns
+        unencoded = f", dates or text in {shorten_list(names)}" if names else ""
         return (
             f"<Dataset {self.url}: {self.n_rows:,} rows x {self.n_columns:,} columns "
             f"{self._features.dtype}, {self.layout} {down} x {across} blocks, "
-            f"target {self.described_target}>"
+            f"target {self.described_target}{unencoded}>"
         )
 
     def overview(self) -> Overview:
@@ -344,11 +374,12 @@ class Dataset(BaseDataset):
             "shape": f"{self.n_rows:,} rows x {self.n_columns:,} columns {self._features.dtype}",
             "blocks": f"{self.layout}, {down} x {across}",
             "features": shorten_list(self.feature_names, 8),
+            "dates and text": shorten_list(self.unencoded_columns, 8) or "none",
             "target": self.described_target,
             **overview.lines(),
             "advice": "; ".join(overview.advice) or "none",
         }
-        return as_html(facts, self.X)
+        return as_html(facts, self._matrix)
 
     @property
     def described_target(self) -> str:
@@ -378,8 +409,12 @@ class Dataset(BaseDataset):
             return None
         array = self._arrays[name]
         dtype = np.dtype(object) if array.dtype.kind in "TO" else array.dtype.newbyteorder("=")
+        return self._map_chunks(partial(read_chunk, array), name, dtype)
+
+    def _map_chunks(self, read: Callable[..., object], name: str, dtype: np.dtype[Any]) -> da.Array:
+        """Return a value for each row, from a function that reads the chunk ``block_id``."""
         blocks: da.Array = da.map_blocks(
-            partial(read_chunk, array),
+            read,
             chunks=(self.grid.row_chunks,),
             dtype=dtype,
             meta=np.empty(0, dtype=dtype),
@@ -435,8 +470,10 @@ def list_classes(dataset: Dataset) -> NDArray[Any] | None:
 
 def count_target_numbers(dataset: Dataset) -> int:
     """Count the distinct numbers among the targets of a dataset's stored sample."""
-    y = dataset.sample.y
-    return 0 if y is None else count_numbers(y)
+    if dataset.y is None:
+        return 0
+    (y,) = read_arrays({"y": dataset._arrays["sample/y"]}).values()
+    return count_numbers(y if dataset._labels is None else dataset._labels[y])
 
 
 def lock_dataset(dataset: Dataset, party: str) -> Dataset:
@@ -479,6 +516,7 @@ def _open_arrays(
     grid = features.grid(arrays, n_rows, n_columns)
     check_layout(manifest["layout"])
     vector_names = {"y", "sample_weight", "ids"} & arrays.keys()
+    vector_names |= {name for name in arrays if name.startswith(f"{COLUMNS_GROUP}/")}
     expected_shapes: dict[str, tuple[int, ...]] = dict.fromkeys(vector_names, (n_rows,))
     expected_shapes["sample/index"] = (manifest["sample"]["rows"],)
     for name, spec in zip(features.names, features.array_specs(grid), strict=True):
@@ -497,4 +535,6 @@ def _open_arrays(
         raise StoreFormatError(
             f"manifest and arrays of {location.url} disagree: {'; '.join(mismatches)}"
         )
-    return Dataset(location, manifest, grid, arrays)
+    dataset = Dataset(location, manifest, grid, arrays)
+    _ = dataset._table  # A damaged entry is to raise now.
+    return dataset

@@ -299,11 +299,13 @@ class CategoricalFeatures(FeatureFormat):
         return BlockGrid.regular(n_rows, n_columns, height, n_columns)
 
     def plan_blocks(
-        self, n_rows: int, chunks: object, layout: Layout
+        self, n_rows: int, chunks: object, layout: Layout, extra_row_nbytes: float
     ) -> tuple[CategoricalFeatures, BlockGrid]:
         """Return the format and grid for ``chunks``, in which a column of codes counts once."""
         row_nbytes = coded_row_nbytes(self.dtype, self.n_numbers, len(self.sizes))
-        stored = make_grid(n_rows, self.n_stored, row_nbytes / self.n_stored, chunks, layout)
+        stored = make_grid(
+            n_rows, self.n_stored, row_nbytes / self.n_stored, chunks, layout, extra_row_nbytes
+        )
         width = stored.column_chunks[0]
         features = CategoricalFeatures(self.dtype, self.n_numbers, self.categories)
         if width < self.n_stored:
@@ -413,7 +415,7 @@ class NoFeatures(FeatureFormat):
         return ()
 
     def grid(self, arrays: Arrays, n_rows: int, n_columns: int) -> BlockGrid:
-        return BlockGrid.without_columns(n_rows, arrays["ids"].chunks[0])
+        return BlockGrid.without_columns(n_rows, arrays["y" if "y" in arrays else "ids"].chunks[0])
 
     def array_specs(self, grid: BlockGrid) -> tuple[ArraySpec, ...]:
         return ()

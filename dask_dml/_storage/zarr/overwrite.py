@@ -46,7 +46,7 @@ _CHECKPOINT_ARRAYS = re.compile(rb'"arrays":\s*\{\s*"record":\s*\d+\s*\}')
 _OWN_KEY = re.compile(r"(.+/)?zarr\.json|.+/c(/\d+)*|.+\.[0-9a-f]{32}\.partial")
 # Matches the files that file managers and NFS leave in folders.
 SYSTEM_FILE = re.compile(r"(.+/)?(\.DS_Store|\._[^/]+|\.nfs\w+|Thumbs\.db|desktop\.ini)")
-_DATASET_NAMES = frozenset({"X", "y", "sample_weight", "ids", "sample"})
+_DATASET_NAMES = frozenset({"X", "y", "sample_weight", "ids", "sample", "columns"})
 CHECKPOINT_NAMES = frozenset({"record"})
 
 

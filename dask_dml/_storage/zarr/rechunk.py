@@ -38,10 +38,13 @@ from dask_dml._partitions.collections.compute import (
     current_workers,
     is_cluster,
 )
+from dask_dml._partitions.collections.raw_table import StoredDtype
 from dask_dml._storage.zarr.atomic_write import explaining_write_errors, staged_write
+from dask_dml._storage.zarr.column_arrays import ColumnArrays
 from dask_dml._storage.zarr.feature_formats import FeatureFormat, SparseFeatures
 from dask_dml._storage.zarr.locations import StoreLocation, is_process_local
 from dask_dml._storage.zarr.store import (
+    COLUMNS_GROUP,
     MANAGED_KEYS,
     ZarrArray,
     check_all_chunks_arrived,
@@ -120,7 +123,7 @@ def repartition(
     vector_dtypes = {
         name: array.dtype
         for name, array in source.arrays.items()
-        if name in ("y", "sample_weight", "ids")
+        if not name.startswith(("X", "sample/"))
     }
     with nullcontext() if has_store_in_memory else using_cluster():
         if isinstance(features, SparseFeatures):
@@ -140,6 +143,7 @@ def repartition(
         ):
             target.arrays.update(features.create(group, grid, vector_dtypes))
             tasks = _plan_tasks(source, target, n_at_once, window_bytes)
+            tasks += _plan_column_tasks(source, target, manifest.get("table", {}))
             _run(tasks, batch_size, is_local, callbacks)
             check_all_chunks_arrived(target.arrays, location)
             sample = {
@@ -258,7 +262,7 @@ def _plan_tasks(
     # Limit the data per task so that every thread gets work, even if memory allows larger tasks.
     window_bytes = min(window_bytes, sum(features.block_nbytes(target.grid)) // n_at_once)
     tasks = []
-    dense_names = list(target.arrays)
+    dense_names = [name for name in target.arrays if not name.startswith(COLUMNS_GROUP)]
     if isinstance(features, SparseFeatures):
         tasks += _plan_sparse_tasks(source, target, window_bytes)
         dense_names = [name for name in dense_names if name not in features.names]
@@ -310,6 +314,34 @@ def _plan_sparse_tasks(
         )
         for window in windows
     ]
+
+
+def _plan_column_tasks(
+    source: DatasetArrays, target: DatasetArrays, table: dict[str, Any]
+) -> list[CopyTask]:
+    """Create a task for each new chunk of dates or text, which needs codes of its own."""
+    tasks = []
+    for name, path in table.get("paths", {}).items():
+        new = ColumnArrays.open(target.arrays, path)
+        written = set.intersection(*map(written_chunks, new))
+        copy = partial(
+            _copy_column, ColumnArrays.open(source.arrays, path), new, table["dtypes"][name]
+        )
+        for i, n_rows in enumerate(target.grid.row_chunks):
+            tasks.append(CopyTask(partial(copy, (i,)), _ID_BYTES * n_rows, is_done=(i,) in written))
+    return tasks
+
+
+def _copy_column(
+    source: ColumnArrays, target: ColumnArrays, dtype: StoredDtype, block_id: tuple[int]
+) -> None:
+    shape = source.codes.shape
+    window = chunk_region(shape, target.codes.chunks, block_id)
+    parts = []
+    for (i,) in chunks_overlapping(source.codes.chunks, window):
+        (in_window,) = overlap(chunk_region(shape, source.codes.chunks, (i,)), window)
+        parts.append(source.read(dtype, (i,))[in_window])
+    target.write(block_id, stack_rows(parts))
 
 
 def _copy_window(source: ZarrArray, target: ZarrArray, window: Region) -> None:

@@ -66,6 +66,9 @@ ZarrArray = zarr.Array[Any]
 T = TypeVar("T")
 
 FORMAT = 2
+# A store with this group gets the next format, since older versions would overlook its columns.
+COLUMNS_GROUP = "columns"
+_FORMAT_WITH_COLUMNS = 3
 _KEY = "dask_dml"
 # Entries of a store's metadata that are set automatically, by `mark_complete` and `staged_write`.
 MANAGED_KEYS = (
@@ -243,10 +246,11 @@ def _parse_manifest(content: memoryview, url: str) -> dict[str, Any]:
         return {}
     is_intact = manifest.get("checksum") == _checksum(manifest)
     is_format_credible = is_intact or "checksum" not in manifest  # Other formats may have none.
-    if is_format_credible and manifest.get("format") != FORMAT:
+    if is_format_credible and manifest.get("format") not in (FORMAT, _FORMAT_WITH_COLUMNS):
         raise StoreVersionError(
-            f"{url} has format {manifest.get('format')}, and this dask_dml reads {FORMAT}: open it "
-            f"with the version that wrote it, {manifest.get('written_by')}, or write it again"
+            f"{url} has format {manifest.get('format')}, and this dask_dml reads {FORMAT} and "
+            f"{_FORMAT_WITH_COLUMNS}: open it with the version that wrote it, "
+            f"{manifest.get('written_by')}, or write it again"
         )
     if not is_intact:
         raise StoreFormatError(
@@ -282,8 +286,9 @@ def mark_complete(
     """
     existing: Any = group.attrs.asdict()[_KEY]
     checksums = map_requests(lambda name: _read_metadata(group.store, name)[1], names)
+    has_columns = any(name.startswith(f"{COLUMNS_GROUP}/") for name in names)
     complete = {
-        "format": FORMAT,
+        "format": _FORMAT_WITH_COLUMNS if has_columns else FORMAT,
         "kind": kind,
         "state": "complete",
         "written_by": f"dask_dml {__version__}",

@@ -39,7 +39,7 @@ from dask_dml._partitions.collections.dask_arrays import (
     with_known_chunks,
 )
 from dask_dml._partitions.collections.dask_frames import is_dask_frame, open_blocks
-from dask_dml._partitions.collections.indexing import DatasetRows
+from dask_dml._partitions.collections.indexing import DatasetRows, cut_rows
 from dask_dml._partitions.collections.integer_features import (
     IntegerType,
     choose_integer_type,
@@ -57,6 +57,7 @@ from dask_dml._partitions.values.dtypes import (
 )
 from dask_dml._partitions.values.names import default_names
 from dask_dml._storage.zarr.atomic_write import staged_write
+from dask_dml._storage.zarr.column_arrays import ColumnArrays
 from dask_dml._storage.zarr.dataset import MAX_STORED_CLASSES, Dataset, open_single_dataset
 from dask_dml._storage.zarr.feature_formats import (
     CategoricalFeatures,
@@ -263,11 +264,13 @@ class InputRows:
 
     - ``X``: the features, of shape (n, p). Its blocks hold numbers, or are `CategoricalBlock`
       objects if some ``raw_columns`` are categorical.
-    - ``columns``: whichever of y, sample_weight and ids were given, by name.
+    - ``columns``: whichever of y, sample_weight and ids were given, by name, and the columns
+      that `ingest` keeps apart from the features, by their path in the store.
     - ``target_name``: the name of y, if it has one.
     - ``is_local``: whether the arrays are computed by threads in this process.
     - ``sample_shape``: the shape that a row of X had, if it was flattened.
     - ``raw_columns``: how `ingest` has made the features.
+    - ``table``: the manifest's entry from which a `RawTable` is made.
     """
 
     X: da.Array
@@ -277,6 +280,7 @@ class InputRows:
     is_local: bool
     sample_shape: tuple[int, ...] | None = None
     raw_columns: RawColumns = field(default_factory=lambda: RawColumns([]))
+    table: dict[str, Any] = field(default_factory=dict)
 
 
 def read_rows(
@@ -546,7 +550,7 @@ class _RowChunk(NamedTuple):
 
     number: int
     blocks: list[object]  # those of X, from left to right
-    columns: dict[str, object]  # those of y, sample_weight and ids
+    columns: dict[str, object]  # those of `InputRows.columns`
 
 
 class _WrittenChunk(NamedTuple):
@@ -612,6 +616,8 @@ def write_rows(
         for entry in ("decimals", "na_values"):
             if value := getattr(rows.raw_columns, entry):
                 manifest[entry] = value
+        if rows.table:
+            manifest["table"] = rows.table
         if rows.sample_shape is not None:
             manifest["sample_shape"] = list(rows.sample_shape)
         mark_complete(zarr_group, "dataset", [*arrays, *sample_array_names], manifest)
@@ -619,8 +625,11 @@ def write_rows(
 
 
 def _choose_column_dtypes(rows: InputRows, target: StoredTarget | None) -> dict[str, np.dtype[Any]]:
-    """Return the dtypes in which y, sample_weight and ids are stored, as far as they are given."""
+    """Return the dtypes in which y, sample_weight, ids and further columns are stored."""
     dtypes = {}
+    for path in rows.table.get("paths", {}).values():
+        dtypes[f"{path}/codes"] = np.dtype(np.int32)
+        dtypes[f"{path}/values"] = rows.columns[path].dtype
     if target is not None:
         dtypes["y"] = target.dtype
     if "sample_weight" in rows.columns:
@@ -676,8 +685,9 @@ def _plan_features(
     """
     n_rows, n_columns = rows.X.shape
     dtype = rows.X.dtype
+    extra_nbytes = rows.table.get("row_nbytes", 0.0)
     if n_columns == 0:
-        grid = make_grid(n_rows, n_columns, itemsize=0.0, chunks=chunks, layout=layout)
+        grid = make_grid(n_rows, n_columns, 0.0, chunks, layout, extra_nbytes)
         return NoFeatures(dtype), grid, 0.0
 
     if issparse(rows.X._meta):
@@ -687,10 +697,10 @@ def _plan_features(
         n_numbers = n_columns - sum(map(len, categories.values()))
         coded = CategoricalFeatures(dtype, n_numbers, categories)
         row_nbytes = coded_row_nbytes(dtype, n_numbers, len(categories))
-        return *coded.plan_blocks(n_rows, chunks, layout), row_nbytes / n_columns
+        return *coded.plan_blocks(n_rows, chunks, layout, extra_nbytes), row_nbytes / n_columns
 
     value_nbytes = working_type(dtype).itemsize
-    grid = make_grid(n_rows, n_columns, value_nbytes, chunks=chunks, layout=layout)
+    grid = make_grid(n_rows, n_columns, value_nbytes, chunks, layout, extra_nbytes)
     return FeatureFormat(dtype), grid, value_nbytes
 
 
@@ -732,20 +742,13 @@ def _cut_rows(rows: InputRows, features: FeatureFormat, grid: BlockGrid) -> list
     X = rows.X
     if isinstance(features, CategoricalFeatures):
         X = CodedArray.wrap(X, features.n_stored)
-    arrays = {**rows.columns, "X": X.rechunk((grid.row_chunks, grid.column_chunks))}
-    pieces = _rechunk_to_delayed(arrays, grid.row_chunks)
+    arrays = {name: cut_rows(column, grid.row_chunks) for name, column in rows.columns.items()}
+    arrays["X"] = X.rechunk((grid.row_chunks, grid.column_chunks))
+    pieces = dict(zip(arrays, delayed_chunks(*arrays.values()), strict=True))
     return [
         _RowChunk(i, blocks, columns={name: pieces[name][i] for name in rows.columns})
         for i, blocks in enumerate(pieces["X"].tolist())
     ]
-
-
-def _rechunk_to_delayed(
-    arrays: Mapping[str, da.Array], row_chunks: tuple[int, ...]
-) -> dict[str, NDArray[Any]]:
-    """Give all arrays the same row chunks, and return each one's grid of Delayed chunks."""
-    rechunked = [array.rechunk({0: row_chunks}) for array in arrays.values()]
-    return dict(zip(arrays, delayed_chunks(*rechunked), strict=True))
 
 
 def _plan_row_chunk(
@@ -783,6 +786,8 @@ def _plan_row_chunk(
         name: task(write_chunk)(arrays[name], (i,), column, drawn[i])
         for name, column in to_store.items()
     }
+    for path in columns.keys() - to_store.keys():  # These have no sample.
+        sampled_columns[path] = task(ColumnArrays.open(arrays, path).write)((i,), columns[path])
     return [sampled_blocks, sampled_columns, distinct_integers]
 
 

@@ -27,6 +27,7 @@ from dask_dml._partitions.collections.compute import snapshot_function
 from dask_dml._partitions.collections.conversion import is_any_frame, is_frame
 from dask_dml._partitions.collections.dask_arrays import has_column_chunks
 from dask_dml._partitions.collections.dask_frames import (
+    get_dataset,
     get_meta,
     is_dask_frame,
     map_partitions,
@@ -274,7 +275,7 @@ class FrameCategories:
         if not self.names:
             return X
         if is_dask_frame(X):
-            return map_partitions(self.encode, X)
+            return map_partitions(self.encode, X, dataset=get_dataset(X))
         if _get_categories(X):
             return self._encode_dataset(X)
         if isinstance(X, NamedBlock):
@@ -376,7 +377,7 @@ class FrameCategories:
         meta = np.empty((0, 0))
         vars(encoded).update(
             # `encode` may be a Delayed, which Dask resolves only if it is an argument.
-            X=da.map_blocks(call, encode, X, chunks=chunks, meta=meta),
+            _matrix=da.map_blocks(call, encode, X, chunks=chunks, meta=meta),
             feature_names=names,
             grid=BlockGrid(dataset.grid.row_chunks, (len(names),)),
         )

@@ -23,6 +23,7 @@ import pandas as pd
 from dask.delayed import delayed
 
 from dask_dml._numerics.matrix.categorical import coded_row_nbytes
+from dask_dml._partitions.collections.base_dataset import BaseDataset
 from dask_dml._partitions.collections.compute import compute_tasks, snapshot_function
 from dask_dml._partitions.collections.dask_frames import (
     EncodedRows,
@@ -542,11 +543,12 @@ def encode_partitions(
     table: dd.DataFrame,
     check: BatchCheck | None,
     lengths: tuple[int, ...] | None,
+    dataset: BaseDataset | None = None,
 ) -> Any:
     """Lazily encode a Dask DataFrame, whose partitions have these ``lengths`` if they are known.
 
     A check that raises makes a pass of its own right away. One that only warns runs while the
-    partitions are encoded.
+    partitions are encoded. The result remembers the ``dataset`` that the table is of.
     """
     from dask_dml._compat.dask import map_with_position
 
@@ -564,7 +566,7 @@ def encode_partitions(
         encode = partial(_encode_partition, encoder, check=check, collected=collected)
         table = map_with_position(_tag_with_position, table)
     if isinstance(encoder, FrameEncoder):  # Its output is a DataFrame rather than an array.
-        return map_partitions(encode, table, lengths)
+        return map_partitions(encode, table, lengths, dataset)
     encoding = FrameEncoding(
         frame=table,
         converter=snapshot_function(encode),
@@ -573,6 +575,7 @@ def encode_partitions(
         row_nbytes=coded_row_nbytes(encoder.dtype, encoder.n_numbers, len(encoder.sizes)),
         lengths=lengths,
         group_sizes=encoder.sizes,
+        dataset=dataset,
     )
     return EncodedRows.of_frame(encoding)
 

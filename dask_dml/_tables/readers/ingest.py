@@ -1,7 +1,7 @@
 """Converts files and DataFrames to a `Dataset`, in two passes over their partitions.
 
 The first pass counts rows, missing values and categories, so that errors are detected before
-anything is written. The second pass encodes the columns as numbers and writes them.
+anything is written. The second pass encodes the columns and writes them.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ from __future__ import annotations
 import difflib
 import logging
 import re
-import reprlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from io import BytesIO
@@ -21,25 +20,27 @@ import scipy.sparse
 from dask.delayed import delayed
 
 from dask_dml._partitions.collections.chunking import Layout
-from dask_dml._partitions.collections.conversion import lazy_arrays
-from dask_dml._partitions.collections.dask_arrays import with_known_chunks
-from dask_dml._partitions.collections.dask_frames import is_dask_frame
+from dask_dml._partitions.collections.dask_frames import (
+    arrays_from_partitions,
+    is_dask_frame,
+    partitions_of,
+)
 from dask_dml._partitions.collections.file_parts import File
 from dask_dml._partitions.collections.raw_columns import Category, RawColumns, drop_blank
 from dask_dml._partitions.values.dtypes import (
     NUMERIC,
+    TEMPORAL,
     as_pandas,
-    as_text,
     cast_categories,
     category_name,
     is_sparse,
 )
-from dask_dml._partitions.values.notation import get_decimals
-from dask_dml._partitions.values.parse_text import NumberFormat, parse_numbers
+from dask_dml._partitions.values.notation import as_attrs, get_decimals, get_notations
 from dask_dml._storage.remote_access import options_of
 from dask_dml._storage.zarr.dataset import Dataset
 from dask_dml._storage.zarr.locations import resolve_location
 from dask_dml._storage.zarr.overwrite import check_free
+from dask_dml._storage.zarr.store import COLUMNS_GROUP
 from dask_dml._storage.zarr.write_dataset import (
     MAX_LABELS,
     InputRows,
@@ -51,6 +52,13 @@ from dask_dml._tables.encoding.schema import encode_partitions
 from dask_dml._tables.encoding.stored_encoding import make_encoder
 from dask_dml._tables.encoding.summaries import ColumnSummary, SummaryOptions, TableSummary
 from dask_dml._tables.encoding.summarize import drop_incomplete, summarize_table
+from dask_dml._tables.readers.column_storage import (
+    describe_dtype,
+    estimate_row_nbytes,
+    holds_categories,
+    is_exact_in_features,
+    open_column,
+)
 from dask_dml._tables.readers.file_schema import CsvOptions, unique_names
 from dask_dml._tables.readers.filters import Filters, parse_filters
 from dask_dml._tables.readers.listing import Format, describe_files, list_files
@@ -82,7 +90,7 @@ def ingest(
     categorical: Sequence[str] | Mapping[str, Sequence[Any]] = (),
     ids: str | None = None,
     sample_weight: str | None = None,
-    missing: Missing = "error",
+    missing: Missing = "keep",
     dtype: Literal["float32", "float64"] | None = None,
     format: Format | None = None,
     sep: str | None = None,
@@ -123,9 +131,9 @@ def ingest(
     ids, sample_weight : str, optional
         The columns that hold the row identifiers and the sample weights. With `ids`, the source
         needs no features, since other parties may hold them.
-    missing : {"error", "drop", "keep"}
-        Whether missing values (null or NaN) raise an error, cause their rows to be dropped, or are
-        kept. Numbers keep them as NaN, and encoded columns get a category such as ``arm=missing``.
+    missing : {"keep", "drop", "error"}
+        Whether missing values (null or NaN) are kept, cause their rows to be dropped, or raise an
+        error. Numbers keep them as NaN, and categories get one more, such as ``arm=missing``.
         Missing targets, ids and weights cannot be kept.
     dtype : {"float32", "float64"}, optional
         The dtype of the features. Defaults to float32 if all numeric columns are float32, and to
@@ -148,7 +156,7 @@ def ingest(
     ------
     IngestError
         If files are missing, truncated, malformed or have conflicting columns, if a column is
-        unknown or not numeric, or if values are missing. The message names the file or the columns.
+        unknown or nested, or if targets are missing. The message names the file or the columns.
     StoreExistsError
         If ``store`` already exists and ``overwrite`` is False.
     StoreError
@@ -156,6 +164,12 @@ def ingest(
 
     Notes
     -----
+    Numbers and booleans become features. A column becomes categories by itself if it has at most
+    10,000 distinct values, and is categorical, or is text that `TableVectorizer` would not take for
+    ids, free text, numbers or dates. Text with at most 10 values always does. Dates, durations and
+    all other text are kept as they are, for a `TableVectorizer` to encode. `Dataset.to_frame` gives
+    all columns back.
+
     Files and in-memory DataFrames are streamed, with one row chunk in memory at a time. The
     partitions of a Dask DataFrame are computed twice, and are written by the workers that compute
     them. svmlight files are loaded as one sparse matrix.
@@ -288,7 +302,8 @@ def _ingest_frame(
     # These columns are stored as the arrays "y", "ids" and "sample_weight".
     vectors = {"y" if key == "target" else key: name for key, name in roles.non_features.items()}
     frame = frame.rename(columns={name: str(name) for name in frame.columns})
-    frame = frame[[*roles.features, *vectors.values()]]
+    used = {*roles.features, *vectors.values()}
+    frame = frame[[name for name in frame.columns if name in used]]
 
     # The first pass summarizes the columns.
     is_local = not is_dask_frame(frame)
@@ -298,16 +313,37 @@ def _ingest_frame(
     summary = summarize_table(lazy_frame, SummaryOptions(counted), is_local=is_local)
     _check_types(summary.columns, roles, label)
     _check_missing(summary, roles, missing, label)
+    roles = _choose_features(roles, summary)
     raw_columns = replace(
         _describe_columns(summary.columns, roles, missing=missing, dtype=dtype, label=label),
         decimals=get_decimals(frame),
         na_values=na_values,
     )
     encoder = make_encoder(raw_columns)
+    meta = lazy_frame._meta
+    # The other columns are stored by themselves, some of them in addition to their features.
+    apart = {
+        name: column
+        for name, column in summary.columns.items()
+        if name not in vectors.values()
+        and not is_exact_in_features(name, column, meta[name].dtype, raw_columns)
+    }
+    dtypes = {
+        name: describe_dtype(meta[name], column, is_exact=name not in apart)
+        for name, column in summary.columns.items()
+    }
+    paths = {name: f"{COLUMNS_GROUP}/{j}" for j, name in enumerate(apart)}
+    table = {
+        "dtypes": dtypes,
+        "roles": without_keys(roles.non_features, ["target"]),
+        "attrs": as_attrs(get_notations(frame)),
+        "paths": paths,
+        "row_nbytes": estimate_row_nbytes(apart),
+    }
 
     # The second pass encodes and writes them.
     # Sparse numeric columns bypass the encoder, which would make them dense.
-    if not roles.categorical and is_sparse(frame[roles.features].dtypes):
+    if not (roles.categorical or apart) and is_sparse(frame[roles.features].dtypes):
         if missing == "drop":
             frame = frame.dropna()
         sparse_dtype = pd.SparseDtype(encoder.dtype, 0)  # type: ignore[arg-type]
@@ -328,8 +364,11 @@ def _ingest_frame(
     location = resolve_location(store, write_options.pop("storage_options"))
     try:
         X = encode_partitions(encoder, lazy_frame, check=None, lengths=lengths)
-        arrays = lazy_arrays(X=X, **{key: lazy_frame[name] for key, name in vectors.items()})
-        arrays = dict(zip(arrays, with_known_chunks(*arrays.values()), strict=True))
+        parts = {key: partitions_of(lazy_frame[name], key) for key, name in vectors.items()}
+        parts["X"] = partitions_of(X.encoding, "X")
+        for name, path in paths.items():
+            parts[path] = open_column(lazy_frame[name], dtypes[name], lengths)
+        arrays = arrays_from_partitions(parts)
         features = arrays.pop("X")
         rows = InputRows(
             features,
@@ -338,6 +377,7 @@ def _ingest_frame(
             target_name=target,
             is_local=is_local,
             raw_columns=raw_columns,
+            table=table,
         )
         return write_rows(rows, stored_target, location, **write_options)
     except DataError as error:
@@ -455,12 +495,18 @@ def _check_types(columns: Mapping[str, ColumnSummary], roles: ColumnRoles, label
     # A column without any values has the type "", which suits every use.
     types = {name: column.type for name, column in columns.items()}
     for name, type_name in types.items():
-        if type_name == "mixed":
-            raise IngestError(f"column {name!r} mixes types: make them one, such as text")
-    unencoded = [name for name in roles.features if name not in roles.categorical]
-    non_numeric = {name: columns[name] for name in unencoded if types[name] not in (*NUMERIC, "")}
-    if non_numeric:
-        raise _non_numeric_error(non_numeric, label)
+        if columns[name].nested is not None:
+            raise IngestError(
+                f"column {name!r} of {label} holds lists, structs or bytes, which a store cannot "
+                f"keep: turn it into numbers or text, or leave it out with drop=[{name!r}]. "
+                "TableVectorizer takes lists of numbers from the files or the frame itself"
+            )
+        if type_name not in (*NUMERIC, *TEMPORAL, "text", ""):
+            found = "mixes types" if type_name == "mixed" else f"holds {type_name}"
+            raise IngestError(
+                f"column {name!r} {found}: make them numbers, dates or text, or leave it out with "
+                f"drop=[{name!r}]"
+            )
 
     # The target and the encoded columns may hold numbers or text. These two are stricter.
     special_types = {"sample_weight": NUMERIC, "ids": ("integer", "text")}
@@ -475,37 +521,19 @@ def _check_types(columns: Mapping[str, ColumnSummary], roles: ColumnRoles, label
             )
 
 
-def _non_numeric_error(columns: Mapping[str, ColumnSummary], label: str) -> IngestError:
-    """Return the error for features that are not numeric, with the remedies that suit them."""
-    examples = {}  # a value of each text column
-    described = []
-    for name, column in columns.items():
-        if column.type == "text":
-            examples[name] = _first_non_numeric(column)
-            described.append(f"{name} (text, such as {reprlib.repr(examples[name])})")
-        else:
-            described.append(f"{name} ({column.type})")
-    texts = list(examples)
-    others = [name for name in columns if name not in examples]
-
-    advice = []
-    if any(re.fullmatch(r"[-+]?\d+,\d+", example) for example in examples.values()):
-        advice.append("read numbers with a decimal comma from CSV files with decimal=','")
-    if texts:
-        advice.append(f"encode text with categorical={texts}")
-    if others:
-        advice.append(f"make numbers of {others} in the source, such as the month of a date")
-    return IngestError(
-        f"columns of {label} are not numeric: {', '.join(described)}. You can {'; '.join(advice)}; "
-        f"or leave them out with drop={list(columns)}"
-    )
-
-
-def _first_non_numeric(column: ColumnSummary) -> str:
-    """Return a text column's most frequent non-numeric value, or a numeric one if it has none."""
-    names = list(column.categories.most_common())
-    is_non_numeric = np.isnan(parse_numbers(as_text(names), NumberFormat(), is_strict=True))
-    return names[int(np.argmax(is_non_numeric))]
+def _choose_features(roles: ColumnRoles, summary: TableSummary) -> ColumnRoles:
+    """Add the columns that hold categories to ``categorical``, and leave out dates and text."""
+    categorical = {
+        name: roles.categorical.get(name)
+        for name in roles.features
+        if name in roles.categorical or holds_categories(name, summary)
+    }
+    features = [
+        name
+        for name in roles.features
+        if name in categorical or summary.columns[name].type in (*NUMERIC, "")
+    ]
+    return replace(roles, features=features, categorical=categorical)
 
 
 def _check_missing(summary: TableSummary, roles: ColumnRoles, missing: Missing, label: str) -> None:

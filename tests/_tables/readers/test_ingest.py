@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 import gzip
-import re
 from decimal import Decimal
 
 import dask.dataframe as dd
@@ -164,7 +163,7 @@ def test_missing_values_are_refused_dropped_or_kept(tmp_path, kind):
     source = make_source(kind, tmp_path, frame)
     use = {"target": "late", "categorical": ["carrier"]}
     with pytest.raises(IngestError, match=r"distance \(10\), carrier \(5\).*missing='drop'"):
-        ingest(source, tmp_path / "d.zarr", **use)
+        ingest(source, tmp_path / "d.zarr", missing="error", **use)
     assert not (tmp_path / "d.zarr").exists()
 
     rows = frame.notna().all(axis=1).to_numpy()
@@ -290,30 +289,19 @@ def test_dask_partitions_are_ingested_on_the_cluster(tmp_path, client):
 
 @pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize("kind", READERS)
-def test_columns_that_are_not_numeric_are_all_named(tmp_path, kind):
+def test_columns_that_are_not_features_are_all_named(tmp_path, kind):
     frame = FRAME.assign(day=pd.Timestamp("2013-01-01"))
-    with pytest.raises(IngestError) as caught:
-        ingest(make_source(kind, tmp_path, frame), tmp_path / "d.zarr", "late")
-    message = str(caught.value)
-    found = r"carrier \(text, such as 'AA'\), note \(text, such as 'note 0'\), day \("
-    assert re.search(f"not numeric: {found}", message)
-    assert "categorical=['carrier', 'note'" in message
-    assert "drop=['carrier', 'note', 'day']" in message
-    assert not (tmp_path / "d.zarr").exists()
+    dataset = ingest(make_source(kind, tmp_path, frame), tmp_path / "d.zarr", "late")
+    assert list(dataset.categories) == ["carrier"]
+    assert dataset.unencoded_columns == ["note", "day"]
 
 
-@pytest.mark.parametrize(
-    ("odd", "use", "message"),
-    [
-        ("10,5", {"decimal": "."}, r"height \(text, such as '10,5'\).* with decimal=','"),
-        ("tall", {}, r"height \(text, such as 'tall'\)\. You can encode"),
-        ("tall", {"decimal": ","}, r"height \(text, such as 'tall'\)\. You can encode"),
-    ],
-)
-def test_messages_show_the_text_among_numbers(tmp_path, odd, use, message):
-    (tmp_path / "a.csv").write_text(f"height;late\n3;0\n{odd};1\n")
-    with pytest.raises(IngestError, match=message):
-        ingest(tmp_path / "a.csv", MemoryStore(), "late", **use)
+@pytest.mark.filterwarnings("ignore::dask_dml.errors.DataWarning")
+@pytest.mark.parametrize(("odd", "use"), [("10,5", {"decimal": "."}), ("tall", {})])
+def test_text_among_numbers_does_not_make_categories_of_them(tmp_path, odd, use):
+    rows = "".join(f"{height % 50};0\n" for height in range(200))
+    (tmp_path / "a.csv").write_text(f"height;late\n{rows}{odd};1\n")
+    assert ingest(tmp_path / "a.csv", MemoryStore(), "late", **use).unencoded_columns == ["height"]
 
 
 def test_a_csv_whose_header_has_another_encoding_is_named(tmp_path):
@@ -402,7 +390,7 @@ def test_files_with_different_columns_are_named(tmp_path):
         pytest.warns(DataWarning, match=r"'month' in \S+b.parquet, 'mon' in \S+a.parquet"),
         pytest.raises(IngestError, match=r"missing values: month \(500\), mon \(500\)"),
     ):
-        ingest(str(tmp_path / "*.parquet"), MemoryStore(), "late")
+        ingest(str(tmp_path / "*.parquet"), MemoryStore(), "late", missing="error")
 
 
 @pytest.mark.parametrize(

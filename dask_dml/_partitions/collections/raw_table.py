@@ -1,0 +1,198 @@
+"""What a dataset needs, besides its features, to give back the table that it was made from."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import chain
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+import dask.array as da
+import numpy as np
+from scipy.sparse import issparse
+
+from dask_dml._numerics.matrix.categorical import NO_CATEGORY, CategoricalBlock
+from dask_dml._numerics.matrix.operations import BlockMatrix, empty_csr
+from dask_dml._partitions.collections.raw_columns import RawColumns, drop_blank, rearrange
+from dask_dml._partitions.values.dtypes import as_text, is_dictionary
+from dask_dml._utils.batches import chunk_edges
+
+if TYPE_CHECKING:  # Workers that only add up numbers import this module, and need no pandas.
+    import dask.dataframe as dd
+    import pandas as pd
+
+# The name of a pandas dtype, or the arguments of a `CategoricalDtype`.
+StoredDtype: TypeAlias = str | dict[str, Any]
+
+
+@dataclass(frozen=True, eq=False)
+class RawTable:
+    """The columns of an ingested table. All is empty if a dataset was written from arrays.
+
+    - ``dtypes``: those of all columns, in their order. With None, a column stays as it is stored.
+    - ``roles``: the names of the columns that are the dataset's "ids" and "sample_weight".
+    - ``attrs``: those of the frame, which say how CSV files were parsed.
+    - ``arrays``: the columns that the features lack, or do not hold exactly. Their chunks are
+      pandas arrays, in which text is an Arrow dictionary.
+    - ``row_nbytes``: the mean memory that a row of these takes.
+    """
+
+    dtypes: Mapping[str, StoredDtype | None] = field(default_factory=dict)
+    roles: Mapping[str, str] = field(default_factory=dict)
+    attrs: Mapping[str, str] = field(default_factory=dict)
+    arrays: Mapping[str, da.Array] = field(default_factory=dict)
+    row_nbytes: float = 0.0
+
+    @classmethod
+    def side_by_side(cls, leader: RawTable, parts: Sequence[RawTable]) -> RawTable:
+        """Join the columns of stores, of which ``leader`` has the ids and weights."""
+        return replace(
+            leader,
+            dtypes={name: dtype for part in parts for name, dtype in part.dtypes.items()},
+            arrays={name: array for part in parts for name, array in part.arrays.items()},
+        )
+
+    def select(self, names: Sequence[str], target: str | None) -> RawTable:
+        """Keep these columns, followed by the target, ids and weights."""
+        kept = filter(None, [*names, target, *self.roles.values()])
+        return replace(
+            self,
+            dtypes={name: self.dtypes.get(name) for name in kept},
+            arrays={name: self.arrays[name] for name in names if name in self.arrays},
+        )
+
+    def to_frame(
+        self, X: da.Array, columns: RawColumns, vectors: Mapping[str, da.Array], keeps_codes: bool
+    ) -> dd.DataFrame:
+        """Lazily rebuild the table from the features X, and from ``vectors`` such as the target.
+
+        With ``keeps_codes``, text stays an Arrow dictionary, which saves an encoder the hashing.
+        """
+        from dask.dataframe.utils import clear_known_categories
+
+        from dask_dml._compat.dask import join_partitions
+
+        X, columns = _with_codes(X, columns)
+        arrays = {**self.arrays, **vectors}
+        present = dict.fromkeys([*columns.names, *arrays])
+        # Columns without a recorded place come last.
+        names = filter(present.__contains__, [*self.dtypes, *present])
+        dtypes = {name: self.dtypes.get(name) for name in names}
+        build = partial(_build_partition, columns, list(arrays), dtypes)
+        edges = chunk_edges(X.chunks[0])
+        index = da.map_blocks(_locate_chunk, chunks=X.chunks[:1], meta=np.empty(0, object))
+        # As one blockwise step, this is fused with the reads. The chunks are pandas frames.
+        parts = da.blockwise(
+            partial(build, keeps_codes=keeps_codes),
+            "ij",
+            *(X, "ij", index, "i"),
+            *chain.from_iterable((array, "i") for array in arrays.values()),
+            meta=np.empty((0, 0), object),
+        )
+        no_values = (array._meta for array in arrays.values())
+        meta = build(_make_empty_block(X, columns), range(0), *no_values, keeps_codes=False)
+        unlisted = [name for name, dtype in dtypes.items() if dtype == "category"]
+        frame: dd.DataFrame = join_partitions(
+            parts.to_delayed().ravel().tolist(),
+            clear_known_categories(meta, unlisted, index=False),
+            divisions=(*edges[:-1], edges[-1] - 1) if edges[-1] else None,
+        )
+        frame._meta.attrs.update(self.attrs)
+        return frame
+
+    def read_column(self, name: str, X: da.Array, columns: RawColumns) -> da.Array:
+        """Return any column like one of the ``arrays``, even if only the features X hold it."""
+        if name in self.arrays:
+            return self.arrays[name]
+        X, columns = _with_codes(X, columns)
+        extract = partial(_extract_column, name, columns)
+        column: da.Array = da.blockwise(extract, "i", X, "ij", meta=np.empty(0, object))
+        return column
+
+
+def _with_codes(X: da.Array, columns: RawColumns) -> tuple[da.Array, RawColumns]:
+    """Return whole rows in which all categories are codes, even those of an old store."""
+    coded = replace(columns, one_hot={}, categorical=columns.encoded).select(columns.names)
+    return rearrange(X, columns, coded), coded
+
+
+def _make_empty_block(X: da.Array, columns: RawColumns) -> BlockMatrix:
+    if issparse(X._meta):
+        return empty_csr(X.shape[1], X.dtype)
+    sizes = tuple(map(len, columns.categorical.values()))
+    numbers = np.empty((0, X.shape[1] - sum(sizes)), X.dtype)
+    return CategoricalBlock(numbers, np.empty((0, len(sizes)), np.int32), sizes)
+
+
+def _locate_chunk(block_info: Mapping[None, Any]) -> range:
+    (bounds,) = block_info[None]["array-location"]
+    return range(*bounds)
+
+
+def _extract_column(name: str, columns: RawColumns, blocks: list[BlockMatrix]) -> Any:
+    import pandas as pd
+
+    return pd.array(_split_features(blocks[0], columns)[name])
+
+
+def _split_features(block: Any, columns: RawColumns) -> dict[str, Any]:
+    """Return the values of each column in a block."""
+    import pandas as pd
+
+    if issparse(block):
+        by_column = block.tocsc()
+        to_array = pd.arrays.SparseArray.from_spmatrix
+        return {name: to_array(by_column[:, [j]]) for j, name in enumerate(columns.names)}
+    numbers = block.numbers if isinstance(block, CategoricalBlock) else block
+    values = dict(zip(columns.names, numbers.T, strict=False))
+    for j, (name, categories) in enumerate(columns.categorical.items()):
+        # Blanks come first. Their code, like that of a row without a category, must become -1.
+        codes = np.maximum(block.codes[:, j] - (None in categories), NO_CATEGORY)
+        values[name] = pd.Categorical.from_codes(codes, drop_blank(categories))
+    return values
+
+
+def _build_partition(
+    columns: RawColumns,
+    names: Sequence[str],
+    dtypes: Mapping[str, StoredDtype | None],
+    block: BlockMatrix,
+    index: range,
+    *arrays: Any,
+    keeps_codes: bool,
+) -> pd.DataFrame:
+    """Put a block of features and the ``arrays`` with these ``names`` into one frame."""
+    import pandas as pd
+
+    stored = _split_features(block, columns) | dict(zip(names, arrays, strict=True))
+    restored = {name: _restore(stored[name], dtype, keeps_codes) for name, dtype in dtypes.items()}
+    return pd.DataFrame(restored, index)
+
+
+def _restore(values: Any, stored_dtype: StoredDtype | None, keeps_codes: bool) -> Any:
+    """Give a column the dtype that it was ingested with."""
+    import pandas as pd
+    import pyarrow as pa
+
+    if stored_dtype is None:
+        return pd.array(values, "str") if values.dtype == object else values
+    dtype = as_pandas_dtype(stored_dtype)
+    if dtype.type is str and isinstance(values, pd.Categorical):
+        values = pd.arrays.ArrowExtensionArray(pa.array(values))
+    if is_dictionary(values.dtype):
+        if keeps_codes and dtype.type is str:
+            return values
+        values = pd.array(as_text(values), "str")
+    if isinstance(values, pd.Categorical) and isinstance(stored_dtype, dict):
+        return values.set_categories(dtype.categories, dtype.ordered)  # `astype` may not reorder
+    return pd.Series(values, copy=False).astype(dtype).array
+
+
+def as_pandas_dtype(stored: StoredDtype) -> Any:
+    """Return the dtype that a manifest describes."""
+    import pandas as pd
+
+    if isinstance(stored, dict):
+        return pd.CategoricalDtype(**stored)
+    return pd.api.types.pandas_dtype(stored)
